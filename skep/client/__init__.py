@@ -1,14 +1,15 @@
-"""The typed Python SDK of the control API: what other programs, and the `skep` command, import.
+"""The typed Python client for the control API. The `skep` command also uses it.
 
-    async with skep.client.connect(["127.32.0.1:4321"]) as cluster:
+Example:
+    async with skep.client.connect(["127.32.0.1:7410"]) as cluster:
         service = await cluster.services.create(spec)
         await cluster.wait_converged({service.id: service.revision}, timeout_s=60)
         async for event in cluster.watch():
-            ...
+            print(event)
 
-Every call has a deadline, goes to another manager when one doesn't answer, and raises a
-`ClientError` whose type says what to do: see `skep.client.errors`. Programs without an event
-loop take `skep.client.sync`. docs/client.md is its guide.
+Calls have a deadline, fail over to another manager if one does not respond, and raise a subclass of
+`ClientError` on failure (see `skep.client.errors`). For blocking code, use `skep.client.sync`. See
+docs/client.md for a guide.
 """
 
 from skep.client.cluster import Cluster, connect

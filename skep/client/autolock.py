@@ -1,4 +1,4 @@
-"""Autolock: managers need the unlock key when they restart."""
+"""Autolock, which requires an unlock key to restart a manager."""
 
 from __future__ import annotations
 
@@ -12,24 +12,49 @@ from skep.domain.messages.autolock import (
 
 
 class Autolock(Part):
-    """Autolock: encryption of managers' disks with an unlock key."""
+    """Autolock, which encrypts the managers' data with an unlock key."""
 
     async def unlock_key(self) -> str:
-        """The key that managers need when they restart; empty while autolock is off."""
+        """Return the key that is required to restart a manager.
+
+        Returns:
+            The unlock key, or an empty string if autolock is disabled.
+
+        Raises:
+            PermissionDenied: The caller is not an admin.
+        """
         view = await self._caller.call("GetUnlockKey", GetUnlockKeyRequest(), UnlockKeyView)
         return view.unlock_key
 
     async def turn_on(self) -> str:
-        """Turn autolock on. Returns the unlock key, which doesn't change if it was on already."""
+        """Enable autolock.
+
+        Returns:
+            The unlock key. It does not change if autolock was already enabled.
+
+        Raises:
+            PermissionDenied: The caller is not an admin.
+        """
         return await self._set(is_on=True)
 
     async def turn_off(self) -> None:
-        """Turn autolock off: managers restart without a key."""
+        """Disable autolock, so that managers restart without a key.
+
+        Raises:
+            PermissionDenied: The caller is not an admin.
+        """
         await self._set(is_on=False)
 
     async def rotate(self) -> str:
-        """Replace the unlock key and return the new one. Managers that are down need the old one.
-        Raises InvalidArgument while autolock is off."""
+        """Replace the unlock key. Managers that are currently down still need the old key.
+
+        Returns:
+            The new unlock key.
+
+        Raises:
+            InvalidArgument: Autolock is disabled.
+            PermissionDenied: The caller is not an admin.
+        """
         return await self._set(is_on=True, is_rotated=True)
 
     async def _set(self, *, is_on: bool, is_rotated: bool = False) -> str:

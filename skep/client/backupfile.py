@@ -1,11 +1,11 @@
-"""The format of backup files: blocks with chained checksums.
+"""The backup file format: a sequence of blocks with chained checksums.
 
     SKEPBAK1, then blocks: kind (1 byte), length (4 bytes), content, digest (16 bytes)
 
-Each digest covers the previous one, which reveals changed, missing, repeated and moved blocks; a
-truncated file lacks its last block. With a passphrase, all contents but the first are encrypted
-(ChaCha20-Poly1305, with a key derived by scrypt). Digests cover the encrypted bytes, so that damage
-can be distinguished from a wrong passphrase.
+Each digest covers the previous digest, which detects modified, missing, duplicated and reordered
+blocks. A truncated file is missing its final block. With a passphrase, every block except the first
+is encrypted with ChaCha20-Poly1305, using a key derived with scrypt. Digests cover the ciphertext,
+so corruption can be distinguished from a wrong passphrase.
 """
 
 from __future__ import annotations
@@ -23,16 +23,16 @@ from skep.domain.messages.managers import BackupHead, BackupPart
 from skep.errors import Rejected
 
 FORMAT = 1
-# As OWASP recommends for scrypt: 32 MiB and a tenth of a second for each guess.
+# Follows OWASP's recommendation for scrypt: each guess costs 32 MiB and about 0.1 s.
 SCRYPT_COST = 1 << 15
-# scrypt's memory for each unit of the cost, and its own overhead in units.
+# Memory that scrypt uses per unit of cost, and its fixed overhead in the same units.
 _SCRYPT_BYTES = 1024
 _SCRYPT_ROOM = 1024
 
 _MAGIC = b"SKEPBAK1"
 _HEADER = struct.Struct(">BI")
 _DIGEST_BYTES = 16
-# A piece is some tens of KiB, or one object; no command carries a larger one.
+# A chunk is tens of KiB or a single object, and no command can carry an object larger than this.
 _CONTENT_LIMIT_BYTES = 4 * 1024 * 1024
 
 
@@ -52,19 +52,18 @@ class _FileHead(Struct, frozen=True, kw_only=True):
 
 
 class BackupDamaged(Rejected):
-    """The file is no backup, or is damaged."""
+    """The file is corrupt or is not a backup."""
 
 
 class WrongPassphrase(Rejected):
-    """The backup is encrypted with another passphrase."""
+    """The backup was encrypted with a different passphrase."""
 
 
 class _Seal:
-    """Encrypts the contents of one file. Blocks are bound to their place, their file and its
-    head."""
+    """Encrypts the blocks of one file, binding each to its position and to the file header."""
 
     def __init__(self, passphrase: str, head: _FileHead, head_digest: bytes) -> None:
-        # Few backups are encrypted, and every command would load it.
+        # Imported lazily to keep CLI startup fast; few backups are encrypted.
         from cryptography.hazmat.primitives.ciphers.aead import ChaCha20Poly1305
 
         key = hashlib.scrypt(
@@ -80,30 +79,34 @@ class _Seal:
         self._head_digest = head_digest
 
     def close(self, kind: _Kind, number: int, content: bytes) -> bytes:
-        """The encrypted form of block `number`."""
+        """Encrypt the content of block `number`."""
         return self._cipher.encrypt(*self._place(kind, number, content))
 
     def open(self, kind: _Kind, number: int, sealed: bytes) -> bytes:
-        """The content of block `number`. Raises WrongPassphrase."""
+        """Decrypt block `number`. Raises WrongPassphrase if authentication fails."""
         from cryptography.exceptions import InvalidTag
 
         try:
             return self._cipher.decrypt(*self._place(kind, number, sealed))
         except InvalidTag:
-            raise WrongPassphrase("the passphrase is not the one it was sealed with") from None
+            raise WrongPassphrase("incorrect passphrase") from None
 
     def _place(self, kind: _Kind, number: int, data: bytes) -> tuple[bytes, bytes, bytes]:
-        """The nonce, which is the block's own since each file has a key of its own; the data; and
-        what is vouched for beside them."""
+        """Return the nonce, the data, and the associated data for a block.
+
+        The block number is a safe nonce because each file has a different key.
+        """
         return number.to_bytes(12, "big"), data, bytes((kind,)) + self._head_digest
 
 
 class BackupWriter:
-    """Turns the parts of a backup into the bytes of its file. A `passphrase` encrypts it; then
-    `salt` must be random and never used before."""
+    """Encodes the parts of a backup as a backup file.
+
+    If `passphrase` is set, the file is encrypted and `salt` must be random and unique.
+    """
 
     def __init__(self, *, passphrase: str = "", salt: bytes = b"") -> None:
-        assert bool(passphrase) == bool(salt), "they go together"
+        assert bool(passphrase) == bool(salt), "passphrase and salt must be set together"
         self.is_whole = False
         """Whether the last part has been added."""
         self._passphrase = passphrase
@@ -113,7 +116,7 @@ class BackupWriter:
         self._blocks = 0
 
     def add(self, part: BackupPart) -> bytes:
-        """The next bytes of the file."""
+        """Encode the next part and return the bytes to append to the file."""
         if part.head is not None:
             head = _FileHead(format=FORMAT, of=part.head, salt=self._salt, scrypt_cost=SCRYPT_COST)
             data = _MAGIC + self._block(_Kind.HEAD, msgspec.msgpack.encode(head))
@@ -135,34 +138,45 @@ class BackupWriter:
 def read_backup(
     read: Callable[[int], bytes], passphrase: Callable[[], str]
 ) -> Iterator[BackupPart]:
-    """The parts of a backup, from a file's `read`; the last one comes only after the whole file has
-    been verified. `passphrase` is called if the file is encrypted. Raises BackupDamaged,
-    WrongPassphrase, OSError."""
+    """Yield the parts of a backup file.
+
+    The last part is yielded only after the entire file has been verified.
+
+    Args:
+        read: The file's `read` method.
+        passphrase: Called to get the passphrase if the file is encrypted.
+
+    Raises:
+        BackupCorrupt: The file is corrupt, is not a backup, or has an unsupported format.
+        WrongPassphrase: The passphrase is incorrect.
+        OSError: The file cannot be read.
+    """
     if read(len(_MAGIC)) != _MAGIC:
-        raise BackupDamaged("this is not a backup, or of a release that this one can't read")
+        raise BackupDamaged("not a backup file, or created by an unsupported version of Skep")
     blocks = _Blocks(read)
     kind, content = blocks.next()
     if kind is not _Kind.HEAD:
-        raise BackupDamaged("damaged: it doesn't begin with its head")
+        raise BackupDamaged("corrupt backup: missing header")
     try:
         head = msgspec.msgpack.decode(content, type=_FileHead)
     except msgspec.DecodeError as error:
-        raise BackupDamaged(f"its head makes no sense: {error}") from None
+        raise BackupDamaged(f"invalid backup header: {error}") from None
     if head.format > FORMAT:
         raise BackupDamaged(
-            f"it has format {head.format}, and this program reads {FORMAT}; use a newer release"
+            f"unsupported backup format {head.format} (this version reads format {FORMAT}); use a "
+            "newer version of Skep"
         )
     yield BackupPart(head=head.of)
-    seal = _Seal(passphrase(), head, blocks.digest) if head.salt else None
+    cipher = _Seal(passphrase(), head, blocks.digest) if head.salt else None
     while kind is not _Kind.END:
         number = blocks.count
         kind, content = blocks.next()
-        if seal is not None:
-            content = seal.open(kind, number, content)
+        if cipher is not None:
+            content = cipher.open(kind, number, content)
         if kind is _Kind.PIECE:
             yield BackupPart(piece=content)
     if read(1):
-        raise BackupDamaged("damaged: something follows its end")
+        raise BackupDamaged("corrupt backup: unexpected data after the last block")
     yield BackupPart(is_last=True)
 
 
@@ -176,15 +190,17 @@ class _Blocks:
         self._at = len(_MAGIC)
 
     def next(self) -> tuple[_Kind, bytes]:
-        """The next block, verified. Raises BackupDamaged."""
+        """Read and verify the next block. Raises BackupCorrupt if it is invalid."""
         header = self._exactly(_HEADER.size)
         number, length = _HEADER.unpack(header)
         if length > _CONTENT_LIMIT_BYTES or not _Kind.HEAD <= number <= _Kind.END:
-            raise BackupDamaged(f"damaged at byte {self._at}")
+            raise BackupDamaged(f"corrupt backup: invalid block header at byte {self._at}")
         content = self._exactly(length)
         self.digest = _digest(self.digest, header, content)
         if self._exactly(_DIGEST_BYTES) != self.digest:
-            raise BackupDamaged(f"damaged: what begins at byte {self._at} isn't what was written")
+            raise BackupDamaged(
+                f"corrupt backup: checksum mismatch in the block at byte {self._at}"
+            )
         self._at += _HEADER.size + length + _DIGEST_BYTES
         self.count += 1
         return _Kind(number), content
@@ -192,12 +208,12 @@ class _Blocks:
     def _exactly(self, size: int) -> bytes:
         data = self._read(size)
         if len(data) != size:
-            raise BackupDamaged(f"cut off: it ends within what begins at byte {self._at}")
+            raise BackupDamaged(f"truncated backup: incomplete block at byte {self._at}")
         return data
 
 
 def _digest(before: bytes, header: bytes, content: bytes) -> bytes:
-    made = hashlib.blake2b(before, digest_size=_DIGEST_BYTES)
-    made.update(header)
-    made.update(content)
-    return made.digest()
+    hasher = hashlib.blake2b(before, digest_size=_DIGEST_BYTES)
+    hasher.update(header)
+    hasher.update(content)
+    return hasher.digest()

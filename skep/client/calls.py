@@ -1,10 +1,10 @@
-"""Calls to the managers: retries, failover, and errors that say whether the call may be done.
+"""Calls to managers, with retries and failover.
 
-A write carries one request id through all its attempts. The cluster keeps the answer to each
-request, so repeating a call whose answer was lost does nothing twice.
+Every attempt of a write uses the same request ID. The cluster stores the response to each request,
+so retrying after a lost response does not apply the write twice.
 
-Managers are replaced while a program runs, so a caller refreshes their addresses now and then. It
-also keeps those that it was given: from where the program runs, no others may be reachable.
+Managers can be replaced while a client is running, so the client periodically refreshes their
+addresses. It also keeps the initial addresses, which may be the only ones that it can reach.
 """
 
 from __future__ import annotations
@@ -39,12 +39,12 @@ from skep.runtime.env import Stream
 
 SERVICE = "skep.v1.Control"
 
-# A manager that hangs must not use up the whole deadline. A healthy one answers within
-# milliseconds, within a second or two during an election, and within 2.5 s if it asks registries.
+# Keeps a hung manager from consuming the entire deadline. A healthy manager responds within
+# milliseconds, within 1-2 s during an election, and within 2.5 s if it queries registries.
 ATTEMPT_LIMIT_S = 4.0
 FIRST_DELAY_S = 0.05
 DELAY_LIMIT_S = 1.0
-# Short commands never refresh addresses; replacing all managers takes longer than this.
+# Long enough that short commands never refresh, and shorter than replacing all managers takes.
 REFRESH_PERIOD_S = 60.0
 REFRESH_DEADLINE_S = 1.0
 
@@ -55,7 +55,7 @@ R = TypeVar("R", bound=Struct)
 
 
 class Caller:
-    """Calls the managers at `addresses`; stays with one for as long as it answers."""
+    """Sends calls to the managers, staying with one manager for as long as it responds."""
 
     def __init__(
         self,
@@ -64,7 +64,7 @@ class Caller:
         deadline_s: float,
     ) -> None:
         if not addresses:
-            raise ValueError("connect needs the address of at least one manager")
+            raise ValueError("at least one manager address is required")
         self.clock = env.clock
         self.ids = env.ids
         self.tasks = env.tasks
@@ -72,7 +72,7 @@ class Caller:
         self.addresses = tuple(addresses)
         self._given = self.addresses
         self._env = env
-        self._channels = {each: env.transport.channel(each) for each in addresses}
+        self._channels = {address: env.transport.channel(address) for address in addresses}
         self._index = 0
         self._refreshed_at: float | None = None
 
@@ -90,7 +90,11 @@ class Caller:
         deadline_s: float | None = None,
         service: str = SERVICE,
     ) -> R:
-        """The answer. `deadline_s` bounds all attempts together. Raises ClientError."""
+        """Send a request and return the response. `deadline_s` covers all attempts.
+
+        Raises:
+            ClientError: The request was rejected, or the deadline passed.
+        """
         data = _encoded(request)
         attempts = _Attempts(self, deadline_s)
         while True:
@@ -98,17 +102,17 @@ class Caller:
             address = self.current
             try:
                 channel = self._channels[address]
-                got = await channel.call(f"{service}/{method}", data, deadline_s=limit_s)
-                found = codec.decode(answer, got)
+                payload = await channel.call(f"{service}/{method}", data, deadline_s=limit_s)
+                response = codec.decode(answer, payload)
                 await self.refresh_addresses()
-                return found
+                return response
             except CallError as error:
                 attempts.failed(address, error)
             except Rejected as error:
-                raise ServerError(f"the answer to {method} can't be read: {error}") from None
+                raise ServerError(f"failed to decode the {method} response: {error}") from None
 
     async def open(self, method: str, request: Struct, *, service: str = SERVICE) -> Stream:
-        """A stream on which the request has been sent. Raises ClientError."""
+        """Open a stream and send the request on it. Raises ClientError on failure."""
         data = _encoded(request)
         attempts = _Attempts(self, None)
         while True:
@@ -127,10 +131,10 @@ class Caller:
         self._index = (self._index + 1) % len(self.addresses)
 
     async def refresh_addresses(self) -> None:
-        """Ask the current manager for the addresses of all, if it is time. Never fails."""
+        """Refresh the manager addresses if the refresh period has elapsed. Errors are ignored."""
         now = self.clock.now()
         if self._refreshed_at is None:
-            # A client may be made before there is a loop, and so a clock.
+            # Set lazily, because a client can be created before the event loop and its clock exist.
             self._refreshed_at = now
         if now - self._refreshed_at < REFRESH_PERIOD_S:
             return
@@ -138,28 +142,27 @@ class Caller:
         request = codec.encode(GetClusterRequest(is_stale=True))
         with contextlib.suppress(CallError, Rejected):
             channel, method = self._channels[self.current], f"{SERVICE}/GetCluster"
-            answer = await channel.call(method, request, deadline_s=REFRESH_DEADLINE_S)
-            self._use(codec.decode(GetClusterResponse, answer).managers)
+            response = await channel.call(method, request, deadline_s=REFRESH_DEADLINE_S)
+            self._use(codec.decode(GetClusterResponse, response).managers)
 
     def _use(self, managers: Sequence[str]) -> None:
-        """Take over new addresses. Channels to removed managers stay open, since calls may be under
-        way on them."""
+        """Update the address list. Channels to removed managers stay open for in-flight calls."""
         current = self.current
         for address in managers:
             if address not in self._channels:
                 self._channels[address] = self._env.transport.channel(address)
-        # The current one may have just been removed, and still answer.
+        # Keep the current manager, which may still respond even if it was just removed.
         self.addresses = tuple(dict.fromkeys((*self._given, *managers, current)))
         self._index = self.addresses.index(current)
 
     @property
     def current(self) -> str:
-        """The address of the manager that gets the next attempt."""
+        """The address of the manager that receives the next attempt."""
         return self.addresses[self._index]
 
 
 class Part:
-    """A part of the client: the calls for one kind of object."""
+    """Base class for the group of calls for one resource type."""
 
     def __init__(self, caller: Caller) -> None:
         self._caller = caller
@@ -173,7 +176,7 @@ class Part:
 
 
 class _Attempts:
-    """The attempts of one call: one at each manager without delay, then with growing delays."""
+    """Retry state for one call. Each manager is tried once before backoff starts."""
 
     def __init__(self, caller: Caller, deadline_s: float | None) -> None:
         self._caller = caller
@@ -185,22 +188,25 @@ class _Attempts:
         self._is_perhaps_done = False
 
     async def next(self) -> float:
-        """Wait until the next attempt is due; returns its time limit in seconds. Raises ClientError
-        when time is up."""
+        """Wait until the next attempt is due, and return its timeout in seconds.
+
+        Raises:
+            ClientError: The call's deadline has passed.
+        """
         managers = len(self._caller.addresses)
         if self._failures >= managers:
             delay_s = backoff_delay(self._failures // managers - 1, FIRST_DELAY_S, DELAY_LIMIT_S)
             if self._last and self._last.code is Code.RESOURCE_EXHAUSTED:
                 delay_s = DELAY_LIMIT_S
-            left_s = self._ends - self._caller.clock.now()
-            await self._caller.clock.sleep(max(0.0, min(delay_s, left_s)))
-        left_s = self._ends - self._caller.clock.now()
-        if left_s <= 0:
+            remaining_s = self._ends - self._caller.clock.now()
+            await self._caller.clock.sleep(max(0.0, min(delay_s, remaining_s)))
+        remaining_s = self._ends - self._caller.clock.now()
+        if remaining_s <= 0:
             raise self._timed_out()
-        return min(left_s, ATTEMPT_LIMIT_S)
+        return min(remaining_s, ATTEMPT_LIMIT_S)
 
     def failed(self, address: str, error: CallError) -> None:
-        """Record a failure that another attempt may mend, else raise it as ClientError."""
+        """Record a retryable failure. Any other failure is raised as ClientError."""
         if error.code not in _NOTHING_DONE and error.code not in _PERHAPS_DONE:
             raise from_call(error)
         self._failures += 1
@@ -212,61 +218,69 @@ class _Attempts:
             self._caller.use_next_manager()
 
     def _is_identity_missing(self) -> bool:
-        """Whether all managers ask for one, which time won't change. They are asked twice: a
-        connection that breaks looks the same."""
+        """Return whether every manager requires a client certificate, so retrying cannot help.
+
+        Each manager is tried twice, because a dropped connection produces the same error.
+        """
         managers = self._caller.addresses
-        found = (self._by_address.get(each) for each in managers)
+        errors = (self._by_address.get(address) for address in managers)
         return self._failures >= 2 * len(managers) and all(
-            error is not None and NEEDS_IDENTITY in error.details for error in found
+            error is not None and NEEDS_IDENTITY in error.details for error in errors
         )
 
     def _timed_out(self) -> ClientError:
         managers = self._caller.addresses
-        where = ", ".join(managers)
+        addresses = ", ".join(managers)
         answered, reason = reason_of(managers, self._by_address)
-        why = reason or (f"last: {self._last.message}" if self._last else "")
+        detail = reason or (f"last error: {self._last.message}" if self._last else "")
         if self._is_perhaps_done:
-            problem = f"no manager at {where} said within {self._budget_s:g} s whether it was done"
-            return OutcomeUnknown(f"{problem} ({why})" if why else problem)
+            message = (
+                f"no manager at {addresses} confirmed the request within {self._budget_s:g} s, so "
+                "it may or may not have been applied"
+            )
+            return OutcomeUnknown(f"{message} ({detail})" if detail else message)
         details = dict(self._last.details) if self._last else {}
         if answered:
             unreachable = ",".join(_unreachable(managers, self._by_address))
             return Unavailable(reason, details | {"answered": answered, "unreachable": unreachable})
-        problem = f"no manager at {where} took the call within {self._budget_s:g} s"
-        return Unavailable(f"{problem} ({why})" if why else problem, details)
+        message = f"no manager at {addresses} accepted the request within {self._budget_s:g} s"
+        return Unavailable(f"{message} ({detail})" if detail else message, details)
 
 
 def _encoded(request: Struct) -> bytes:
     try:
         return codec.encode(request)
     except Rejected as error:
-        problem = f"the request can't be sent: {error}"
-        raise InvalidArgument(problem, {"field": error.field}) from None
+        message = f"failed to encode the request: {error}"
+        raise InvalidArgument(message, {"field": error.field}) from None
 
 
 def reason_of(managers: Sequence[str], failures: Mapping[str, CallError]) -> tuple[str, str]:
-    """A manager that answers, and the reason why it can't take the call; ("", "") if none answers.
-    `failures` are the last ones by address. A manager's own error says more than a refused
-    connection, whichever of the two came last."""
-    answered = {
+    """Return a manager that responded and why it could not serve the call.
+
+    `failures` maps each address to its last error. An error from a manager is preferred over a
+    connection error, even if it is older. Both strings are empty if no manager responded.
+    """
+    responded = {
         at: e for at, e in failures.items() if not wire_text.is_transport_error(e.message, at)
     }
-    if not answered:
+    if not responded:
         return "", ""
-    at, error = next(reversed(answered.items()))
+    at, error = next(reversed(responded.items()))
     message = error.message.removesuffix(wire_text.TRY_AGAIN)
-    for other in managers:
-        if wire_text.is_transport_error(error.message, other):
-            # The manager forwarded the call. The network's error doesn't help the reader.
-            message = f"can't reach {other}, which led"
-    reason = f"{at} answers, but {message}"
-    silent = _unreachable(managers, failures)
-    if silent:
+    for manager in managers:
+        if wire_text.is_transport_error(error.message, manager):
+            # The manager failed to forward the call. The raw network error would not help the user.
+            message = f"cannot reach the last known leader {manager}"
+    reason = f"{at} is reachable, but {message}"
+    unreachable = _unreachable(managers, failures)
+    if unreachable:
         reason += (
-            f"; {len(silent)} of {len(managers)} managers can't be reached ({', '.join(silent)})"
+            f"; {len(unreachable)} of {len(managers)} managers are unreachable "
+            f"({', '.join(unreachable)})"
         )
-    if 2 * len(silent) >= len(managers):
-        reason += ": a majority is needed"
+    if 2 * len(unreachable) >= len(managers):
+        reason += ": a majority is required"
     return at, reason
 
 

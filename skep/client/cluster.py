@@ -1,4 +1,4 @@
-"""The client of one cluster."""
+"""The top-level client for a cluster."""
 
 from __future__ import annotations
 
@@ -38,16 +38,16 @@ from skep.runtime.env import Clock
 if TYPE_CHECKING:
     from skep.explain.changes import Change
 
-# A call outlives an election and one or two dead managers; people still wait for it.
+# Long enough to survive an election and one or two dead managers, short enough for interactive use.
 DEADLINE_S = 30.0
 
-# Fast enough to look immediate, slow enough to cost a manager nothing.
+# Short enough to feel immediate, long enough to put negligible load on a manager.
 POLL_INTERVAL_S = 0.2
 
-# The number of tasks left on a node that an error names.
+# Maximum number of remaining tasks to list in a drain error.
 NAMED_LIMIT = 5
 
-# The last lines of a task come with an error message, which must not wait for them.
+# A task's last log lines accompany an error message, and must not delay it for long.
 LAST_LINES_DEADLINE_S = 10.0
 
 Progress = Callable[[tuple[ServiceView, ...]], Awaitable[None] | None]
@@ -60,21 +60,36 @@ def connect(
     deadline_s: float = DEADLINE_S,
     env: ClientEnv | None = None,
 ) -> Cluster:
-    """A client of the cluster whose managers' control APIs are at `addresses` ("host:port"); by
-    default, of the one that the `skep` command uses here.
+    """Create a client for a cluster.
 
-    This never waits, and fails only if there is no such cluster; the first call does both. One
-    manager is enough, but give all of them: a call moves on to the next one when one doesn't
-    answer. `identity` is the folder of the client's certificate; the default is $SKEP_IDENTITY.
-    `deadline_s` bounds each call with all its retries. `env` replaces gRPC and the real clock (an
-    `Env` fits). Use it as `async with connect(...) as cluster:`. Raises ValueError for an empty
-    list, and Unavailable without one if no cluster is found.
+    This does not open a connection, so connection errors are raised by the first call.
+
+    Args:
+        addresses: Control API addresses ("host:port") of the managers. One is enough, but listing
+            all of them allows failover. Defaults to the cluster that the `skep` command would use.
+        identity: Directory with the client's key and certificates. Defaults to the identity of the
+            discovered cluster, or to `SKEP_IDENTITY`.
+        deadline_s: Default deadline for each call, including retries.
+        env: Replaces gRPC and the real clock, for example in tests. Any `Env` can be used.
+
+    Returns:
+        The client. Use it as an async context manager, or call `close` when done.
+
+    Raises:
+        ValueError: `addresses` is empty.
+        Unavailable: `addresses` was omitted and no cluster was found.
+        Rejected: The identity directory does not contain an identity.
+        RuntimeError: This process was forked after its parent connected to a cluster.
+
+    Example:
+        async with connect(["10.0.0.1:7410", "10.0.0.2:7410"]) as cluster:
+            print(await cluster.nodes.list())
     """
     if addresses is None:
         from skep.client.adapters.here import managers_here
 
-        addresses, found = managers_here()
-        identity = identity or found
+        addresses, discovered_identity = managers_here()
+        identity = identity or discovered_identity
     if env is None:
         from skep.client.adapters.grpc import client_env
 
@@ -83,7 +98,20 @@ def connect(
 
 
 class Cluster:
-    """The control API. Every method may raise `ClientError`."""
+    """A client for a cluster's control API. Create one with `connect`.
+
+    Calls are grouped by resource, such as `services`, `stacks` and `nodes`. Each method documents
+    its specific errors. In addition, any call can raise the following.
+
+    Raises:
+        Unavailable: No manager could serve the request before the deadline. Nothing was changed.
+        OutcomeUnknown: The response was lost, so a write may or may not have been applied.
+        PermissionDenied: The caller has no valid certificate or is not authorized.
+        InvalidArgument: A reference is empty or matches several objects, or the request cannot be
+            encoded.
+        Unsupported: The managers run an older version that does not support the call.
+        ServerError: An internal error occurred on the manager.
+    """
 
     def __init__(self, caller: Caller) -> None:
         self._caller = caller
@@ -116,41 +144,89 @@ class Cluster:
         await self.close()
 
     async def close(self) -> None:
-        """Give the connections back; idempotent."""
+        """Close all connections. Safe to call more than once."""
         await self._caller.close()
 
     async def info(
         self, *, is_stale: bool = False, deadline_s: float | None = None
     ) -> GetClusterResponse:
-        """The cluster's own row, its leader, term and last commit."""
+        """Return information about the cluster.
+
+        Args:
+            allow_stale: Read from the connected manager's local state, which may be out of date.
+                This works without a leader.
+            deadline_s: Deadline for this call, including retries. Defaults to the client's
+                deadline.
+
+        Returns:
+            The cluster's settings, manager addresses, leader, Raft term, and last committed
+                version.
+
+        Raises:
+            Unavailable: No manager could serve the request before the deadline.
+        """
         request = GetClusterRequest(is_stale=is_stale)
         return await self._caller.call(
             "GetCluster", request, GetClusterResponse, deadline_s=deadline_s
         )
 
     async def update(self, *, processes: ProcessUse) -> ClusterRow:
-        """Say who may run processes without a container."""
+        """Update the cluster's settings.
+
+        Args:
+            processes: Who may run processes directly on nodes, without a container.
+
+        Returns:
+            The updated cluster object.
+
+        Raises:
+            PermissionDenied: The caller is not an admin.
+        """
         request = UpdateClusterRequest(request_id=self._caller.ids.new_id(), processes=processes)
         return await self._caller.call("UpdateCluster", request, ClusterRow)
 
     def watch(
         self, *, from_version: int | None = None, kinds: Sequence[str] = ()
     ) -> AsyncGenerator[WatchEvent, None]:
-        """Changes in commit order, each once, after `from_version` (None: from now), until the
-        caller stops iterating. `kinds` selects some of "node", "service", "task", "stack",
-        "network", "config", "secret".
+        """Stream changes to objects, in commit order and exactly once.
 
-        A broken stream is resumed at another manager. An event with `is_resync` means that changes
-        were lost, since `from_version` is older than the 10,000 changes that the cluster keeps:
-        read everything again; the events that follow are newer than its version. An event without
-        an object only marks that all changes up to its version have been sent. Raises ClientError
-        when no manager takes the stream within the client's deadline.
+        The stream continues until the caller stops iterating. If it breaks, it resumes on another
+        manager.
+
+        Args:
+            from_version: Start after this version. Defaults to the current version.
+            kinds: Object kinds to watch: "node", "service", "task", "stack", "network", "config" or
+                "secret". Defaults to all kinds.
+
+        Yields:
+            One event per change. An event without an object is a bookmark: all changes up to its
+                version have been sent. An event with `is_resync` means that changes were missed,
+                because the cluster retains only the last 10,000. List the objects again in that
+                case; subsequent events are newer than the resync event's version.
+
+        Raises:
+            InvalidArgument: A kind is unknown, or `from_version` is negative.
+            Unavailable: No manager accepted the stream before the client's deadline.
+
+        Example:
+            snapshot = await cluster.services.snapshot()
+            async for event in cluster.watch(from_version=snapshot.version, kinds=["service"]):
+                if event.service is not None:
+                    print(event.action, event.service.name)
         """
         return streams.watch(self._caller, from_version, tuple(kinds))
 
     def events(self) -> AsyncGenerator[Change, None]:
-        """Changes from now on in words, as `skep events` prints them: each crash, release and
-        lost node once. Ends and raises as `watch`."""
+        """Stream human-readable cluster events, like `skep events`.
+
+        The stream starts now and continues until the caller stops iterating.
+
+        Yields:
+            One event for each notable change, such as a crash, an update, or a lost node.
+
+        Raises:
+            Unavailable: No manager accepted the stream before the client's deadline.
+        """
         from skep.client import events
 
         return events.follow(self)
@@ -166,17 +242,34 @@ class Cluster:
         has_replaced: bool = False,
         stacks: Sequence[str] = (),
     ) -> AsyncGenerator[LogEvent, None]:
-        """The output of `tasks`, of the tasks of `services`, and of those of all services of
-        `stacks`, ended ones included, from wall time `since_ns` on. With `tail` it is that many of
-        the newest lines of each task that is there now; or, if it `has_replaced`, also of ended
-        tasks that were replaced.
+        """Stream the logs of services, tasks or stacks, including tasks that have exited.
 
-        Without `is_follow`, events come in the order of their first lines' times, and end. With it,
-        they follow new lines, also of tasks and services that are added later, until the caller
-        stops iterating. A broken stream is resumed at another manager without losing or repeating a
-        line. An event with a `problem` says which output can't be read. Raises NotFound,
-        InvalidArgument, and Unavailable when no manager can read within the client's deadline, or
-        when there are too many readers.
+        If the stream breaks, it resumes on another manager without losing or repeating lines.
+
+        Args:
+            services: Names or IDs of services.
+            tasks: Names or IDs of tasks.
+            tail: Return only this many of the latest lines from each current task.
+            since_ns: Return only lines from this Unix time on, in nanoseconds.
+            follow: Keep streaming new lines, including lines from tasks and services that are added
+                later, until the caller stops iterating.
+            include_replaced: With `tail`, also include tasks that have exited and been replaced.
+            stacks: Names or IDs of stacks. Selects all of their services.
+
+        Yields:
+            Batches of log lines. Without `follow`, they are ordered by the time of their first
+                line. An event with a `problem` reports logs that cannot be read.
+
+        Raises:
+            NotFound: A service, task or stack does not exist.
+            InvalidArgument: Nothing or too much is selected, or `tail` is out of range.
+            Unavailable: No manager could read the logs before the client's deadline, or there are
+                too many readers.
+
+        Example:
+            async for event in cluster.logs(["web"], tail=10):
+                for line in event.lines:
+                    print(line)
         """
         request = LogsRequest(
             services=tuple(services),
@@ -190,22 +283,31 @@ class Cluster:
         return streams.logs(self._caller, request)
 
     def backup(self, *, passphrase: str = "") -> AsyncGenerator[bytes, None]:
-        """The whole database, secrets included, as the content of a backup file: a consistent
-        snapshot with every write that was acknowledged before the call.
+        """Stream a backup of the entire cluster database, including secrets.
 
-        A `passphrase` encrypts it. `skep cluster verify` and `skep cluster restore` read it. Raises
-        Unavailable when the stream breaks; what has arrived by then is useless.
+        The backup is a consistent snapshot that contains every write acknowledged before the call.
+        Use it with `skep cluster verify` and `skep cluster restore`.
+
+        Args:
+            passphrase: If set, encrypt the backup with this passphrase.
+
+        Yields:
+            Consecutive chunks of the backup file.
+
+        Raises:
+            Unavailable: The stream was interrupted. Discard the chunks received so far.
+            PermissionDenied: The caller is not an admin.
         """
         return streams.backup(self._caller, passphrase)
 
     @property
     def manager_address(self) -> str:
-        """The address of the manager that this client calls, until that one fails."""
+        """The address of the manager that the client is currently using."""
         return self._caller.current
 
     @property
     def clock(self) -> Clock:
-        """The clock of this client's deadlines."""
+        """The clock that the client uses for deadlines."""
         return self._caller.clock
 
     async def wait_converged(
@@ -217,54 +319,80 @@ class Cluster:
         stable_s: float = 0.0,
         progress: Progress | None = None,
     ) -> tuple[ServiceView, ...]:
-        """Wait until these services (or all of `stack`, or of the cluster) run as their specs say,
-        or have completed, and stay so for `stable_s`.
+        """Wait until services have converged to their specs or have completed.
 
-        `refs` may map each to the revision to wait for, as a write returned it:
-        `{service.id: service.revision}`. The default is the revision that the service has when the
-        wait begins. The wait includes updates with their monitor period. `progress` is called with
-        the services each time they are read, and awaited where it is a coroutine.
+        The wait covers any update in progress, including its monitor period. Each `WaitError`
+        carries the last observed state of the services.
 
-        Raises, each with the services as last seen: RolledBack when a rollback of such a spec is
-        over; UpdatePaused; GivenUp when tasks failed and aren't restarted any more; Superseded by a
-        newer spec; NotConverged after `timeout_s`. Also NotFound when a service is removed, and
-        Unavailable when no manager answered in all that time.
+        Args:
+            refs: Names or IDs of the services, or a mapping from each to the revision to wait for.
+                The default revision is the service's revision when the wait starts. If omitted,
+                wait for all services in `stack` or in the cluster.
+            timeout_s: How long to wait. A timeout does not cancel the update.
+            stack: If `refs` is omitted, wait only for the services of this stack.
+            stable_s: How long the services must stay converged.
+            progress: Called with the services after each poll, and awaited if it is a coroutine.
+
+        Returns:
+            The converged services.
+
+        Raises:
+            RolledBack: The awaited revision was rolled back.
+            UpdatePaused: The update or its rollback failed and is paused.
+            GivenUp: Tasks failed and are no longer restarted.
+            Superseded: A newer spec replaced the awaited revision, or the service is being removed.
+            NotConverged: The services did not converge within `timeout_s`.
+            NotFound: A service or the stack does not exist.
+            Unavailable: No manager responded during the entire wait.
+
+        Example:
+            service = await cluster.services.scale("web", 5)
+            await cluster.wait_converged({service.id: service.revision}, timeout_s=60)
         """
-        waiting = Waiting(refs, stable_s)
-        ends = self._caller.clock.now() + timeout_s
+        waiter = Waiting(refs, stable_s)
+        deadline = self._caller.clock.now() + timeout_s
         while True:
-            left_s = ends - self._caller.clock.now()
-            if left_s <= 0:
-                raise waiting.timed_out(timeout_s)
+            remaining_s = deadline - self._caller.clock.now()
+            if remaining_s <= 0:
+                raise waiter.timed_out(timeout_s)
             try:
-                views = await self._views(None if refs is None else list(refs), stack, left_s)
+                views = await self._views(None if refs is None else list(refs), stack, remaining_s)
             except (Unavailable, OutcomeUnknown):
-                if not waiting.views:
+                if not waiter.views:
                     raise
                 continue
-            if progress is not None and (waited := progress(views)) is not None:
-                await waited
-            if waiting.is_over(views, self._caller.clock.now()):
+            if progress is not None and (awaitable := progress(views)) is not None:
+                await awaitable
+            if waiter.is_over(views, self._caller.clock.now()):
                 return views
-            left_s = ends - self._caller.clock.now()
-            await self._caller.clock.sleep(min(POLL_INTERVAL_S, max(0.0, left_s)))
+            remaining_s = deadline - self._caller.clock.now()
+            await self._caller.clock.sleep(min(POLL_INTERVAL_S, max(0.0, remaining_s)))
 
     async def wait_removed(self, names: Sequence[str], *, timeout_s: float) -> None:
-        """Wait until the services with these names or ids are gone, with their tasks. Raises
-        NotConverged after `timeout_s`."""
+        """Wait until services and their tasks have been removed.
+
+        Args:
+            names: Names or full IDs of the services.
+            timeout_s: How long to wait.
+
+        Raises:
+            NotConverged: A service still exists after `timeout_s`.
+        """
         clock = self._caller.clock
-        ends = clock.now() + timeout_s
-        wanted = set(names)
+        deadline = clock.now() + timeout_s
+        refs = set(names)
         while True:
-            left_s = ends - clock.now()
-            views = await self.services.list(deadline_s=max(left_s, POLL_INTERVAL_S))
-            held = tuple(v for v in views if {v.service.id, v.service.name} & wanted)
-            if not held:
+            remaining_s = deadline - clock.now()
+            views = await self.services.list(deadline_s=max(remaining_s, POLL_INTERVAL_S))
+            remaining = tuple(v for v in views if {v.service.id, v.service.name} & refs)
+            if not remaining:
                 return
-            if left_s <= 0:
-                names_left = ", ".join(view.service.name for view in held)
-                raise NotConverged(f"not removed after {timeout_s:g} s: {names_left}", held)
-            await clock.sleep(min(POLL_INTERVAL_S, left_s))
+            if remaining_s <= 0:
+                remaining_names = ", ".join(view.service.name for view in remaining)
+                raise NotConverged(
+                    f"not removed after {timeout_s:g} s: {remaining_names}", remaining
+                )
+            await clock.sleep(min(POLL_INTERVAL_S, remaining_s))
 
     async def wait_drained(
         self,
@@ -274,36 +402,47 @@ class Cluster:
         job_timeout_s: float | None = None,
         progress: Callable[[tuple[Task, ...]], Awaitable[None] | None] | None = None,
     ) -> None:
-        """Wait until these nodes have no tasks left. Those of jobs, which may end there, have
-        `job_timeout_s`, by default the same time.
+        """Wait until nodes have no remaining tasks.
 
-        `progress` is called with all tasks of the cluster that have not ended, and awaited where it
-        is a coroutine. Raises NotFound, and after `timeout_s` NotConverged, which names the tasks
-        that are left.
+        Args:
+            refs: Names or IDs of the nodes.
+            timeout_s: How long to wait.
+            job_timeout_s: How long to wait for job tasks, which are allowed to finish on a drained
+                node. Defaults to `timeout_s`.
+            progress: Called with all unfinished tasks in the cluster after each poll, and awaited
+                if it is a coroutine.
+
+        Raises:
+            NotFound: A node does not exist.
+            NotConverged: Tasks remain after the timeout. The message lists them.
         """
         clock = self._caller.clock
-        began = clock.now()
+        started_at = clock.now()
         job_timeout_s = timeout_s if job_timeout_s is None else job_timeout_s
         nodes = {node.id: node for node in [await self.nodes.get(ref) for ref in refs]}
         while True:
-            # Those that have completed are listed until their service changes.
+            # Completed tasks stay listed until their service changes.
             tasks = tuple([task for task in await self.tasks.list() if not task.is_terminal])
-            if progress is not None and (waiting := progress(tasks)) is not None:
-                await waiting
-            left = [task for task in tasks if task.node_id in nodes]
-            if not left:
+            if progress is not None and (awaitable := progress(tasks)) is not None:
+                await awaitable
+            remaining = [task for task in tasks if task.node_id in nodes]
+            if not remaining:
                 return
-            limit_s = min(job_timeout_s if task.run else timeout_s for task in left)
-            left_s = began + limit_s - clock.now()
-            if left_s <= 0:
-                what = "; ".join(
+            limit_s = min(job_timeout_s if task.run else timeout_s for task in remaining)
+            remaining_s = started_at + limit_s - clock.now()
+            if remaining_s <= 0:
+                details = "; ".join(
                     f"{nodes[task.node_id].name}: {drain_text(nodes[task.node_id], tasks, [task])}"
-                    for task in left[:NAMED_LIMIT]
+                    for task in remaining[:NAMED_LIMIT]
                     if task.node_id is not None
                 )
-                more = f" and {len(left) - NAMED_LIMIT} more" if len(left) > NAMED_LIMIT else ""
-                raise NotConverged(f"not drained after {limit_s:g} s: {what}{more}")
-            await clock.sleep(min(POLL_INTERVAL_S, left_s))
+                more = (
+                    f" and {len(remaining) - NAMED_LIMIT} more"
+                    if len(remaining) > NAMED_LIMIT
+                    else ""
+                )
+                raise NotConverged(f"not drained after {limit_s:g} s: {details}{more}")
+            await clock.sleep(min(POLL_INTERVAL_S, remaining_s))
 
     async def _views(
         self, refs: Sequence[str] | None, stack: str | None, deadline_s: float
@@ -314,23 +453,25 @@ class Cluster:
 
 
 async def last_lines(cluster: Cluster, task_id: TaskId, count: int) -> tuple[list[LogLine], str]:
-    """The newest `count` lines of a task, oldest first, and why there may be fewer than it has
-    written; "" if there aren't. Waits ten seconds at most. Never raises: the caller reports a worse
-    problem."""
-    found: list[LogLine] = []
+    """Return a task's last `count` log lines, oldest first, and any read errors as text.
+
+    This waits at most 10 seconds and never raises, because the caller is already reporting a more
+    important error.
+    """
+    lines: list[LogLine] = []
     problems: list[str] = []
 
     async def read() -> None:
         async with aclosing(cluster.logs(tasks=(task_id,), tail=count)) as events:
             async for event in events:
-                found.extend(event.lines)
-                del found[:-count]
+                lines.extend(event.lines)
+                del lines[:-count]
                 problems.extend([event.problem] if event.problem else [])
 
     try:
         await cluster.clock.within(LAST_LINES_DEADLINE_S, read())
     except TimeoutError:
-        problems.append(f"no answer within {LAST_LINES_DEADLINE_S:g} s")
+        problems.append(f"timed out after {LAST_LINES_DEADLINE_S:g} s")
     except ClientError as error:
         problems.append(str(error))
-    return found, "; ".join(problems)
+    return lines, "; ".join(problems)

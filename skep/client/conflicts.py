@@ -1,4 +1,4 @@
-"""Conflicts between services of two stacks: requests by host name, and volumes."""
+"""Detects conflicts between services over HTTP routes and volumes."""
 
 from __future__ import annotations
 
@@ -16,57 +16,60 @@ from skep.stackfile import ReadStack
 
 
 def lost(services: Iterable[Service]) -> dict[str, dict[str, str]]:
-    """The requests that each service wants in vain, and the service that gets them."""
-    found: dict[str, dict[str, str]] = {}
-    for each in conflicts(map(claimant, services)):
-        found.setdefault(each.loser, {})[shown(each.requests)] = each.winner
-    return found
+    """Map each service to its shadowed routes, and each route to the service that serves it."""
+    shadowed: dict[str, dict[str, str]] = {}
+    for conflict in conflicts(map(claimant, services)):
+        shadowed.setdefault(conflict.loser, {})[shown(conflict.requests)] = conflict.winner
+    return shadowed
 
 
 Lost = Mapping[str, Mapping[str, str]]
 
 
 async def lost_by(services: Services, specs: Iterable[ServiceSpec]) -> Lost:
-    """The same for existing services with these specs."""
+    """Return the shadowed routes of the deployed services that have these specs."""
     names = {spec.name for spec in specs if routing_of(spec).labels}
     if not names:
         return {}
-    found = lost(view.service for view in await services.list())
-    return {name: found[name] for name in sorted(names & found.keys())}
+    shadowed = lost(view.service for view in await services.list())
+    return {name: shadowed[name] for name in sorted(names & shadowed.keys())}
 
 
 async def warnings(cluster: Cluster, specs: Iterable[ServiceSpec]) -> list[str]:
-    """A line for all requests that services with these specs, just written, don't get."""
+    """Return a warning for each shadowed route of the services that were just deployed."""
     return [
-        f"{requests} goes to {winner}, which comes first, and not to {name}: see "
-        f"'skep service why {name}'"
-        for name, each in (await lost_by(cluster.services, specs)).items()
-        for requests, winner in sorted(each.items())
+        f"{requests} is routed to {winner}, which takes precedence over {name}; see 'skep service "
+        f"why {name}'"
+        for name, routes in (await lost_by(cluster.services, specs)).items()
+        for requests, winner in sorted(routes.items())
     ]
 
 
 def findings(lost: Lost, name: str) -> list[Observation]:
-    """The same for `skep service why`: the requests that this service loses."""
+    """Return a service's shadowed routes as findings for `skep service why`."""
     return [
         Observation(
             about=requests,
-            what=f"these requests go to {winner}, which comes first",
-            advice=f"use another host name, or remove this one from {winner}",
+            what=f"these requests are routed to {winner}, which takes precedence",
+            advice=f"use a different hostname, or remove this hostname from {winner}",
         )
         for requests, winner in sorted(lost.get(name, {}).items())
     ]
 
 
 async def shared_volumes(cluster: Cluster, stack: ReadStack) -> list[str]:
-    """A line for each volume that a stack's files define and services of others use, too."""
-    places = {name: place for (kind, name), place in stack.places.items() if kind == "volume"}
-    found = []
-    for view in await cluster.volumes.list() if places else ():
+    """Return a warning for each volume that a stack defines but other services also use."""
+    locations = {name: place for (kind, name), place in stack.places.items() if kind == "volume"}
+    lines = []
+    for view in await cluster.volumes.list() if locations else ():
         name = view.volume.name
-        others = [each for each in view.services if not each.startswith(f"{stack.spec.name}_")]
-        if name in places and others:
-            found.append(
-                f"skep: warning: {places[name]}: volume {name} has data of {', '.join(others)}, "
-                "too; use another name, or say in the file that it is external"
+        other_services = [
+            service for service in view.services if not service.startswith(f"{stack.spec.name}_")
+        ]
+        if name in locations and other_services:
+            lines.append(
+                f"skep: warning: {locations[name]}: volume {name} is also used by "
+                f"{', '.join(other_services)}; use a different name, or declare the volume as "
+                "external"
             )
-    return found
+    return lines

@@ -1,8 +1,8 @@
-"""Whether services run as a spec asked, or how the change to it ended otherwise.
+"""Determines whether a service update has converged or failed.
 
-A service's revision counts its specs, and its update status names the revision that a change is
-about. So a client that knows the revision it wrote can distinguish its outcome from that of later
-writes.
+Each new spec increments the service's revision, and the update status records which revision it
+refers to. A client that knows the revision it wrote can therefore distinguish the outcome of its
+own write from the outcome of later writes.
 """
 
 from __future__ import annotations
@@ -30,11 +30,11 @@ from skep.explain import state
 from skep.explain.text import clock
 from skep.runtime.env import Clock
 
-# Right after a write, the end of the change before may still be what the service shows. Managers
-# need milliseconds to react to the write, or a second while the leader changes.
+# Right after a write, a service may still show the outcome of the previous update. Managers react
+# within milliseconds, or within a second during a leader change.
 HOLD_S = 1.0
 
-# The time allowed for a slot of a healthy release to stop, start and become healthy.
+# Time allowed for one slot to stop, start, and become healthy during a normal update.
 SLOT_S = 30.0
 PATIENCE_LEAST_S = 60.0
 PATIENCE_MOST_S = 4 * 3600.0
@@ -42,14 +42,17 @@ PATIENCE_MOST_S = 4 * 3600.0
 ROLLBACK_OVER = frozenset({UpdateState.ROLLBACK_COMPLETED, UpdateState.ROLLBACK_PAUSED})
 ROLLBACKS = ROLLBACK_OVER | {UpdateState.ROLLBACK_STARTED}
 
-# Services, or services with the revision to wait for; None is the present one.
+# Service references, optionally mapped to the revision to wait for. None means the current
+# revision.
 Refs = Sequence[str] | Mapping[str, int | None] | Mapping[ServiceId, int | None]
 
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
-    """The end of a change: the error that it means, or None for success. It counts once the service
-    has shown it for `hold_s`."""
+    """The outcome of an update. `error` is None on success.
+
+    The outcome is final once the service has reported it for `hold_s` seconds.
+    """
 
     error: type[ClientError] | None
     message: str = ""
@@ -57,7 +60,7 @@ class Outcome:
 
 
 def outcome_of(view: ServiceView, revision: int) -> Outcome | None:
-    """The outcome of the change to `revision`; None while it is under way."""
+    """Return the outcome of the update to `revision`, or None while it is in progress."""
     service, update = view.service, view.service.update
     if service.revision > revision:
         if not is_rollback_of(update, revision):
@@ -65,9 +68,9 @@ def outcome_of(view: ServiceView, revision: int) -> Outcome | None:
         is_over = update is None or not update.state.is_active
         return Outcome(RolledBack, rolled_back(service)) if is_over else None
     if view.phase is Phase.REMOVING:
-        return Outcome(Superseded, f"{service.name}: it is being removed")
+        return Outcome(Superseded, f"{service.name}: service is being removed")
     if view.is_converged:
-        # Slots that failed before must run for the whole monitor period.
+        # Slots that failed earlier must stay up for the entire monitor period.
         has_failed = update is not None and update.revision == revision and update.failed_slots
         monitor_s = update.policy.monitor_ns / SECOND_NS if update and has_failed else 0.0
         return Outcome(None, hold_s=monitor_s)
@@ -77,23 +80,26 @@ def outcome_of(view: ServiceView, revision: int) -> Outcome | None:
 
 
 def is_rollback_of(update: UpdateStatus | None, revision: int) -> bool:
-    """Whether a rollback replaced that revision, or is about to."""
+    """Return whether `revision` was rolled back or is being rolled back."""
     return update is not None and update.state in ROLLBACKS and update.revision == revision
 
 
 def is_paused(service: Service) -> bool:
-    """Whether its update waits for an operator."""
+    """Return whether the service's update is paused."""
     return service.update is not None and service.update.state.is_paused
 
 
 def lacks_nodes(view: ServiceView) -> bool:
-    """Whether the service has a slot without a suitable node, and no update that goes on."""
+    """Return whether a slot has no suitable node while no update is in progress."""
     return _has_trouble(view, ProblemCode.NO_NODE)
 
 
 def has_leftovers(view: ServiceView) -> bool:
-    """Whether an unconverged service has no update under way that could still help: what is missing
-    are nodes, ports that other programs have, or slots that the update's policy allowed to fail."""
+    """Return whether an unconverged service has no update in progress that could fix it.
+
+    This happens if no node is suitable, another process holds a port, or the update policy
+    tolerated failed slots.
+    """
     service, update = view.service, view.service.update
     is_updated = (
         update is not None
@@ -105,19 +111,19 @@ def has_leftovers(view: ServiceView) -> bool:
 
 def _has_trouble(view: ServiceView, *codes: ProblemCode) -> bool:
     is_changing = view.phase in (Phase.UPDATING, Phase.ROLLING_BACK)
-    return not is_changing and any(each.cause.code in codes for each in view.problems)
+    return not is_changing and any(problem.cause.code in codes for problem in view.problems)
 
 
 def has_crashed(view: ServiceView) -> bool:
-    """Whether a slot isn't well since its last task ended with an error."""
-    others = (ProblemCode.NO_NODE, ProblemCode.PROCESSES_KILLED)
+    """Return whether a slot is unhealthy because its last task failed."""
+    excluded = (ProblemCode.NO_NODE, ProblemCode.PROCESSES_KILLED)
     return view.service.job is None and any(
-        problem.slots and problem.cause.code not in others for problem in view.problems
+        problem.slots and problem.cause.code not in excluded for problem in view.problems
     )
 
 
 class Waiting:
-    """One wait for convergence: the services as last seen, and since when they look as they do."""
+    """The state of one wait for convergence: the last observed services and their timers."""
 
     def __init__(self, refs: Refs | None, stable_s: float) -> None:
         self.views: tuple[ServiceView, ...] = ()
@@ -131,56 +137,57 @@ class Waiting:
         self._crashed: set[str] = set()
 
     def is_over(self, views: tuple[ServiceView, ...], now: float) -> bool:
-        """Whether the services, as seen now, have converged. Raises the error that the change ended
-        with otherwise."""
+        """Return whether the services have converged. Raises WaitError if the update failed."""
         self.views = views
-        ended: list[tuple[ServiceView, Outcome]] = []
+        failures: list[tuple[ServiceView, Outcome]] = []
         failed_since: dict[tuple[str, type[ClientError]], float] = {}
-        is_missing, stable_s = False, self._stable_s
+        is_pending, stable_s = False, self._stable_s
         for view in views:
             outcome = outcome_of(view, self._revision_of(view))
             if has_crashed(view):
                 self._crashed.add(view.service.id)
             if outcome is None:
-                is_missing = True
+                is_pending = True
             elif outcome.error is not None:
                 key = (view.service.id, outcome.error)
                 failed_since[key] = self._failed_since.get(key, now)
                 if now - failed_since[key] >= outcome.hold_s:
-                    ended.append((view, outcome))
-                is_missing = True
+                    failures.append((view, outcome))
+                is_pending = True
             else:
                 stable_s = max(stable_s, outcome.hold_s)
                 if view.service.id in self._crashed:
-                    # What crashes again and again runs for a moment each time.
+                    # A task in a crash loop appears to be running briefly after each restart.
                     stable_s = max(stable_s, view.service.spec.update.monitor_ns / SECOND_NS)
         self._failed_since = failed_since
-        if ended:
-            raise _worst(ended, views)
-        if is_missing:
+        if failures:
+            raise _worst(failures, views)
+        if is_pending:
             self._converged_since, self._missing = None, views
             return False
         if self._converged_since is None:
             self._converged_since = now
-        # Tasks that have completed can't stop running any more.
-        is_watched = any(view.running for view in views)
-        return not is_watched or now - self._converged_since >= stable_s
+        # Completed tasks cannot fail later, so they need no stability period.
+        is_running = any(view.running for view in views)
+        return not is_running or now - self._converged_since >= stable_s
 
     def timed_out(self, timeout_s: float) -> ClientError:
-        """The error for a wait that took too long."""
+        """Return the error to raise when the wait times out."""
         rolling_back = tuple(
             view
             for view in self.views
             if is_rollback_of(view.service.update, self._revision_of(view))
         )
         if rolling_back:
-            what = ", ".join(rolled_back(view.service) for view in rolling_back)
-            return RolledBack(f"{what}; not done after {timeout_s:g} s", self.views, rolling_back)
+            summary = ", ".join(rolled_back(view.service) for view in rolling_back)
+            return RolledBack(
+                f"{summary}; still in progress after {timeout_s:g} s", self.views, rolling_back
+            )
         if self._converged_since is not None and not self._missing:
             names = ", ".join(view.service.name for view in self.views)
-            what = f"not watched for {self._stable_s:g} s within {timeout_s:g} s"
-            return NotConverged(f"{what}, though it runs: {names}", self.views)
-        # A service that runs now, but is restarted again and again, hasn't converged.
+            summary = f"not stable for {self._stable_s:g} s within the {timeout_s:g} s timeout"
+            return NotConverged(f"{summary}, although running: {names}", self.views)
+        # A service in a crash loop has not converged, even if it is running right now.
         return _not_converged(self._missing or self.views, timeout_s, self.views)
 
     def _revision_of(self, view: ServiceView) -> int:
@@ -190,8 +197,10 @@ class Waiting:
 
 
 class LeftoverWait:
-    """Ends a wait early if all updates have been over for `limit_s`, and services still aren't
-    converged. `check` is for `wait_converged` to call with its progress."""
+    """Fails a wait early if services are still unconverged `limit_s` after their updates finished.
+
+    Call `check` from the `progress` callback of `wait_converged`.
+    """
 
     def __init__(self, limit_s: float, clock: Clock) -> None:
         self._limit_s = limit_s
@@ -200,9 +209,9 @@ class LeftoverWait:
         self._since: float | None = None
 
     def check(self, views: tuple[ServiceView, ...]) -> None:
-        """Raises NotConverged when the time is over."""
-        now, left = self._clock.now(), [view for view in views if not view.is_converged]
-        if not left or not all(map(has_leftovers, left)):
+        """Raise NotConverged if the services have been stalled for too long."""
+        now, unconverged = self._clock.now(), [view for view in views if not view.is_converged]
+        if not unconverged or not all(map(has_leftovers, unconverged)):
             self._since = None
             return
         if self._since is None:
@@ -214,37 +223,36 @@ class LeftoverWait:
 def _worst(
     ended: Sequence[tuple[ServiceView, Outcome]], views: tuple[ServiceView, ...]
 ) -> ClientError:
-    """The worst of these errors, with the messages of all."""
+    """Return the most severe error, with the messages of all failures combined."""
     message = ", ".join(outcome.message for _, outcome in ended)
     errors = {outcome.error for _, outcome in ended}
-    worst = next((e for e in (RolledBack, UpdatePaused, GivenUp) if e in errors), Superseded)
-    return worst(message, views, tuple(view for view, _ in ended))
+    error_type = next((e for e in (RolledBack, UpdatePaused, GivenUp) if e in errors), Superseded)
+    return error_type(message, views, tuple(view for view, _ in ended))
 
 
 # ------------------------------------------------------------------------------- messages
 
 
 def rolled_back(service: Service) -> str:
-    """Describe a change that was rolled back, or is being."""
+    """Describe a rollback that is in progress, paused, or complete."""
     update = service.update
     assert update is not None
-    given_up, base = update.revision, update.base_revision
-    head = f"{service.name}: {update.message or 'rolled back'}"
+    failed, base = update.revision, update.base_revision
+    prefix = f"{service.name}: {update.message or 'rolled back'}"
     if update.state is UpdateState.ROLLBACK_STARTED:
-        return f"{head}; revision {given_up} is being given up for that of {base}"
+        return f"{prefix}; rolling back from revision {failed} to revision {base}"
     if update.state is UpdateState.ROLLBACK_PAUSED:
-        return f"{head}; revision {given_up} was given up, but not all run that of {base} again"
-    return f"{head}; revision {given_up} was given up, and that of {base} runs again"
+        return f"{prefix}; the rollback from revision {failed} to revision {base} is paused"
+    return f"{prefix}; rolled back from revision {failed} to revision {base}"
 
 
 def _superseded(service: Service, revision: int) -> str:
     update = service.update
-    by = ""
+    detail = ""
     if update is not None and update.state in ROLLBACKS and update.message:
-        by = f" ({update.message})"
+        detail = f" ({update.message})"
     return (
-        f"{service.name}: revision {revision}, which was waited for, was replaced by revision "
-        f"{service.revision} meanwhile{by}"
+        f"{service.name}: revision {revision} was superseded by revision {service.revision}{detail}"
     )
 
 
@@ -252,7 +260,7 @@ def _paused(view: ServiceView) -> str:
     update = view.service.update
     return (
         f"{view.service.name}: {update.message if update else ''}; {view.running} of "
-        f"{view.desired} tasks run, of both revisions together"
+        f"{view.desired} tasks running across both revisions"
     )
 
 
@@ -261,30 +269,32 @@ def _given_up(view: ServiceView) -> str:
     if view.service.job is not None:
         return f"{view.service.name}: {problems}"
     if problems:
-        return f"{view.service.name}: gave up after its last restart: {problems}"
-    return f"{view.service.name}: ended, and its restart policy doesn't start it again"
+        return f"{view.service.name}: failed and will not be restarted: {problems}"
+    return f"{view.service.name}: exited, and its restart policy does not restart it"
 
 
 def _not_converged(
     found: tuple[ServiceView, ...], after_s: float, views: tuple[ServiceView, ...]
 ) -> NotConverged:
-    late = tuple(view for view in found if not view.is_converged)
-    rows = ", ".join(map(counts_text, late)) or "no service was seen"
-    return NotConverged(f"not converged after {after_s:g} s: {rows}", views, late)
+    unconverged = tuple(view for view in found if not view.is_converged)
+    summary = ", ".join(map(counts_text, unconverged)) or "no services found"
+    return NotConverged(f"not converged after {after_s:g} s: {summary}", views, unconverged)
 
 
 def counts_text(view: ServiceView) -> str:
-    """How many tasks of a service run, and what keeps the others from it."""
+    """Describe how many tasks of a service are running and why the rest are not."""
     update = view.service.update
-    under_way = update.message if update is not None and update.state.is_active else ""
-    words = "; ".join(filter(None, (under_way, *state.problems(view))))
-    why = f" ({words})" if words else ""
-    return f"{view.service.name} {view.running}/{view.desired}{why}"
+    update_message = update.message if update is not None and update.state.is_active else ""
+    reasons = "; ".join(filter(None, (update_message, *state.problems(view))))
+    detail = f" ({reasons})" if reasons else ""
+    return f"{view.service.name} {view.running}/{view.desired}{detail}"
 
 
 def drain_text(node: Node, tasks: Sequence[Task], left: Sequence[Task]) -> str:
-    """Says what the tasks that are `left` on a drained node wait for. `tasks` are all that haven't
-    ended."""
+    """Describe what each remaining task on a drained node is waiting for.
+
+    `tasks` must contain all unfinished tasks in the cluster.
+    """
     return "; ".join(_leaving_text(task, node, tasks) for task in left)
 
 
@@ -292,33 +302,38 @@ def _leaving_text(task: Task, node: Node, tasks: Sequence[Task]) -> str:
     if not task.is_wanted:
         return f"{task.name} is stopping"
     if task.is_at_work and node.jobs_end_ns is not None:
-        return f"{task.name} is a job, which may run until {clock(node.jobs_end_ns)}"
+        return f"{task.name} is a job and may run until {clock(node.jobs_end_ns)}"
     replacements = [
-        other
-        for other in tasks
-        if (other.service_id, other.slot) == (task.service_id, task.slot)
-        and other.id != task.id
-        and other.node_id != task.node_id
-        and other.is_wanted
+        candidate
+        for candidate in tasks
+        if (candidate.service_id, candidate.slot) == (task.service_id, task.slot)
+        and candidate.id != task.id
+        and candidate.node_id != task.node_id
+        and candidate.is_wanted
     ]
     if not replacements:
         return f"{task.name} has no replacement yet"
-    newest = max(replacements, key=lambda other: (other.created_ns, other.id))
-    why = f": {newest.status.message}" if newest.node_id is None and newest.status.message else ""
-    return f"{task.name} waits for its replacement ({newest.status.state.value}{why})"
+    latest = max(replacements, key=lambda candidate: (candidate.created_ns, candidate.id))
+    detail = (
+        f": {latest.status.message}" if latest.node_id is None and latest.status.message else ""
+    )
+    return f"{task.name} is waiting for its replacement ({latest.status.state.value}{detail})"
 
 
 # ------------------------------------------------------------------------------- timeouts
 
 
 def patience_s(spec: ServiceSpec, policy: UpdatePolicy | None = None, nodes: int = 1) -> float:
-    """The time after which waiting for an update to `spec` makes no more sense, by default under
-    its update policy and including the rollback that it may end in. Seconds, from one minute to
-    four hours. A global service has up to one slot on each of so many `nodes`; jobs get the
-    longest time.
+    """Return the default timeout for an update to `spec`, between 1 minute and 4 hours.
 
-    Each batch of slots counts with 30 s and the delay, plus room for one task that never becomes
-    healthy, and for the monitor of the first batch and of the last one.
+    Each batch of slots is allowed 30 s plus the update delay. The total also covers one task that
+    never becomes healthy, and the monitor periods of the first and last batches. Jobs get the
+    maximum.
+
+    Args:
+        spec: The new service spec.
+        policy: Defaults to the spec's update policy, plus time for a possible rollback.
+        nodes: Number of nodes, which bounds the number of slots of a global service.
     """
     if spec.mode.is_job:
         return PATIENCE_MOST_S
@@ -326,16 +341,16 @@ def patience_s(spec: ServiceSpec, policy: UpdatePolicy | None = None, nodes: int
     if policy is None and _may_roll_back(spec):
         policies.append(spec.rollback)
     slots = nodes if spec.mode is ServiceMode.GLOBAL else spec.replicas
-    total_s = sum(_span_s(spec, each, slots) for each in policies)
+    total_s = sum(_span_s(spec, phase_policy, slots) for phase_policy in policies)
     return min(max(total_s, PATIENCE_LEAST_S), PATIENCE_MOST_S)
 
 
 def _may_roll_back(spec: ServiceSpec) -> bool:
-    """Whether a failed update may end in a rollback, also by default."""
+    """Return whether a failed update can trigger a rollback, explicitly or by default."""
     action, health = spec.update.failure_action, spec.task.run.health
     if action is not None:
         return action is FailureAction.ROLLBACK
-    # An image may have a health check of its own.
+    # The image may define a health check.
     return spec.task.engine != PROCESS if health is None else health.test != ("NONE",)
 
 

@@ -1,4 +1,4 @@
-"""The part of the runtime that the client needs. An `Env` fits as it is."""
+"""The runtime dependencies of the client. Any `Env` satisfies this protocol."""
 
 from __future__ import annotations
 
@@ -8,20 +8,20 @@ from skep.runtime.env import Clock, Ids, Spawn, Transport
 
 
 class ClientEnv(Protocol):
-    """A clock, request ids, background tasks, and the way to the managers."""
+    """The clock, ID generator, task spawner, and transport that the client uses."""
 
     @property
     def clock(self) -> Clock:
-        """Time, and waiting for it."""
+        """The clock for deadlines and sleeps."""
 
     @property
     def ids(self) -> Ids:
-        """Request ids."""
+        """The generator for request IDs."""
 
     @property
     def tasks(self) -> Spawn:
-        """Background tasks."""
+        """The spawner for background tasks."""
 
     @property
     def transport(self) -> Transport:
-        """Connections to managers."""
+        """The transport for connections to managers."""

@@ -1,4 +1,4 @@
-"""The errors of calls to the cluster, one type for each thing that a caller can do next."""
+"""Client errors. Each type corresponds to a different way for the caller to react."""
 
 from __future__ import annotations
 
@@ -9,7 +9,9 @@ from skep.errors import CallError, Code
 
 
 class ClientError(Exception):
-    """Base of all. The message is for people; `details` are machine-readable facts."""
+    """Base class for client errors. `message` is human-readable and `details` is
+    machine-readable.
+    """
 
     def __init__(self, message: str, details: Mapping[str, str] | None = None) -> None:
         super().__init__(message)
@@ -18,59 +20,62 @@ class ClientError(Exception):
 
 
 class InvalidArgument(ClientError):
-    """The request itself is wrong; `field` is the path of the wrong field, where there is one."""
+    """The request is invalid. `field` identifies the invalid field, if known."""
 
     @property
     def field(self) -> str:
-        """Such as "spec.ports[0].target"; empty if the server named none."""
+        """The path of the invalid field, such as "spec.ports[0].target", or an empty string."""
         return self.details.get("field", "")
 
 
 class NotFound(ClientError):
-    """There is no such object."""
+    """The object does not exist."""
 
 
 class AlreadyExists(ClientError):
-    """The name, or the published port, is taken."""
+    """The name or the published port is already in use."""
 
 
 class Conflict(ClientError):
-    """The object was changed since it was read. Read it again and decide again."""
+    """The object has changed since it was read. Read it again and retry."""
 
 
 class Refused(ClientError):
-    """The cluster's state forbids this; the message says what must change first."""
+    """The cluster's current state does not allow the request. The message explains why."""
 
 
 class PermissionDenied(ClientError):
-    """The caller may not do this."""
+    """The caller is not authorized to make the request."""
 
 
 class Unavailable(ClientError):
-    """No manager could take the call before the deadline. Nothing was done; try again later."""
+    """No manager could serve the request before the deadline. Nothing was changed; retry later."""
 
     @property
     def answered(self) -> str:
-        """The address of a manager that answers, though it can't take the call; empty if none."""
+        """The address of a manager that responded but could not serve the request, if any."""
         return self.details.get("answered", "")
 
     @property
     def unreachable(self) -> tuple[str, ...]:
-        """Addresses of the managers that could not be reached. Only set along with `answered`."""
+        """Addresses of the managers that could not be reached. Only set along with `reachable`."""
         return tuple(filter(None, self.details.get("unreachable", "").split(",")))
 
 
 class OutcomeUnknown(ClientError):
-    """The call may or may not have been done: an answer was lost, and no manager could be asked
-    again before the deadline. Look before you repeat it."""
+    """The request may or may not have been applied.
+
+    The response was lost, and no manager could be reached again before the deadline. Check the
+    current state before retrying.
+    """
 
 
 class Unsupported(ClientError):
-    """The cluster runs an older release that doesn't have this call."""
+    """The cluster runs an older version that does not support this call."""
 
 
 class ServerError(ClientError):
-    """A bug in the managers; their logs say more."""
+    """An internal error occurred on a manager. See the manager's logs for details."""
 
 
 class BuildFailed(ClientError):
@@ -78,8 +83,11 @@ class BuildFailed(ClientError):
 
 
 class WaitError(ClientError):
-    """A wait for convergence that failed. `views` are the services as last seen, and `failed` those
-    of them that it is about."""
+    """A wait for convergence failed.
+
+    `views` holds the last observed state of the services, and `failed` holds the services that
+    caused the error.
+    """
 
     def __init__(
         self,
@@ -93,25 +101,25 @@ class WaitError(ClientError):
 
 
 class NotConverged(WaitError):
-    """The wait took too long."""
+    """The wait timed out."""
 
 
 class GivenUp(WaitError):
-    """Tasks failed, and the restart policy doesn't start them again. Change the spec, or force an
-    update."""
+    """Tasks failed and the restart policy does not restart them. Fix the spec or force an
+    update.
+    """
 
 
 class RolledBack(WaitError):
-    """The update failed, and the spec before it runs again, or is being brought back."""
+    """The update failed and was rolled back, or is being rolled back."""
 
 
 class UpdatePaused(WaitError):
-    """The update failed and waits for an operator: update again (also without a change), or roll
-    back."""
+    """The update failed and is paused. Update again, even with the same spec, or roll back."""
 
 
 class Superseded(WaitError):
-    """The service got a newer spec, or was removed, before the awaited one ran."""
+    """The service was updated again or removed before the awaited revision converged."""
 
 
 _TYPES: dict[Code, type[ClientError]] = {
@@ -131,11 +139,15 @@ _TYPES: dict[Code, type[ClientError]] = {
 
 
 def to_call(error: ClientError) -> CallError:
-    """The error with which a manager answers a call that has made others."""
-    code = next((code for code, kind in _TYPES.items() if kind is type(error)), Code.UNKNOWN)
+    """Convert a client error to a CallError, for a manager that makes calls on a caller's
+    behalf.
+    """
+    code = next(
+        (code for code, error_type in _TYPES.items() if error_type is type(error)), Code.UNKNOWN
+    )
     return CallError(code, str(error), error.details)
 
 
 def from_call(error: CallError) -> ClientError:
-    """The typed form of a call's error."""
+    """Convert a CallError to the matching ClientError subclass."""
     return _TYPES[error.code](error.message, error.details)

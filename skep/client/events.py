@@ -1,4 +1,4 @@
-"""Changes of a cluster in words."""
+"""Human-readable cluster events."""
 
 from __future__ import annotations
 
@@ -14,14 +14,17 @@ Watch = Callable[[int], AsyncGenerator[WatchEvent, None]]
 
 
 async def follow(cluster: Cluster, watch: Watch | None = None) -> AsyncGenerator[Change, None]:
-    """See `Cluster.events`. `watch` gives the changes after a version, as `Cluster.watch` does."""
-    version, known = await read_all(cluster)
-    sight = Sight(known)
+    """Yield human-readable events; see `Cluster.events`.
+
+    `watch` replaces `Cluster.watch` as the source of changes after a given version.
+    """
+    version, rows = await read_all(cluster)
+    snapshot = Sight(rows)
     events = watch(version) if watch else cluster.watch(from_version=version)
     async with aclosing(events) as stream:
         async for event in stream:
-            change = sight.take(event)
+            change = snapshot.take(event)
             if event.is_resync:
-                sight.read((await read_all(cluster))[1])
+                snapshot.read((await read_all(cluster))[1])
             if change is not None:
                 yield change

@@ -1,4 +1,4 @@
-"""Running programs inside tasks, and upgrading nodes."""
+"""Runs commands in tasks, and opens streams to nodes for volumes, pushes and upgrades."""
 
 from __future__ import annotations
 
@@ -28,14 +28,16 @@ from skep.runtime.backoff import next_delay
 from skep.runtime.env import Stream
 
 SERVICE = "skep.v1.Execution"
-# Small enough not to block an event loop on the way.
+# Small enough that handling a chunk does not block any event loop along the path.
 CHUNK_BYTES = 256 * 1024
-_GONE = "the connection is lost, and with it the program"
+_GONE = "lost the connection to the command"
 
 
 class ExecResult(Struct, frozen=True, kw_only=True):
-    """The exit code and output of a program that has ended. After a signal `exit_code` is 128 plus
-    its number."""
+    """The exit code and output of a finished command.
+
+    If a signal killed the command, `exit_code` is 128 plus the signal number.
+    """
 
     exit_code: int
     stdout: bytes = b""
@@ -43,27 +45,55 @@ class ExecResult(Struct, frozen=True, kw_only=True):
 
 
 class Execution:
-    """A program that runs inside a task. Closing this before its end kills it."""
+    """A command running in a task. Closing the execution kills the command if it is still
+    running.
+    """
 
     def __init__(self, stream: Stream) -> None:
         self.stream = stream
         self.exit_code: int | None = None
 
     async def send(self, data: bytes) -> None:
-        """Send input. Raises OutcomeUnknown when the connection is lost."""
+        """Write to the command's stdin.
+
+        Args:
+            data: The bytes to write.
+
+        Raises:
+            OutcomeUnknown: The connection was lost.
+        """
         await self._send(ExecInput(data=data))
 
     async def end_input(self) -> None:
-        """Close the program's input."""
+        """Close the command's stdin.
+
+        Raises:
+            OutcomeUnknown: The connection was lost.
+        """
         await self._send(ExecInput(is_end=True))
 
     async def resize(self, rows: int, columns: int) -> None:
-        """Set the size of its terminal, in characters."""
+        """Resize the command's terminal.
+
+        Args:
+            rows: Height in characters.
+            columns: Width in characters.
+
+        Raises:
+            OutcomeUnknown: The connection was lost.
+        """
         await self._send(ExecInput(size=TerminalSize(rows=rows, columns=columns)))
 
     async def receive(self) -> ExecOutput | None:
-        """The next output; None once the program has ended and `exit_code` is known. Raises Refused
-        for a program that couldn't be started, and OutcomeUnknown when the connection is lost."""
+        """Wait for the next chunk of output.
+
+        Returns:
+            The chunk, or None once the command has exited and `exit_code` is set.
+
+        Raises:
+            Refused: The command could not be started.
+            OutcomeUnknown: The connection was lost.
+        """
         while self.exit_code is None:
             output = await _received(self.stream)
             self.exit_code = output.exit_code
@@ -72,7 +102,7 @@ class Execution:
         return None
 
     async def close(self) -> None:
-        """Close the connection; idempotent."""
+        """Close the connection. Safe to call more than once."""
         await self.stream.close()
 
     async def _send(self, given: ExecInput) -> None:
@@ -85,8 +115,10 @@ class Execution:
 
 
 async def send_all(to: Execution, parts: AsyncIterable[bytes] | Iterable[bytes]) -> None:
-    """Send this input and close it, as far as the program takes it. If that ends earlier, its
-    output has the reason."""
+    """Send all chunks to a command's stdin, then close it.
+
+    This stops silently if the command exits first. The command's output then has the reason.
+    """
     async for data in parts if isinstance(parts, AsyncIterable) else _each_of(parts):
         try:
             await to.send(data)
@@ -102,29 +134,29 @@ async def _each_of(parts: Iterable[bytes]) -> AsyncIterator[bytes]:
 
 
 async def execute(caller: Caller, task: str, spec: ExecSpec) -> Execution:
-    """See `Tasks.start_exec`."""
+    """Start a command in a task; see `Tasks.start_exec`."""
     return await _open(caller, "Exec", ExecMessage(request=ExecRequest(task=task, spec=spec)))
 
 
 async def on_volume(caller: Caller, request: VolumeRequest) -> Execution:
-    """Work on a volume's files; see `Volumes`."""
+    """Start an operation on a volume's files; see `Volumes`."""
     return await _open(caller, "Volume", ExecMessage(volume=request))
 
 
 async def on_push(caller: Caller, request: PushRequest) -> Execution:
-    """Begin to push images; see `skep.client.images`."""
+    """Start an image push; see `skep.client.images`."""
     return await _open(caller, "Push", ExecMessage(push=request))
 
 
 async def upgrade(caller: Caller, node: str, release: str, data: bytes) -> None:
-    """See `Nodes.upgrade`."""
+    """Send an upgrade package to a node; see `Nodes.upgrade`."""
     package = ReleasePackage(
         release=release, size_bytes=len(data), sha256=hashlib.sha256(data).hexdigest()
     )
     request = ExecMessage(upgrade=UpgradeRequest(node=node, package=package))
     execution = await _open(caller, "Upgrade", request)
     try:
-        # The node is ready. A refusal that met the package on its way could be lost.
+        # Wait until the node is ready. A rejection sent during the upload could be lost.
         await _received(execution.stream)
         starts = range(0, len(data), CHUNK_BYTES)
         await send_all(execution, (data[start : start + CHUNK_BYTES] for start in starts))
@@ -135,7 +167,7 @@ async def upgrade(caller: Caller, node: str, release: str, data: bytes) -> None:
 
 
 async def _open(caller: Caller, method: str, request: ExecMessage) -> Execution:
-    ends_at = caller.clock.now() + caller.deadline_s
+    deadline = caller.clock.now() + caller.deadline_s
     delay_s = FIRST_DELAY_S
     while True:
         stream = await caller.open(method, request, service=SERVICE)
@@ -143,9 +175,9 @@ async def _open(caller: Caller, method: str, request: ExecMessage) -> Execution:
             await _received(stream)
             return Execution(stream)
         except Unavailable:
-            # Nothing was done: there is no leader yet, or the task's node isn't connected.
+            # Safe to retry: there is no leader yet, or the task's node is not connected.
             await stream.close()
-            if caller.clock.now() >= ends_at:
+            if caller.clock.now() >= deadline:
                 raise
             caller.use_next_manager()
             await caller.clock.sleep(delay_s)
@@ -156,7 +188,7 @@ async def _open(caller: Caller, method: str, request: ExecMessage) -> Execution:
 
 
 async def run(caller: Caller, task: str, spec: ExecSpec) -> ExecResult:
-    """See `Tasks.exec`."""
+    """Run a command in a task and collect its output; see `Tasks.exec`."""
     execution = await execute(caller, task, spec)
     parts: dict[LogStream, list[bytes]] = {stream: [] for stream in LogStream}
     try:
@@ -184,4 +216,4 @@ async def _received(stream: Stream) -> ExecOutput:
     try:
         return codec.decode(ExecOutput, frame)
     except Rejected as error:
-        raise ServerError(f"the program's output can't be read: {error}") from None
+        raise ServerError(f"failed to decode the command's output: {error}") from None

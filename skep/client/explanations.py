@@ -1,4 +1,4 @@
-"""Reads all that explains why a service or a stack is as it is."""
+"""Fetches the objects that are needed to diagnose a service or a stack."""
 
 from __future__ import annotations
 
@@ -19,49 +19,53 @@ from skep.explain.stack_diagnosis import StackStory, explain
 
 
 async def scene(caller: Caller, ref: str, at: str = "") -> Scene:
-    """All that explains a service, or that of a task. `at` is what commands in the advice need to
-    reach the cluster. Raises NotFound."""
+    """Fetch the diagnosis input for a service, or for a task's service; see `Services.why`."""
     services, tasks = Services(caller), Tasks(caller)
     view = await _service(services, tasks, ref)
     spec, nodes = view.service.spec, await Nodes(caller).list()
-    found = await tasks.list(service=view.service.id, is_all=True)
-    lost = conflicts.findings(await conflicts.lost_by(services, [spec]), spec.name)
+    service_tasks = await tasks.list(service=view.service.id, is_all=True)
+    route_findings = conflicts.findings(await conflicts.lost_by(services, [spec]), spec.name)
     return Scene(
         view=view,
-        tasks=found,
+        tasks=service_tasks,
         nodes=nodes,
         revisions=await _revisions(services, view),
-        others=(*lost, *await slowness.findings_of(History(caller), view, found, nodes)),
+        others=(
+            *route_findings,
+            *await slowness.findings_of(History(caller), view, service_tasks, nodes),
+        ),
         now_ns=caller.clock.wall(),
         at=at,
     )
 
 
 async def of_stack(caller: Caller, ref: str, at: str = "") -> StackStory:
-    """Why a stack is as it is, with `at` as above. Raises NotFound."""
+    """Diagnose a stack; see `Stacks.why`."""
     services = Services(caller)
-    whole = await Stacks(caller).whole(ref)
+    stack_view = await Stacks(caller).whole(ref)
     nodes = await Nodes(caller).list()
     tasks: dict[str, list[Task]] = {}
-    for task in await Tasks(caller).list(stack=whole.stack.id, is_all=True):
+    for task in await Tasks(caller).list(stack=stack_view.stack.id, is_all=True):
         tasks.setdefault(task.service_id, []).append(task)
-    lost = await conflicts.lost_by(services, [view.service.spec for view in whole.services])
-    stories = [
+    shadowed = await conflicts.lost_by(
+        services, [view.service.spec for view in stack_view.services]
+    )
+    diagnoses = [
         explain_any(
             Scene(
                 view=view,
                 tasks=tasks.get(view.service.id, ()),
                 nodes=nodes,
-                # Those of a service without problems wouldn't be named.
+                # The diagnosis of a healthy service does not mention revisions.
                 revisions=() if is_settled(view) else await _revisions(services, view),
-                others=conflicts.findings(lost, view.service.name),
+                others=conflicts.findings(shadowed, view.service.name),
                 now_ns=caller.clock.wall(),
                 at=at,
             )
         )
-        for view in whole.services
+        for view in stack_view.services
     ]
-    return explain(whole, stories, caller.clock.wall(), at)
+    return explain(stack_view, diagnoses, caller.clock.wall(), at)
 
 
 async def _service(services: Services, tasks: Tasks, ref: str) -> ServiceView:
@@ -74,7 +78,7 @@ async def _service(services: Services, tasks: Tasks, ref: str) -> ServiceView:
 
 
 async def _revisions(services: Services, view: ServiceView) -> tuple[Revision, ...]:
-    # An older cluster keeps none; all the rest can be explained.
+    # Older clusters do not store revisions. The rest of the diagnosis works without them.
     with contextlib.suppress(Unsupported):
         return await services.history(view.service.id)
     return ()

@@ -1,4 +1,4 @@
-"""The history of services, tasks, nodes and ports."""
+"""Historical metrics for services, tasks, nodes and ports."""
 
 from __future__ import annotations
 
@@ -7,8 +7,9 @@ from skep.domain.messages.history import GetHistoryRequest, GetHistoryResponse, 
 
 
 class History(Part):
-    """The history that managers keep: the last hour in steps of 5 seconds, and 14 days in steps of
-    15 minutes."""
+    """Historical metrics: the last hour at 5-second resolution, and 14 days at 15-minute
+    resolution.
+    """
 
     async def get(
         self,
@@ -18,10 +19,23 @@ class History(Part):
         step_s: int = 60,
         is_stale: bool = False,
     ) -> GetHistoryResponse:
-        """Curves of all stacks, services, tasks ("shop_web.1"), nodes, ports or hosts, or of those
-        with these names, and the marks on them; see `skep.domain.messages.history`. Steps have a
-        multiple of 5, from a minute on of 60, and from a quarter of an hour on of 900 seconds. Only
-        the last can go back for more than an hour. Raises InvalidArgument."""
+        """Query time series and their annotations.
+
+        Args:
+            kind: Whether to query stacks, services, tasks, nodes, ports or hosts.
+            *names: Names to select, such as "shop_web.1" for a task. Defaults to all.
+            since_s: How many seconds to go back, up to 14 days.
+            step_s: Seconds between points. Must be a multiple of 5, of 60 if at least 60, and of
+                900 if at least 900. Ranges longer than an hour require at least 900.
+            allow_stale: Read from the connected manager's local state, which may be out of date.
+                This works without a leader.
+
+        Returns:
+            The series and annotations; see `skep.domain.messages.history`.
+
+        Raises:
+            InvalidArgument: The range or step is invalid, or there are too many points or names.
+        """
         request = GetHistoryRequest(
             of=of, names=names, since_s=since_s, step_s=step_s, is_stale=is_stale
         )

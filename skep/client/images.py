@@ -1,4 +1,4 @@
-"""Images that the cluster keeps itself: pushing them, and the list."""
+"""Pushes, lists and removes images in the cluster's built-in registry."""
 
 from __future__ import annotations
 
@@ -30,26 +30,27 @@ PART_BYTES = 256 * 1024
 
 
 class NoSpace(Refused):
-    """The disk of the node that takes the image is full. Others may have room."""
+    """The node that receives the push is out of disk space. Another node may have space."""
 
     @property
     def node(self) -> str:
-        """The node's id; "" from older managers."""
+        """The ID of the node. Empty if the manager is too old to report it."""
         return self.details.get("node", "")
 
 
 class PushedImage(Struct, frozen=True, kw_only=True):
-    """An image of the cluster. `image` is its name for services: "skep.internal/...@sha256:..."."""
+    """A pushed image. `image` is the reference for services: "skep.internal/...@sha256:..."."""
 
     image: str
     digest: str
 
 
 class ImagePush:
-    """A push of images with one name. Calls may run at the same time. All of them raise Refused,
-    NoSpace, PermissionDenied, and OutcomeUnknown when the connection is lost: then open another
-    push to the same `node`, which has the complete blobs of this one. That is the node's id, or ""
-    before its first answer."""
+    """A push session for images with one name. Its methods can be called concurrently.
+
+    `node` is the ID of the receiving node, or empty before its first response. After a lost
+    connection, open a new push to the same node, which retains the completed blobs.
+    """
 
     def __init__(self, work: Execution) -> None:
         self._work = work
@@ -60,41 +61,98 @@ class ImagePush:
         self._sending = asyncio.Lock()
 
     async def find(self, digests: Sequence[str]) -> Mapping[str, int]:
-        """Those of these blobs that the cluster has already, with their sizes in bytes."""
-        answer = await self._ask(PushInput(find=tuple(digests)))
-        return {blob.digest: blob.size_bytes for blob in answer.blobs}
+        """Look up blobs that the cluster already has.
+
+        Args:
+            digests: Digests of the blobs.
+
+        Returns:
+            The size in bytes of each existing blob, by digest.
+
+        Raises:
+            Refused: The node rejected the request.
+            OutcomeUnknown: The connection was lost.
+        """
+        response = await self._ask(PushInput(find=tuple(digests)))
+        return {blob.digest: blob.size_bytes for blob in response.blobs}
 
     async def layers(self, diff_ids: Sequence[str]) -> Mapping[str, Blob]:
-        """The blobs that the cluster has for layers with these digests of their uncompressed
-        content."""
-        answer = await self._ask(PushInput(layers=tuple(diff_ids)))
-        return {layer.diff_id: layer.blob for layer in answer.layers}
+        """Look up existing blobs by the digests of their uncompressed content.
+
+        Args:
+            diff_ids: Digests of the uncompressed layers.
+
+        Returns:
+            The blob of each existing layer, by diff ID.
+
+        Raises:
+            Refused: The node rejected the request.
+            OutcomeUnknown: The connection was lost.
+        """
+        response = await self._ask(PushInput(layers=tuple(diff_ids)))
+        return {layer.diff_id: layer.blob for layer in response.layers}
 
     async def write(self, upload: str, data: bytes) -> None:
-        """Send the next bytes of a blob. `upload` is any text, another one for each blob."""
+        """Append data to a blob upload.
+
+        Args:
+            upload: An arbitrary ID that is unique to this blob within the push.
+            data: The next bytes of the blob.
+
+        Raises:
+            NoSpace: The node is out of disk space.
+            Refused: The node rejected the upload.
+            OutcomeUnknown: The connection was lost.
+        """
         for start in range(0, len(data), PART_BYTES):
             part = BlobPart(upload=upload, data=data[start : start + PART_BYTES])
             await self._send(PushInput(part=part))
 
     async def finish(self, upload: str, digest: str) -> Blob:
-        """Store a blob that has been sent, if it has this digest."""
-        answer = await self._ask(PushInput(end=BlobEnd(upload=upload, digest=digest)))
-        return answer.blobs[0]
+        """Complete a blob upload and verify its digest.
+
+        Args:
+            upload: The ID that was passed to `write`.
+            digest: The expected digest of the blob.
+
+        Returns:
+            The stored blob.
+
+        Raises:
+            NoSpace: The node is out of disk space.
+            Refused: The digest does not match, or the node rejected the upload.
+            OutcomeUnknown: The connection was lost.
+        """
+        response = await self._ask(PushInput(end=BlobEnd(upload=upload, digest=digest)))
+        return response.blobs[0]
 
     async def manifest(self, data: bytes, tag: str = "") -> PushedImage:
-        """Make an image of blobs that are there. Without a tag, it is only a part of an index that
-        follows, and has no name for services."""
-        answer = await self._ask(PushInput(manifest=Manifest(data=data, tag=tag)))
-        return PushedImage(image=answer.image, digest=answer.blobs[0].digest)
+        """Create an image from blobs that have been uploaded.
+
+        Args:
+            data: The manifest or index.
+            tag: The image's tag. An untagged manifest can only be part of a later index, and
+                services cannot reference it.
+
+        Returns:
+            The image's reference and digest.
+
+        Raises:
+            NoSpace: The node is out of disk space.
+            Refused: The manifest is invalid or references missing blobs.
+            OutcomeUnknown: The connection was lost.
+        """
+        response = await self._ask(PushInput(manifest=Manifest(data=data, tag=tag)))
+        return PushedImage(image=response.image, digest=response.blobs[0].digest)
 
     async def _ask(self, request: PushInput) -> PushOutput:
         self._number += 1
         number = self._number
-        answer: asyncio.Future[PushOutput] = asyncio.Future()
-        self._answers[number] = answer
+        response: asyncio.Future[PushOutput] = asyncio.Future()
+        self._answers[number] = response
         try:
             await self._send(replace(request, number=number))
-            output = await answer
+            output = await response
         finally:
             del self._answers[number]
         _check(output)
@@ -111,10 +169,10 @@ class ImagePush:
             except CallError as error:
                 raise from_call(error) from None
             except StreamBroken as error:
-                raise self._end or OutcomeUnknown(f"the push is cut off: {error}") from None
+                raise self._end or OutcomeUnknown(f"push interrupted: {error}") from None
 
     async def receive(self) -> None:
-        """Pass on answers until the stream ends."""
+        """Dispatch responses to pending calls until the stream ends. `Images.push` runs this."""
         try:
             while (frame := await self._work.stream.receive()) is not None:
                 output = codec.decode(ExecOutput, frame).push
@@ -123,20 +181,20 @@ class ImagePush:
                 self.node = output.node
                 if not output.number:
                     _check(output)
-                if (waiting := self._answers.get(output.number)) and not waiting.done():
-                    waiting.set_result(output)
-            self._end = OutcomeUnknown("the node has ended the push")
+                if (future := self._answers.get(output.number)) and not future.done():
+                    future.set_result(output)
+            self._end = OutcomeUnknown("the node closed the push stream")
         except CallError as error:
             self._end = from_call(error)
         except StreamBroken as error:
-            self._end = OutcomeUnknown(f"the push is cut off: {error}")
+            self._end = OutcomeUnknown(f"push interrupted: {error}")
         except Rejected as error:
-            self._end = ServerError(f"the node's answer can't be read: {error}")
+            self._end = ServerError(f"failed to decode the node's response: {error}")
         except ClientError as error:
             self._end = error
-        for waiting in self._answers.values():
-            if not waiting.done():
-                waiting.set_exception(self._end)
+        for future in self._answers.values():
+            if not future.done():
+                future.set_exception(self._end)
 
 
 def _check(output: PushOutput) -> None:
@@ -146,31 +204,65 @@ def _check(output: PushOutput) -> None:
 
 
 class Images(Part):
-    """The cluster's own images."""
+    """Images in the cluster's built-in registry."""
 
     async def list(self, *, is_stale: bool = False) -> tuple[Image, ...]:
-        """All images by name, the newest of each first."""
+        """List images.
+
+        Args:
+            allow_stale: Read from the connected manager's local state, which may be out of date.
+                This works without a leader.
+
+        Returns:
+            The images, sorted by name and then from newest to oldest.
+
+        Raises:
+            Unavailable: No manager could serve the request before the deadline.
+        """
         request = ListImagesRequest(is_stale=is_stale)
         return (await self._caller.call("ListImages", request, ListImagesResponse)).images
 
     async def remove(self, id_: str) -> RemoveResponse:
-        """Remove an image by its id ("shop/web@sha256:..."). Raises NotFound, and Refused if a
-        service needs it, also for a rollback."""
+        """Remove an image.
+
+        Args:
+            image_id: ID of the image, such as "shop/web@sha256:...".
+
+        Returns:
+            The ID and name of the removed image.
+
+        Raises:
+            NotFound: The image does not exist.
+            Refused: A service needs the image to run or to roll back.
+        """
         return await self._remove("RemoveImage", id_)
 
     @contextlib.asynccontextmanager
     async def push(
         self, name: str, full: Sequence[str] = (), node: str = ""
     ) -> AsyncIterator[ImagePush]:
-        """Push images with a name such as "shop/web", which begins with that of the stack, to none
-        of the `full` nodes (see NoSpace), and if possible to `node` (see ImagePush). Raises
-        PermissionDenied, Refused, InvalidArgument, and Unavailable."""
-        work = await on_push(self._caller, PushRequest(name=name, full=tuple(full), node=node))
-        push = ImagePush(work)
-        receiving = self._caller.tasks.spawn(f"push/{name}", push.receive())
+        """Open a push session. Use it as an async context manager.
+
+        Args:
+            name: Image name without a tag, such as "shop/web". It starts with the stack's name.
+            exclude_nodes: IDs of nodes to avoid because they raised `NoSpace`.
+            node: ID of the preferred node, to resume an interrupted push.
+
+        Yields:
+            The push session.
+
+        Raises:
+            InvalidArgument: The name is invalid.
+            PermissionDenied: The caller is not allowed to push this name.
+            Refused: No ready node can store images or has space for them.
+            Unavailable: No suitable node is connected.
+        """
+        execution = await on_push(self._caller, PushRequest(name=name, full=tuple(full), node=node))
+        push = ImagePush(execution)
+        receiver = self._caller.tasks.spawn(f"push/{name}", push.receive())
         try:
             yield push
         finally:
-            receiving.cancel()
-            await asyncio.wait((receiving,))
-            await work.close()
+            receiver.cancel()
+            await asyncio.wait((receiver,))
+            await execution.close()

@@ -1,4 +1,4 @@
-"""Jobs: services whose tasks run to completion."""
+"""Jobs, which are services with tasks that run to completion."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ POLL_INTERVAL_S = 0.2
 
 
 class Jobs(Part):
-    """Jobs, their runs and schedules."""
+    """Operations on jobs, their runs, and their schedules."""
 
     def __init__(self, caller: Caller) -> None:
         super().__init__(caller)
@@ -22,39 +22,104 @@ class Jobs(Part):
     async def list(
         self, *, stack: str | None = None, is_stale: bool = False
     ) -> tuple[ServiceView, ...]:
-        """Jobs by name, all or those of one stack. `service.job` has their runs."""
+        """List jobs.
+
+        Args:
+            stack: If set, list only the jobs of this stack.
+            allow_stale: Read from the connected manager's local state, which may be out of date.
+                This works without a leader.
+
+        Returns:
+            The jobs, sorted by name. The runs of each job are in `service.job`.
+
+        Raises:
+            NotFound: The stack does not exist.
+        """
         views = await self._services.list(stack=stack, is_stale=is_stale)
         return tuple(view for view in views if view.service.spec.mode.is_job)
 
     async def start(self, ref: str) -> RunJobResponse:
-        """Run a job now, regardless of its schedule. Raises NotFound, and Refused while a run is
-        under way that must not overlap."""
+        """Run a job now, regardless of its schedule.
+
+        Args:
+            ref: Name, ID, or unique ID prefix of the job.
+
+        Returns:
+            The job's ID and name, and the number of the new run.
+
+        Raises:
+            NotFound: The job does not exist.
+            Refused: The service is not a job, is being removed, or has an active run that must not
+                overlap with another.
+
+        Example:
+            started = await cluster.jobs.start("migrate")
+            run = await cluster.jobs.wait("migrate", started.run, timeout_s=600)
+            print(run.state, run.exit_code)
+        """
         request = RunJobRequest(request_id=self._caller.ids.new_id(), ref=ref)
         return await self._caller.call("RunJob", request, RunJobResponse)
 
     async def wait(self, ref: str, run: int, *, timeout_s: float | None = None) -> Run:
-        """Wait for the end of a run, and return it with its `state`, `completed` and `exit_code`.
-        Raises NotConverged after `timeout_s`, and NotFound when the job or the run is gone."""
-        ends = None if timeout_s is None else self._caller.clock.now() + timeout_s
+        """Wait for a run of a job to finish, whether it succeeds or fails.
+
+        Args:
+            ref: Name, ID, or unique ID prefix of the job.
+            run: Number of the run.
+            timeout_s: How long to wait. By default, there is no limit.
+
+        Returns:
+            The finished run, with its `state`, `completed` count and `exit_code`.
+
+        Raises:
+            NotFound: The job or the run does not exist, or the run is no longer retained.
+            NotConverged: The run did not finish within `timeout_s`.
+        """
+        deadline = None if timeout_s is None else self._caller.clock.now() + timeout_s
         while True:
             service = (await self._services.get(ref)).service
             runs = (service.job or JobStatus()).runs
-            found = next((each for each in runs if each.number == run), None)
-            if found is None:
-                raise NotFound(f"job {service.name!r} has no run {run}, or remembers it no more")
-            if not found.is_active:
-                return found
-            if ends is not None and self._caller.clock.now() >= ends:
-                raise NotConverged(f"run {run} of {service.name} has not ended in {timeout_s:g} s")
+            job_run = next((candidate for candidate in runs if candidate.number == run), None)
+            if job_run is None:
+                raise NotFound(
+                    f"run {run} of job {service.name!r} not found; it may no longer be retained"
+                )
+            if not job_run.is_active:
+                return job_run
+            if deadline is not None and self._caller.clock.now() >= deadline:
+                raise NotConverged(
+                    f"run {run} of {service.name} did not finish within {timeout_s:g} s"
+                )
             await self._caller.clock.sleep(POLL_INTERVAL_S)
 
     async def pause(self, ref: str) -> Service:
-        """Pause a job's schedule; runs under way continue. Raises NotFound, and Refused for a job
-        without a schedule."""
+        """Pause a job's schedule. Active runs continue.
+
+        Args:
+            ref: Name, ID, or unique ID prefix of the job.
+
+        Returns:
+            The updated job.
+
+        Raises:
+            NotFound: The job does not exist.
+            Refused: The service is not a scheduled job, or is being removed.
+        """
         return await self._set_paused(ref, is_paused=True)
 
     async def resume(self, ref: str) -> Service:
-        """Resume a schedule from the next planned time. Raises as `pause`."""
+        """Resume a job's schedule from the next scheduled time.
+
+        Args:
+            ref: Name, ID, or unique ID prefix of the job.
+
+        Returns:
+            The updated job.
+
+        Raises:
+            NotFound: The job does not exist.
+            Refused: The service is not a scheduled job, or is being removed.
+        """
         return await self._set_paused(ref, is_paused=False)
 
     async def _set_paused(self, ref: str, *, is_paused: bool) -> Service:

@@ -1,4 +1,4 @@
-"""The managers: their state, and adding and removing them."""
+"""Lists, adds and removes managers."""
 
 from __future__ import annotations
 
@@ -20,20 +20,48 @@ POLL_INTERVAL_S = 0.1
 
 
 class Managers(Part):
-    """The managers, which hold the cluster's database."""
+    """Operations on managers, which replicate the cluster's database."""
 
     async def list(self) -> tuple[ManagerView, ...]:
-        """All managers, by name. Any manager answers this, even without a leader."""
+        """List managers. This works without a leader.
+
+        Returns:
+            The managers, sorted by name.
+
+        Raises:
+            Unavailable: No manager responded before the deadline.
+        """
         return (await self.snapshot()).managers
 
     async def snapshot(self, *, deadline_s: float | None = None) -> ListManagersResponse:
-        """All managers, with the leader and the current term."""
+        """List managers together with the state of the Raft group. This works without a leader.
+
+        Args:
+            deadline_s: Deadline for this call, including retries. Defaults to the client's
+                deadline.
+
+        Returns:
+            The managers, the leader's ID, and the current term.
+
+        Raises:
+            Unavailable: No manager responded before the deadline.
+        """
         return await self._caller.call(
             "ListManagers", ListManagersRequest(), ListManagersResponse, deadline_s=deadline_s
         )
 
     async def get(self, ref: str) -> ManagerView:
-        """One manager by its name, its node's id, or a prefix of that. Raises NotFound."""
+        """Get a manager.
+
+        Args:
+            ref: Name, node ID, or unique node ID prefix of the manager.
+
+        Returns:
+            The manager.
+
+        Raises:
+            NotFound: The manager does not exist.
+        """
         return find(await self.list(), ref)
 
     async def add(
@@ -45,11 +73,26 @@ class Managers(Part):
         node_id: str = "",
         raft_id: int = 0,
     ) -> ManagerView:
-        """Add a manager. It may be started before or afterwards, with the ids of the answer and
-        `joins` in its manager.json. It gets a vote once it has received the database.
+        """Add a manager to the Raft group.
 
-        Give the `node_id` if the machine is a node already, and a `raft_id` only to repeat a call.
-        Raises Refused, AlreadyExists, InvalidArgument.
+        Start the manager before or after this call, with the returned IDs and `joins` in its
+        manager.json. It becomes a voter once it has received the database.
+
+        Args:
+            name: Name of the manager.
+            control_address: Address of its control API, as "host:port".
+            raft_address: Address for Raft traffic, as "host:port".
+            node_id: ID of the machine's node, if it is already a node.
+            raft_id: Set this only to retry an earlier call. By default, a new ID is generated.
+
+        Returns:
+            The new manager.
+
+        Raises:
+            InvalidArgument: The name is empty or an address is invalid.
+            AlreadyExists: Another node has this name.
+            Refused: The Raft group rejected the membership change.
+            PermissionDenied: The caller is not an admin.
         """
         ids = self._caller.ids
         request = AddManagerRequest(
@@ -63,36 +106,67 @@ class Managers(Part):
         return await self.get(request.node_id)
 
     async def remove(self, ref: str) -> ManagerView:
-        """Remove a manager for good; its process exits. A leader transfers leadership first. Raises
-        NotFound, and Refused if the remaining managers that can be reached are no majority."""
+        """Permanently remove a manager, which makes its process exit.
+
+        If the manager is the leader, it transfers leadership first.
+
+        Args:
+            ref: Name, node ID, or unique node ID prefix of the manager.
+
+        Returns:
+            The manager as it was before the removal.
+
+        Raises:
+            NotFound: The manager does not exist.
+            Refused: The remaining reachable managers would not form a majority.
+            PermissionDenied: The caller is not an admin.
+        """
         manager = await self.get(ref)
         request = RemoveManagerRequest(raft_id=manager.raft_id)
         await self._caller.call("RemoveManager", request, ManagersChanged)
         return manager
 
     async def transfer_leadership(self, ref: str | None = None) -> ManagerView:
-        """Transfer leadership to `ref`, by default to the manager with the most complete log.
-        Returns the new leader. Raises NotFound, Refused, and Unavailable without one in time."""
+        """Transfer leadership to another manager and wait for the election.
+
+        Args:
+            ref: Name or node ID of the new leader. Defaults to the manager with the most up-to-date
+                log.
+
+        Returns:
+            The new leader.
+
+        Raises:
+            NotFound: The manager does not exist.
+            Refused: The manager is unreachable or cannot become the leader.
+            Unavailable: No leader was elected before the client's deadline.
+            PermissionDenied: The caller is not an admin.
+        """
         raft_id = None if ref is None else (await self.get(ref)).raft_id
         request = TransferLeadershipRequest(raft_id=raft_id)
         await self._caller.call("TransferLeadership", request, ManagersChanged)
         clock = self._caller.clock
-        ends = clock.now() + self._caller.deadline_s
-        while clock.now() < ends:
-            found = await self.snapshot()
-            if found.leader_id is not None:
-                return find(found.managers, found.leader_id)
+        deadline = clock.now() + self._caller.deadline_s
+        while clock.now() < deadline:
+            snapshot = await self.snapshot()
+            if snapshot.leader_id is not None:
+                return find(snapshot.managers, snapshot.leader_id)
             await clock.sleep(POLL_INTERVAL_S)
-        raise Unavailable(f"no manager has taken over within {self._caller.deadline_s:g} s")
+        raise Unavailable(f"no leader was elected within {self._caller.deadline_s:g} s")
 
 
 def find(managers: tuple[ManagerView, ...], ref: str) -> ManagerView:
-    """The manager that `ref` names. Raises NotFound, InvalidArgument (an ambiguous prefix)."""
-    exact = [each for each in managers if ref in (each.name, each.node_id)]
-    fits = exact or [each for each in managers if ref and each.node_id.startswith(ref)]
-    if len(fits) == 1:
-        return fits[0]
-    known = ", ".join(each.name for each in managers)
-    if fits:
-        raise InvalidArgument(f"{ref!r} may be any of several managers; there are {known}")
-    raise NotFound(f"there is no manager {ref!r}; there are {known}")
+    """Return the manager that matches `ref`.
+
+    Raises:
+        NotFound: No manager matches.
+        InvalidArgument: Several managers match.
+    """
+    exact = [manager for manager in managers if ref in (manager.name, manager.node_id)]
+    matches = exact or [manager for manager in managers if ref and manager.node_id.startswith(ref)]
+    if len(matches) == 1:
+        return matches[0]
+    names = ", ".join(manager.name for manager in managers)
+    if matches:
+        raise InvalidArgument(f"{ref!r} matches multiple managers; available managers: {names}")
+    raise NotFound(f"manager {ref!r} not found; available managers: {names}")

@@ -1,4 +1,4 @@
-"""Membership of machines: join tokens, roles, and the certificate authority."""
+"""Cluster membership: join tokens, node roles, and the CA."""
 
 from __future__ import annotations
 
@@ -17,36 +17,78 @@ SERVICE = "skep.v1.Identity"
 
 
 class Membership(Part):
-    """Join tokens, roles of nodes, and the certificate authority."""
+    """Operations on join tokens, node roles, and the cluster's CA."""
 
     async def join_token(
         self, role: NodeRole, *, is_rotated: bool = False, life_s: int | None = None
     ) -> GetJoinTokenResponse:
-        """The token for machines that join as `role`. `is_rotated` replaces it, which makes the
-        previous one invalid. The new one and its successors are valid for `life_s` seconds (0:
-        without an end)."""
+        """Get or rotate the join token for a role.
+
+        Args:
+            role: The role that the token grants to joining machines.
+            rotate: Replace the token, which invalidates the previous token.
+            lifetime_s: With `rotate`, how long the new token and later tokens are valid. 0 means
+                that they never expire. Defaults to the current lifetime.
+
+        Returns:
+            The token, its expiration time, and the managers' addresses.
+
+        Raises:
+            InvalidArgument: The lifetime is too short, or is changed without `rotate`.
+            PermissionDenied: The caller is not an admin.
+        """
         request = GetJoinTokenRequest(role=role, is_rotated=is_rotated, life_s=life_s)
         return await self._caller.call(
             "GetJoinToken", request, GetJoinTokenResponse, service=SERVICE
         )
 
     async def set_role(self, ref: str, role: NodeRole) -> Node:
-        """Promote a node to manager, or demote it to worker; its tasks keep running. A new manager
-        is ready when `managers` lists it. Raises NotFound, and Refused if the remaining managers
-        that can be reached are no majority."""
+        """Promote a node to manager or demote it to worker. Its tasks keep running.
+
+        A promoted node is ready once `Cluster.managers` lists it.
+
+        Args:
+            ref: Name, ID, or unique ID prefix of the node.
+            role: The new role.
+
+        Returns:
+            The updated node.
+
+        Raises:
+            NotFound: The node does not exist.
+            Refused: The remaining reachable managers would not form a majority.
+            PermissionDenied: The caller is not an admin.
+        """
         request = SetNodeRoleRequest(ref=ref, role=role)
         return await self._caller.call("SetNodeRole", request, Node, service=SERVICE)
 
     async def authority(self) -> AuthorityView:
-        """The cluster's certificate authority."""
+        """Get the cluster's certificate authority.
+
+        Returns:
+            The CA, including the progress of any root rotation.
+
+        Raises:
+            PermissionDenied: The caller is not an admin.
+        """
         return await self._caller.call(
             "GetAuthority", GetAuthorityRequest(), AuthorityView, service=SERVICE
         )
 
     async def rotate_root(self, *, is_forced: bool = False) -> AuthorityView:
-        """Start replacing the root certificate; `authority` shows the progress. While a replacement
-        is under way, this changes nothing. With `is_forced`, the one under way ends without the
-        nodes that are down, which must join again. Raises Refused if there is none, or if other
-        nodes need a new certificate as well."""
+        """Start rotating the root CA certificate, unless a rotation is already in progress.
+
+        Args:
+            force: Instead, finish the rotation in progress without waiting for nodes that are down.
+                Those nodes must rejoin the cluster.
+
+        Returns:
+            The CA. Call `authority` to follow the progress.
+
+        Raises:
+            Refused: `force` is set, but no rotation is in progress or nodes that are up still need
+                a new certificate.
+            PermissionDenied: The caller is not an admin.
+        """
         request = RotateRootRequest(is_forced=is_forced)
         return await self._caller.call("RotateRoot", request, AuthorityView, service=SERVICE)

@@ -1,7 +1,7 @@
-"""Nodes, services, tasks and networks.
+"""Operations on nodes, services, tasks and networks.
 
-`ref` is an id, a unique prefix of one, or a name. Reads see every write that was acknowledged
-before them; with `is_stale` they return what the called manager has.
+A `ref` is a name, an ID, or a unique ID prefix. Reads are linearizable: they see every write that
+was acknowledged earlier. With `allow_stale`, they return the connected manager's local state.
 """
 
 from __future__ import annotations
@@ -62,14 +62,17 @@ from skep.domain.spec.service import (
 if TYPE_CHECKING:
     from skep.explain.services import Scene, Story
 
-# Two concurrent edits of a service need two attempts. The limit ends a race with a busy program.
+# Two concurrent edits need two attempts. The limit bounds a race with a client that writes
+# constantly.
 CHANGE_ATTEMPTS = 10
-# A big cluster's tasks don't fit into one message. A leader that encodes one does nothing else.
+# The tasks of a large cluster do not fit in one message, and encoding a message blocks the leader.
 TASKS_AT_ONCE = 1000
 
 
 def scaling(replicas: int) -> Callable[[ServiceSpec], ServiceSpec]:
-    """An edit that sets the number of replicas. It raises InvalidArgument for a global service."""
+    """Return an edit that sets the replica count, or raises InvalidArgument for a global
+    service.
+    """
 
     def edit(spec: ServiceSpec) -> ServiceSpec:
         if error := scaling_error(spec):
@@ -80,29 +83,72 @@ def scaling(replicas: int) -> Callable[[ServiceSpec], ServiceSpec]:
 
 
 def restarting(spec: ServiceSpec) -> ServiceSpec:
-    """An edit that changes nothing but makes all tasks be replaced."""
+    """Return a copy of the spec that forces all tasks to be replaced."""
     return replace(spec, task=replace(spec.task, force_update=spec.task.force_update + 1))
 
 
 class Nodes(Part):
-    """The machines of the cluster."""
+    """Operations on the cluster's nodes."""
 
     async def get(self, ref: str, *, is_stale: bool = False) -> Node:
-        """One node. Raises NotFound."""
+        """Get a node.
+
+        Args:
+            ref: Name, ID, or unique ID prefix of the node.
+            allow_stale: Read from the connected manager's local state, which may be out of date.
+                This works without a leader.
+
+        Returns:
+            The node.
+
+        Raises:
+            NotFound: The node does not exist.
+        """
         return await self._get("GetNode", ref, Node, is_stale=is_stale)
 
     async def list(self, *, is_stale: bool = False) -> tuple[Node, ...]:
-        """All nodes, by name."""
+        """List nodes.
+
+        Args:
+            allow_stale: Read from the connected manager's local state, which may be out of date.
+                This works without a leader.
+
+        Returns:
+            The nodes, sorted by name.
+
+        Raises:
+            Unavailable: No manager could serve the request before the deadline.
+        """
         return (await self.snapshot(is_stale=is_stale)).nodes
 
     async def engines(self) -> frozenset[str]:
-        """The engines that the nodes have, such as "docker"."""
+        """List the engines that are available in the cluster.
+
+        Returns:
+            The name of each engine that at least one node has, such as "docker".
+
+        Raises:
+            Unavailable: No manager could serve the request before the deadline.
+        """
         return frozenset(name for node in await self.list() for name in node.description.engines)
 
     async def snapshot(
         self, *, is_stale: bool = False, deadline_s: float | None = None
     ) -> ListNodesResponse:
-        """All nodes with the leader's id and the version they were read at."""
+        """List nodes together with the version at which they were read.
+
+        Args:
+            allow_stale: Read from the connected manager's local state, which may be out of date.
+                This works without a leader.
+            deadline_s: Deadline for this call, including retries. Defaults to the client's
+                deadline.
+
+        Returns:
+            The nodes, the leader's ID, and a version to pass to `Cluster.watch`.
+
+        Raises:
+            Unavailable: No manager could serve the request before the deadline.
+        """
         request = ListNodesRequest(is_stale=is_stale)
         return await self._caller.call(
             "ListNodes", request, ListNodesResponse, deadline_s=deadline_s
@@ -118,9 +164,31 @@ class Nodes(Part):
         job_deadline_s: float | None = None,
         version: int | None = None,
     ) -> Node:
-        """Change labels or availability; None leaves them as they are. Running jobs may take
-        `job_deadline_s` to end on a drained node, by default an hour. With the `version` that was
-        read, raises Conflict if the node was changed since. Raises NotFound, Refused."""
+        """Update a node's availability or labels.
+
+        Args:
+            ref: Name, ID, or unique ID prefix of the node.
+            availability: The new availability. By default, it is unchanged.
+            labels_set: Labels to add or overwrite.
+            labels_removed: Keys of labels to remove.
+            job_deadline_s: How long running jobs may take to finish on a drained node. Defaults to
+                one hour.
+            version: If set, apply the change only if the node is still at this version.
+
+        Returns:
+            The updated node.
+
+        Raises:
+            NotFound: The node does not exist.
+            InvalidArgument: A label is invalid, or `job_deadline_s` is negative or the node is not
+                drained.
+            Conflict: The node has changed since `version`.
+            PermissionDenied: The caller is not an admin.
+
+        Example:
+            await cluster.nodes.update("node-2", availability=Availability.DRAIN)
+            await cluster.wait_drained(["node-2"], timeout_s=300)
+        """
         request = UpdateNodeRequest(
             request_id=self._caller.ids.new_id(),
             ref=ref,
@@ -133,36 +201,64 @@ class Nodes(Part):
         return await self._caller.call("UpdateNode", request, Node)
 
     async def upgrade(self, ref: str, release: str, package: bytes) -> None:
-        """Install a Debian package of Skep on a node and restart its processes; tasks keep running.
-        It is done when the node's description and its manager report `release`. Raises NotFound,
-        Refused, and usually OutcomeUnknown, since the agent restarts before it can answer."""
+        """Install a Skep package on a node and restart its daemons. Tasks keep running.
+
+        The upgrade is complete when the node's description, and its manager if it has one, report
+        `release`.
+
+        Args:
+            ref: Name, ID, or unique ID prefix of the node.
+            release: The Skep version in the package.
+            package: Contents of the Debian package.
+
+        Raises:
+            NotFound: The node does not exist.
+            Refused: The node is not connected or rejected the package.
+            OutcomeUnknown: The connection was lost. This is normal, because the agent usually
+                restarts before it can respond.
+            PermissionDenied: The caller is not an admin.
+        """
         await execution.upgrade(self._caller, ref, release, package)
 
     async def remove(self, ref: str, *, is_forced: bool = False) -> RemoveResponse:
-        """Remove a node that is down, and refuse it from now on; `is_forced` removes any node.
-        Raises NotFound, Refused."""
+        """Remove a worker node that is down, and revoke its certificates.
+
+        Args:
+            ref: Name, ID, or unique ID prefix of the node.
+            force: Remove the node even if it is not down, or if volumes or images would be lost.
+
+        Returns:
+            The ID and name of the removed node.
+
+        Raises:
+            NotFound: The node does not exist.
+            Refused: The node is a manager or may still run a task that must never run twice, or the
+                removal requires `force`.
+            PermissionDenied: The caller is not an admin.
+        """
         request = RemoveNodeRequest(
             request_id=self._caller.ids.new_id(), ref=ref, is_forced=is_forced
         )
         return await self._caller.call("RemoveNode", request, RemoveResponse)
 
     async def accept_duplicate(self, ref: str, duplicate: str = "", *, force: bool = False) -> Node:
-        """Make a duplicate the node, and lock out the machine that has been the node.
+        """Accept a duplicate machine as the node, and lock out the original machine.
 
-        The node's tasks then start on the duplicate, with the data that it has.
+        The node's tasks then start on the duplicate, using the duplicate's data.
 
         Args:
             ref: Name or ID of the node, which must be down.
             duplicate: Address or ID prefix of the duplicate. Optional if there is only one.
-            force: Accept it even if the node stores shared volumes.
+            force: Accept the duplicate even if the node stores shared volumes.
 
         Returns:
             The node. It becomes ready when the duplicate's agent next connects.
 
         Raises:
             NotFound: The node or the duplicate does not exist.
-            Refused: The node is not down, a task that must never run twice may still run there,
-                the node stores shared volumes, or several duplicates match.
+            Refused: The node is not down, may still run a task that must never run twice, or stores
+                shared volumes; or several duplicates match.
+            PermissionDenied: The caller is not an admin.
         """
         request = AcceptDuplicateRequest(
             request_id=self._caller.ids.new_id(), ref=ref, duplicate=duplicate, force=force
@@ -170,15 +266,19 @@ class Nodes(Part):
         return await self._caller.call("AcceptDuplicate", request, Node)
 
     async def dismiss_duplicate(self, ref: str, duplicate: str = "") -> Node:
-        """Delete the record of a duplicate. One that is still running is detected again.
+        """Delete the record of a duplicate. A duplicate that is still running is detected again.
 
         Args:
-            ref: Name or ID of the node.
+            ref: Name, ID, or unique ID prefix of the node.
             duplicate: Address or ID prefix of the duplicate. Optional if there is only one.
+
+        Returns:
+            The updated node.
 
         Raises:
             NotFound: The node or the duplicate does not exist.
             Refused: Several duplicates match.
+            PermissionDenied: The caller is not an admin.
         """
         request = DismissDuplicateRequest(
             request_id=self._caller.ids.new_id(), ref=ref, duplicate=duplicate
@@ -187,33 +287,97 @@ class Nodes(Part):
 
 
 class Services(Part):
-    """Services: specs that the cluster keeps running."""
+    """Operations on services."""
 
     async def get(
         self, ref: str, *, is_stale: bool = False, deadline_s: float | None = None
     ) -> ServiceView:
-        """One service with its progress. Raises NotFound."""
+        """Get a service and its status.
+
+        Args:
+            ref: Name, ID, or unique ID prefix of the service.
+            allow_stale: Read from the connected manager's local state, which may be out of date.
+                This works without a leader.
+            deadline_s: Deadline for this call, including retries. Defaults to the client's
+                deadline.
+
+        Returns:
+            The service with its phase, task counts and problems.
+
+        Raises:
+            NotFound: The service does not exist.
+        """
         request = GetRequest(ref=ref, is_stale=is_stale)
         return await self._caller.call("GetService", request, ServiceView, deadline_s=deadline_s)
 
     async def list(
         self, *, stack: str | None = None, is_stale: bool = False, deadline_s: float | None = None
     ) -> tuple[ServiceView, ...]:
-        """Services by name, all or those of one stack."""
+        """List services and their status.
+
+        Args:
+            stack: If set, list only the services of this stack.
+            allow_stale: Read from the connected manager's local state, which may be out of date.
+                This works without a leader.
+            deadline_s: Deadline for this call, including retries. Defaults to the client's
+                deadline.
+
+        Returns:
+            The services, sorted by name.
+
+        Raises:
+            NotFound: The stack does not exist.
+
+        Example:
+            for view in await cluster.services.list(stack="shop"):
+                print(view.service.name, view.running, view.desired)
+        """
         request = ListServicesRequest(stack=stack, is_stale=is_stale)
         return (await self._snapshot(request, deadline_s)).services
 
     async def snapshot(
         self, *, stack: str | None = None, is_stale: bool = False
     ) -> ListServicesResponse:
-        """Services with the version that they were read at, from which a watch can start."""
+        """List services together with the version at which they were read.
+
+        Args:
+            stack: If set, list only the services of this stack.
+            allow_stale: Read from the connected manager's local state, which may be out of date.
+                This works without a leader.
+
+        Returns:
+            The services, and a version to pass to `Cluster.watch`.
+
+        Raises:
+            NotFound: The stack does not exist.
+        """
         return await self._snapshot(ListServicesRequest(stack=stack, is_stale=is_stale), None)
 
     async def create(
         self, spec: ServiceSpec, *, resolve_image: ResolveImage = ResolveImage.CHANGED
     ) -> Service:
-        """Create a service. Its `image_problem` says why its image's digest couldn't be resolved,
-        which takes up to 2.5 s. Raises InvalidArgument, AlreadyExists (name or published port)."""
+        """Create a service, without waiting for its tasks to start.
+
+        Args:
+            spec: The service's spec.
+            resolve_image: When to resolve image tags to digests by querying the registry. This can
+                take up to 2.5 seconds.
+
+        Returns:
+            The new service. If the image could not be resolved, `image_problem` has the reason.
+
+        Raises:
+            InvalidArgument: The spec is invalid or references a missing config or secret.
+            AlreadyExists: The name or a published port is already in use.
+            Refused: The spec uses a missing network, or a volume or image that is unusable.
+            PermissionDenied: The caller is not allowed to make this change, or it would exceed the
+                caller's quota.
+
+        Example:
+            task = TaskSpec(run=RunSpec(image="nginx"), engine="docker")
+            service = await cluster.services.create(ServiceSpec(name="web", task=task))
+            await cluster.wait_converged([service.id], timeout_s=60)
+        """
         request = CreateServiceRequest(
             request_id=self._caller.ids.new_id(), spec=spec, resolve_image=resolve_image
         )
@@ -230,12 +394,34 @@ class Services(Part):
         env: Mapping[str, str] | None = None,
         networks: Sequence[str] = (),
     ) -> Service:
-        """Create a service from its most common settings: containers of an `image`, or else the
-        nodes' own program `command`. `ports` maps published ports to the tasks' own: {8080: 80}.
-        Returns at once; `Cluster.wait_converged` waits until it runs. Raises as `create`."""
+        """Create a service from the most common settings, without waiting for its tasks to start.
+
+        Args:
+            name: Name of the service.
+            image: Container image. If empty, `command` runs as a process directly on the node.
+            command: The command and its arguments.
+            replicas: Number of tasks.
+            ports: Maps each published port to a target port, such as `{8080: 80}`.
+            env: Environment variables.
+            networks: Names of the networks to attach the tasks to.
+
+        Returns:
+            The new service.
+
+        Raises:
+            InvalidArgument: A setting is invalid.
+            AlreadyExists: The name or a published port is already in use.
+            Refused: A network does not exist, or the image is missing from the built-in registry.
+            PermissionDenied: The caller is not allowed to make this change, or it would exceed the
+                caller's quota.
+
+        Example:
+            service = await cluster.services.run("web", image="nginx", ports={8080: 80})
+            await cluster.wait_converged([service.id], timeout_s=60)
+        """
         run = RunSpec(image=image, command=tuple(command), env=pairs(env or {}))
-        uses = tuple(NetworkUse(network=each) for each in networks)
-        task = TaskSpec(run=run, engine=DOCKER if image else PROCESS, networks=uses)
+        attachments = tuple(NetworkUse(network=network) for network in networks)
+        task = TaskSpec(run=run, engine=DOCKER if image else PROCESS, networks=attachments)
         published = tuple(
             Port(target=target, published=port) for port, target in (ports or {}).items()
         )
@@ -251,8 +437,27 @@ class Services(Part):
         version: int | None = None,
         resolve_image: ResolveImage = ResolveImage.CHANGED,
     ) -> Service:
-        """Replace the spec; the name can't change. With the `version` that was read, raises
-        Conflict if the service was changed since. Raises NotFound, InvalidArgument."""
+        """Replace a service's spec, without waiting for the rollout.
+
+        Args:
+            ref: Name, ID, or unique ID prefix of the service.
+            spec: The new spec. The name and the mode cannot change.
+            version: If set, apply the change only if the service is still at this version.
+            resolve_image: When to resolve image tags to digests by querying the registry.
+
+        Returns:
+            The updated service.
+
+        Raises:
+            NotFound: The service does not exist.
+            InvalidArgument: The spec is invalid or changes the name.
+            AlreadyExists: A published port is already in use.
+            Conflict: The service has changed since `version`.
+            Refused: The service is being removed, or the spec changes the mode or uses a missing
+                network or an unusable volume or image.
+            PermissionDenied: The caller is not allowed to make this change, or it would exceed the
+                caller's quota.
+        """
         request = UpdateServiceRequest(
             request_id=self._caller.ids.new_id(),
             ref=ref,
@@ -269,16 +474,40 @@ class Services(Part):
         *,
         resolve_image: ResolveImage = ResolveImage.CHANGED,
     ) -> Service:
-        """Read, `edit` and write back; again from the start when another client was faster. `edit`
-        may be a coroutine function. An edit that changes nothing writes nothing, unless the image
-        is `ALWAYS` to be resolved, or the service's update is paused and thereby continues. Raises
-        NotFound, InvalidArgument, and Conflict if others were faster every time."""
-        is_asked = resolve_image is ResolveImage.ALWAYS
+        """Read, edit and write back a service's spec, retrying on conflicts.
+
+        If the spec is unchanged, nothing is written unless `resolve_image` is `ALWAYS` or the
+        service's update is paused. In the latter case, the update resumes.
+
+        Args:
+            ref: Name, ID, or unique ID prefix of the service.
+            edit: Receives the current spec and returns the new spec. It can be a coroutine
+                function, and is called again on each retry.
+            resolve_image: When to resolve image tags to digests by querying the registry.
+
+        Returns:
+            The updated service.
+
+        Raises:
+            NotFound: The service does not exist.
+            InvalidArgument: The new spec is invalid or changes the name.
+            AlreadyExists: A published port is already in use.
+            Conflict: Every attempt conflicted with a concurrent change.
+            Refused: The service is being removed, or the spec changes the mode or uses a missing
+                network or an unusable volume or image.
+            PermissionDenied: The caller is not allowed to make this change, or it would exceed the
+                caller's quota.
+
+        Example:
+            service = await cluster.services.change("web", lambda spec: replace(spec, replicas=3))
+            await cluster.wait_converged({service.id: service.revision}, timeout_s=120)
+        """
+        must_resolve = resolve_image is ResolveImage.ALWAYS
         for attempt in range(1, CHANGE_ATTEMPTS + 1):
             service = (await self.get(ref)).service
             edited = edit(service.spec)
             spec = edited if isinstance(edited, ServiceSpec) else await edited
-            if spec == service.spec and not is_asked and not is_paused(service):
+            if spec == service.spec and not must_resolve and not is_paused(service):
                 return service
             try:
                 return await self.update(
@@ -287,49 +516,149 @@ class Services(Part):
             except Conflict:
                 if attempt == CHANGE_ATTEMPTS:
                     raise
-        raise AssertionError("the loop returns or raises")
+        raise AssertionError("unreachable")
 
     async def scale(self, ref: str, replicas: int) -> Service:
-        """Set the number of replicas; running tasks stay. Raises as `change`, and InvalidArgument
-        for a global service."""
+        """Set a service's replica count without restarting its running tasks.
+
+        Args:
+            ref: Name, ID, or unique ID prefix of the service.
+            replicas: The new number of replicas.
+
+        Returns:
+            The updated service.
+
+        Raises:
+            NotFound: The service does not exist.
+            InvalidArgument: The count is invalid, or the service is global.
+            Conflict: Every attempt conflicted with a concurrent change.
+            Refused: The service is being removed.
+            PermissionDenied: The caller is not allowed to make this change, or it would exceed the
+                caller's quota.
+
+        Example:
+            await cluster.services.scale("web", 5)
+        """
         return await self.change(ref, scaling(replicas))
 
     async def restart(self, ref: str) -> Service:
-        """Replace all its tasks, as an update does. Raises as `change`."""
+        """Start a rolling restart of a service, following its update policy.
+
+        Args:
+            ref: Name, ID, or unique ID prefix of the service.
+
+        Returns:
+            The updated service.
+
+        Raises:
+            NotFound: The service does not exist.
+            Conflict: Every attempt conflicted with a concurrent change.
+            Refused: The service is being removed.
+        """
         return await self.change(ref, restarting)
 
     async def rollback(
         self, ref: str, *, revision: int | None = None, version: int | None = None
     ) -> Service:
-        """Return to the spec of an earlier revision, by default the one before the last update. It
-        is monitored like an update. Raises NotFound, Refused when there is no earlier revision, and
-        Conflict if the service was changed since `version`."""
+        """Start rolling a service back to an earlier revision.
+
+        The rollback is monitored like an update.
+
+        Args:
+            ref: Name, ID, or unique ID prefix of the service.
+            revision: Revision number. Defaults to the revision before the last update.
+            version: If set, apply the change only if the service is still at this version.
+
+        Returns:
+            The updated service, which has a new revision number.
+
+        Raises:
+            NotFound: The service does not exist, or the revision is not retained.
+            Refused: There is no earlier revision, its spec is identical to the current spec or
+                references objects that no longer exist, or the service is being removed.
+            AlreadyExists: A published port of that revision is now in use.
+            Conflict: The service has changed since `version`.
+
+        Example:
+            service = await cluster.services.rollback("web")
+            await cluster.wait_converged({service.id: service.revision}, timeout_s=120)
+        """
         request = RollbackServiceRequest(
             request_id=self._caller.ids.new_id(), ref=ref, revision=revision, version=version
         )
         return await self._caller.call("RollbackService", request, Service)
 
     async def history(self, ref: str, *, is_stale: bool = False) -> tuple[Revision, ...]:
-        """The service's revisions that are kept, newest first. Raises NotFound."""
+        """List a service's revisions.
+
+        Args:
+            ref: Name, ID, or unique ID prefix of the service.
+            allow_stale: Read from the connected manager's local state, which may be out of date.
+                This works without a leader.
+
+        Returns:
+            The retained revisions, newest first.
+
+        Raises:
+            NotFound: The service does not exist.
+        """
         request = ListRevisionsRequest(service=ref, is_stale=is_stale)
         return (await self._caller.call("ListRevisions", request, ListRevisionsResponse)).revisions
 
     async def why(self, ref: str, *, at: str = "") -> Story:
-        """Explain why a service, or that of a task, isn't as specified, and what to do. `at` is
-        what the advice's commands need to reach this cluster. Raises NotFound."""
+        """Diagnose why a service has not converged, like `skep service why`.
+
+        Args:
+            ref: Name or ID of the service, or of one of its tasks.
+            cli_flags: Text to append to each suggested `skep` command, such as " --context test".
+
+        Returns:
+            A summary, and findings with suggested fixes.
+
+        Raises:
+            NotFound: No service or task matches `ref`.
+
+        Example:
+            diagnosis = await cluster.services.why("web")
+            for finding in diagnosis.findings:
+                print(finding.about, finding.what, finding.advice)
+        """
         from skep.explain.jobs import explain_any
 
         return explain_any(await self.scene(ref, at=at))
 
     async def scene(self, ref: str, *, at: str = "") -> Scene:
-        """All the objects from which `why` explains a service. Raises NotFound."""
-        # It is built on this module, and few calls need it.
+        """Fetch the objects that `why` uses to diagnose a service.
+
+        Args:
+            ref: Name or ID of the service, or of one of its tasks.
+            cli_flags: Text to append to each suggested `skep` command, such as " --context test".
+
+        Returns:
+            The service with its tasks and revisions, and the cluster's nodes.
+
+        Raises:
+            NotFound: No service or task matches `ref`.
+        """
+        # Imported lazily: it depends on this module, and few calls need it.
         from skep.client import explanations
 
         return await explanations.scene(self._caller, ref, at)
 
     async def remove(self, ref: str) -> RemoveResponse:
-        """Stop the service's tasks and remove it. Raises NotFound."""
+        """Start removing a service. It is deleted once its tasks have stopped.
+
+        Use `Cluster.wait_removed` to wait for the removal.
+
+        Args:
+            ref: Name, ID, or unique ID prefix of the service.
+
+        Returns:
+            The ID and name of the service.
+
+        Raises:
+            NotFound: The service does not exist.
+        """
         return await self._remove("RemoveService", ref)
 
     async def _snapshot(
@@ -341,10 +670,22 @@ class Services(Part):
 
 
 class Tasks(Part):
-    """Tasks: attempts to run one slot of a service."""
+    """Operations on tasks. A task is one attempt to run a slot of a service."""
 
     async def get(self, ref: str, *, is_stale: bool = False) -> Task:
-        """One task. Raises NotFound."""
+        """Get a task.
+
+        Args:
+            ref: Name, ID, or unique ID prefix of the task.
+            allow_stale: Read from the connected manager's local state, which may be out of date.
+                This works without a leader.
+
+        Returns:
+            The task.
+
+        Raises:
+            NotFound: The task does not exist.
+        """
         return await self._get("GetTask", ref, Task, is_stale=is_stale)
 
     async def list(
@@ -356,8 +697,22 @@ class Tasks(Part):
         is_all: bool = False,
         is_stale: bool = False,
     ) -> tuple[Task, ...]:
-        """Tasks by service name and slot, newest first; `is_all` includes those that have ended.
-        Raises NotFound for an unknown service, node or stack."""
+        """List tasks.
+
+        Args:
+            service: If set, list only the tasks of this service.
+            node: If set, list only the tasks on this node.
+            stack: If set, list only the tasks of this stack.
+            all: Include tasks that have terminated.
+            allow_stale: Read from the connected manager's local state, which may be out of date.
+                This works without a leader.
+
+        Returns:
+            The tasks, sorted by service name and slot, and then from newest to oldest.
+
+        Raises:
+            NotFound: The service, node or stack does not exist.
+        """
         request = ListTasksRequest(
             service=service,
             node=node,
@@ -366,7 +721,8 @@ class Tasks(Part):
             is_stale=is_stale,
             page_size=TASKS_AT_ONCE,
         )
-        # By id: a manager of an earlier release answers the second page with all tasks.
+        # Deduplicate by ID: an older manager returns all tasks in response to the second page
+        # request.
         tasks: dict[str, Task] = {}
         while True:
             page = await self._caller.call("ListTasks", request, ListTasksResponse)
@@ -376,59 +732,186 @@ class Tasks(Part):
             request = replace(request, page_token=page.next_page_token)
 
     async def remove(self, ref: str) -> RemoveResponse:
-        """Stop one task; its service replaces it. Raises NotFound."""
+        """Stop a task. Its service then replaces it.
+
+        Args:
+            ref: Name, ID, or unique ID prefix of the task.
+
+        Returns:
+            The ID and name of the task.
+
+        Raises:
+            NotFound: The task does not exist.
+        """
         return await self._remove("RemoveTask", ref)
 
     async def restart(self, ref: str) -> Task:
-        """Replace one task. If it serves, it continues until its successor is ready to start.
-        Returns the successor, or the task itself if it was stopped at once. Raises NotFound."""
+        """Replace a task. A running task keeps serving until its replacement is ready to start.
+
+        Args:
+            ref: Name, ID, or unique ID prefix of the task.
+
+        Returns:
+            The replacement, or the task itself if it was stopped immediately.
+
+        Raises:
+            NotFound: The task does not exist.
+        """
         request = RestartTaskRequest(request_id=self._caller.ids.new_id(), ref=ref)
         return await self._caller.call("RestartTask", request, Task)
 
     async def start_exec(self, ref: str, spec: ExecSpec) -> Execution:
-        """Start a program inside a running task on any node, for exchanging input and output. Close
-        it at the end. Raises NotFound, Refused (the task doesn't run, the program can't be started)
-        and Unavailable when nothing was done."""
+        """Start an interactive command in a running task.
+
+        Args:
+            ref: Name, ID, or unique ID prefix of the task.
+            spec: The command and its options.
+
+        Returns:
+            A handle for sending input and receiving output. The caller must close it.
+
+        Raises:
+            NotFound: The task does not exist.
+            InvalidArgument: The command is empty or invalid.
+            Refused: The task is not running, or the command could not be started.
+            Unavailable: The task's node could not be reached. The command was not started.
+        """
         return await execution.execute(self._caller, ref, spec)
 
     async def exec(self, ref: str, spec: ExecSpec) -> ExecResult:
-        """Run a program without input inside a running task, and wait for its end. Raises as
-        `start_exec`, and OutcomeUnknown when the connection is lost."""
+        """Run a command in a running task, without stdin, and wait for it to exit.
+
+        Args:
+            ref: Name, ID, or unique ID prefix of the task.
+            spec: The command and its options.
+
+        Returns:
+            The exit code, stdout and stderr. A nonzero exit code does not raise an error.
+
+        Raises:
+            NotFound: The task does not exist.
+            InvalidArgument: The command is empty or invalid.
+            Refused: The task is not running, or the command could not be started.
+            Unavailable: The task's node could not be reached. The command was not started.
+            OutcomeUnknown: The connection was lost while the command was running.
+
+        Example:
+            result = await cluster.tasks.exec("web.1", ExecSpec(argv=("nginx", "-t")))
+            print(result.exit_code, result.stderr.decode())
+        """
         return await execution.run(self._caller, ref, spec)
 
 
 class Networks(Part):
-    """Networks, which connect tasks and isolate them."""
+    """Operations on networks, which connect and isolate tasks."""
 
     async def get(self, ref: str, *, is_stale: bool = False) -> NetworkView:
-        """One network, with its services and tasks. Raises NotFound."""
+        """Get a network.
+
+        Args:
+            ref: Name, ID, or unique ID prefix of the network.
+            allow_stale: Read from the connected manager's local state, which may be out of date.
+                This works without a leader.
+
+        Returns:
+            The network with its services and tasks.
+
+        Raises:
+            NotFound: The network does not exist.
+        """
         return await self._get("GetNetwork", ref, NetworkView, is_stale=is_stale)
 
     async def list(
         self, *, stack: str | None = None, is_stale: bool = False
     ) -> tuple[NetworkView, ...]:
-        """All networks, or those of one stack, by name. Raises NotFound for an unknown stack."""
+        """List networks.
+
+        Args:
+            stack: If set, list only the networks of this stack.
+            allow_stale: Read from the connected manager's local state, which may be out of date.
+                This works without a leader.
+
+        Returns:
+            The networks, sorted by name.
+
+        Raises:
+            NotFound: The stack does not exist.
+        """
         request = ListNetworksRequest(stack=stack, is_stale=is_stale)
         return (await self._caller.call("ListNetworks", request, ListNetworksResponse)).networks
 
     async def create(self, spec: NetworkSpec) -> Network:
-        """Create a network. Raises AlreadyExists, InvalidArgument."""
+        """Create a network.
+
+        Args:
+            spec: The network's spec.
+
+        Returns:
+            The new network.
+
+        Raises:
+            InvalidArgument: The spec is invalid.
+            AlreadyExists: The name is already in use.
+            Refused: The subnet contains a node's address, or the network is encrypted and no node
+                supports encryption.
+            PermissionDenied: The caller is not allowed to make this change, or it would exceed the
+                caller's quota.
+        """
         request = CreateNetworkRequest(request_id=self._caller.ids.new_id(), spec=spec)
         return await self._caller.call("CreateNetwork", request, Network)
 
     async def update(self, ref: str, *, subnets_added: Sequence[str]) -> Network:
-        """Give a network further subnets. Raises NotFound, InvalidArgument, Refused."""
+        """Add subnets to a network.
+
+        Args:
+            ref: Name, ID, or unique ID prefix of the network.
+            subnets_added: The subnets, in CIDR notation.
+
+        Returns:
+            The updated network.
+
+        Raises:
+            NotFound: The network does not exist.
+            InvalidArgument: A subnet is invalid.
+            Refused: A subnet overlaps with addresses in use, the network has too many subnets, is
+                the ingress network or is being removed, or a node runs an older version.
+            PermissionDenied: The caller is not allowed to make this change, or it would exceed the
+                caller's quota.
+        """
         request = UpdateNetworkRequest(
             request_id=self._caller.ids.new_id(), ref=ref, subnets_added=tuple(subnets_added)
         )
         return await self._caller.call("UpdateNetwork", request, Network)
 
     async def remove(self, ref: str) -> RemoveResponse:
-        """Remove a network that no service uses. Raises NotFound, Refused."""
+        """Remove a network.
+
+        Args:
+            ref: Name, ID, or unique ID prefix of the network.
+
+        Returns:
+            The ID and name of the network.
+
+        Raises:
+            NotFound: The network does not exist.
+            Refused: A service uses the network, or it is the ingress network.
+        """
         return await self._remove("RemoveNetwork", ref)
 
     async def diagnose(self, name: str = "", from_task: str = "") -> DiagnoseNetworkResponse:
-        """The state of the network at every node's netproxy; or, with both arguments, what `name`
-        resolves to for the task `from_task`. Raises NotFound for an unknown task."""
+        """Report the network state of each node, or resolve a name as a task would.
+
+        Args:
+            name: The name to resolve. Requires `from_task`.
+            from_task: Name or ID of the task to resolve the name for. Requires `name`.
+
+        Returns:
+            The report from each node's netproxy or, with both arguments, how the name resolves.
+
+        Raises:
+            NotFound: The task does not exist.
+            InvalidArgument: Only one of the two arguments is set.
+            Refused: The task is not assigned to a node, or has terminated.
+        """
         request = DiagnoseNetworkRequest(name=name, from_task=from_task)
         return await self._caller.call("DiagnoseNetwork", request, DiagnoseNetworkResponse)

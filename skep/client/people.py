@@ -1,4 +1,4 @@
-"""Users of the cluster, and the audit log. Most calls are for admins only."""
+"""Users and the audit log. Most of these calls require the admin role."""
 
 from __future__ import annotations
 
@@ -27,18 +27,43 @@ SERVICE = "skep.v1.People"
 
 
 class People(Part):
-    """Users. Their private keys stay with the caller: managers get public keys (PEM, P-256)."""
+    """Operations on users. Managers receive only public keys (PEM, P-256), never private keys."""
 
     async def list(self, *, is_stale: bool = False) -> ListUsersResponse:
-        """All users, by name, and what deployers have of their quotas."""
+        """List users.
+
+        Args:
+            allow_stale: Read from the connected manager's local state, which may be out of date.
+                This works without a leader.
+
+        Returns:
+            The users, sorted by name, and the quota usage of each deployer.
+
+        Raises:
+            PermissionDenied: The caller is not an admin.
+        """
         request = ListUsersRequest(is_stale=is_stale)
         return await self._caller.call("ListUsers", request, ListUsersResponse, service=SERVICE)
 
     async def set_quota(
         self, name: str, quota: Quota, *, ports_added: str = "", ports_removed: str = ""
     ) -> User:
-        """Replace a user's quota, and change the ports that a deployer may publish by lists such as
-        "80,443,8000-8099". Raises NotFound, and InvalidArgument for an admin or invalid ports."""
+        """Replace a user's quota, and change the ports that the user may publish.
+
+        Args:
+            name: Name of the user.
+            quota: The new quota.
+            ports_added: Ports to allow, such as "80,443,8000-8099".
+            ports_removed: Ports to disallow, in the same format.
+
+        Returns:
+            The updated user.
+
+        Raises:
+            NotFound: The user does not exist.
+            InvalidArgument: The user is an admin, a limit is negative, or a port list is invalid.
+            PermissionDenied: The caller is not an admin.
+        """
         request = SetQuotaRequest(
             request_id=self._caller.ids.new_id(),
             ref=name,
@@ -57,9 +82,27 @@ class People(Part):
         stacks: tuple[str, ...] = (),
         images: tuple[str, ...] = (),
     ) -> UserCertificate:
-        """Create a user with a certificate for the key. `stacks` are patterns such as "shop-*" that
-        limit the user, `images` are patterns such as "shop/*" of those that the user may push; none
-        means no limit. Raises AlreadyExists, InvalidArgument."""
+        """Create a user and issue a certificate.
+
+        Args:
+            name: Name of the user.
+            role: The user's role.
+            public_key: The user's P-256 public key, in PEM format.
+            stacks: Patterns such as "shop-*" that restrict the user to matching stacks. By default,
+                there is no restriction.
+            images: Patterns such as "shop/*" that restrict which images the user may push. By
+                default, there is no restriction.
+
+        Returns:
+            The user's certificate.
+
+        Raises:
+            InvalidArgument: The name, the key or a pattern is invalid, or patterns are set for an
+                admin.
+            AlreadyExists: The name is already in use.
+            Refused: The cluster has no CA.
+            PermissionDenied: The caller is not an admin.
+        """
         request = CreateUserRequest(
             request_id=self._caller.ids.new_id(),
             name=name,
@@ -71,37 +114,103 @@ class People(Part):
         return await self._caller.call("CreateUser", request, UserCertificate, service=SERVICE)
 
     async def rotate(self, name: str, public_key: bytes) -> UserCertificate:
-        """Issue a new certificate and revoke all earlier ones. Raises NotFound."""
+        """Issue a new certificate for a user and revoke all earlier certificates.
+
+        Args:
+            name: Name of the user.
+            public_key: The user's new P-256 public key, in PEM format.
+
+        Returns:
+            The new certificate.
+
+        Raises:
+            NotFound: The user does not exist.
+            InvalidArgument: The key is invalid.
+            Refused: The user is the caller.
+            PermissionDenied: The caller is not an admin.
+        """
         request = RotateUserRequest(
             request_id=self._caller.ids.new_id(), ref=name, public_key=public_key
         )
         return await self._caller.call("RotateUser", request, UserCertificate, service=SERVICE)
 
     async def renew(self, public_key: bytes) -> UserCertificate:
-        """Issue another certificate to the caller; the present one stays valid until it expires."""
+        """Renew the caller's certificate. The current certificate stays valid until it expires.
+
+        Args:
+            public_key: The public key of the caller's current certificate, in PEM format.
+
+        Returns:
+            The new certificate.
+
+        Raises:
+            InvalidArgument: The key does not match the caller's certificate.
+            PermissionDenied: The caller is not a user.
+        """
         request = RenewUserRequest(request_id=self._caller.ids.new_id(), public_key=public_key)
         return await self._caller.call("RenewUser", request, UserCertificate, service=SERVICE)
 
     async def remove(self, name: str) -> RemoveResponse:
-        """Remove a user; this refuses new calls and ends open streams at once. Raises NotFound, and
-        Refused for the only admin."""
+        """Remove a user, which immediately rejects new calls and closes open streams.
+
+        Args:
+            name: Name of the user.
+
+        Returns:
+            The ID and name of the removed user.
+
+        Raises:
+            NotFound: The user does not exist.
+            Refused: The user is the only admin.
+            PermissionDenied: The caller is not an admin.
+        """
         return await self._remove("RemoveUser", name, service=SERVICE)
 
     async def rights(self, *, service: str = "", stack: str = "") -> Rights:
-        """The caller's rights to a service, or to the stack of a name. Raises NotFound."""
+        """Get the caller's permissions for a service or a stack.
+
+        Args:
+            service: Name or ID of the service.
+            stack: Name of the stack. Ignored if `service` is set.
+
+        Returns:
+            The operations that the caller is allowed to perform.
+
+        Raises:
+            NotFound: The service does not exist.
+        """
         request = GetRightsRequest(service=service, stack=stack)
         return await self._caller.call("GetRights", request, Rights, service=SERVICE)
 
     async def audit(
         self, *, after: int = 0, limit: int = 0, is_stale: bool = False
     ) -> ListAuditResponse:
-        """The audit log, oldest first: the newest `limit` entries (0: all) after version `after`.
-        Continue after the version of the answer."""
+        """Read the audit log.
+
+        Args:
+            after: Return only entries after this version. To continue reading, pass the version
+                from the previous response.
+            limit: Return only this many of the latest entries. 0 means no limit.
+            allow_stale: Read from the connected manager's local state, which may be out of date.
+                This works without a leader.
+
+        Returns:
+            The entries, oldest first, and the version at which they were read.
+
+        Raises:
+            PermissionDenied: The caller is not an admin.
+        """
         request = ListAuditRequest(after=after, limit=limit, is_stale=is_stale)
         return await self._caller.call("ListAudit", request, ListAuditResponse, service=SERVICE)
 
     async def page_link(self) -> PageLink:
-        """A link by which a browser logs in to the managers' web page as the caller, once and
-        soon."""
+        """Create a link that logs a browser in to the web UI as the caller.
+
+        Returns:
+            A short-lived link that can be used once.
+
+        Raises:
+            PermissionDenied: The caller has no cluster certificate.
+        """
         request = CreatePageLinkRequest()
         return await self._caller.call("CreatePageLink", request, PageLink, service=SERVICE)

@@ -1,11 +1,14 @@
-"""The cluster as a registry that an image engine pushes to: see `skep.rpc.registry`.
+"""Presents the cluster as a registry that a container engine can push to.
 
-async with cluster.images.push("shop/web") as push:
-    target = PushTarget(push)
-    endpoint = RegistryEndpoint(ids, target, password)
-    port = await endpoint.listen(sock)
-    ...  # the engine pushes 127.0.0.1:PORT/shop/web:1
-    image = target.pushed["1"].image
+See `skep.rpc.registry` for the HTTP endpoint.
+
+Example:
+    async with cluster.images.push("shop/web") as push:
+        target = PushTarget(push)
+        endpoint = RegistryEndpoint(ids, target, password)
+        port = await endpoint.listen(sock)
+        ...  # The engine pushes 127.0.0.1:PORT/shop/web:1.
+        image = target.pushed["1"].image
 """
 
 from __future__ import annotations
@@ -19,8 +22,11 @@ from skep.rpc.registry import RegistryError
 
 
 class PushTarget:
-    """Takes images of one name. `pushed` are the images by their tags; `error` is the one that has
-    ended the push, and `sent_bytes` what the cluster lacked."""
+    """A registry backend that forwards images with one name to the cluster.
+
+    `pushed` maps tags to the pushed images, `error` is the error that aborted the push, and
+    `sent_bytes` counts the bytes that were uploaded.
+    """
 
     def __init__(self, push: ImagePush) -> None:
         self._push = push
@@ -30,7 +36,7 @@ class PushTarget:
         self.sent_bytes = 0
 
     async def manifest(self, name: str, reference: str) -> bytes | None:
-        """See `skep.rpc.registry.Registry`. Engines ask before they push, and then push anyway."""
+        """Report that the manifest does not exist. Engines check first, but push regardless."""
         return None
 
     async def size(self, name: str, digest: str) -> int | None:
@@ -42,7 +48,7 @@ class PushTarget:
         return self._sizes.get(digest)
 
     async def read(self, name: str, digest: str, offset: int) -> AsyncIterator[bytes]:
-        raise RegistryError(404, "BLOB_UNKNOWN", "images can only be pushed here")
+        raise RegistryError(404, "BLOB_UNKNOWN", "this registry supports only pushes")
         yield b""
 
     async def write(self, name: str, upload: str, data: bytes) -> None:
@@ -71,6 +77,6 @@ class PushTarget:
         return pushed.digest
 
     def _refusal(self, error: ClientError) -> RegistryError:
-        """How the engine learns of an error. It would repeat everything after a 5xx."""
+        """Record an error and convert it to a 4xx response, because engines retry after a 5xx."""
         self.error = self.error or error
         return RegistryError(413 if isinstance(error, NoSpace) else 403, "DENIED", str(error))

@@ -1,4 +1,4 @@
-"""Reads the objects that changes are about."""
+"""Lists the objects that a watch reports on."""
 
 from __future__ import annotations
 
@@ -11,15 +11,15 @@ from skep.explain.changes import AnyRow
 
 
 async def read_all(cluster: Cluster) -> tuple[int, list[AnyRow]]:
-    """All objects that can be watched, and a version that they are at least as new as."""
+    """Return a version and all watchable objects, which are at least as recent as that version."""
     nodes = await cluster.nodes.snapshot()
-    known: list[AnyRow] = [*nodes.nodes, *await cluster.stacks.list()]
-    known += [view.service for view in await cluster.services.list()]
-    known += await cluster.tasks.list(is_all=True)
+    rows: list[AnyRow] = [*nodes.nodes, *await cluster.stacks.list()]
+    rows += [view.service for view in await cluster.services.list()]
+    rows += await cluster.tasks.list(is_all=True)
     with contextlib.suppress(Unsupported):
-        known += [view.network for view in await cluster.networks.list()]
+        rows += [view.network for view in await cluster.networks.list()]
     with contextlib.suppress(Unsupported):
-        known += [view.config for view in await cluster.configs.list()]
-        # The stream has secrets without their services.
-        known += [replace(view, services=()) for view in await cluster.secrets.list()]
-    return nodes.version, known
+        rows += [view.config for view in await cluster.configs.list()]
+        # Watch events carry secrets without their services.
+        rows += [replace(view, services=()) for view in await cluster.secrets.list()]
+    return nodes.version, rows

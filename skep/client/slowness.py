@@ -1,4 +1,4 @@
-"""Reads the history that shows why a service is slow."""
+"""Fetches the metrics that explain why a service is slow."""
 
 from __future__ import annotations
 
@@ -20,16 +20,18 @@ QUARTER_S, HOUR_S, DAY_S = 900, 3600, 86400
 async def findings_of(
     history: History, view: ServiceView, tasks: Iterable[Task], nodes: Iterable[Node]
 ) -> list[Observation]:
-    """Reads the findings about a service that runs; none if managers keep no history."""
+    """Return performance findings for a running service, or none if metrics are unavailable."""
     if not view.running:
         return []
     name = view.service.name
     live = [task for task in tasks if not task.is_terminal]
-    by_id = {node.id: node for node in nodes}
-    slots = {f"{name}.{t.slot_name}": by_id[t.node_id] for t in live if t.node_id in by_id}
+    nodes_by_id = {node.id: node for node in nodes}
+    slots = {
+        f"{name}.{t.slot_name}": nodes_by_id[t.node_id] for t in live if t.node_id in nodes_by_id
+    }
     with contextlib.suppress(ClientError):
         since_s, step_s = await _span(history, view)
-        past = Past(
+        metrics = Past(
             service=await history.get(HistoryOf.SERVICES, name, since_s=since_s, step_s=step_s),
             hosts=await history.get(HistoryOf.HOSTS, name, since_s=since_s, step_s=step_s),
             tasks=await history.get(HistoryOf.TASKS, *slots, since_s=60, step_s=5),
@@ -37,15 +39,15 @@ async def findings_of(
                 HistoryOf.NODES, *{node.name for node in slots.values()}, since_s=60, step_s=5
             ),
         )
-        return findings(name, past, slots)
+        return findings(name, metrics, slots)
     return []
 
 
 async def _span(history: History, view: ServiceView) -> tuple[int, int]:
-    """The time round the newest release: from how many seconds ago on, and in which steps."""
-    answer = await history.get(HistoryOf.SERVICES, view.service.name, since_s=DAY_S, step_s=900)
-    last = max((mark.at_s for mark in answer.marks if mark.what in RELEASES), default=0)
-    age_s = answer.first_s + DAY_S - last
+    """Return the `since_s` and `step_s` of a query that covers the service's latest update."""
+    response = await history.get(HistoryOf.SERVICES, view.service.name, since_s=DAY_S, step_s=900)
+    last_update_s = max((mark.at_s for mark in response.marks if mark.what in RELEASES), default=0)
+    age_s = response.first_s + DAY_S - last_update_s
     if age_s < QUARTER_S:
         return 2 * QUARTER_S, 10
     return (HOUR_S, 60) if age_s < HOUR_S // 2 else (DAY_S, QUARTER_S)

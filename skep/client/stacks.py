@@ -1,4 +1,4 @@
-"""Stacks: sets of services that are deployed, awaited and explained as one."""
+"""Operations on stacks, which are groups of services that are deployed together."""
 
 from __future__ import annotations
 
@@ -55,10 +55,10 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-# Fast enough to look immediate, slow enough to cost a manager nothing.
+# Short enough to feel immediate, long enough to put negligible load on a manager.
 POLL_INTERVAL_S = 0.2
 
-# How long previews live by default: over a weekend.
+# The default lifetime of a preview, long enough to last over a weekend.
 PREVIEW_S = 3 * 86400.0
 
 S = TypeVar("S", bound=Struct)
@@ -66,18 +66,52 @@ Progress = Callable[[StackView], Awaitable[None] | None]
 
 
 class Stacks(Part):
-    """Stacks: named sets of services, deployed together."""
+    """Operations on stacks, which are groups of services that are deployed together."""
 
     async def get(self, ref: str, *, is_stale: bool = False) -> Stack:
-        """One stack. Raises NotFound."""
+        """Get a stack. Use `status` to include its services and status.
+
+        Args:
+            ref: Name, ID, or unique ID prefix of the stack.
+            allow_stale: Read from the connected manager's local state, which may be out of date.
+                This works without a leader.
+
+        Returns:
+            The stack.
+
+        Raises:
+            NotFound: The stack does not exist.
+        """
         return await self._get("GetStack", ref, Stack, is_stale=is_stale)
 
     async def list(self, *, is_stale: bool = False) -> tuple[Stack, ...]:
-        """All stacks, by name."""
+        """List stacks.
+
+        Args:
+            allow_stale: Read from the connected manager's local state, which may be out of date.
+                This works without a leader.
+
+        Returns:
+            The stacks, sorted by name.
+
+        Raises:
+            Unavailable: No manager could serve the request before the deadline.
+        """
         return (await self.snapshot(is_stale=is_stale)).stacks
 
     async def snapshot(self, *, is_stale: bool = False) -> ListStacksResponse:
-        """All stacks with the version they were read at."""
+        """List stacks together with the version at which they were read.
+
+        Args:
+            allow_stale: Read from the connected manager's local state, which may be out of date.
+                This works without a leader.
+
+        Returns:
+            The stacks, and a version to pass to `Cluster.watch`.
+
+        Raises:
+            Unavailable: No manager could serve the request before the deadline.
+        """
         request = ListStacksRequest(is_stale=is_stale)
         return await self._caller.call("ListStacks", request, ListStacksResponse)
 
@@ -94,24 +128,45 @@ class Stacks(Part):
         lifetime_s: float | None = None,
         preview: PreviewSpec | None = None,
     ) -> DeployStackResponse:
-        """Create or update this stack as a whole. Services that it no longer has are kept and
-        listed in the answer, unless `is_prune` removes them. The answer also lists services whose
-        images' digests couldn't be resolved. Raises InvalidArgument, AlreadyExists (a published
-        port or a name that is taken).
+        """Create or update a stack, without waiting for the rollout.
 
-        The stack's own `configs` and `secrets` are written first. When the content of one has
-        changed, it gets a new name, which the services that use it are given; the answer's stack
-        has these names.
+        If a service fails, the entire stack rolls back to its last complete revision. A service
+        with writable storage stays on its new version once that version has started, unless it sets
+        `failure_action: rollback`.
 
-        If a service fails, all of them return to the last complete revision, unless the update
-        `is_kept`. A service with writable storage stays on its new version once that has started,
-        unless it sets `failure_action: rollback`.
+        Args:
+            spec: The stack's spec.
+            configs: The stack's configs, which are created first. A config with changed content
+                gets a new name, and the services that use it are updated to match.
+            secrets: The stack's secrets, which are handled like `configs`.
+            prune: Remove services that are no longer in the spec.
+            resolve_image: When to resolve image tags to digests by querying the registry.
+            keep_on_failure: Do not roll the stack back if a service fails.
+            rollback: Treat the deploy as a rollback, which does not wait for dependencies or run
+                jobs.
+            lifetime_s: For a new stack, remove it and its volumes this long after the last deploy
+                that sets a lifetime.
+            preview: Deploy the stack as a preview, isolated from other stacks. Requires
+                `lifetime_s`.
 
-        A deploy that `is_rollback` waits for no dependencies and runs no jobs. A new stack with a
-        `lifetime_s` is removed so long after its last such deploy, with its volumes.
-        With `preview`, managers also isolate it from other stacks, and describe how in
-        the response's `preview_notes`. Raises Refused if it needs an allowance that it does not
-        have, and Unsupported if the managers are too old to isolate it."""
+        Returns:
+            The stack, and which services were created, updated, removed or kept. `image_problems`
+                lists images that could not be resolved, and `preview_notes` describes how a preview
+                was isolated.
+
+        Raises:
+            InvalidArgument: A spec is invalid.
+            AlreadyExists: A name or a published port is already in use.
+            Refused: The stack or one of its services is being removed, a network, volume or image
+                is unusable, or a preview needs an allowance that it does not have.
+            PermissionDenied: The caller is not allowed to make this change, or it would exceed the
+                caller's quota.
+            Unsupported: The managers are too old to isolate the preview.
+
+        Example:
+            response = await cluster.stacks.deploy(spec, prune=True)
+            await cluster.stacks.wait(spec.name, revision=response.stack.revision, timeout_s=300)
+        """
         request = DeployStackRequest(
             request_id=self._caller.ids.new_id(),
             spec=spec,
@@ -137,8 +192,11 @@ class Stacks(Part):
         configs: Sequence[ConfigSpec],
         secrets: Sequence[SecretSpec],
     ) -> None:
-        """Dry-run a preview. A rejected preview must leave no configs or secrets behind, and
-        managers of Skep 0.2.0 would deploy it without isolation."""
+        """Dry-run a preview before creating its configs and secrets.
+
+        A rejected preview must not leave them behind, and Skep 0.2.0 managers would deploy it
+        without isolation.
+        """
         deploy = replace(deploy, resolve_image=ResolveImage.NEVER)
         request = PlanStackRequest(deploy=deploy, configs=tuple(configs), secrets=tuple(secrets))
         plan = await self._caller.call("PlanStack", request, PlanStackResponse)
@@ -159,24 +217,46 @@ class Stacks(Part):
         allow: Sequence[str] = (),
         build: bool = True,
     ) -> DeployStackResponse:
-        """Deploy the stack in these files, of which later ones are merged over earlier ones, as
-        `skep stack deploy` does. `env` has variables for them, before those of the environment and
-        of `.env` beside the first file. The default `name` is the files' own. Warnings are logged.
+        """Deploy a stack from stack files, like `skep stack deploy --detach`.
 
-        With `preview`, such as "pr-12", it is a copy beside the stack, with names, volumes, ports
-        and host names of its own, which is removed `lifetime_s` after its last deploy. `allow`
-        lists what the preview may use outside itself, such as "network:proxy"; see
-        docs/previews.md. The production stack's allowances apply only if `name` is given. A
-        preview's files can read only the first file's directory, and get `env` instead of the
-        environment.
+        Services that have a `build` section are first built with this machine's Docker or Podman
+        and pushed to the cluster. Warnings and build progress are logged.
 
-        Services that have a `build` section are built with this machine's Docker or Podman and
-        pushed to the cluster first; progress is logged. With `build=False`, they use the image
-        that was pushed last, like `skep deploy --no-build`.
+        Args:
+            *paths: The stack files. Later files override earlier files.
+            name: Name of the stack. Defaults to the name in the files.
+            env: Variables for interpolation. They override the process environment and the `.env`
+                file next to the first stack file.
+            profiles: Profiles to enable.
+            prune: Remove services that are no longer in the files.
+            preview: A name such as "pr-12". Deploys a copy of the stack with separate names,
+                volumes, ports and hostnames. A preview's files can read only the first file's
+                directory, and see `env` instead of the process environment.
+            lifetime_s: How long a preview is retained after its last deploy.
+            allow: Outside resources that the preview may use, such as "network:proxy"; see
+                docs/previews.md. The production stack's allowances apply only if `name` is set.
+            build: If false, use the last pushed images, like `skep deploy --no-build`.
 
-        Raises as `deploy`, and BuildFailed if an image cannot be built. Errors about the files
-        name the line."""
-        # Few programs need what reads them.
+        Returns:
+            The stack, and which services were created, updated, removed or kept.
+
+        Raises:
+            InvalidArgument: A file is unreadable or invalid, or `allow` is set without `preview`.
+                The message includes the file and line where possible.
+            BuildFailed: An image could not be built.
+            AlreadyExists: A name or a published port is already in use.
+            Refused: The stack or one of its services is being removed, a network, volume or image
+                is unusable, or a preview needs an allowance that it does not have.
+            PermissionDenied: The caller is not allowed to make this change, or it would exceed the
+                caller's quota.
+            Unsupported: The managers are too old to isolate the preview.
+
+        Example:
+            response = await cluster.stacks.deploy_file("compose.yaml", env={"TAG": "1.4"})
+            stack = response.stack
+            await cluster.stacks.wait(stack.id, revision=stack.revision, timeout_s=300)
+        """
+        # Imported lazily, because most clients never parse stack files.
         from skep import stackfile
         from skep.client.adapters.stackfiles import Sources, load
         from skep.client.adapters.stackfiles import read as read_loaded
@@ -185,32 +265,35 @@ class Stacks(Part):
         if allow and not preview:
             raise InvalidArgument("allow: this applies only to previews; also pass 'preview'")
         sources = Sources([str(path) for path in paths], name, (), profiles, env or {}, preview)
-        found = await self._caller.call("GetCluster", GetClusterRequest(), GetClusterResponse)
-        default = found.cluster.default_engine
-        has_containers = default == DOCKER or DOCKER in await Nodes(self._caller).engines()
+        info = await self._caller.call("GetCluster", GetClusterRequest(), GetClusterResponse)
+        default_engine = info.cluster.default_engine
+        has_containers = default_engine == DOCKER or DOCKER in await Nodes(self._caller).engines()
         try:
             files, reading = load(sources, log.warning)
-            how = dataclasses.replace(
-                reading, default_engine=default, has_containers=has_containers, can_build=True
+            options = dataclasses.replace(
+                reading,
+                default_engine=default_engine,
+                has_containers=has_containers,
+                can_build=True,
             )
-            read = read_loaded(files, how, sources)
+            stack = read_loaded(files, options, sources)
         except Rejected as error:
-            others = error.others if isinstance(error, stackfile.StackFileError) else ()
-            raise InvalidArgument("; ".join((str(error), *others))) from None
-        preview_spec = identify_preview(read.spec.name, preview, allow, is_stack_inferred=not name)
-        if read.builds:
-            read = await self._prepare_images(read, preview_spec, build=build)
+            other_errors = error.others if isinstance(error, stackfile.StackFileError) else ()
+            raise InvalidArgument("; ".join((str(error), *other_errors))) from None
+        preview_spec = identify_preview(stack.spec.name, preview, allow, is_stack_inferred=not name)
+        if stack.builds:
+            stack = await self._prepare_images(stack, preview_spec, build=build)
         try:
             response = await self.deploy(
-                read.spec,
-                configs=read.configs,
-                secrets=read.secrets,
+                stack.spec,
+                configs=stack.configs,
+                secrets=stack.secrets,
                 is_prune=is_prune,
                 lifetime_s=lifetime_s if preview else None,
                 preview=preview_spec,
             )
         except ClientError as error:
-            raise type(error)(placed(error.message, read), error.details) from None
+            raise type(error)(placed(error.message, stack), error.details) from None
         for note in response.preview_notes:
             log.warning("preview: %s", note)
         return response
@@ -247,16 +330,37 @@ class Stacks(Part):
     async def release(
         self, ref: str, spec: ServiceSpec, resolve_image: ResolveImage = ResolveImage.CHANGED
     ) -> DeployStackResponse:
-        """Deploy a new spec of one of a stack's services, after the steps of its `pre_start`. The
-        others stay as they are. Raises as `deploy`, and Refused during an update of the stack."""
-        whole = await self.whole(ref)
-        stack = whole.stack
+        """Deploy a new spec for one service of a stack, after running its `pre_start` steps.
+
+        The other services are not changed.
+
+        Args:
+            ref: Name, ID, or unique ID prefix of the stack.
+            spec: The service's new spec.
+            resolve_image: When to resolve image tags to digests by querying the registry.
+
+        Returns:
+            The stack, and which services were updated.
+
+        Raises:
+            NotFound: The stack does not exist.
+            InvalidArgument: The spec is invalid.
+            AlreadyExists: A name or a published port is already in use.
+            Refused: The stack is being updated or removed, or a network, volume or image is
+                unusable.
+            PermissionDenied: The caller is not allowed to make this change, or it would exceed the
+                caller's quota.
+        """
+        stack_view = await self.whole(ref)
+        stack = stack_view.stack
         if stack.update is not None and stack.update.state.is_active:
-            advice = f"wait for that: skep stack wait {stack.name}"
+            advice = f"wait for the update to finish: skep stack wait {stack.name}"
             raise Refused(f"stack {stack.name!r} is being updated; {advice}")
-        present = (view.service.spec for view in whole.services if not view.service.is_removing)
+        current_specs = (
+            view.service.spec for view in stack_view.services if not view.service.is_removing
+        )
         return await self.deploy(
-            with_release(stack.spec, present, spec), resolve_image=resolve_image
+            with_release(stack.spec, current_specs, spec), resolve_image=resolve_image
         )
 
     async def plan(  # noqa: PLR0913 - the arguments of `deploy`
@@ -271,7 +375,29 @@ class Stacks(Part):
         lifetime_s: float | None = None,
         preview: PreviewSpec | None = None,
     ) -> PlanStackResponse:
-        """Foresee what `deploy` would do with the same arguments. Raises what it would raise."""
+        """Compute what `deploy` would do, without changing anything.
+
+        Args:
+            spec: The stack's spec.
+            configs: The stack's configs.
+            secrets: The stack's secrets.
+            prune: Plan to remove services that are no longer in the spec.
+            resolve_image: When to resolve image tags to digests by querying the registry.
+            rollback: Treat the deploy as a rollback, which does not wait for dependencies or run
+                jobs.
+            lifetime_s: The stack's lifetime; see `deploy`.
+            preview: Plan the stack as a preview, isolated from other stacks.
+
+        Returns:
+            The planned changes.
+
+        Raises:
+            InvalidArgument: A spec is invalid.
+            AlreadyExists: A name or a published port is already in use.
+            Refused: The cluster's state does not allow the deploy; see `deploy`.
+            PermissionDenied: The caller is not allowed to make this change, or it would exceed the
+                caller's quota.
+        """
         deploy = DeployStackRequest(
             request_id=self._caller.ids.new_id(),
             spec=spec,
@@ -285,49 +411,81 @@ class Stacks(Part):
         return await self._caller.call("PlanStack", request, PlanStackResponse)
 
     async def history(self, ref: str, *, is_stale: bool = False) -> tuple[StackRevision, ...]:
-        """The specs that are kept of a stack, the newest first. Raises NotFound."""
+        """List a stack's revisions.
+
+        Args:
+            ref: Name, ID, or unique ID prefix of the stack.
+            allow_stale: Read from the connected manager's local state, which may be out of date.
+                This works without a leader.
+
+        Returns:
+            The retained revisions, newest first.
+
+        Raises:
+            NotFound: The stack does not exist.
+        """
         request = ListStackRevisionsRequest(stack=ref, is_stale=is_stale)
-        answer = await self._caller.call("ListStackRevisions", request, ListStackRevisionsResponse)
-        return answer.revisions
+        response = await self._caller.call(
+            "ListStackRevisions", request, ListStackRevisionsResponse
+        )
+        return response.revisions
 
     async def rollback(
         self, ref: str, revision: int | None = None, *, force: bool = False
     ) -> DeployStackResponse:
-        """Deploy an earlier revision again, and remove the services that it doesn't have.
+        """Start rolling a stack back, which also removes services that were added since.
 
         Args:
-            ref: Name or ID of the stack.
+            ref: Name, ID, or unique ID prefix of the stack.
             revision: Defaults to the revision before the current one or, after a partial automatic
                 rollback, to the revision from before the failed deploy.
             force: Roll back even if that starts an earlier version of a service on data that a
                 later version may have changed.
 
+        Returns:
+            The stack, which has a new revision number, and which services were changed.
+
         Raises:
-            NotFound: The stack or the revision does not exist.
-            Refused: The rollback needs `force`. Nothing was changed, and `details["downgrades"]`
-                lists the affected services, separated by commas.
+            NotFound: The stack does not exist, or the revision is not retained.
+            AlreadyExists: A name or a published port of that revision is now in use.
+            Refused: The revision can no longer be deployed, or the rollback needs `force`. In the
+                latter case, `details["downgrades"]` lists the affected services, separated by
+                commas.
+
+        Example:
+            response = await cluster.stacks.rollback("shop")
+            await cluster.stacks.wait("shop", revision=response.stack.revision, timeout_s=300)
         """
-        kept = await self.history(ref)
+        revisions = await self.history(ref)
         if revision is None:
-            revision = default_rollback_target(kept[0]) if kept else 0
-        for row in kept:
+            revision = default_rollback_target(revisions[0]) if revisions else 0
+        for row in revisions:
             if row.number == revision:
                 request = DeployStackRequest(
                     request_id=self._caller.ids.new_id(),
                     spec=row.spec,
                     is_prune=True,
-                    # What a tag meant then is in the spec.
+                    # The stored spec already has the digests that its tags resolved to.
                     resolve_image=ResolveImage.NEVER,
                     is_kept=True,
                     is_rollback=True,
                     reject_downgrade=not force,
                 )
                 return await self._caller.call("DeployStack", request, DeployStackResponse)
-        numbers = ", ".join(str(row.number) for row in kept) or "none"
-        raise NotFound(f"stack {ref!r} has no revision {revision}; kept are {numbers}")
+        numbers = ", ".join(str(row.number) for row in revisions) or "none"
+        raise NotFound(
+            f"revision {revision} of stack {ref!r} not found; available revisions: {numbers}"
+        )
 
     async def list_downgrades(self, ref: str, revision: int) -> tuple[str, ...]:
-        """Return the names of the services for which a rollback to `revision` needs `force`.
+        """List the services for which a rollback needs `force`.
+
+        Args:
+            ref: Name, ID, or unique ID prefix of the stack.
+            revision: The revision to roll back to.
+
+        Returns:
+            The names of the services.
 
         Raises:
             NotFound: The stack does not exist.
@@ -341,23 +499,42 @@ class Stacks(Part):
     async def whole(
         self, ref: str, *, is_stale: bool = False, deadline_s: float | None = None
     ) -> StackView:
-        """Return a stack with its services, status, verdict and warnings.
+        """Get a stack's status.
+
+        Args:
+            ref: Name, ID, or unique ID prefix of the stack.
+            allow_stale: Read from the connected manager's local state, which may be out of date.
+                This works without a leader.
+            deadline_s: Deadline for this call, including retries. Defaults to the client's
+                deadline.
+
+        Returns:
+            The stack with its services, status, verdict and warnings.
 
         Raises:
             NotFound: The stack does not exist.
+
+        Example:
+            view = await cluster.stacks.status("shop")
+            print(view.status, view.warnings)
         """
         return (await self.overview(ref, is_stale=is_stale, deadline_s=deadline_s)).stacks[0]
 
     async def overview(
         self, ref: str | None = None, *, is_stale: bool = False, deadline_s: float | None = None
     ) -> ListServicesResponse:
-        """Return the views of stacks and of services from one read.
+        """Get the status of stacks and services in a single read.
 
         Args:
             ref: Name or ID of a stack. Defaults to all stacks and all services, including services
                 that belong to no stack.
-            is_stale: Allow any manager to respond, possibly with outdated data.
-            deadline_s: Overrides the client's deadline for the call.
+            allow_stale: Read from the connected manager's local state, which may be out of date.
+                This works without a leader.
+            deadline_s: Deadline for this call, including retries. Defaults to the client's
+                deadline.
+
+        Returns:
+            The views of the stacks and of the services.
 
         Raises:
             NotFound: The stack does not exist.
@@ -389,10 +566,19 @@ class Stacks(Part):
         return replace(response, stacks=tuple(views))
 
     async def why(self, ref: str, *, at: str = "") -> StackStory:
-        """Explain why a stack isn't as specified: which services are the cause, which only wait for
-        them, and what to do. `at` is what the advice's commands need to reach this cluster, such as
-        " --context test". Raises NotFound."""
-        # It is built on this module, and few calls need it.
+        """Diagnose why a stack has not converged, like `skep stack why`.
+
+        Args:
+            ref: Name, ID, or unique ID prefix of the stack.
+            cli_flags: Text to append to each suggested `skep` command, such as " --context test".
+
+        Returns:
+            Which services are the cause, which are only waiting for them, and suggested fixes.
+
+        Raises:
+            NotFound: The stack does not exist.
+        """
+        # Imported lazily: it depends on this module, and few calls need it.
         from skep.client import explanations
 
         return await explanations.of_stack(self._caller, ref, at)
@@ -409,15 +595,16 @@ class Stacks(Part):
         """Wait for the manager's verdict on a stack's latest deploy.
 
         Args:
-            ref: Name or ID of the stack.
+            ref: Name, ID, or unique ID prefix of the stack.
             timeout_s: How long to wait. A timeout does not cancel the update.
             stable_s: How long the stack must stay successful.
-            progress: Called with each view that is read, and awaited if it is a coroutine.
+            progress: Called with the stack after each poll, and awaited if it is a coroutine.
             revision: The revision that a deploy returned. By default, later deploys are followed.
 
         Returns:
             The last view. Its `warnings` list the problems that did not fail the deploy. If
-            `revision` completed just before another deploy, the view describes that later deploy.
+                `revision` completed just before another deploy, the view describes that later
+                deploy.
 
         Raises:
             RolledBack: The update failed, and the previous revision is running again.
@@ -426,34 +613,51 @@ class Stacks(Part):
             Superseded: The stack was removed, or `revision` was replaced before it completed.
             NotConverged: There was no verdict within `timeout_s`.
             NotFound: The stack does not exist.
+
+        Example:
+            try:
+                await cluster.stacks.wait("shop", timeout_s=300)
+            except RolledBack as error:
+                print("deploy failed:", error)
         """
         clock = self._caller.clock
-        waiting, ends = StackWaiting(stable_s, revision), clock.now() + timeout_s
-        while (left_s := ends - clock.now()) > 0 or waiting.view is None:
+        waiter, deadline = StackWaiting(stable_s, revision), clock.now() + timeout_s
+        while (remaining_s := deadline - clock.now()) > 0 or waiter.view is None:
             try:
-                view = await self.whole(ref, deadline_s=max(left_s, POLL_INTERVAL_S))
+                view = await self.whole(ref, deadline_s=max(remaining_s, POLL_INTERVAL_S))
             except (Unavailable, OutcomeUnknown):
-                if waiting.view is None:
+                if waiter.view is None:
                     raise
                 continue
             except NotFound:
-                if waiting.view is None:
+                if waiter.view is None:
                     raise
-                raise waiting.removed(waiting.view.stack.name) from None
-            if progress is not None and (waited := progress(view)) is not None:
-                await waited
-            if waiting.is_over(view, clock.now()):
+                raise waiter.removed(waiter.view.stack.name) from None
+            if progress is not None and (awaitable := progress(view)) is not None:
+                await awaitable
+            if waiter.is_over(view, clock.now()):
                 return view
-            await clock.sleep(min(POLL_INTERVAL_S, max(0.0, ends - clock.now())))
-        raise waiting.timed_out(timeout_s)
+            await clock.sleep(min(POLL_INTERVAL_S, max(0.0, deadline - clock.now())))
+        raise waiter.timed_out(timeout_s)
 
     async def remove(self, ref: str) -> RemoveResponse:
-        """Remove the stack with its services. Raises NotFound."""
+        """Start removing a stack with its services, networks, configs and secrets.
+
+        Args:
+            ref: Name, ID, or unique ID prefix of the stack.
+
+        Returns:
+            The ID and name of the stack.
+
+        Raises:
+            NotFound: The stack does not exist.
+            Refused: A service outside the stack uses one of its networks, configs or secrets.
+        """
         return await self._remove("RemoveStack", ref)
 
 
 def _may_share_data_or_traffic(spec: StackSpec) -> bool:
-    """Whether a stack has a mount or an external network."""
+    """Return whether a stack has a mount or an external network."""
     declared = {network.name for network in spec.networks}
     return any(
         service.task.run.mounts or any(use.network not in declared for use in service.task.networks)

@@ -1,6 +1,6 @@
-"""Configs, secrets, registry logins and volumes; see `skep.client.objects`.
+"""Operations on configs, secrets, registry credentials and volumes.
 
-The API never returns a secret's data or a registry's password.
+The API never returns a secret's data or a registry password.
 """
 
 from __future__ import annotations
@@ -49,25 +49,63 @@ from skep.domain.spec.storage import SHARED, ConfigSpec, FileReference, SecretSp
 
 
 class Configs(Part):
-    """Configs: immutable data that every user may read."""
+    """Operations on configs, which hold immutable data that every user can read."""
 
     async def get(self, ref: str, *, is_stale: bool = False) -> ConfigView:
-        """One config with its data and the services that use it. Raises NotFound."""
+        """Get a config.
+
+        Args:
+            ref: Name, ID, or unique ID prefix of the config.
+            allow_stale: Read from the connected manager's local state, which may be out of date.
+                This works without a leader.
+
+        Returns:
+            The config with its data, and the services that use it.
+
+        Raises:
+            NotFound: The config does not exist.
+        """
         return await self._get("GetConfig", ref, ConfigView, is_stale=is_stale)
 
     async def list(
         self, *, stack: str | None = None, is_stale: bool = False
     ) -> tuple[ConfigView, ...]:
-        """All configs, or those of one stack, by name, without their data. Raises NotFound for an
-        unknown stack."""
+        """List configs.
+
+        Args:
+            stack: If set, list only the configs of this stack.
+            allow_stale: Read from the connected manager's local state, which may be out of date.
+                This works without a leader.
+
+        Returns:
+            The configs without their data, sorted by name.
+
+        Raises:
+            NotFound: The stack does not exist.
+        """
         request = ListConfigsRequest(stack=stack, is_stale=is_stale)
         return (await self._caller.call("ListConfigs", request, ListConfigsResponse)).configs
 
     async def create(
         self, spec: ConfigSpec, *, stack: str = "", is_versioned: bool = False
     ) -> ConfigView:
-        """Create a config. With `is_versioned`, return the config of the same family in the stack
-        that has the same data, if there is one. Raises AlreadyExists, InvalidArgument."""
+        """Create a config.
+
+        Args:
+            spec: The config's name, data and labels.
+            stack: Name of the stack that owns the config, if any.
+            versioned: Create a new version of the stack's config with this name, or reuse an
+                existing version that has the same data.
+
+        Returns:
+            The config. A versioned config can have a different name than the spec.
+
+        Raises:
+            InvalidArgument: The spec is invalid.
+            AlreadyExists: The name is already in use.
+            PermissionDenied: The caller is not allowed to make this change, or it would exceed the
+                caller's quota.
+        """
         request = CreateConfigRequest(
             request_id=self._caller.ids.new_id(),
             spec=spec,
@@ -77,29 +115,82 @@ class Configs(Part):
         return await self._caller.call("CreateConfig", request, ConfigView)
 
     async def remove(self, ref: str) -> RemoveResponse:
-        """Remove a config that no service uses. Raises NotFound, Refused."""
+        """Remove a config.
+
+        Args:
+            ref: Name, ID, or unique ID prefix of the config.
+
+        Returns:
+            The ID and name of the removed config.
+
+        Raises:
+            NotFound: The config does not exist.
+            Refused: A service uses the config.
+        """
         return await self._remove("RemoveConfig", ref)
 
 
 class Secrets(Part):
-    """Secrets: immutable data that only the tasks using it can read."""
+    """Operations on secrets, which hold immutable data that only the tasks using them can read."""
 
     async def get(self, ref: str, *, is_stale: bool = False) -> SecretView:
-        """One secret without its data, and the services that use it. Raises NotFound."""
+        """Get a secret's metadata.
+
+        Args:
+            ref: Name, ID, or unique ID prefix of the secret.
+            allow_stale: Read from the connected manager's local state, which may be out of date.
+                This works without a leader.
+
+        Returns:
+            The secret without its data, and the services that use it.
+
+        Raises:
+            NotFound: The secret does not exist.
+        """
         return await self._get("GetSecret", ref, SecretView, is_stale=is_stale)
 
     async def list(
         self, *, stack: str | None = None, is_stale: bool = False
     ) -> tuple[SecretView, ...]:
-        """All secrets, or those of one stack, by name. Raises NotFound for an unknown stack."""
+        """List secrets.
+
+        Args:
+            stack: If set, list only the secrets of this stack.
+            allow_stale: Read from the connected manager's local state, which may be out of date.
+                This works without a leader.
+
+        Returns:
+            The secrets without their data, sorted by name.
+
+        Raises:
+            NotFound: The stack does not exist.
+        """
         request = ListSecretsRequest(stack=stack, is_stale=is_stale)
         return (await self._caller.call("ListSecrets", request, ListSecretsResponse)).secrets
 
     async def create(
         self, spec: SecretSpec, *, stack: str = "", is_versioned: bool = False
     ) -> SecretView:
-        """Create a secret. With `is_versioned`, return the secret of the same family in the stack
-        that has the same data, if there is one. Raises AlreadyExists, InvalidArgument."""
+        """Create a secret.
+
+        Args:
+            spec: The secret's name, data and labels.
+            stack: Name of the stack that owns the secret, if any.
+            versioned: Create a new version of the stack's secret with this name, or reuse an
+                existing version that has the same data.
+
+        Returns:
+            The secret without its data. A versioned secret can have a different name than the spec.
+
+        Raises:
+            InvalidArgument: The spec is invalid.
+            AlreadyExists: The name is already in use.
+            PermissionDenied: The caller is not allowed to make this change, or it would exceed the
+                caller's quota.
+
+        Example:
+            await cluster.secrets.create(SecretSpec(name="db-password", data=password.encode()))
+        """
         request = CreateSecretRequest(
             request_id=self._caller.ids.new_id(),
             spec=spec,
@@ -109,22 +200,57 @@ class Secrets(Part):
         return await self._caller.call("CreateSecret", request, SecretView)
 
     async def remove(self, ref: str) -> RemoveResponse:
-        """Remove a secret that no service uses. Raises NotFound, Refused."""
+        """Remove a secret.
+
+        Args:
+            ref: Name, ID, or unique ID prefix of the secret.
+
+        Returns:
+            The ID and name of the removed secret.
+
+        Raises:
+            NotFound: The secret does not exist.
+            Refused: A service uses the secret.
+        """
         return await self._remove("RemoveSecret", ref)
 
 
 class Registries(Part):
-    """Logins of nodes to image registries."""
+    """Operations on the credentials that nodes use for image registries."""
 
     async def list(self, *, is_stale: bool = False) -> tuple[RegistryView, ...]:
-        """All registries with a login, by name."""
+        """List the registries that have stored credentials.
+
+        Args:
+            allow_stale: Read from the connected manager's local state, which may be out of date.
+                This works without a leader.
+
+        Returns:
+            The registries without their passwords, sorted by name.
+
+        Raises:
+            Unavailable: No manager could serve the request before the deadline.
+        """
         request = ListRegistriesRequest(is_stale=is_stale)
-        answer = await self._caller.call("ListRegistries", request, ListRegistriesResponse)
-        return answer.registries
+        response = await self._caller.call("ListRegistries", request, ListRegistriesResponse)
+        return response.registries
 
     async def login(self, name: str, username: str, password: str) -> RegistryView:
-        """Set the login that nodes use for a registry. Whether the registry accepts it shows when a
-        node pulls an image. Raises InvalidArgument."""
+        """Store the credentials that nodes use for a registry.
+
+        The credentials are not verified until a node pulls an image.
+
+        Args:
+            name: The registry's host, such as "ghcr.io".
+            username: The username.
+            password: The password or access token.
+
+        Returns:
+            The registry without its password.
+
+        Raises:
+            InvalidArgument: The name or the credentials are malformed.
+        """
         request = SetRegistryRequest(
             request_id=self._caller.ids.new_id(),
             name=name,
@@ -134,22 +260,56 @@ class Registries(Part):
         return await self._caller.call("SetRegistry", request, RegistryView)
 
     async def logout(self, name: str) -> RemoveResponse:
-        """Remove the login to a registry. Raises NotFound."""
+        """Remove the stored credentials for a registry.
+
+        Args:
+            name: The registry's host.
+
+        Returns:
+            The ID and name of the registry.
+
+        Raises:
+            NotFound: No credentials are stored for the registry.
+        """
         return await self._remove("RemoveRegistry", name)
 
 
 class Volumes(Part):
-    """Named volumes, as managers know them, and their files."""
+    """Operations on named volumes and their files."""
 
     async def get(self, ref: str, *, is_stale: bool = False) -> VolumeView:
-        """One volume with its nodes and the services that use it. Raises NotFound."""
+        """Get a volume.
+
+        Args:
+            ref: Name, ID, or unique ID prefix of the volume.
+            allow_stale: Read from the connected manager's local state, which may be out of date.
+                This works without a leader.
+
+        Returns:
+            The volume with its nodes and the services that use it.
+
+        Raises:
+            NotFound: The volume does not exist.
+        """
         return await self._get("GetVolume", ref, VolumeView, is_stale=is_stale)
 
     async def list(
         self, *, is_stale: bool = False, bind_mounts: bool = False
     ) -> tuple[VolumeView, ...]:
-        """All volumes, by name. With `bind_mounts`, also the host paths that pin services; those
-        that wait for a restore are always included."""
+        """List volumes.
+
+        Args:
+            allow_stale: Read from the connected manager's local state, which may be out of date.
+                This works without a leader.
+            bind_mounts: Also list the host paths that pin services to nodes. Paths that are waiting
+                for a restore are always listed.
+
+        Returns:
+            The volumes, sorted by name.
+
+        Raises:
+            Unavailable: No manager could serve the request before the deadline.
+        """
         request = ListVolumesRequest(is_stale=is_stale, bind_mounts=bind_mounts)
         return (await self._caller.call("ListVolumes", request, ListVolumesResponse)).volumes
 
@@ -161,8 +321,25 @@ class Volumes(Part):
         options: Mapping[str, str] | None = None,
         labels: Mapping[str, str] | None = None,
     ) -> VolumeView:
-        """Create a volume, or return the same one if it exists. Services that only name it take its
-        driver and options. Raises AlreadyExists, InvalidArgument."""
+        """Create a volume, unless an identical volume already exists.
+
+        Services that reference the volume only by name inherit its driver and options.
+
+        Args:
+            name: Name of the volume.
+            driver: The volume driver, such as "shared". By default, the volume is local.
+            options: Driver options.
+            labels: Labels for the volume.
+
+        Returns:
+            The new or existing volume.
+
+        Raises:
+            InvalidArgument: The name, the options or the labels are invalid.
+            AlreadyExists: A volume with this name has different settings.
+            PermissionDenied: The caller is not allowed to make this change, or it would exceed the
+                caller's quota.
+        """
         request = CreateVolumeRequest(
             request_id=self._caller.ids.new_id(),
             name=name,
@@ -173,19 +350,46 @@ class Volumes(Part):
         return await self._caller.call("CreateVolume", request, VolumeView)
 
     async def remove(self, ref: str) -> RemoveResponse:
-        """Remove a volume that no service uses, with its files. Those of a shared one are gone when
-        this returns. The answer names the nodes that then begin to delete others, or will when they
-        return: as long as `Node.removed_volumes` has the volume's id. Raises NotFound, Refused."""
+        """Remove a volume and delete its files.
+
+        The files of a shared volume are deleted before this returns. Nodes delete other volumes in
+        the background, or when they reconnect. Until then, `Node.removed_volumes` has the volume's
+        ID.
+
+        Args:
+            ref: Name, ID, or unique ID prefix of the volume.
+
+        Returns:
+            The ID and name of the volume, and the nodes that have yet to delete its files.
+
+        Raises:
+            NotFound: The volume does not exist.
+            Refused: The volume is in use, or its files cannot be deleted right now.
+        """
         volume = (await self.get(ref)).volume
         if volume.driver == SHARED:
-            async with self._work(volume.id, VolumeAction.DELETE) as work:
-                await _ended(work)
+            async with self._work(volume.id, VolumeAction.DELETE) as operation:
+                await _ended(operation)
         return await self._remove("RemoveVolume", volume.id)
 
     async def renew(self, ref: str, *, node: str = "", accepts_partial: bool = False) -> VolumeView:
-        """Let the slots that have lost this volume with a removed node begin with an empty one, or
-        with what `node` has of it. With `accepts_partial`, accept the files that an interrupted
-        restore has left. Raises Refused, NotFound."""
+        """Unblock tasks that are waiting for a lost or partially restored volume.
+
+        By default, slots that lost the volume with a removed node start with an empty volume.
+
+        Args:
+            ref: Name, ID, or unique ID prefix of the volume.
+            node: Use the volume's existing files on this node instead.
+            accept_partial: Accept the files that an interrupted restore left behind.
+
+        Returns:
+            The updated volume.
+
+        Raises:
+            NotFound: The volume or the node does not exist.
+            Refused: The volume was not lost, is being restored, or is partially restored and
+                requires `accept_partial` or `node`.
+        """
         request = RenewVolumeRequest(
             request_id=self._caller.ids.new_id(),
             ref=ref,
@@ -197,8 +401,21 @@ class Volumes(Part):
     async def enable_shared(
         self, nodes: Sequence[str] = (), *, replace_after_s: float | None = None
     ) -> StorageView:
-        """Have the cluster store shared volumes, on these nodes or on any that have GlusterFS. One
-        that is lost for longer than `replace_after_s` is replaced. Raises Refused, NotFound."""
+        """Enable shared volumes, or change which nodes store them.
+
+        Args:
+            nodes: Names or IDs of the storage nodes: one, or at least three. Defaults to any nodes
+                that have GlusterFS.
+            replace_after_s: Replace a storage node after it has been lost for this long.
+
+        Returns:
+            The state of the shared storage.
+
+        Raises:
+            NotFound: A node does not exist.
+            Refused: Exactly two nodes are specified, or no node has GlusterFS.
+            PermissionDenied: The caller is not an admin.
+        """
         request = EnableStorageRequest(
             request_id=self._caller.ids.new_id(),
             nodes=tuple(nodes),
@@ -207,71 +424,121 @@ class Volumes(Part):
         return await self._caller.call("EnableStorage", request, StorageView)
 
     async def shared(self) -> StorageView:
-        """Where the cluster stores shared volumes. Raises NotFound if it doesn't."""
+        """Get the state of the cluster's shared storage.
+
+        Returns:
+            The storage nodes and their state.
+
+        Raises:
+            NotFound: Shared storage is not enabled.
+        """
         return await self._caller.call("GetStorage", GetStorageRequest(), StorageView)
 
     async def backup(self, ref: str, *, node: str = "") -> AsyncGenerator[bytes, None]:
-        """The files of a volume as a tar archive. `node` chooses among several that have files of
-        their own. An archive is whole only if no error was raised: Refused, NotFound, or
-        OutcomeUnknown for a lost connection."""
-        async with self._work(ref, VolumeAction.BACKUP, node) as work:
-            while (output := await work.receive()) is not None:
+        """Stream a volume's files as a tar archive.
+
+        Args:
+            ref: Name, ID, or unique ID prefix of the volume.
+            node: The node to read from. Required if several nodes have separate copies.
+
+        Yields:
+            Consecutive chunks of the archive. It is complete only if no error is raised.
+
+        Raises:
+            NotFound: The volume or the node does not exist.
+            Refused: No ready node has the files, `node` is required, or the volume is a bind mount
+                or is partially restored.
+            OutcomeUnknown: The connection was lost.
+
+        Example:
+            with open("data.tar", "wb") as file:
+                async for chunk in cluster.volumes.backup("shop_data"):
+                    file.write(chunk)
+        """
+        async with self._work(ref, VolumeAction.BACKUP, node) as operation:
+            while (output := await operation.receive()) is not None:
                 yield output.data
 
     async def restore(
         self, ref: str, archive: AsyncIterable[bytes] | Iterable[bytes], *, node: str = ""
     ) -> None:
-        """Replace the files of a volume by those of a tar archive. Nothing changes before all of it
-        has arrived. If the volume was lost with a node, another node gets the files, and the slots
-        that wait for them. Raises Refused, also while tasks use the volume, NotFound,
-        OutcomeUnknown."""
-        async with self._work(ref, VolumeAction.RESTORE, node) as work:
-            await execution.send_all(work, archive)
-            await _ended(work)
+        """Replace a volume's files with the contents of a tar archive.
+
+        Nothing changes until the entire archive has been received. If the volume was lost with a
+        node, it is restored on another node, and the waiting slots move there.
+
+        Args:
+            ref: Name, ID, or unique ID prefix of the volume.
+            archive: Consecutive chunks of the archive.
+            node: The node to restore on. Required if several nodes have separate copies.
+
+        Raises:
+            NotFound: The volume or the node does not exist.
+            Refused: The volume is in use or is a bind mount, no suitable node is ready, `node` is
+                required, or the archive is invalid.
+            OutcomeUnknown: The restore was interrupted. Run it again.
+        """
+        async with self._work(ref, VolumeAction.RESTORE, node) as operation:
+            await execution.send_all(operation, archive)
+            await _ended(operation)
 
     async def measure(self, ref: str, *, node: str = "") -> int:
-        """How many bytes a volume's files take. Raises NotFound, Refused."""
-        async with self._work(ref, VolumeAction.MEASURE, node) as work:
-            return int(await _ended(work) or 0)
+        """Measure a volume's disk usage.
+
+        Args:
+            ref: Name, ID, or unique ID prefix of the volume.
+            node: The node to measure on. Required if several nodes have separate copies.
+
+        Returns:
+            The size of the files in bytes.
+
+        Raises:
+            NotFound: The volume or the node does not exist.
+            Refused: No ready node has the files, `node` is required, or the volume is a bind mount.
+        """
+        async with self._work(ref, VolumeAction.MEASURE, node) as operation:
+            return int(await _ended(operation) or 0)
 
     @contextlib.asynccontextmanager
     async def _work(
         self, ref: str, action: VolumeAction, node: str = ""
     ) -> AsyncIterator[Execution]:
         request = VolumeRequest(volume=ref, action=action, node=node)
-        work = await execution.on_volume(self._caller, request)
+        operation = await execution.on_volume(self._caller, request)
         try:
-            yield work
+            yield operation
         finally:
-            await work.close()
+            await operation.close()
 
 
 async def _ended(work: Execution) -> bytes:
-    """All output of some work that has ended well."""
-    found = b""
+    """Wait for a volume operation to finish, and return its output."""
+    data = b""
     while (output := await work.receive()) is not None:
-        found += output.data
-    return found
+        data += output.data
+    return data
 
 
 async def write_files(
     caller: Caller, spec: StackSpec, configs: Sequence[ConfigSpec], secrets: Sequence[SecretSpec]
 ) -> StackSpec:
-    """Create a stack's configs and secrets, and put the names that the managers gave them into the
-    specs that use them. Unused ones are garbage-collected later."""
-    made, hidden = Configs(caller), Secrets(caller)
+    """Create a stack's configs and secrets, and return the spec with their assigned names.
+
+    Configs and secrets that end up unused are garbage-collected later.
+    """
+    config_client, secret_client = Configs(caller), Secrets(caller)
     config_names: dict[str, str] = {}
-    for place, config in enumerate(configs):
-        with _one_of("configs", place):
-            view = await made.create(config, stack=spec.name, is_versioned=True)
+    for index, config in enumerate(configs):
+        with _one_of("configs", index):
+            view = await config_client.create(config, stack=spec.name, is_versioned=True)
         config_names[config.name] = view.config.name
     secret_names: dict[str, str] = {}
-    for place, secret in enumerate(secrets):
-        with _one_of("secrets", place):
-            shown = await hidden.create(secret, stack=spec.name, is_versioned=True)
-        secret_names[secret.name] = shown.name
+    for index, secret in enumerate(secrets):
+        with _one_of("secrets", index):
+            created = await secret_client.create(secret, stack=spec.name, is_versioned=True)
+        secret_names[secret.name] = created.name
 
-    def named(service: ServiceSpec) -> ServiceSpec:
+    def with_new_names(service: ServiceSpec) -> ServiceSpec:
         run = replace(
             service.task.run,
             configs=tuple(_renamed(use, config_names) for use in service.task.run.configs),
@@ -279,24 +546,24 @@ async def write_files(
         )
         return replace(service, task=replace(service.task, run=run))
 
-    return replace(spec, services=tuple(map(named, spec.services)))
+    return replace(spec, services=tuple(map(with_new_names, spec.services)))
 
 
 @contextlib.contextmanager
 def _one_of(kind: str, place: int) -> Iterator[None]:
-    """Errors for one item name the field "spec"; make that its place in the caller's list."""
+    """Rewrite the field "spec" in errors to the item's position, such as "configs[2]"."""
 
-    def named(text: str) -> str:
+    def rewrite(text: str) -> str:
         return re.sub(r"^spec\b", f"{kind}[{place}]", text)
 
     try:
         yield
     except ClientError as error:
-        details = {key: named(value) for key, value in error.details.items()}
-        raise type(error)(named(error.message), details) from None
+        details = {key: rewrite(value) for key, value in error.details.items()}
+        raise type(error)(rewrite(error.message), details) from None
 
 
 def _renamed(use: FileReference, names: dict[str, str]) -> FileReference:
-    """The same reference by the name that the managers gave, with its path unchanged."""
+    """Return the reference with its assigned name, keeping the target path unchanged."""
     name = names.get(use.name, use.name)
     return use if name == use.name else replace(use, name=name, target=use.target or use.name)

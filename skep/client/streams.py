@@ -1,7 +1,6 @@
-"""Streams of managers: changes, the output of tasks, and backups.
+"""Streaming calls: watches, logs and backups.
 
-Changes and logs are taken up at another manager where a stream broke, without losing or repeating
-anything.
+An interrupted watch or log stream resumes on another manager without losing or repeating messages.
 """
 
 from __future__ import annotations
@@ -33,7 +32,7 @@ _RETRYABLE = frozenset({Code.UNAVAILABLE, Code.UNKNOWN, Code.DEADLINE_EXCEEDED})
 
 
 class Interrupted(Exception):
-    """A stream that was open for `open_s` ended early; another manager may continue it."""
+    """A stream broke after `open_s` seconds, and can be resumed on another manager."""
 
     def __init__(self, message: str, open_s: float) -> None:
         super().__init__(message)
@@ -43,33 +42,41 @@ class Interrupted(Exception):
 async def stream(
     caller: Caller, method: str, request: Struct, kind: type[R]
 ) -> AsyncGenerator[R, None]:
-    """The messages of a stream until its manager ends it. Raises Interrupted and ClientError."""
+    """Yield the messages of a stream until the manager closes it.
+
+    Raises:
+        Interrupted: The stream broke and can be retried.
+        ClientError: The stream failed permanently.
+    """
     clock = caller.clock
     opened_at: float | None = None
     try:
-        opened = await caller.open(method, request)
+        connection = await caller.open(method, request)
         opened_at = clock.now()
         try:
-            while (frame := await opened.receive()) is not None:
+            while (frame := await connection.receive()) is not None:
                 yield codec.decode(kind, frame)
         finally:
-            await opened.close()
+            await connection.close()
     except (StreamBroken, CallError) as error:
         if isinstance(error, CallError) and error.code not in _RETRYABLE:
             raise from_call(error) from None
-        # Cancelling a reader may break the stream under it.
+        # Canceling the reader can surface as a broken stream.
         task = asyncio.current_task()
         if task is not None and task.cancelling():
             raise asyncio.CancelledError from error
         open_s = 0.0 if opened_at is None else clock.now() - opened_at
         raise Interrupted(str(error), open_s) from None
     except Rejected as error:
-        raise ServerError(f"{method} sent what can't be read: {error}") from None
+        raise ServerError(f"failed to decode a {method} message: {error}") from None
 
 
 class Cursor:
-    """The position of a watcher. One commit may carry several events, so a stream that broke within
-    a commit is resumed before it, and the events already seen are skipped."""
+    """A watcher's position in the change stream.
+
+    A commit can contain several events. If a stream breaks in the middle of a commit, it resumes
+    before that commit and skips the events that were already delivered.
+    """
 
     def __init__(self, version: int) -> None:
         self._version = version
@@ -78,19 +85,19 @@ class Cursor:
         self._to_skip = 0
 
     def resume(self) -> int:
-        """The version that a new stream starts after."""
+        """Prepare for a new stream, and return the version that it should start after."""
         if self._is_whole:
             return self._version
         self._to_skip = self._seen
         return self._version - 1
 
     def advance(self, event: WatchEvent) -> bool:
-        """Move past one event; False if it has been seen before."""
+        """Advance past an event. Return False if it was already delivered."""
         if event.action is None and not event.is_resync and event.version < self._version:
-            # A new stream says where it begins: before the commit of which a part has been seen.
+            # A new stream first reports its start, which precedes the partially delivered commit.
             return False
         if event.action is None:
-            # A resync, or the mark that everything up to this version has been sent.
+            # A resync, or a bookmark: everything up to this version has been sent.
             self._version, self._seen = event.version, 0
             self._is_whole, self._to_skip = True, 0
             return True
@@ -108,11 +115,11 @@ class Cursor:
 async def watch(
     caller: Caller, from_version: int | None, kinds: tuple[str, ...]
 ) -> AsyncGenerator[WatchEvent, None]:
-    """See `Cluster.watch`."""
+    """Yield changes, resuming after interruptions; see `Cluster.watch`."""
     if from_version is None:
-        # "From now" must mean one moment, not a later one after each broken stream.
-        now = await caller.call("GetCluster", GetClusterRequest(), GetClusterResponse)
-        from_version = now.version
+        # Pin the start version, so that a reconnect does not skip changes.
+        info = await caller.call("GetCluster", GetClusterRequest(), GetClusterResponse)
+        from_version = info.version
     cursor = Cursor(from_version)
     delay_s = 0.0
     while True:
@@ -127,15 +134,17 @@ async def watch(
                             yield event
         except Interrupted:
             pass
-        # Managers end such a stream only when they stop.
+        # A manager closes a watch stream only when it shuts down.
         caller.use_next_manager()
         await caller.clock.sleep(delay_s)
         delay_s = next_delay(delay_s, DELAY_LIMIT_S, minimum=FIRST_DELAY_S)
 
 
 class Failures:
-    """The time for which streams have failed in a row. One that lasted longer than a single attempt
-    may take counts as a success."""
+    """Backoff and deadline for consecutive stream failures.
+
+    A stream that stayed open for longer than the timeout of one attempt counts as a success.
+    """
 
     def __init__(self, caller: Caller) -> None:
         self._caller = caller
@@ -143,11 +152,13 @@ class Failures:
         self._delay_s = 0.0
 
     def ended(self) -> None:
-        """A stream was whole, or brought something."""
+        """Reset the backoff after a stream made progress."""
         self._since, self._delay_s = None, 0.0
 
     async def failed(self, why: Interrupted) -> None:
-        """Wait for the next attempt. Raises Unavailable once the caller's deadline is over."""
+        """Wait before the next attempt. Raises Unavailable once the client's deadline has
+        passed.
+        """
         clock = self._caller.clock
         now = clock.now()
         if why.open_s > ATTEMPT_LIMIT_S:
@@ -155,34 +166,36 @@ class Failures:
         if self._since is None:
             self._since = now
         elif now - self._since > self._caller.deadline_s:
-            where = ", ".join(self._caller.addresses)
-            raise Unavailable(f"no manager at {where} could read the logs (last: {why})") from None
+            addresses = ", ".join(self._caller.addresses)
+            raise Unavailable(
+                f"no manager at {addresses} could read the logs (last error: {why})"
+            ) from None
         self._caller.use_next_manager()
         await clock.sleep(self._delay_s)
         self._delay_s = next_delay(self._delay_s, DELAY_LIMIT_S, minimum=FIRST_DELAY_S)
 
 
 async def logs(caller: Caller, request: LogsRequest) -> AsyncGenerator[LogEvent, None]:
-    """See `Cluster.logs`."""
+    """Yield log events, resuming after interruptions; see `Cluster.logs`."""
     positions: dict[str, str] = {}
-    failures = Failures(caller)
+    retry = Failures(caller)
     while True:
         request = replace(request, positions=pairs(positions))
         try:
             async with aclosing(stream(caller, "Logs", request, LogEvent)) as events:
                 async for event in events:
-                    failures.ended()
+                    retry.ended()
                     if event.task_id is not None and event.position:
                         positions[event.task_id] = event.position
                     if event.lines or event.problem:
                         yield event
             return
         except Interrupted as error:
-            await failures.failed(error)
+            await retry.failed(error)
 
 
 async def backup(caller: Caller, passphrase: str) -> AsyncGenerator[bytes, None]:
-    """See `Cluster.backup`."""
+    """Yield the chunks of a backup file; see `Cluster.backup`."""
     salt = caller.ids.new_id().encode() if passphrase else b""
     writer = BackupWriter(passphrase=passphrase, salt=salt)
     try:
@@ -190,6 +203,6 @@ async def backup(caller: Caller, passphrase: str) -> AsyncGenerator[bytes, None]
             async for part in parts:
                 yield writer.add(part)
     except Interrupted as error:
-        raise Unavailable(f"the backup was broken off: {error}") from None
+        raise Unavailable(f"backup interrupted: {error}") from None
     if not writer.is_whole:
-        raise Unavailable("the backup was broken off: its end is missing")
+        raise Unavailable("backup interrupted: the stream ended early")

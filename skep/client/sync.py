@@ -1,17 +1,19 @@
-"""The client for programs without an event loop: the same calls, blocking.
+"""A blocking version of the client, for code without an event loop.
 
+Example:
     with skep.client.sync.connect(["127.32.0.1:7410"]) as cluster:
         service = cluster.services.create(spec)
         cluster.wait_converged([service.id], timeout_s=60)
         for event in cluster.watch():
-            ...
+            print(event)
 
-Names, arguments, results and errors are those of `skep.client`. Any number of threads may use a
-connection at once, also those of a program that runs an event loop, but it doesn't survive a fork.
-It is one background thread, which ends with `close` or with the program. Ctrl-C interrupts a call
-and cancels it. Callbacks (`edit`, `progress`) run in the caller's thread. Iterators are generators:
-leaving the `for` loop closes their stream. A closed connection, and one used across a fork, raises
-RuntimeError.
+Methods, arguments, results and errors are the same as in `skep.client`. The methods also share its
+docstrings, so omit `await` and `async` from their examples.
+
+A connection is thread-safe, and can be used from a thread that runs an event loop. It uses one
+background thread, which stops on `close` or at process exit. Ctrl-C cancels the current call.
+Callbacks (`edit`, `progress`) run in the calling thread. Streams are generators, and leaving the
+`for` loop closes them. Using a connection after `close` or after a fork raises RuntimeError.
 """
 
 from __future__ import annotations
@@ -47,7 +49,7 @@ T = TypeVar("T")
 
 
 class Blocking(Generic[A]):
-    """The blocking form of a part of the client: `A` is the asynchronous one."""
+    """A blocking wrapper around an async client object of type `A`."""
 
     def __init__(self, inner: A, loop: LoopThread) -> None:
         self._inner = inner
@@ -57,19 +59,19 @@ class Blocking(Generic[A]):
 def blocking(
     method: Callable[Concatenate[A, P], Coroutine[Any, Any, T]], *, callback: str = ""
 ) -> Callable[Concatenate[Blocking[A], P], T]:
-    """The blocking form of a method. Its argument `callback` is called in the caller's thread."""
+    """Wrap an async method. The argument named by `callback` runs in the calling thread."""
     signature = inspect.signature(method)
 
     @functools.wraps(method)
     def call(self: Blocking[A], /, *args: P.args, **named: P.kwargs) -> T:
-        given = signature.bind(self._inner, *args, **named)
-        function = given.arguments.get(callback)
+        bound = signature.bind(self._inner, *args, **named)
+        function = bound.arguments.get(callback)
         if function is None:
             return self._loop.run(method(self._inner, *args, **named))
 
         def start(ask: Callable[[Any], Any]) -> Coroutine[Any, Any, T]:
-            given.arguments[callback] = ask
-            return method(*given.args, **given.kwargs)
+            bound.arguments[callback] = ask
+            return method(*bound.args, **bound.kwargs)
 
         return self._loop.run_calling(start, function)
 
@@ -79,7 +81,7 @@ def blocking(
 def iterating(
     method: Callable[Concatenate[A, P], AsyncIterator[T]],
 ) -> Callable[Concatenate[Blocking[A], P], Generator[T, None, None]]:
-    """The blocking form of a method that streams."""
+    """Wrap an async streaming method as a blocking generator."""
 
     @functools.wraps(method)
     def call(self: Blocking[A], /, *args: P.args, **named: P.kwargs) -> Generator[T, None, None]:
@@ -89,7 +91,7 @@ def iterating(
 
 
 class Nodes(Blocking[objects.Nodes]):
-    """The machines of the cluster."""
+    """Operations on the cluster's nodes."""
 
     get = blocking(objects.Nodes.get)
     list = blocking(objects.Nodes.list)
@@ -103,7 +105,7 @@ class Nodes(Blocking[objects.Nodes]):
 
 
 class Services(Blocking[objects.Services]):
-    """Services: specs that the cluster keeps running."""
+    """Operations on services."""
 
     get = blocking(objects.Services.get)
     list = blocking(objects.Services.list)
@@ -122,7 +124,9 @@ class Services(Blocking[objects.Services]):
 
 
 class Execution(Blocking[execution.Execution]):
-    """A program that runs inside a task. Closing this before its end kills it."""
+    """A command running in a task. Closing the execution kills the command if it is still
+    running.
+    """
 
     send = blocking(execution.Execution.send)
     end_input = blocking(execution.Execution.end_input)
@@ -132,12 +136,12 @@ class Execution(Blocking[execution.Execution]):
 
     @property
     def exit_code(self) -> int | None:
-        """The exit code; None before the program has ended."""
+        """The exit code, or None while the command is running."""
         return self._inner.exit_code
 
 
 class Tasks(Blocking[objects.Tasks]):
-    """Tasks: attempts to run one slot of a service."""
+    """Operations on tasks. A task is one attempt to run a slot of a service."""
 
     get = blocking(objects.Tasks.get)
     list = blocking(objects.Tasks.list)
@@ -146,14 +150,26 @@ class Tasks(Blocking[objects.Tasks]):
     exec = blocking(objects.Tasks.exec)
 
     def start_exec(self, ref: str, spec: ExecSpec) -> Execution:
-        """Start a program inside a running task on any node, for exchanging input and output. Close
-        it at the end. Raises NotFound, Refused (the task doesn't run, the program can't be started)
-        and Unavailable when nothing was done."""
+        """Start an interactive command in a running task.
+
+        Args:
+            ref: Name, ID, or unique ID prefix of the task.
+            spec: The command and its options.
+
+        Returns:
+            A handle for sending input and receiving output. The caller must close it.
+
+        Raises:
+            NotFound: The task does not exist.
+            InvalidArgument: The command is empty or invalid.
+            Refused: The task is not running, or the command could not be started.
+            Unavailable: The task's node could not be reached. The command was not started.
+        """
         return Execution(self._loop.run(self._inner.start_exec(ref, spec)), self._loop)
 
 
 class Jobs(Blocking[jobs.Jobs]):
-    """Jobs, their runs and schedules."""
+    """Operations on jobs, their runs, and their schedules."""
 
     list = blocking(jobs.Jobs.list)
     start = blocking(jobs.Jobs.start)
@@ -163,7 +179,7 @@ class Jobs(Blocking[jobs.Jobs]):
 
 
 class Stacks(Blocking[stacks.Stacks]):
-    """Stacks: named sets of services, deployed together."""
+    """Operations on stacks, which are groups of services that are deployed together."""
 
     get = blocking(stacks.Stacks.get)
     list = blocking(stacks.Stacks.list)
@@ -183,7 +199,7 @@ class Stacks(Blocking[stacks.Stacks]):
 
 
 class Networks(Blocking[objects.Networks]):
-    """Networks, which connect tasks and isolate them."""
+    """Operations on networks, which connect and isolate tasks."""
 
     get = blocking(objects.Networks.get)
     list = blocking(objects.Networks.list)
@@ -194,7 +210,7 @@ class Networks(Blocking[objects.Networks]):
 
 
 class Configs(Blocking[files.Configs]):
-    """Configs: immutable data that every user may read."""
+    """Operations on configs, which hold immutable data that every user can read."""
 
     get = blocking(files.Configs.get)
     list = blocking(files.Configs.list)
@@ -203,7 +219,7 @@ class Configs(Blocking[files.Configs]):
 
 
 class Secrets(Blocking[files.Secrets]):
-    """Secrets: immutable data that only the tasks using it can read."""
+    """Operations on secrets, which hold immutable data that only the tasks using them can read."""
 
     get = blocking(files.Secrets.get)
     list = blocking(files.Secrets.list)
@@ -212,7 +228,7 @@ class Secrets(Blocking[files.Secrets]):
 
 
 class Registries(Blocking[files.Registries]):
-    """Logins of nodes to image registries."""
+    """Operations on the credentials that nodes use for image registries."""
 
     list = blocking(files.Registries.list)
     login = blocking(files.Registries.login)
@@ -220,7 +236,7 @@ class Registries(Blocking[files.Registries]):
 
 
 class Volumes(Blocking[files.Volumes]):
-    """Named volumes, as managers know them, and their files."""
+    """Operations on named volumes and their files."""
 
     get = blocking(files.Volumes.get)
     list = blocking(files.Volumes.list)
@@ -235,21 +251,22 @@ class Volumes(Blocking[files.Volumes]):
 
 
 class History(Blocking[history.History]):
-    """The history that managers keep: the last hour in steps of 5 seconds, and 14 days in steps of
-    15 minutes."""
+    """Historical metrics: the last hour at 5-second resolution, and 14 days at 15-minute
+    resolution.
+    """
 
     get = blocking(history.History.get)
 
 
 class Images(Blocking[images.Images]):
-    """The cluster's own images."""
+    """Images in the cluster's built-in registry."""
 
     list = blocking(images.Images.list)
     remove = blocking(images.Images.remove)
 
 
 class People(Blocking[people.People]):
-    """Users. Their private keys stay with the caller: managers get public keys (PEM, P-256)."""
+    """Operations on users. Managers receive only public keys (PEM, P-256), never private keys."""
 
     list = blocking(people.People.list)
     create = blocking(people.People.create)
@@ -263,7 +280,7 @@ class People(Blocking[people.People]):
 
 
 class Autolock(Blocking[autolock.Autolock]):
-    """Autolock: encryption of managers' disks with an unlock key."""
+    """Autolock, which encrypts the managers' data with an unlock key."""
 
     unlock_key = blocking(autolock.Autolock.unlock_key)
     turn_on = blocking(autolock.Autolock.turn_on)
@@ -272,7 +289,7 @@ class Autolock(Blocking[autolock.Autolock]):
 
 
 class Managers(Blocking[managers.Managers]):
-    """The managers, which hold the cluster's database."""
+    """Operations on managers, which replicate the cluster's database."""
 
     list = blocking(managers.Managers.list)
     snapshot = blocking(managers.Managers.snapshot)
@@ -283,7 +300,7 @@ class Managers(Blocking[managers.Managers]):
 
 
 class Membership(Blocking[membership.Membership]):
-    """Join tokens, roles of nodes, and the certificate authority."""
+    """Operations on join tokens, node roles, and the cluster's CA."""
 
     join_token = blocking(membership.Membership.join_token)
     set_role = blocking(membership.Membership.set_role)
@@ -292,7 +309,20 @@ class Membership(Blocking[membership.Membership]):
 
 
 class Cluster(Blocking[cluster.Cluster]):
-    """The control API. Every method may raise `ClientError`."""
+    """A client for a cluster's control API. Create one with `connect`.
+
+    Calls are grouped by resource, such as `services`, `stacks` and `nodes`. Each method documents
+    its specific errors. In addition, any call can raise the following.
+
+    Raises:
+        Unavailable: No manager could serve the request before the deadline. Nothing was changed.
+        OutcomeUnknown: The response was lost, so a write may or may not have been applied.
+        PermissionDenied: The caller has no valid certificate or is not authorized.
+        InvalidArgument: A reference is empty or matches several objects, or the request cannot be
+            encoded.
+        Unsupported: The managers run an older version that does not support the call.
+        ServerError: An internal error occurred on the manager.
+    """
 
     info = blocking(cluster.Cluster.info)
     update = blocking(cluster.Cluster.update)
@@ -325,7 +355,7 @@ class Cluster(Blocking[cluster.Cluster]):
 
     @property
     def manager_address(self) -> str:
-        """The address of the manager that this client calls, until that one fails."""
+        """The address of the manager that the client is currently using."""
         return self._inner.manager_address
 
     def __enter__(self) -> Cluster:
@@ -340,7 +370,7 @@ class Cluster(Blocking[cluster.Cluster]):
         self.close()
 
     def close(self) -> None:
-        """Give the connections back; idempotent."""
+        """Close all connections. Safe to call more than once."""
         self._loop.close()
 
 
@@ -351,7 +381,30 @@ def connect(
     deadline_s: float = DEADLINE_S,
     env: ClientEnv | None = None,
 ) -> Cluster:
-    """A client of the cluster, for use as `with connect(...) as cluster:`. The arguments, and what
-    it raises, are those of `skep.client.connect`."""
+    """Create a blocking client for a cluster.
+
+    This does not open a connection, so connection errors are raised by the first call.
+
+    Args:
+        addresses: Control API addresses ("host:port") of the managers. One is enough, but listing
+            all of them allows failover. Defaults to the cluster that the `skep` command would use.
+        identity: Directory with the client's key and certificates. Defaults to the identity of the
+            discovered cluster, or to `SKEP_IDENTITY`.
+        deadline_s: Default deadline for each call, including retries.
+        env: Replaces gRPC and the real clock, for example in tests. Any `Env` can be used.
+
+    Returns:
+        The client. Use it as a context manager, or call `close` when done.
+
+    Raises:
+        ValueError: `addresses` is empty.
+        Unavailable: `addresses` was omitted and no cluster was found.
+        Rejected: The identity directory does not contain an identity.
+        RuntimeError: This process was forked after its parent connected to a cluster.
+
+    Example:
+        with connect(["10.0.0.1:7410", "10.0.0.2:7410"]) as cluster:
+            print(cluster.nodes.list())
+    """
     inner = cluster.connect(addresses, identity=identity, deadline_s=deadline_s, env=env)
     return Cluster(inner, LoopThread(inner.close))

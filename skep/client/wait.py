@@ -25,7 +25,7 @@ from skep.domain.rows.stacks import Stack
 from skep.domain.spec.service import ServiceSpec
 from skep.explain.stacks import waiting_reasons
 
-# A job may run for as long as it needs, and so does the wait for it.
+# Jobs have no time limit, so the default timeout for them is generous.
 JOB_PATIENCE_S = 4 * 3600.0
 
 _ERRORS: dict[StackVerdict, type[WaitError]] = {
@@ -62,8 +62,8 @@ class StackWaiting:
             if stack.complete_revision == self._revision:
                 return True
             raise Superseded(
-                f"{stack.name}: revision {self._revision}, which was waited for, was replaced by "
-                f"revision {stack.revision} meanwhile",
+                f"{stack.name}: revision {self._revision} was superseded by revision "
+                f"{stack.revision}",
                 view.services,
             )
         if view.verdict is StackVerdict.SUCCEEDED:
@@ -79,7 +79,11 @@ class StackWaiting:
         return False
 
     def _required_stable_s(self, view: StackView) -> float:
-        """A crashing task runs for a moment, so it must outlast its service's monitor period."""
+        """Return how long the stack must stay successful.
+
+        A crashing task runs briefly after each restart, so it must outlast its service's monitor
+        period.
+        """
         monitors_s = [
             service.service.spec.update.monitor_ns / SECOND_NS
             for service in view.services
@@ -91,7 +95,7 @@ class StackWaiting:
     def removed(self, name: str) -> Superseded:
         """Return the error for a stack that was removed during the wait."""
         services = () if self.view is None else self.view.services
-        return Superseded(f"{name}: it was removed meanwhile", services)
+        return Superseded(f"{name}: stack was removed during the wait", services)
 
     def timed_out(self, timeout_s: float) -> WaitError:
         """Return the error for a wait that took too long."""
@@ -136,17 +140,20 @@ def _service_failure(view: StackView) -> WaitError:
 
 
 def patience_s(stack: Stack, services_s: float) -> float:
-    """How long an update may take, if its slowest service takes `services_s`: those that wait for
-    others take their turns. Managers decide first whether a service is late."""
+    """Return the default timeout for a stack update, given that of its slowest service.
+
+    Services with dependencies are updated in sequence. The timeout exceeds the health deadlines, so
+    that the manager reaches its verdict first.
+    """
     has_jobs = any(spec.mode.is_job for spec in stack.spec.services)
-    turns = len({each.service for each in stack.spec.dependencies}) + 1
+    stages = len({dependency.service for dependency in stack.spec.dependencies}) + 1
     deadlines_s = [deadline_s(spec) for spec in stack.spec.services if not spec.mode.is_job]
     services_s = max(services_s, PATIENCE_LEAST_S + max(deadlines_s, default=0.0))
-    return max(turns * services_s, JOB_PATIENCE_S if has_jobs else 0.0)
+    return max(stages * services_s, JOB_PATIENCE_S if has_jobs else 0.0)
 
 
 def deadline_s(spec: ServiceSpec) -> float:
-    """The time in which a new service must be healthy."""
+    """Return how many seconds a new service has to become healthy."""
     health = spec.task.run.health
     start_ns = 0 if health is None else health.start_bound_ns
     return (start_ns + spec.update.healthy_deadline_ns) / SECOND_NS

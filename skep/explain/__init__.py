@@ -1,1 +1,1 @@
-"""Explanations in plain text: what has changed, what a service waits for, what to do about it."""
+"""Human-readable text for events, service status, diagnoses and suggested fixes."""

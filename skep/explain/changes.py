@@ -1,8 +1,8 @@
-"""Describes changes of the cluster in words. Pure.
+"""Turns watch events into human-readable descriptions. Performs no I/O.
 
-A watch shows each object as it was written; what has happened to it is the difference from what
-it was before. That is known from the stream itself, and for the first change of each object from
-a reading at the start, where that reading is older than the change.
+A watch event contains only the new state of an object, so the description comes from comparing it
+with the previous state. That state comes from an earlier event or, for an object's first event,
+from the initial listing if the listing is older than the event.
 """
 
 from __future__ import annotations
@@ -36,32 +36,35 @@ KINDS: dict[type[AnyRow], str] = {
 
 
 class Change(msgspec.Struct, frozen=True, kw_only=True):
-    """An event of one object. `time` is Unix time in seconds; `service`, `node` and `stack` name
-    what the object is, or is part of; `is_bad` says that something has gone wrong. A resync has the
-    kind "resync"."""
+    """A human-readable event about one object."""
 
     version: int
     time: float
+    """Unix time in seconds."""
     kind: str
+    """The kind of object, or "resync" if events were missed."""
     id: str
     name: str
     what: str
+    """Description of the change."""
     service: str | None = None
+    """Name of the service that the object is or belongs to. `node` and `stack` are analogous."""
     node: str | None = None
     stack: str | None = None
     is_bad: bool = False
+    """Whether the event reports a failure."""
 
     @property
     def subject(self) -> str:
-        """The object as a person would call it."""
+        """The display name of the object, such as "service web"."""
         if self.kind != "task":
             return f"{self.kind} {self.name}".strip()
-        where = f" on {self.node}" if self.node else ""
-        return f"task {self.name} ({short_id(self.id)}){where}"
+        location = f" on {self.node}" if self.node else ""
+        return f"task {self.name} ({short_id(self.id)}){location}"
 
 
 class Sight:
-    """The known state of the cluster: from a reading, and from all changes since."""
+    """The cluster's state, built from an initial listing and the watch events since."""
 
     def __init__(self, rows: Iterable[AnyRow] = ()) -> None:
         self._read: dict[str, AnyRow] = {}
@@ -70,17 +73,19 @@ class Sight:
         self.read(rows)
 
     def read(self, rows: Iterable[AnyRow]) -> None:
-        """Take in a new reading; what was known before it counts no more."""
+        """Replace all known state with a new listing."""
         self._read = {row.id: row for row in rows}
         self._reported = {}
 
     def all(self, kind: type[R]) -> list[R]:
-        """Every object of a kind, as it is now as far as is known."""
+        """Return the latest known state of all objects of one kind."""
         return [row for row in self._read.values() if isinstance(row, kind)]
 
     def take(self, event: WatchEvent, *, has_steps: bool = True) -> Change | None:
-        """Describe an event of the stream; None if users don't need it. Without `has_steps`, the
-        states between a task's creation and its running are omitted."""
+        """Apply a watch event and describe it. Return None if it is not of interest to users.
+
+        Unless `include_steps` is set, a task's intermediate startup states are omitted.
+        """
         if event.is_resync:
             return Change(
                 version=event.version,
@@ -88,8 +93,10 @@ class Sight:
                 kind="resync",
                 id="",
                 name="",
-                what=f"changes were lost: the cluster no longer keeps all of those up to version "
-                f"{event.version}; what follows is newer",
+                what=(
+                    "events were missed: the cluster no longer retains all changes up to version "
+                    f"{event.version}; resuming with newer events"
+                ),
             )
         row: AnyRow | None = event.node or event.service or event.task or event.stack
         row = row or event.network or event.config or event.secret
@@ -97,35 +104,40 @@ class Sight:
             return None
         old = self._before(row, event.version)
         is_removed = event.action is WatchAction.REMOVE
-        # A row that is removed carries no time of its own; stamps never go back along the stream.
+        # Removals have no timestamp, so reuse the latest one. Timestamps never decrease in a
+        # stream.
         self._last_ns = max(self._last_ns, row.updated_ns)
-        what = _removal(row) if is_removed else _words(old, row)
+        description = _removal(row) if is_removed else _words(old, row)
         if event.action is WatchAction.CREATE and not isinstance(row, Task):
-            began = "joined" if isinstance(row, Node) else "created"
-            what = f"{began}, {what}" if what else began
+            verb = "joined" if isinstance(row, Node) else "created"
+            description = f"{verb}, {description}" if description else verb
         self._note(row, event.version, is_removed=is_removed)
         if not has_steps and event.action is WatchAction.UPDATE:
-            what = "" if isinstance(row, Task) and transitions.is_step(row) else what
+            description = "" if isinstance(row, Task) and transitions.is_step(row) else description
         is_bad = not is_removed and transitions.is_bad(old, row)
-        return None if not what else self._change(row, event.version, what, is_bad=is_bad)
+        return (
+            None
+            if not description
+            else self._change(row, event.version, description, is_bad=is_bad)
+        )
 
     def _before(self, row: AnyRow, version: int) -> AnyRow | None:
         reported = self._reported.get(row.id)
         if reported is not None:
             return reported
-        # A reading that is newer than the change says nothing of what was before it.
-        read = self._read.get(row.id)
-        return read if read is not None and read.version < version else None
+        # A listing that is newer than the event does not show the previous state.
+        listed = self._read.get(row.id)
+        return listed if listed is not None and listed.version < version else None
 
     def _note(self, row: AnyRow, version: int, *, is_removed: bool) -> None:
-        known = self._read.get(row.id)
+        current = self._read.get(row.id)
         if is_removed:
             self._reported.pop(row.id, None)
-            if known is not None and known.version <= version:
+            if current is not None and current.version <= version:
                 del self._read[row.id]
             return
         self._reported[row.id] = row
-        if known is None or known.version <= version:
+        if current is None or current.version <= version:
             self._read[row.id] = row
 
     def _change(self, row: AnyRow, version: int, what: str, *, is_bad: bool) -> Change:
@@ -144,7 +156,7 @@ class Sight:
         )
 
     def _of(self, row: AnyRow) -> tuple[str | None, str | None, str | None]:
-        """The names of the service, node and stack that an object belongs to."""
+        """Return the names of the service, node and stack that an object belongs to."""
         if isinstance(row, Node):
             return None, row.name, None
         if isinstance(row, Stack):
@@ -169,32 +181,34 @@ class Sight:
 def _words(old: AnyRow | None, row: AnyRow) -> str:
     match row:
         case Task():
-            words = transitions.of_task(old if isinstance(old, Task) else None, row)
+            phrases = transitions.of_task(old if isinstance(old, Task) else None, row)
         case Service():
-            words = transitions.of_service(old if isinstance(old, Service) else None, row)
+            phrases = transitions.of_service(old if isinstance(old, Service) else None, row)
         case Node():
-            words = transitions.of_node(old if isinstance(old, Node) else None, row)
+            phrases = transitions.of_node(old if isinstance(old, Node) else None, row)
         case Stack():
-            words = transitions.of_stack(old if isinstance(old, Stack) else None, row)
+            phrases = transitions.of_stack(old if isinstance(old, Stack) else None, row)
         case Network():
-            words = transitions.of_network(old if isinstance(old, Network) else None, row)
+            phrases = transitions.of_network(old if isinstance(old, Network) else None, row)
         case Config():
-            before = old.spec.labels if isinstance(old, Config) else None
-            words = transitions.of_file(before, row.spec.labels)
+            old_labels = old.spec.labels if isinstance(old, Config) else None
+            phrases = transitions.of_file(old_labels, row.spec.labels)
         case SecretView():
-            before = old.labels if isinstance(old, SecretView) else None
-            words = transitions.of_file(before, row.labels)
-    return "; ".join(words)
+            old_labels = old.labels if isinstance(old, SecretView) else None
+            phrases = transitions.of_file(old_labels, row.labels)
+    return "; ".join(phrases)
 
 
 def _removal(row: AnyRow) -> str:
     is_history = isinstance(row, Task) and row.is_terminal
-    return "forgotten" if is_history else "removed"
+    return "pruned" if is_history else "removed"
 
 
 def fits(change: Change, filters: dict[str, list[str]]) -> bool:
-    """Whether a change is one of those asked for: by each key, one of its values. A resync always
-    is, so that users know that they haven't seen everything."""
+    """Return whether an event matches at least one value of every filter key.
+
+    A resync always matches, so that users learn that they missed events.
+    """
     return change.kind == "resync" or all(
         _is_one_of(key, getattr(change, key), values) for key, values in filters.items()
     )
@@ -203,7 +217,7 @@ def fits(change: Change, filters: dict[str, list[str]]) -> bool:
 def _is_one_of(key: str, name: str | None, values: list[str]) -> bool:
     if name is None:
         return False
-    # A service of a stack also goes by its short name, as everywhere.
+    # As elsewhere, a stack's service can be referenced by its short name.
     return any(
         name == value or (key == "service" and name.endswith(f"_{value}")) for value in values
     )

@@ -1,4 +1,4 @@
-"""Curves of the history in words and as a line of characters."""
+"""Formats time series as values with units and as sparklines."""
 
 from __future__ import annotations
 
@@ -9,13 +9,13 @@ from skep.domain.messages.history import Curve
 from skep.explain.text import data_size
 
 _BARS = "▁▂▃▄▅▆▇█"
-# The last points that count as the present.
+# Number of trailing points that are averaged for the current value.
 PRESENT = 3
 
 NAMES: Mapping[str, str] = {
-    "cpu": "processors",
+    "cpu": "CPU",
     "memory": "memory",
-    "throttled": "held back",
+    "throttled": "throttled",
     "received": "received",
     "sent": "sent",
     "read": "read",
@@ -26,28 +26,28 @@ NAMES: Mapping[str, str] = {
     "refused": "refused",
     "requests": "requests",
     "errors": "errors",
-    "p50": "half within",
-    "p99": "99 % within",
+    "p50": "p50 latency",
+    "p99": "p99 latency",
 }
-"""The words for each measure."""
+"""The display name of each metric."""
 
 
 def by_name(curves: Iterable[Curve]) -> dict[str, dict[str, Sequence[float]]]:
-    """The points of each thing's measures."""
-    found: dict[str, dict[str, Sequence[float]]] = {}
+    """Group the points of the series by object name and then by metric."""
+    grouped: dict[str, dict[str, Sequence[float]]] = {}
     for curve in curves:
-        found.setdefault(curve.name, {})[curve.measure] = curve.points
-    return found
+        grouped.setdefault(curve.name, {})[curve.measure] = curve.points
+    return grouped
 
 
 def present(points: Sequence[float]) -> float | None:
-    """The average of the newest points; None if nothing is known about the present."""
-    known = [each for each in points[-PRESENT:] if not math.isnan(each)]
-    return sum(known) / len(known) if known else None
+    """Return the average of the latest points, or None if they have no data."""
+    values = [point for point in points[-PRESENT:] if not math.isnan(point)]
+    return sum(values) / len(values) if values else None
 
 
 def amount(measure: str, value: float | None) -> str:
-    """A value with its unit."""
+    """Format a metric value with its unit."""
     if value is None or math.isnan(value):
         return "-"
     match measure:
@@ -65,13 +65,17 @@ def amount(measure: str, value: float | None) -> str:
 
 
 def bars(points: Sequence[float], width: int) -> str:
-    """The points as a line of so many characters, of which the highest one is full. Times without
-    readings are blank."""
+    """Render points as a sparkline of at most `width` characters.
+
+    Bars are scaled to the highest point. Intervals without data are blank.
+    """
     size = max(1, math.ceil(len(points) / width))
-    parts = [points[at : at + size] for at in range(0, len(points), size)]
-    highest = [max((each for each in part if each == each), default=math.nan) for part in parts]
-    top = max((each for each in highest if each == each), default=0.0)
+    buckets = [points[start : start + size] for start in range(0, len(points), size)]
+    peaks = [
+        max((value for value in bucket if value == value), default=math.nan) for bucket in buckets
+    ]
+    top = max((value for value in peaks if value == value), default=0.0)
     last = len(_BARS) - 1
     return "".join(
-        " " if each != each else _BARS[round(each / top * last) if top else 0] for each in highest
+        " " if value != value else _BARS[round(value / top * last) if top else 0] for value in peaks
     )

@@ -1,4 +1,4 @@
-"""Compares nodes' networks with the managers' state, for `skep network doctor`."""
+"""Compares each node's network state with the managers' state, for `skep network doctor`."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from skep.explain.text import counted
 
 
 class NodeReport(msgspec.Struct, frozen=True, kw_only=True):
-    """The report of one node's netproxy. `silent` is why there is none."""
+    """The report from one node's netproxy. If the node did not respond, `silent` has the reason."""
 
     node: str
     plane: str = ""
@@ -24,7 +24,11 @@ class NodeReport(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Report(msgspec.Struct, frozen=True, kw_only=True):
-    """All reports. `version` is the managers'; `differences` are between nodes and managers."""
+    """The reports from all nodes.
+
+    `version` is the managers' version, and `differences` lists mismatches between nodes and
+    managers.
+    """
 
     version: int
     is_well: bool
@@ -33,72 +37,83 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def report(answer: DiagnoseNetworkResponse, names: Mapping[str, str], version: int) -> Report:
-    """The reports of all nodes, which must have reached `version`: an earlier answer's, if this
-    is a later one."""
+    """Build the report for all nodes, which are expected to have applied `version`.
+
+    On a retry, pass the version from the earlier response.
+    """
     nodes = [
         NodeReport(
-            node=names.get(each.node_id, each.node_id),
-            plane=each.plane,
-            held_version=each.held_version,
-            applied_version=each.applied_version,
-            problems=each.problems,
-            differences=each.differences,
-            facts=each.facts,
+            node=names.get(entry.node_id, entry.node_id),
+            plane=entry.plane,
+            held_version=entry.held_version,
+            applied_version=entry.applied_version,
+            problems=entry.problems,
+            differences=entry.differences,
+            facts=entry.facts,
         )
-        for each in answer.diagnoses
+        for entry in answer.diagnoses
     ]
-    nodes += [NodeReport(node=name, silent=why or "no answer") for name, why in answer.silent]
-    nodes.sort(key=lambda each: each.node)
-    is_well = not answer.differences and not any(_trouble(each, version) for each in nodes)
+    nodes += [
+        NodeReport(node=name, silent=reason or "no response") for name, reason in answer.silent
+    ]
+    nodes.sort(key=lambda entry: entry.node)
+    is_healthy = not answer.differences and not any(_trouble(entry, version) for entry in nodes)
     return Report(
-        version=answer.version, is_well=is_well, nodes=tuple(nodes), differences=answer.differences
+        version=answer.version,
+        is_well=is_healthy,
+        nodes=tuple(nodes),
+        differences=answer.differences,
     )
 
 
 def is_behind(answer: DiagnoseNetworkResponse, version: int) -> bool:
-    """Whether a node has not applied this version yet."""
-    return any(each.applied_version < version for each in answer.diagnoses)
+    """Return whether any node has yet to apply `version`."""
+    return any(entry.applied_version < version for entry in answer.diagnoses)
 
 
 def _trouble(node: NodeReport, version: int) -> list[str]:
     if node.silent:
-        return ["silent"]
-    found = []
+        return ["no response"]
+    problems = []
     if node.applied_version is not None and node.applied_version < version:
-        found.append(f"behind by {version - node.applied_version}")
+        problems.append(f"behind by {version - node.applied_version}")
     if node.problems:
-        found.append(counted(len(node.problems), "problem"))
+        problems.append(counted(len(node.problems), "problem"))
     if node.differences:
-        found.append(counted(len(node.differences), "difference"))
-    return found
+        problems.append(counted(len(node.differences), "difference"))
+    return problems
 
 
 def status(node: NodeReport, version: int) -> str:
-    """A node in a few words."""
+    """Return a node's short status, such as "in sync"."""
     return ", ".join(_trouble(node, version)) or "in sync"
 
 
 def versions(node: NodeReport, version: int) -> str:
-    """The version that a node has applied, and the one that it has received if that is newer."""
+    """Format the version that a node has applied, and the version it has received if newer."""
     if node.applied_version is None or node.held_version is None:
         return "-"
-    held = "" if node.held_version == node.applied_version else f" (holds {node.held_version})"
-    return f"{node.applied_version} of {version}{held}"
+    received = (
+        "" if node.held_version == node.applied_version else f" (received {node.held_version})"
+    )
+    return f"{node.applied_version} of {version}{received}"
 
 
 def details(found: Report) -> list[str]:
-    """All problems, a line each."""
+    """Return one line for each problem in a report."""
     lines = []
     for node in found.nodes:
-        lines += [f"{node.node}: no answer: {node.silent}"] if node.silent else []
-        lines += [f"{node.node}: can't apply: {each}" for each in node.problems]
-        lines += [f"{node.node}: differs: {each}" for each in node.differences]
-    return [*lines, *(f"differs: {each}" for each in found.differences)]
+        lines += [f"{node.node}: no response: {node.silent}"] if node.silent else []
+        lines += [f"{node.node}: failed to apply: {text}" for text in node.problems]
+        lines += [f"{node.node}: mismatch: {text}" for text in node.differences]
+    return [*lines, *(f"mismatch: {text}" for text in found.differences)]
 
 
 def summary(found: Report, version: int) -> str:
-    """How many nodes have problems."""
-    bad = [node for node in found.nodes if _trouble(node, version)]
-    if not bad:
-        return f"the managers and {counted(len(found.nodes), 'node')} don't agree"
-    return f"{len(bad)} of {counted(len(found.nodes), 'node')} out of sync with the managers"
+    """Summarize how many nodes are out of sync."""
+    out_of_sync = [node for node in found.nodes if _trouble(node, version)]
+    if not out_of_sync:
+        return f"the managers and {counted(len(found.nodes), 'node')} are out of sync"
+    return (
+        f"{len(out_of_sync)} of {counted(len(found.nodes), 'node')} out of sync with the managers"
+    )

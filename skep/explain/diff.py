@@ -1,4 +1,4 @@
-"""Differences between two specs, by the keys of stack files. Pure."""
+"""Compares two specs, using stack file keys as field names. Performs no I/O."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ from skep.domain.spec.hooks import Hook
 from skep.domain.spec.service import Balance, Fencing, NetworkUse, Port, ServiceSpec, StackSpec
 from skep.domain.spec.storage import FileReference
 
-# Where it is empty, the image brings the test.
+# An empty test means that the image's health check is used.
 _TEST = "task.run.health.test"
-# Names of a summary that fit into a row of a table.
+# Maximum number of field names in a summary, so that it fits in a table row.
 SUMMARY_LIMIT = 4
-# Where a spec leaves it to the image.
-IMAGES_OWN = "the image's"
+# Shown where a spec uses the image's value.
+IMAGES_OWN = "image default"
 
 Field = tuple[str, str]
 
@@ -38,9 +38,9 @@ class Change(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def changes(old: ServiceSpec, new: ServiceSpec) -> list[Change]:
-    """The differences, in the order of a stack file."""
+    """Return the changed fields, in stack file order."""
     before, after = dict(_fields(old)), dict(_fields(new))
-    # What only the older one has comes behind its neighbour there, not at the end.
+    # A removed field is listed after its predecessor in the old spec, not at the end.
     following: dict[str | None, list[str]] = {}
     neighbor = None
     for name in before:
@@ -59,7 +59,7 @@ def changes(old: ServiceSpec, new: ServiceSpec) -> list[Change]:
 
 
 def summary(found: Sequence[Change]) -> str:
-    """The names of the fields that changed, each once, without their last part in lists."""
+    """Return the distinct top-level names of the changed fields, separated by commas."""
     names = list(dict.fromkeys(_short(change.field) for change in found))
     more = f" and {len(names) - SUMMARY_LIMIT} more" if len(names) > SUMMARY_LIMIT else ""
     return ", ".join(names[:SUMMARY_LIMIT]) + more
@@ -71,7 +71,7 @@ def _short(field: str) -> str:
 
 
 def lines(found: Sequence[Change]) -> Iterator[str]:
-    """A line for each side of each change; "-" marks the older one."""
+    """Yield diff lines, with "-" for each old value and "+" for each new value."""
     for change in found:
         for mark, value in (("-", change.old), ("+", change.new)):
             if value is not None:
@@ -93,20 +93,22 @@ def _fields(spec: ServiceSpec) -> Iterator[Field]:
 
 
 def container_fields(spec: ServiceSpec) -> Iterator[Field]:
-    """The fields that only containers have, without defaults."""
+    """Return the container-only fields that differ from their defaults."""
     options = (option for option in SERVICE if option.field.startswith(ONLY_CONTAINERS))
     return _said(spec, (o for o in options if value_at(spec, o.field) != value_at(PLAIN, o.field)))
 
 
 def _said(spec: ServiceSpec, options: Iterable[Option]) -> Iterator[Field]:
-    """The settings of a spec, including defaults but without empty and disabled ones."""
+    """Yield a spec's settings, including defaults but omitting empty and disabled settings."""
     for option in options:
         value = value_at(spec, option.field)
         is_off = value is False and value_at(PLAIN, option.field) is False
         is_empty = value in (None, "", ()) and (value is None or option.field != _TEST)
         if option.key and not is_empty and not is_off:
-            show = _SHOWN.get(option.field)
-            yield from show(value) if show else _flat(option.key, option.type.write(value))
+            formatter = _SHOWN.get(option.field)
+            yield from (
+                formatter(value) if formatter else _flat(option.key, option.type.write(value))
+            )
 
 
 def _flat(path: str, value: Any) -> Iterator[Field]:
@@ -128,21 +130,21 @@ def _ports(ports: tuple[Port, ...]) -> Iterator[Field]:
     texts = []
     for port in ports:
         name = f" ({port.name})" if port.name else ""
-        is_usual = port.balance is Balance.ROUND_ROBIN
-        texts.append(f"{port_text(port)}{name}{'' if is_usual else f' by {port.balance.value}'}")
+        is_default = port.balance is Balance.ROUND_ROBIN
+        texts.append(f"{port_text(port)}{name}{'' if is_default else f' by {port.balance.value}'}")
     yield "ports", ", ".join(texts)
 
 
 def _networks(uses: tuple[NetworkUse, ...]) -> Iterator[Field]:
     for use in uses:
-        names = f"as {', '.join(use.aliases)}" if use.aliases else "on it"
+        names = f"as {', '.join(use.aliases)}" if use.aliases else "attached"
         more = parts_text(replace(use, aliases=()), NETWORKS.options).partition(",")[2]
         yield f"networks.{use.network}", f"{names}, {more}" if more else names
 
 
 def _files(kind: str, uses: tuple[FileReference, ...]) -> Iterator[Field]:
     for use in uses:
-        # One of the same name may be another by now.
+        # Include the ID, because the name may now refer to a different object.
         version = f" ({use.id})" if use.id else ""
         text = parts_text(replace(use, target=use.target or use.name), CONFIGS.options)
         yield f"{kind}.{use.target or use.name}", f"{text}{version}"
@@ -150,13 +152,13 @@ def _files(kind: str, uses: tuple[FileReference, ...]) -> Iterator[Field]:
 
 def _hooks(kind: str, hooks: tuple[Hook, ...]) -> Iterator[Field]:
     for number, hook in enumerate(hooks):
-        others = written(replace(hook, command=()), STEPS.options)
+        options = written(replace(hook, command=()), STEPS.options)
         yield f"{kind}[{number}]", shlex.join(hook.command) or IMAGES_OWN
-        yield from _flat(f"{kind}[{number}]", others)
+        yield from _flat(f"{kind}[{number}]", options)
 
 
 def health_test(test: tuple[str, ...]) -> str:
-    """The command of a health check."""
+    """Format a health check's command."""
     kind, *words = test or (IMAGES_OWN,)
     return words[0] if kind == "CMD-SHELL" else shlex.join(words) or kind
 
@@ -181,19 +183,19 @@ _SHOWN: Mapping[str, Callable[[Any], Iterable[Field]]] = {
 
 
 def stack_changes(old: StackSpec, new: StackSpec) -> dict[str, list[Change] | str]:
-    """The changes of each service that has any, by name; "added" or "removed" for whole ones."""
-    before = {each.name: each for each in old.services}
-    found: dict[str, list[Change] | str] = {}
-    for each in new.services:
-        earlier = before.pop(each.name, None)
-        made = "added" if earlier is None else changes(earlier, each)
-        if made:
-            found[each.name] = made
-    return found | dict.fromkeys(before, "removed")
+    """Map each changed service to its field changes, or to "added" or "removed"."""
+    before = {spec.name: spec for spec in old.services}
+    by_service: dict[str, list[Change] | str] = {}
+    for spec in new.services:
+        old_spec = before.pop(spec.name, None)
+        service_changes = "added" if old_spec is None else changes(old_spec, spec)
+        if service_changes:
+            by_service[spec.name] = service_changes
+    return by_service | dict.fromkeys(before, "removed")
 
 
 def stack_summary(old: StackSpec, new: StackSpec) -> str:
-    """Such as "web: image; db removed"."""
+    """Summarize a stack's changes, such as "web: image; db removed"."""
     return "; ".join(
         f"{name} {change}" if isinstance(change, str) else f"{name}: {summary(change)}"
         for name, change in stack_changes(old, new).items()

@@ -1,4 +1,4 @@
-"""Explains what a drained node waits for before it is empty."""
+"""Describes the jobs that a drained node is waiting for."""
 
 from __future__ import annotations
 
@@ -13,18 +13,20 @@ NAMED_LIMIT = 3
 
 
 def jobs_text(node: Node, tasks: Iterable[Task]) -> str:
-    """Which running jobs may end on a drained node, and until when; "" without any. `tasks` may
-    include those of other nodes."""
+    """Describe the jobs that are finishing on a drained node, or return "" if there are none.
+
+    `tasks` can include tasks on other nodes.
+    """
     names = [task.name for task in tasks if task.node_id == node.id and task.is_at_work]
     if not names or node.jobs_end_ns is None:
         return ""
     more = ", ..." if len(names) > NAMED_LIMIT else ""
-    named = ", ".join(names[:NAMED_LIMIT])
-    return printable(f"waits for jobs until {clock(node.jobs_end_ns)}: {named}{more}")
+    listed_names = ", ".join(names[:NAMED_LIMIT])
+    return printable(f"waiting for jobs until {clock(node.jobs_end_ns)}: {listed_names}{more}")
 
 
 def end_jobs(node: Node) -> Advice:
-    """Advice for those who can't wait."""
+    """Return advice on stopping a drained node's jobs immediately."""
     return "to stop them now: " + command(
         f"skep node update {node.name} --availability drain --job-deadline 0"
     )

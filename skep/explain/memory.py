@@ -1,4 +1,4 @@
-"""Explains that the kernel has killed processes of a running task for memory."""
+"""Describes processes of a running task that were killed by the OOM killer."""
 
 from __future__ import annotations
 
@@ -10,20 +10,23 @@ from skep.explain.text import span
 
 
 def killed_text(count: int) -> str:
-    """A sentence about a task of which the kernel has killed processes."""
-    what = "one of its processes" if count == 1 else f"{count} of its processes"
-    return f"the kernel killed {what} for memory"
+    """Describe how many processes of a task were OOM-killed."""
+    processes = "1 process" if count == 1 else f"{count} processes"
+    return f"the kernel OOM-killed {processes}"
 
 
 def verdict(task: Task, service: Service, now_ns: int) -> tuple[str, Advice | str] | None:
-    """The problem of a task that otherwise serves, and what to do; None without one lately."""
+    """Return the problem and advice for a running task with recent OOM kills, or None."""
     status = task.status
     if not status.memory_killed_ns:
         return None
-    last = "" if status.memory_kills == 1 else "the last "
-    what = f"{killed_text(status.memory_kills)}, {last}{span(now_ns - status.memory_killed_ns)} ago"
+    last = "" if status.memory_kills == 1 else "most recently "
+    message = (
+        f"{killed_text(status.memory_kills)}, {last}{span(now_ns - status.memory_killed_ns)} ago"
+    )
     if service.spec.task.limits.memory_bytes is None:
-        return what, (
-            "its node had none left: limit the memory of services there, or move some of them"
+        return message, (
+            "the node ran out of memory: set memory limits on its services, or move some to other "
+            "nodes"
         )
-    return what, remedies.look(service.name, Cause(code=ProblemCode.OUT_OF_MEMORY))
+    return message, remedies.look(service.name, Cause(code=ProblemCode.OUT_OF_MEMORY))

@@ -1,4 +1,4 @@
-"""Advice against each kind of problem."""
+"""Suggested fixes for each kind of problem."""
 
 from __future__ import annotations
 
@@ -21,44 +21,50 @@ DNS_PORT = 53
 
 
 class Remedy(NamedTuple):
-    """A change of a service that can't run: `flags` of its update. `advice` recommends it, `effect`
-    says what it does."""
+    """A service update that fixes a problem."""
 
     flags: str
+    """The arguments for `skep service update`."""
     advice: str
+    """The fix as an instruction, such as "raise the memory limit"."""
     effect: str
+    """The fix as a description of the command, such as "raises the memory limit"."""
 
 
 _REMEDIES = {
     ProblemCode.NO_HEALTH_PROGRAM: Remedy(
         "--health-cmd LINE",
-        "let its health check use a program that its image has",
-        "gives it a health check that its image can run",
+        "use a health check command that exists in the image",
+        "sets a health check command that exists in the image",
     ),
     ProblemCode.NO_PROGRAM: Remedy(
-        "-- COMMAND", "name a program that its nodes have", "gives it a program that its nodes have"
+        "-- COMMAND",
+        "specify an executable that exists on the nodes",
+        "sets an executable that exists on the nodes",
     ),
     ProblemCode.NO_IMAGE_PROGRAM: Remedy(
-        "-- COMMAND", "name a program that its image has", "gives it a program that its image has"
+        "-- COMMAND",
+        "specify an executable that exists in the image",
+        "sets an executable that exists in the image",
     ),
     ProblemCode.NO_IMAGE: Remedy(
         "--image IMAGE",
-        "push that image to its registry, or name another",
-        "gives it an image that its registry has",
+        "push the image to its registry, or use a different image",
+        "sets an image that exists in the registry",
     ),
     ProblemCode.WRONG_PLATFORM: Remedy(
         "--image IMAGE",
-        "name an image that is made for its nodes",
-        "gives it an image that is made for its nodes",
+        "use an image built for the nodes' platform",
+        "sets an image built for the nodes' platform",
     ),
     ProblemCode.OUT_OF_MEMORY: Remedy(
-        "--limit-memory SIZE", "allow it more memory", "allows it more memory"
+        "--limit-memory SIZE", "raise the memory limit", "raises the memory limit"
     ),
     ProblemCode.OUT_OF_PROCESSES: Remedy(
-        "--limit-pids N", "allow it more processes", "allows it more"
+        "--limit-pids N", "raise the process limit", "raises the process limit"
     ),
 }
-# Programs that have run, and so may have written something.
+# With these problems, the process did start and may have written logs.
 _BEGAN = (
     ProblemCode.OTHER,
     ProblemCode.NO_HEALTH_PROGRAM,
@@ -68,48 +74,52 @@ _BEGAN = (
 
 
 def remedy(causes: Iterable[Cause | None]) -> Remedy | None:
-    """The advice against the first of these causes that has any."""
-    return next((_REMEDIES[each.code] for each in causes if each and each.code in _REMEDIES), None)
+    """Return the remedy for the first cause that has one."""
+    return next(
+        (_REMEDIES[cause.code] for cause in causes if cause and cause.code in _REMEDIES), None
+    )
 
 
 def never_began(cause: Cause | None) -> bool:
-    """Whether a task can't start before its service is changed."""
+    """Return whether the cause prevents a task from starting until its service is updated."""
     return remedy([cause]) is not None and not has_output(cause)
 
 
 def has_output(cause: Cause | None) -> bool:
-    """Whether a failed task may have output."""
+    """Return whether a task that failed with this cause may have logs."""
     return cause is None or cause.code in _BEGAN
 
 
 def look(service: str, cause: Cause | None) -> Advice:
-    """Advice to change a service, or to look at its output; empty if there is none."""
-    found = remedy([cause])
-    if found is not None:
-        return f"{found.advice}: " + command(f"skep service update {service} {found.flags}")
-    return "its output: " + logs_command(service) if has_output(cause) else Advice()
+    """Suggest a fix for the cause, or else checking the logs. Empty if neither applies."""
+    fix = remedy([cause])
+    if fix is not None:
+        return f"{fix.advice}: " + command(f"skep service update {service} {fix.flags}")
+    return "check the logs: " + logs_command(service) if has_output(cause) else Advice()
 
 
 def mend(service: str, cause: Cause | None) -> Advice:
-    """Advice to change the spec of a failed update."""
-    return look(service, cause) if remedy([cause]) else as_advice("update it to a spec that works")
+    """Suggest how to fix the spec of a failed update."""
+    return look(service, cause) if remedy([cause]) else as_advice("fix the spec and update again")
 
 
 def causes(view: ServiceView) -> list[Cause]:
-    """The causes of a service's problems, and of its last update's failure."""
+    """Return the causes of a service's problems and of its last update's failure."""
     update = view.service.update
     failed = [update.cause] if update is not None and update.cause is not None else []
     return [*(problem.cause for problem in view.problems), *failed]
 
 
 def other_program(node: Node, cause: Cause) -> Advice:
-    """Advice about a port that a program of the node has, or had, as the beginning of a sentence:
-    netproxy never takes it on its own."""
+    """Return the start of the advice for a port that a host process holds or used to hold.
+
+    netproxy never takes over such a port automatically.
+    """
     if cause.code is not ProblemCode.PORT_HELD:
-        return as_advice("if another program holds it, stop that one, or ")
+        return as_advice("if another process is using the port, stop it, or ")
     ports = ",".join(map(str, sorted({*service_ports(node), *_ports(cause)})))
     return (
-        "if that program gives up the port for good, let services have it: "
+        "if that process no longer needs the port, assign it to services: "
         + command(f"skep node update {node.name} --label-add {SERVICE_PORTS}={ports}")
         + "; or "
     )
@@ -120,43 +130,48 @@ def _ports(cause: Cause) -> list[int]:
 
 
 def republish(service: Service, cause: Cause) -> Advice | str:
-    """An example of publishing another port than the one with a problem; "" if no port has a fixed
-    number."""
-    own = {port.published: port for port in service.spec.ports if port.published is not None}
-    meant = [number for number in own if number in _ports(cause)] or list(own)
-    if not meant:
+    """Suggest an alternative for a conflicting published port, or return "" if no port is fixed."""
+    published_ports = {
+        port.published: port for port in service.spec.ports if port.published is not None
+    }
+    affected = [number for number in published_ports if number in _ports(cause)] or list(
+        published_ports
+    )
+    if not affected:
         return ""
-    published = meant[0]
+    published = affected[0]
     is_free = published < PORT_HIGHEST and published + 1 not in OWN_PORTS
-    other = published + 1 if is_free else published - 1
-    end = f"{own[published].target}/{own[published].protocol.value}"
-    return f", such as {other}: " + command(
-        f"skep service update {service.name} --publish-rm {published}:{end} "
-        f"--publish-add {other}:{end}"
+    alternative = published + 1 if is_free else published - 1
+    target = f"{published_ports[published].target}/{published_ports[published].protocol.value}"
+    return f", such as {alternative}: " + command(
+        f"skep service update {service.name} --publish-rm {published}:{target} "
+        f"--publish-add {alternative}:{target}"
     )
 
 
 def name_server(service: Service) -> list[str]:
-    """Advice for DNS servers: Skep's own one has their port, in each task's namespace too."""
-    own = next((port for port in service.spec.ports if port.target == DNS_PORT), None)
-    if own is None:
+    """Return advice for DNS services, which conflict with the built-in DNS server.
+
+    The built-in server also listens on port 53 in each task's network namespace.
+    """
+    dns_port = next((port for port in service.spec.ports if port.target == DNS_PORT), None)
+    if dns_port is None:
         return []
-    published = "" if own.published is None else f"{own.published}:"
+    published = "" if dns_port.published is None else f"{dns_port.published}:"
     return [
-        f"if port {DNS_PORT} is in use, then by Skep's name server: let the service listen on "
-        f"another one, and publish that, such as {published}5353/{own.protocol.value}"
+        f"if port {DNS_PORT} is in use, Skep's DNS server is using it: listen on a different port "
+        f"and publish that, such as {published}5353/{dns_port.protocol.value}"
     ]
 
 
-# ---------------------------------------------------------------------- for users of Docker
+# ---------------------------------------------------------------------- hints for Docker users
 
 _IMAGE = re.compile(r"[a-z0-9][a-z0-9._:/@-]*")
 _TASK = re.compile(r"(.+)\.[0-9]+")
 
 
 def not_an_image(view: ServiceView) -> list[str]:
-    """A hint for a service whose command may be meant as an image: the process engine has found no
-    program of that name."""
+    """Return a hint if the process engine cannot find a command that looks like an image name."""
     service, run = view.service, view.service.spec.task.run
     words = (*run.command, *run.args)
     is_missing = any(cause.code is ProblemCode.NO_PROGRAM for cause in causes(view))
@@ -171,11 +186,11 @@ def not_an_image(view: ServiceView) -> list[str]:
 
 
 def not_a_service(ref: str) -> str:
-    """A hint for a task's name where a service's is expected; "" if it can't be one."""
-    found = _TASK.fullmatch(ref)
-    if found is None:
+    """Return a hint if a service reference looks like a task name, or "" otherwise."""
+    match = _TASK.fullmatch(ref)
+    if match is None:
         return ""
     return (
-        f"there is no service '{ref[:80]}'; if that is a task, list the tasks of its service: skep "
-        f"service ps {found.group(1)[:80]}"
+        f"service '{ref[:80]}' not found; if that is a task name, list the service's tasks: skep "
+        f"service ps {match.group(1)[:80]}"
     )

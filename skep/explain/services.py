@@ -1,7 +1,6 @@
-"""Explains why a service isn't as specified.
+"""Diagnoses why a service has not converged, for `skep service why`.
 
-There is a finding for each slot with a problem, for the update, for ports, and for nodes that are
-involved.
+The findings cover failing slots, the update, published ports, and the affected nodes.
 """
 
 from __future__ import annotations
@@ -32,7 +31,7 @@ from skep.explain.advice import (
 )
 from skep.explain.text import counted, listed, span
 
-# More of them are rarely read, and rarely different.
+# Additional findings are rarely read and usually repeat earlier findings.
 FINDINGS_LIMIT = 12
 
 
@@ -46,17 +45,22 @@ class Observation:
 
 
 class Finding(msgspec.Struct, frozen=True, kw_only=True):
-    """A problem, or something that explains one. `advice` says what to do, if anything."""
+    """A problem or a contributing condition."""
 
     about: str
+    """The subject, such as a slot, a node, or "update"."""
     what: str
+    """Description of the problem."""
     advice: str = ""
+    """The suggested fix, if any."""
     actions: tuple[Action, ...] = ()
     """The commands in `advice` that have an equivalent in the web UI."""
 
 
 class Story(msgspec.Struct, frozen=True, kw_only=True):
-    """The explanation of one service; `is_well` says that it is as specified, without problems."""
+    """The diagnosis of one service. `is_healthy` means that it has converged and has no
+    problems.
+    """
 
     service: str
     is_well: bool
@@ -66,16 +70,18 @@ class Story(msgspec.Struct, frozen=True, kw_only=True):
 
 @dataclass(frozen=True)
 class Scene:
-    """The objects to explain, read at the wall time `now_ns`. `others` are findings that
-    need more than these objects. `at` is what commands need to reach this cluster."""
+    """The objects needed to diagnose a service."""
 
     view: ServiceView
     tasks: Sequence[Task]
     nodes: Sequence[Node]
     revisions: Sequence[Revision] = ()
     others: Sequence[Observation] = ()
+    """Findings that were derived from other data, such as metrics."""
     now_ns: int = 0
+    """The wall-clock time at which the objects were read."""
     at: str = ""
+    """Flags to append to suggested commands, such as " --context test"."""
     name: str = field(init=False)
     by_id: dict[NodeId, Node] = field(init=False)
 
@@ -85,37 +91,37 @@ class Scene:
 
     @property
     def service(self) -> Service:
-        """The service itself."""
+        """The service being diagnosed."""
         return self.view.service
 
     def by_age(self) -> list[Task]:
-        """The tasks, the oldest first."""
+        """Return the service's tasks, oldest first."""
         return sorted(self.tasks, key=lambda task: (task.created_ns, task.version, task.id))
 
 
 def explain(scene: Scene) -> Story:
-    """Explains a service."""
+    """Diagnose a service that is not a job, or any service that is being removed."""
     service = scene.service
     if service.is_removing:
         return _removing(scene)
     findings = [*_slots(scene), *_update(scene), *_ports(scene), *_nodes(scene), *scene.others]
-    is_nowhere = service.spec.mode is ServiceMode.GLOBAL and not scene.view.desired
-    if not findings and (is_nowhere or not scene.view.is_converged):
+    has_no_nodes = service.spec.mode is ServiceMode.GLOBAL and not scene.view.desired
+    if not findings and (has_no_nodes or not scene.view.is_converged):
         findings = [Observation(about="service", what=what) for what in state.problems(scene.view)]
-    is_well = scene.view.is_converged and not findings
-    summary = _summary(scene, is_well=is_well)
-    if is_well and (last := slots.last_failure(scene.by_age(), scene.now_ns)):
+    is_healthy = scene.view.is_converged and not findings
+    summary = _summary(scene, is_well=is_healthy)
+    if is_healthy and (last := slots.last_failure(scene.by_age(), scene.now_ns)):
         summary += f"; {last}"
     return Story(
         service=scene.name,
-        is_well=is_well,
+        is_well=is_healthy,
         summary=summary,
         findings=with_context((*findings, *_disk_warnings(scene)), scene.at),
     )
 
 
 def with_context(observations: Iterable[Observation], at: str) -> tuple[Finding, ...]:
-    """Render observations, with commands that act on this cluster; see `Scene`."""
+    """Convert observations to findings, appending `cli_flags` to each suggested command."""
     findings = []
     for observation in observations:
         advice = as_advice(observation.advice)
@@ -131,7 +137,7 @@ def with_context(observations: Iterable[Observation], at: str) -> tuple[Finding,
 
 
 def grouped(verdicts: Iterable[tuple[str, slots.Verdict | None]]) -> list[Observation]:
-    """A finding for each verdict, about all slots that have it."""
+    """Return one observation for each distinct problem, listing all slots that have it."""
     names: dict[slots.Verdict, list[str]] = {}
     for name, verdict in verdicts:
         if verdict is not None:
@@ -143,54 +149,56 @@ def grouped(verdicts: Iterable[tuple[str, slots.Verdict | None]]) -> list[Observ
 
 
 def lines(story: Story) -> list[str]:
-    """A story as text: a summary, and lines for each finding."""
-    shown = [story.summary]
-    room = max((len(each.about) for each in story.findings), default=0)
+    """Format a diagnosis as a summary line followed by its findings."""
+    output = [story.summary]
+    width = max((len(finding.about) for finding in story.findings), default=0)
     for finding in story.findings:
-        shown.append(f"  {finding.about.ljust(room)}  {finding.what}")
+        output.append(f"  {finding.about.ljust(width)}  {finding.what}")
         if finding.advice:
-            shown.append(f"  {' ' * room}  -> {finding.advice}")
-    return shown
+            output.append(f"  {' ' * width}  -> {finding.advice}")
+    return output
 
 
 def _summary(scene: Scene, *, is_well: bool) -> str:
     view, service = scene.view, scene.service
-    text = f"{scene.name}: {view.running} of {view.desired} run, revision {service.revision}"
+    text = f"{scene.name}: {view.running} of {view.desired} running, revision {service.revision}"
     if not view.desired:
         is_global = service.spec.mode is ServiceMode.GLOBAL
-        what = "no node can run it now" if is_global else "scaled to 0"
-        text = f"{scene.name}: {what}, revision {service.revision}"
+        state_text = "no eligible nodes" if is_global else "scaled to 0"
+        text = f"{scene.name}: {state_text}, revision {service.revision}"
     if is_well:
         update = service.update
         if update is not None and update.ended_ns is not None:
             ago = span(scene.now_ns - update.ended_ns)
             if update.state is not UpdateState.ROLLBACK_COMPLETED:
-                return f"{text}, complete for {ago}; as specified"
-            # A rollback is a revision of its own.
+                return f"{text}, updated {ago} ago; converged"
+            # A rollback creates a new revision.
             if update.revision + 1 == service.revision:
-                back = f"back at the spec of revision {update.base_revision} for {ago}"
-                return f"{text}, {back}; as specified"
-        return f"{text}; as specified"
+                rollback = f"rolled back to revision {update.base_revision} {ago} ago"
+                return f"{text}, {rollback}; converged"
+        return f"{text}; converged"
     if view.is_converged:
-        return f"{text}; but:"
+        return f"{text}; converged, with warnings"
     if view.phase is Phase.UPDATING:
-        return f"{text} (being updated)"
-    return f"{text}; not as specified"
+        return f"{text}; updating"
+    return f"{text}; not converged"
 
 
 def _removing(scene: Scene) -> Story:
-    left = [task for task in scene.tasks if not task.is_terminal]
-    names = sorted({_node_name(scene, task) for task in left if task.node_id})
-    what = f"{counted(len(left), 'task')} still to stop"
+    remaining = [task for task in scene.tasks if not task.is_terminal]
+    names = sorted({_node_name(scene, task) for task in remaining if task.node_id})
+    message = f"waiting for {counted(len(remaining), 'task')} to stop"
     if names:
-        what += f" on {', '.join(names)}"
+        message += f" on {', '.join(names)}"
     finding = Observation(
-        about="removal", what=what, advice="nothing to do: it is removed once they have stopped"
+        about="removal",
+        what=message,
+        advice="no action needed: the service is removed once its tasks have stopped",
     )
     return Story(
         service=scene.name,
         is_well=False,
-        summary=f"{scene.name}: is being removed",
+        summary=f"{scene.name}: being removed",
         findings=with_context([finding], scene.at),
     )
 
@@ -199,45 +207,45 @@ def _removing(scene: Scene) -> Story:
 
 
 def _slots(scene: Scene) -> list[Observation]:
-    """The problems of slots; slots with the same problem share a finding."""
+    """Return findings for failing slots. Slots with the same problem share a finding."""
     histories: dict[int, list[Task]] = {}
     for task in scene.by_age():
         if task.desired_state is not DesiredState.REMOVE:
             histories.setdefault(task.slot, []).append(task)
-    found = grouped(
+    findings = grouped(
         (_slot_name(scene, history[-1]), _verdict(scene, history))
         for _, history in sorted(histories.items())
     )
     missing = scene.view.desired - len(histories)
     if missing > 0:
-        found.append(
+        findings.append(
             Observation(
                 about="slots",
-                what=f"{counted(missing, 'task')} not made yet",
-                advice="if this doesn't change, check the managers' logs",
+                what=f"{counted(missing, 'task')} not created yet",
+                advice="if this persists, check the manager logs",
             )
         )
-    if len(found) > FINDINGS_LIMIT:
-        more = len(found) - FINDINGS_LIMIT
+    if len(findings) > FINDINGS_LIMIT:
+        more = len(findings) - FINDINGS_LIMIT
         rest = Observation(
             about="…", what=f"and {more} more", advice=command(f"skep service ps {scene.name}")
         )
-        found = [*found[:FINDINGS_LIMIT], rest]
-    return found
+        findings = [*findings[:FINDINGS_LIMIT], rest]
+    return findings
 
 
 def _verdict(scene: Scene, history: Sequence[Task]) -> slots.Verdict | None:
-    found = slots.verdict(history, scene.service, scene.by_id, scene.now_ns)
+    problem = slots.verdict(history, scene.service, scene.by_id, scene.now_ns)
     node = scene.by_id.get(history[-1].pinned_node_id or NodeId(""))
     cause = history[-1].status.cause
-    if found is None or node is None or not cause or cause.code is not ProblemCode.PORT_HELD:
-        return found
+    if problem is None or node is None or not cause or cause.code is not ProblemCode.PORT_HELD:
+        return problem
     # Only the ingress router has this problem.
-    return found[0], remedies.other_program(node, cause) + "let the router run on other nodes"
+    return problem[0], remedies.other_program(node, cause) + "run the router on other nodes"
 
 
 def _slot_name(scene: Scene, task: Task) -> str:
-    """The name of a task's slot, which is the node's for a global service."""
+    """Return the display name of a task's slot. For a global service, it includes the node."""
     if task.pinned_node_id is None:
         return task.name
     node = scene.by_id.get(task.pinned_node_id)
@@ -257,55 +265,58 @@ def _update(scene: Scene) -> list[Observation]:
     if update is None or update.state is UpdateState.COMPLETED:
         return []
     if update.state is UpdateState.ROLLBACK_COMPLETED and not scene.service.is_rolled_back:
-        # A user requested it, or has changed the service since.
+        # A user requested the rollback, or has changed the service since.
         return []
-    words = {
+    describers = {
         UpdateState.UPDATING: _updating,
         UpdateState.PAUSED: _paused,
         UpdateState.ROLLBACK_STARTED: _rolling_back,
         UpdateState.ROLLBACK_PAUSED: _rollback_paused,
         UpdateState.ROLLBACK_COMPLETED: _rolled_back,
     }
-    what, advice = words[update.state](scene, update)
+    what, advice = describers[update.state](scene, update)
     return [Observation(about="update", what=what, advice=advice)]
 
 
 def _updating(scene: Scene, update: UpdateStatus) -> tuple[str, Advice | str]:
     policy = update.policy
     task_revision = scene.service.task_revision
-    new = [
+    healthy_tasks = [
         task
         for task in scene.tasks
         if task.revision == task_revision and task.is_wanted and task.healthy_ns is not None
     ]
-    order = "start first" if policy.order is UpdateOrder.START_FIRST else "stop first"
+    order = "start-first" if policy.order is UpdateOrder.START_FIRST else "stop-first"
     if update.may_stop_first:
-        order += " where there is room for both tasks"
-    at_once = "all at once" if policy.parallelism == 0 else f"{policy.parallelism} at a time"
+        order += " if capacity allows"
+    parallelism = "all at once" if policy.parallelism == 0 else f"{policy.parallelism} at a time"
     what = (
-        f"to {_named(scene, update.revision)} for {span(scene.now_ns - update.started_ns)} "
-        f"({at_once}, {order}): {len(new)} of {scene.view.desired} slots have a healthy new task"
-        f"{_failed(scene, update)}{_because(update)}"
+        f"updating to {_named(scene, update.revision)} for "
+        f"{span(scene.now_ns - update.started_ns)} ({parallelism}, {order}): {len(healthy_tasks)} "
+        f"of {scene.view.desired} slots updated and "
+        f"healthy{_failed(scene, update)}{_because(update)}"
     )
-    allowed = f"if more than {policy.max_failure_ratio:.0%} of the slots fail"
-    then = {
-        FailureAction.PAUSE: f"{allowed}, it pauses",
-        FailureAction.CONTINUE: "it continues whatever fails",
-        FailureAction.ROLLBACK: f"{allowed}, it goes back to {_named(scene, update.base_revision)}",
+    threshold = f"if more than {policy.max_failure_ratio:.0%} of the slots fail"
+    outcomes = {
+        FailureAction.PAUSE: f"{threshold}, the update pauses",
+        FailureAction.CONTINUE: "the update continues even if slots fail",
+        FailureAction.ROLLBACK: (
+            f"{threshold}, the service rolls back to {_named(scene, update.base_revision)}"
+        ),
     }
-    outcome = then[policy.failure_action or FailureAction.PAUSE]
-    return what, f"{outcome}; to go back now: " + rollback_command(scene.name)
+    outcome = outcomes[policy.failure_action or FailureAction.PAUSE]
+    return what, f"{outcome}; to roll back now: " + rollback_command(scene.name)
 
 
 def _paused(scene: Scene, update: UpdateStatus) -> tuple[str, Advice | str]:
     what = (
-        f"to {_named(scene, update.revision)} paused {_ago(scene, update)}{_failed(scene, update)}"
-        f"{_because(update)}; it waits for an operator"
+        f"update to {_named(scene, update.revision)} paused "
+        f"{_ago(scene, update)}{_failed(scene, update)}{_because(update)}; manual action required"
     )
     return what, join(
         (
             "to resume: " + command(f"skep service update {scene.name}"),
-            "to undo: " + rollback_command(scene.name),
+            "to roll back: " + rollback_command(scene.name),
             "or " + remedies.mend(scene.name, update.cause),
         )
     )
@@ -313,44 +324,46 @@ def _paused(scene: Scene, update: UpdateStatus) -> tuple[str, Advice | str]:
 
 def _rolling_back(scene: Scene, update: UpdateStatus) -> tuple[str, Advice | str]:
     what = (
-        f"{_named(scene, update.revision)} was given up; going back to "
-        f"{_named(scene, update.base_revision)} for {span(scene.now_ns - update.started_ns)}"
-        f"{_failed(scene, update)}{_because(update)}"
+        f"rolling back from {_named(scene, update.revision)} to "
+        f"{_named(scene, update.base_revision)} for "
+        f"{span(scene.now_ns - update.started_ns)}{_failed(scene, update)}{_because(update)}"
     )
     if not remedies.has_output(update.cause):
-        return what, "nothing to do"
-    return what, "nothing to do; the failed release's output: " + logs_command(scene.name)
+        return what, "no action needed"
+    return what, "no action needed; check the logs of the failed revision: " + logs_command(
+        scene.name
+    )
 
 
 def _rollback_paused(scene: Scene, update: UpdateStatus) -> tuple[str, Advice | str]:
     what = (
-        f"going back from revision {update.revision} to {update.base_revision} failed as well, "
-        f"and paused {_ago(scene, update)}{_failed(scene, update)}{_because(update)}"
+        f"rollback from revision {update.revision} to {update.base_revision} also failed and "
+        f"paused {_ago(scene, update)}{_failed(scene, update)}{_because(update)}"
     )
     return what, join(
         (
-            "update it to a spec that works: " + command(f"skep service update {scene.name} ..."),
-            "its revisions: " + command(f"skep service history {scene.name}"),
+            "fix the spec and update again: " + command(f"skep service update {scene.name} ..."),
+            "list the revisions: " + command(f"skep service history {scene.name}"),
         )
     )
 
 
 def _rolled_back(scene: Scene, update: UpdateStatus) -> tuple[str, Advice | str]:
     what = (
-        f"{_named(scene, update.revision)}, the last one requested, was given up "
-        f"{_ago(scene, update)}{_because(update)}; the spec of "
-        f"{_named(scene, update.base_revision)} runs again"
+        f"the latest update, to {_named(scene, update.revision)}, failed "
+        f"{_ago(scene, update)}{_because(update)}; rolled back to "
+        f"{_named(scene, update.base_revision)}"
     )
-    advice = remedies.mend(scene.name, update.cause) + "; its revisions: "
+    advice = remedies.mend(scene.name, update.cause) + "; list the revisions: "
     advice += command(f"skep service history {scene.name}")
     if remedies.has_output(update.cause):
-        advice += "; its output: " + logs_command(scene.name)
+        advice += "; check the logs: " + logs_command(scene.name)
     return what, advice
 
 
 def _named(scene: Scene, number: int) -> str:
-    """A revision with its image, if that is known."""
-    images = {each.number: each.spec.task.run.image for each in scene.revisions}
+    """Format a revision number with its image, if known."""
+    images = {revision.number: revision.spec.task.run.image for revision in scene.revisions}
     return f"revision {number} ({images[number]})" if images.get(number) else f"revision {number}"
 
 
@@ -365,8 +378,8 @@ def _failed(scene: Scene, update: UpdateStatus) -> str:
     if scene.service.spec.mode is ServiceMode.GLOBAL:
         names = {task.slot: _slot_name(scene, task) for task in scene.tasks}
         return f", {', '.join(names.get(n, str(n)) for n in update.failed_slots)} failed"
-    what = "slot" if len(update.failed_slots) == 1 else "slots"
-    return f", {what} {', '.join(map(str, update.failed_slots))} failed"
+    noun = "slot" if len(update.failed_slots) == 1 else "slots"
+    return f", {noun} {', '.join(map(str, update.failed_slots))} failed"
 
 
 def _because(update: UpdateStatus) -> str:
@@ -377,8 +390,8 @@ def _because(update: UpdateStatus) -> str:
 
 
 def _ports(scene: Scene) -> list[Observation]:
-    """Ports that netproxies couldn't apply, or that have no published number."""
-    found = []
+    """Return findings for ports that netproxy could not publish or that are not allocated yet."""
+    findings = []
     nodes = {node.name: node for node in scene.nodes}
     for problem in scene.view.problems:
         cause, name = problem.cause, lookup(problem.cause.facts, "node")
@@ -386,67 +399,81 @@ def _ports(scene: Scene) -> list[Observation]:
             advice = "for details: " + command("skep network doctor")
             if lookup(cause.facts, "ports"):
                 advice = remedies.other_program(nodes[name], cause)
-                advice += "publish another port" + remedies.republish(scene.service, cause)
-            found.append(Observation(about=f"port on {name}", what=problem.text, advice=advice))
+                advice += "publish a different port" + remedies.republish(scene.service, cause)
+            findings.append(Observation(about=f"port on {name}", what=problem.text, advice=advice))
     for port in scene.service.shown_ports:
         if port.published is None:
-            found.append(
-                Observation(about=f"port {port.target}", what="it has no published port yet")
+            findings.append(
+                Observation(
+                    about=f"port {port.target}", what="no published port has been allocated yet"
+                )
             )
-    return found
+    return findings
 
 
 def _disk_warnings(scene: Scene) -> list[Observation]:
-    """Nearly full disks of nodes that run the service, or of any node while it needs one. They
-    don't make a service unhealthy."""
-    is_short = any(t.is_wanted and t.status.state is TaskState.PENDING for t in scene.tasks)
+    """Return warnings for nearly full disks. They do not make the service unhealthy.
+
+    This covers the nodes that run the service, or all nodes while it has pending tasks.
+    """
+    has_pending = any(t.is_wanted and t.status.state is TaskState.PENDING for t in scene.tasks)
     node_ids = {task.node_id for task in scene.tasks if task.is_wanted}
     return [
         Observation(
             about=f"node {node.name}",
             what=node.description.disk_warning,
-            advice="free some space there, or enlarge the disk; Skep never deletes volumes",
+            advice=(
+                "free up disk space or enlarge the disk; Skep never deletes volumes automatically"
+            ),
         )
         for node in scene.nodes
         if node.description.disk_warning
         and node.state is NodeState.READY
-        and (is_short or node.id in node_ids)
+        and (has_pending or node.id in node_ids)
     ]
 
 
 def _nodes(scene: Scene) -> list[Observation]:
-    """Nodes that are down, drained or paused, if they have tasks of the service or it needs a
-    node."""
-    found = []
-    is_short = any(t.is_wanted and t.status.state is TaskState.PENDING for t in scene.tasks)
+    """Return findings for nodes that are down, drained, paused, or out of disk space.
+
+    A node is reported only if it has tasks of the service, or the service has pending tasks.
+    """
+    findings = []
+    has_pending = any(t.is_wanted and t.status.state is TaskState.PENDING for t in scene.tasks)
     for node in scene.nodes:
         if not node.runs_tasks:
             continue
-        held = [t for t in scene.tasks if t.node_id == node.id and not t.is_terminal]
-        if not held and not is_short:
+        node_tasks = [t for t in scene.tasks if t.node_id == node.id and not t.is_terminal]
+        if not node_tasks and not has_pending:
             continue
         ago = span(scene.now_ns - node.updated_ns)
-        tasks = f"{counted(len(held), 'task')} of it there" if held else "it gets no tasks"
+        tasks = (
+            f"{counted(len(node_tasks), 'task')} affected"
+            if node_tasks
+            else "no tasks can be scheduled on it"
+        )
         if node.state is not NodeState.READY:
-            how = "down" if node.state is NodeState.DOWN else "not connected yet"
-            reason = f": it was {node.message}" if node.message else ""
-            what = f"{how} since {ago}{reason}; {tasks}"
-            advice = "start it, or remove it: " + command(f"skep node rm {node.name}")
+            status = "down" if node.state is NodeState.DOWN else "not connected yet"
+            reason = f": {node.message}" if node.message else ""
+            what = f"{status} for {ago}{reason}; {tasks}"
+            advice = "start the node, or remove it: " + command(f"skep node rm {node.name}")
         elif node.description.disk_problem:
             what = f"{wire_text.without_advice(node.description.disk_problem)}; {tasks}"
-            advice = as_advice("free some space there: until then its tasks neither start nor stop")
-        elif node.availability is Availability.DRAIN and (held or is_short):
+            advice = as_advice(
+                "free up disk space; until then, tasks on this node cannot start or stop"
+            )
+        elif node.availability is Availability.DRAIN and (node_tasks or has_pending):
             what = f"drained; {tasks}"
             advice = _activate(node)
-        elif node.availability is Availability.PAUSE and is_short:
-            what = "paused: it takes no new tasks"
+        elif node.availability is Availability.PAUSE and has_pending:
+            what = "paused: not accepting new tasks"
             advice = _activate(node)
         else:
             continue
-        found.append(Observation(about=f"node {node.name}", what=what, advice=advice))
-    return found
+        findings.append(Observation(about=f"node {node.name}", what=what, advice=advice))
+    return findings
 
 
 def _activate(node: Node) -> Advice:
     line = f"skep node update {node.name} --availability active"
-    return "to use it again: " + command(line, "availability", node.name, availability="active")
+    return "to reactivate it: " + command(line, "availability", node.name, availability="active")

@@ -1,4 +1,4 @@
-"""Explains why one slot of a service isn't as specified, by its current and earlier tasks."""
+"""Diagnoses one slot of a service from its current and previous tasks."""
 
 from __future__ import annotations
 
@@ -27,71 +27,75 @@ from skep.explain.text import clock, counted, short_id, span, times
 _NODE_LABELS = "node.labels."
 
 Verdict = tuple[str, Advice | str]
-"""The problem, and what to do about it."""
+"""A description of the problem, and the suggested fix."""
 
 
 def verdict(
     history: Sequence[Task], service: Service, nodes: Mapping[NodeId, Node], now_ns: int
 ) -> Verdict | None:
-    """The problem of a slot; None without one. `history` has its tasks, the oldest first."""
-    for place, each in enumerate(history, start=1):
-        if _serves(each, service, nodes) and not _awaits_successor(each, history[place:]):
-            return memory.verdict(each, service, now_ns)
+    """Return a slot's problem, or None if it is healthy. `history` has its tasks, oldest first."""
+    for index, candidate in enumerate(history, start=1):
+        if _serves(candidate, service, nodes) and not _awaits_successor(candidate, history[index:]):
+            return memory.verdict(candidate, service, now_ns)
     task = _lead(history, service)
-    is_newest = task is history[-1]
+    is_latest = task is history[-1]
     history = history[: history.index(task) + 1]
     if task.is_terminal:
-        return _ended(history, service, now_ns, is_newest=is_newest)
+        return _ended(history, service, now_ns, is_newest=is_latest)
     if not task.is_wanted:
-        return f"{_task(task, nodes)} is stopping; a new one follows", ""
+        return f"{_task(task, nodes)} is stopping and will be replaced", ""
     if task.start_at_ns is not None and task.start_at_ns > now_ns:
-        wait = f"restart delay: the next attempt starts in {span(task.start_at_ns - now_ns)}"
+        wait = f"back-off: restarting in {span(task.start_at_ns - now_ns)}"
         return _and_failures(wait, history, service, now_ns)
-    before = next((old for old in reversed(history[:-1]) if not old.is_terminal), None)
-    is_kept = before is not None and before.is_wanted and before.lost_ns is None
-    if before is not None and task.desired_state is DesiredState.READY and not is_kept:
-        return waits(before, service, nodes, now_ns)
+    previous = next((old for old in reversed(history[:-1]) if not old.is_terminal), None)
+    is_retained = previous is not None and previous.is_wanted and previous.lost_ns is None
+    if previous is not None and task.desired_state is DesiredState.READY and not is_retained:
+        return waits(previous, service, nodes, now_ns)
     state = task.status.state
     if state in (TaskState.NEW, TaskState.PENDING):
-        what, advice = _unplaced(task, service, nodes, now_ns)
-        if before is not None and before.lost_ns is not None and before.revision == task.revision:
-            what += f"; {_task(before, nodes)} is kept if its node, which was lost, comes back"
-        elif before is not None and is_kept:
-            what = f"{_task(before, nodes)} continues meanwhile; its replacement {what}"
+        message, advice = _unplaced(task, service, nodes, now_ns)
+        if (
+            previous is not None
+            and previous.lost_ns is not None
+            and previous.revision == task.revision
+        ):
+            message += f"; {_task(previous, nodes)} is kept if its node reconnects"
+        elif previous is not None and is_retained:
+            message = f"{_task(previous, nodes)} is still running; its replacement is {message}"
             is_start_first = service.spec.update.order is UpdateOrder.START_FIRST
             if is_start_first and "resources" in _refusals(task):
                 option = "--update-order stop-first"
                 advice += "; or stop the old task first: " + command(
                     f"skep service update {service.name} {option}"
                 )
-        return what, advice
+        return message, advice
     if state in STARTING:
-        kept = before if is_kept else None
-        return _starting(history, service, nodes, now_ns, kept)
+        retained = previous if is_retained else None
+        return _starting(history, service, nodes, now_ns, retained)
     return _running(task, service, nodes, now_ns) or _looping(history, service, nodes, now_ns)
 
 
 def _looping(
     history: Sequence[Task], service: Service, nodes: Mapping[NodeId, Node], now_ns: int
 ) -> Verdict | None:
-    """A task that runs, though those before it have ended again and again; None for others."""
+    """Diagnose a running task that follows repeated restarts. Return None for other tasks."""
     task = history[-1]
     if not task.steady_after_ns:
         return None
-    runs = span(now_ns - (task.healthy_ns or now_ns))
-    what = (
-        f"restarted {times(task.attempt)}; {_task(task, nodes)} has been running for {runs}, and "
-        f"counts as steady after {span(task.steady_after_ns)}"
+    uptime = span(now_ns - (task.healthy_ns or now_ns))
+    message = (
+        f"restarted {times(task.attempt)}; {_task(task, nodes)} has been running for {uptime} and "
+        f"is considered stable after {span(task.steady_after_ns)}"
     )
-    ended = [old for old in history if old.status.state is TaskState.COMPLETE]
-    if ended and not any(old.status.state in FAILURES for old in history):
-        what += f"; the last one ended by itself ({_end(ended[-1])})"
-        return what, "a service's program must not end; if it does its work once, it is a job"
-    return _and_failures(what, history, service, now_ns)
+    completed = [old for old in history if old.status.state is TaskState.COMPLETE]
+    if completed and not any(old.status.state in FAILURES for old in history):
+        message += f"; the previous task exited ({_end(completed[-1])})"
+        return message, "a service's process must keep running; for one-time work, use a job"
+    return _and_failures(message, history, service, now_ns)
 
 
 def _serves(task: Task, service: Service, nodes: Mapping[NodeId, Node]) -> bool:
-    """Whether a task runs as the spec says, on a node where it can stay."""
+    """Return whether a task is healthy, up to date, and on a node where it can stay."""
     node = nodes.get(task.node_id) if task.node_id else None
     return (
         task.is_wanted
@@ -107,29 +111,32 @@ def _serves(task: Task, service: Service, nodes: Mapping[NodeId, Node]) -> bool:
 
 
 def _awaits_successor(task: Task, later: Sequence[Task]) -> bool:
-    """Whether a task waits for its successor among the `later` tasks of its slot: it is being
-    restarted, or it must leave its node and no other one has room."""
+    """Return whether a task is waiting for a replacement among the `later` tasks of its slot.
+
+    This happens during a restart, or if the task must leave its node and no other node has
+    capacity.
+    """
     return any(
-        other.is_wanted
-        and other.revision == task.revision
+        candidate.is_wanted
+        and candidate.revision == task.revision
         and (
-            other.desired_state is DesiredState.READY
-            or (other.status.state is TaskState.PENDING and other.status.error)
+            candidate.desired_state is DesiredState.READY
+            or (candidate.status.state is TaskState.PENDING and candidate.status.error)
         )
-        for other in later
+        for candidate in later
     )
 
 
 def _lead(history: Sequence[Task], service: Service) -> Task:
-    """The task that explains the slot, which is none of an update that was rolled back."""
-    right = [task for task in history if task.revision == service.task_revision]
-    fallback = (right or history)[-1]
-    wanted = next((task for task in reversed(history) if task.is_wanted), fallback)
-    if wanted.lost_ns is None or not wanted.is_wanted:
-        return wanted
-    # An attempt to replace a lost task says more than the lost one.
-    since = [task for task in history if task.created_ns >= wanted.lost_ns]
-    return next((t for t in reversed(since) if t.revision == wanted.revision), wanted)
+    """Return the task that best represents the slot, ignoring tasks of a rolled-back update."""
+    current = [task for task in history if task.revision == service.task_revision]
+    fallback = (current or history)[-1]
+    desired = next((task for task in reversed(history) if task.is_wanted), fallback)
+    if desired.lost_ns is None or not desired.is_wanted:
+        return desired
+    # An attempt to replace a lost task is more informative than the lost task.
+    later = [task for task in history if task.created_ns >= desired.lost_ns]
+    return next((t for t in reversed(later) if t.revision == desired.revision), desired)
 
 
 def _running(
@@ -138,61 +145,63 @@ def _running(
     node = nodes.get(task.node_id) if task.node_id else None
     if node is None or node.state is NodeState.DOWN:
         name = task.node_id if node is None else node.name
-        return f"its node {name} is down; {_after_loss(task)}", ""
+        return f"node {name} is down; {_after_loss(task)}", ""
     if not task.status.is_healthy:
         ago = span(now_ns - task.status.since_ns)
         return (
-            f"{_task(task, nodes)} is unhealthy: its health check fails (it runs for {ago}); it is "
-            "being replaced",
-            "its output: " + logs_command(service.name),
+            f"{_task(task, nodes)} failed its health check (running for {ago}) and is being "
+            "replaced",
+            "check the logs: " + logs_command(service.name),
         )
     if node.availability is Availability.DRAIN and task.is_at_work and node.jobs_end_ns:
-        what = f"its node {node.name} is drained; it may end there until {clock(node.jobs_end_ns)}"
-        return what, drains.end_jobs(node)
+        message = f"node {node.name} is drained; the task may run until {clock(node.jobs_end_ns)}"
+        return message, drains.end_jobs(node)
     if node.availability is Availability.DRAIN:
-        what = "moved" if task.pinned_node_id is None else "stopped"
-        return f"its node {node.name} is drained; it is being {what}", ""
+        message = "moved" if task.pinned_node_id is None else "stopped"
+        return f"node {node.name} is drained; the task is being {message}", ""
     if task.revision == service.task_revision or task.run:
         return None
     update = service.update
     if update is not None and not update.state.is_paused and task.slot in update.failed_slots:
         return (
-            f"runs the spec of revision {task.revision}: the update failed in this slot",
-            "its output: " + logs_command(service.name),
+            f"still on revision {task.revision}: the update failed in this slot",
+            "check the logs: " + logs_command(service.name),
         )
     if update is not None and update.state.is_paused:
-        return f"runs the spec of revision {task.revision}; the update is paused", ""
-    return f"runs the spec of revision {task.revision}; it is updated later", ""
+        return f"still on revision {task.revision}: the update is paused", ""
+    return f"still on revision {task.revision}: waiting to be updated", ""
 
 
 def _after_loss(task: Task) -> str:
-    is_bound = task.pinned_node_id is not None
-    return "it continues when the node returns" if is_bound else "it is being replaced"
+    is_pinned = task.pinned_node_id is not None
+    return (
+        "the task resumes when the node reconnects" if is_pinned else "the task is being replaced"
+    )
 
 
 def waits(before: Task, service: Service, nodes: Mapping[NodeId, Node], now_ns: int) -> Verdict:
-    """A replacement that waits until its predecessor has stopped."""
+    """Diagnose a replacement task that is waiting for the previous task to stop."""
     node = nodes.get(before.node_id) if before.node_id else None
     if before.lost_ns is not None and service.spec.task.is_exclusive:
         return _waits_for_certainty(before, service, nodes, now_ns)
     if node is not None and node.state is NodeState.DOWN:
-        return f"waits a while for {_task(before, nodes)}, whose node is down", ""
+        return f"waiting briefly for {_task(before, nodes)}: the node is down", ""
     if node is not None and node.description.disk_problem:
-        return f"waits until {_task(before, nodes)} has stopped, whose node has a full disk", ""
+        return f"waiting for {_task(before, nodes)} to stop: the node's disk is full", ""
     if problem := _engine_problem(before, service, nodes):
-        return f"waits until {_task(before, nodes)} has stopped; {problem}", ""
+        return f"waiting for {_task(before, nodes)} to stop; {problem}", ""
     run = service.spec.task.run
     since = span(now_ns - before.updated_ns)
     return (
-        f"waits until {_task(before, nodes)} has stopped: it has been stopping for {since}; open "
-        f"requests have up to {span(run.drain_ns)}, then it has {span(run.stop_grace_ns)} to exit",
-        "if it ignores its stop signal, a shorter --stop-grace-period helps; if clients never "
-        "pause, a shorter --drain-timeout does",
+        f"waiting for {_task(before, nodes)} to stop: stopping for {since} (drain timeout "
+        f"{span(run.drain_ns)}, then stop grace period {span(run.stop_grace_ns)})",
+        "if the task ignores its stop signal, lower --stop-grace-period; if its connections are "
+        "never idle, lower --drain-timeout",
     )
 
 
 def _engine_problem(task: Task, service: Service, nodes: Mapping[NodeId, Node]) -> str:
-    """Why the task's node offers its engine no more; "" if it does."""
+    """Return why the service's engine is unavailable on the task's node, or "" if available."""
     engine, node = service.spec.task.engine, nodes.get(task.node_id) if task.node_id else None
     if node is None or engine in node.description.engines:
         return ""
@@ -202,15 +211,15 @@ def _engine_problem(task: Task, service: Service, nodes: Mapping[NodeId, Node]) 
 def _waits_for_certainty(
     before: Task, service: Service, nodes: Mapping[NodeId, Node], now_ns: int
 ) -> Verdict:
-    """A replacement that must not start before a lost task has certainly ended."""
+    """Diagnose a replacement that cannot start until a lost task is guaranteed to have stopped."""
     since = span(now_ns - (before.lost_ns or now_ns))
-    silence = span(service.spec.task.stop_after_disconnect_ns or 0)
+    fencing_timeout = span(service.spec.task.stop_after_disconnect_ns or 0)
     grace = span(service.spec.task.run.stop_grace_ns)
     return (
-        f"waits until {_task(before, nodes)} has certainly ended, since it must never run twice: "
-        f"its node was lost {since} ago, and stops it {silence} after losing the leader, with "
-        f"{grace} of stop grace",
-        "if that node comes back before, the task is kept",
+        f"waiting for {_task(before, nodes)} to be fenced, because it must never run twice: the "
+        f"node was lost {since} ago and stops the task {fencing_timeout} after losing contact "
+        f"with the leader, plus a stop grace period of {grace}",
+        "if the node reconnects before then, the task is kept",
     )
 
 
@@ -221,27 +230,29 @@ def _starting(
     now_ns: int,
     kept: Task | None,
 ) -> Verdict:
-    """A task that gets ready or starts. An earlier one may be `kept` until it has."""
+    """Diagnose a task that is preparing or starting. `retained` is the old task, if still
+    running.
+    """
     task = history[-1]
     if kept is not None and task.status.state is TaskState.READY:
-        what = f"{_task(task, nodes)} is ready, and starts when the update reaches this slot"
-        return f"{what}; {_task(kept, nodes)} continues until then", ""
+        what = f"{_task(task, nodes)} is ready and starts when the update reaches this slot"
+        return f"{what}; {_task(kept, nodes)} keeps running until then", ""
     since = span(now_ns - (task.status.since_ns or task.updated_ns))
     node = nodes.get(task.node_id) if task.node_id else None
     if node is not None and node.state is NodeState.DOWN:
-        return f"its node {node.name} went down while it was to start; {_after_loss(task)}", ""
+        return f"node {node.name} went down while the task was starting; {_after_loss(task)}", ""
     is_held = task.desired_state is DesiredState.READY and task.status.state is TaskState.READY
     if is_held and has_writable_storage(service.spec, history):
         return (
-            f"{_task(task, nodes)} has been ready for {since}, and starts when the service that "
-            "had its storage before has stopped",
-            "'" + command("skep service ls") + "' lists that service until then",
+            f"{_task(task, nodes)} has been ready for {since} and is waiting for the service that "
+            "previously used its storage to stop",
+            "'" + command("skep service ls") + "' lists that service until it has stopped",
         )
     cause = task.status.cause
     may_start = cause is None or cause.code is not ProblemCode.PORT_HELD
-    is_tested = may_start and service.spec.task.run.health is not None
-    if task.status.state is TaskState.STARTING and is_tested:
-        what = f"{_task(task, nodes)} was started {since} ago, and is not healthy yet"
+    has_health_check = may_start and service.spec.task.run.health is not None
+    if task.status.state is TaskState.STARTING and has_health_check:
+        what = f"{_task(task, nodes)} started {since} ago and is not healthy yet"
         if task.status.message not in ("", TaskState.STARTING.value):
             what += f": {task.status.message}"
     else:
@@ -251,63 +262,69 @@ def _starting(
     if (problem := _engine_problem(task, service, nodes)) and problem not in what:
         what += f"; {problem}"
     if kept is not None:
-        what += f"; {_task(kept, nodes)} continues meanwhile"
+        what += f"; {_task(kept, nodes)} is still running"
     return _and_failures(what, history, service, now_ns)
 
 
 def _ended(history: Sequence[Task], service: Service, now_ns: int, *, is_newest: bool) -> Verdict:
-    """A slot without a living task: a new one follows, or the restart policy allows no more."""
+    """Diagnose a slot with no live task, which either gets a new task or is not restarted."""
     task = history[-1]
-    # The rollback of an update replaces a task from before it.
-    is_back = not is_newest and service.update is not None and service.update.state.is_active
-    if task.is_wanted or task.revision != service.task_revision or is_back:
-        what = f"ended {_when(task, now_ns)} ({_end(task)}); a new task follows"
-        return _and_failures(what, history, service, now_ns)
+    # A rollback replaces a task that predates the update.
+    is_rolling_back = (
+        not is_newest and service.update is not None and service.update.state.is_active
+    )
+    if task.is_wanted or task.revision != service.task_revision or is_rolling_back:
+        message = f"exited {_when(task, now_ns)} ({_end(task)}) and will be replaced"
+        return _and_failures(message, history, service, now_ns)
     policy = service.spec.restart
     steps = [remedies.look(service.name, task.status.cause)]
     if not remedies.never_began(task.status.cause):
-        steps.insert(0, "to run it once more: " + restart_command(service.name))
-    again = join(steps)
+        steps.insert(0, "to run it again: " + restart_command(service.name))
+    advice = join(steps)
     if task.status.state is TaskState.COMPLETE:
-        what = f"done: it ended {_when(task, now_ns)} ({_end(task)})"
+        message = f"completed {_when(task, now_ns)} ({_end(task)})"
     else:
-        what = f"given up {_when(task, now_ns)}: {_end(task)}"
+        message = f"failed {_when(task, now_ns)}: {_end(task)}"
     if policy.condition is RestartCondition.NONE:
-        return f"{what}; its restart condition is none", again
+        return f"{message}; not restarting: the restart condition is none", advice
     if policy.condition is RestartCondition.ON_FAILURE and task.status.state is TaskState.COMPLETE:
-        return f"{what}; its restart condition is on-failure", again
+        return f"{message}; not restarting: the restart condition is on-failure", advice
     if policy.max_attempts:
-        return f"{what}; its restart policy allows {counted(policy.max_attempts, 'attempt')}", again
-    return f"{what}; its restart policy tries no more", again
+        return (
+            f"{message}; not restarting: reached the limit of "
+            f"{counted(policy.max_attempts, 'attempt')}",
+            advice,
+        )
+    return f"{message}; not restarting because of the restart policy", advice
 
 
 def _and_failures(what: str, history: Sequence[Task], service: Service, now_ns: int) -> Verdict:
-    """The problem, followed by how often the slot has failed with the current spec."""
+    """Append how often the slot has failed with the current spec, and suggest a fix."""
     revision = history[-1].revision
     failed = [t for t in history if t.status.state in FAILURES and t.revision == revision]
     if not failed:
         return what, ""
-    # Old tasks are removed from the history, but `attempt` counts all of them.
+    # Old tasks are pruned from the history, but `attempt` counts all of them.
     last = history[-1]
     count = max(len(failed), last.attempt + (1 if last.is_terminal else 0))
     first_ns = failed[0].ended_ns or failed[0].status.since_ns
-    often = f"failed {times(count)}"
+    failures = f"failed {times(count)}"
     if len(failed) > 1:
-        shown = "" if len(failed) == count else f", the last {len(failed)}"
-        often += f"{shown} within {span(now_ns - first_ns)}"
-    end, cause = _end(failed[-1]), failed[-1].status.cause
-    # A job may take hours, and the command would wait for its end.
+        recent = "" if len(failed) == count else f", the last {len(failed)}"
+        failures += f"{recent} within {span(now_ns - first_ns)}"
+    exit_reason, cause = _end(failed[-1]), failed[-1].status.cause
+    # Detach for jobs, because the command would otherwise wait for a run that can take hours.
     restart = restart_command(service.name, detach=service.spec.mode.is_job)
-    again = "after correcting that, to retry at once: " + restart
-    steps: list[Advice | str] = [remedies.look(service.name, cause) or again]
+    retry = "after fixing the cause, retry immediately: " + restart
+    steps: list[Advice | str] = [remedies.look(service.name, cause) or retry]
     if remedies.has_output(cause):
         steps += remedies.name_server(service)
     if service.previous_revision is not None and not _ever_ran(history, revision):
-        back = f"back to revision {service.previous_revision}"
-        steps.append(f"{back}: " + rollback_command(service.name))
-    if wire_text.without_attempts(end) not in what:
-        often += f", last: {end}"
-    return f"{what}; {often}", join(steps)
+        rollback = f"to roll back to revision {service.previous_revision}"
+        steps.append(f"{rollback}: " + rollback_command(service.name))
+    if wire_text.without_attempts(exit_reason) not in what:
+        failures += f", last error: {exit_reason}"
+    return f"{what}; {failures}", join(steps)
 
 
 def _ever_ran(history: Sequence[Task], revision: int) -> bool:
@@ -316,63 +333,73 @@ def _ever_ran(history: Sequence[Task], revision: int) -> bool:
 
 def _unplaced(task: Task, service: Service, nodes: Mapping[NodeId, Node], now_ns: int) -> Verdict:
     since = span(now_ns - (task.status.since_ns or task.created_ns))
-    reason = task.status.error or task.status.message or "the managers haven't processed it yet"
+    reason = task.status.error or task.status.message or "not processed by the managers yet"
     if task.status.state is TaskState.NEW:
-        return f"waits for addresses and ports for {since}: {reason}", ""
-    refusals = _refusals(task)
-    advice = [words for name, words in _advice(service, nodes).items() if name in refusals]
-    whose = "a" if task.pinned_node_id is None else "its"
-    return f"waits for {whose} node for {since}: {reason}", join(advice)
+        return f"waiting for address and port allocation for {since}: {reason}", ""
+    failed_filters = _refusals(task)
+    advice = [text for name, text in _advice(service, nodes).items() if name in failed_filters]
+    return f"pending for {since}: {reason}", join(advice)
 
 
 def _refusals(task: Task) -> Collection[str]:
-    """The scheduler's filters that refuse the task."""
+    """Return the names of the scheduler filters that rejected the task."""
     cause = task.status.cause
     return dict(cause.facts) if cause and cause.code is ProblemCode.NO_NODE else ()
 
 
 def _advice(service: Service, nodes: Mapping[NodeId, Node]) -> dict[str, Advice | str]:
-    """Advice against each filter of the scheduler."""
+    """Return the suggested fix for each scheduler filter."""
     task = service.spec.task
     reserved = []
     if task.reservations.cpu_nano:
         reserved.append(f"{task.reservations.cpu_nano / 1e9:g} CPUs")
     if task.reservations.memory_bytes:
         reserved.append(_size(task.reservations.memory_bytes))
-    most = task.placement.max_replicas_per_node
-    platforms = [f"{each.os or 'any'}/{each.arch or 'any'}" for each in task.placement.platforms]
+    max_replicas = task.placement.max_replicas_per_node
+    platforms = [
+        f"{platform.os or 'any'}/{platform.arch or 'any'}" for platform in task.placement.platforms
+    ]
     return {
-        "ready": "start nodes that are down, or make drained and paused ones active",
-        "resources": f"each task reserves {' and '.join(reserved) or 'nothing'}: reserve less, "
-        "scale down, or add a node",
-        "engine": f"no other node has the engine '{task.engine}'",
-        "encryption": "install wireguard-go where the kernel has no WireGuard; each node says what "
-        "it lacks: " + command("skep node inspect NODE --pretty"),
+        "ready": "start the nodes that are down, or reactivate drained or paused nodes",
+        "resources": (
+            f"each task reserves {' and '.join(reserved) or 'nothing'}: lower the reservation, "
+            "scale down, or add a node"
+        ),
+        "engine": f"no other node has the '{task.engine}' engine",
+        "encryption": (
+            "install wireguard-go on nodes without kernel WireGuard support; to see what a node "
+            "is missing: "
+        )
+        + command("skep node inspect NODE --pretty"),
         "constraints": _unmet(task.placement.constraints, nodes.values()),
-        "max replicas": f"at most {most} may run on one node: allow more, or add a node",
-        "platform": f"its platforms: {', '.join(platforms)}",
-        "host port": "a port in mode host is taken on the others: one task per node is all it "
-        "allows",
+        "max replicas": f"max replicas per node is {max_replicas}: raise the limit, or add a node",
+        "platform": f"the service supports only these platforms: {', '.join(platforms)}",
+        "host port": (
+            "a host-mode port is already in use on the other nodes; it allows only one task per "
+            "node"
+        ),
     }
 
 
 def _unmet(constraints: Sequence[str], nodes: Iterable[Node]) -> Advice:
-    """Advice about constraints, by name about those that no node with an engine meets."""
-    able = [node for node in nodes if node.description.engines]
+    """Suggest fixes for constraints, naming any that no node with an engine satisfies."""
+    usable = [node for node in nodes if node.description.engines]
     parsed = [(text, parse_constraint(text)) for text in constraints]
-    impossible = [text for text, each in parsed if not any(is_met(each, node) for node in able)]
-    if able and impossible:
-        what = f"no node meets {' and '.join(impossible)}: change the constraints"
+    unsatisfiable = [
+        text for text, constraint in parsed if not any(is_met(constraint, node) for node in usable)
+    ]
+    if usable and unsatisfiable:
+        message = f"no node satisfies {' and '.join(unsatisfiable)}: change the constraints"
     else:
-        what = f"its constraints are {' and '.join(constraints) or 'none'}: change them"
+        message = f"the constraints are {' and '.join(constraints) or 'none'}: change them"
     line = "skep node update NODE --label-add KEY=VALUE"
-    what += ", or a node's labels: "
+    message += ", or label a node: "
     for text, constraint in parsed:
-        is_named = text in impossible or not (able and impossible)
+        is_named = text in unsatisfiable or not (usable and unsatisfiable)
         if is_named and constraint.is_equal and constraint.key.startswith(_NODE_LABELS):
             key = constraint.key.removeprefix(_NODE_LABELS)
-            return what + command(line, "label", key=key, value=constraint.value)
-    return what + command(line)
+            return message + command(line, "label", key=key, value=constraint.value)
+    return message + command(line)
 
 
 def _size(size_bytes: int) -> str:
@@ -383,12 +410,14 @@ def _size(size_bytes: int) -> str:
 
 def _task(task: Task, nodes: Mapping[NodeId, Node]) -> str:
     node = nodes.get(task.node_id) if task.node_id else None
-    where = f" on {node.name}" if node is not None else ""
-    return f"task {short_id(task.id)}{where}"
+    location = f" on {node.name}" if node is not None else ""
+    return f"task {short_id(task.id)}{location}"
 
 
 def last_failure(tasks: Sequence[Task], now_ns: int) -> str:
-    """Which of these tasks, the oldest first, failed last, when and why; "" if none did."""
+    """Describe the most recent failure among `tasks` (oldest first), or return "" if none
+    failed.
+    """
     failed = [task for task in tasks if task.status.state in FAILURES]
     if not failed:
         return ""
@@ -401,12 +430,12 @@ def _when(task: Task, now_ns: int) -> str:
 
 
 def _end(task: Task) -> str:
-    """How a task ended."""
+    """Describe why a task terminated."""
     status = task.status
     code = "" if status.exit_code is None else f"exit code {status.exit_code}"
     if not status.error:
         return code or status.message or status.state.value
-    is_told = status.exit_code is None or wire_text.mentions_exit_code(
+    has_exit_code = status.exit_code is None or wire_text.mentions_exit_code(
         status.error, status.exit_code
     )
-    return status.error if is_told else f"{status.error} ({code})"
+    return status.error if has_exit_code else f"{status.error} ({code})"

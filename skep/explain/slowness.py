@@ -1,6 +1,6 @@
-"""Explains why a service runs, but slowly, from its history.
+"""Diagnoses a slow service from its metrics.
 
-A release counts as the cause where a curve has risen with it, and stayed there.
+An update is reported as the cause if a metric rose with it and stayed high.
 """
 
 from __future__ import annotations
@@ -18,19 +18,19 @@ from skep.explain.services import Observation
 from skep.explain.text import listed
 
 RELEASES = ("release", "rollback")
-# So many points on both sides of a release say how it was before and after.
+# Minimum number of points on each side of an update for a comparison.
 LEAST_POINTS = 3
-# How much more counts as a change, and how much of it people notice.
+# A regression must exceed both this factor and an absolute increase that users would notice.
 TIMES = 2.0
 LEAST: Mapping[str, float] = {"p99": 0.05, "cpu": 0.25}
-# The part of the time in which a limit keeps a task waiting that is worth a word.
+# Fraction of time that a task must be throttled before it is reported.
 HELD_BACK = 0.2
 BUSY = 0.9
 NOTHING = GetHistoryResponse(first_s=0, step_s=1)
 
 
 class Past(NamedTuple):
-    """The history of a service: its own, and that of its host names, its tasks, and all nodes."""
+    """The metrics of a service, its hostnames, its tasks, and the nodes."""
 
     service: GetHistoryResponse = NOTHING
     hosts: GetHistoryResponse = NOTHING
@@ -39,49 +39,51 @@ class Past(NamedTuple):
 
 
 def findings(name: str, past: Past, nodes: Mapping[str, Node]) -> list[Observation]:
-    """Reasons why a service is slow, or greedy, as far as its history shows them. `nodes` are
-    those of its tasks, by the tasks' names."""
-    found = [
-        *(_since(name, each, past.service.marks, past.hosts) for each in past.hosts.curves),
-        *(_since(name, each, past.service.marks, past.service) for each in past.service.curves),
+    """Return the performance problems that a service's metrics show.
+
+    `nodes` maps the name of each task to its node.
+    """
+    observations = [
+        *(_since(name, item, past.service.marks, past.hosts) for item in past.hosts.curves),
+        *(_since(name, item, past.service.marks, past.service) for item in past.service.curves),
         _held_back(name, past.tasks),
         _greedy(past.tasks, nodes),
         *_busy(past.nodes, {node.id: node for node in nodes.values()}.values()),
     ]
-    return [each for each in found if each is not None]
+    return [item for item in observations if item is not None]
 
 
 def _since(
     name: str, curve: Curve, marks: Iterable[Mark], answer: GetHistoryResponse
 ) -> Observation | None:
-    """The release with which a curve has risen."""
+    """Return a finding if a metric rose after the service's latest update."""
     if curve.measure not in LEAST:
         return None
     releases = [mark for mark in marks if mark.what in RELEASES and mark.service == name]
     if not releases:
         return None
     last = releases[-1]
-    # The step in which it began has a part of both.
-    place = (last.at_s - answer.first_s) // answer.step_s
-    begin = max(
-        ((each.at_s - answer.first_s) // answer.step_s + 1 for each in releases[:-1]), default=0
+    # Skip the step in which the update started, because it covers both revisions.
+    index = (last.at_s - answer.first_s) // answer.step_s
+    start = max(
+        ((mark.at_s - answer.first_s) // answer.step_s + 1 for mark in releases[:-1]), default=0
     )
-    before = _known(curve.points[max(0, begin) : max(0, place)])
-    after = _known(curve.points[max(0, place + 1) :])
+    before = _known(curve.points[max(0, start) : max(0, index)])
+    after = _known(curve.points[max(0, index + 1) :])
     if min(len(before), len(after)) < LEAST_POINTS:
         return None
-    was, now = statistics.median(before), statistics.median(after)
-    if now < TIMES * was or now - was < LEAST[curve.measure]:
+    old_median, new_median = statistics.median(before), statistics.median(after)
+    if new_median < TIMES * old_median or new_median - old_median < LEAST[curve.measure]:
         return None
-    shown, past = amount(curve.measure, now), amount(curve.measure, was)
+    new_text, old_text = amount(curve.measure, new_median), amount(curve.measure, old_median)
     revision = wire_text.annotated_revision(last.text)
     if curve.measure == "cpu":
-        what = f"uses {shown} processors since {revision}, and {past} before"
-        about = "processors"
+        message = f"CPU usage rose from {old_text} to {new_text} CPUs with {revision}"
+        about = "CPU"
     else:
-        what = f"99 % of the answers take up to {shown} since {revision}, and {past} before"
+        message = f"p99 latency rose from {old_text} to {new_text} with {revision}"
         about = curve.name
-    return Observation(about=about, what=what, advice="to go back: " + rollback_command(name))
+    return Observation(about=about, what=message, advice="to roll back: " + rollback_command(name))
 
 
 def _held_back(name: str, tasks: GetHistoryResponse) -> Observation | None:
@@ -95,28 +97,31 @@ def _held_back(name: str, tasks: GetHistoryResponse) -> Observation | None:
     worst = max(shares.values())
     return Observation(
         about=listed(sorted(shares)),
-        what=f"its limit of processors keeps it waiting, up to {worst:.0%} of the time",
-        advice="to allow more: " + command(f"skep service update --limit-cpu N {name}"),
+        what=f"throttled by the CPU limit up to {worst:.0%} of the time",
+        advice="to raise the limit: " + command(f"skep service update --limit-cpu N {name}"),
     )
 
 
 def _greedy(tasks: GetHistoryResponse, nodes: Mapping[str, Node]) -> Observation | None:
-    """A replica that works much harder than the others."""
+    """Return a finding if one replica uses much more CPU than the rest."""
     used = {
-        # Of all points, or the finding would come and go.
-        name: statistics.median(known)
+        # Use all points rather than the latest, so that the finding does not flap.
+        name: statistics.median(values)
         for name, measures in by_name(tasks.curves).items()
-        if (known := _known(measures.get("cpu", ())))
+        if (values := _known(measures.get("cpu", ())))
     }
     if len(used) < LEAST_POINTS:
         return None
-    name, most = max(used.items(), key=lambda item: item[1])
-    others = statistics.median(value for each, value in used.items() if each != name)
-    if most < TIMES * others or most - others < LEAST["cpu"]:
+    name, highest = max(used.items(), key=lambda item: item[1])
+    typical = statistics.median(value for task_name, value in used.items() if task_name != name)
+    if highest < TIMES * typical or highest - typical < LEAST["cpu"]:
         return None
-    where = f" on node {nodes[name].name}" if name in nodes else ""
-    what = f"uses {amount('cpu', most)} processors{where}, and the others {amount('cpu', others)}"
-    return Observation(about=name, what=what, advice="to replace it: " + restart_command(name))
+    location = f" on node {nodes[name].name}" if name in nodes else ""
+    message = (
+        f"using {amount('cpu', highest)} CPUs{location}, compared with {amount('cpu', typical)} "
+        "for the other replicas"
+    )
+    return Observation(about=name, what=message, advice="to replace it: " + restart_command(name))
 
 
 def _busy(answer: GetHistoryResponse, nodes: Iterable[Node]) -> Iterable[Observation]:
@@ -125,10 +130,12 @@ def _busy(answer: GetHistoryResponse, nodes: Iterable[Node]) -> Iterable[Observa
         cpus = node.description.cpu_nano / 1e9
         busy = present(used.get(node.name, {}).get("cpu", ())) or 0.0
         if cpus and busy >= BUSY * cpus:
-            what = f"{amount('cpu', busy)} of its {cpus:g} processors are in use"
-            advice = command("skep top --sort cpu", "usage", node.name) + " shows by what"
-            yield Observation(about=f"node {node.name}", what=what, advice=advice)
+            message = f"{amount('cpu', busy)} of {cpus:g} CPUs are in use"
+            advice = (
+                command("skep top --sort cpu", "usage", node.name) + " shows what is using them"
+            )
+            yield Observation(about=f"node {node.name}", what=message, advice=advice)
 
 
 def _known(points: Sequence[float]) -> list[float]:
-    return [each for each in points if each == each]
+    return [point for point in points if point == point]

@@ -1,4 +1,4 @@
-"""Explains why a stack isn't as specified, by the explanations of its services."""
+"""Diagnoses why a stack has not converged, based on the diagnoses of its services."""
 
 from __future__ import annotations
 
@@ -17,104 +17,113 @@ from skep.explain.text import span
 
 
 class StackStory(msgspec.Struct, frozen=True, kw_only=True):
-    """The explanation of a stack. `findings` are about its update and the services that wait for
-    others; `services` explain those that are the cause."""
+    """The diagnosis of a stack."""
 
     stack: str
     is_well: bool
     summary: str
     findings: tuple[Finding, ...] = ()
+    """Findings about the stack's update and about services that are waiting for other services."""
     services: tuple[Story, ...] = ()
+    """Diagnoses of the services that cause the problem."""
 
 
 def explain(
     whole: StackView, stories: Iterable[Story], now_ns: int = 0, at: str = ""
 ) -> StackStory:
-    """Explains a stack by the `stories` of its services. `now_ns` is the wall time at which they
-    were read, and `at` is what commands need to reach this cluster."""
+    """Diagnose a stack from the diagnoses of its services.
+
+    Args:
+        view: The stack and its status.
+        diagnoses: The diagnosis of each service.
+        now_ns: The wall-clock time at which the objects were read.
+        cli_flags: Flags to append to suggested commands.
+    """
     stack = whole.stack
     findings = [] if stack.update is None else _update(stack, stack.update, now_ns)
-    is_back = stack.update is not None and is_automatic_rollback(stack.update)
+    is_rolled_back = stack.update is not None and is_automatic_rollback(stack.update)
     retained = stack.update.partial.services if stack.update and stack.update.partial else ()
     waiting = sorted(waiting_reasons(whole).items())
     findings += [Observation(about=name, what=what) for name, what in waiting]
-    shown = [
-        each
-        for each in stories
-        if not each.is_well
-        and each.service not in whole.waiting
-        # The stack's update has taken it back.
+    unhealthy = [
+        diagnosis
+        for diagnosis in stories
+        if not diagnosis.is_well
+        and diagnosis.service not in whole.waiting
+        # The stack's finding already reports the rollback.
         and not (
-            is_back
-            and each.service not in retained
-            and all(finding.about == "update" for finding in each.findings)
+            is_rolled_back
+            and diagnosis.service not in retained
+            and all(finding.about == "update" for finding in diagnosis.findings)
         )
     ]
     summary = f"{stack.name}: revision {stack.revision}, {_counts(whole)}"
     if whole.waiting and whole.causes:
-        summary += f"; the cause is {' and '.join(whole.causes)}"
+        summary += f"; blocked by {' and '.join(whole.causes)}"
     return StackStory(
         stack=stack.name,
-        is_well=not findings and not shown,
+        is_well=not findings and not unhealthy,
         summary=summary,
         findings=with_context(findings, at),
-        services=tuple(shown),
+        services=tuple(unhealthy),
     )
 
 
 def lines_of_stack(story: StackStory) -> list[str]:
-    """An explanation as text."""
-    own = Story(service="", is_well=story.is_well, summary=story.summary, findings=story.findings)
-    return [*lines(own), *(line for each in story.services for line in lines(each))]
+    """Format a stack's diagnosis as lines of text."""
+    stack_part = Story(
+        service="", is_well=story.is_well, summary=story.summary, findings=story.findings
+    )
+    return [*lines(stack_part), *(line for service in story.services for line in lines(service))]
 
 
 def _counts(whole: StackView) -> str:
     names = {view.service.name for view in whole.services}
-    # Some may have yet to be created.
-    total = len(names.union(each.name for each in whole.stack.spec.services))
-    well = sum(map(is_settled, whole.services))
-    return f"{well} of {total} services as specified" if total else "no services"
+    # Include services that have not been created yet.
+    total = len(names.union(spec.name for spec in whole.stack.spec.services))
+    converged = sum(map(is_settled, whole.services))
+    return f"{converged} of {total} services converged" if total else "no services"
 
 
 def _update(stack: Stack, update: StackUpdate, now_ns: int) -> list[Observation]:
-    """How far the update is, or why it was given up, and what a person can do."""
-    name, why = stack.name, joined("", failure(update))
+    """Return findings for the progress or failure of a stack's update."""
+    name, reason = stack.name, joined("", failure(update))
     ago = f"{span(now_ns - (update.ended_ns or update.started_ns))} ago"
-    lasts = span(now_ns - update.started_ns)
+    elapsed = span(now_ns - update.started_ns)
     partial = update.partial
     base = update.base_revision if partial is None else partial.rollback_to
     line = f"skep stack rollback {name} --to {base}"
     rollback = command(line, "rollback-stack", name, revision=str(base))
-    back = "to go back: " + rollback if base else Advice()
-    differs = "what has changed: " + command(f"skep stack diff {name}")
-    output = "its output: " + logs_command(update.failed) if update.failed else Advice()
-    redeploy = "deploy the stack again, with what was wrong corrected"
+    rollback_advice = "to roll back: " + rollback if base else Advice()
+    diff_advice = "see what changed: " + command(f"skep stack diff {name}")
+    logs_advice = "check the logs: " + logs_command(update.failed) if update.failed else Advice()
+    redeploy = "fix the problem and deploy the stack again"
     match update.state:
         case UpdateState.UPDATING:
-            what = f"to revision {update.revision} for {lasts}"
-            advice = back
+            what = f"updating to revision {update.revision} for {elapsed}"
+            advice = rollback_advice
         case UpdateState.PAUSED:
-            what = f"to revision {update.revision} paused {ago}{why}; it waits for a person"
-            advice = join((redeploy, back, output))
+            what = (
+                f"update to revision {update.revision} paused {ago}{reason}; manual action required"
+            )
+            advice = join((redeploy, rollback_advice, logs_advice))
         case UpdateState.ROLLBACK_STARTED:
             what = (
-                f"revision {update.revision} was given up{why}; going back{_to(base)} for {lasts}"
+                f"revision {update.revision} failed{reason}; rolling back{_to(base)} for {elapsed}"
             )
-            advice = as_advice("nothing to do")
+            advice = as_advice("no action needed")
         case UpdateState.ROLLBACK_PAUSED:
-            what = (
-                f"going back from revision {update.revision}{_to(base)} failed as well, {ago}{why}"
-            )
-            advice = "deploy a stack that works; its revisions: " + command(
+            what = f"rollback from revision {update.revision}{_to(base)} also failed {ago}{reason}"
+            advice = "deploy a working stack; list the revisions: " + command(
                 f"skep stack history {name}"
             )
         case UpdateState.ROLLBACK_COMPLETED if is_automatic_rollback(update):
-            what = f"revision {update.revision} was given up {ago}{why}"
+            what = f"revision {update.revision} failed {ago}{reason}"
             if partial is not None:
-                what += f"; the other services run revision {update.base_revision} again"
+                what += f"; the other services were rolled back to revision {update.base_revision}"
             elif base:
-                what += f"; revision {base} runs again"
-            advice = join((redeploy, differs, output))
+                what += f"; rolled back to revision {base}"
+            advice = join((redeploy, diff_advice, logs_advice))
         case _:
             return []
     findings = [Observation(about="update", what=what, advice=advice)]

@@ -1,4 +1,4 @@
-"""Managers' errors about a stack, at their places in its files. Pure."""
+"""Adds stack file locations to errors from the managers. Performs no I/O."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Any
 
 from skep.stackfile import ReadStack
 
-# The beginning of managers' errors: a field of the request, whose path doesn't exist in the file.
+# Manager errors start with the path of a request field, which does not appear in the file.
 _FIELD = re.compile(
     r"(?:spec\.)?(?P<kind>service|network|config|secret)s\[(?P<number>[0-9]+)\]"
     r"(?:\.name|\.ports\[[0-9]+\]\.published|\.task\.networks\[[0-9]+\]\.network"
@@ -17,24 +17,24 @@ _FIELD = re.compile(
 
 
 def placed(message: str, stack: ReadStack) -> str:
-    """A manager's error with the place in the stack's files instead of the path in the request."""
-    found = _FIELD.match(message)
-    if found is None:
+    """Replace the request field path in a manager's error with its location in the stack files."""
+    match = _FIELD.match(message)
+    if match is None:
         return message
-    things: Mapping[str, Sequence[Any]] = {
+    objects: Mapping[str, Sequence[Any]] = {
         "service": stack.spec.services,
         "network": stack.spec.networks,
         "config": stack.configs,
         "secret": stack.secrets,
     }
-    kind, number = found["kind"], int(found["number"])
-    if number >= len(things[kind]):
+    kind, number = match["kind"], int(match["number"])
+    if number >= len(objects[kind]):
         return message
-    thing = things[kind][number]
-    where = stack.places.get((kind, thing.name), "")
-    if found["used"]:
-        # An unknown config is an error of the line that uses it.
-        use = getattr(thing.task.run, f"{found['used']}s")[int(found["use"])]
-        where = stack.places.get((found["used"], use.name), where)
-    rest = message[found.end() :].lstrip(".: ")
-    return f"{where}{': ' if where else ''}{kind} '{thing.name}': {rest}"
+    spec = objects[kind][number]
+    location = stack.places.get((kind, spec.name), "")
+    if match["used"]:
+        # Report an unknown config or secret at the line that references it.
+        use = getattr(spec.task.run, f"{match['used']}s")[int(match["use"])]
+        location = stack.places.get((match["used"], use.name), location)
+    rest = message[match.end() :].lstrip(".: ")
+    return f"{location}{': ' if location else ''}{kind} '{spec.name}': {rest}"

@@ -49,28 +49,30 @@ def status_line(view: StackView) -> tuple[str, str]:
 
     An example of the status is "Update paused: shop_web: 2 of 3 slots failed".
     """
-    look, title = _STATUSES[view.status]
+    severity, title = _STATUSES[view.status]
     update = view.stack.update
     match view.status:
         case StackStatus.EMPTY | StackStatus.CONVERGED | StackStatus.REMOVING:
-            return look, title
+            return severity, title
         case StackStatus.DEGRADED:
-            return look, joined(title, "; ".join(warning_lines(view)))
+            return severity, joined(title, "; ".join(warning_lines(view)))
         case StackStatus.CONVERGING:
-            service_look, title, _ = state.describe_service(_worst_cause(view))
+            service_severity, title, _ = state.describe_service(_worst_cause(view))
             is_bad = view.verdict is StackVerdict.FAILED or state.is_failing(_worst_cause(view))
-            return "bad" if is_bad else service_look or look, joined(title, _cause_text(view))
+            return "bad" if is_bad else service_severity or severity, joined(
+                title, _cause_text(view)
+            )
         case StackStatus.ROLLED_BACK if update is not None and is_automatic_rollback(update):
             title = title if update.partial is None else "Converged, partially rolled back"
-            return look, joined(title, failure(update))
+            return severity, joined(title, failure(update))
         case StackStatus.ROLLED_BACK:
             names = [
                 service.service.name
                 for service in view.services
                 if desired_revision(view.stack, service) != service.service.revision
             ]
-            return look, joined(title, listed(names))
-    return look, joined(title, (failure(update) if update else "") or _cause_text(view))
+            return severity, joined(title, listed(names))
+    return severity, joined(title, (failure(update) if update else "") or _cause_text(view))
 
 
 def warning_lines(view: StackView) -> list[str]:
@@ -91,11 +93,11 @@ def waiting_reasons(view: StackView) -> dict[str, str]:
     for dependency in view.unmet:
         need = f"{dependency.on} {_CONDITIONS[dependency.condition]}"
         needs.setdefault(dependency.service, []).append(need)
-    reasons = {name: f"waits for {' and '.join(needs[name])}" for name in needs}
+    reasons = {name: f"waiting for {' and '.join(needs[name])}" for name in needs}
     update = view.stack.update
     if update is not None and update.state.is_active:
         reasons |= {
-            change.name: change.message or "waits for its turn to be updated"
+            change.name: change.message or "waiting to be updated"
             for change in update.services
             if change.is_waiting
         }
@@ -113,8 +115,8 @@ def _cause_text(view: StackView) -> str:
         return ""
     worst = _worst_cause(view)
     name, reason = worst.service.name, state.describe_service(worst).reason
-    others = [cause for cause in view.causes if cause != name]
-    also = f"; also {listed(others)}" if others else ""
+    other_causes = [cause for cause in view.causes if cause != name]
+    also = f"; also {listed(other_causes)}" if other_causes else ""
     return f"{'waiting for ' if view.waiting else ''}{_with_name(name, reason)}{also}"
 
 
@@ -144,5 +146,5 @@ def partial_note(revision: StackRevision) -> str:
 
 
 def joined(what: str, why: str) -> str:
-    """Words with their reason, if there is one."""
+    """Return "text: reason", or only the text if there is no reason."""
     return f"{what}: {why}" if why else what

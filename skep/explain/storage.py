@@ -48,18 +48,24 @@ def placement_notes(
 
 
 def anonymous_volume_notes(specs: Sequence[ServiceSpec], tasks: Sequence[Task]) -> list[str]:
-    """Say for each service with anonymous volumes whether they are retained, and how to change
-    that. Volumes that only the image declares are known once one of the `tasks` is prepared."""
+    """Describe whether each service's anonymous volumes are retained, and how to change that.
+
+    Volumes that only the image declares are known once one of the `tasks` has been prepared.
+    """
     lines = []
     steps = {job.name for spec in specs for job in step_jobs(spec)}
     for spec in (spec for spec in specs if spec.name not in steps):
-        own = [task for task in tasks if task.service_name == spec.name]
-        prepared = (task for task in own if task.status.volumes or task.healthy_ns is not None)
+        service_tasks = [task for task in tasks if task.service_name == spec.name]
+        prepared = (
+            task for task in service_tasks if task.status.volumes or task.healthy_ns is not None
+        )
         latest = max(prepared, key=lambda task: task.created_ns, default=None)
-        targets = {normalize_path(at.target) for at in spec.task.run.mounts if is_anonymous(at)}
+        targets = {
+            normalize_path(mount.target) for mount in spec.task.run.mounts if is_anonymous(mount)
+        }
         targets.update(target for target, _ in (latest.status.volumes if latest else ()))
         if targets and spec.task.engine == DOCKER:
-            has_retained = any(task.volumes for task in own if task.is_wanted)
+            has_retained = any(task.volumes for task in service_tasks if task.is_wanted)
             listed = ", ".join(sorted(targets))
             lines.append(_anonymous(spec, listed, has_retained=has_retained))
             if step_jobs(spec) and is_single_replica(spec) and may_retain_anonymous_volumes(spec):
@@ -73,8 +79,10 @@ def anonymous_volume_notes(specs: Sequence[ServiceSpec], tasks: Sequence[Task]) 
 def unmounted_volume_notes(
     specs: Sequence[ServiceSpec], tasks: Sequence[Task], volumes: Iterable[Volume]
 ) -> list[str]:
-    """Name those of a stack's retained anonymous volumes that no task mounts after a deploy,
-    for instance because a named volume has taken their place."""
+    """Warn about retained anonymous volumes that no task mounts after a deploy.
+
+    For example, a named volume may have replaced them.
+    """
     mounted = {name for task in tasks if task.is_wanted for _, name in task.status.volumes}
     mounted.update(mount.source for spec in specs for mount in spec.task.run.mounts)
     stopped = {spec.name for spec in specs if spec.replicas == 0}
@@ -92,7 +100,7 @@ def unmounted_volume_notes(
 def drain_notes(
     node: Node, specs: Iterable[ServiceSpec], tasks: Iterable[Task], volumes: Sequence[Volume]
 ) -> list[str]:
-    """Name the slots that are down while a node is drained, because their data is only there."""
+    """Warn about slots that are down while a node is drained because it has their only data."""
     slots = {(task.service_name, task.slot) for task in tasks if task.is_wanted}
     pinned = {
         f"{spec.name}.{place.slot}": volume.name
@@ -102,19 +110,20 @@ def drain_notes(
         if place.node_id == node.id and (spec.name, place.slot) in slots
     }
     return [
-        f"warning: {slot} is down until {node.name} is active again, because {name} is only there"
+        f"warning: {slot} is down until {node.name} is active again, because {name} exists only "
+        "on that node"
         for slot, name in sorted(pinned.items())
     ]
 
 
 def _pins(spec: ServiceSpec, volumes: Iterable[Volume]) -> Iterator[tuple[Volume, VolumePlace]]:
-    """The data that keeps slots of a service on their nodes."""
+    """Yield the volumes that pin a service's slots to nodes, with their locations."""
     local = [storage for storage in storage_of(spec) if storage.is_local]
     for volume in volumes:
         is_retained = volume.anonymous is not None and may_retain_anonymous_volumes(spec)
         if is_retained or any(storage.may_be(volume.name) for storage in local):
-            own = (place for place in volume.places if place.service_name == spec.name)
-            yield from ((volume, place) for place in own if not place.is_network)
+            locations = (place for place in volume.places if place.service_name == spec.name)
+            yield from ((volume, place) for place in locations if not place.is_network)
 
 
 def _held_back(
@@ -132,7 +141,7 @@ def _held_back(
 
 
 def loss_notes(node_name: str, volumes: Iterable[Volume]) -> list[str]:
-    """Name the volumes whose only copy was on a removed node, and how their tasks can continue."""
+    """Warn about volumes that were lost with a removed node, and explain how to recover."""
     return [
         f"warning: {volume.name} was lost with {node_name}; tasks that mount it wait for 'skep "
         f"volume restore {volume.name}' with {'' if volume.is_bind else 'FILE, '}--existing or "
@@ -143,8 +152,11 @@ def loss_notes(node_name: str, volumes: Iterable[Volume]) -> list[str]:
 
 
 def may_overlap_on_failover(spec: ServiceSpec) -> bool:
-    """Whether a single replica with an explicit `order: stop-first` is neither fenced nor pinned by
-    its data, and its spec does not accept that with `x-on-disconnect: keep`."""
+    """Return whether a failover can run two tasks of a stop-first service at the same time.
+
+    This applies to a single replica with an explicit `order: stop-first` that is neither fenced nor
+    pinned by its data, unless its spec accepts the risk with `x-on-disconnect: keep`.
+    """
     return (
         spec.update.order is UpdateOrder.STOP_FIRST
         and is_single_replica(spec)
@@ -166,8 +178,8 @@ def _fencing(spec: ServiceSpec, nodes: Sequence[Node]) -> Iterator[str]:
         yield (
             f"note: {spec.name} gets 'x-on-disconnect: stop-after {limit}', so that "
             f"{storage[0].name} never has two writers: it fails over {limit} after its node is "
-            "lost, and stops if no manager leads for that long; set another duration, or 'keep' to "
-            "opt out"
+            "lost, and stops if the cluster has no leader for that long; set another duration, or "
+            "'keep' to opt out"
         )
     elif may_overlap_on_failover(spec) and len(nodes) > 1:
         yield (
@@ -185,16 +197,16 @@ def _locality(
 ) -> Iterator[str]:
     group = [spec, *colocated_with(spec, stack, nodes)]
     for storage in local_storage_of(spec, nodes):
-        users = [other for other in stack if _mounts(other, storage, nodes)]
+        users = [service for service in stack if _mounts(service, storage, nodes)]
         if not users:
-            continue  # A host path that is only read.
+            continue  # A read-only host path.
         names = ", ".join(sorted(user.name for user in users))
         if storage.kind is StorageKind.LOCAL and len({user.task.engine for user in users}) > 1:
             yield (
                 f"warning: tasks of {names} will not see the same files in {storage.name}: "
                 "containers and processes have separate local volumes; use 'driver: shared'"
             )
-        elif why := _why_split(users, group, volumes, nodes):
+        elif reason := _why_split(users, group, volumes, nodes):
             remedy = (
                 "use a network file system, or a shared volume"
                 if storage.kind is StorageKind.BIND
@@ -202,7 +214,7 @@ def _locality(
             )
             yield (
                 f"warning: tasks of {names} will not see the same files in {storage.name}: each "
-                f"node has a separate copy, and {why}; {remedy}"
+                f"node has a separate copy, and {reason}; {remedy}"
             )
         elif len(nodes) == 1:
             continue
@@ -216,7 +228,7 @@ def _locality(
 
 
 def _mounts(spec: ServiceSpec, storage: Storage, nodes: Sequence[Node]) -> bool:
-    return any(shares_files(storage, other) for other in local_storage_of(spec, nodes))
+    return any(shares_files(storage, candidate) for candidate in local_storage_of(spec, nodes))
 
 
 def _why_split(
@@ -225,7 +237,7 @@ def _why_split(
     volumes: Sequence[Volume],
     nodes: Sequence[Node],
 ) -> str:
-    """Why the tasks that mount some storage may run on several nodes; "" if they cannot."""
+    """Return why tasks that share storage can run on several nodes, or "" if they cannot."""
     usable = {node.id for user in users for node in nodes if _can_run(user, node)}
     used = {place.node_id for spec in (*group, *users) for _, place in _pins(spec, volumes)}
     if len(usable | used) <= 1:

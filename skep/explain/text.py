@@ -1,4 +1,4 @@
-"""Text for terminals: printable characters, widths, times, durations and amounts."""
+"""Text formatting for terminals: control characters, widths, times, durations and sizes."""
 
 from __future__ import annotations
 
@@ -15,52 +15,51 @@ NAMES_SHOWN = 6
 
 
 def printable(text: str) -> str:
-    """One line without control characters, which may be in what programs wrote: they could move the
-    cursor."""
+    """Replace control characters with spaces, so that untrusted text cannot move the cursor."""
     return "".join(char if char.isprintable() else " " for char in text)
 
 
 def short_id(of: str) -> str:
-    """The beginning of an id, which is enough to distinguish it."""
+    """Return a prefix of an ID that is long enough to be unique in practice."""
     return of[:ID_SHOWN]
 
 
 def width(text: str) -> int:
-    """The width of printable text, in columns."""
+    """Return the display width of printable text, in columns."""
     return len(text) if text.isascii() else sum(map(_columns, text))
 
 
 def fit(text: str, room: int) -> str:
-    """Printable text in at most `room` columns, with an ellipsis if it is cut."""
+    """Truncate printable text to `max_width` columns, adding an ellipsis if needed."""
     if width(text) <= room:
         return text
-    taken, kept = 0, ""
+    used, prefix = 0, ""
     for char in text:
-        taken += _columns(char)
-        if taken > room - 1:
+        used += _columns(char)
+        if used > room - 1:
             break
-        kept += char
-    return kept + "…" if room > 0 else ""
+        prefix += char
+    return prefix + "…" if room > 0 else ""
 
 
 def pad(text: str, room: int) -> str:
-    """Printable text in exactly `room` columns."""
-    shown = fit(text, room)
-    return shown + " " * (room - width(shown))
+    """Pad or truncate printable text to exactly `columns` columns."""
+    truncated = fit(text, room)
+    return truncated + " " * (room - width(truncated))
 
 
 def clock(time_ns: int) -> str:
-    """A point in time on this machine's clock."""
+    """Format a timestamp in the local time zone."""
     return time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(time_ns / SECOND_NS))
 
 
 def seconds(time_ns: int | None) -> float | None:
-    """A point in time as JSON has it: in seconds."""
+    """Convert a timestamp from nanoseconds to seconds, for JSON output."""
     return None if time_ns is None else time_ns / SECOND_NS
 
 
 def age(seconds: float) -> str:
-    """A duration in one unit, such as "5 minutes"."""
+    """Format a duration using a single unit, such as "5 minutes"."""
     for name, length in (("day", 86400), ("hour", 3600), ("minute", 60)):
         number = int(seconds // length)
         if number >= 1 and (number >= 2 or name != "day"):
@@ -69,12 +68,12 @@ def age(seconds: float) -> str:
 
 
 def ago(at_s: float) -> str:
-    """How long ago something happened, such as "5 minutes ago"."""
+    """Format a Unix time relative to now, such as "5 minutes ago"."""
     return f"{age(time.time() - at_s)} ago"
 
 
 def span(duration_ns: int) -> str:
-    """A duration, short: "0.4 s", "12 s", "3 min", "2 h", "4 days"."""
+    """Format a duration compactly, such as "0.4 s", "12 s", "3 min", "2 h" or "4 days"."""
     seconds = max(0, duration_ns) / SECOND_NS
     if seconds < 1:
         return f"{seconds:.1f} s"
@@ -88,35 +87,35 @@ def span(duration_ns: int) -> str:
 
 
 def counted(number: int, noun: str) -> str:
-    """Such as "1 task", "3 tasks" or "2 registries"."""
-    several = f"{noun[:-1]}ies" if noun.endswith("ry") else f"{noun}s"
-    return f"{number} {noun if number == 1 else several}"
+    """Format a count with its noun, such as "1 task", "3 tasks" or "2 registries"."""
+    plural = f"{noun[:-1]}ies" if noun.endswith("ry") else f"{noun}s"
+    return f"{number} {noun if number == 1 else plural}"
 
 
 def listed(names: Sequence[str]) -> str:
-    """Names, or the first of many."""
+    """Join names with commas, abbreviating a long list with "and N more"."""
     if len(names) <= NAMES_SHOWN:
         return ", ".join(names)
     return f"{', '.join(names[:NAMES_SHOWN])} and {len(names) - NAMES_SHOWN} more"
 
 
 def times(number: int) -> str:
-    """How often: "once" or "3 times"."""
+    """Format a repeat count, such as "once" or "3 times"."""
     return "once" if number == 1 else f"{number} times"
 
 
 def json_file(value: object) -> bytes:
-    """The content of a JSON file that people may read."""
+    """Encode a value as indented JSON with a trailing newline."""
     return msgspec.json.format(msgspec.json.encode(value), indent=2) + b"\n"
 
 
 def megabytes(size_bytes: int) -> str:
-    """A size in MiB."""
+    """Format a size in MiB."""
     return f"{size_bytes / 2**20:.1f} MiB"
 
 
 def data_size(size_bytes: int) -> str:
-    """A size in the unit that fits: "151 bytes", "12 KiB", "20.1 MiB"."""
+    """Format a size in a suitable unit, such as "151 bytes", "12 KiB" or "20.1 MiB"."""
     if size_bytes < 2**10:
         return counted(size_bytes, "byte")
     return f"{size_bytes / 2**10:.0f} KiB" if size_bytes < 2**20 else megabytes(size_bytes)

@@ -1,6 +1,6 @@
-"""Describes the change of an object from its old to its new form, as phrases.
+"""Describes how an object changed between two versions, as a list of phrases.
 
-Without an old form, the phrases describe the object itself.
+If there is no old version, the phrases describe the object's current state.
 """
 
 from __future__ import annotations
@@ -26,10 +26,10 @@ _UPDATE_WORDS = {
 }
 
 _WANTED_WORDS = {
-    DesiredState.READY: "waits for its turn to start",
-    DesiredState.RUNNING: "may start",
-    DesiredState.SHUTDOWN: "is to be stopped",
-    DesiredState.REMOVE: "is to be stopped and removed",
+    DesiredState.READY: "waiting to start",
+    DesiredState.RUNNING: "start requested",
+    DesiredState.SHUTDOWN: "stop requested",
+    DesiredState.REMOVE: "removal requested",
 }
 
 
@@ -37,102 +37,102 @@ _BAD_UPDATES = (UpdateState.PAUSED, UpdateState.ROLLBACK_STARTED, UpdateState.RO
 
 
 def is_bad(old: object, new: object) -> bool:
-    """Whether something has gone wrong with an object since its `old` form."""
+    """Return whether an object has a failure that its old version did not have."""
     return bool(_troubles(new) - _troubles(old))
 
 
 def _troubles(row: object) -> set[str]:
-    found = {}
+    conditions = {}
     match row:
         case Task(status=status):
-            found = {
+            conditions = {
                 "failed": status.state in FAILURES,
                 "unhealthy": not status.is_healthy,
                 "killed": status.memory_killed_ns != 0,
                 "lost": row.lost_ns is not None,
             }
         case Node():
-            found = {"down": row.state is NodeState.DOWN}
+            conditions = {"down": row.state is NodeState.DOWN}
         case Service(update=UpdateStatus(state=state)) | Stack(update=StackUpdate(state=state)):
-            found = {state.value: state in _BAD_UPDATES}
-    return {name for name, is_so in found.items() if is_so}
+            conditions = {state.value: state in _BAD_UPDATES}
+    return {name for name, is_set in conditions.items() if is_set}
 
 
 def of_task(old: Task | None, new: Task) -> list[str]:
-    """A task: its state with the reason, its health, its desired state."""
-    words = []
+    """Describe changes to a task's state, health and desired state."""
+    phrases = []
     status = new.status
     if old is None or old.status.state is not status.state:
         before = "" if old is None else f"{old.status.state.value} -> "
-        words.append(_because(f"{before}{status.state.value}", _reason(new)))
+        phrases.append(_because(f"{before}{status.state.value}", _reason(new)))
     elif old.status.error != status.error and status.error:
-        words.append(_because(status.state.value, status.error))
+        phrases.append(_because(status.state.value, status.error))
     if old is not None and old.status.is_healthy != status.is_healthy:
-        words.append("healthy again" if status.is_healthy else "unhealthy")
+        phrases.append("healthy again" if status.is_healthy else "unhealthy")
     kills = status.memory_kills - (0 if old is None else old.status.memory_kills)
     if kills > 0:
-        words.append(killed_text(kills))
+        phrases.append(killed_text(kills))
     if old is not None and (old.lost_ns is None) != (new.lost_ns is None):
-        words.append("found again" if new.lost_ns is None else "lost with its node")
-    before_wanted = DesiredState.RUNNING if old is None else old.desired_state
-    if new.desired_state is not before_wanted and not new.is_terminal:
-        words.append(_WANTED_WORDS[new.desired_state])
-    return words
+        phrases.append("node reconnected" if new.lost_ns is None else "node lost")
+    old_desired_state = DesiredState.RUNNING if old is None else old.desired_state
+    if new.desired_state is not old_desired_state and not new.is_terminal:
+        phrases.append(_WANTED_WORDS[new.desired_state])
+    return phrases
 
 
 def is_step(new: Task) -> bool:
-    """Whether a task is starting without problems."""
+    """Return whether a task is in an intermediate startup state and has no error."""
     status = new.status
     return new.is_wanted and not status.error and status.state in STARTING
 
 
 def _reason(task: Task) -> str:
-    """Why a task is in its state, if the state alone doesn't say it."""
+    """Return the error or exit code that explains a task's state, if any."""
     status = task.status
     if status.error:
-        is_told = status.exit_code is None or str(status.exit_code) in status.error
-        return status.error if is_told else f"{status.error} (exit {status.exit_code})"
+        has_exit_code = status.exit_code is None or str(status.exit_code) in status.error
+        return status.error if has_exit_code else f"{status.error} (exit {status.exit_code})"
     if status.state in (TaskState.COMPLETE, TaskState.SHUTDOWN, TaskState.FAILED):
         return "" if status.exit_code is None else f"exit {status.exit_code}"
     return ""
 
 
 def of_service(old: Service | None, new: Service) -> list[str]:
-    """A service: its spec, its update, its ports, its end."""
-    words = []
+    """Describe changes to a service's spec, update and ports, and its removal."""
+    phrases = []
     if old is None:
-        count = str(new.spec.replicas) if new.spec.mode.is_counted else "one on each node"
-        words.append(f"revision {new.revision}, {count} wanted")
+        count = str(new.spec.replicas) if new.spec.mode.is_counted else "one per node"
+        phrases.append(f"revision {new.revision}, replicas: {count}")
     elif old.revision != new.revision:
-        words.append(", ".join([f"revision {new.revision}", *_spec(old.spec, new.spec)]))
-    words += _update(old.update if old else None, new.update)
+        phrases.append(", ".join([f"revision {new.revision}", *_spec(old.spec, new.spec)]))
+    phrases += _update(old.update if old else None, new.update)
     if new.is_removing and not (old and old.is_removing):
-        words.append("is being removed")
+        phrases.append("being removed")
     ports = [
         f"{port.published}->{port.target}/{port.protocol.value}"
         for port in new.ports or ()
         if port.published is not None
     ]
     if old is not None and old.ports != new.ports and ports:
-        words.append(f"published {', '.join(ports)}")
-    return words
+        phrases.append(f"published {', '.join(ports)}")
+    return phrases
 
 
 def _spec(old: ServiceSpec, new: ServiceSpec) -> list[str]:
-    words = []
+    phrases = []
     if old.replicas != new.replicas:
-        words.append(f"scaled {old.replicas} -> {new.replicas}")
+        phrases.append(f"scaled {old.replicas} -> {new.replicas}")
     before, after = old.task.run.image, new.task.run.image
     if before != after:
-        words.append(f"image {before or 'none'} -> {after or 'none'}")
+        phrases.append(f"image {before or 'none'} -> {after or 'none'}")
     elif old.task.run.image_digest != new.task.run.image_digest:
-        words.append(f"image {after} has another digest")
+        phrases.append(f"image {after} has a new digest")
     if old.task.force_update != new.task.force_update:
-        words.append("forced")
+        phrases.append("forced")
     plain_old = replace(old, replicas=new.replicas, task=_unmarked(old))
     if plain_old != replace(new, task=_unmarked(new)):
-        words.append("spec changed")
-    return words
+        phrases.append("spec changed")
+    return phrases
 
 
 def _unmarked(spec: ServiceSpec) -> TaskSpec:
@@ -145,88 +145,90 @@ def _update(old: UpdateStatus | None, new: UpdateStatus | None) -> list[str]:
         return []
     is_same = old is not None and (old.state, old.revision) == (new.state, new.revision)
     if not is_same:
-        what = _UPDATE_WORDS[new.state].format(new.revision)
-        why = new.reason
-        # The reason of a rollback was reported when it began.
+        message = _UPDATE_WORDS[new.state].format(new.revision)
+        reason = new.reason
+        # A rollback's reason was already reported when it started.
         reported = old.reason if old is not None and old.revision == new.revision else ""
         if reported:
-            why = "" if why == reported else why.removeprefix(f"{reported}; ")
-        return [_because(what, why)]
-    fresh = sorted(set(new.failed_slots) - set(old.failed_slots if old else ()))
-    if fresh:
-        named = ", ".join(map(str, fresh))
-        return [_because(f"slot {named} failed in the update", new.reason)]
+            reason = "" if reason == reported else reason.removeprefix(f"{reported}; ")
+        return [_because(message, reason)]
+    newly_failed = sorted(set(new.failed_slots) - set(old.failed_slots if old else ()))
+    if newly_failed:
+        slots = ", ".join(map(str, newly_failed))
+        return [_because(f"slot {slots} failed during the update", new.reason)]
     return [new.message] if old and new.message != old.message and new.message else []
 
 
 _STORING = {
-    "": "stores no shared volumes any more",
-    "copy": "has a copy of shared volumes from now on",
-    "arbiter": "is the arbiter of shared volumes from now on",
+    "": "no longer stores shared volumes",
+    "copy": "now stores a replica of shared volumes",
+    "arbiter": "now the arbiter for shared volumes",
 }
 
 
 def of_node(old: Node | None, new: Node) -> list[str]:
-    """A node: its state, its availability, its labels."""
-    words = []
+    """Describe changes to a node's state, availability, storage role and labels."""
+    phrases = []
     if old is None or old.state is not new.state:
         before = "" if old is None else f"{old.state.value} -> "
         reason = new.message if new.state is NodeState.DOWN else ""
-        words.append(_because(f"{before}{new.state.value}", reason))
+        phrases.append(_because(f"{before}{new.state.value}", reason))
     if old is None:
-        return words
+        return phrases
     if old.availability is not new.availability:
-        words.append(f"availability {old.availability.value} -> {new.availability.value}")
+        phrases.append(f"availability {old.availability.value} -> {new.availability.value}")
     if old.storage_role != new.storage_role:
-        words.append(_STORING[new.storage_role])
-    words += [f"label {key}={value}" for key, value in new.labels if (key, value) not in old.labels]
-    kept = {key for key, _ in new.labels}
-    words += [f"label {key} removed" for key, _ in old.labels if key not in kept]
+        phrases.append(_STORING[new.storage_role])
+    phrases += [
+        f"label {key}={value}" for key, value in new.labels if (key, value) not in old.labels
+    ]
+    keys = {key for key, _ in new.labels}
+    phrases += [f"label {key} removed" for key, _ in old.labels if key not in keys]
     if _described(old.description) != _described(new.description):
-        words.append("description changed")
-    return words
+        phrases.append("description changed")
+    return phrases
 
 
 def _described(description: NodeDescription) -> NodeDescription:
-    # Notes may differ after each start, without a change of the machine.
+    # Attributes can differ after each restart even if the machine has not changed.
     return replace(description, notes=())
 
 
 def of_stack(old: Stack | None, new: Stack) -> list[str]:
-    """A stack: its revisions, and its update."""
-    words = []
+    """Describe changes to a stack's revision and update."""
+    phrases = []
     if old is None or old.revision != new.revision:
-        words.append(f"revision {new.revision}, {counted(len(new.spec.services), 'service')}")
+        phrases.append(f"revision {new.revision}, {counted(len(new.spec.services), 'service')}")
     before, update = old.update if old else None, new.update
     if update is None or update == before:
-        return words
+        return phrases
     if before is None or (before.state, before.revision) != (update.state, update.revision):
         is_reported = before is not None and before.reason == update.reason
-        why = "" if is_reported else failure(update)
-        words.append(_because(_UPDATE_WORDS[update.state].format(update.revision), why))
-    return words
+        reason = "" if is_reported else failure(update)
+        phrases.append(_because(_UPDATE_WORDS[update.state].format(update.revision), reason))
+    return phrases
 
 
 def of_network(old: Network | None, new: Network) -> list[str]:
-    """A network: its addresses, its labels, its end."""
-    words = []
+    """Describe changes to a network's subnets and labels, and its removal."""
+    phrases = []
     if new.vni is not None and (old is None or old.vni is None):
-        words.append(f"subnet {new.subnet}, VXLAN id {new.vni}")
+        phrases.append(f"subnet {new.subnet}, VXLAN ID {new.vni}")
     elif old is None:
-        words.append("waits for its addresses")
+        phrases.append("waiting for subnet allocation")
     elif new.more_subnets != old.more_subnets:
-        words.append(f"one more subnet, {new.more_subnets[-1]}")
+        phrases.append(f"subnet {new.more_subnets[-1]} added")
     if new.message and (old is None or old.message != new.message):
-        words.append(new.message)
+        phrases.append(new.message)
     if old is not None and old.spec.labels != new.spec.labels:
-        words.append("labels changed")
+        phrases.append("labels changed")
     if new.is_removing and not (old and old.is_removing):
-        words.append("is being removed")
-    return words
+        phrases.append("being removed")
+    return phrases
 
 
 def of_file(old: Pairs | None, new: Pairs) -> list[str]:
-    """A config or a secret: its labels, since nothing else of it can change."""
+    """Describe changes to the labels of a config or secret, which is otherwise immutable."""
     return ["labels changed"] if old is not None and old != new else []
 
 

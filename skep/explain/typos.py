@@ -1,4 +1,4 @@
-"""Messages about options and commands that don't exist."""
+"""Error messages and suggestions for unknown options and commands."""
 
 from __future__ import annotations
 
@@ -7,12 +7,12 @@ from collections.abc import Mapping, Sequence
 
 from skep.explain.text import printable
 
-# The similarity from which one name may be meant as the other.
+# Minimum similarity for a "did you mean" suggestion.
 CLOSENESS = 0.75
 LISTED_LIMIT = 3
 
 _SERVICE = "--credential-spec --isolation"
-# Docker's options that Skep doesn't have yet.
+# Docker options that Skep does not support yet.
 NOT_YET: Mapping[str, frozenset[str]] = {
     command: frozenset(names.split())
     for command, names in (
@@ -34,72 +34,80 @@ NOT_YET: Mapping[str, frozenset[str]] = {
     )
 }
 
-# Docker's options that Skep doesn't need.
+# Docker options that are unnecessary in Skep.
 _INSTEAD = {
-    "--with-registry-auth": "nodes have the logins of the cluster: see 'skep registry login'",
+    "--with-registry-auth": (
+        "nodes use the cluster's registry credentials; see 'skep registry login'"
+    ),
 }
 
 
 def problem(command: str, name: str, known: Sequence[str], *, runs: bool) -> str:
-    """The message about the unknown option `name` of a command such as "service create". If the
-    command `runs` a program, the option may be meant for that."""
-    not_yet = NOT_YET.get(command, frozenset())
-    if name in not_yet or f"{name}-add" in not_yet:
+    """Return the error for an unknown option of a command such as "service create".
+
+    If `takes_command` is set, the message notes that the option may belong to the command to run.
+    """
+    unsupported = NOT_YET.get(command, frozenset())
+    if name in unsupported or f"{name}-add" in unsupported:
         return f"'{name}' is not supported yet"
     if name in _INSTEAD:
-        return f"'{name}' isn't needed: {_INSTEAD[name]}"
-    found = _meant(name, known)
-    if found:
-        return f"unrecognized arguments: {name}; did you mean {found}"
-    hint = "; options of the command to run come after '--'" if runs else ""
+        return f"'{name}' is not needed: {_INSTEAD[name]}"
+    suggestion = _meant(name, known)
+    if suggestion:
+        return f"unrecognized arguments: {name}; did you mean {suggestion}"
+    hint = "; put options for the command to run after '--'" if runs else ""
     return f"unrecognized arguments: {name}{hint}"
 
 
 def _meant(name: str, known: Sequence[str]) -> str:
-    """The option that is probably meant."""
+    """Return the option that the user most likely meant, or "" if none is similar."""
     if not name.startswith("--"):
         return ""
-    longer = [each for each in known if each.startswith(f"{name}-")]
+    longer = [option for option in known if option.startswith(f"{name}-")]
     if f"{name}-add" in longer:
         return f"{name}-add"
     if longer:
         return f"one of {name}-..." if len(longer) > LISTED_LIMIT else " or ".join(longer)
-    plain = {each[2:]: each for each in known if each.startswith("--")}
+    plain = {option[2:]: option for option in known if option.startswith("--")}
     close = difflib.get_close_matches(name[2:], plain, 1, CLOSENESS)
-    shorter = [each for each in plain.values() if name.startswith(f"{each}-")]
+    shorter = [option for option in plain.values() if name.startswith(f"{option}-")]
     return plain[close[0]] if close else max(shorter, key=len, default="")
 
 
 # ---------------------------------------------------------------------------------- commands
 
-# Docker's commands that have other names in Skep.
+# Docker commands that have different names in Skep.
 _COMMANDS_INSTEAD = {
-    "swarm": "'skep init' begins a cluster, and 'skep join' extends one",
-    "run": "'skep service create' runs a program or an image",
+    "swarm": "'skep init' creates a cluster, and 'skep join' adds a node to it",
+    "run": "'skep service create' runs an image or a command",
     "info": "'skep cluster status' and 'skep node ls' describe the cluster",
-    "container": "'skep service ps' lists a service's tasks, 'skep exec' runs a program in one",
+    "container": (
+        "'skep service ps' lists a service's tasks, and 'skep exec' runs a command in a task"
+    ),
     "task": "'skep service ps SERVICE' lists tasks, and 'skep service restart TASK' replaces one",
-    "restart": "'skep service restart' replaces the tasks of a service, or a single one",
+    "restart": "'skep service restart' replaces a service's tasks or a single task",
     "stop": "'skep service scale NAME=0' stops a service's tasks",
     "kill": "'skep service restart TASK' replaces a task",
     "service kill": "'skep service restart TASK' replaces a task",
-    "service stop": "'skep service scale NAME=0' stops its tasks",
+    "service stop": "'skep service scale NAME=0' stops a service's tasks",
     "service start": "'skep service scale NAME=1' starts a task",
 }
 
 Commands = Mapping[str, Sequence[str]]
-"""The commands of each group; those of "" are `skep`'s own."""
+"""The commands in each group. The key "" holds the top-level commands."""
 
 
 def command_problem(group: str, word: str, commands: Commands) -> str:
-    """The message about the unknown command `word` of a group, which is "" for `skep` itself."""
-    wanted = f"{group} {word}".strip()
-    problem = f"there is no command '{printable(wanted)}'"
-    if wanted in _COMMANDS_INSTEAD:
-        return f"{problem}; {_COMMANDS_INSTEAD[wanted]}"
+    """Return the error for an unknown command. `group` is empty for top-level commands."""
+    full_name = f"{group} {word}".strip()
+    message = f"unknown command '{printable(full_name)}'"
+    if full_name in _COMMANDS_INSTEAD:
+        return f"{message}; {_COMMANDS_INSTEAD[full_name]}"
     if close := difflib.get_close_matches(word, commands[group], 1, CLOSENESS):
-        return f"{problem}; did you mean 'skep {f'{group} {close[0]}'.strip()}'"
-    elsewhere = [f"'skep {other} {word}'" for other in commands if word in commands[other]]
+        return f"{message}; did you mean 'skep {f'{group} {close[0]}'.strip()}'"
+    elsewhere = [
+        f"'skep {other_group} {word}'" for other_group in commands if word in commands[other_group]
+    ]
     if elsewhere:
-        return f"{problem}; did you mean {' or '.join(elsewhere[:LISTED_LIMIT])}"
-    return f"{problem}; there are {', '.join(commands[group])}"
+        return f"{message}; did you mean {' or '.join(elsewhere[:LISTED_LIMIT])}"
+    return f"{message}; available commands: {', '.join(commands[group])}"

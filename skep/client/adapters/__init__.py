@@ -1,1 +1,1 @@
-"""The client's access to gRPC, TLS, and a thread of its own."""
+"""I/O adapters for the client: gRPC, TLS, files, and a background thread."""

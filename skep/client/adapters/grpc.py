@@ -1,4 +1,4 @@
-"""The client's production environment. Programs that bring their own never load gRPC."""
+"""The client's production environment. gRPC is not loaded if the caller supplies an environment."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ from skep.rpc.pipeline import Pipelined
 from skep.rpc.transport import GrpcTransport
 from skep.runtime.env import Clock, Ids, LoopClock, LoopSpawn, RandomIds, Spawn, Transport
 
-# This module is loaded by the first connection, and gRPC with it.
+# The first connection imports this module, and gRPC along with it.
 _PROCESS = os.getpid()
 
 
 @dataclass(frozen=True)
 class RealClientEnv:
-    """See `skep.client.env.ClientEnv`."""
+    """The production implementation of `skep.client.env.ClientEnv`."""
 
     clock: Clock
     ids: Ids
@@ -27,19 +27,23 @@ class RealClientEnv:
 
 
 def client_env(identity: str) -> RealClientEnv:
-    """gRPC, the running loop's clock, and ids from the system's own source.
+    """Create an environment that uses gRPC, the event loop's clock, and random IDs.
 
-    `identity` is the folder of what this client presents, "" for what $SKEP_IDENTITY names. Raises
-    Rejected for a folder that holds none, and RuntimeError in a process forked from one that has
-    connected: gRPC would wait there for threads that only the other process has, whatever the
-    deadline.
+    Args:
+        identity: Directory with the client's key and certificates. Defaults to $SKEP_IDENTITY if
+            empty.
+
+    Raises:
+        Rejected: The directory does not contain an identity.
+        RuntimeError: This process was forked from one that had already connected. gRPC would ignore
+            its deadlines and hang, waiting for threads that exist only in the parent.
     """
     if os.getpid() != _PROCESS:
         raise RuntimeError(
-            "the process that this one was forked from has connected to a cluster, after which "
-            "gRPC works in no fork of it; fork first, or start processes by spawn"
+            "cannot use gRPC in a process that was forked after its parent connected to a "
+            "cluster; fork before connecting, or use the 'spawn' start method"
         )
-    folder = identity or os.environ.get("SKEP_IDENTITY", "")
-    transport = GrpcTransport((), Credentials(Path(folder)) if folder else None)
+    directory = identity or os.environ.get("SKEP_IDENTITY", "")
+    transport = GrpcTransport((), Credentials(Path(directory)) if directory else None)
     clock, tasks, ids = LoopClock(), LoopSpawn(), RandomIds(random.SystemRandom())
     return RealClientEnv(clock, ids, tasks, Pipelined(transport, clock, tasks))

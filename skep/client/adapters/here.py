@@ -8,8 +8,10 @@ from skep.errors import OperationError
 
 
 def managers_here() -> Access:
-    """Return the managers and the identity of the current context, the local cluster, or this
-    machine's cluster.
+    """Return the manager addresses and the identity that the `skep` command would use.
+
+    They come from the current context, the local cluster, or the cluster that this machine belongs
+    to.
 
     Raises:
         Unavailable: No cluster was found, or this user is not allowed to access it.

@@ -1,8 +1,8 @@
-"""Joining a cluster with a token and a manager's address.
+"""Joins a cluster using a join token and a manager's address.
 
-A token pins the cluster's root certificate, which gRPC doesn't support. So the first connection
-only fetches the manager's certificates, without trusting them, and the second trusts the one that
-the token names, and no other. That refuses impostors.
+A token pins the cluster's root certificate, but gRPC does not support pinning. The first connection
+therefore only fetches the manager's certificate chain, without verifying it. The second connection
+trusts only the root that matches the token, which prevents impersonation.
 """
 
 from __future__ import annotations
@@ -31,38 +31,48 @@ R = TypeVar("R", bound=Struct)
 
 
 def shown_chain(host: str, port: int) -> tuple[bytes, ...]:
-    """The manager's certificates (DER), unverified. Raises OSError, also for a port that isn't a
-    control API's."""
+    """Return the manager's certificate chain in DER format, without verifying it.
+
+    Raises:
+        OSError: The connection failed, or the port does not serve the control API.
+    """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
-    # In this version the server's certificates come before it asks for ours.
+    # In TLS 1.3, the server sends its certificates before it verifies the client's.
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.set_alpn_protocols(["h2"])
-    plain = socket.create_connection((host, port), CONNECT_DEADLINE_S)
-    with plain, context.wrap_socket(plain) as secured:
-        # Other ports of managers and nodes show certificates of the cluster, too.
-        if secured.selected_alpn_protocol() != "h2":
-            raise ConnectionError("this port is another program's")
-        if hasattr(secured, "get_unverified_chain"):
-            return tuple(secured.get_unverified_chain())
-        # Python before 3.13 has it in the inner object alone; 2 stands for DER.
-        chain = secured._sslobj.get_unverified_chain()  # type: ignore[attr-defined]
-        return tuple(cast("bytes", each.public_bytes(2)) for each in chain)
+    raw_socket = socket.create_connection((host, port), CONNECT_DEADLINE_S)
+    with raw_socket, context.wrap_socket(raw_socket) as tls_socket:
+        # Other ports on managers and nodes also present cluster certificates.
+        if tls_socket.selected_alpn_protocol() != "h2":
+            raise ConnectionError("this port does not serve the control API")
+        if hasattr(tls_socket, "get_unverified_chain"):
+            return tuple(tls_socket.get_unverified_chain())
+        # Before Python 3.13, only the private SSL object has this method. 2 selects DER.
+        chain = tls_socket._sslobj.get_unverified_chain()  # type: ignore[attr-defined]
+        return tuple(cast("bytes", certificate.public_bytes(2)) for certificate in chain)
 
 
 async def join(token: JoinToken, host: str, port: int, request: JoinRequest) -> JoinResponse:
-    """Join the token's cluster at this manager. May be repeated. Raises CallError, OSError, and
-    Rejected for a manager of another cluster, or a token that has ended."""
+    """Join the cluster through the given manager. This is safe to retry.
+
+    Raises:
+        CallError: The manager rejected the request or is unavailable.
+        OSError: The connection failed.
+        Rejected: The manager belongs to a different cluster, or the token has expired.
+    """
     key = certificates.key_from_secret(token.secret)
     chain = shown_chain(host, port)
-    root, own = certificates.find(chain, root=token.root, public=certificates.public_key(key))
-    if certificates.expires_ns(own) <= time.time_ns():
+    root, token_certificate = certificates.find(
+        chain, root=token.root, public=certificates.public_key(key)
+    )
+    if certificates.expires_ns(token_certificate) <= time.time_ns():
         raise Rejected(
-            "this token has ended, if this machine's clock is right; on a manager, 'skep "
-            "join-token' prints a new one"
+            "join token has expired; check this machine's clock, or run 'skep join-token' on a "
+            "manager to get a new token"
         )
-    credentials = FixedCredentials(Presented(key, own, root))
+    credentials = FixedCredentials(Presented(key, token_certificate, root))
     address = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
     return await call((address,), credentials, "Join", request, JoinResponse)
 
@@ -74,11 +84,14 @@ async def call(
     request: Struct,
     answer: type[R],
 ) -> R:
-    """One repeatable call of `skep.v1.Identity`, tried at these managers until there is a leader.
-    Raises CallError."""
+    """Call an idempotent `skep.v1.Identity` method, retrying until the cluster has a leader.
+
+    Raises:
+        CallError: The request was rejected, or no manager served it before the deadline.
+    """
     transport, clock = GrpcTransport((), credentials), LoopClock()
-    ends = time.monotonic() + CALL_DEADLINE_S
-    last = CallError(Code.UNAVAILABLE, "no manager is known")
+    deadline = time.monotonic() + CALL_DEADLINE_S
+    last_error = CallError(Code.UNAVAILABLE, "no manager addresses are known")
     while managers:
         for address in managers:
             channel = transport.channel(address)
@@ -90,10 +103,10 @@ async def call(
             except CallError as error:
                 if error.code not in (Code.UNAVAILABLE, Code.UNKNOWN, Code.DEADLINE_EXCEEDED):
                     raise
-                last = error
+                last_error = error
             finally:
                 await channel.close()
-        if time.monotonic() > ends:
+        if time.monotonic() > deadline:
             break
         await clock.sleep(PAUSE_S)
-    raise last
+    raise last_error

@@ -21,7 +21,7 @@ BUILDER_FILES = (
     *("Dockerfile", "dockerfile", "Containerfile", ".dockerignore", ".containerignore"),
     *("Dockerfile.dockerignore", "Containerfile.dockerignore"),
 )
-"""Files of a build context that a builder opens on this machine, following links."""
+"""Files in a build context that the builder opens on this machine, following symlinks."""
 
 # Keys of `build` that a preview may use. Any other key is rejected, including future ones.
 _BUILD_KEYS = frozenset(
@@ -31,14 +31,14 @@ _BUILD_KEYS = frozenset(
         *("provenance", "sbom", "shm_size", "extra_hosts", "isolation", "ulimits"),
     )
 )
-# Builders split their options at "," and "=", so a name with those could add a source.
+# Builders split their options at "," and "=", so a name containing either could add a source.
 _NAME = re.compile(r"[\w./:@-]+")
 _IMAGE_CONTEXT = re.compile(r"(?!.*\.\.)(docker-image://|service:)\w[\w./:@-]*")
 _REGISTRY_CACHE = re.compile(r"(type=registry,ref=)?[\w./:@-]+")
 
 
 class Project:
-    """The files below a directory, except for those in `.git`."""
+    """The files under a directory, excluding `.git`."""
 
     def __init__(self, directory: str | Path) -> None:
         self._directory = Path(os.path.abspath(directory))
@@ -52,18 +52,18 @@ class Project:
         """
         resolved = Path(os.path.realpath(path))
         if not resolved.is_relative_to(self._root):
-            why = f"a preview can read only files below {self._root}; copy it there"
+            reason = f"a preview can read only files under {self._root}; copy the file there"
         elif GIT in (part.lower() for part in resolved.relative_to(self._root).parts):
-            why = f"a preview cannot read {GIT}, which may hold credentials"
-        # At a loop of links, realpath leaves the rest of the path unresolved.
+            reason = f"a preview cannot read {GIT}, which may hold credentials"
+        # On a symlink loop, realpath leaves the rest of the path unresolved.
         elif any(map(os.path.islink, (resolved, *resolved.parents))):
-            why = "a preview cannot follow a loop of links"
+            reason = "a preview cannot follow a symlink loop"
         else:
             return resolved
-        raise PermissionError(errno.EACCES, why, str(path))
+        raise PermissionError(errno.EACCES, reason, str(path))
 
     def check(self, path: str | Path) -> Path:
-        """Like `resolve`, but raises Rejected."""
+        """Return `path` with all links resolved. Raises Rejected if a preview cannot read it."""
         try:
             return self.resolve(path)
         except (OSError, ValueError) as error:
@@ -87,10 +87,10 @@ class Project:
             return file.read(CONFIG_LIMIT_BYTES + 1)
 
     def confine_build(self, build: ImageBuild) -> ImageBuild:
-        """Return the build with resolved paths, since a builder opens them by itself.
+        """Return the build with resolved paths, because the builder opens them directly.
 
         Raises:
-            Rejected: The build would get something of this machine from outside the project.
+            Rejected: The build would access something on this machine outside the project.
         """
         try:
             _check_options(build.options)
@@ -143,7 +143,7 @@ class Project:
 
 
 def _check_options(options: Mapping[str, object]) -> None:
-    """Reject the options without paths that reach into this machine."""
+    """Reject build options, other than paths, that give access to this machine."""
     if forbidden := options.keys() - _BUILD_KEYS:
         raise Rejected(f"a preview cannot use '{min(forbidden)}'; remove it")
     if options.get("network") not in (None, "", "default", "none"):

@@ -17,48 +17,59 @@ from skep.errors import Rejected
 from skep.stackfile import Reading, ReadStack, StackFileError, StackText
 
 STDIN = "-"
-# In the order in which Compose prefers them.
+# In Compose's order of preference.
 NAMES = ("compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml")
 # These variables are the caller's options for Skep, so a preview gets them without --env.
 _SETTINGS = (stackfile.NAME_VARIABLE, stackfile.PROFILES_VARIABLE)
 
 
 class Sources(NamedTuple):
-    """The sources of a stack: files ("-" is stdin), of which later ones are merged over earlier
-    ones. Without `name` it is the files' own, or that of the first file or its folder. Without
-    `env_files`, variables come from `.env`. `profiles` are wanted besides those of
-    COMPOSE_PROFILES. `environ` takes precedence over the environment. With `preview`, it is that
-    preview of the stack: its files can read only the first file's directory, and get `environ`
-    instead of the environment."""
+    """The files and variables that define a stack."""
 
     paths: Sequence[str]
+    """Stack files, where "-" is stdin. Later files override earlier files."""
     name: str = ""
+    """Stack name. Defaults to the name set in the files, or else to the name of the first file or
+    its directory.
+    """
     env_files: Sequence[str] = ()
+    """Files to read variables from. Defaults to `.env`."""
     profiles: Sequence[str] = ()
+    """Profiles to enable in addition to COMPOSE_PROFILES."""
     environ: Mapping[str, str] = {}
+    """Variables that take precedence over the process environment."""
     preview: str = ""
+    """Preview name, if any. A preview's files can read only the first file's directory, and see
+    `environ` instead of the process environment.
+    """
 
 
 def load(sources: Sources, warn: Callable[[str], None]) -> tuple[list[StackText], Reading]:
-    """The texts of the files, and how to read them. Raises Rejected."""
+    """Load the stack files and return their contents with the options for parsing them.
+
+    Raises:
+        Rejected: A file cannot be read, or the preview name is invalid.
+    """
     paths = sources.paths
     if sources.preview and (problem := stackfile.name_problem(sources.preview)):
         raise Rejected(problem)
     if paths.count(STDIN) > 1:
-        raise Rejected("'-', which is stdin, can be read only once; name a file")
+        raise Rejected("cannot read stdin ('-') more than once; specify a file instead")
     first = paths[0]
-    folder = os.getcwd() if first == STDIN else os.path.dirname(os.path.abspath(first))
-    project = Project(folder) if sources.preview else None
+    directory = os.getcwd() if first == STDIN else os.path.dirname(os.path.abspath(first))
+    project = Project(directory) if sources.preview else None
     if project is not None:
-        _check_links(project, folder, sources)
+        _check_links(project, directory, sources)
     files = []
     for path in paths:
-        shown = "stdin" if path == STDIN else path
-        files.append(StackText(shown, stackfile.decode(content(path), file=shown)))
+        display_name = "stdin" if path == STDIN else path
+        files.append(StackText(display_name, stackfile.decode(content(path), file=display_name)))
     inherited = {
         name: value for name, value in os.environ.items() if project is None or name in _SETTINGS
     }
-    variables = _variables(Path(folder), sources.env_files, {**inherited, **sources.environ}, warn)
+    variables = _variables(
+        Path(directory), sources.env_files, {**inherited, **sources.environ}, warn
+    )
     if project is not None:
         _warn_of_withheld(files, variables, warn)
     profiles = (variables.get(stackfile.PROFILES_VARIABLE, ""), *sources.profiles)
@@ -66,7 +77,7 @@ def load(sources: Sources, warn: Callable[[str], None]) -> tuple[list[StackText]
         environ={**variables, stackfile.PROFILES_VARIABLE: ",".join(filter(None, profiles))},
         name=sources.name or variables.get(stackfile.NAME_VARIABLE, ""),
         fallback_name=_name_after(first),
-        folder=folder,
+        folder=directory,
         warn=warn,
         open=_named_file if project is None else project.read,
         mode=(lambda path: os.stat(path).st_mode) if project is None else project.read_mode,
@@ -75,7 +86,7 @@ def load(sources: Sources, warn: Callable[[str], None]) -> tuple[list[StackText]
 
 
 def _check_links(project: Project, directory: str, sources: Sources) -> None:
-    """The caller chose these paths, but a pull request can replace any of them with a link."""
+    """Validate the caller's paths, because a pull request can replace any of them with a link."""
     implicit = () if sources.env_files else (os.path.join(directory, ".env"),)
     for path in (*sources.paths, *sources.env_files, *implicit):
         if path != STDIN:
@@ -88,11 +99,11 @@ def _warn_of_withheld(
 ) -> None:
     used = {name for file in files for name in re.findall(r"(?<!\$)\$\{?(\w+)", file.text)}
     for name in sorted((used & os.environ.keys()) - variables.keys() - {"SKEP_PREVIEW"}):
-        warn(f"a preview does not get {name} from the environment; to pass it: --env {name}")
+        warn(f"previews do not inherit {name} from the environment; pass it with --env {name}")
 
 
 def read(files: Sequence[StackText], reading: Reading, sources: Sources) -> ReadStack:
-    """The stack in loaded files. Raises Rejected."""
+    """Parse loaded stack files. Raises Rejected if they are invalid."""
     if sources.preview:
         stack = stackfile.read_preview(files, reading, sources.preview)
         builds = map(Project(reading.folder).confine_build, stack.builds)
@@ -101,8 +112,11 @@ def read(files: Sequence[StackText], reading: Reading, sources: Sources) -> Read
 
 
 def _name_after(path: str) -> str:
-    """The name of a stack whose file has none: the file's name, with valid characters only. A
-    `compose.yaml` has its folder's name, as Compose writes it."""
+    """Return the default stack name for a file that does not set one.
+
+    This is the file name with invalid characters replaced. For `compose.yaml` and its variants, it
+    is the directory name, normalized as in Compose.
+    """
     if is_by_folder(path):
         return re.sub("[^a-z0-9_-]+", "", Path(os.path.abspath(path)).parent.name.lower()).lstrip(
             "-_"
@@ -112,26 +126,25 @@ def _name_after(path: str) -> str:
 
 
 def is_by_folder(path: str) -> bool:
-    """Whether the stack of a file without a name has that of the file's folder."""
+    """Return whether the file's default stack name comes from its directory."""
     return Path(path).name in NAMES
 
 
 def content(path: str) -> bytes:
-    """A stack file or a file of variables. Raises Rejected."""
-    # With one byte more than allowed, the parser reports the size.
+    """Read a stack file or an env file. Raises Rejected if it cannot be read."""
+    # Read one byte past the limit so that the parser can report an oversized file.
     if path == STDIN:
         return sys.stdin.buffer.read(STACK_FILE_LIMIT_BYTES + 1)
     try:
         with open(path, "rb") as file:
             return file.read(STACK_FILE_LIMIT_BYTES + 1)
     except (OSError, ValueError) as error:
-        why = getattr(error, "strerror", None) or error
-        raise Rejected(f"{path}: {why}") from None
+        reason = getattr(error, "strerror", None) or error
+        raise Rejected(f"{path}: {reason}") from None
 
 
 def _named_file(path: str) -> bytes:
-    """A file that a stack file names, or the beginning of a file that is too large. Raises
-    OSError."""
+    """Read a file that a stack file references, up to one byte past the size limit."""
     with open(path, "rb") as file:
         return file.read(CONFIG_LIMIT_BYTES + 1)
 
@@ -142,29 +155,36 @@ def _variables(
     environ: Mapping[str, str],
     warn: Callable[[str], None],
 ) -> Mapping[str, str]:
-    """The environment, which takes precedence over these files, of which later ones do, or over
-    `.env` beside the stack file."""
+    """Return the variables for interpolation.
+
+    `environ` overrides `env_files`, and later files override earlier files. Without `env_files`,
+    the `.env` file in the stack file's directory is used.
+    """
     if not env_files:
         return {**beside(folder / ".env", environ, warn), **environ}
-    found: dict[str, str] = {}
+    variables: dict[str, str] = {}
     for path in env_files:
         text = stackfile.decode(content(path), file=path)
-        known = {**found, **environ}
-        found |= stackfile.read_dotenv(text, file=path, environ=known, warn=warn)
-    return {**found, **environ}
+        defined = {**variables, **environ}
+        variables |= stackfile.read_dotenv(text, file=path, environ=defined, warn=warn)
+    return {**variables, **environ}
 
 
 def beside(path: Path, environ: Mapping[str, str], warn: Callable[[str], None]) -> dict[str, str]:
-    """The variables of `.env`, if it exists. Lines that can't be read are skipped, since the file
-    may be for another program."""
+    """Return the variables in a `.env` file, if it exists.
+
+    Invalid lines are skipped, because the file may be intended for another tool.
+    """
     if not path.is_file():
         return {}
-    shown = os.path.relpath(path)
+    display_name = os.path.relpath(path)
     try:
-        text = stackfile.decode(content(shown), file=shown)
+        text = stackfile.decode(content(display_name), file=display_name)
     except StackFileError as error:
-        warn(f"{error}; the file is left out")
+        warn(f"{error}; ignoring this file")
         return {}
     return dict(
-        stackfile.read_dotenv(text, file=shown, environ=environ, warn=warn, skips_odd_lines=True)
+        stackfile.read_dotenv(
+            text, file=display_name, environ=environ, warn=warn, skips_odd_lines=True
+        )
     )

@@ -1,7 +1,7 @@
-"""An event loop in a background thread, on which `skep.client.sync` runs the client.
+"""A background event loop on which `skep.client.sync` runs the async client.
 
-To avoid deadlocks, the loop's thread runs no code of the caller's: callbacks run in the caller's
-thread, and may use the client.
+To avoid deadlocks, the loop's thread never runs user code. Callbacks run in the calling thread, so
+they can use the client.
 """
 
 from __future__ import annotations
@@ -22,13 +22,13 @@ N = TypeVar("N")
 R = TypeVar("R")
 T = TypeVar("T")
 
-# Items fetched ahead of a reader. A slower reader slows its stream down.
+# Number of items to prefetch. Beyond that, a slow reader applies backpressure to the stream.
 ROOM = 64
 
-# Cancelled calls end within milliseconds. One that doesn't must not keep a program from ending.
+# Canceled calls finish within milliseconds. A stuck call must not block process exit.
 CLOSE_LIMIT_S = 5.0
 
-# The longest time until Ctrl-C ends a wait that it didn't interrupt.
+# Maximum delay before a wait notices a Ctrl-C that did not interrupt it.
 INTERRUPTIBLE_S = 1.0
 
 Goodbye = Callable[[], Awaitable[None]]
@@ -37,12 +37,12 @@ Goodbye = Callable[[], Awaitable[None]]
 class _Phase(enum.Enum):
     OPEN = "open"
     CLOSED = "closed"
-    # The interpreter is shutting down: daemon threads get no more answers.
+    # The interpreter is shutting down, so daemon threads receive no more results.
     EXITING = "exiting"
 
 
 class _Shared:
-    """The state that the thread shares with its owner, without keeping the owner alive."""
+    """State shared by the thread and its owner. It holds no reference to the owner."""
 
     def __init__(self, goodbye: Goodbye) -> None:
         self.loop = asyncio.new_event_loop()
@@ -51,15 +51,18 @@ class _Shared:
         self.ending = asyncio.Event()
         self.phase = _Phase.OPEN
         self.pid = os.getpid()
-        # Keeps the loop open between checking the phase and scheduling work. Reentrant, since the
-        # garbage collector may close an iterator at any line, also in a thread that holds it.
+        # Keeps the loop open between checking the phase and scheduling work. The lock is reentrant
+        # because the garbage collector can close an iterator at any point, even in a thread that
+        # holds it.
         self.lock = threading.RLock()
         self.thread = threading.Thread(target=_serve, args=(self,), name="skep-client", daemon=True)
 
 
 class _Call(Generic[T]):
-    """A coroutine made in one thread and run in the loop's. It can be cancelled from the start,
-    at whatever line Ctrl-C arrives."""
+    """A coroutine that is created in one thread and runs in the loop's thread.
+
+    It can be canceled even before it is scheduled, because Ctrl-C can arrive at any point.
+    """
 
     def __init__(self, coroutine: Coroutine[Any, Any, T]) -> None:
         self.future: concurrent.futures.Future[T] = concurrent.futures.Future()
@@ -67,12 +70,12 @@ class _Call(Generic[T]):
         self._task: asyncio.Task[T] | None = None
 
     def begin(self) -> None:
-        """Start it. Called in the loop's thread."""
+        """Start the coroutine. Must be called in the loop's thread."""
         self._task = asyncio.get_running_loop().create_task(self._coroutine)
         self._task.add_done_callback(self._finish)
 
     def cancel(self) -> None:
-        """Cancel it. Called in the loop's thread, or before it was scheduled."""
+        """Cancel the coroutine. Must be called in the loop's thread, or before it is scheduled."""
         if self._task is None:
             self._coroutine.close()
         else:
@@ -88,8 +91,10 @@ class _Call(Generic[T]):
 
 
 class LoopThread:
-    """Runs coroutines for any number of other threads. `goodbye` is awaited last, when everything
-    else has ended."""
+    """An event loop thread that runs coroutines on behalf of other threads.
+
+    `on_close` is awaited at shutdown, after all other tasks have finished.
+    """
 
     def __init__(self, goodbye: Goodbye) -> None:
         self._shared = _Shared(goodbye)
@@ -97,14 +102,17 @@ class LoopThread:
         self._finalizer = weakref.finalize(self, _abandon, self._shared)
 
     def run(self, coroutine: Coroutine[Any, Any, T]) -> T:
-        """The coroutine's result. KeyboardInterrupt cancels it. Raises RuntimeError after `close`
-        and after a fork."""
+        """Run a coroutine and return its result. KeyboardInterrupt cancels it.
+
+        Raises:
+            RuntimeError: The loop is closed, or the process has forked.
+        """
         call = _Call(coroutine)
-        ended = threading.Event()
-        call.future.add_done_callback(lambda _: ended.set())
+        done = threading.Event()
+        call.future.add_done_callback(lambda _: done.set())
         try:
             self._schedule(call)
-            _wait(ended)
+            _wait(done)
             return call.future.result()
         except concurrent.futures.CancelledError:
             raise self._ended() from None
@@ -116,50 +124,61 @@ class LoopThread:
         start: Callable[[Callable[[N], Awaitable[R]]], Coroutine[Any, Any, T]],
         callback: Callable[[N], R],
     ) -> T:
-        """The result of the coroutine that `start` makes. The function that `start` gets runs
-        `callback` in this thread. What `callback` raises cancels the coroutine. Raises as `run`."""
-        asked: collections.deque[tuple[N, asyncio.Future[R]]] = collections.deque()
+        """Run the coroutine that `start` creates and return its result.
+
+        `start` receives an async function that runs `callback` in the calling thread. An exception
+        in `callback` cancels the coroutine.
+
+        Raises:
+            RuntimeError: The loop is closed, or the process has forked.
+        """
+        pending: collections.deque[tuple[N, asyncio.Future[R]]] = collections.deque()
         changed = threading.Event()
 
-        async def ask(item: N) -> R:
+        async def invoke(item: N) -> R:
             answer: asyncio.Future[R] = asyncio.get_running_loop().create_future()
-            asked.append((item, answer))
+            pending.append((item, answer))
             changed.set()
             return await answer
 
-        with contextlib.closing(self._taking(_Call(start(ask)), asked, changed)) as taking:
+        with contextlib.closing(self._taking(_Call(start(invoke)), pending, changed)) as requests:
             while True:
                 try:
-                    item, answer = next(taking)
+                    item, reply = next(requests)
                 except StopIteration as end:
                     result: T = end.value
                     return result
-                self._in_loop(functools.partial(answer.set_result, callback(item)))
+                self._in_loop(functools.partial(reply.set_result, callback(item)))
 
     def iterate(self, source: AsyncIterator[N]) -> Generator[N, None, None]:
-        """The items of `source`, fetched a little ahead from the first `next` on. Closing this
-        generator, as leaving a `for` loop does, closes the source. Raises as `run`."""
+        """Yield the items of `source`, prefetching a few after the first `next` call.
+
+        Closing the generator, for example by leaving a `for` loop, closes the source.
+
+        Raises:
+            RuntimeError: The loop is closed, or the process has forked.
+        """
         items: collections.deque[N] = collections.deque()
         changed = threading.Event()
-        room = asyncio.Semaphore(ROOM)
+        capacity = asyncio.Semaphore(ROOM)
 
         async def pump() -> None:
             try:
                 async for item in source:
-                    await room.acquire()
+                    await capacity.acquire()
                     items.append(item)
                     changed.set()
             finally:
                 if isinstance(source, AsyncGenerator):
                     await source.aclose()
 
-        with contextlib.closing(self._taking(_Call(pump()), items, changed)) as taking:
-            for item in taking:
-                self._in_loop(room.release)
+        with contextlib.closing(self._taking(_Call(pump()), items, changed)) as received:
+            for item in received:
+                self._in_loop(capacity.release)
                 yield item
 
     def close(self) -> None:
-        """Cancel everything and end the thread; idempotent, and harmless in a fork."""
+        """Cancel all calls and stop the thread. Safe to call repeatedly or after a fork."""
         self._finalizer.detach()
         _end(self._shared, _Phase.CLOSED)
         _join(self._shared)
@@ -167,14 +186,15 @@ class LoopThread:
     def _taking(
         self, call: _Call[T], items: collections.deque[N], changed: threading.Event
     ) -> Generator[N, None, T]:
-        """Yields the items as they arrive, and returns the call's result."""
+        """Yield items as they arrive, and return the call's result."""
         call.future.add_done_callback(lambda _: changed.set())
         try:
             self._schedule(call)
             while True:
                 _wait(changed)
                 changed.clear()
-                # Check this first, so that items which arrived before the end aren't lost.
+                # Check this before draining, so that items that arrived just before completion are
+                # not lost.
                 is_done = call.future.done()
                 while items:
                     yield items.popleft()
@@ -197,12 +217,13 @@ class LoopThread:
             raise self._ended()
 
     def _release(self, call: _Call[T]) -> None:
-        # In a fork, no thread runs the copied loop, but its descriptors are the parent's.
+        # After a fork, no thread runs the child's copy of the loop, and its file descriptors are
+        # shared with the parent.
         if not call.future.done() and os.getpid() == self._shared.pid:
             self._in_loop(call.cancel)
 
     def _in_loop(self, action: Callable[[], None]) -> bool:
-        """Schedule it in the loop's thread; False once the connection is closing."""
+        """Schedule `action` in the loop's thread. Return False if the loop is closing."""
         with self._shared.lock:
             is_open = self._shared.phase is _Phase.OPEN
             if is_open:
@@ -212,26 +233,29 @@ class LoopThread:
     def _check_fork(self) -> None:
         if os.getpid() != self._shared.pid:
             raise RuntimeError(
-                "this connection belongs to the process that this one was forked from; "
-                "fork first and connect then, or start processes by spawn"
+                "cannot use a connection inherited from the parent process; fork before "
+                "connecting, or use the 'spawn' start method"
             )
 
     def _ended(self) -> BaseException:
         if self._shared.phase is _Phase.EXITING:
-            # Ends a daemon thread without a traceback.
+            # SystemExit stops a daemon thread without a traceback.
             return SystemExit()
         return RuntimeError("this connection is closed")
 
 
 def _wait(event: threading.Event) -> None:
-    """Wait for an event, so that Ctrl-C interrupts it at all times: Python overlooks a signal that
-    arrives right before the wait for a lock begins, or in another thread."""
+    """Wait for an event while staying responsive to Ctrl-C.
+
+    Python misses a signal that arrives just before it blocks on a lock, or that is delivered to
+    another thread.
+    """
     while not event.wait(INTERRUPTIBLE_S):
         pass
 
 
 def _serve(shared: _Shared) -> None:
-    """Run the thread."""
+    """Run the event loop until it is closed."""
     asyncio.set_event_loop(shared.loop)
     try:
         shared.loop.run_until_complete(_until_ended(shared))
@@ -241,11 +265,11 @@ def _serve(shared: _Shared) -> None:
 
 async def _until_ended(shared: _Shared) -> None:
     await shared.ending.wait()
-    me = asyncio.current_task()
-    while others := [task for task in asyncio.all_tasks() if task is not me]:
-        for task in others:
+    current = asyncio.current_task()
+    while tasks := [task for task in asyncio.all_tasks() if task is not current]:
+        for task in tasks:
             task.cancel()
-        _, stuck = await asyncio.wait(others, timeout=CLOSE_LIMIT_S)
+        _, stuck = await asyncio.wait(tasks, timeout=CLOSE_LIMIT_S)
         if stuck:
             break
     await shared.goodbye()
@@ -253,12 +277,12 @@ async def _until_ended(shared: _Shared) -> None:
 
 
 def _abandon(shared: _Shared) -> None:
-    """Called when the connection is garbage, or the interpreter shuts down."""
-    # The interpreter marks the main thread as ended before it calls finalizers.
+    """Shut down the loop when the connection is garbage-collected or the interpreter exits."""
+    # The interpreter marks the main thread as stopped before it runs finalizers.
     is_exit = not threading.main_thread().is_alive()
     _end(shared, _Phase.EXITING if is_exit else _Phase.CLOSED)
     if is_exit:
-        # Otherwise this may be called in any thread at any line, and must not wait.
+        # Block only at exit. During garbage collection, this can run in any thread at any point.
         _join(shared)
 
 
@@ -278,7 +302,9 @@ def _join(shared: _Shared) -> None:
 
 
 def _report(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
-    """Report errors, except for one: gRPC wakes every loop of the process for each event, and all
-    but one then find nothing to read."""
+    """Report event loop errors, except for BlockingIOError.
+
+    gRPC wakes every loop in the process for each event, and all but one have nothing to read.
+    """
     if not isinstance(context.get("exception"), BlockingIOError):
         loop.default_exception_handler(context)
