@@ -72,8 +72,8 @@ def test_a_slow_release_is_found_and_taken_back(page: Browser, shared: LocalClus
 
         eventually(was_fast, WITHIN_S)
         shared.skep("service", "update", "slow", "--env-add", "WORK_S=0.4", within_s=WITHIN_S)
-        page.sees("99 % of the answers take up to", "since revision 2", within_s=WITHIN_S)
-        page.sees("release: revision 2", "processors on node w2", within_s=WITHIN_S)
+        page.sees("p99 latency rose from", "with revision 2", within_s=WITHIN_S)
+        page.sees("release: revision 2", "CPUs on node w2", within_s=WITHIN_S)
         page.click("Roll back", ".finding button")
         page.sees("slow will run the spec of revision 1", within="dialog")
         page.click("Roll back", "dialog button")

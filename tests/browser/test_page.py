@@ -45,7 +45,7 @@ def test_a_bad_release_goes_back_with_its_reason(page: Browser, shared: LocalClu
     shared.sdk.services.change("demo_timecheck", break_it)
     page.sees("Converged, rolled back: ", "exit (3)", within=".services")
     page.click("demo_timecheck")
-    page.sees("was given up", "no database", within="main")
+    page.sees("the latest update", "no database", within="main")
 
 
 def test_a_paused_update_can_be_resumed_from_a_page_that_was_open(

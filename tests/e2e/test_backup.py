@@ -106,7 +106,7 @@ def test_a_damaged_backup_is_refused_and_begins_nothing(
     whole = file.read_bytes()
     place = len(whole) // 2
     flipped = whole[:place] + bytes([whole[place] ^ 1]) + whole[place + 1 :]
-    for damaged, said in ((flipped, "damaged"), (whole[:place], "cut off")):
+    for damaged, said in ((flipped, "corrupt"), (whole[:place], "truncated")):
         file.write_bytes(damaged)
         for command in ("verify", "restore"):
             done = copy.run("cluster", command, str(file))

@@ -47,7 +47,7 @@ def test_a_global_service_follows_its_nodes(cluster: LocalCluster, tmp_path: Pat
         cluster.skep("service", "create", "--name", "db", *full, "--", "sleep", "3600")
         done = cluster.run("service", "update", "each", "--reserve-cpu", f"{half}1")
         assert done.returncode == 0, done.stderr
-        assert "each is not yet on w2: no suitable node" in done.stderr
+        assert "each is not yet applied on w2: no suitable node" in done.stderr
         cluster.skep("service", "rm", "db")
         cluster.skep("service", "update", "each", "--reserve-cpu", "0")
 

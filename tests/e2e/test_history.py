@@ -66,7 +66,7 @@ def test_ports_and_host_names_have_curves(cluster: LocalCluster) -> None:
     eventually(curves, WITHIN_S, "curves of a port and a host")
     shown = cluster.skep("service", "stats", "demo_web", "--since", "2m")
     assert HOST in shown
-    assert "99 % within" in shown
+    assert "p99 latency" in shown
     assert "release: revision 1" in shown
 
 

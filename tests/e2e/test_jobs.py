@@ -88,7 +88,7 @@ def test_a_drain_waits_for_a_running_job(jobs: LocalCluster, tmp_path: Path) -> 
     eventually(running, REPAIRED_WITHIN_S, "a running task")
     drain = ("node", "update", str(running()[0].node_id), "--availability", "drain")
     try:
-        assert "waits for jobs until" in jobs.run(*drain).stderr
+        assert "waiting for jobs until" in jobs.run(*drain).stderr
         (tmp_path / "enough").touch()
         jobs.skep(*drain, "--wait")
     finally:

@@ -89,7 +89,7 @@ def test_newer_deploys_wait_for_a_running_migration(migration: Migration) -> Non
     migration.wait_for("begin 1", "end 1", "begin 4")
     # As the explanation says.
     migration.deploy(5)
-    advice = cluster.run("service", "why", "shop_migrate").stdout.partition("to stop it now")[2]
+    advice = cluster.run("service", "why", "shop_migrate").stdout.partition("to abort it")[2]
     cluster.skep(*advice.partition("skep ")[2].splitlines()[0].split())
     migration.wait_for("begin 1", "end 1", "begin 4", "killed 4", "begin 5")
     migration.finish(5)
@@ -121,7 +121,7 @@ def test_the_next_migration_begins_when_one_on_a_lost_node_has_ended(migration: 
     node = str(eventually(lambda: cluster.running("shop_migrate"), WITHIN_S)[0]["node"])
     with silent(cluster, node):
         migration.deploy(2)
-        assert "has certainly ended" in cluster.run("service", "why", "shop_migrate").stdout
+        assert "to be fenced" in cluster.run("service", "why", "shop_migrate").stdout
         # Its agent is suspended, and so can't stop it.
         migration.wait_for("begin 1", "killed 1", "begin 2")
     migration.finish(2)

@@ -54,7 +54,7 @@ def test_a_task_that_runs_on_is_kept_when_its_node_returns(
         [before] = cluster.running("db")
         with silent(cluster, "w1"):
             why = cluster.run("service", "why", "db").stdout
-            assert "is kept if its node, which was lost, comes back" in why
+            assert "is kept if its node reconnects" in why
         eventually(lambda: status_of(cluster, "w1") == "ready", 60.0, "w1 is back")
         eventually(lambda: len(cluster.tasks("db")) == 1, 60.0, "the successor is given up")
         assert cluster.running("db")[0]["id"] == before["id"]
@@ -70,7 +70,7 @@ def test_a_service_that_must_never_run_twice_moves_once_its_task_has_ended(
         node = str(cluster.running("db")[0]["node"])
         with silent(cluster, node):
             why = cluster.run("service", "why", "db").stdout
-            assert "has certainly ended, since it must never run twice" in why
+            assert "to be fenced, because it must never run twice" in why
             eventually(
                 lambda: any(task["node"] != node for task in cluster.running("db")),
                 120.0,

@@ -347,10 +347,9 @@ def test_a_waiting_run_says_for_what_and_how_to_end_that(stage: Stage) -> None:
     assert (view.running, view.is_converged) == (1, False)
     assert progress_text(view) == "web: run 2 waiting: run 1 has not finished"
     assert why(stage) == (
-        "web: run 2 waiting: run 1 has not finished; runs with each new spec\n  run 1  has been "
-        "running for 5 min; the next run begins when it has ended, since this job must never run "
-        "twice at a time\n         -> to stop it now, unfinished: skep service restart -d "
-        f"{old.id[:12]}"
+        "web: run 2 waiting: run 1 has not finished; runs on each spec change\n  run 1  has been "
+        "running for 5 min; the next run starts when it finishes, because runs of this job must "
+        f"not overlap\n         -> to abort it: skep service restart -d {old.id[:12]}"
     )
     end(stage)
     assert of_service(service_view(stage.store.tables, stage.service())) == ("busy", "Running")
@@ -362,4 +361,4 @@ def test_a_waiting_run_says_when_a_lost_task_has_certainly_ended(stage: Stage) -
     stage.run()
     stage.update(migration(2))
     stage.run()
-    assert "and stops it 10 s after losing the leader" in why(stage)
+    assert "and stops the task 10 s after losing contact with the leader" in why(stage)

@@ -692,7 +692,7 @@ def test_a_full_node_keeps_a_release_from_no_other(
     assert status_of(stage).state is UpdateState.COMPLETED
     view = service_view(stage.store.tables, stage.service())
     assert (view.running, view.desired, view.is_converged) == (3, 3, True)
-    why = f"not yet on {on}: no suitable node (insufficient resources on 1 node)"
+    why = f"not yet applied on {on}: no suitable node (insufficient resources on 1 node)"
     assert of_service(view) == ("good", f"Converged: {why}")
     rest(stage, 600)
     assert status_of(stage).state is UpdateState.COMPLETED
@@ -722,7 +722,7 @@ def test_a_new_service_has_converged_without_a_full_node() -> None:
     stage.run()
     view = service_view(stage.store.tables, stage.service())
     assert (view.running, view.desired, view.is_converged) == (2, 2, True)
-    why = "not yet on n1: no suitable node (insufficient resources on 1 node)"
+    why = "not yet applied on n1: no suitable node (insufficient resources on 1 node)"
     assert problems(view) == (why,)
 
 
@@ -800,7 +800,7 @@ def test_a_node_that_can_not_start_a_release_keeps_it_from_no_other(
     assert has(stage) == {"n1": 2, "n2": 2, "n3": 2} | {node: 1}
     assert status_of(stage).state is UpdateState.COMPLETED
     view = service_view(stage.store.tables, stage.service())
-    assert of_service(view) == ("good", f"Converged: not yet on {node}: exit 1")
+    assert of_service(view) == ("good", f"Converged: not yet applied on {node}: exit 1")
     # It tries again.
     rest(stage, 60)
     assert has(stage) == {"n1": 2, "n2": 2, "n3": 2}

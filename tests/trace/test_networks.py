@@ -268,7 +268,7 @@ def test_a_task_on_a_full_network_reports_it_until_an_address_is_free() -> None:
     stage.run()
     # The first service and its four tasks use all addresses, so the second service gets none.
     [problem] = problems(service_view(stage.store.tables, stage.service("db")))
-    assert problem == "no virtual address on network back yet"
+    assert problem == "no virtual IP allocated on network back yet"
     assert not service_view(stage.store.tables, stage.service("db")).is_converged
     stage.update(on("back", replicas=3))
     stage.run()

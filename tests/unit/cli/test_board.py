@@ -220,7 +220,7 @@ def test_the_newest_events_are_shown() -> None:
         (view("a", 1, 1), "Converged"),
         (view("a", 0, 1), "Converging"),
         (view("a", 0, 1, problems=("a.1: no node",)), "Converging: a.1: no node"),
-        (view("a", 0, 1, given_up=1), "Ended"),
+        (view("a", 0, 1, given_up=1), "Exited"),
         (view("a", 0, 1, given_up=1, problems=("a.1: bad",)), "Failed: a.1: bad"),
         (view("a", 0, 0, is_removing=True), "Removing"),
         (view("a", 1, 1, update=UPDATE), "Updating"),

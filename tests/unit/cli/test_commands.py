@@ -97,7 +97,7 @@ def test_draining_waits_until_nothing_is_left(shell: Shell) -> None:
     assert shell.out == "w1\n"
     assert shell.err.splitlines() == [
         "w1: 1 task left: web.1 has no replacement yet",
-        "w1: 1 task left: web.1 waits for its replacement (preparing)",
+        "w1: 1 task left: web.1 is waiting for its replacement (preparing)",
         "w1: no tasks left",
         "verify: w1 drained",
     ]
@@ -343,7 +343,7 @@ def test_waiting_has_an_end_and_detaching_has_none(shell: Shell) -> None:
 @pytest.mark.parametrize(
     ("flags", "availability", "step"),
     [
-        ("", "active", "skep service update web -- COMMAND   gives it a program"),
+        ("", "active", "skep service update web -- COMMAND   sets an executable"),
         (
             "--constraint node.labels.disk==ssd",
             "active",
@@ -399,7 +399,7 @@ def test_what_was_given_up_is_not_waited_for(shell: Shell) -> None:
     began = shell.cluster.now()
     assert shell.skep("service create --name crash --restart-condition none -- false") == 1
     assert (
-        "skep: error: crash: gave up after its last restart: crash.1: non-zero exit (1)\n"
+        "skep: error: crash: failed and will not be restarted: crash.1: non-zero exit (1)\n"
     ) in shell.err
     assert "skep service restart crash   tries again" in shell.err
     assert shell.cluster.now() - began < 3
@@ -456,7 +456,7 @@ def test_a_rollback_by_hand_is_as_asked(shell: Shell) -> None:
     assert [row["rolled_back"] for row in shell.rows("service ls")] == [False]
     assert shell.skep("service why web") == 0
     assert len(shell.out.splitlines()) == 1
-    assert "back at the spec of revision 1 for" in shell.out
+    assert "rolled back to revision 1" in shell.out
 
 
 def test_an_update_without_the_steps_before_a_release_says_so(shell: Shell) -> None:

@@ -25,11 +25,15 @@ from tests.support.inprocess.shell import STACK, Shell
     ("line", "code", "says"),
     [
         ("service ps nope", 1, "there is no service 'nope'"),
-        ("service frob", 2, "there is no command 'service frob'; there are ls, inspect, ps, why"),
-        ("servce ls", 2, "there is no command 'servce'; did you mean 'skep service'; see 'skep -"),
+        (
+            "service frob",
+            2,
+            "unknown command 'service frob'; available commands: ls, inspect, ps, why",
+        ),
+        ("servce ls", 2, "unknown command 'servce'; did you mean 'skep service'; see 'skep -"),
         ("service sacle web=2", 2, "did you mean 'skep service scale'; see 'skep service --help'"),
-        ("swarm init", 2, "there is no command 'swarm'; 'skep init' begins a cluster"),
-        ("restart web.1", 2, "'skep service restart' replaces the tasks of a service, or a single"),
+        ("swarm init", 2, "unknown command 'swarm'; 'skep init' creates a cluster"),
+        ("restart web.1", 2, "'skep service restart' replaces a service's tasks or a single"),
         ("service kill web.1", 2, "'skep service restart TASK' replaces a task"),
         ("service ls --timeout 3", 2, "unrecognized arguments"),
         ("service rm web --timeout soon", 2, "'soon' is not a duration"),
@@ -48,7 +52,7 @@ from tests.support.inprocess.shell import STACK, Shell
         ("up --managers x", 2, "'x' is not a whole number"),
         ("local ls", 2, "there is no cluster 'default' in"),
         ("node ls --context nope", 2, "there is no context 'nope' (from --context); there are def"),
-        ("service ps nope_web.1", 1, "list the tasks of its service: skep service ps nope_web"),
+        ("service ps nope_web.1", 1, "list the service's tasks: skep service ps nope_web"),
         ("node ls --managers-address nowhere", 2, "'nowhere' is not an address"),
         ("up /nowhere.yml", 2, "/nowhere.yml: No such file"),
     ],
@@ -139,7 +143,7 @@ def test_without_a_quorum_what_one_manager_has_can_be_seen(shell: Shell) -> None
     shell.cluster.transport.leaderless = {M3: no_leader}
     for line in ("node ls", "service ls", "service ps web", "stack ls"):
         assert shell.skep(line) == 4
-        assert f"{M3} answers, but the cluster currently has no leader; 2 of 3" in shell.err
+        assert f"{M3} is reachable, but the cluster currently has no leader; 2 of 3" in shell.err
         assert shell.err.endswith("; --stale shows what it has\n")
         assert shell.skep(f"{line} --stale") == 0
         assert len(shell.out.splitlines()) > 1
@@ -257,7 +261,7 @@ def test_a_terminal_without_the_characters_gets_their_numbers() -> None:
             env={"LC_ALL": "C", "PYTHONIOENCODING": "ascii"},
         )
         assert done.stdout == says
-        assert "there is no command '\\xdf'" in done.stderr
+        assert "unknown command '\\xdf'" in done.stderr
 
 
 def test_a_reader_who_has_had_enough_is_no_error() -> None:

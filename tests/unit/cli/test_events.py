@@ -104,15 +104,15 @@ GOING_BACK = replace(
         (status(is_healthy=False), "task shop_web.2 (abcdefghijkl) on w1: unhealthy"),
         (
             status(memory_kills=2, memory_killed_ns=1),
-            "task shop_web.2 (abcdefghijkl) on w1: the kernel killed 2 of its processes for memory",
+            "task shop_web.2 (abcdefghijkl) on w1: the kernel OOM-killed 2 processes",
         ),
         (
             replace(TASK, desired_state=DesiredState.SHUTDOWN),
-            "task shop_web.2 (abcdefghijkl) on w1: is to be stopped",
+            "task shop_web.2 (abcdefghijkl) on w1: stop requested",
         ),
         (
             replace(TASK, lost_ns=7),
-            "task shop_web.2 (abcdefghijkl) on w1: lost with its node",
+            "task shop_web.2 (abcdefghijkl) on w1: node lost",
         ),
         (replace(TASK, healthy_ns=7), None),
         (replace(FAILED, status=TASK.status, healthy_ns=7), None),
@@ -141,13 +141,13 @@ GOING_BACK = replace(
                     ),
                 ),
             ),
-            "service shop_web: revision 2, image v1 has another digest",
+            "service shop_web: revision 2, image v1 has a new digest",
         ),
         (
             replace(WEB, revision=2, spec=replace(SPEC, labels=(("a", "b"),))),
             "service shop_web: revision 2, spec changed",
         ),
-        (replace(WEB, is_removing=True), "service shop_web: is being removed"),
+        (replace(WEB, is_removing=True), "service shop_web: being removed"),
         (
             replace(WEB, ports=(Port(target=80, published=8080),)),
             "service shop_web: published 8080->80/tcp",
@@ -210,7 +210,7 @@ def test_slots_that_fail_in_an_update_are_told_once() -> None:
     again = event(9, replace(WEB, update=failing))
     assert output(sight(), [*events, again]) == [
         "service shop_web: update to revision 4 started",
-        "service shop_web: slot 2 failed in the update: slot 2: exit code 1",
+        "service shop_web: slot 2 failed during the update: slot 2: exit code 1",
     ]
 
 
@@ -273,7 +273,7 @@ def test_a_removal_has_the_time_of_what_came_before_it() -> None:
     seen.take(event(8, W1, CREATE))
     removal = seen.take(event(9, FAILED, REMOVE))
     assert removal is not None
-    assert (removal.time, removal.what) == (8.0, "forgotten")
+    assert (removal.time, removal.what) == (8.0, "pruned")
     assert seen.all(Task) == []
 
 
@@ -283,7 +283,7 @@ def test_what_is_known_follows_the_changes() -> None:
     assert [task.status.state for task in seen.all(Task)] == [TaskState.FAILED]
     assert [node.name for node in seen.all(Node)] == ["w1", "w2"]
     assert output(seen, [event(11, replace(FAILED, node_id=NodeId("w2-id")), REMOVE)]) == [
-        "task shop_web.2 (abcdefghijkl) on w2: forgotten"
+        "task shop_web.2 (abcdefghijkl) on w2: pruned"
     ]
 
 
@@ -306,12 +306,12 @@ def test_without_its_steps_a_task_is_new_and_then_runs() -> None:
     seen = Sight([W1, SHOP, WEB])
     changes = [seen.take(each, has_steps=False) for each in events]
     assert [change.what for change in changes if change] == [
-        "new; waits for its turn to start",
+        "new; waiting to start",
         "pending: no suitable node",
         "starting -> running",
-        "is to be stopped and removed",
+        "removal requested",
         "running -> failed: task: non-zero exit (1)",
-        "forgotten",
+        "pruned",
         "availability active -> drain",
     ]
 

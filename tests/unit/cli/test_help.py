@@ -73,14 +73,14 @@ def test_defaults_are_told_where_they_apply(shell: Shell) -> None:
         ("service update web --mode global", "unrecognized arguments: --mode"),
         (
             "service update web --with-registry-auth",
-            "'--with-registry-auth' isn't needed: nodes have the logins of the cluster",
+            "'--with-registry-auth' is not needed: nodes use the cluster's registry credentials",
         ),
         ("service ps -x web", "unrecognized arguments: -x"),
         ("service ls web", "unrecognized arguments: web"),
         ("service ls --frobnicate", "unrecognized arguments: --frobnicate"),
         (
             "service update x python3 -m http.server",
-            "unrecognized arguments: -m; options of the command to run come after '--'",
+            "unrecognized arguments: -m; put options for the command to run after '--'",
         ),
         ("service rm web --detach=maybe", "--detach: 'maybe' is neither true nor false"),
     ],

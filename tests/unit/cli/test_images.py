@@ -89,7 +89,7 @@ def spec(name: str, digest: str = "") -> ServiceSpec:
 def test_a_warning_says_what_becomes_of_the_service() -> None:
     specs = [spec("a"), spec("b", DIGEST), spec("c")]
     assert warnings(specs, {"a": WHY}) == [WARNING]
-    kept = f"skep: warning: {WHY}; the digest that was recorded before is still used"
+    kept = f"skep: warning: {WHY}; using the previously recorded digest"
     assert warnings(specs, {"b": WHY}) == [kept]
 
 

@@ -108,18 +108,18 @@ def test_a_host_that_another_service_has_is_named_everywhere(shell: Shell) -> No
     assert shell.skep("service create --name a --http shop.org -- serve") == 0
     assert "shop.org" not in shell.err
     assert shell.skep("service create --name b --http Shop.org -- serve") == 0
-    warned = "shop.org goes to a, which comes first, and not to b: see 'skep service why b'"
+    warned = "shop.org is routed to a, which takes precedence over b; see 'skep service why b'"
     assert warned in shell.err
     stack = shell.file("services: {web: {command: serve, x-http: shop.org}}")
     assert shell.skep(f"stack deploy -d -c {stack} c") == 0
-    assert "shop.org goes to a, which comes first, and not to c_web" in shell.err
+    assert "shop.org is routed to a, which takes precedence over c_web" in shell.err
     shell.skep("service why b")
-    assert "shop.org  these requests go to a, which comes first" in shell.out
+    assert "shop.org  these requests are routed to a, which takes precedence" in shell.out
     shell.skep("ingress ls")
     assert "shop.org goes to a, not to b; shop.org goes to a, not to c_web" in shell.out
     shell.skep("service update a --http-rm shop.org")
     shell.skep("service why b")
-    assert "comes first" not in shell.out
+    assert "takes precedence" not in shell.out
 
 
 def test_the_router_gets_none_of_skep_s_own_ports(shell: Shell) -> None:

@@ -67,12 +67,12 @@ def test_a_drained_node_says_which_job_it_waits_for_and_how_to_end_it(shell: She
     end = "skep node update w1 --availability drain --job-deadline 0"
     assert shell.skep("node update w1 --availability drain --job-deadline 2h") == 0
     until = f"2027-01-14 10:00:{(shell.cluster.node('w1').jobs_end_ns or 0) // SECOND_NS % 60:02}"
-    waits = f"w1 waits for jobs until {until}: sums.0"
+    waits = f"w1 waiting for jobs until {until}: sums.0"
     assert shell.err == f"{waits}; to stop them now: {end}\n"
     assert shell.skep("node ls") == 0
     assert waits in shell.err
     assert shell.skep("service why sums") == 0
-    assert f"its node w1 is drained; it may end there until {until}" in shell.out
+    assert f"node w1 is drained; the task may run until {until}" in shell.out
     assert end in shell.out
     assert shell.skep(end.removeprefix("skep ")) == 0
     assert (shell.cluster.node("w1").jobs_end_ns or 0) <= shell.cluster.wall_ns()
@@ -88,7 +88,7 @@ def test_draining_waits_as_long_for_jobs_as_they_may_run(
     shell.skep("service create -d --name sums --mode replicated-job -- sum")
     drain = "node update w1 --availability drain --wait"
     assert shell.skep(f"{drain} --timeout 5s --job-deadline 10m") == 3
-    assert "w1: sums.0 is a job, which may run until" in shell.err
+    assert "w1: sums.0 is a job and may run until" in shell.err
     assert shell.skep(drain) == 0
     assert shell.err.endswith("verify: w1 drained\n")
 
@@ -138,7 +138,7 @@ def test_a_run_that_takes_too_long_is_told(shell: Shell) -> None:
     shell.skep(NIGHTLY)
     shell.cluster.agents.script(None, inprocess.Run())
     assert shell.skep("job run --wait --timeout 3s backup") == 3
-    assert "run 1 of backup has not ended in 3 s" in shell.err
+    assert "run 1 of backup did not finish within 3 s" in shell.err
 
 
 def test_jobs_are_listed(shell: Shell) -> None:
@@ -196,7 +196,7 @@ def test_a_history_has_runs_and_gaps(shell: Shell) -> None:
     assert shell.skep("job history backup") == 0
     lines = [columns(line) for line in shell.out.splitlines()]
     assert lines[0] == ["RUN", "PLANNED", "STATE", "COMPLETED", "TOOK", "EXIT", "WHY"]
-    assert lines[1][:4] == ["2", "by hand", "running", "0/2"]
+    assert lines[1][:4] == ["2", "manual", "running", "0/2"]
     assert lines[2] == [
         "-",
         "1970-01-01 00:02:00 to 1970-01-01 00:03:00",
@@ -218,7 +218,7 @@ def test_why_explains_a_job(shell: Shell) -> None:
     shell.cluster.freeze()
     shell.skep(NIGHTLY.replace(" -- ", " -d -- "))
     assert shell.skep("service why backup") == 0
-    assert shell.out == "backup: no run is planned\n"
+    assert shell.out == "backup: no run is scheduled\n"
     shell.cluster.put(replace(only(shell), job=replace(HISTORY, runs=HISTORY.runs[:1])))
     assert shell.skep("service why backup") == 0
     assert "backup: run 1 failed, 1 of 2 completed: slot 1 failed: exit code 9" in shell.out
@@ -228,7 +228,7 @@ def test_why_explains_a_job(shell: Shell) -> None:
     is_running = replace(HISTORY.runs[0], state=RunState.RUNNING)
     shell.cluster.put(replace(only(shell), job=replace(HISTORY, runs=(is_running,))))
     assert shell.skep("service why backup") == 0
-    assert "-> to end run 1 and begin again: skep service update --force backup" in shell.out
+    assert "-> to abort run 1 and start a new run: skep service update --force backup" in shell.out
 
 
 def test_no_job(shell: Shell) -> None:

@@ -150,7 +150,7 @@ def test_leadership_is_handed_to_whom_one_says(shell: Shell) -> None:
     assert shell.skep("cluster transfer-leader m2") == 5
     assert "m2 can't be reached" in shell.err
     assert shell.skep("cluster transfer-leader m9") == 1
-    assert "there is no manager 'm9'; there are m1, m2, m3" in shell.err
+    assert "manager 'm9' not found; available managers: m1, m2, m3" in shell.err
 
 
 def test_managers_on_machines_come_by_other_commands(shell: Shell) -> None:
@@ -163,7 +163,7 @@ def test_managers_on_machines_come_by_other_commands(shell: Shell) -> None:
 def test_a_removal_that_is_refused_says_why(shell: Shell) -> None:
     shell.cluster.kill_node("m2")
     assert shell.skep("manager rm m3") == 5
-    assert "m2 can't be reached" in shell.err
+    assert "unreachable: m2" in shell.err
     assert shell.skep("manager rm m2") == 0
     assert shell.out == "m2\n"
     assert "2 managers tolerate no more failures than 1" in shell.err

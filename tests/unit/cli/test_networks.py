@@ -353,11 +353,11 @@ def test_events_tell_of_networks(shell: Shell) -> None:
         for action, each in events
     ]
     assert [change and (change.subject, change.what) for change in output] == [
-        ("network front", "created, waits for its addresses"),
-        ("network front", "subnet 10.0.0.0/24, VXLAN id 1000002"),
+        ("network front", "created, waiting for subnet allocation"),
+        ("network front", "subnet 10.0.0.0/24, VXLAN ID 1000002"),
         ("network front", "no range is free"),
-        ("network front", "one more subnet, 10.0.16.0/20"),
-        ("network front", "is being removed"),
+        ("network front", "subnet 10.0.16.0/20 added"),
+        ("network front", "being removed"),
         ("network front", "removed"),
     ]
 
@@ -457,12 +457,12 @@ def test_the_doctor_tells_what_differs(shell: Shell) -> None:
     assert shell.skep("network doctor") == 1
     lines = shell.out.splitlines()
     assert columns(lines[1])[3] == "1 problem, 1 difference"
-    assert columns(lines[3]) == ["w3", "-", "-", "silent"]
+    assert columns(lines[3]) == ["w3", "-", "-", "no response"]
     assert lines[4:] == [
-        "w1: can't apply: web: port 80 is taken",
-        "w1: differs: bridge br1 is gone",
-        "w3: no answer: no answer in 2 s",
-        "differs: w2: its address is 10.0.0.3 here and 10.0.0.4 there",
+        "w1: failed to apply: web: port 80 is taken",
+        "w1: mismatch: bridge br1 is gone",
+        "w3: no response: no answer in 2 s",
+        "mismatch: w2: its address is 10.0.0.3 here and 10.0.0.4 there",
     ]
     assert shell.err == "skep: error: 2 of 3 nodes out of sync with the managers\n"
     assert shell.skep("network doctor --format json") == 1
@@ -477,7 +477,7 @@ def test_the_doctor_sees_a_difference_that_no_node_sees(shell: Shell) -> None:
         ),
     )
     assert shell.skep("network doctor") == 1
-    assert shell.err == "skep: error: the managers and 1 node don't agree\n"
+    assert shell.err == "skep: error: the managers and 1 node are out of sync\n"
 
 
 def test_the_doctor_waits_a_little_for_a_node_that_is_behind(shell: Shell) -> None:
@@ -502,7 +502,7 @@ def test_the_doctor_does_not_wait_for_good(shell: Shell, monkeypatch: pytest.Mon
     diagnoses = (said("w1", 39), said("w2"))
     diagnose(shell, c.DiagnoseNetworkResponse(version=41, diagnoses=diagnoses))
     assert shell.skep("network doctor") == 1
-    assert columns(shell.out.splitlines()[1])[2:] == ["39 of 41 (holds 41)", "behind by 2"]
+    assert columns(shell.out.splitlines()[1])[2:] == ["39 of 41 (received 41)", "behind by 2"]
 
 
 # ---------------------------------------------------------------------------------- why
@@ -549,13 +549,13 @@ def test_why_tells_what_a_name_leads_to(shell: Shell) -> None:
         ),
     )
     assert out(shell, "network why web --from shop_db.1").splitlines() == [
-        "web, for shop_db.1 on w3 (kernel plane): the virtual address of service shop_web on "
-        "network shop_back",
+        "web, for shop_db.1 on w3 (kernel plane): virtual IP of service shop_web on network "
+        "shop_back",
         "  addresses  10.0.1.2",
         "  endpoints  shop_web.1 on w1  10.0.1.5:80   0.3 ms",
         "             shop_web.2 on w2  10.0.1.16:80  failed: connection refused",
         "  as of      version 41",
-        "  -> nothing on w2 answers: check that node: skep network doctor",
+        "  -> no endpoint on w2 responds; check the node's network: skep network doctor",
     ]
     db = task(shell, "shop_db.1")
     assert questions(shell) == [("web", db.id)]
@@ -571,9 +571,9 @@ def test_why_names_all_services_that_share_a_name(shell: Shell) -> None:
     )
     answered(shell, shared, "shop_web.1")
     lines = out(shell, "network why db --from shop_web.1").splitlines()
-    where = "the virtual address of services blog_db, shop_db on network public"
+    where = "virtual IP of services blog_db, shop_db on network public"
     assert lines[0] == f"db, for shop_web.1 on w1 (kernel plane): {where}"
-    assert "  because    so" in lines
+    assert "  reason     so" in lines
 
 
 def test_why_tells_of_a_name_with_nobody_behind_it(shell: Shell) -> None:
@@ -583,16 +583,16 @@ def test_why_tells_of_a_name_with_nobody_behind_it(shell: Shell) -> None:
     )
     answered(shell, nobody)
     lines = out(shell, "network why web --from shop_db.1").splitlines()
-    assert lines[0].endswith("the tasks' addresses of service shop_web on network shop_back")
-    assert lines[1:3] == ["  addresses  none", "  because    no task is healthy"]
-    assert lines[-1] == "  -> no task of it is ready to serve: skep service why shop_web"
+    assert lines[0].endswith("task addresses of service shop_web on network shop_back")
+    assert lines[1:3] == ["  addresses  none", "  reason     no task is healthy"]
+    assert lines[-1] == "  -> no tasks are ready to serve: skep service why shop_web"
     failing = (probe(shell, "shop_web.1", "10.0.1.5:80", error="timed out"),)
     answered(shell, replace(nobody, kind="vip", why="", probes=failing))
-    assert "none of 1 endpoint answers" in out(shell, "network why web --from shop_db.1")
+    assert "no response from 1 endpoint" in out(shell, "network why web --from shop_db.1")
     untried = (probe(shell, "shop_web.1", "10.0.1.5"),)
     answered(shell, replace(nobody, kind="vip", why="", probes=untried))
     lines = out(shell, "network why web --from shop_db.1").splitlines()
-    assert lines[2].endswith("10.0.1.5  not tried: the service names no port")
+    assert lines[2].endswith("10.0.1.5  not probed: the service declares no port")
     assert lines[-1].endswith("skep service update shop_web --expose-add PORT")
 
 
@@ -600,7 +600,7 @@ def advice(shell: Shell, name: str, asker: str = "shop_db.1") -> str:
     answered(shell, NameAnswer(name=name, kind="unknown", why="no such name"), asker)
     where = f"{asker} on {node_of(shell, asker)}"
     lines = out(shell, f"network why {name} --from {asker}").splitlines()
-    assert lines[0] == f"{name}, for {where} (kernel plane): no such name: no such name"
+    assert lines[0] == f"{name}, for {where} (kernel plane): name not found: no such name"
     assert lines[1] == "  as of      version 41"
     (last,) = lines[2:]
     return last.removeprefix("  -> ")
@@ -612,24 +612,30 @@ def test_why_says_what_to_do_about_an_unknown_name(shell: Shell) -> None:
     shell.skep("service create --name far --network name=lone,alias=distant -- serve")
     shell.skep("service create --name bare -- serve")
     elsewhere = (
-        "service far is on lone, and shop_db on shop_back: names resolve only within a network: "
-        "skep service update shop_db --network-add lone"
+        "service far is on lone, but shop_db is on shop_back; names resolve only within a "
+        "network: skep service update shop_db --network-add lone"
     )
     assert advice(shell, "far") == elsewhere
     assert advice(shell, "distant.") == elsewhere
     assert advice(shell, "tasks.far") == elsewhere
     assert advice(shell, "far.2") == elsewhere
     assert advice(shell, "bare") == (
-        "service bare is on no network: skep service update bare --network-add shop_back"
+        "service bare is not attached to a network: skep service update bare --network-add "
+        "shop_back"
     )
-    assert advice(shell, "www") == "it is called www elsewhere; on shop_back its name is shop_web"
-    assert advice(shell, "web").startswith("service shop_web is on shop_back, too: its addresses")
+    assert (
+        advice(shell, "www")
+        == "www is an alias on another network; on shop_back, use the name shop_web"
+    )
+    assert advice(shell, "web").startswith(
+        "service shop_web is also on shop_back, but its addresses"
+    )
     assert advice(shell, "shop_wbe") == "did you mean shop_web?"
     assert advice(shell, "distnat") == f"did you mean distant? {elsewhere}"
-    assert advice(shell, "zzz") == "names on shop_back are: db, shop_db, shop_web, web"
+    assert advice(shell, "zzz") == "names on shop_back: db, shop_db, shop_web, web"
     assert advice(shell, "web", "bare.1") == (
-        "bare is on no network, and names resolve only on networks: skep service update bare "
-        "--network-add NETWORK"
+        "bare is not attached to a network, and names resolve only within networks: skep service "
+        "update bare --network-add NETWORK"
     )
 
 

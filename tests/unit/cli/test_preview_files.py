@@ -71,13 +71,13 @@ def test_only_a_regular_deploy_sends_a_mounted_file_from_outside() -> None:
 @pytest.mark.parametrize("name", [".env", "compose.override.yaml", ".dockerignore"])
 def test_implicit_files_cannot_be_links_to_the_outside(project: Path, name: str) -> None:
     (project / name).symlink_to("../other.yaml")
-    with pytest.raises(Failure, match="can read only files below"):
+    with pytest.raises(Failure, match="can read only files under"):
         read("build: .")
 
 
 def test_dotenv_cannot_choose_another_project_directory(project: Path) -> None:
     (project / ".env").write_text("COMPOSE_FILE=../other.yaml:compose.yaml")
-    with pytest.raises(Failure, match="can read only files below"):
+    with pytest.raises(Failure, match="can read only files under"):
         read()
 
 

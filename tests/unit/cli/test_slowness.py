@@ -39,8 +39,8 @@ def test_the_release_with_which_answers_became_slow_is_named() -> None:
     [found] = findings("web", Past(service=service, hosts=answer(slow)), {})
     assert with_context([found], "")[0] == Finding(
         about="shop.example.org",
-        what="99 % of the answers take up to 900 ms since revision 7, and 40 ms before",
-        advice="to go back: skep service rollback web",
+        what="p99 latency rose from 40 ms to 900 ms with revision 7",
+        advice="to roll back: skep service rollback web",
         actions=(Action(name="rollback", ref="web"),),
     )
     # A peak, a change that nobody notices, and one without a release are none.
@@ -58,7 +58,7 @@ def test_too_little_is_known_right_after_a_release() -> None:
 def test_a_release_that_needs_more_processors() -> None:
     curve = ("web", "cpu", [0.2] * 10 + [1.9] * 10)
     [found] = findings("web", Past(service=answer(curve, marks=[release(9, 2)])), {})
-    assert found.what == "uses 1.90 processors since revision 2, and 0.20 before"
+    assert found.what == "CPU usage rose from 0.20 to 1.90 CPUs with revision 2"
 
 
 def test_limits_greedy_replicas_and_busy_nodes() -> None:
@@ -76,8 +76,8 @@ def test_limits_greedy_replicas_and_busy_nodes() -> None:
     held, greedy, busy = findings("web", Past(tasks=tasks, nodes=nodes), places)
     assert (held.about, held.what) == (
         "web.3",
-        "its limit of processors keeps it waiting, up to 60% of the time",
+        "throttled by the CPU limit up to 60% of the time",
     )
     assert greedy.about == "web.3"
-    assert greedy.what == "uses 2.00 processors on node n2, and the others 0.20"
-    assert (busy.about, busy.what) == ("node n1", "3.90 of its 4 processors are in use")
+    assert greedy.what == "using 2.00 CPUs on node n2, compared with 0.20 for the other replicas"
+    assert (busy.about, busy.what) == ("node n1", "3.90 of 4 CPUs are in use")

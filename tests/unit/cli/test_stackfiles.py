@@ -215,7 +215,9 @@ def test_stdin_is_read_once(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> No
         "replicas": 5,
     }
     assert shell.skep("stack config -c - -c -") == 2
-    assert shell.err == "skep: error: '-', which is stdin, can be read only once; name a file\n"
+    assert (
+        shell.err == "skep: error: cannot read stdin ('-') more than once; specify a file instead\n"
+    )
     stdin(monkeypatch, STACK)
     assert config(shell, "-c -")["name"] == "stack"
 
@@ -390,7 +392,7 @@ def test_a_stack_returns_to_an_earlier_revision_as_a_whole(shell: Shell) -> None
     assert "removed shop_extra" in shell.err
     assert shell.rows("stack history shop")[0]["revision"] == 3
     assert shell.skep("stack rollback shop --to 9") == 1
-    assert "stack 'shop' has no revision 9; kept are 3, 2, 1" in shell.err
+    assert "revision 9 of stack 'shop' not found; available revisions: 3, 2, 1" in shell.err
 
 
 def test_only_a_deploy_that_has_changed_something_can_be_taken_back(shell: Shell) -> None:

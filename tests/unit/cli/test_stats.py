@@ -15,7 +15,7 @@ def test_a_new_service_is_shown_by_its_first_points(shell: Shell) -> None:
 
     shell.cluster.transport.intercept("GetHistory", young)
     assert shell.skep("service stats web") == 0
-    assert "processors           1.50" in shell.out
+    assert "CPU                  1.50" in shell.out
 
 
 def test_a_service_without_any_point_is_no_riddle(shell: Shell) -> None:

@@ -373,7 +373,9 @@ def test_a_deploy_warns_of_a_volume_with_the_data_of_another_stack(shell: Shell)
     assert shell.skep(f"stack deploy -d -c {own} old") == 0
     assert "pgdata" not in shell.err
     assert shell.skep(f"stack deploy -d -c {own} new") == 0
-    warning = "2:11: volume pgdata has data of old_db, too; use another name, or say in the file"
+    warning = (
+        "2:11: volume pgdata is also used by old_db; use a different name, or declare the volume"
+    )
     assert warning in shell.err
     assert shell.skep(f"stack deploy -d -c {external} new") == 0
     assert "pgdata" not in shell.err

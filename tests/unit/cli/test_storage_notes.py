@@ -96,7 +96,7 @@ def test_a_single_writer_that_is_not_fenced_yet_gets_a_warning() -> None:
 def test_default_fencing_is_stated_with_its_cost() -> None:
     line = notes(with_default_fencing(named("a", volume("data", driver=SHARED)), NODES))
     assert "'x-on-disconnect: stop-after 5m'" in line
-    assert "stops if no manager leads for that long" in line
+    assert "stops if the cluster has no leader for that long" in line
 
 
 def test_a_stop_first_replica_that_fails_over_at_once_gets_a_note() -> None:

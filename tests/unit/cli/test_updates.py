@@ -87,7 +87,7 @@ def test_a_node_without_room_for_a_service_is_noted() -> None:
     view = ServiceView(
         service=service(), running=2, desired=2, is_converged=True, problems=(found,)
     )
-    assert warnings([view]) == [f"skep: note: web is not yet on w2: {why}"]
+    assert warnings([view]) == [f"skep: note: web is not yet applied on w2: {why}"]
 
 
 # ------------------------------------------------------------------------------ good ends
@@ -209,7 +209,7 @@ def test_what_was_rolled_back_ends_with_6_and_the_last_words_of_the_task(release
         "web: updated 1/3 (1 in flight), 3/3 running",
         f"web: rolled back 3/3 to revision 1, 3/3 running, watching 5 s (monitor): {reason}",
         "web 3/3: running",
-        f"skep: error: web: {message}; revision 2 was given up, and that of 1 runs again",
+        f"skep: error: web: {message}; rolled back from revision 2 to revision 1",
         f"last output of web.2 (task {failed.id[:12]}) on w2:",
         *[f"    line {n}" for n in range(11, 20)],
         "            no [2J",
@@ -233,8 +233,8 @@ def test_what_is_paused_ends_with_7_and_how_to_go_on(release: Release) -> None:
     _, reason = release.failure(1)
     lines = lines[next(at for at, line in enumerate(lines) if line.startswith("skep: error")) :]
     assert lines[0] == (
-        f"skep: error: web: update paused due to {reason}; 2 of 3 tasks run, of both "
-        "revisions together"
+        f"skep: error: web: update paused due to {reason}; 2 of 3 tasks running across both "
+        "revisions"
     )
     # The reason has been told already.
     assert lines[1].startswith("last output of web.1 (task ")
@@ -275,7 +275,7 @@ def test_a_newer_spec_of_somebody_else_ends_with_5(release: Release) -> None:
     request = UpdateServiceRequest(request_id="other", ref="web", spec=spec)
     release.after(1.0, lambda: release.cluster.call("UpdateService", request, Service))
     assert release.shell.skep("service update web --image v2") == 5
-    assert "revision 2, which was waited for, was replaced by revision 3" in release.shell.err
+    assert "revision 2 was superseded by revision 3" in release.shell.err
     assert "skep service history web   lists the specs it has had" in release.shell.err
 
 
@@ -474,8 +474,8 @@ def test_what_a_container_has_is_shown_as_text(release: Release) -> None:
     assert shell.skep(f"service create -d --name box {line} box:1 serve") == 0, shell.err
     assert shell.skep("service inspect --pretty box") == 0
     lines = [" ".join(line.split()) for line in shell.out.splitlines()]
-    assert "Stop: the image's, 10s to end" in lines
-    assert "Health check: the image's, every 1s, 3 failures are too many" in lines
+    assert "Stop: image default, 10s to end" in lines
+    assert "Health check: image default, every 1s, 3 failures are too many" in lines
     shown = lines[lines.index("Container:") + 1 :]
     assert {"hostname: h", "sysctls.net.a: 1", "volumes./d: type=volume,target=/d"} <= {*shown}
 
@@ -524,8 +524,8 @@ services:
 
 def test_a_deploy_names_the_services_that_updates_interrupt(shell: Shell) -> None:
     note = (
-        "skep: note: updates interrupt shop_bare (it has no health check; add 'healthcheck'); "
-        "'order: start-first' avoids that where two tasks may run at once"
+        "skep: note: updates cause downtime for shop_bare (it has no health check; add "
+        "'healthcheck'); set 'order: start-first' if two tasks can safely run at the same time"
     )
     assert shell.skep(f"stack deploy -d -c {shell.file(SHOP)}") == 0
     assert shell.err.splitlines()[-1] == note
@@ -536,7 +536,7 @@ def test_a_deploy_names_the_services_that_updates_interrupt(shell: Shell) -> Non
 def test_the_order_that_will_apply_is_shown_with_its_reason(shell: Shell) -> None:
     assert shell.skep(f"stack deploy -d -c {shell.file(SHOP)}") == 0
     for name, order in (
-        ("web", "start-first (default; stop-first where no node has room for both tasks)"),
+        ("web", "start-first (default; stop-first if no node has capacity for both tasks)"),
         ("api", "stop-first (default: it has no health check)"),
         ("chosen", "stop-first"),
     ):

@@ -76,7 +76,7 @@ def updating(state: UpdateState, **more: Any) -> StackUpdate:
 WAITS = Dependency(service="shop_web", on="shop_db", condition=Condition.HEALTHY)
 LATER = (
     ServiceChange(name="shop_db", is_waiting=False),
-    ServiceChange(name="shop_web", message="waits for shop_db to be healthy"),
+    ServiceChange(name="shop_web", message="waiting for shop_db to be healthy"),
 )
 FAILED = {"failed": "shop_web", "reason": "shop_web.1: task: non-zero exit (1)", "ended_ns": NOW}
 
@@ -142,8 +142,8 @@ def test_dependencies_tell_the_cause_from_those_that_wait() -> None:
     found = whole(web, worker, BROKEN_DB, depends=(WAITS, after_start))
     assert list(found.causes) == ["shop_db"]
     assert waiting_reasons(found) == {
-        "shop_web": "waits for shop_db to be healthy",
-        "shop_worker": "waits for shop_db to start",
+        "shop_web": "waiting for shop_db to be healthy",
+        "shop_worker": "waiting for shop_db to start",
     }
     # It has started, if nothing else: the worker has a problem of its own.
     half = replace(BROKEN_DB, desired=2, running=1)
@@ -181,14 +181,14 @@ def test_an_explanation_names_the_cause_and_who_waits() -> None:
     stories = [story("shop_web", is_well=False), story("shop_db", is_well=False), story("shop_x")]
     found = explain(whole(web, BROKEN_DB, WORKER, depends=(WAITS,)), stories, NOW)
     assert lines_of_stack(found) == [
-        "shop: revision 4, 1 of 3 services as specified; the cause is shop_db",
-        "  shop_web  waits for shop_db to be healthy",
+        "shop: revision 4, 1 of 3 services converged; blocked by shop_db",
+        "  shop_web  waiting for shop_db to be healthy",
         "shop_db: its story",
     ]
     assert not found.is_well
     well = explain(whole(WEB, DB), [story("shop_web"), story("shop_db")], NOW)
     assert well.is_well
-    assert lines_of_stack(well) == ["shop: revision 4, 2 of 2 services as specified"]
+    assert lines_of_stack(well) == ["shop: revision 4, 2 of 2 services converged"]
 
 
 @pytest.mark.parametrize(
@@ -197,50 +197,50 @@ def test_an_explanation_names_the_cause_and_who_waits() -> None:
         (
             updating(UpdateState.UPDATING),
             [
-                "  update  to revision 4 for 60 s",
-                "          -> to go back: skep stack rollback shop --to 3",
+                "  update  updating to revision 4 for 60 s",
+                "          -> to roll back: skep stack rollback shop --to 3",
             ],
         ),
         (
             updating(UpdateState.PAUSED, **FAILED),
             [
-                "  update  to revision 4 paused 0.0 s ago: shop_web.1: task: non-zero exit (1); it "
-                "waits for a person",
-                "          -> deploy the stack again, with what was wrong corrected; to go back: "
-                "skep stack rollback shop --to 3; its output: skep service logs shop_web",
+                "  update  update to revision 4 paused 0.0 s ago: shop_web.1: task: non-zero exit "
+                "(1); manual action required",
+                "          -> fix the problem and deploy the stack again; to roll back: skep "
+                "stack rollback shop --to 3; check the logs: skep service logs shop_web",
             ],
         ),
         (
             updating(UpdateState.PAUSED, failed="shop_db", base_revision=None),
             [
-                "  update  to revision 4 paused 60 s ago: shop_db; it waits for a person",
-                "          -> deploy the stack again, with what was wrong corrected; its output: "
-                "skep service logs shop_db",
+                "  update  update to revision 4 paused 60 s ago: shop_db; manual action required",
+                "          -> fix the problem and deploy the stack again; check the logs: skep "
+                "service logs shop_db",
             ],
         ),
         (
             updating(UpdateState.ROLLBACK_STARTED, **FAILED),
             [
-                "  update  revision 4 was given up: shop_web.1: task: non-zero exit (1); going "
-                "back to revision 3 for 60 s",
-                "          -> nothing to do",
+                "  update  revision 4 failed: shop_web.1: task: non-zero exit (1); rolling back "
+                "to revision 3 for 60 s",
+                "          -> no action needed",
             ],
         ),
         (
             updating(UpdateState.ROLLBACK_PAUSED, **FAILED),
             [
-                "  update  going back from revision 4 to revision 3 failed as well, 0.0 s ago: "
+                "  update  rollback from revision 4 to revision 3 also failed 0.0 s ago: "
                 "shop_web.1: task: non-zero exit (1)",
-                "          -> deploy a stack that works; its revisions: skep stack history shop",
+                "          -> deploy a working stack; list the revisions: skep stack history shop",
             ],
         ),
         (
             updating(UpdateState.ROLLBACK_COMPLETED, **FAILED),
             [
-                "  update  revision 4 was given up 0.0 s ago: shop_web.1: task: non-zero exit (1); "
-                "revision 3 runs again",
-                "          -> deploy the stack again, with what was wrong corrected; what has "
-                "changed: skep stack diff shop; its output: skep service logs shop_web",
+                "  update  revision 4 failed 0.0 s ago: shop_web.1: task: non-zero exit (1); "
+                "rolled back to revision 3",
+                "          -> fix the problem and deploy the stack again; see what changed: skep "
+                "stack diff shop; check the logs: skep service logs shop_web",
             ],
         ),
         (updating(UpdateState.COMPLETED), []),
@@ -305,10 +305,10 @@ def break_down(shell: Shell, name: str) -> None:
 def test_why_finds_the_cause(shell: Shell) -> None:
     assert shell.skep("stack deploy -c", shell.file(STACK)) == 0
     assert shell.skep("stack why shop") == 0
-    assert shell.out == "shop: revision 1, 2 of 2 services as specified\n"
+    assert shell.out == "shop: revision 1, 2 of 2 services converged\n"
     break_down(shell, "shop_db")
     assert shell.skep("stack why shop") == 0
-    assert shell.out.startswith("shop: revision 1, 1 of 2 services as specified\nshop_db: 0 of 1")
+    assert shell.out.startswith("shop: revision 1, 1 of 2 services converged\nshop_db: 0 of 1")
     assert "skep service logs shop_db" in shell.out
     (found,) = shell.rows("stack why shop")
     assert (found["stack"], found["is_well"]) == ("shop", False)
@@ -330,7 +330,7 @@ def test_waiting_ends_as_a_deploy_would(shell: Shell) -> None:
         (
             updating(UpdateState.UPDATING, services=LATER),
             3,
-            "shop_web waits for shop_db",
+            "shop_web waiting for shop_db",
         ),
         (updating(UpdateState.PAUSED, message="paused"), 7, "shop: paused"),
         (
@@ -356,7 +356,7 @@ def test_a_service_that_failed_after_a_detached_deploy_fails_the_wait(shell: She
     assert "shop: rolled back to revision 1, since shop_web has failed: " in shell.err
     assert shell.skep("service wait shop_db") == 0
     assert shell.skep("service wait shop_db shop_web") == 6
-    assert "revision 2 was given up" in shell.err
+    assert "rolled back from revision 2" in shell.err
     assert shell.skep("stack deploy -d -c", shell.file(STACK)) == 0
     assert shell.skep("stack wait shop") == 0
 

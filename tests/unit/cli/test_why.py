@@ -125,7 +125,7 @@ def answer(
 
 
 def test_all_is_well_in_one_line() -> None:
-    assert answer([task()]) == ["web: 1 of 1 run, revision 4; as specified"]
+    assert answer([task()]) == ["web: 1 of 1 running, revision 4; converged"]
     done = UpdateStatus(
         state=UpdateState.COMPLETED,
         revision=4,
@@ -135,15 +135,15 @@ def test_all_is_well_in_one_line() -> None:
         ended_ns=NOW - 180 * S,
     )
     assert answer([task()], replace(WEB, update=done)) == [
-        "web: 1 of 1 run, revision 4, complete for 3 min; as specified"
+        "web: 1 of 1 running, revision 4, updated 3 min ago; converged"
     ]
     assert answer([], replace(WEB, spec=replace(SPEC, replicas=0))) == [
-        "web: scaled to 0, revision 4; as specified"
+        "web: scaled to 0, revision 4; converged"
     ]
 
 
-LOGS = "its output: skep service logs web"
-FORCE = f"to run it once more: skep service restart web; {LOGS}"
+LOGS = "check the logs: skep service logs web"
+FORCE = f"to run it again: skep service restart web; {LOGS}"
 
 
 @pytest.mark.parametrize(
@@ -161,20 +161,19 @@ FORCE = f"to run it once more: skep service restart web; {LOGS}"
                     status={"state": TaskState.READY},
                 ),
             ],
-            "restart delay: the next attempt starts in 4 s; failed 7 times, the last 2 within "
-            f"19 s, last: exit code 3 -> {LOGS}",
+            "back-off: restarting in 4 s; failed 7 times, the last 2 within 19 s, last error: "
+            f"exit code 3 -> {LOGS}",
             id="crashes again and again",
         ),
         pytest.param(
             [failed(5, desired_state=DesiredState.RUNNING)],
-            f"ended 4 s ago (exit code 3); a new task follows; failed once -> "
-            f"{LOGS}",
+            f"exited 4 s ago (exit code 3) and will be replaced; failed once -> {LOGS}",
             id="just crashed",
         ),
         pytest.param(
             [failed(9), task(age_s=3, attempt=1, status={"state": TaskState.STARTING})],
-            f"task task1-003-xy on w1 has been starting for 3 s; failed once, last: exit code 3 -> "
-            f"{LOGS}",
+            "task task1-003-xy on w1 has been starting for 3 s; failed once, last error: exit "
+            f"code 3 -> {LOGS}",
             id="is started again",
         ),
         pytest.param(
@@ -192,12 +191,13 @@ FORCE = f"to run it once more: skep service restart web; {LOGS}"
             "task task1-003-xy on w1 has been preparing for 3 s: networks: no netproxy",
             id="can't be prepared at the moment",
         ),
-        pytest.param([failed(9, slot=1)], f"given up 8 s ago: exit code 3; its restart policy "
-            f"tries no more -> {FORCE}", id="given up"),
+        pytest.param([failed(9, slot=1)], (
+            f"failed 8 s ago: exit code 3; not restarting because of the restart policy -> {FORCE}"
+        ), id="given up"),
         pytest.param(
             [task(status={"is_healthy": False})],
-            "task task1-100-xy on w1 is unhealthy: its health check fails (it runs for 100 s); it "
-            f"is being replaced -> {LOGS}",
+            "task task1-100-xy on w1 failed its health check (running for 100 s) and is being "
+            f"replaced -> {LOGS}",
             id="unhealthy",
         ),
         pytest.param(
@@ -210,10 +210,9 @@ FORCE = f"to run it once more: skep service restart web; {LOGS}"
                     status={"state": TaskState.READY},
                 ),
             ],
-            "waits until task task1-090-xy on w1 has stopped: it has been stopping for 5 s; open "
-            "requests have up to 10 s, then it has 10 s to exit -> if it ignores its stop signal, "
-            "a shorter --stop-grace-period helps; if clients never pause, a shorter "
-            "--drain-timeout does",
+            "waiting for task task1-090-xy on w1 to stop: stopping for 5 s (drain timeout 10 s, "
+            "then stop grace period 10 s) -> if the task ignores its stop signal, lower "
+            "--stop-grace-period; if its connections are never idle, lower --drain-timeout",
             id="waits for its predecessor",
         ),
         pytest.param(
@@ -226,9 +225,9 @@ FORCE = f"to run it once more: skep service restart web; {LOGS}"
                     status={**PENDING, "error": "no suitable node (2 nodes not available)"},
                 ),
             ],
-            "task task1-090-xy on w1 continues meanwhile; its replacement waits for a node for 5 s"
-            ": no suitable node (2 nodes not available) -> start nodes that are down, or make "
-            "drained and paused ones active",
+            "task task1-090-xy on w1 is still running; its replacement is pending for 5 s: no "
+            "suitable node (2 nodes not available) -> start the nodes that are down, or "
+            "reactivate drained or paused nodes",
             id="a release without a place",
         ),
         pytest.param(
@@ -240,8 +239,8 @@ FORCE = f"to run it once more: skep service restart web; {LOGS}"
                     status={"state": TaskState.PREPARING, "message": "pulling web:2: 40 %"},
                 ),
             ],
-            "task task1-005-xy on w1 has been preparing for 5 s: pulling web:2: 40 %; "
-            "task task1-090-xy on w1 continues meanwhile",
+            "task task1-005-xy on w1 has been preparing for 5 s: pulling web:2: 40 %; task "
+            "task1-090-xy on w1 is still running",
             id="a release that gets ready",
         ),
         pytest.param(
@@ -253,8 +252,8 @@ FORCE = f"to run it once more: skep service restart web; {LOGS}"
                     status={"state": TaskState.PREPARING, "message": "pulling web:2: 40 %"},
                 ),
             ],
-            "task task1-005-xy on w1 has been preparing for 5 s: pulling web:2: 40 %; "
-            "task task1-090-xy on w1 continues meanwhile",
+            "task task1-005-xy on w1 has been preparing for 5 s: pulling web:2: 40 %; task "
+            "task1-090-xy on w1 is still running",
             id="a restarted task",
         ),
         pytest.param(
@@ -266,27 +265,27 @@ FORCE = f"to run it once more: skep service restart web; {LOGS}"
                     status={"state": TaskState.READY, "message": "prepared"},
                 ),
             ],
-            "task task1-005-xy on w1 is ready, and starts when the update reaches this slot; "
-            "task task1-090-xy on w1 continues until then",
+            "task task1-005-xy on w1 is ready and starts when the update reaches this slot; task "
+            "task1-090-xy on w1 keeps running until then",
             id="a release that is ready",
         ),
         pytest.param(
             [task(desired_state=DesiredState.SHUTDOWN)],
-            "task task1-100-xy on w1 is stopping; a new one follows",
+            "task task1-100-xy on w1 is stopping and will be replaced",
             id="stopping",
         ),
         pytest.param(
             [task(revision=3)],
-            "runs the spec of revision 3; it is updated later",
+            "still on revision 3: waiting to be updated",
             id="not yet updated",
         ),
         pytest.param(
             [task(node_id=None, status={"state": TaskState.NEW})],
-            "waits for addresses and ports for 100 s: the managers haven't processed it yet",
+            "waiting for address and port allocation for 100 s: not processed by the managers yet",
             id="new",
         ),
         pytest.param(
-            [pending("")], "waits for a node for 100 s: waiting for a node", id="pending"
+            [pending("")], "pending for 100 s: waiting for a node", id="pending"
         ),
     ],
 )  # fmt: skip
@@ -304,10 +303,10 @@ def test_slots_of_a_global_service_are_called_by_their_nodes_and_wait_for_them()
     full = replace(pending("no suitable node (insufficient resources on 1 node)"), slot=2)
     nodes = (replace(W1, state=NodeState.DOWN), W2)
     _, *found = answer([lost, replace(full, pinned_node_id=W2.id)], EVERYWHERE, nodes=nodes)
-    assert found[0] == "web on w1: its node w1 is down; it continues when the node returns"
+    assert found[0] == "web on w1: node w1 is down; the task resumes when the node reconnects"
     assert found[1].startswith(
-        "web on w2: waits for its node for 100 s: no suitable node (insufficient resources on 1 "
-        "node) -> each task reserves nothing: "
+        "web on w2: pending for 100 s: no suitable node (insufficient resources on 1 node) -> "
+        "each task reserves nothing: "
     )
 
 
@@ -315,7 +314,7 @@ def test_why_a_global_service_is_on_no_node() -> None:
     why = "no suitable node (scheduling constraints not satisfied on 2 nodes)"
     view = ServiceView(service=EVERYWHERE, is_converged=True, problems=(problem(why),))
     story = explain(Scene(view=view, tasks=(), nodes=(W1, W2), now_ns=NOW))
-    assert story.summary == "web: no node can run it now, revision 4; but:"
+    assert story.summary == "web: no eligible nodes, revision 4; converged, with warnings"
     assert [(each.about, each.what) for each in story.findings] == [("service", why)]
 
 
@@ -326,19 +325,19 @@ def test_why_a_global_service_is_on_no_node() -> None:
             TaskState.COMPLETE,
             0,
             RestartPolicy(condition=RestartCondition.NONE),
-            "done: it ended 9 s ago (exit code 0); its restart condition is none",
+            "completed 9 s ago (exit code 0); not restarting: the restart condition is none",
         ),
         (
             TaskState.COMPLETE,
             0,
             RestartPolicy(condition=RestartCondition.ON_FAILURE),
-            "done: it ended 9 s ago (exit code 0); its restart condition is on-failure",
+            "completed 9 s ago (exit code 0); not restarting: the restart condition is on-failure",
         ),
         (
             TaskState.FAILED,
             137,
             RestartPolicy(max_attempts=3),
-            "given up 9 s ago: exit code 137; its restart policy allows 3 attempts",
+            "failed 9 s ago: exit code 137; not restarting: reached the limit of 3 attempts",
         ),
     ],
 )
@@ -373,8 +372,7 @@ def test_a_task_that_no_longer_suits_its_node_waits_for_another_node() -> None:
     found = verdict([task(age_s=200), pending(reason)], WEB, {W1.id: W1}, NOW)
     assert found is not None
     assert found[0] == (
-        f"task task1-200-xy on w1 continues meanwhile; its replacement waits for a node for 100 s: "
-        f"{reason}"
+        f"task task1-200-xy on w1 is still running; its replacement is pending for 100 s: {reason}"
     )
 
 
@@ -403,18 +401,22 @@ def test_a_lost_task_of_another_release_is_not_kept() -> None:
 def test_the_leading_task_tells_of_its_slot() -> None:
     tried = failed(20, revision=5)
     sick = task(age_s=90, status={"is_healthy": False})
-    assert answer([sick, tried])[1].startswith("web.1: task task1-090-xy on w1 is unhealthy")
+    assert answer([sick, tried])[1].startswith(
+        "web.1: task task1-090-xy on w1 failed its health check"
+    )
     gone = failed(90)
-    assert answer([gone, tried])[1].startswith("web.1: given up 89 s ago: exit code 3; its restart")
+    assert answer([gone, tried])[1].startswith(
+        "web.1: failed 89 s ago: exit code 3; not restarting"
+    )
     back = replace(UPDATING, state=UpdateState.ROLLBACK_STARTED, revision=5)
     found = answer([gone, tried], replace(WEB, revision=6, update=back))
-    assert found[1].startswith("web.1: ended 89 s ago (exit code 3); a new task follows")
+    assert found[1].startswith("web.1: exited 89 s ago (exit code 3) and will be replaced")
 
 
 def test_a_slot_whose_update_failed_is_promised_nothing() -> None:
     over = replace(UPDATING, state=UpdateState.COMPLETED, failed_slots=(1,))
     assert answer([task(revision=3), failed(9)], replace(WEB, update=over))[1] == (
-        f"web.1: runs the spec of revision 3: the update failed in this slot -> {LOGS}"
+        f"web.1: still on revision 3: the update failed in this slot -> {LOGS}"
     )
 
 
@@ -434,46 +436,48 @@ PLACED = TaskSpec(
     [
         (
             "no suitable node (2 nodes not available for new tasks)",
-            "start nodes that are down, or make drained and paused ones active",
+            "start the nodes that are down, or reactivate drained or paused nodes",
         ),
         (
             "no suitable node (insufficient resources on 2 nodes)",
-            "each task reserves 1.5 CPUs and 2.0 GiB: reserve less, scale down, or add a node",
+            "each task reserves 1.5 CPUs and 2.0 GiB: lower the reservation, scale down, or add a "
+            "node",
         ),
         (
             "no suitable node (engine missing on 2 nodes)",
-            "no other node has the engine 'process'",
+            "no other node has the 'process' engine",
         ),
         (
             "no suitable node (encrypted networks not supported on 2 nodes)",
-            "install wireguard-go where the kernel has no WireGuard; each node says what it lacks: "
-            "skep node inspect NODE --pretty",
+            "install wireguard-go on nodes without kernel WireGuard support; to see what a node "
+            "is missing: skep node inspect NODE --pretty",
         ),
         (
             "no suitable node (scheduling constraints not satisfied on 2 nodes)",
-            "its constraints are node.labels.disk == ssd: change them, or a node's labels: "
-            "skep node update NODE --label-add KEY=VALUE",
+            "the constraints are node.labels.disk == ssd: change them, or label a node: skep node "
+            "update NODE --label-add KEY=VALUE",
         ),
         (
             "no suitable node (max replicas per node limit exceed; 1 node not available for new "
             "tasks)",
-            "start nodes that are down, or make drained and paused ones active; at most 1 may run "
-            "on one node: allow more, or add a node",
+            "start the nodes that are down, or reactivate drained or paused nodes; max replicas "
+            "per node is 1: raise the limit, or add a node",
         ),
         (
             "no suitable node (unsupported platform on 2 nodes)",
-            "its platforms: linux/any",
+            "the service supports only these platforms: linux/any",
         ),
         (
             "no suitable node (host-mode port already in use on 2 nodes)",
-            "a port in mode host is taken on the others: one task per node is all it allows",
+            "a host-mode port is already in use on the other nodes; it allows only one task per "
+            "node",
         ),
     ],
 )
 def test_each_reason_of_the_scheduler_has_its_advice(reason: str, advice: str) -> None:
     service = replace(WEB, spec=replace(SPEC, task=PLACED))
     _, *found = answer([pending(reason)], service)
-    assert found == [f"web.1: waits for a node for 100 s: {reason} -> {advice}"]
+    assert found == [f"web.1: pending for 100 s: {reason} -> {advice}"]
 
 
 def test_constraints_that_no_node_meets_are_named() -> None:
@@ -487,7 +491,7 @@ def test_constraints_that_no_node_meets_are_named() -> None:
     assert (
         as_advice(found[1])
         .render()
-        .startswith("no node meets node.labels.disk == ssd: change the constraints, or")
+        .startswith("no node satisfies node.labels.disk == ssd: change the constraints, or")
     )
 
 
@@ -495,7 +499,7 @@ def test_a_health_check_that_has_not_succeeded_yet() -> None:
     run = replace(SPEC.task.run, health=HealthCheck(test=("CMD", "x")))
     service = replace(WEB, spec=replace(SPEC, task=replace(SPEC.task, run=run)))
     _, found = answer([task(age_s=3, status={"state": TaskState.STARTING})], service)
-    assert found == "web.1: task task1-003-xy on w1 was started 3 s ago, and is not healthy yet"
+    assert found == "web.1: task task1-003-xy on w1 started 3 s ago and is not healthy yet"
     failing = {"state": TaskState.STARTING, "message": "health check failing: refused"}
     _, slow = answer([task(age_s=3, status=failing)], service)
     assert slow == f"{found}: health check failing: refused"
@@ -512,10 +516,10 @@ def test_slots_of_which_the_same_is_to_be_said_are_one() -> None:
     service = replace(WEB, spec=replace(SPEC, replicas=9))
     waiting = [replace(pending("no suitable node"), slot=slot) for slot in range(1, 9)]
     summary, slots, missing = answer(waiting, service)
-    assert summary == "web: 0 of 9 run, revision 4; not as specified"
-    assert slots.startswith("web.1, web.2, web.3, web.4, web.5, web.6 and 2 more: waits for a")
+    assert summary == "web: 0 of 9 running, revision 4; not converged"
+    assert slots.startswith("web.1, web.2, web.3, web.4, web.5, web.6 and 2 more: pending for")
     assert missing.startswith(
-        "slots: 1 task not made yet -> if this doesn't change, check the managers' logs"
+        "slots: 1 task not created yet -> if this persists, check the manager logs"
     )
 
 
@@ -530,7 +534,7 @@ def test_more_than_a_person_reads_is_counted() -> None:
 def test_a_spec_that_never_ran_can_be_undone() -> None:
     service = replace(WEB, previous_revision=3)
     (_, finding) = answer([failed(9, desired_state=DesiredState.RUNNING)], service)
-    assert finding.endswith("; back to revision 3: skep service rollback web")
+    assert finding.endswith("; to roll back to revision 3: skep service rollback web")
     ran = failed(9, desired_state=DesiredState.RUNNING, healthy_ns=NOW - 8 * S)
     assert "rollback" not in answer([ran], service)[1]
 
@@ -565,39 +569,39 @@ PAUSED = {
     [
         (
             {},
-            "to revision 4 (v4) for 30 s (1 at a time, stop first): 0 of 1 slots have a healthy "
-            "new task -> if more than 25% of the slots fail, it goes back to revision 3 (v3); to "
-            "go back now: skep service rollback web",
+            "updating to revision 4 (v4) for 30 s (1 at a time, stop-first): 0 of 1 slots updated "
+            "and healthy -> if more than 25% of the slots fail, the service rolls back to "
+            "revision 3 (v3); to roll back now: skep service rollback web",
         ),
         (
             {"policy": UpdatePolicy(parallelism=0), "failed_slots": (1, 2)},
-            "to revision 4 (v4) for 30 s (all at once, stop first): 0 of 1 slots have a healthy "
-            "new task, slots 1, 2 failed -> if more than 0% of the slots fail, it pauses; to go "
-            "back now: skep service rollback web",
+            "updating to revision 4 (v4) for 30 s (all at once, stop-first): 0 of 1 slots updated "
+            "and healthy, slots 1, 2 failed -> if more than 0% of the slots fail, the update "
+            "pauses; to roll back now: skep service rollback web",
         ),
         (
             PAUSED,
-            "to revision 4 (v4) paused 20 s ago, slot 1 failed: 1 of 1 slots failed; it waits for "
-            "an operator -> to resume: skep service update web; to undo: skep service rollback web"
-            "; or update it to a spec that works",
+            "update to revision 4 (v4) paused 20 s ago, slot 1 failed: 1 of 1 slots failed; "
+            "manual action required -> to resume: skep service update web; to roll back: skep "
+            "service rollback web; or fix the spec and update again",
         ),
         (
             {**PAUSED, "state": UpdateState.ROLLBACK_STARTED},
-            "revision 4 (v4) was given up; going back to revision 3 (v3) for 30 s, slot 1 failed: "
-            "1 of 1 slots failed -> nothing to do; the failed release's output: skep service "
-            "logs web",
+            "rolling back from revision 4 (v4) to revision 3 (v3) for 30 s, slot 1 failed: 1 of 1 "
+            "slots failed -> no action needed; check the logs of the failed revision: skep "
+            "service logs web",
         ),
         (
             {**PAUSED, "state": UpdateState.ROLLBACK_PAUSED},
-            "going back from revision 4 to 3 failed as well, and paused 20 s ago, slot 1 failed: "
-            "1 of 1 slots failed -> update it to a spec that works: skep service update web ...; "
-            "its revisions: skep service history web",
+            "rollback from revision 4 to 3 also failed and paused 20 s ago, slot 1 failed: 1 of 1 "
+            "slots failed -> fix the spec and update again: skep service update web ...; list the "
+            "revisions: skep service history web",
         ),
         (
             {**PAUSED, "state": UpdateState.ROLLBACK_COMPLETED},
-            "revision 4 (v4), the last one requested, was given up 20 s ago: 1 of 1 slots failed; "
-            "the spec of revision 3 (v3) runs again -> update it to a spec that works; its "
-            "revisions: skep service history web; its output: skep service logs web",
+            "the latest update, to revision 4 (v4), failed 20 s ago: 1 of 1 slots failed; rolled "
+            "back to revision 3 (v3) -> fix the spec and update again; list the revisions: skep "
+            "service history web; check the logs: skep service logs web",
         ),
     ],
 )
@@ -618,12 +622,12 @@ def test_a_rollback_is_not_what_was_asked_for() -> None:
     )
     service = replace(WEB, revision=5, update=given_up)
     summary, finding = answer([task()], service)
-    assert summary == "web: 1 of 1 run, revision 5; but:"
+    assert summary == "web: 1 of 1 running, revision 5; converged, with warnings"
     # Each thing is said once.
-    assert "was given up 1 s ago: failure of task web.1: exit 1; the spec of" in finding
+    assert "failed 1 s ago: failure of task web.1: exit 1; rolled back to" in finding
     # It was scaled or changed since: that has been done.
     assert answer([task()], replace(service, revision=6)) == [
-        "web: 1 of 1 run, revision 6; as specified"
+        "web: 1 of 1 running, revision 6; converged"
     ]
 
 
@@ -636,14 +640,14 @@ def test_a_rollback_by_hand_is_what_was_asked_for() -> None:
         is_requested=True,
     )
     assert answer([task()], replace(WEB, revision=5, update=done)) == [
-        "web: 1 of 1 run, revision 5, back at the spec of revision 1 for 3 min; as specified"
+        "web: 1 of 1 running, revision 5, rolled back to revision 1 3 min ago; converged"
     ]
 
 
 def test_an_old_task_of_a_paused_update_says_so() -> None:
     service = replace(WEB, update=replace(UPDATING, **PAUSED))
     assert answer([task(revision=3)], service)[1] == (
-        "web.1: runs the spec of revision 3; the update is paused"
+        "web.1: still on revision 3: the update is paused"
     )
 
 
@@ -655,12 +659,12 @@ def test_an_old_task_of_a_paused_update_says_so() -> None:
     [
         (
             Port(target=80, published=8080),
-            "publish another port, such as 8081: skep service update web --publish-rm 8080:80/tcp "
-            "--publish-add 8081:80/tcp",
+            "publish a different port, such as 8081: skep service update web --publish-rm "
+            "8080:80/tcp --publish-add 8081:80/tcp",
         ),
         (
             Port(target=80, published=65535),
-            "publish another port, such as 65534: skep service update web --publish-rm "
+            "publish a different port, such as 65534: skep service update web --publish-rm "
             "65535:80/tcp --publish-add 65534:80/tcp",
         ),
     ],
@@ -673,7 +677,7 @@ def test_a_taken_port_can_be_changed_by_a_whole_command(port: Port, says: str) -
     assert finding.endswith(says)
 
 
-AGAIN = " -> after correcting that, to retry at once: skep service restart web"
+AGAIN = " -> after fixing the cause, retry immediately: skep service restart web"
 
 
 @pytest.mark.parametrize(
@@ -688,30 +692,31 @@ AGAIN = " -> after correcting that, to retry at once: skep service restart web"
         ("bind source /srv does not exist on this node", AGAIN),
         (
             'executable "x" not found in the image (exit code 127)',
-            " -> name a program that its image has: skep service update web -- COMMAND",
+            " -> specify an executable that exists in the image: skep service update web -- "
+            "COMMAND",
         ),
-        ("task: non-zero exit (3)", " -> its output: skep service logs web"),
+        ("task: non-zero exit (3)", " -> check the logs: skep service logs web"),
     ],
 )
 def test_logs_are_looked_at_where_something_ran(error: str, advice: str) -> None:
     state = TaskState.FAILED if "non-zero exit" in error else TaskState.REJECTED
     ended = task(status={"state": state, "error": error})
     found = answer([replace(ended, desired_state=DesiredState.RUNNING)])[1]
-    assert found.endswith(f"a new task follows; failed once{advice}")
+    assert found.endswith(f"and will be replaced; failed once{advice}")
 
 
 def test_a_job_is_retried_without_waiting_for_its_end() -> None:
     status = {"state": TaskState.REJECTED, "error": "bind source /srv does not exist on this node"}
     ended = replace(task(status=status), desired_state=DesiredState.RUNNING)
     service = replace(WEB, spec=replace(SPEC, mode=ServiceMode.REPLICATED_JOB))
-    assert answer([ended], service)[1].endswith("to retry at once: skep service restart -d web")
+    assert answer([ended], service)[1].endswith("retry immediately: skep service restart -d web")
 
 
 NO_PROGRAM = 'executable "nope" not found on this node in PATH (/bin)'
 
 
 def test_what_never_wrote_anything_has_no_logs_to_look_at() -> None:
-    mend = "name a program that its nodes have: skep service update web -- COMMAND"
+    mend = "specify an executable that exists on the nodes: skep service update web -- COMMAND"
     status = {"state": TaskState.REJECTED, "error": NO_PROGRAM}
     trying = task(status=status, desired_state=DesiredState.RUNNING)
     assert answer([trying])[1].endswith(f"-> {mend}")
@@ -719,7 +724,7 @@ def test_what_never_wrote_anything_has_no_logs_to_look_at() -> None:
     assert answer([ended])[1].endswith(f"-> {mend}")
     back = replace(UPDATING, state=UpdateState.ROLLBACK_COMPLETED, cause=cause_of(NO_PROGRAM))
     (_, finding) = answer([task()], replace(WEB, revision=5, update=back))
-    assert finding.endswith(f"-> {mend}; its revisions: skep service history web")
+    assert finding.endswith(f"-> {mend}; list the revisions: skep service history web")
     paused = replace(back, state=UpdateState.PAUSED)
     assert answer([task()], replace(WEB, update=paused))[1].endswith(f"or {mend}")
 
@@ -729,25 +734,31 @@ def test_what_never_wrote_anything_has_no_logs_to_look_at() -> None:
     [
         (
             'unhealthy: OCI runtime exec failed: exec: "curl": executable file not found in $PATH',
-            "a program that its image has: {} --health-cmd LINE",
+            "use a health check command that exists in the image: {} --health-cmd LINE",
         ),
         (
             "unhealthy: /bin/sh: curl: not found (exit code 137)",
-            "a program that its image has: {} --health-cmd LINE",
+            "use a health check command that exists in the image: {} --health-cmd LINE",
         ),
         (
             'executable "x" not found in the image (exit code 127)',
-            "a program that its image has: {} -- COMMAND",
+            "specify an executable that exists in the image: {} -- COMMAND",
         ),
-        ("image x has no default command, and", "a program that its image has: {} -- COMMAND"),
-        ('image "x": registry r has no such image', "or name another: {} --image IMAGE"),
-        ('image "x" is made for arm64; this node is amd64', "for its nodes: {} --image IMAGE"),
+        (
+            "image x has no default command, and",
+            "specify an executable that exists in the image: {} -- COMMAND",
+        ),
+        ('image "x": registry r has no such image', "or use a different image: {} --image IMAGE"),
+        (
+            'image "x" is made for arm64; this node is amd64',
+            "for the nodes' platform: {} --image IMAGE",
+        ),
         (
             "out of memory: its limit is 9 bytes (OOM)",
-            "allow it more memory: {} --limit-memory SIZE",
+            "raise the memory limit: {} --limit-memory SIZE",
         ),
-        ("can't fork (its limit is 20 processes)", "allow it more processes: {} --limit-pids N"),
-        ("task: non-zero exit (1)", "its output: skep service logs web"),
+        ("can't fork (its limit is 20 processes)", "raise the process limit: {} --limit-pids N"),
+        ("task: non-zero exit (1)", "check the logs: skep service logs web"),
     ],
 )
 def test_what_would_help_is_named(error: str, mend: str) -> None:
@@ -759,23 +770,23 @@ def test_dns_servers_are_told_that_their_port_is_taken() -> None:
     port = Port(target=53, published=53, protocol=Protocol.UDP)
     service = replace(WEB, spec=replace(SPEC, ports=(port,)))
     said = answer([failed(9, desired_state=DesiredState.RUNNING)], service)[1]
-    assert said.endswith("listen on another one, and publish that, such as 53:5353/udp")
+    assert said.endswith("listen on a different port and publish that, such as 53:5353/udp")
 
 
 def test_ports_that_can_not_be_served() -> None:
     service = replace(WEB, ports=None, spec=replace(SPEC, ports=(Port(target=80),)))
     assert answer([task()], service, problems=("w1: port 8080 is taken", "web.1: x"))[1:] == [
-        "port on w1: port 8080 is taken -> if another program holds it, stop that one, or publish "
-        "another port",
-        "port 80: it has no published port yet",
+        "port on w1: port 8080 is taken -> if another process is using the port, stop it, or "
+        "publish a different port",
+        "port 80: no published port has been allocated yet",
     ]
 
 
 @pytest.mark.parametrize("why", [PORT_IN_USE, PORT_KEPT])
 def test_the_port_of_another_program_is_taken_by_a_command(why: str) -> None:
     assert answer([task()], WEB, problems=(f"w1: port 22: {why}",))[1:] == [
-        f"port on w1: port 22: {why} -> if that program gives up the port for good, let services "
-        "have it: skep node update w1 --label-add skep.service-ports=22; or publish another "
+        f"port on w1: port 22: {why} -> if that process no longer needs the port, assign it to "
+        "services: skep node update w1 --label-add skep.service-ports=22; or publish a different "
         "port"
     ]
 
@@ -791,8 +802,8 @@ def test_the_ports_of_the_ingress_router_are_taken_by_a_command(state: TaskState
     assert what.startswith("web on w1: ")
     assert why in what
     assert advice == (
-        "if that program gives up the port for good, let services have it: skep node update w1 "
-        "--label-add skep.service-ports=22,80,443; or let the router run on other nodes"
+        "if that process no longer needs the port, assign it to services: skep node update w1 "
+        "--label-add skep.service-ports=22,80,443; or run the router on other nodes"
     )
 
 
@@ -803,13 +814,13 @@ def test_nodes_are_told_of_where_they_matter() -> None:
     drained = node("w1", availability=Availability.DRAIN)
     waiting = pending("no suitable node (2 nodes not available for new tasks)")
     assert answer([waiting], nodes=(drained, DOWN, node("m1", runs_tasks=False)))[2:] == [
-        "node w1: drained; it gets no tasks -> to use it again: skep node update w1 "
-        "--availability active",
-        "node w2: down since 5 min: it was silent for 6.1 s; it gets no tasks -> start it, or "
-        "remove it: skep node rm w2",
+        "node w1: drained; no tasks can be scheduled on it -> to reactivate it: skep node update "
+        "w1 --availability active",
+        "node w2: down for 5 min: silent for 6.1 s; no tasks can be scheduled on it -> start the "
+        "node, or remove it: skep node rm w2",
     ]
     assert len(answer([failed(9)], nodes=(drained, DOWN))) == 2
-    assert answer([task()], nodes=(W1, DOWN)) == ["web: 1 of 1 run, revision 4; as specified"]
+    assert answer([task()], nodes=(W1, DOWN)) == ["web: 1 of 1 running, revision 4; converged"]
 
 
 def test_a_service_that_is_well_again() -> None:
@@ -817,7 +828,7 @@ def test_a_service_that_is_well_again() -> None:
     tasks = [failed(90), failed(9), task(age_s=5)]
     story = explain(Scene(view=view, tasks=tasks, nodes=(W1,), revisions=(), now_ns=NOW))
     assert story.summary == (
-        "web: 1 of 1 run, revision 4; as specified; web.1 failed 8 s ago: exit code 3"
+        "web: 1 of 1 running, revision 4; converged; web.1 failed 8 s ago: exit code 3"
     )
 
 
@@ -827,14 +838,14 @@ def test_a_service_that_is_well_again() -> None:
         (
             3,
             Resources(memory_bytes=2**30),
-            "web.1: the kernel killed 3 of its processes for memory, the last 70 s ago -> allow it "
-            "more memory: skep service update web --limit-memory SIZE",
+            "web.1: the kernel OOM-killed 3 processes, most recently 70 s ago -> raise the memory "
+            "limit: skep service update web --limit-memory SIZE",
         ),
         (
             1,
             Resources(),
-            "web.1: the kernel killed one of its processes for memory, 70 s ago -> its node had "
-            "none left: limit the memory of services there, or move some of them",
+            "web.1: the kernel OOM-killed 1 process, 70 s ago -> the node ran out of memory: set "
+            "memory limits on its services, or move some to other nodes",
         ),
     ],
 )
@@ -844,7 +855,7 @@ def test_a_task_that_went_on_without_some_of_its_processes(
     status = {"memory_kills": kills, "memory_killed_ns": NOW - 70 * S}
     limited = replace(WEB, spec=replace(SPEC, task=replace(SPEC.task, limits=limits)))
     summary, *found = answer([task(status=status)], limited)
-    assert summary == "web: 1 of 1 run, revision 4; but:"
+    assert summary == "web: 1 of 1 running, revision 4; converged, with warnings"
     assert found == [says]
 
 
@@ -856,7 +867,7 @@ def test_a_node_whose_engine_does_not_answer() -> None:
     ready = {"state": TaskState.READY}
     new = task(age_s=5, node_id=W2.id, desired_state=DesiredState.READY, status=ready)
     assert answer([stopping, new], nodes=nodes)[1] == (
-        f"web.1: waits until task task1-100-xy on w1 has stopped; {why}"
+        f"web.1: waiting for task task1-100-xy on w1 to stop; {why}"
     )
     preparing = task(age_s=5, status={"state": TaskState.PREPARING, "message": "preparing"})
     assert answer([preparing], nodes=nodes)[1] == (
@@ -868,7 +879,7 @@ def test_a_nearly_full_disk_is_named_only_for_services_on_its_node() -> None:
     low = replace(W1.description, disk_warning="the disk of /var/lib/docker is over 80% full")
     nodes = (replace(W1, description=low), W2)
     (finding,) = answer([task()], nodes=nodes)[1:]
-    assert finding.startswith("node w1: the disk of /var/lib/docker is over 80% full -> free some")
+    assert finding.startswith("node w1: the disk of /var/lib/docker is over 80% full -> free up")
     assert answer([task(node_id=W2.id)], nodes=nodes)[1:] == []
 
 
@@ -878,32 +889,32 @@ def test_a_node_with_a_full_disk() -> None:
     ready = {"state": TaskState.READY}
     new = task(age_s=5, node_id=W2.id, desired_state=DesiredState.READY, status=ready)
     assert answer([stopping, new], nodes=(replace(W1, description=full), W2))[1] == (
-        "web.1: waits until task task1-100-xy on w1 has stopped, whose node has a full disk"
+        "web.1: waiting for task task1-100-xy on w1 to stop: the node's disk is full"
     )
     [said] = answer([task()], nodes=(replace(W1, description=full), W2))[1:]
     assert said == (
-        "node w1: the disk of /var/lib/skep is full; 1 task of it there -> free some space there: "
-        "until then its tasks neither start nor stop"
+        "node w1: the disk of /var/lib/skep is full; 1 task affected -> free up disk space; until "
+        "then, tasks on this node cannot start or stop"
     )
 
 
 def test_a_task_on_a_lost_or_drained_node() -> None:
     lost = task(node_id=DOWN.id)
     assert answer([lost], nodes=(W1, DOWN))[1:] == [
-        "web.1: its node w2 is down; it is being replaced",
-        "node w2: down since 5 min: it was silent for 6.1 s; 1 task of it there -> start it, or "
-        "remove it: skep node rm w2",
+        "web.1: node w2 is down; the task is being replaced",
+        "node w2: down for 5 min: silent for 6.1 s; 1 task affected -> start the node, or remove "
+        "it: skep node rm w2",
     ]
     drained = node("w1", availability=Availability.DRAIN)
     assert answer([task()], nodes=(drained, W2))[1] == (
-        "web.1: its node w1 is drained; it is being moved"
+        "web.1: node w1 is drained; the task is being moved"
     )
     waits = [
         replace(lost, desired_state=DesiredState.SHUTDOWN),
         task(age_s=5, desired_state=DesiredState.READY, status={"state": TaskState.READY}),
     ]
     assert answer(waits, nodes=(W1, DOWN))[1] == (
-        "web.1: waits a while for task task1-100-xy on w2, whose node is down"
+        "web.1: waiting briefly for task task1-100-xy on w2: the node is down"
     )
 
 
@@ -911,24 +922,25 @@ def test_a_task_that_waits_for_one_that_is_lost() -> None:
     lost = task(node_id=DOWN.id, lost_ns=NOW - 20 * S)
     nowhere = {"state": TaskState.PENDING, "error": "no suitable node (...)"}
     assert answer([lost, task(age_s=5, node_id=None, status=nowhere)], nodes=(W1, DOWN))[1] == (
-        "web.1: waits for a node for 5 s: no suitable node (...); task task1-100-xy on w2 is kept "
-        "if its node, which was lost, comes back"
+        "web.1: pending for 5 s: no suitable node (...); task task1-100-xy on w2 is kept if its "
+        "node reconnects"
     )
     once = replace(WEB.spec.task, stop_after_disconnect_ns=30 * S)
     service = replace(WEB, spec=replace(WEB.spec, task=once))
     ready = task(age_s=5, desired_state=DesiredState.READY, status={"state": TaskState.READY})
     assert answer([lost, ready], service, nodes=(W1, DOWN))[1] == (
-        "web.1: waits until task task1-100-xy on w2 has certainly ended, since it must never run "
-        "twice: its node was lost 20 s ago, and stops it 30 s after losing the leader, with "
-        "10 s of stop grace -> if that node comes back before, the task is kept"
+        "web.1: waiting for task task1-100-xy on w2 to be fenced, because it must never run "
+        "twice: the node was lost 20 s ago and stops the task 30 s after losing contact with the "
+        "leader, plus a stop grace period of 10 s -> if the node reconnects before then, the task "
+        "is kept"
     )
 
 
 def test_a_service_on_its_way_out() -> None:
     assert answer([task()], replace(WEB, is_removing=True)) == [
-        "web: is being removed",
-        "removal: 1 task still to stop on w1 -> nothing to do: it is removed once they have "
-        "stopped",
+        "web: being removed",
+        "removal: waiting for 1 task to stop on w1 -> no action needed: the service is removed "
+        "once its tasks have stopped",
     ]
 
 
@@ -938,9 +950,9 @@ def test_a_service_on_its_way_out() -> None:
 def test_the_command(shell: Shell) -> None:
     shell.skep("service create -q --name web --replicas 2 -- serve")
     assert shell.skep("service why web") == 0
-    assert shell.out == "web: 2 of 2 run, revision 1; as specified\n"
+    assert shell.out == "web: 2 of 2 running, revision 1; converged\n"
     assert shell.skep("service why web.2") == 0
-    assert shell.out == "web: 2 of 2 run, revision 1; as specified\n"
+    assert shell.out == "web: 2 of 2 running, revision 1; converged\n"
     assert shell.skep("service why web.9") == 1
     shell.cluster.freeze()
     first = shell.cluster.task("web.1")
@@ -948,7 +960,7 @@ def test_the_command(shell: Shell) -> None:
     status = replace(first.status, state=TaskState.PENDING, error="no node\x1b[2J")
     shell.cluster.put(first, status=status)
     assert shell.skep("service why web") == 0
-    assert "web.1  waits for a node" in shell.out
+    assert "web.1  pending for" in shell.out
     assert "\x1b" not in shell.out
     (story,) = shell.rows("service why web")
     assert story["is_well"] is False
@@ -959,8 +971,8 @@ def test_commands_in_an_advice_are_about_the_same_cluster() -> None:
     view = ServiceView(service=WEB, running=0, desired=1)
     story = explain(Scene(view=view, tasks=[failed(9)], nodes=[W1], now_ns=NOW, at=" --context a"))
     assert story.findings[0].advice == (
-        "to run it once more: skep service restart web --context a; "
-        "its output: skep service logs web --context a"
+        "to run it again: skep service restart web --context a; check the logs: skep service logs "
+        "web --context a"
     )
 
 
@@ -968,6 +980,6 @@ def test_advice_stands_below_what_it_is_about() -> None:
     view = ServiceView(service=WEB, running=0, desired=1)
     story = explain(Scene(view=view, tasks=[failed(9)], nodes=[W1], now_ns=NOW))
     assert lines(story)[1:] == [
-        "  web.1  given up 8 s ago: exit code 3; its restart policy tries no more",
+        "  web.1  failed 8 s ago: exit code 3; not restarting because of the restart policy",
         f"         -> {FORCE}",
     ]

@@ -72,7 +72,7 @@ def test_a_flipped_bit_is_noticed_wherever_it_is(data: st.DataObject) -> None:
 
 
 def test_nothing_may_follow_the_end() -> None:
-    with pytest.raises(BackupDamaged, match="follows"):
+    with pytest.raises(BackupDamaged, match="after the last block"):
         parts(written() + b"x")
 
 

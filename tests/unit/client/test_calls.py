@@ -119,15 +119,15 @@ NO_LEADER = "the cluster currently has no leader; try again"
         (
             {M1, M2},
             NO_LEADER,
-            f"{M3} answers, but the cluster currently has no leader; 2 of 3 managers "
-            f"can't be reached ({M1}, {M2}): a majority is needed",
+            f"{M3} is reachable, but the cluster currently has no leader; 2 of 3 managers are "
+            f"unreachable ({M1}, {M2}): a majority is required",
         ),
-        (set(), NO_LEADER, f"{M3} answers, but the cluster currently has no leader"),
+        (set(), NO_LEADER, f"{M3} is reachable, but the cluster currently has no leader"),
         (
             {M1},
             f"{M1}: failed to connect",
-            f"{M3} answers, but can't reach {M1}, which led; "
-            f"1 of 3 managers can't be reached ({M1})",
+            f"{M3} is reachable, but cannot reach the last known leader {M1}; 1 of 3 managers are "
+            f"unreachable ({M1})",
         ),
     ],
 )
@@ -152,7 +152,7 @@ def test_one_address_of_many_says_nothing_of_a_majority(cluster: InProcessCluste
         async with connect([M1], env=cluster.env, deadline_s=1.0) as sdk:
             with pytest.raises(Unavailable) as caught:
                 await sdk.nodes.list()
-        assert str(caught.value) == f"{M1} answers, but the cluster currently has no leader"
+        assert str(caught.value) == f"{M1} is reachable, but the cluster currently has no leader"
 
     asyncio.run(go())
 
@@ -188,7 +188,7 @@ def test_an_outcome_that_stays_unknown_is_told_apart(cluster: InProcessCluster) 
     cluster.transport.down = {M2, M3}
 
     async def script(sdk: Cluster) -> None:
-        with pytest.raises(OutcomeUnknown, match="whether it was done"):
+        with pytest.raises(OutcomeUnknown, match="may or may not have been applied"):
             await sdk.services.create(SPEC)
 
     run(cluster, script)
@@ -235,7 +235,7 @@ def test_the_field_at_fault_is_named(cluster: InProcessCluster) -> None:
         with pytest.raises(InvalidArgument) as caught:
             await sdk.services.create(ServiceSpec(name="x", task=TaskSpec(run=RunSpec())))
         assert caught.value.field == "spec.task.run.command"
-        with pytest.raises(InvalidArgument, match="can't be sent"):
+        with pytest.raises(InvalidArgument, match="failed to encode the request"):
             await sdk.services.create(replace(SPEC, replicas=2**70))
 
     run(cluster, script)

@@ -142,7 +142,7 @@ def test_a_rollback_is_told_when_it_is_over_and_never_taken_for_success(world: W
         message = await world.ends(sdk, service, RolledBack)
         why = world.wait_for(UpdateState.ROLLBACK_COMPLETED).message
         assert "web.1" in why
-        assert message == f"web: {why}; revision 2 was given up, and that of 1 runs again"
+        assert message == f"web: {why}; rolled back from revision 2 to revision 1"
 
     world.run(script)
     states = [view.service.update and view.service.update.state for view in world.sights]
@@ -156,12 +156,12 @@ def test_a_rollback_that_is_paused_or_takes_too_long_is_told_as_that(world: Worl
         service = await sdk.services.update("web", V2_WITH_ROLLBACK)
         why = world.wait_for(UpdateState.ROLLBACK_STARTED).message
         assert await world.ends(sdk, service, RolledBack, 3.0) == (
-            f"web: {why}; revision 2 is being given up for that of 1; not done after 3 s"
+            f"web: {why}; rolling back from revision 2 to revision 1; still in progress after 3 s"
         )
         world.agents.script("web", Exit(1), revision=1, slot=1)
         why = world.wait_for(UpdateState.ROLLBACK_PAUSED).message
         assert await world.ends(sdk, service, RolledBack) == (
-            f"web: {why}; revision 2 was given up, but not all run that of 1 again"
+            f"web: {why}; the rollback from revision 2 to revision 1 is paused"
         )
 
     world.run(script)
@@ -178,7 +178,7 @@ def test_a_rollback_that_was_asked_for_is_success_once_it_is_completed(world: Wo
         again = await sdk.services.rollback("web", revision=2)
         why = world.wait_for(UpdateState.ROLLBACK_PAUSED).message
         assert await world.ends(sdk, again, UpdatePaused) == (
-            f"web: {why}; 1 of 2 tasks run, of both revisions together"
+            f"web: {why}; 1 of 2 tasks running across both revisions"
         )
 
     world.run(script)
@@ -191,7 +191,7 @@ def test_a_pause_is_told_unless_it_is_the_one_that_the_write_ended(world: World)
         service = await sdk.services.update("web", V2)
         why = world.wait_for(UpdateState.PAUSED).message
         assert await world.ends(sdk, service, UpdatePaused) == (
-            f"web: {why}; 1 of 2 tasks run, of both revisions together"
+            f"web: {why}; 1 of 2 tasks running across both revisions"
         )
         # The managers have a moment to see the write before an old pause is believed.
         world.agents.reset()
@@ -210,12 +210,12 @@ def test_a_newer_spec_of_somebody_else_is_not_waited_for(world: World) -> None:
         await sdk.services.scale("web", 5)
         world.wait_for(UpdateState.COMPLETED)
         assert await world.ends(sdk, service, Superseded) == (
-            "web: revision 2, which was waited for, was replaced by revision 3 meanwhile"
+            "web: revision 2 was superseded by revision 3"
         )
         scaled = await sdk.services.scale("web", 6)
         world.agents.holds_shutdown = True
         await sdk.services.remove("web")
-        assert await world.ends(sdk, scaled, Superseded) == "web: it is being removed"
+        assert await world.ends(sdk, scaled, Superseded) == "web: service is being removed"
 
     world.run(script)
 
@@ -398,7 +398,7 @@ def test_a_port_of_another_program_is_not_waited_for_as_long_as_an_update_may_ta
 
 def test_a_time_to_watch_that_is_longer_than_the_wait_is_told(world: World) -> None:
     async def script(sdk: Cluster) -> None:
-        with pytest.raises(NotConverged, match="not watched for 3 s within 2 s"):
+        with pytest.raises(NotConverged, match="not stable for 3 s within the 2 s timeout"):
             await sdk.wait_converged(["web"], timeout_s=2, stable_s=3)
 
     world.run(script)
@@ -417,8 +417,8 @@ def test_of_several_ends_the_gravest_counts_and_all_are_told(world: World) -> No
         with pytest.raises(UpdatePaused) as caught:
             await sdk.wait_converged({"api": None, "web": first.revision}, timeout_s=60)
         assert str(caught.value) == (
-            f"api: ended, and its restart policy doesn't start it again, web: {why}; 1 of 2 tasks "
-            "run, of both revisions together"
+            f"api: exited, and its restart policy does not restart it, web: {why}; 1 of 2 tasks "
+            "running across both revisions"
         )
 
     world.run(script)
@@ -492,10 +492,10 @@ def test_draining_that_takes_too_long_names_what_is_left_and_why(world: World) -
             await sdk.nodes.update(node, availability=Availability.PAUSE)
         await sdk.nodes.update("w1", availability=Availability.DRAIN)
         why = "pending: waiting for a node"
-        assert await says(sdk) == f"{begin} waits for its replacement ({why})"
+        assert await says(sdk) == f"{begin} is waiting for its replacement ({why})"
         world.agents.script("web", Hold())
         await sdk.nodes.update("w3", availability=Availability.ACTIVE)
-        assert await says(sdk) == f"{begin} waits for its replacement (starting)"
+        assert await says(sdk) == f"{begin} is waiting for its replacement (starting)"
         world.agents.reset()
         world.agents.holds_shutdown = True
         cluster.settle()

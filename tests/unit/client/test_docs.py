@@ -86,9 +86,7 @@ def test_the_session(capsys: pytest.CaptureFixture[str]) -> None:
     whole = "".join(said)
     assert re.search(r"^guide\.1 running 127\.\S+ \d+$", whole, re.MULTILINE)
     assert "was changed" in whole
-    assert re.search(
-        "^guide: .*; revision 4 was given up, and that of 3 runs again", whole, re.MULTILINE
-    )
+    assert re.search("^guide: .*; rolled back from revision 4 to revision 3", whole, re.MULTILINE)
     assert "3 two" in whole
     assert re.search(r"^\d+ guide\.4 runs$", whole, re.MULTILINE)
     assert "this is one" in whole

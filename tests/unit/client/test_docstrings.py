@@ -14,7 +14,7 @@ import pytest
 from skep import client
 from skep.client import images, sync
 from skep.client.execution import Execution
-from skep.domain.base import Rejected
+from skep.errors import Rejected
 
 ERRORS = {**vars(builtins), **vars(client), **vars(images), "Rejected": Rejected}
 # These methods cannot fail.

@@ -114,5 +114,5 @@ def test_the_blocking_example_when_the_release_is_bad(
     out = capsys.readouterr().out
     assert out.startswith("web: revision 2 is web:2\n")
     assert re.search(
-        r"^web: .*task web\.1 .*: exit 1.*; revision 2 was given up", out, re.MULTILINE
+        r"^web: .*task web\.1 .*: exit 1.*; rolled back from revision 2", out, re.MULTILINE
     )

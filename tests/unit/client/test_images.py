@@ -97,7 +97,7 @@ def test_other_requests_go_on_after_one_was_refused() -> None:
 def test_a_lost_connection_ends_all_requests() -> None:
     async def test(push: ImagePush, node: Node) -> None:
         node.answers.put_nowait(None)
-        with pytest.raises(OutcomeUnknown, match="cut off: reset"):
+        with pytest.raises(OutcomeUnknown, match="interrupted: reset"):
             await push.find(["a"])
         with pytest.raises(OutcomeUnknown):
             await push.find(["b"])

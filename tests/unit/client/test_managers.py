@@ -27,7 +27,7 @@ def test_managers_come_lead_and_go(cluster: InProcessCluster) -> None:
         assert (await sdk.managers.transfer_leadership("m3-id")).name == "m3"
         assert (await sdk.managers.remove("m1")).name == "m1"
         assert [each.name for each in await sdk.managers.list()] == ["m2", "m3", "m4"]
-        with pytest.raises(client.NotFound, match="there are m2, m3, m4"):
+        with pytest.raises(client.NotFound, match="available managers: m2, m3, m4"):
             await sdk.managers.remove("m1")
 
     run(cluster, script)

@@ -594,8 +594,8 @@ print(os.waitpid(child, 0)[1], cluster.info().leader_id, flush=True)
 manager.close()
 """
     output = (
-        "this connection belongs to the process that this one was forked from; "
-        "fork first and connect then, or start processes by spawn\n"
+        "cannot use a connection inherited from the parent process; fork before connecting, or "
+        "use the 'spawn' start method\n"
     )
     assert run_script(text) == (0, 2 * output + "m1-id\n0 m1-id\n", "")
 
@@ -614,4 +614,4 @@ os.waitpid(child, 0)
 """
     code, out, err = run_script(text)
     assert (code, err) == (0, "")
-    assert out.startswith("the process that this one was forked from has connected")
+    assert out.startswith("cannot use gRPC in a process that was forked")

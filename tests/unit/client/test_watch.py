@@ -256,13 +256,15 @@ def test_waiting_ends_when_the_restart_policy_gives_up(cluster: InProcessCluster
         cluster.agents.script("web", Exit(2, error="exit 2"), slot=2)
         with pytest.raises(GivenUp) as caught:
             await sdk.wait_converged(["web"], timeout_s=60)
-        says = "web: gave up after its last restart: web.1: exit 1; web.2: exit 2"
+        says = "web: failed and will not be restarted: web.1: exit 1; web.2: exit 2"
         assert str(caught.value) == says
         # Tasks that fail without an error leave nothing to quote.
         await sdk.services.create(replace(NO_RESTART, name="api"))
         for task in cluster.tasks("api"):
             cluster.report(task, TaskState.FAILED)
-        with pytest.raises(GivenUp, match="api: ended, and its restart policy doesn't start it"):
+        with pytest.raises(
+            GivenUp, match="api: exited, and its restart policy does not restart it"
+        ):
             await sdk.wait_converged(["api"], timeout_s=60)
 
     run(cluster, script)

@@ -95,7 +95,7 @@ def test_the_client_is_there_with_all_methods(references: ModuleType) -> None:
     "row",
     [
         "| 'TEXT' is not a duration | write one like '10s', '1m30s' or '500ms' |",
-        "| runs the spec of revision REVISION | the update is paused |",
+        "| still on revision REVISION | the update is paused |",
         "| 'ADDRESS' is not an address | write HOST:PORT |",
     ],
 )

@@ -106,7 +106,7 @@ def test_a_killed_process_is_a_problem_of_a_service_that_is_as_specified() -> No
     assert view.problems == (Problem(cause=cause, slots=("web.1",)),)
     assert of_service(view) == (
         "good",
-        "Converged: web.1: the kernel killed 2 of its processes for memory",
+        "Converged: web.1: the kernel OOM-killed 2 processes",
     )
 
 
