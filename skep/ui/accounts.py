@@ -1,4 +1,4 @@
-"""Where the web UI does a user's work. On a manager, that work must not block the event loop."""
+"""Per-user accounting for web UI requests, which must not block a manager's event loop."""
 
 from __future__ import annotations
 
@@ -11,37 +11,42 @@ T = TypeVar("T")
 
 
 class Account:
-    """Does one user's work. This base class sets no limits, which suits `skep ui`: there, users
-    spend the time of their own machine."""
+    """Authorizes and meters one user's requests.
+
+    This base class sets no limits. It is used by `skep ui`, which runs on the user's own machine.
+    """
 
     def authorize(self, call: str) -> None:
         """Raise CallError unless the user's role permits an API call."""
 
     async def charge(self, work: Awaitable[T], size: int | None = None) -> T:
-        """See `skep.runtime.env.Meter.charge`."""
+        """Await `work` and charge it to the user. See `skep.runtime.env.Meter.charge`."""
         return await work
 
     def hold_response(self, size: int) -> None:
-        """See `skep.runtime.env.Meter.hold_response_in_task`."""
+        """Count a buffered response against the user's memory budget.
+
+        See `skep.runtime.env.Meter.hold_response_in_task`.
+        """
 
     async def parse(self, function: Callable[..., T], *arguments: object) -> T:
-        """Call a pure function on a user's file; see `skep.runtime.env.Sandbox.run_isolated`."""
+        """Run a pure function on an untrusted file. See `skep.runtime.env.Sandbox.run_isolated`."""
         return function(*arguments)
 
     async def compute(self, function: Callable[..., T], *arguments: object) -> T:
-        """Call a pure function that is usually fast, but whose time grows with a spec."""
+        """Run a pure function that is usually fast but can be slow for a large spec."""
         return function(*arguments)
 
 
 current_account: ContextVar[Account] = ContextVar("current_account")
-"""The account of the request that is being served."""
+"""The account of the current request."""
 
 
 async def parse(function: Callable[[*Arguments], T], *arguments: *Arguments) -> T:
-    """`Account.parse` for the current request."""
+    """Call `Account.parse` on the current request's account."""
     return await current_account.get(Account()).parse(function, *arguments)
 
 
 async def compute(function: Callable[[*Arguments], T], *arguments: *Arguments) -> T:
-    """`Account.compute` for the current request."""
+    """Call `Account.compute` on the current request's account."""
     return await current_account.get(Account()).compute(function, *arguments)

@@ -1,6 +1,6 @@
-"""The permission and the budget of every request that the web UI serves to a logged-in user.
+"""The required permission and size limit of every authenticated web UI endpoint.
 
-The server checks both before it reads a request's body. A request without a row is not served.
+The server checks both before it reads the request body, and rejects paths that are not listed here.
 """
 
 from __future__ import annotations
@@ -10,18 +10,19 @@ from typing import NamedTuple
 
 
 class Action(NamedTuple):
-    """The permission and the size limit of one kind of request."""
+    """The required permission and size limit of one endpoint."""
 
     call: str
-    """The API call that the user's role must permit. The calls that the action goes on to make are
-    authorized again, with their targets."""
+    """The API call that the user's role must permit. Each call that the endpoint then makes is
+    authorized again for its specific target.
+    """
     limit_bytes: int
-    """The maximum size of the request's body, or of each message on a WebSocket."""
+    """Maximum size of the request body, or of each WebSocket message."""
 
 
 _NO_BODY = 1024
 _FORM = 16 * 1024
-# An environment, or text that is pasted into a terminal.
+# Environment variables, or text pasted into a terminal.
 _TEXT = 1024**2
 # A config, or a stack file with its configs.
 _FILES = 2 * 1024**2
@@ -62,4 +63,4 @@ ACTIONS: Mapping[str, Action] = {
         ("do/role", "Identity/SetNodeRole", _FORM),
     )
 }
-"""By the path of the request."""
+"""Actions by request path."""

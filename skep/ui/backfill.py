@@ -1,7 +1,7 @@
-"""The cluster's past, from before a page was opened, so that its viewer can watch it again.
+"""Reconstructs the cluster's state from before the UI was opened, for replay.
 
-Managers keep the newest changes, each with the object as it was after it. What each object was
-before its first change isn't known: tasks and nodes count as running then.
+Managers retain recent changes, each with the resulting object. The state of an object before its
+first retained change is unknown, so tasks are assumed to have been running and nodes ready.
 """
 
 from __future__ import annotations
@@ -22,15 +22,15 @@ from skep.ui.calls import Given
 from skep.ui.core.view_state import Picture
 from skep.ui.core.viewmodels import Shown, ShownCluster, ShownEvent, look_of, seconds
 
-# An hour of most clusters.
+# About an hour of changes in most clusters.
 CHANGES = 2000
 DEADLINE_S = 10.0
-# Changes within this time are one step.
+# Changes within this interval are merged into one step.
 STEP_NS = SECOND_NS // 4
 
 
 class Step(Struct, frozen=True, kw_only=True):
-    """The changes of documents at a Unix time, as `skep.ui.core.view_state.Batch` has them."""
+    """The document changes at one Unix time, in the format of `skep.ui.core.view_state.Batch`."""
 
     time: float
     put: tuple[Shown, ...] = ()
@@ -38,61 +38,66 @@ class Step(Struct, frozen=True, kw_only=True):
 
 
 async def past(cluster: Cluster, given: Given) -> list[Step]:
-    """The oldest known state, and the changes after it; nothing if managers keep none."""
+    """Return the oldest known state followed by its changes, or [] if none are retained."""
     version, rows = await read_all(cluster)
-    begin = max(0, version - CHANGES)
-    newest = max(rows, key=lambda row: row.version, default=None)
-    if newest is None or newest.version <= begin:
+    start_version = max(0, version - CHANGES)
+    latest = max(rows, key=lambda row: row.version, default=None)
+    if latest is None or latest.version <= start_version:
         return []
-    events = await cluster.clock.within(DEADLINE_S, _events(cluster, begin, newest))
+    events = await cluster.clock.within(DEADLINE_S, _events(cluster, start_version, latest))
     if not events:
         return []
-    picture, steps = Picture(), list[Step]()
-    picture.read(begin, _oldest(rows, events))
-    picture.managers(await cluster.managers.snapshot())
+    state, steps = Picture(), list[Step]()
+    state.read(start_version, _oldest(rows, events))
+    state.managers(await cluster.managers.snapshot())
     services = {row.id: row for row in _oldest(rows, events) if isinstance(row, Service)}
     changed = set[str](services)
-    # A row that is removed carries no time of its own.
-    written = (_row(event).updated_ns for event in events if event.action is not WatchAction.REMOVE)
-    last_ns = next(written, cluster.clock.wall())
+    # Removal events have no timestamp.
+    write_times = (
+        _row(event).updated_ns for event in events if event.action is not WatchAction.REMOVE
+    )
+    last_ns = next(write_times, cluster.clock.wall())
 
-    def step() -> None:
-        picture.progress([_view(row, picture) for row in services.values() if row.id in changed])
+    def add_step() -> None:
+        state.progress([_view(row, state) for row in services.values() if row.id in changed])
         changed.clear()
-        batch = picture.changes(last_ns)
-        put = tuple(each for each in batch.put if not isinstance(each, ShownCluster | ShownEvent))
+        batch = state.changes(last_ns)
+        put = tuple(
+            document
+            for document in batch.put
+            if not isinstance(document, ShownCluster | ShownEvent)
+        )
         steps.append(Step(time=seconds(last_ns), put=put, gone=batch.gone))
 
-    step()
+    add_step()
     for event in events:
         row = _row(event)
         if row.updated_ns > last_ns + STEP_NS:
-            step()
+            add_step()
             last_ns = row.updated_ns
-            # A manager has other work, too.
+            # Yield to the manager's other work.
             await cluster.clock.sleep(0)
-        picture.take(event)
+        state.take(event)
         if isinstance(row, Service):
             services[row.id] = row
         changed.add(row.service_id if isinstance(row, Task) else row.id)
-    step()
+    add_step()
     return steps
 
 
 async def _events(cluster: Cluster, begin: int, newest: AnyRow) -> list[WatchEvent]:
-    """The changes after a version, up to that of the newest object; none if they aren't kept any
-    more."""
-    found: list[WatchEvent] = []
+    """Return the changes from `start_version` up to `latest`, or [] if they were compacted."""
+    events: list[WatchEvent] = []
     async with aclosing(cluster.watch(from_version=begin)) as stream:
         async for event in stream:
             if event.is_resync:
                 return []
             if event.action is not None:
-                found.append(event)
-            # To wait for the sign that nothing follows would take seconds.
-            if event.version > newest.version or (found and _row(found[-1]) == newest):
+                events.append(event)
+            # Stop here: waiting for confirmation that no more events follow would take seconds.
+            if event.version > newest.version or (events and _row(events[-1]) == newest):
                 break
-    return found
+    return events
 
 
 def _row(event: WatchEvent) -> AnyRow:
@@ -103,7 +108,7 @@ def _row(event: WatchEvent) -> AnyRow:
 
 
 def _oldest(rows: Iterable[AnyRow], events: Iterable[WatchEvent]) -> list[AnyRow]:
-    """The objects before all these events, after which they are `rows`."""
+    """Return the objects as they were before `events`, given their current state in `rows`."""
     first: dict[str, WatchEvent] = {}
     for event in events:
         first.setdefault(_row(event).id, event)
@@ -112,7 +117,7 @@ def _oldest(rows: Iterable[AnyRow], events: Iterable[WatchEvent]) -> list[AnyRow
 
 
 def _before(event: WatchEvent) -> AnyRow:
-    """An object before its first known change."""
+    """Infer the state of an object before its first known change."""
     row = _row(event)
     if isinstance(row, Node):
         return replace(row, state=NodeState.READY)
@@ -124,11 +129,11 @@ def _before(event: WatchEvent) -> AnyRow:
 
 
 def _view(service: Service, picture: Picture) -> ServiceView:
-    """A service's progress, as far as its tasks show it."""
+    """Infer a service's status from its tasks."""
     live = [task for task in picture.tasks_of(service.id) if not task.is_terminal]
     running = {task.run_slot for task in live if look_of(task) == "running"}
     slots = {task.run_slot for task in live}
     desired = service.spec.replicas if service.spec.mode.is_counted else len(slots)
-    is_well = len(running) >= desired
-    phase = Phase.CONVERGED if is_well else Phase.STARTING
-    return ServiceView(service=service, desired=desired, is_converged=is_well, phase=phase)
+    is_converged = len(running) >= desired
+    phase = Phase.CONVERGED if is_converged else Phase.STARTING
+    return ServiceView(service=service, desired=desired, is_converged=is_converged, phase=phase)

@@ -1,4 +1,4 @@
-"""The calls of the page, by name, with arguments from JSON, and plans of changes."""
+"""Shared types for web UI requests: parameters, errors, and change plans."""
 
 from __future__ import annotations
 
@@ -9,15 +9,17 @@ from skep.client import Cluster
 from skep.domain.base import Struct
 
 Given = Mapping[str, object]
-"""The arguments of a call, as the page sent them, and `at`; see `skep.ui.users.Door`."""
+"""The parameters of a request, plus `at` (see `skep.ui.users.Authenticator`)."""
 
 Calls = Mapping[str, Callable[[Cluster, Given], Awaitable[object]]]
-"""Calls by name. Their answers become JSON."""
+"""Request handlers by name. Their results are encoded as JSON."""
 
 
 class Problem(Struct, frozen=True, kw_only=True):
-    """An error or a warning, and its place in a file: line and column count from 1, and 0 stands
-    for the file as a whole."""
+    """An error or warning at a position in a file.
+
+    Lines and columns start at 1. Zero refers to the whole file.
+    """
 
     text: str
     line: int = 0
@@ -25,8 +27,7 @@ class Problem(Struct, frozen=True, kw_only=True):
 
 
 class Wrong(Exception):
-    """An argument is missing, or is none of those that the call takes. One that is a file may have
-    several `problems`."""
+    """A request parameter is missing or invalid. For a file, `problems` lists each error."""
 
     def __init__(self, message: str, problems: tuple[Problem, ...] = ()) -> None:
         super().__init__(message)
@@ -34,32 +35,43 @@ class Wrong(Exception):
 
 
 def text(given: Given, name: str) -> str:
-    """A text that must be there. Raises Wrong."""
-    found = given.get(name)
-    if not isinstance(found, str) or not found:
-        raise Wrong(f"'{name}' is missing")
-    return found
+    """Return a required string parameter.
+
+    Raises:
+        BadRequest: The parameter is missing, empty, or not a string.
+    """
+    value = given.get(name)
+    if not isinstance(value, str) or not value:
+        raise Wrong(f"'{name}' is required")
+    return value
 
 
 def number(given: Given, name: str) -> int | None:
-    """A whole number, also as text; None where it is missing. Raises Wrong."""
-    found = given.get(name)
-    if found is None or found == "":
+    """Return an integer parameter, which may be sent as a string, or None if it is missing.
+
+    Raises:
+        BadRequest: The value is not an integer.
+    """
+    value = given.get(name)
+    if value is None or value == "":
         return None
     try:
-        return int(str(found))
+        return int(str(value))
     except ValueError:
-        raise Wrong(f"'{name}' must be a whole number, not {str(found)[:20]!r}") from None
+        raise Wrong(f"invalid '{name}': must be an integer, got {str(value)[:20]!r}") from None
 
 
 @dataclass(frozen=True)
 class Plan:
-    """A change that is about to be made. `effects` are sentences about what it does; `act` does it;
-    `command` does the same, where there is one. It `is_dangerous` if no other change can undo it.
-    `details` are what the view of this change shows beyond that."""
+    """A pending change, shown to the user for confirmation."""
 
     effects: tuple[str, ...]
+    """Sentences that describe what the change will do."""
     act: Callable[[], Awaitable[object]]
+    """Applies the change."""
     command: str = ""
+    """The equivalent CLI command, if there is one."""
     is_dangerous: bool = False
+    """Whether the change is irreversible."""
     details: object = None
+    """Additional data for the view that displays this change."""

@@ -1,7 +1,7 @@
-"""Changes that users make on the page: the same calls as the command's.
+"""Changes made from the web UI, using the same API calls as the CLI.
 
-Each change is planned first: the page shows what it will do, and the command line that does the
-same, before the user confirms it.
+Every change is planned first. The UI shows its effects and the equivalent command, and applies it
+only after the user confirms.
 """
 
 from __future__ import annotations
@@ -37,9 +37,9 @@ PLANNERS: Mapping[str, Planner] = {
 
 
 async def change(cluster: Cluster, name: str, given: Given) -> object:
-    """Plan a change, and make it if the user has confirmed the plan."""
+    """Plan a change, and apply it if the user has confirmed it."""
     if name not in PLANNERS:
-        raise Wrong(f"there is no change {name[:40]!r}")
+        raise Wrong(f"unknown action {name[:40]!r}")
     plan = await PLANNERS[name](cluster, given)
     if not given.get("is_confirmed"):
         return {

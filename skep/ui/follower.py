@@ -1,7 +1,7 @@
-"""Follows the cluster while it is looked at, and sends each viewer what has changed.
+"""Watches the cluster while the web UI is open and sends updates to each viewer.
 
-Changes come from the cluster's watch. What isn't part of them is read: the progress of services
-that have changed or are under way, and the managers.
+Object changes come from the watch stream. Service status, manager status and resource usage are not
+part of that stream and are polled.
 """
 
 from __future__ import annotations
@@ -26,31 +26,34 @@ from skep.ui.core.view_state import Picture
 
 log = logging.getLogger(__name__)
 
-# Changes within this time are sent together. The first one after a quiet time is sent at once.
+# Changes within this interval are batched. The first change after an idle period is sent
+# immediately.
 SEND_PERIOD_S = 0.1
-# Managers report a service's progress in full only when asked.
+# Managers report a service's full status only on request.
 PROGRESS_PERIOD_S = 0.3
 MANAGERS_PERIOD_S = 2.0
 QUIET_PERIOD_S = 5.0
 RETRY_DELAY_S = 1.0
 READ_DEADLINE_S = 3.0
-# More services are cheaper to read all at once.
+# Above this number, one list call is cheaper than individual reads.
 SINGLE_READS = 8
-# The changes from before the first viewer came, for the line of events.
+# Number of earlier changes to load for the event timeline.
 PAST_CHANGES = 2000
-# A page that is loaded again, or a short break of the network, must not cost a new reading.
+# Keep watching after the last viewer leaves, so that a reload or a brief network outage does not
+# require a new snapshot.
 LINGER_S = 30.0
 USAGE_PERIOD_S = 5.0
 # A node or service without a sample in this window shows no usage.
 USAGE_WINDOW_S = 3 * STEP_S
-# Some seconds of a busy cluster. A viewer that is slower gets the whole state once more.
+# A few seconds of updates in a busy cluster. A viewer that falls further behind gets a new
+# snapshot.
 BATCHES_WAITING = 50
 
 _encode = msgspec.json.Encoder().encode
 
 
 class Viewer:
-    """One open page."""
+    """The update queue of one browser tab."""
 
     def __init__(self, whole: Callable[[], bytes]) -> None:
         self._whole = whole
@@ -59,11 +62,11 @@ class Viewer:
         self._arrived = asyncio.Event()
 
     def begin(self) -> None:
-        """There is something to show."""
+        """Signal that the initial snapshot is available."""
         self._arrived.set()
 
     def put(self, data: bytes) -> None:
-        """Send a batch, some time."""
+        """Queue an encoded batch. If the queue is full, drop it and send a snapshot instead."""
         if len(self._waiting) >= BATCHES_WAITING:
             self._waiting.clear()
             self._is_behind = True
@@ -72,7 +75,7 @@ class Viewer:
         self._arrived.set()
 
     async def next(self) -> bytes:
-        """The next batch, as JSON."""
+        """Wait for the next batch and return it as JSON."""
         while True:
             await self._arrived.wait()
             if self._is_behind:
@@ -84,8 +87,11 @@ class Viewer:
 
 
 class Follower:
-    """The state of one cluster, as the client `cluster` may read it. All viewers get the same data,
-    so each must be allowed to read as much. The work is charged to `account`."""
+    """Watches one cluster on behalf of a group of viewers.
+
+    All viewers receive the same data, so each must be allowed to read everything that `cluster`
+    can. The work is charged to `account`.
+    """
 
     def __init__(
         self,
@@ -110,7 +116,7 @@ class Follower:
         self.picture = Picture()
 
     def join(self) -> Viewer:
-        """A new viewer, which first gets the whole state. It must `leave`."""
+        """Add a viewer, which first receives a snapshot. The caller must call `leave` afterward."""
         if self._end is not None:
             self._end.cancel()
             self._end = None
@@ -123,23 +129,23 @@ class Follower:
         return viewer
 
     def leave(self, viewer: Viewer) -> None:
-        """The page was closed. Without any, the cluster isn't followed."""
+        """Remove a viewer. Watching stops `LINGER_S` seconds after the last viewer leaves."""
         del self._viewers[viewer]
         if not self._viewers:
             self._end = self._env.tasks.spawn("ui/end", self._stop_later())
 
     def cancel(self) -> None:
-        """Stop following without lingering, and without waiting for the work to end."""
+        """Stop watching immediately, without waiting for the background tasks to exit."""
         for task in (*self._work, self._end):
             if task is not None:
                 task.cancel()
 
     async def close(self) -> None:
-        """Stop following."""
-        work, self._work = self._work, []
-        for task in work:
+        """Stop watching and wait for the background tasks to exit."""
+        tasks, self._work = self._work, []
+        for task in tasks:
             task.cancel()
-        for task in work:
+        for task in tasks:
             with contextlib.suppress(asyncio.CancelledError):
                 await task
 
@@ -150,7 +156,7 @@ class Follower:
         self._has_objects.clear()
 
     def _start(self) -> None:
-        parts: tuple[tuple[str, Callable[[], Coroutine[Any, Any, None]]], ...] = (
+        loops: tuple[tuple[str, Callable[[], Coroutine[Any, Any, None]]], ...] = (
             ("changes", self._follow),
             ("progress", self._read_progress),
             ("managers", self._read_managers),
@@ -158,10 +164,10 @@ class Follower:
             ("send", self._send),
         )
         spawn = self._env.tasks.spawn
-        self._work = [spawn(f"ui/{name}", self._keep(name, part)) for name, part in parts]
+        self._work = [spawn(f"ui/{name}", self._keep(name, step)) for name, step in loops]
 
     async def _keep(self, name: str, part: Callable[[], Awaitable[None]]) -> None:
-        """Run a part again and again; the page shows why it can't."""
+        """Run `step` repeatedly, and report its errors in the UI."""
         while True:
             try:
                 await self._account.charge(part())
@@ -171,18 +177,18 @@ class Follower:
                 await self._env.clock.sleep(RETRY_DELAY_S)
             except Exception:
                 log.exception("page=%s failed", name)
-                self._say(name, "this page's server has failed here; its log says why")
+                self._say(name, "internal error in the web UI server; check its logs for details")
                 await self._env.clock.sleep(RETRY_DELAY_S)
 
     def _say(self, name: str, trouble: str) -> None:
         if self._troubles.get(name, "") != trouble:
             self._troubles[name] = trouble
             self._begin()
-            self.picture.trouble(next((each for each in self._troubles.values() if each), ""))
+            self.picture.trouble(next((error for error in self._troubles.values() if error), ""))
             self._changed.set()
 
     def _begin(self) -> None:
-        """Send the whole state to those that wait for it."""
+        """Release the viewers that are waiting for the initial snapshot."""
         if not self._is_ready:
             self._is_ready = True
             for viewer in self._viewers:
@@ -195,13 +201,13 @@ class Follower:
         self.picture.read(version, rows)
         self._has_objects.set()
         if not self._is_ready:
-            # They get the whole state, and don't need it once more as changes.
+            # Viewers are about to get a snapshot, so discard the same data as changes.
             self.picture.changes(self._env.clock.wall())
             self._begin()
         self._say("changes", "")
-        # A manager that has started from a snapshot may not have the past.
-        begin = version if self._has_no_past else max(0, version - PAST_CHANGES)
-        async with contextlib.aclosing(self._cluster.watch(from_version=begin)) as events:
+        # A manager that was restored from a snapshot may not have earlier changes.
+        start_version = version if self._has_no_past else max(0, version - PAST_CHANGES)
+        async with contextlib.aclosing(self._cluster.watch(from_version=start_version)) as events:
             async for event in events:
                 if event.is_resync:
                     self._has_no_past = True
@@ -211,34 +217,37 @@ class Follower:
                     self._changed.set()
 
     async def _read_progress(self) -> None:
-        """Read the progress of services that have changed, and of those that are under way; now and
-        then of all, since problems of nodes' ports are no changes."""
+        """Refresh the status of services and stacks that have changed or are converging.
+
+        All of them are also refreshed periodically, because port errors on nodes produce no watch
+        events.
+        """
         clock, services, stacks = self._env.clock, self._cluster.services, self._cluster.stacks
-        wanted = self.picture.take_unread()
-        if len(wanted) > SINGLE_READS or clock.now() > self._all_read_at + QUIET_PERIOD_S:
+        stale_ids = self.picture.take_unread()
+        if len(stale_ids) > SINGLE_READS or clock.now() > self._all_read_at + QUIET_PERIOD_S:
             overview = await stacks.overview(deadline_s=READ_DEADLINE_S)
             self.picture.progress(overview.services, overview.stacks)
             self._all_read_at = clock.now()
         else:
-            for each in wanted:
+            for row_id in stale_ids:
                 with contextlib.suppress(client.NotFound):
-                    if self.picture.is_stack(each):
-                        overview = await stacks.overview(each, deadline_s=READ_DEADLINE_S)
+                    if self.picture.is_stack(row_id):
+                        overview = await stacks.overview(row_id, deadline_s=READ_DEADLINE_S)
                         self.picture.progress(overview.services, overview.stacks)
                     else:
-                        view = await services.get(each, deadline_s=READ_DEADLINE_S)
+                        view = await services.get(row_id, deadline_s=READ_DEADLINE_S)
                         self.picture.progress((view,))
         if self.picture.is_changed:
             self._changed.set()
         await clock.sleep(PROGRESS_PERIOD_S)
 
     async def _read_managers(self) -> None:
-        found = await self._cluster.managers.snapshot(deadline_s=READ_DEADLINE_S)
-        self.picture.managers(found)
+        response = await self._cluster.managers.snapshot(deadline_s=READ_DEADLINE_S)
+        self.picture.managers(response)
         if self.picture.is_changed:
             self._changed.set()
-        if found.leader_id is None:
-            raise client.Unavailable("no manager leads at the moment; tasks go on running")
+        if response.leader_id is None:
+            raise client.Unavailable("the cluster has no leader; running tasks are not affected")
         await self._env.clock.sleep(MANAGERS_PERIOD_S)
 
     async def _read_usage(self) -> None:
@@ -264,10 +273,10 @@ class Follower:
         return response.curves
 
     async def _send(self) -> None:
-        """Send what has changed to all viewers, encoded once."""
+        """Encode pending changes once and send them to all viewers."""
         clock = self._env.clock
         with contextlib.suppress(TimeoutError):
-            # Failed tasks disappear after a time, without a change.
+            # Wake up periodically, because failed tasks expire without a watch event.
             await clock.within(QUIET_PERIOD_S, self._changed.wait())
         self._changed.clear()
         batch = self.picture.changes(clock.wall())

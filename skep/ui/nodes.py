@@ -1,4 +1,4 @@
-"""Changes of nodes."""
+"""Web UI actions for nodes."""
 
 from __future__ import annotations
 
@@ -14,55 +14,64 @@ from skep.ui.calls import Given, Plan, Wrong, number, text
 
 
 async def availability(cluster: Cluster, given: Given) -> Plan:
-    """Drain a node, pause it, or use it again."""
+    """Plan draining, pausing or activating a node."""
     node = await cluster.nodes.get(text(given, "ref"))
     try:
-        wanted = Availability(text(given, "availability"))
+        target = Availability(text(given, "availability"))
     except ValueError:
-        raise Wrong("a node is active, paused ('pause') or drained ('drain')") from None
+        raise Wrong("invalid availability: must be 'active', 'pause' or 'drain'") from None
     deadline_s = number(given, "job_deadline")
     tasks = await cluster.tasks.list(node=node.id)
-    at_work = [task.name for task in tasks if task.is_at_work]
-    held = counted(len(tasks), "task")
-    # Each belongs to this node.
-    bound = sorted({task.service_name for task in tasks if task.pinned_node_id})
-    moved = counted(sum(not task.pinned_node_id for task in tasks), "task")
+    running_jobs = [task.name for task in tasks if task.is_at_work]
+    task_count = counted(len(tasks), "task")
+    # Tasks of global services are pinned to this node and cannot move.
+    global_services = sorted({task.service_name for task in tasks if task.pinned_node_id})
+    moved_count = counted(sum(not task.pinned_node_id for task in tasks), "task")
     effect = {
-        Availability.ACTIVE: f"{node.name} gets tasks again; those elsewhere stay where they are",
-        Availability.PAUSE: f"{node.name} keeps its {held}, and gets no more",
-        Availability.DRAIN: f"{moved} of {node.name} will be replaced on other nodes",
+        Availability.ACTIVE: (
+            f"{node.name} will accept new tasks; tasks on other nodes will not be moved"
+        ),
+        Availability.PAUSE: f"{node.name} will keep its {task_count} but accept no new tasks",
+        Availability.DRAIN: f"{moved_count} on {node.name} will be rescheduled to other nodes",
     }
-    effects, option = [effect[wanted]], ""
+    effects, option = [effect[target]], ""
     if deadline_s is not None:
         option = f" --job-deadline {deadline_s}"
-    if wanted is Availability.DRAIN and bound:
-        effects.append(f"global services won't run there until then: {listed(bound)}")
-    if wanted is Availability.DRAIN and at_work:
+    if target is Availability.DRAIN and global_services:
+        effects.append(
+            "global services will not run on the node while it is drained: "
+            f"{listed(global_services)}"
+        )
+    if target is Availability.DRAIN and running_jobs:
         limit_ns = JOB_DEADLINE_NS if deadline_s is None else deadline_s * SECOND_NS
-        may = f"may take up to {span(limit_ns)} to end" if limit_ns else "stop now, and begin again"
-        effects.append(f"running jobs {may}: {', '.join(at_work[:NAMED_LIMIT])}")
+        outcome = (
+            f"have up to {span(limit_ns)} to finish"
+            if limit_ns
+            else "will be stopped now and restarted"
+        )
+        effects.append(f"running jobs {outcome}: {', '.join(running_jobs[:NAMED_LIMIT])}")
     return Plan(
         effects=tuple(effects),
-        command=f"skep node update {node.name} --availability {wanted.value}{option}",
+        command=f"skep node update {node.name} --availability {target.value}{option}",
         act=lambda: cluster.nodes.update(
-            node.id, availability=wanted, job_deadline_s=deadline_s, version=node.version
+            node.id, availability=target, job_deadline_s=deadline_s, version=node.version
         ),
     )
 
 
 async def label(cluster: Cluster, given: Given) -> Plan:
-    """Set a node's label, or remove it where there is no value."""
+    """Plan setting a node label, or removing it if no value is given."""
     node = await cluster.nodes.get(text(given, "ref"))
     key, value = text(given, "key"), str(given.get("value") or "")
     if not value and key not in dict(node.labels):
-        raise Wrong(f"{node.name} has no label {key[:60]!r}")
-    shown = f"{key}={value}"
-    option = f"--label-add {shlex.quote(shown)}" if value else f"--label-rm {shlex.quote(key)}"
-    change = f"gets the label {shown}" if value else f"loses the label {key}"
+        raise Wrong(f"label {key[:60]!r} not found on node {node.name}")
+    assignment = f"{key}={value}"
+    option = f"--label-add {shlex.quote(assignment)}" if value else f"--label-rm {shlex.quote(key)}"
+    change = f"will get the label {assignment}" if value else f"will lose the label {key}"
     return Plan(
         effects=(
             f"{node.name} {change}",
-            "services whose constraints no longer fit the node leave it",
+            "tasks with constraints that no longer match will be moved off the node",
         ),
         command=f"skep node update {node.name} {option}",
         act=lambda: cluster.nodes.update(
@@ -75,16 +84,20 @@ async def label(cluster: Cluster, given: Given) -> Plan:
 
 
 async def role(cluster: Cluster, given: Given) -> Plan:
-    """Make a node a manager, or a manager a mere worker."""
+    """Plan promoting a node to manager or demoting it to worker."""
     node = await cluster.nodes.get(text(given, "ref"))
     is_manager = text(given, "role") == NodeRole.MANAGER.value
     if _is_local(node):
-        raise Wrong("nodes of a local cluster keep their roles; see 'skep manager add'")
-    effects = ["its tasks keep running"]
+        raise Wrong(
+            "cannot change the role of a node in a local cluster; use 'skep manager add' instead"
+        )
+    effects = ["its tasks will keep running"]
     if is_manager:
-        effects.insert(0, f"{node.name} gets a copy of the database, and then a vote")
+        effects.insert(
+            0, f"{node.name} will replicate the database and then become a voting manager"
+        )
     else:
-        effects.insert(0, f"{node.name} leaves the managers")
+        effects.insert(0, f"{node.name} will no longer be a manager")
     managers = len(await cluster.managers.list()) + (1 if is_manager else -1)
     if managers % 2 == 0:
         effects.append(f"{managers} managers tolerate no more failures than {managers - 1}")

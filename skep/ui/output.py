@@ -1,4 +1,4 @@
-"""The output of tasks, as the page shows it."""
+"""Task logs for the web UI."""
 
 from __future__ import annotations
 
@@ -15,19 +15,19 @@ from skep.domain.messages.logs import LogEvent, LogLine, LogStream
 from skep.ui.calls import Given, Wrong, number, text
 from skep.ui.core.viewmodels import seconds
 
-# What a page shows at first; more is read by `skep service logs`.
+# Number of lines shown initially. Use `skep service logs` to read more.
 TAIL = 200
 TAIL_LIMIT = 5000
-# The lines shown on each side of one that a link leads to. Of a service that writes little, they
-# are looked for in longer times.
+# Number of context lines on each side of a linked line, and the time windows to search for them.
+# The longer windows are for services that rarely log.
 AROUND = 100
 AROUND_S = (60, 3600, 86400)
-# Colours and movements of a terminal's cursor.
+# ANSI escape sequences for colors and cursor movement.
 _ESCAPES = re.compile(r"\x1b(?:\[[0-?]*[ -/]*[@-~]|\][^\x07\x1b]*(?:\x07|\x1b\\)|[@-_])")
 
 
 class Line(Struct, frozen=True, kw_only=True):
-    """One line of a task's output. With the task's id, its `mark` finds it again; see `around`."""
+    """One log line. `mark` and the task ID together identify it; see `read_context`."""
 
     time: float
     text: str
@@ -36,7 +36,7 @@ class Line(Struct, frozen=True, kw_only=True):
 
 
 class Lines(Struct, frozen=True, kw_only=True):
-    """Some lines of one task, or the `problem` why they can't be read."""
+    """Log lines from one task, or an error in `problem` if they cannot be read."""
 
     task: str = ""
     name: str = ""
@@ -46,16 +46,21 @@ class Lines(Struct, frozen=True, kw_only=True):
 
 
 async def follow(cluster: Cluster, given: Given) -> AsyncGenerator[Lines, None]:
-    """The last lines of a service, or of a task or a stack if `given` names one, or the lines of
-    the last `since` seconds; and then new ones, also of tasks that are added later. Raises
-    ClientError."""
+    """Stream the logs of a service, task or stack, including tasks that start later.
+
+    The stream starts with the most recent lines, or with the last `since` seconds if that parameter
+    is set.
+
+    Raises:
+        ClientError: The logs cannot be read.
+    """
     since_s = number(given, "since")
     events = cluster.logs(
         **_whose(given),
         tail=TAIL if since_s is None else TAIL_LIMIT,
         since_ns=None if since_s is None else cluster.clock.wall() - since_s * SECOND_NS,
         is_follow=True,
-        # A stack has many ended tasks.
+        # Skip replaced tasks for a stack, which can have many.
         has_replaced=not given.get("stack"),
     )
     async with aclosing(events):
@@ -64,28 +69,34 @@ async def follow(cluster: Cluster, given: Given) -> AsyncGenerator[Lines, None]:
 
 
 async def around(cluster: Cluster, given: Given) -> dict[str, object]:
-    """A `line`, as "TASK-MARK", and those of the same service, task or stack around it, in their
-    order; `place` is where it is among them, or null if it isn't kept any more. Raises
-    ClientError."""
+    """Return the log line identified by `line` ("TASK-MARK") with its surrounding lines.
+
+    In the result, `place` is the index of the line in `lines`, or None if the line is no longer
+    retained.
+
+    Raises:
+        BadRequest: `line` is malformed.
+        ClientError: The logs cannot be read.
+    """
     task, _, mark = text(given, "line").partition("-")
     time_ms, _, checksum = mark.partition("-")
     if not time_ms.isdecimal():
-        raise Wrong("this link leads to no line of output")
-    seen = _Around(task, int(time_ms), checksum)
+        raise Wrong("invalid log line link")
+    collector = _Around(task, int(time_ms), checksum)
     for span_s in AROUND_S:
-        seen.clear()
-        begin_ns = seen.time_ms * 10**6 - span_s * SECOND_NS
-        async with aclosing(cluster.logs(**_whose(given), since_ns=begin_ns)) as events:
+        collector.clear()
+        start_ns = collector.time_ms * 10**6 - span_s * SECOND_NS
+        async with aclosing(cluster.logs(**_whose(given), since_ns=start_ns)) as events:
             async for event in events:
-                if not seen.take(event):
+                if not collector.take(event):
                     break
-        if len(seen.before) >= AROUND:
+        if len(collector.before) >= AROUND:
             break
-    return {"place": seen.place, "lines": [*seen.before, *seen.after[: AROUND + 1]]}
+    return {"place": collector.place, "lines": [*collector.before, *collector.after[: AROUND + 1]]}
 
 
 class _Around:
-    """The lines around one, as far as they are read."""
+    """Collects the lines before and after a target line."""
 
     def __init__(self, task: str, time_ms: int, checksum: str) -> None:
         self.time_ms = time_ms
@@ -93,30 +104,31 @@ class _Around:
         self.clear()
 
     def clear(self) -> None:
-        """Begin anew."""
+        """Discard the collected lines."""
         self.before: deque[Lines] = deque(maxlen=AROUND)
         self.after: list[Lines] = []
         self.place: int | None = None
 
     def take(self, event: LogEvent) -> bool:
-        """Take the next lines; False if no more are needed."""
+        """Add the lines of a log event, and return whether more are needed."""
         for line in event.lines:
-            # Times of old lines are kept less exactly: they may have become later.
+            # Older lines are stored with less precise timestamps, which may be later than the
+            # original.
             is_late = line.time_ns // 10**6 >= self.time_ms
-            is_it = (event.task_id, _mark(line).partition("-")[2]) == self._wanted
-            if self.place is None and is_late and is_it:
+            is_target = (event.task_id, _mark(line).partition("-")[2]) == self._wanted
+            if self.place is None and is_late and is_target:
                 self.before.extend(self.after)
                 self.after = []
                 self.place = len(self.before)
-            to = self.after if is_late or self.place is not None else self.before
-            to.append(_shown(event, (line,)))
+            destination = self.after if is_late or self.place is not None else self.before
+            destination.append(_shown(event, (line,)))
             if len(self.after) > (AROUND if self.place is not None else TAIL_LIMIT):
                 return False
         return True
 
 
 def _whose(given: Given) -> dict[str, Any]:
-    """Whose output is wanted, as arguments of `Cluster.logs`."""
+    """Return the `Cluster.logs` arguments that select the requested task, stack or service."""
     for name in ("task", "stack"):
         if given.get(name):
             return {f"{name}s": (text(given, name),)}
@@ -124,8 +136,10 @@ def _whose(given: Given) -> dict[str, Any]:
 
 
 def _mark(line: LogLine) -> str:
-    """Distinguishes the lines of a task: a time in ms, and a checksum, since lines that are
-    written together have the same time."""
+    """Return an ID for a line within its task: a timestamp in milliseconds and a checksum.
+
+    The checksum distinguishes lines that were written together and share a timestamp.
+    """
     return f"{line.time_ns // 10**6}-{crc32(line.text):x}"
 
 

@@ -1,4 +1,4 @@
-"""Reads for single things that a user opens on the page, beyond what all viewers see."""
+"""On-demand reads for detail pages, which need more than the live state provides."""
 
 from __future__ import annotations
 
@@ -26,19 +26,19 @@ from skep.ui.calls import Calls, Given, Wrong, number, text
 from skep.ui.core import viewmodels
 from skep.ui.users import allowed_with
 
-# The newest tasks of a service, ended ones included.
+# Maximum number of tasks listed for a service, including terminal tasks.
 TASKS_SHOWN = 200
-# Configs may be larger than a page can show.
+# Larger configs are truncated for display.
 CONTENT_SHOWN_BYTES = 64 * 1024
 
 
 class PastTask(Struct, frozen=True, kw_only=True):
-    """A task of a service, also one that has ended. `slot` is as people call it. The user may run
-    programs in one that `has_terminal`."""
+    """A current or past task of a service."""
 
     id: str
     name: str
     slot: str
+    """The slot number, or the node name for a task that is pinned to a node."""
     node: str
     look: str
     state: str
@@ -49,52 +49,57 @@ class PastTask(Struct, frozen=True, kw_only=True):
     error: str = ""
     exit_code: int | None = None
     has_terminal: bool = False
+    """Whether the user can run commands in the task."""
 
 
 class PastRevision(Struct, frozen=True, kw_only=True):
-    """A spec that a service has or had. `what` says what it changed, or where it came from. The
-    user may return to one that `can_return`."""
+    """A revision of a service or stack."""
 
     number: int
     created: float
     image: str
     what: str
+    """Summary of the revision's changes or origin."""
     is_present: bool = False
     can_return: bool = False
+    """Whether the user can roll back to this revision."""
 
 
 class ServiceStory(Struct, frozen=True, kw_only=True):
-    """All about one service. `may` is what the user may do with it; see `skep.ui.users`. Its
-    `settings` are as a stack file has them."""
+    """The data for a service's detail page."""
 
     id: str
     name: str
     summary: str
     is_well: bool
     may: tuple[str, ...]
+    """Actions that the user can perform on the service. See `skep.ui.users`."""
     findings: tuple[Finding, ...]
     tasks: tuple[PastTask, ...]
     revisions: tuple[PastRevision, ...]
     spec: dict[str, object]
     settings: str
+    """The service's spec in stack file format."""
 
 
 async def service(cluster: Cluster, given: Given) -> ServiceStory:
-    """A service: why it is as it is, its tasks, and its revisions."""
-    scene = await cluster.services.scene(text(given, "ref"), at=str(given.get("at", "")))
-    service, story = scene.service, await compute(explain_any, scene)
-    rights = await cluster.people.rights(service=service.id)
-    names = {str(node.id): node.name for node in scene.nodes}
-    newest = sorted(scene.tasks, key=lambda task: (task.is_terminal, task.slot, -task.created_ns))
+    """Return a service's diagnosis, tasks and revisions."""
+    inputs = await cluster.services.scene(text(given, "ref"), at=str(given.get("at", "")))
+    service, explanation = inputs.service, await compute(explain_any, inputs)
+    permissions = await cluster.people.rights(service=service.id)
+    names = {str(node.id): node.name for node in inputs.nodes}
+    sorted_tasks = sorted(
+        inputs.tasks, key=lambda task: (task.is_terminal, task.slot, -task.created_ns)
+    )
     return ServiceStory(
         id=service.id,
         name=service.name,
-        summary=story.summary,
-        is_well=story.is_well,
-        may=allowed_with(service, rights),
-        findings=story.findings,
-        tasks=tuple(_task(task, names, rights) for task in newest[:TASKS_SHOWN]),
-        revisions=await compute(_revisions, scene.revisions, service.revision, rights),
+        summary=explanation.summary,
+        is_well=explanation.is_well,
+        may=allowed_with(service, permissions),
+        findings=explanation.findings,
+        tasks=tuple(_task(task, names, permissions) for task in sorted_tasks[:TASKS_SHOWN]),
+        revisions=await compute(_revisions, inputs.revisions, service.revision, permissions),
         spec=msgspec.to_builtins(service.spec),
         settings=await compute(stacks.settings, service.spec),
     )
@@ -102,7 +107,7 @@ async def service(cluster: Cluster, given: Given) -> ServiceStory:
 
 def _task(task: Task, nodes: dict[str, str], rights: Rights) -> PastTask:
     status = task.status
-    ended_ns = task.ended_ns or task.healthy_ns or status.since_ns or task.created_ns
+    changed_at_ns = task.ended_ns or task.healthy_ns or status.since_ns or task.created_ns
     look = viewmodels.look_of(task)
     pinned = nodes.get(task.pinned_node_id or "", "")
     return PastTask(
@@ -115,7 +120,7 @@ def _task(task: Task, nodes: dict[str, str], rights: Rights) -> PastTask:
         wanted=task.desired_state.value,
         revision=task.revision,
         created=viewmodels.seconds(task.created_ns),
-        since=viewmodels.seconds(ended_ns),
+        since=viewmodels.seconds(changed_at_ns),
         error=status.error or status.message,
         exit_code=status.exit_code,
         has_terminal=viewmodels.has_process(task) and task.revision in rights.program_revisions,
@@ -123,40 +128,45 @@ def _task(task: Task, nodes: dict[str, str], rights: Rights) -> PastTask:
 
 
 def _revisions(kept: Sequence[Revision], present: int, rights: Rights) -> tuple[PastRevision, ...]:
-    """Revisions with what each has changed, the newest first."""
-    found = []
-    for place, each in enumerate(kept):
-        before = kept[place + 1] if place + 1 < len(kept) else None
-        changes = differ.summary(differ.changes(before.spec, each.spec)) if before else ""
-        found.append(
+    """Return the revisions with a summary of their changes, latest first."""
+    details = []
+    for index, revision in enumerate(kept):
+        previous = kept[index + 1] if index + 1 < len(kept) else None
+        changes = differ.summary(differ.changes(previous.spec, revision.spec)) if previous else ""
+        details.append(
             PastRevision(
-                number=each.number,
-                created=viewmodels.seconds(each.created_ns),
-                image=each.spec.task.run.image,
-                what=each.note if each.note not in ("", "updated") else changes or each.note,
-                is_present=each.number == present,
-                can_return=each.number != present and each.number in rights.revisions,
+                number=revision.number,
+                created=viewmodels.seconds(revision.created_ns),
+                image=revision.spec.task.run.image,
+                what=revision.note
+                if revision.note not in ("", "updated")
+                else changes or revision.note,
+                is_present=revision.number == present,
+                can_return=revision.number != present and revision.number in rights.revisions,
             )
         )
-    return tuple(found)
+    return tuple(details)
 
 
 async def diff(cluster: Cluster, given: Given) -> dict[str, object]:
-    """The lines that differ between two revisions of a service; by default the last two."""
-    kept = await cluster.services.history(text(given, "ref"))
-    specs = {each.number: each.spec for each in kept}
+    """Return the diff between two revisions of a service, by default the latest two."""
+    revisions = await cluster.services.history(text(given, "ref"))
+    specs = {revision.number: revision.spec for revision in revisions}
     new = number(given, "new") or max(specs)
-    old = number(given, "old") or max((each for each in specs if each < new), default=new)
-    for each in (old, new):
-        if each not in specs:
-            raise Wrong(f"revision {each} isn't kept; there are {', '.join(map(str, specs))}")
+    old = number(given, "old") or max(
+        (revision for revision in specs if revision < new), default=new
+    )
+    for revision in (old, new):
+        if revision not in specs:
+            raise Wrong(
+                f"revision {revision} not found; available revisions: {', '.join(map(str, specs))}"
+            )
     changes = await compute(differ.changes, specs[old], specs[new])
     return {"old": old, "new": new, "lines": tuple(differ.lines(changes))}
 
 
 class StackPage(Struct, frozen=True, kw_only=True):
-    """All about one stack: why it is as it is, its revisions, and its present file. The user
-    `can_deploy` another one."""
+    """The data for a stack's detail page: its diagnosis, revisions and current stack file."""
 
     name: str
     revision: int
@@ -168,28 +178,28 @@ class StackPage(Struct, frozen=True, kw_only=True):
 
 
 async def stack(cluster: Cluster, given: Given) -> StackPage:
-    """A stack."""
-    found = await cluster.stacks.get(text(given, "ref"))
-    rights = await cluster.people.rights(stack=found.name)
-    kept = await cluster.stacks.history(found.id)
+    """Return a stack's diagnosis, revisions and stack file."""
+    current = await cluster.stacks.get(text(given, "ref"))
+    permissions = await cluster.people.rights(stack=current.name)
+    revisions = await cluster.stacks.history(current.id)
     return StackPage(
-        name=found.name,
-        revision=found.revision,
-        story=await cluster.stacks.why(found.id, at=str(given.get("at", ""))),
+        name=current.name,
+        revision=current.revision,
+        story=await cluster.stacks.why(current.id, at=str(given.get("at", ""))),
         revisions=tuple(
             PastRevision(
                 number=row.number,
                 created=viewmodels.seconds(row.created_ns),
                 image="",
-                what=what,
-                is_present=row.number == found.revision,
-                can_return=row.number != found.revision and not rights.refusal,
+                what=summary,
+                is_present=row.number == current.revision,
+                can_return=row.number != current.revision and not permissions.refusal,
             )
-            for row, what in zip(kept, await compute(_describe_all, kept), strict=True)
+            for row, summary in zip(revisions, await compute(_describe_all, revisions), strict=True)
         ),
-        file=await compute(stacks.write, found.spec),
-        can_deploy=not rights.refusal,
-        can_read_output=rights.can_read_output,
+        file=await compute(stacks.write, current.spec),
+        can_deploy=not permissions.refusal,
+        can_read_output=permissions.can_read_output,
     )
 
 
@@ -204,19 +214,19 @@ def _describe(before: StackRevision | None, after: StackRevision) -> str:
 
 
 async def network(cluster: Cluster, given: Given) -> dict[str, object]:
-    """A network with its services, and whether all nodes have applied the managers' state."""
+    """Return a network's services and whether every node has applied the desired state."""
     view = await cluster.networks.get(text(given, "ref"))
-    answer = await cluster.networks.diagnose()
+    response = await cluster.networks.diagnose()
     names = {str(node.id): node.name for node in await cluster.nodes.list()}
-    report = diagnosis.report(answer, names, answer.version)
+    report = diagnosis.report(response, names, response.version)
     nodes = [
         {
-            "node": each.node,
-            "plane": each.plane,
-            "status": diagnosis.status(each, answer.version),
-            "facts": each.facts,
+            "node": node_report.node,
+            "plane": node_report.plane,
+            "status": diagnosis.status(node_report, response.version),
+            "facts": node_report.facts,
         }
-        for each in report.nodes
+        for node_report in report.nodes
     ]
     return {
         "services": view.services,
@@ -228,7 +238,7 @@ async def network(cluster: Cluster, given: Given) -> dict[str, object]:
 
 
 async def file(cluster: Cluster, given: Given) -> dict[str, object]:
-    """A config with its content, or a secret without, and the services that use it."""
+    """Return a config or secret and the services that use it. Secret data is never included."""
     if given.get("is_secret"):
         secret = await cluster.secrets.get(text(given, "ref"))
         return {"services": secret.services, "labels": dict(secret.labels)}
@@ -243,13 +253,15 @@ async def file(cluster: Cluster, given: Given) -> dict[str, object]:
 
 
 async def volumes(cluster: Cluster, given: Given) -> list[dict[str, object]]:
-    """All volumes, with the nodes that have them."""
+    """Return all volumes and the nodes that store them."""
     names = {str(node.id): node.name for node in await cluster.nodes.list()}
     return [
         {
             "name": view.volume.name,
             "stack": view.volume.stack,
-            "nodes": sorted({names.get(at.node_id, at.node_id) for at in view.volume.places}),
+            "nodes": sorted(
+                {names.get(location.node_id, location.node_id) for location in view.volume.places}
+            ),
             "services": view.services,
         }
         for view in await cluster.volumes.list()
@@ -257,7 +269,7 @@ async def volumes(cluster: Cluster, given: Given) -> list[dict[str, object]]:
 
 
 async def images(cluster: Cluster, given: Given) -> list[dict[str, object]]:
-    """The images that the cluster keeps itself, with the nodes that have them."""
+    """Return the images in the built-in registry and the nodes that store them."""
     names = {str(node.id): node.name for node in await cluster.nodes.list()}
     users = image_users(view.service.spec for view in await cluster.services.list())
     return [
@@ -266,7 +278,9 @@ async def images(cluster: Cluster, given: Given) -> list[dict[str, object]]:
             "digest": image.digest,
             "size": image.size_bytes,
             "pushed": image.pushed_ns // SECOND_NS,
-            "nodes": sorted(names.get(at.node_id, "") for at in image.copies if at.is_complete),
+            "nodes": sorted(
+                names.get(replica.node_id, "") for replica in image.copies if replica.is_complete
+            ),
             "services": users.get(image.id, ()),
         }
         for image in await cluster.images.list()
@@ -274,26 +288,28 @@ async def images(cluster: Cluster, given: Given) -> list[dict[str, object]]:
 
 
 async def history(cluster: Cluster, given: Given) -> dict[str, object]:
-    """Curves of things of one kind, and their marks; of one thing if the page names it, and of some
-    `measures`."""
+    """Return time series and annotations for one kind of object.
+
+    The optional `ref` and `measures` parameters select a single object and specific metrics.
+    """
     try:
-        of = HistoryOf(text(given, "of"))
+        kind = HistoryOf(text(given, "of"))
     except ValueError:
-        raise Wrong(f"there is no history of {text(given, 'of')[:20]!r}") from None
+        raise Wrong(f"unknown history type {text(given, 'of')[:20]!r}") from None
     names = (text(given, "ref"),) if given.get("ref") else ()
     since_s, step_s = number(given, "since") or 3600, number(given, "step") or 60
-    answer = await cluster.history.get(of, *names, since_s=since_s, step_s=step_s)
+    response = await cluster.history.get(kind, *names, since_s=since_s, step_s=step_s)
     measures = str(given.get("measures", "")).split(",")
-    curves: dict[str, dict[str, tuple[float, ...]]] = {}
-    for curve in answer.curves:
-        if measures == [""] or curve.measure in measures:
-            curves.setdefault(curve.name, {})[curve.measure] = curve.points
-    # In JSON, points that are not a number are null.
+    series_by_name: dict[str, dict[str, tuple[float, ...]]] = {}
+    for series in response.curves:
+        if measures == [""] or series.measure in measures:
+            series_by_name.setdefault(series.name, {})[series.measure] = series.points
+    # NaN points are encoded as null in JSON.
     return {
-        "first": answer.first_s,
-        "step": answer.step_s,
-        "curves": curves,
-        "marks": answer.marks,
+        "first": response.first_s,
+        "step": response.step_s,
+        "curves": series_by_name,
+        "marks": response.marks,
     }
 
 

@@ -1,4 +1,4 @@
-"""Changes of services, jobs and tasks."""
+"""Web UI actions for services, jobs and tasks."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ from skep.ui.calls import Given, Plan, Wrong, number, text
 
 
 async def scale(cluster: Cluster, given: Given) -> Plan:
-    """Give a service another number of replicas."""
+    """Plan scaling a service."""
     view = await cluster.services.get(text(given, "ref"))
     name, replicas = view.service.name, number(given, "replicas")
     if replicas is None or replicas < 0:
-        raise Wrong("give the number of replicas: 0 or more")
-    before = view.service.spec.replicas
-    effect = f"{name} has {counted(before, 'replica')}; {_more_or_less(replicas - before)}"
+        raise Wrong("invalid replica count: must be 0 or greater")
+    current = view.service.spec.replicas
+    effect = f"{name} has {counted(current, 'replica')}; {_more_or_less(replicas - current)}"
     return Plan(
         effects=(effect,),
         command=f"skep service scale {name}={replicas}",
@@ -33,27 +33,27 @@ async def scale(cluster: Cluster, given: Given) -> Plan:
 def _more_or_less(more: int) -> str:
     if more == 0:
         return "nothing will change"
-    task = counted(abs(more), "task")
-    return f"{task} will be started" if more > 0 else f"{task} will be stopped"
+    tasks = counted(abs(more), "task")
+    return f"{tasks} will be started" if more > 0 else f"{tasks} will be stopped"
 
 
 async def rollback(cluster: Cluster, given: Given) -> Plan:
-    """Return a service to an earlier revision."""
+    """Plan rolling a service back to an earlier revision."""
     service = (await cluster.services.get(text(given, "ref"))).service
     revision = number(given, "revision")
     target = revision or service.previous_revision
     if target is None:
         raise Wrong(f"{service.name} has no earlier revision")
-    kept = await cluster.services.history(service.id)
-    image = next((r.spec.task.run.image for r in kept if r.number == target), "")
+    revisions = await cluster.services.history(service.id)
+    image = next((r.spec.task.run.image for r in revisions if r.number == target), "")
     spec = f"revision {target} ({image})" if image else f"revision {target}"
-    to = f" --to {revision}" if revision else ""
+    option = f" --to {revision}" if revision else ""
     return Plan(
         effects=(
-            f"{service.name} will run the spec of {spec}",
-            "tasks of other revisions are replaced, as in an update",
+            f"{service.name} will be rolled back to {spec}",
+            "tasks of other revisions will be replaced in a rolling update",
         ),
-        command=f"skep service rollback {service.name}{to}",
+        command=f"skep service rollback {service.name}{option}",
         act=lambda: cluster.services.rollback(
             service.id, revision=revision, version=service.version
         ),
@@ -61,31 +61,33 @@ async def rollback(cluster: Cluster, given: Given) -> Plan:
 
 
 async def restart(cluster: Cluster, given: Given) -> Plan:
-    """Replace one task."""
+    """Plan replacing one task."""
     task = await cluster.tasks.get(text(given, "ref"))
     return Plan(
-        effects=(f"{task.name} will be stopped as soon as a new task is ready to take its place",),
+        effects=(f"{task.name} will be stopped as soon as its replacement is ready",),
         act=lambda: cluster.tasks.restart(task.id),
     )
 
 
 async def restart_all(cluster: Cluster, given: Given) -> Plan:
-    """Replace all tasks of a service."""
+    """Plan replacing all tasks of a service."""
     service = (await cluster.services.get(text(given, "ref"))).service
     return Plan(
-        effects=(f"all tasks of {service.name} are replaced, as its update policy says",),
+        effects=(f"all tasks of {service.name} will be replaced according to its update policy",),
         command=f"skep service restart {service.name}",
         act=lambda: cluster.services.restart(service.id),
     )
 
 
 async def remove(cluster: Cluster, given: Given) -> Plan:
-    """Remove a service."""
+    """Plan removing a service."""
     service = (await cluster.services.get(text(given, "ref"))).service
-    effects = [f"{service.name} and its revisions are deleted; its tasks stop"]
+    effects = [f"{service.name} and its revisions will be removed, and its tasks will be stopped"]
     if service.stack_id:
         stack = (await cluster.stacks.get(service.stack_id)).name
-        effects.append(f"the next deploy of stack {stack} creates it again, if its file has it")
+        effects.append(
+            f"the next deploy of stack {stack} will recreate it if it is still in the stack file"
+        )
     return Plan(
         effects=tuple(effects),
         command=f"skep service rm {service.name}",
@@ -95,87 +97,91 @@ async def remove(cluster: Cluster, given: Given) -> Plan:
 
 
 async def edit(cluster: Cluster, given: Given) -> Plan:
-    """Give a service another image or environment. `env` has a KEY=VALUE on each line."""
+    """Plan changing a service's image or environment. `env` has one KEY=VALUE per line."""
     service = (await cluster.services.get(text(given, "ref"))).service
     run = service.spec.task.run
     image, env = str(given.get("image") or ""), _variables(str(given.get("env") or ""))
 
     def change(spec: ServiceSpec) -> ServiceSpec:
-        # An image that is no other keeps its digest.
+        # Keep the pinned digest if the image is unchanged.
         digest = spec.task.run.image_digest if image == spec.task.run.image else ""
         changed = replace(spec.task.run, image=image, image_digest=digest, env=pairs(env))
         return replace(spec, task=replace(spec.task, run=changed))
 
-    found = await compute(differ.changes, service.spec, change(service.spec))
-    if not found:
-        raise Wrong("this is what the service has already")
-    before = dict(run.env)
-    words = ["--image", image] if image != run.image else []
-    for key in env.keys() - before.keys() | {k for k in env if env[k] != before.get(k)}:
-        words += ["--env-add", f"{key}={env[key]}"]
-    for key in before.keys() - env.keys():
-        words += ["--env-rm", key]
-    command = shlex.join(("skep", "service", "update", service.name, *words))
-    replaced = "its tasks are replaced, as its update policy says"
+    differences = await compute(differ.changes, service.spec, change(service.spec))
+    if not differences:
+        raise Wrong("no changes to apply")
+    old_env = dict(run.env)
+    args = ["--image", image] if image != run.image else []
+    for key in env.keys() - old_env.keys() | {k for k in env if env[k] != old_env.get(k)}:
+        args += ["--env-add", f"{key}={env[key]}"]
+    for key in old_env.keys() - env.keys():
+        args += ["--env-rm", key]
+    command = shlex.join(("skep", "service", "update", service.name, *args))
+    replaced = "its tasks will be replaced according to its update policy"
     stack_id, new = service.stack_id, change(service.spec)
     if stack_id is not None and needs_steps(service.spec, new):
-        steps = "the steps of its pre_start run first; if one fails, the present release stays"
+        steps = (
+            "its pre_start steps will run first; if one fails, the current release keeps running"
+        )
         return Plan(
-            effects=(*differ.lines(found), steps, replaced),
+            effects=(*differ.lines(differences), steps, replaced),
             command=command,
             act=lambda: cluster.stacks.release(stack_id, new),
         )
     return Plan(
-        effects=(*differ.lines(found), replaced),
+        effects=(*differ.lines(differences), replaced),
         command=command,
         act=lambda: cluster.services.change(service.id, change),
     )
 
 
 def _variables(lines: str) -> dict[str, str]:
-    found = {}
+    env = {}
     for line in filter(str.strip, lines.splitlines()):
-        key, sign, value = line.partition("=")
-        if not sign or not key.strip():
-            raise Wrong(f"write KEY=VALUE on each line, not {line[:60]!r}")
-        found[key.strip()] = value
-    return found
+        key, separator, value = line.partition("=")
+        if not separator or not key.strip():
+            raise Wrong(f"invalid environment variable {line[:60]!r}: expected KEY=VALUE")
+        env[key.strip()] = value
+    return env
 
 
 async def resume(cluster: Cluster, given: Given) -> Plan:
-    """Continue a paused update, or a job's schedule."""
+    """Plan resuming a paused update or a job's schedule."""
     service = (await cluster.services.get(text(given, "ref"))).service
     name = service.name
     if service.job is not None:
         return Plan(
-            effects=(f"{name} runs by its schedule again, from the next planned time",),
+            effects=(f"the schedule of {name} will resume at the next scheduled time",),
             command=f"skep job resume {name}",
             act=lambda: cluster.jobs.resume(service.id),
         )
     if not is_paused(service):
-        raise Wrong(f"the update of {name} isn't paused")
+        raise Wrong(f"the update of {name} is not paused")
     return Plan(
-        effects=(f"the update of {name} goes on with the next slots",),
+        effects=(f"the update of {name} will continue with the remaining slots",),
         command=f"skep service update {name}",
         act=lambda: cluster.services.change(service.id, lambda spec: spec),
     )
 
 
 async def pause(cluster: Cluster, given: Given) -> Plan:
-    """Pause a job's schedule."""
+    """Plan pausing a job's schedule."""
     service = (await cluster.services.get(text(given, "ref"))).service
     return Plan(
-        effects=(f"{service.name} isn't started by its schedule; a run under way continues",),
+        effects=(
+            f"the schedule of {service.name} will be paused; a run in progress will continue",
+        ),
         command=f"skep job pause {service.name}",
         act=lambda: cluster.jobs.pause(service.id),
     )
 
 
 async def start(cluster: Cluster, given: Given) -> Plan:
-    """Run a job now."""
+    """Plan running a job immediately."""
     service = (await cluster.services.get(text(given, "ref"))).service
     return Plan(
-        effects=(f"{service.name} runs now, regardless of its schedule",),
+        effects=(f"{service.name} will run now, regardless of its schedule",),
         command=f"skep job run {service.name}",
         act=lambda: cluster.jobs.start(service.id),
     )

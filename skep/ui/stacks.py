@@ -1,4 +1,4 @@
-"""A stack file on the page: what is wrong with it, and what its deployment would change."""
+"""Web UI actions for stacks: validate, plan, deploy, roll back and remove."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ T = TypeVar("T")
 
 FILE = "stack.yml"
 VARIABLES = ".env"
-# The folder in which the page's files seem to be. Nothing on a node may be meant by it.
+# The virtual directory of uploaded files. It must not match a real path on any node.
 FOLDER = "/the-page"
 _PLACE = re.compile(rf" ?\(?{re.escape(FILE)}:([0-9]+):([0-9]+)\)?:?")
 
@@ -53,10 +53,10 @@ _KINDS = {
 _EFFECTS = {
     PlannedChange.CREATE: "{} will be created",
     PlannedChange.RUN: "{} will run",
-    PlannedChange.REPLACE: "{} will be updated: its tasks are replaced",
+    PlannedChange.REPLACE: "{} will be updated and its tasks replaced",
     PlannedChange.ADJUST: "{} will be updated without replacing tasks",
     PlannedChange.RESTART: "{} will be restarted because a dependency is updated",
-    PlannedChange.REMOVE: "{} will be removed, with all tasks",
+    PlannedChange.REMOVE: "{} will be removed and its tasks stopped",
 }
 
 
@@ -73,9 +73,21 @@ class ServiceChange(Struct, frozen=True, kw_only=True):
 def read(
     given: Given, engine: str, has_containers: bool = True
 ) -> tuple[ReadStack, tuple[Problem, ...]]:
-    """The stack in `file`, with warnings. `files` are others beside it, in base64 by their paths;
-    variables come from `.env` among them, and never from this process. `engine` runs services that
-    name none, and images need a cluster that `has_containers`. Raises Wrong."""
+    """Parse and validate the stack file in a request.
+
+    Args:
+        params: `file` is the stack file, and `files` maps the paths of referenced files to their
+            base64 content. Variables are read from an uploaded `.env`, never from this process's
+            environment.
+        engine: Default engine for services that do not specify one.
+        has_containers: Whether the cluster can run container images.
+
+    Returns:
+        The stack and any warnings.
+
+    Raises:
+        BadRequest: The stack file is invalid.
+    """
     files = _beside(given)
     warnings: list[str] = []
     try:
@@ -86,25 +98,27 @@ def read(
             warn=warnings.append,
         )
 
-        def content(path: str) -> bytes:
+        def read_upload(path: str) -> bytes:
             name = path.removeprefix(f"{FOLDER}/")
             if name not in files and posixpath.basename(name) not in files:
-                raise FileNotFoundError(errno.ENOENT, "add this file to the page as well", name)
+                raise FileNotFoundError(
+                    errno.ENOENT, 'file not uploaded; add it with "Open files"', name
+                )
             return files.get(name, files.get(posixpath.basename(name), b""))
 
-        reading = Reading(
+        options = Reading(
             environ=variables,
             name=str(given.get("name") or ""),
             folder=FOLDER,
             warn=warnings.append,
-            open=content,
+            open=read_upload,
             default_engine=engine,
             has_containers=has_containers,
         )
-        stack = stackfile.read([StackText(FILE, text(given, "file"))], reading)
+        stack = stackfile.read([StackText(FILE, text(given, "file"))], options)
     except StackFileError as error:
-        found = (str(error), *error.others)
-        raise Wrong("the file has errors", tuple(map(problem, found))) from None
+        messages = (str(error), *error.others)
+        raise Wrong("invalid stack file", tuple(map(problem, messages))) from None
     _check(stack)
     return stack, tuple(map(problem, warnings))
 
@@ -112,15 +126,17 @@ def read(
 def _beside(given: Given) -> Mapping[str, bytes]:
     files = given.get("files") or {}
     if not isinstance(files, dict):
-        raise Wrong("'files' must be a map of names and contents")
+        raise Wrong("invalid 'files': must be a map of file names to contents")
     try:
-        return {str(name).removeprefix("./"): b64decode(str(of)) for name, of in files.items()}
+        return {
+            str(name).removeprefix("./"): b64decode(str(content)) for name, content in files.items()
+        }
     except ValueError as error:
-        raise Wrong(f"'files': {error}") from None
+        raise Wrong(f"invalid 'files': {error}") from None
 
 
 class _Dumper(yaml.SafeDumper):
-    """Writes texts of several lines as such, since people will change them."""
+    """A YAML dumper that writes multiline strings as literal blocks, for easier editing."""
 
 
 def _represent(dumper: yaml.SafeDumper, value: str) -> yaml.ScalarNode:
@@ -132,12 +148,12 @@ _Dumper.add_representer(str, _represent)
 
 
 def write(spec: StackSpec) -> str:
-    """A stack as a file that can be deployed."""
+    """Render a stack spec as a deployable stack file."""
     return _written(stackfile.stack_values(spec))
 
 
 def settings(spec: ServiceSpec) -> str:
-    """A service as it is in stack files."""
+    """Render a service spec in stack file format."""
     return _written(stackfile.stack_values(StackSpec(name=spec.name, services=(spec,)))["services"])
 
 
@@ -146,43 +162,47 @@ def _written(values: object) -> str:
 
 
 def problem(message: str) -> Problem:
-    """An error of a stack file as the page shows it: the first place that it names is its own."""
+    """Convert a stack file error to a `Problem` at the first location that it mentions."""
     message = message.replace(f"{FOLDER}/", "./")
-    found = _PLACE.search(message)
-    if found is None:
+    match = _PLACE.search(message)
+    if match is None:
         return Problem(text=message)
-    rest = message[: found.start()] + message[found.end() :]
+    rest = message[: match.start()] + message[match.end() :]
     text = _PLACE.sub(r" line \1", rest).strip()
-    return Problem(text=text, line=int(found[1]), column=int(found[2]))
+    return Problem(text=text, line=int(match[1]), column=int(match[2]))
 
 
 def refused(message: str, stack: ReadStack) -> Wrong:
-    """An error of managers about a stack, at its place in the file."""
-    return Wrong("the managers refuse this", (problem(placed(message, stack)),))
+    """Convert a manager's validation error to a `BadRequest` with its location in the file."""
+    return Wrong("the stack was rejected by the manager", (problem(placed(message, stack)),))
 
 
 def _check(stack: ReadStack) -> None:
-    """Find what managers would refuse. Raises Wrong."""
+    """Validate a stack as the manager would, and reject relative host paths.
+
+    Raises:
+        BadRequest: The stack is invalid.
+    """
     try:
         check_stack(stack.spec)
     except Rejected as error:
         raise refused(str(error), stack) from None
     problems = [
         problem(
-            f"{stack.places['service', spec.name]}: {found.decode()!r} is a path beside this "
-            "file, which nodes don't have; write an absolute one"
+            f"{stack.places['service', spec.name]}: relative path {path.decode()!r} cannot be "
+            "resolved on nodes; use an absolute path"
         )
         for spec in stack.spec.services
-        if (found := _relative(spec))
+        if (path := _relative(spec))
     ]
     if problems:
-        raise Wrong("the file has errors", tuple(problems))
+        raise Wrong("invalid stack file", tuple(problems))
 
 
 def _relative(spec: ServiceSpec) -> bytes:
-    """A path of the service that was relative."""
-    found = re.search(rb'"%s(/[^"]*)?"' % FOLDER.encode(), msgspec.json.encode(spec))
-    return b"." + (found[1] or b"") if found else b""
+    """Return the first relative path in a service spec, or b"" if there is none."""
+    match = re.search(rb'"%s(/[^"]*)?"' % FOLDER.encode(), msgspec.json.encode(spec))
+    return b"." + (match[1] or b"") if match else b""
 
 
 def _describe_services(plan: PlanStackResponse) -> tuple[ServiceChange, ...]:
@@ -204,7 +224,7 @@ def _describe_effects(plan: PlanStackResponse) -> Iterator[str]:
         if names := [service.name for service in plan.services if service.change is change]:
             yield sentence.format(", ".join(names))
     if plan.kept:
-        yield f"{', '.join(plan.kept)} would no longer be in the file, but goes on running"
+        yield f"{', '.join(plan.kept)} will keep running although no longer in the file"
     for name in plan.networks_created:
         yield f"network {name} will be created"
     for name in plan.files_created:
@@ -224,7 +244,7 @@ def _removes_services(plan: PlanStackResponse) -> bool:
 
 
 async def _read_storage_notes(cluster: Cluster, plan: PlanStackResponse) -> list[str]:
-    """Return notes on what a deploy means for the data of its services."""
+    """Return notes on how a deploy affects the data of its services."""
     specs = [service.new for service in plan.services if service.new is not None]
     if not any(spec.task.run.mounts for spec in specs):
         return []
@@ -245,27 +265,27 @@ async def _check_permission(cluster: Cluster, stack: str) -> None:
 
 
 async def deploy(cluster: Cluster, given: Given) -> Plan:
-    """Deploy a stack file."""
+    """Plan deploying a stack file."""
     engine = (await cluster.info()).cluster.default_engine
     has_containers = engine == DOCKER or DOCKER in await cluster.nodes.engines()
-    # Otherwise the file names the stack.
+    # Without this parameter, the stack's name comes from the file.
     if name := str(given.get("name") or ""):
         await _check_permission(cluster, name)
     stack, warnings = await parse(read, given, engine, has_containers)
     await _check_permission(cluster, stack.spec.name)
-    is_prune = bool(given.get("is_prune"))
+    should_prune = bool(given.get("is_prune"))
 
     async def send(method: Callable[..., Awaitable[T]]) -> T:
         try:
             return await method(
-                stack.spec, configs=stack.configs, secrets=stack.secrets, is_prune=is_prune
+                stack.spec, configs=stack.configs, secrets=stack.secrets, is_prune=should_prune
             )
         except (client.InvalidArgument, client.AlreadyExists) as error:
             raise refused(str(error), stack) from None
 
     plan = await send(cluster.stacks.plan)
     services = await compute(_describe_services, plan)
-    prune = " --prune" if is_prune else ""
+    prune = " --prune" if should_prune else ""
     return Plan(
         effects=(*_describe_effects(plan), *await _read_storage_notes(cluster, plan)),
         command=f"skep stack deploy{prune} -c {FILE} {stack.spec.name}",
@@ -276,15 +296,17 @@ async def deploy(cluster: Cluster, given: Given) -> Plan:
 
 
 async def rollback(cluster: Cluster, given: Given) -> Plan:
-    """Return a stack to an earlier revision, all services together."""
+    """Plan rolling a whole stack back to an earlier revision."""
     stack = await cluster.stacks.get(text(given, "ref"))
     await _check_permission(cluster, stack.name)
     history = await cluster.stacks.history(stack.id)
-    kept = {row.number: row.spec for row in history}
+    specs = {row.number: row.spec for row in history}
     revision = number(given, "revision") or (default_rollback_target(history[0]) if history else 0)
-    spec = kept.get(revision)
+    spec = specs.get(revision)
     if spec is None:
-        raise Wrong(f"revision {revision} isn't kept; there are {', '.join(map(str, kept))}")
+        raise Wrong(
+            f"revision {revision} not found; available revisions: {', '.join(map(str, specs))}"
+        )
     plan = await cluster.stacks.plan(
         spec, is_prune=True, resolve_image=ResolveImage.NEVER, is_rollback=True
     )
@@ -293,9 +315,14 @@ async def rollback(cluster: Cluster, given: Given) -> Plan:
     return Plan(
         effects=(
             *([downgrade_warning(downgrades)] if downgrades else []),
-            f"{stack.name} will be as revision {revision} was; data in volumes stays as it is",
+            f"{stack.name} will be rolled back to revision {revision}; volume data is not affected",
             *_describe_effects(plan),
-            *(line for each in services if each.lines for line in (f"{each.name}:", *each.lines)),
+            *(
+                line
+                for service in services
+                if service.lines
+                for line in (f"{service.name}:", *service.lines)
+            ),
         ),
         command=f"skep stack rollback {stack.name} --to {revision}",
         is_dangerous=_removes_services(plan) or bool(downgrades),
@@ -305,14 +332,14 @@ async def rollback(cluster: Cluster, given: Given) -> Plan:
 
 
 async def remove(cluster: Cluster, given: Given) -> Plan:
-    """Remove a stack."""
+    """Plan removing a stack."""
     stack = await cluster.stacks.get(text(given, "ref"))
     services = [view.service.name for view in await cluster.services.list(stack=stack.id)]
     return Plan(
         effects=(
-            f"{stack.name} is deleted, with its services, networks, configs and secrets",
-            f"all tasks of {listed(services) or 'no service'} stop",
-            "data in volumes stays as it is",
+            f"{stack.name} will be removed with its services, networks, configs and secrets",
+            f"tasks will be stopped for {listed(services) or 'no services'}",
+            "volume data will be preserved",
         ),
         command=f"skep stack rm {stack.name}",
         is_dangerous=True,

@@ -1,4 +1,4 @@
-"""Who uses the page, how they log in, and what they may do."""
+"""Web UI users: authentication, and the actions available to each user."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from skep.ui.accounts import Account
 
 
 class User(Struct, frozen=True, kw_only=True):
-    """A user of the cluster. `caller` is for whom a manager makes the calls."""
+    """An authenticated user. A manager makes API calls on the user's behalf as `caller`."""
 
     name: str
     role: UserRole
@@ -22,40 +22,59 @@ class User(Struct, frozen=True, kw_only=True):
 
 
 class Door(Protocol):
-    """Lets users in. A browser shows the link's token once, and gets a key for all that follows."""
+    """Authenticates web UI users.
+
+    A browser exchanges the token in a login link for a session key, which it sends with all later
+    requests.
+    """
 
     @property
     def command(self) -> str:
-        """The command that prints a link."""
+        """The command that prints a login link."""
 
     @property
     def at(self) -> str:
-        """The option by which commands of the page's user reach this cluster, after a space; ""
-        if they need none, or that isn't known."""
+        """The CLI option that selects this cluster, with a leading space.
+
+        Empty if no option is needed or it is unknown.
+        """
 
     async def log_in(self, token: str, port: int) -> str | None:
-        """A key for the user who has this token; None for a wrong or used one. `port` is the
-        browser's end of the connection. Raises ClientError."""
+        """Exchange a login token for a session key.
+
+        Args:
+            token: The token from the login link.
+            port: The browser's source port.
+
+        Returns:
+            The session key, or None if the token is invalid or already used.
+
+        Raises:
+            ClientError: The token could not be verified.
+        """
 
     def user_of(self, key: str, address: str) -> User | None:
-        """The user with this key, whose browser is at this address; None if the key is wrong, or
-        the user has lost access."""
+        """Return the user for a session key sent from `address`.
+
+        Returns None if the key is invalid or the user's access was revoked.
+        """
 
     def cluster_for(self, user: User) -> Cluster:
-        """A client whose calls are the user's, so that the managers refuse what the user may not
-        do."""
+        """Return a client that acts as the user, so that managers enforce the user's
+        permissions.
+        """
 
     def account_for(self, user: User) -> Account:
         """Return the account that limits and charges the user's requests."""
 
     async def attend(self, user: User, work: Awaitable[None]) -> None:
-        """Do what lasts while a page is open, but only until its user loses access."""
+        """Run long-lived work, such as a stream, until it finishes or the user loses access."""
 
 
-# Users' rights on the page, which has no buttons for the rest.
+# The UI shows buttons only for actions that the user is allowed to perform.
 #
-# For nodes, a role is enough to know it. For services and stacks, managers say it, by the rules by
-# which they refuse calls.
+# For nodes, the role alone decides. For services and stacks, the manager reports the user's
+# permissions using the same rules that it enforces.
 
 LEAST_ROLES: Mapping[str, UserRole] = {
     "deploy": UserRole.DEPLOYER,
@@ -67,27 +86,27 @@ LEAST_ROLES: Mapping[str, UserRole] = {
     "label": UserRole.ADMIN,
     "role": UserRole.ADMIN,
 }
-"""The least role for changes that aren't about a service, by their names in `skep.ui.changes`."""
+"""The minimum role for each action that does not target a service. See `skep.ui.changes`."""
 
 OF_SERVICES = ("scale", "resume", "pause", "start", "restart", "restart-service", "remove")
-"""Changes that every user who may change the service may make: none of them takes a new spec."""
+"""Actions open to every user who can modify the service, because they submit no new spec."""
 
 
 def allowed_with(service: Service, rights: Rights) -> tuple[str, ...]:
-    """The changes that a user with these rights to a service may make, and "output"."""
-    found = ["output"] if rights.can_read_output else []
+    """Return the actions a user can perform on a service, plus "output" if logs are readable."""
+    actions = ["output"] if rights.can_read_output else []
     if not rights.refusal:
-        found += OF_SERVICES
+        actions += OF_SERVICES
     if service.revision in rights.revisions:
-        found.append("edit")
+        actions.append("edit")
     if service.previous_revision in rights.revisions:
-        found.append("rollback")
-    return tuple(found)
+        actions.append("rollback")
+    return tuple(actions)
 
 
 def allowed(role: UserRole) -> tuple[str, ...]:
-    """The changes that a role may make."""
+    """Return the actions that a role permits."""
     order = list(UserRole)
     return tuple(
-        name for name, least in LEAST_ROLES.items() if order.index(role) >= order.index(least)
+        name for name, minimum in LEAST_ROLES.items() if order.index(role) >= order.index(minimum)
     )

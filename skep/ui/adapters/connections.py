@@ -1,6 +1,7 @@
-"""How many connections the page takes, and how long from strangers.
+"""Limits the number of web UI connections and the lifetime of unauthenticated connections.
 
-A manager needs its files for its own work, and all who reach the page's port can open connections.
+Anyone who can reach the port can open connections, and they must not exhaust the manager's file
+descriptors.
 """
 
 from __future__ import annotations
@@ -10,31 +11,31 @@ from typing import Protocol, cast
 
 from skep.runtime.env import Clock
 
-# Browsers have up to six for each open page.
+# A browser opens up to six connections per tab.
 CONNECTIONS_LIMIT = 1_000
-# Enough to load the page and to use its link.
+# Long enough to load the UI and log in.
 STRANGERS_S = 30.0
 
 
 class Handler(Protocol):
-    """aiohttp's end of one connection."""
+    """The aiohttp protocol object for one connection."""
 
     transport: asyncio.Transport | None
 
 
 class HttpServer(Protocol):
-    """aiohttp's maker of them."""
+    """The aiohttp protocol factory."""
 
     @property
     def connections(self) -> list[Handler]:
-        """Those that are open."""
+        """Handlers of the open connections."""
 
     def __call__(self) -> Handler:
-        """One for a new connection."""
+        """Create a handler for a new connection."""
 
 
 class Connections:
-    """Makes the ends of new connections, as `create_server` wants them."""
+    """A protocol factory for `create_server` that enforces the connection limits."""
 
     def __init__(self, server: HttpServer, clock: Clock) -> None:
         self._server = server
@@ -42,18 +43,18 @@ class Connections:
         self._known: set[Handler] = set()
 
     def accept(self) -> Handler | asyncio.Protocol:
-        """For one more connection, which ends at once if there are too many."""
-        present = self._server.connections
-        self._known.intersection_update(present)
-        if len(present) >= CONNECTIONS_LIMIT:
+        """Return a protocol for a new connection, which is aborted if the limit is reached."""
+        open_handlers = self._server.connections
+        self._known.intersection_update(open_handlers)
+        if len(open_handlers) >= CONNECTIONS_LIMIT:
             return _Refusal()
         handler = self._server()
-        ends_at = self._clock.now() + STRANGERS_S
-        self._clock.call_at(ends_at, lambda: self._end_stranger(handler))
+        deadline = self._clock.now() + STRANGERS_S
+        self._clock.call_at(deadline, lambda: self._end_stranger(handler))
         return handler
 
     def is_of_user(self, handler: Handler) -> None:
-        """A user has sent something: the connection may stay."""
+        """Exempt a connection from the timeout after it carries an authenticated request."""
         self._known.add(handler)
 
     def _end_stranger(self, handler: Handler) -> None:

@@ -1,4 +1,4 @@
-"""The server of the page, by aiohttp."""
+"""The web UI's HTTP server, built on aiohttp."""
 
 from __future__ import annotations
 
@@ -43,23 +43,24 @@ LOGIN_LIMIT_BYTES = 1024
 BACKLOG = 128
 PING_PERIOD_S = 20.0
 
-# What the page's WebSockets ask for, with the key behind it: browsers let them have no headers.
+# Browsers cannot set headers on WebSockets, so the UI sends its session key after this name in the
+# subprotocol list.
 SUBPROTOCOL = "skep"
-# The page asks for the login then, instead of trying again.
+# WebSocket close code that tells the UI to show the login prompt instead of reconnecting.
 LOGGED_OUT = 4401
 
 USER = web.RequestKey("user", User)
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
 UseFollower = Callable[[User], contextlib.AbstractContextManager[Follower]]
-"""Provides, while a page is open, a follower that reads no more than the page's user may."""
+"""Provides a follower for the lifetime of a connection, limited to what the user may read."""
 
 _encode = msgspec.json.Encoder().encode
 _decode = msgspec.json.Decoder(dict[str, object]).decode
 
 
 class Server:
-    """Serves the page of one cluster to users whom `door` lets in."""
+    """Serves the web UI of one cluster to authenticated users."""
 
     def __init__(self, env: ClientEnv, use_follower: UseFollower, door: Door) -> None:
         self._env = env
@@ -77,12 +78,17 @@ class Server:
         origins: frozenset[str] | None = None,
         tls: ssl.SSLContext | None = None,
     ) -> None:
-        """Serve on a bound socket, as these origins. None stands for any name that users may have
-        given to this host."""
+        """Start serving on a bound socket.
+
+        Args:
+            sock: The socket to listen on.
+            origins: Allowed origins. None allows any hostname that resolves to this host.
+            tls: TLS context, or None for plain HTTP.
+        """
         self._origins = origins
 
         @web.middleware
-        async def guard(request: web.Request, handler: Handler) -> web.StreamResponse:
+        async def authorize(request: web.Request, handler: Handler) -> web.StreamResponse:
             try:
                 return self._refusal(request) or await self._serve(request, handler)
             except (msgspec.DecodeError, RecursionError, ConnectionError) as error:
@@ -91,7 +97,7 @@ class Server:
                 return _client_problem(from_call(error))
 
         body_limit = max(action.limit_bytes for action in ACTIONS.values())
-        app = web.Application(middlewares=[guard], client_max_size=body_limit)
+        app = web.Application(middlewares=[authorize], client_max_size=body_limit)
         app.router.add_post("/login", self._login)
         app.router.add_get("/me", self._me)
         app.router.add_get("/live", self._live)
@@ -121,73 +127,83 @@ class Server:
         if self._runner is not None:
             await self._runner.cleanup()
 
-    # --------------------------------------------------------------------------------- who may
+    # --------------------------------------------------------------------------- access control
 
     def _refusal(self, request: web.Request) -> web.Response | None:
-        """The answer to a request that isn't allowed."""
-        asked = access.Asked(
+        """Authenticate a request. Return an error response if it is rejected, otherwise None."""
+        request_info = access.Asked(
             method=request.method,
             host=request.headers.get("Host", ""),
             origin=request.headers.get("Origin", ""),
             is_socket=request.headers.get("Upgrade", "").lower() == "websocket",
         )
-        if why := access.refusal(asked, self._origins):
-            return _problem(403, why)
+        if reason := access.refusal(request_info, self._origins):
+            return _problem(403, reason)
         user = self._door.user_of(_key_of(request), request.remote or "")
         if user is not None:
             request[USER] = user
             self._connections.is_of_user(request.protocol)
         elif not self._is_public(request):
-            return self._logged_out("Open the link that this prints")
+            return self._logged_out("Run this command and open the link that it prints")
         return None
 
     def _is_public(self, request: web.Request) -> bool:
         return request.match_info.handler in (self._login, self._file, self._library, self._page)
 
     async def _serve(self, request: web.Request, handler: Handler) -> web.StreamResponse:
-        """Authorize a request, check its size, and charge it to its user. Raises CallError."""
+        """Authorize a request, check its size, and handle it on the user's account.
+
+        Raises:
+            CallError: The user lacks permission or has exceeded a quota.
+        """
         if self._is_public(request):
             return await handler(request)
         action = ACTIONS.get(request.path)
         if action is None:
-            return _problem(404, "there is no such action")
+            return _problem(404, "unknown action")
         account = self._door.account_for(request[USER])
         size = request.content_length
 
         async def serve() -> web.StreamResponse:
             account.authorize(action.call)
             if request.body_exists and (size is None or size > action.limit_bytes):
-                return _problem(413, f"the request may have at most {action.limit_bytes} bytes")
+                return _problem(
+                    413, f"request body too large: the limit is {action.limit_bytes} bytes"
+                )
             return await handler(request)
 
         current_account.set(account)
-        # WebSockets count toward the quota of streams instead.
+        # WebSockets count toward the stream quota instead.
         is_socket = request.match_info.handler in (self._live, self._output, self._exec)
         return await account.charge(
             serve(), None if is_socket else min(size or 0, action.limit_bytes)
         )
 
     async def _login(self, request: web.Request) -> web.StreamResponse:
-        # From strangers, nothing is taken that could be large.
+        # Never read a large body from an unauthenticated client.
         if request.content_length is None or request.content_length > LOGIN_LIMIT_BYTES:
-            return _problem(413, "this is no login")
-        given = _decode(await request.read()).get("token")
+            return _problem(
+                413, "invalid login request: the body is too large or has no Content-Length"
+            )
+        token = _decode(await request.read()).get("token")
         try:
             key = (
-                await self._door.log_in(given, _port_of(request))
-                if isinstance(given, str) and given.isascii()
+                await self._door.log_in(token, _port_of(request))
+                if isinstance(token, str) and token.isascii()
                 else None
             )
         except client.ClientError as error:
             return _problem(503, str(error))
         if key is None:
-            return self._logged_out("This link isn't valid (any more); this prints a new one")
+            return self._logged_out(
+                "This link is invalid or has expired. Run this command to get a new one"
+            )
         return web.json_response({"key": key}, headers={"Cache-Control": "no-store"})
 
     def _logged_out(self, why: str) -> web.Response:
         return _problem(401, why, command=self._door.command)
 
-    # ------------------------------------------------------------------------------- the page
+    # ----------------------------------------------------------------------------- static files
 
     async def _page(self, request: web.Request) -> web.StreamResponse:
         return self._answer(request, "index.html")
@@ -196,7 +212,7 @@ class Server:
         return self._answer(request, request.match_info["name"])
 
     async def _library(self, request: web.Request) -> web.StreamResponse:
-        """A file of a package, which doesn't change while this runs."""
+        """Serve an xterm.js file from its installed package."""
         path = terminals.library(request.match_info["name"])
         if path is None:
             return _problem(404, terminals.MISSING)
@@ -205,19 +221,19 @@ class Server:
 
     def _answer(self, request: web.Request, name: str) -> web.StreamResponse:
         if name not in self._files:
-            return _problem(404, "there is no such file")
-        body, mark = self._files[name]
-        headers = {**access.PAGE_HEADERS, "Cache-Control": "no-cache", "ETag": mark}
-        if request.headers.get("If-None-Match") == mark:
+            return _problem(404, "file not found")
+        body, etag = self._files[name]
+        headers = {**access.PAGE_HEADERS, "Cache-Control": "no-cache", "ETag": etag}
+        if request.headers.get("If-None-Match") == etag:
             return web.Response(status=304, headers=headers)
-        kind = KINDS[Path(name).suffix]
-        return web.Response(body=body, headers={**headers, "Content-Type": kind})
+        content_type = KINDS[Path(name).suffix]
+        return web.Response(body=body, headers={**headers, "Content-Type": content_type})
 
-    # ------------------------------------------------------------------------ what it asks for
+    # -------------------------------------------------------------------------------------- API
 
     def _hello(self, user: User) -> dict[str, object]:
-        may = allowed(user.role)
-        return {"user": user.name, "role": user.role.value, "may": may, "at": self._door.at}
+        actions = allowed(user.role)
+        return {"user": user.name, "role": user.role.value, "may": actions, "at": self._door.at}
 
     async def _me(self, request: web.Request) -> web.StreamResponse:
         return web.Response(
@@ -225,9 +241,9 @@ class Server:
         )
 
     async def _live(self, request: web.Request) -> web.StreamResponse:
-        """Send who the user is, the whole state, and then what changes."""
+        """Stream the user's identity, a snapshot of the cluster, and then incremental updates."""
 
-        async def show(sock: web.WebSocketResponse) -> None:
+        async def stream(sock: web.WebSocketResponse) -> None:
             await sock.send_str(_encode(self._hello(request[USER])).decode())
             with self._use_follower(request[USER]) as follower:
                 viewer = follower.join()
@@ -236,20 +252,20 @@ class Server:
                 finally:
                     follower.leave(viewer)
 
-        return await self._socket(request, show)
+        return await self._socket(request, stream)
 
     async def _output(self, request: web.Request) -> web.StreamResponse:
-        """Send what tasks write."""
+        """Stream task logs."""
         lines = follow(self._door.cluster_for(request[USER]), dict(request.query))
         return await self._socket(
             request, lambda sock: self._send_while_open(sock, _send_output(sock, lines))
         )
 
     async def _exec(self, request: web.Request) -> web.StreamResponse:
-        """Run a program in a task, on a terminal."""
-        cluster, given = self._door.cluster_for(request[USER]), dict(request.query)
+        """Run a command in a task with a terminal attached."""
+        cluster, params = self._door.cluster_for(request[USER]), dict(request.query)
         return await self._socket(
-            request, lambda sock: terminals.serve(sock, cluster, given, self._env.tasks)
+            request, lambda sock: terminals.serve(sock, cluster, params, self._env.tasks)
         )
 
     async def _socket(
@@ -257,7 +273,7 @@ class Server:
         request: web.Request,
         work: Callable[[web.WebSocketResponse], Awaitable[None]],
     ) -> web.WebSocketResponse:
-        """Open a WebSocket and do this work with it, as long as its user has access."""
+        """Open a WebSocket and run `work` on it until it finishes or the user loses access."""
         sock = web.WebSocketResponse(
             heartbeat=PING_PERIOD_S,
             compress=True,
@@ -282,17 +298,17 @@ class Server:
             task.cancel()
 
     async def _ask(self, request: web.Request) -> web.StreamResponse:
-        """Answer a read."""
+        """Handle a read request."""
         read = (await _loaded("reads")).READS[request.match_info["what"]]
         cluster = self._door.cluster_for(request[USER])
         return await _answered(read(cluster, {**request.query, "at": self._door.at}))
 
     async def _do(self, request: web.Request) -> web.StreamResponse:
-        """Plan or make a change."""
-        given = {**_decode(await request.read()), "at": self._door.at}
+        """Plan or apply a change."""
+        params = {**_decode(await request.read()), "at": self._door.at}
         cluster = self._door.cluster_for(request[USER])
         changes = await _loaded("changes")
-        return await _answered(changes.change(cluster, request.match_info["what"], given))
+        return await _answered(changes.change(cluster, request.match_info["what"], params))
 
 
 _STATUS: dict[type[Exception], int] = {
@@ -305,25 +321,27 @@ _STATUS: dict[type[Exception], int] = {
 
 
 async def _loaded(name: str) -> Any:
-    """A module that only some viewers need. It takes a quarter of a second to load, for which a
-    manager can't stop."""
+    """Import a `skep.ui` module on demand, in a thread.
+
+    The import takes about 0.25 s, which is too long to block a manager's event loop.
+    """
     loop = asyncio.get_running_loop()
     return await loop.run_in_executor(None, importlib.import_module, f"skep.ui.{name}")
 
 
 async def _answered(work: Awaitable[object]) -> web.Response:
     try:
-        answer = await work
+        result = await work
     except Wrong as error:
-        answer = {"problem": str(error), "problems": error.problems}
-        return web.Response(status=400, body=_encode(answer), content_type="application/json")
+        result = {"problem": str(error), "problems": error.problems}
+        return web.Response(status=400, body=_encode(result), content_type="application/json")
     except BudgetExceeded as error:
         return _problem(
             413, f"this request {error}; use the 'skep' command, which has no such limit"
         )
     except client.ClientError as error:
         return _client_problem(error)
-    body = _encode(answer)
+    body = _encode(result)
     current_account.get().hold_response(len(body))
     return web.Response(body=body, content_type="application/json")
 
@@ -338,19 +356,22 @@ def _file(path: Path) -> tuple[bytes, str]:
 
 
 def _port_of(request: web.Request) -> int:
-    """The client's end of the connection; 0 if that is gone."""
+    """Return the client's source port, or 0 if the connection is closed."""
     peer = None if request.transport is None else request.transport.get_extra_info("peername")
     return int(peer[1]) if peer else 0
 
 
 def _key_of(request: web.Request) -> str:
-    """The key that the page has sent. It isn't a cookie: browsers send those to all ports of a
-    host, and so to services that are published there."""
-    kind, _, key = request.headers.get("Authorization", "").partition(" ")
-    if kind != "Bearer":
-        kind, _, key = request.headers.get("Sec-WebSocket-Protocol", "").partition(",")
-    # aiohttp gives bytes that are no text as characters that nothing can encode.
-    return key.strip() if kind in ("Bearer", SUBPROTOCOL) and key.isascii() else ""
+    """Return the session key sent with a request, or "" if there is none.
+
+    The key is not stored in a cookie because browsers send cookies to every port of a host, which
+    would leak it to services published there.
+    """
+    scheme, _, key = request.headers.get("Authorization", "").partition(" ")
+    if scheme != "Bearer":
+        scheme, _, key = request.headers.get("Sec-WebSocket-Protocol", "").partition(",")
+    # aiohttp decodes invalid bytes as surrogates, which cannot be encoded again.
+    return key.strip() if scheme in ("Bearer", SUBPROTOCOL) and key.isascii() else ""
 
 
 def _problem(status: int, why: str, **more: str) -> web.Response:

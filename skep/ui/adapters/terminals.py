@@ -1,4 +1,4 @@
-"""Terminals, by WebSockets: what is typed and what is shown as bytes, all else as JSON."""
+"""Terminals over WebSockets. Input and output are binary messages; control messages are JSON."""
 
 from __future__ import annotations
 
@@ -18,24 +18,25 @@ from skep.domain.messages.execution import ExecSpec, TerminalSize
 from skep.runtime.env import Spawn
 from skep.ui.calls import Given, Wrong, number, text
 
-# The package that has xterm.js as a module, and where it has it. It is never imported.
+# The package that ships xterm.js as an ES module, and its path there. The package is never
+# imported.
 PACKAGE, FOLDER = "nicegui", "elements/xterm/dist"
 FILES = {"xterm.js": "index.js", "xterm.css": "xterm.css"}
 MISSING = (
-    "terminals need xterm.js, which is missing where this page comes from: Skep's packages have "
-    "it, and 'make setup' installs it in a clone"
+    "xterm.js is not installed on the web UI's host: install a Skep package, or run 'make setup' "
+    "in a source checkout"
 )
 
 
 class Size(Struct, frozen=True, kw_only=True):
-    """The window has another size now, in characters."""
+    """The terminal's new size, in characters."""
 
     rows: int
     columns: int
 
 
 class End(Struct, frozen=True, kw_only=True):
-    """The program has ended, or there is a `problem`."""
+    """The last message of a session: the command's exit code, or an error in `problem`."""
 
     exit_code: int | None = None
     problem: str = ""
@@ -46,22 +47,22 @@ _encode = msgspec.json.Encoder().encode
 
 
 def library(name: str) -> Path | None:
-    """A file of xterm.js; None if it isn't installed, or has no such file."""
-    found = importlib.util.find_spec(PACKAGE)
-    folders = (found and found.submodule_search_locations) or ()
-    paths = [Path(each, FOLDER, FILES[name]) for each in folders if name in FILES]
+    """Return the path of an xterm.js file, or None if it is unknown or not installed."""
+    spec = importlib.util.find_spec(PACKAGE)
+    directories = (spec and spec.submodule_search_locations) or ()
+    paths = [Path(directory, FOLDER, FILES[name]) for directory in directories if name in FILES]
     return next((path for path in paths if path.exists()), None)
 
 
 async def serve(sock: web.WebSocketResponse, cluster: Cluster, given: Given, tasks: Spawn) -> None:
-    """Run a program until it ends or the page is closed, which ends it."""
+    """Run a command until it exits. Closing the WebSocket terminates the command."""
     try:
         execution = await start_program(cluster, given)
-        writing = tasks.spawn("ui/terminal", _show(sock, execution))
+        output_task = tasks.spawn("ui/terminal", _show(sock, execution))
         try:
             await _type(sock, execution)
         finally:
-            writing.cancel()
+            output_task.cancel()
             await execution.close()
     except (client.ClientError, Wrong) as error:
         await _end(sock, End(problem=str(error)))
@@ -93,18 +94,23 @@ async def _end(sock: web.WebSocketResponse, end: End) -> None:
         await sock.close()
 
 
-# What xterm.js understands.
+# The terminal type that xterm.js emulates.
 TERMINAL_KIND = "xterm-256color"
 
 
 async def start_program(cluster: Cluster, given: Given) -> Execution:
-    """Run a command in a task. Raises Wrong, ClientError."""
+    """Start a command in a task.
+
+    Raises:
+        BadRequest: The command is missing or malformed.
+        ClientError: The command could not be started.
+    """
     try:
         argv = shlex.split(text(given, "command"))
     except ValueError as error:
-        raise Wrong(f"the command can't be split into words: {error}") from None
+        raise Wrong(f"invalid command: {error}") from None
     if not argv:
-        raise Wrong("'command' is missing")
+        raise Wrong("'command' is required")
     spec = ExecSpec(
         argv=tuple(argv),
         is_tty=True,

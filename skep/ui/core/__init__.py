@@ -1,1 +1,1 @@
-"""The documents of the page, made from the objects of the cluster. Pure."""
+"""Pure functions that build the web UI's view models from cluster objects."""

@@ -1,9 +1,8 @@
-"""Which requests of browsers are answered. Pure.
+"""Host and origin checks that protect the web UI against CSRF and DNS rebinding.
 
-A page of another site can make a browser send requests here, and can give its own host name this
-machine's address. It hasn't our page's key, without which nothing is answered. Beyond that, a
-request has to name one of our hosts, and one that changes something or opens a WebSocket has to
-come from our own page.
+Another site can make a browser send requests to this server, and can point its own hostname at this
+machine. It cannot obtain the session key, which every API request needs. As a second defense, the
+Host header must be one of ours, and writes and WebSockets must be same-origin.
 """
 
 from __future__ import annotations
@@ -12,9 +11,9 @@ from collections.abc import Mapping
 
 from skep.domain.base import Struct
 
-# What a style sheet without any text has: xterm.js begins with such ones.
+# The hash of an empty style sheet. xterm.js creates its style sheets empty.
 _EMPTY = "'sha256-47DEQpj8HBSa+/TImW+5JCeuQeRkm5NMpJWZG3hSuFU='"
-# Nothing from other hosts, no script or style in the page itself, and no frame around it.
+# Forbid third-party resources, inline scripts and styles, and framing.
 PAGE_HEADERS: Mapping[str, str] = {
     "Content-Security-Policy": (
         f"default-src 'none'; script-src 'self'; style-src 'self' {_EMPTY}; img-src 'self' data:; "
@@ -30,8 +29,7 @@ PAGE_HEADERS: Mapping[str, str] = {
 
 
 class Asked(Struct, frozen=True, kw_only=True):
-    """The relevant parts of a request: its method, and its headers Host and Origin ("" if it has
-    none). `is_socket` means that it opens a WebSocket."""
+    """The parts of a request that the access checks use. Missing headers are empty strings."""
 
     method: str
     host: str
@@ -40,15 +38,19 @@ class Asked(Struct, frozen=True, kw_only=True):
 
 
 def refusal(asked: Asked, origins: frozenset[str] | None) -> str:
-    """Why a request is refused; "" if it isn't. `origins` are our own, such as
-    "http://127.0.0.1:7417"; None if we answer by any name, and then the page has to have the same
-    one."""
+    """Return the reason for rejecting a request, or "" if it is allowed.
+
+    Args:
+        request: The request to check.
+        origins: Allowed origins, such as "http://127.0.0.1:7417". If None, any host is allowed, but
+            the Origin header must match it.
+    """
     host = asked.origin.partition("://")[2]
-    if origins is not None and asked.host not in {each.partition("://")[2] for each in origins}:
-        return f"this page is at {', '.join(sorted(origins))}"
-    is_ours = host == asked.host if origins is None else asked.origin in origins
-    if asked.origin and not is_ours:
-        return "pages of other sites can't use this one"
+    if origins is not None and asked.host not in {origin.partition("://")[2] for origin in origins}:
+        return f"invalid Host header: the web UI is served at {', '.join(sorted(origins))}"
+    is_same_origin = host == asked.host if origins is None else asked.origin in origins
+    if asked.origin and not is_same_origin:
+        return "cross-origin requests are not allowed"
     if not asked.origin and (asked.is_socket or asked.method not in ("GET", "HEAD")):
-        return "this has to come from the page itself"
+        return "missing Origin header"
     return ""

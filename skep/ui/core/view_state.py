@@ -1,8 +1,8 @@
-"""The state that all viewers see, and what has changed since it was last sent.
+"""The state shared by all viewers, and the changes not yet sent to them.
 
-Objects come from a reading and from the changes after it; the progress of services, which is no
-part of changes, comes from readings alone. Between these, running tasks are counted here, so that
-the page doesn't wait for managers.
+Objects come from a snapshot and the watch events that follow it. Service status is not part of
+watch events and has to be polled. Between polls, running tasks are counted locally so that the UI
+updates immediately.
 """
 
 from __future__ import annotations
@@ -32,57 +32,58 @@ from skep.ui.core import viewmodels
 from skep.ui.core.metrics import Usage
 from skep.ui.core.viewmodels import Shown, ShownCluster, ShownEvent
 
-# Colours of services: numbers that viewers turn into hues.
+# Service colors are indexes that the browser maps to hues.
 #
-# A service's colour follows from its name, so that it is the same for all viewers and after a
-# restart. Services whose names lead to the same one get the next free one, as long as there are
-# any.
+# A service's color is derived from its name, so it is the same for all viewers and across restarts.
+# On a collision, the service gets the next free color if there is one.
 
-# As many hues as people can tell apart on one page.
+# About as many hues as users can distinguish on one page.
 COLOURS = 12
 
 
 class Palette:
-    """The colours that services have."""
+    """Assigns colors to services."""
 
     def __init__(self) -> None:
         self._numbers: dict[str, int] = {}
 
     def take(self, service_id: str, name: str) -> None:
-        """Give a service its colour; repeated, it changes nothing."""
+        """Assign a color to a service, unless it already has one."""
         if service_id in self._numbers:
             return
         first = crc32(name.encode()) % COLOURS
-        taken = set(self._numbers.values())
+        used = set(self._numbers.values())
         order = [(first + step) % COLOURS for step in range(COLOURS)]
-        self._numbers[service_id] = next((n for n in order if n not in taken), first)
+        self._numbers[service_id] = next((n for n in order if n not in used), first)
 
     def give_back(self, service_id: str) -> None:
-        """Free the colour of a service that is gone."""
+        """Release the color of a removed service."""
         self._numbers.pop(service_id, None)
 
     def number(self, service_id: str) -> int:
-        """A service's colour."""
+        """Return a service's color index."""
         return self._numbers.get(service_id, 0)
 
 
-# The last hour of a busy cluster; a quiet one has far fewer.
+# About an hour of events in a busy cluster.
 EVENTS_KEPT = 1000
-# Failed tasks stay visible for as long as it takes to look up from other work.
+# Failed tasks stay visible long enough for users to notice them.
 FAILED_SHOWN_NS = 60 * SECOND_NS
 
 
 class Batch(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """Instructions for a viewer: forget everything if it `is_whole`, take these documents, which
-    replace earlier ones of the same id, and drop those that are `gone`."""
+    """An update for a viewer."""
 
     is_whole: bool = False
+    """Whether this is a full snapshot that replaces all previous documents."""
     put: tuple[Shown, ...] = ()
+    """Documents to add or replace, by ID."""
     gone: tuple[str, ...] = ()
+    """IDs of the documents to remove."""
 
 
 class Picture:
-    """The documents of one cluster."""
+    """The documents that the web UI displays for one cluster."""
 
     def __init__(self) -> None:
         self._sight = Sight()
@@ -104,27 +105,27 @@ class Picture:
         self._failed: dict[str, int] = {}
         self._last_failed: dict[tuple[str, int, int], str] = {}
 
-    # ------------------------------------------------------------------------------ what comes in
+    # -------------------------------------------------------------------------------------- input
 
     def read(self, version: int, rows: Iterable[AnyRow]) -> None:
-        """Take in a reading of all objects, at least as new as `version`; earlier ones are void."""
-        found = {row.id: row for row in rows}
-        self._sight.read(found.values())
+        """Replace all objects with a snapshot that is at least as recent as `version`."""
+        rows_by_id = {row.id: row for row in rows}
+        self._sight.read(rows_by_id.values())
         self._read_at = version
-        for row in [row for row in self._rows.values() if row.id not in found]:
+        for row in [row for row in self._rows.values() if row.id not in rows_by_id]:
             self._remove(row)
-        for row in sorted(found.values(), key=lambda row: (row.created_ns, row.id)):
+        for row in sorted(rows_by_id.values(), key=lambda row: (row.created_ns, row.id)):
             self._write(row)
 
     def take(self, event: WatchEvent) -> None:
-        """Take in a change. One from before the reading only adds to the events."""
+        """Apply a watch event. An event older than the snapshot is only added to the timeline."""
         change = self._sight.take(event, has_steps=False)
         if change is not None and change.kind != "resync":
             version, number = self._numbers
             self._numbers = (change.version, number + 1 if version == change.version else 0)
-            described = viewmodels.of_event(change, self._numbers[1])
-            self._events.append(described)
-            self._put[described.id] = described
+            document = viewmodels.of_event(change, self._numbers[1])
+            self._events.append(document)
+            self._put[document.id] = document
         row: AnyRow | None = event.node or event.service or event.task or event.stack
         row = row or event.network or event.config or event.secret
         if row is None or event.version <= self._read_at:
@@ -135,33 +136,36 @@ class Picture:
             self._write(row)
 
     def progress(self, views: Sequence[ServiceView], stacks: Sequence[StackView] = ()) -> None:
-        """Take in the progress of some services and stacks."""
+        """Update the status of the given services and stacks."""
         for stack_view in stacks:
             if stack_view.stack.id in self._rows:
                 self._stack_views[stack_view.stack.id] = stack_view
                 self._due.add(stack_view.stack.id)
         for view in views:
-            known = self._rows.get(view.service.id)
-            if isinstance(known, Service):
+            row = self._rows.get(view.service.id)
+            if isinstance(row, Service):
                 self._views[view.service.id] = view
-                if view.service.version > known.version:
+                if view.service.version > row.version:
                     self._write(view.service)
                 self._due.add(view.service.id)
 
     def take_unread(self) -> set[str]:
-        """Return the IDs of the stacks and standalone services that have changed since the last
-        call or are still converging. A service that belongs to a stack is read with its stack."""
-        found, self._unread = self._unread, set()
-        found |= {each for each, view in self._views.items() if _is_under_way(view)}
-        found |= {
+        """Return the IDs of the stacks and standalone services that need a status refresh.
+
+        These have changed since the last call or are still converging. A service that belongs to a
+        stack is refreshed with its stack.
+        """
+        ids, self._unread = self._unread, set()
+        ids |= {service_id for service_id, view in self._views.items() if _is_under_way(view)}
+        ids |= {
             stack_id
             for stack_id, view in self._stack_views.items()
             if view.verdict is StackVerdict.PENDING
         }
-        return {self._read_with(row_id) for row_id in found & self._rows.keys()}
+        return {self._read_with(row_id) for row_id in ids & self._rows.keys()}
 
     def is_stack(self, row_id: str) -> bool:
-        """Return whether an ID is that of a known stack."""
+        """Return whether an ID belongs to a known stack."""
         return isinstance(self._rows.get(row_id), Stack)
 
     def _read_with(self, row_id: str) -> str:
@@ -171,14 +175,19 @@ class Picture:
         return stack_id if stack_id is not None and self.is_stack(stack_id) else row_id
 
     def managers(self, found: ListManagersResponse) -> None:
-        """Take in the state of the managers."""
-        before, self._managers = self._managers, {each.node_id: each for each in found.managers}
+        """Update the status of the managers."""
+        before, self._managers = (
+            self._managers,
+            {manager.node_id: manager for manager in found.managers},
+        )
         self._due |= {
             node_id
             for node_id in before.keys() | self._managers.keys()
             if before.get(node_id) != self._managers.get(node_id)
         }
-        leader = next((each.name for each in found.managers if each.node_id == found.leader_id), "")
+        leader = next(
+            (manager.name for manager in found.managers if manager.node_id == found.leader_id), ""
+        )
         self._show(msgspec.structs.replace(self._cluster, leader=leader))
 
     def set_usage(self, usage: Usage) -> None:
@@ -191,49 +200,49 @@ class Picture:
                 self._show_or_hide(f"{row.id}/figures", usage.for_service(row.id, row.name))
 
     def about(self, *, name: str | None = None, release: str | None = None) -> None:
-        """Take in what never changes."""
-        said = {"name": name, "release": release}
-        changes = {key: value for key, value in said.items() if value is not None}
+        """Set the cluster's name and release."""
+        fields = {"name": name, "release": release}
+        changes = {key: value for key, value in fields.items() if value is not None}
         self._show(msgspec.structs.replace(self._cluster, **changes))
 
     def trouble(self, why: str) -> None:
-        """Say why the picture may be outdated; "" when it is current."""
+        """Set the reason why the state may be stale, or clear it with ""."""
         self._show(msgspec.structs.replace(self._cluster, trouble=why))
 
-    # ------------------------------------------------------------------------------ what goes out
+    # ------------------------------------------------------------------------------------- output
 
     @property
     def is_changed(self) -> bool:
-        """Whether there is something to send."""
+        """Whether there are unsent changes."""
         return bool(self._due or self._put or self._gone)
 
     def whole(self) -> Batch:
-        """Everything, as of the last `changes`."""
+        """Return all documents as of the last call to `flush`."""
         return Batch(is_whole=True, put=(*self._shown.values(), *self._events))
 
     def changes(self, now_ns: int) -> Batch:
-        """Changes since the last call, at the wall time `now_ns`."""
-        for task_id in [each for each, until in self._failed.items() if until <= now_ns]:
+        """Return the changes since the last call. `now_ns` is the current wall-clock time."""
+        for task_id in [row_id for row_id, until in self._failed.items() if until <= now_ns]:
             del self._failed[task_id]
             self._hide(task_id)
         if not self._failed:
             self._last_failed.clear()
-        due, self._due = self._due, set()
-        for each in due:
-            self._compose(each, now_ns)
+        dirty, self._due = self._due, set()
+        for row_id in dirty:
+            self._compose(row_id, now_ns)
         put, gone = tuple(self._put.values()), tuple(self._gone)
         self._put, self._gone = {}, {}
         return Batch(put=put, gone=gone)
 
     def tasks_of(self, service_id: str) -> tuple[Task, ...]:
-        """The tasks of a service, also those that have ended and are kept."""
+        """Return a service's tasks, including retained terminal tasks."""
         return tuple(self._tasks.get(service_id, {}).values())
 
-    # ----------------------------------------------------------------------------------- the rest
+    # ------------------------------------------------------------------------------------ helpers
 
     def _write(self, row: AnyRow) -> None:
-        known = self._rows.get(row.id)
-        if known is not None and known.version > row.version:
+        current = self._rows.get(row.id)
+        if current is not None and current.version > row.version:
             return
         self._rows[row.id] = row
         self._due.add(row.id)
@@ -252,9 +261,9 @@ class Picture:
             return
         self._due.add(row.id)
         if isinstance(row, Task):
-            of = self._tasks.get(row.service_id, {})
-            of.pop(row.id, None)
-            if not of:
+            service_tasks = self._tasks.get(row.service_id, {})
+            service_tasks.pop(row.id, None)
+            if not service_tasks:
                 self._tasks.pop(row.service_id, None)
             self._due.add(row.service_id)
             self._unread.add(row.service_id)
@@ -267,7 +276,7 @@ class Picture:
             self._stack_views.pop(row.id, None)
 
     def _compose(self, row_id: str, now_ns: int) -> None:
-        """Make the document of an object again."""
+        """Rebuild the document for an object."""
         row = self._rows.get(row_id)
         if row is None:
             self._hide(f"{row_id}/figures")
@@ -281,8 +290,8 @@ class Picture:
             self._show(self._service(row))
         elif isinstance(row, Stack):
             self._show(viewmodels.of_stack(row, self._stack_views.get(row.id)))
-        elif (other := viewmodels.of_other(row, self._stack_of(row))) is not None:
-            self._show(other)
+        elif (document := viewmodels.of_other(row, self._stack_of(row))) is not None:
+            self._show(document)
 
     def _compose_task(self, task: Task, now_ns: int) -> None:
         if task.status.state in FAILURES and task.node_id is not None:
@@ -298,12 +307,12 @@ class Picture:
             self._show(viewmodels.of_task(task))
 
     def _replace_failed(self, task: Task) -> None:
-        """Of each slot, only the last failure is shown."""
+        """Hide the slot's previous failed task, so that only its latest failure is shown."""
         slot = (task.service_id, *task.run_slot)
-        before = self._last_failed.get(slot)
+        previous_id = self._last_failed.get(slot)
         self._last_failed[slot] = task.id
-        if before is not None and before != task.id and self._failed.pop(before, 0):
-            self._hide(before)
+        if previous_id is not None and previous_id != task.id and self._failed.pop(previous_id, 0):
+            self._hide(previous_id)
 
     def _service(self, service: Service) -> Shown:
         live = [task for task in self._tasks.get(service.id, {}).values() if not task.is_terminal]

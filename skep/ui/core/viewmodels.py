@@ -1,6 +1,6 @@
-"""The documents that viewers receive: one for each thing on the page, with an id.
+"""View models: the documents sent to browsers, one for each object in the UI.
 
-Defaults are omitted in JSON. Times are Unix times in seconds.
+Default values are omitted from the JSON. Times are Unix times in seconds.
 """
 
 from __future__ import annotations
@@ -24,14 +24,14 @@ from skep.explain.stacks import status_line
 class Shown(
     msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, tag_field="kind", gc=False
 ):
-    """One thing on the page. `id` is the object's, except for the cluster and for events."""
+    """Base class of all documents. `id` is the object's ID, except for the cluster and events."""
 
     id: str
     name: str = ""
 
 
 class ShownCluster(Shown, frozen=True, kw_only=True, tag="cluster"):
-    """The cluster itself. `trouble` says why the rest may be outdated."""
+    """The cluster. If `trouble` is set, it explains why the other documents may be stale."""
 
     leader: str = ""
     release: str = ""
@@ -39,7 +39,7 @@ class ShownCluster(Shown, frozen=True, kw_only=True, tag="cluster"):
 
 
 class ShownManager(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The manager of a node. `lag` counts the entries that it lacks."""
+    """A node's manager status. `lag` is the number of log entries that it is behind."""
 
     role: str
     is_reachable: bool = False
@@ -47,12 +47,12 @@ class ShownManager(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
 
 
 class ShownNode(Shown, frozen=True, kw_only=True, tag="node"):
-    """A node. `state` and `availability` are the values of `skep.domain.rows.nodes`. While it is
-    drained, running jobs may end until `jobs_end`. `disk_alert` names full or nearly full disks."""
+    """A node. `state` and `availability` are enum values from `skep.domain.rows.nodes`."""
 
     state: str
     availability: str = "active"
     jobs_end: float = 0
+    """Deadline for running jobs to finish while the node is draining."""
     is_manager: bool = False
     runs_tasks: bool = True
     message: str = ""
@@ -65,27 +65,29 @@ class ShownNode(Shown, frozen=True, kw_only=True, tag="node"):
     manager: ShownManager | None = None
     duplicates: tuple[str, ...] = ()
     disk_alert: str = ""
+    """Describes the disks that are full or nearly full."""
     is_disk_full: bool = False
 
 
 class ShownTask(Shown, frozen=True, kw_only=True, tag="task"):
-    """A task that runs, is to run, or has just failed. `look` is the shape of its cell:
-
-    running, unhealthy, starting, waiting (has no node, or has to wait for its turn), stopping,
-    lost (with its node), failed, or done. A running job `is_at_work`.
-    """
+    """A task that is running, is pending, or has recently failed."""
 
     service: str
     look: str
+    """Display state, which selects the shape of the task's cell: running, unhealthy, starting,
+    waiting (unassigned, or not yet allowed to start), stopping, lost (its node is down), failed, or
+    done.
+    """
     node: str = ""
     revision: int = 0
     since: float = 0
     error: str = ""
     is_at_work: bool = False
+    """Whether the task is a running job."""
 
 
 class ShownPort(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """A published port; a `host` port is open only on the nodes of the tasks."""
+    """A published port. A host-mode port is open only on nodes that run the service's tasks."""
 
     target: int
     published: int = 0
@@ -94,8 +96,10 @@ class ShownPort(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class ShownUpdate(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """An update that is under way or waits: `done` of `total` slots have a healthy task of the
-    revision that tasks should run."""
+    """An update that is in progress or paused.
+
+    `done` of `total` slots have a healthy task at the target revision.
+    """
 
     state: str
     revision: int
@@ -106,13 +110,15 @@ class ShownUpdate(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
 
 
 class ShownService(Shown, frozen=True, kw_only=True, tag="service"):
-    """A service. `look` is good, busy, bad or "" (ended), and `words` say why; `colour` is a number
-    that no other service of the cluster has, as far as colours go."""
+    """A service and its status."""
 
     look: str
+    """Severity of the status: "good", "busy", "bad", or "" if the service has finished."""
     words: str
+    """The status text."""
     stack: str = ""
     colour: int = 0
+    """Color index, unique in the cluster until the palette is exhausted."""
     mode: str = ""
     image: str = ""
     running: int = 0
@@ -149,8 +155,7 @@ class ShownServiceFigures(Shown, frozen=True, kw_only=True, tag="service-figures
 
 
 class ShownStack(Shown, frozen=True, kw_only=True, tag="stack"):
-    """A stack. `look` and `words` are as those of a service, about the whole. A preview is removed
-    at the time `expires`."""
+    """A stack. `look` and `words` describe its overall status, as in `ServiceModel`."""
 
     look: str
     words: str
@@ -160,6 +165,7 @@ class ShownStack(Shown, frozen=True, kw_only=True, tag="stack"):
     services: int = 0
     updated: float = 0
     expires: float = 0
+    """Time at which a preview stack is removed."""
 
 
 class ShownNetwork(Shown, frozen=True, kw_only=True, tag="network"):
@@ -181,7 +187,7 @@ class ShownFile(Shown, frozen=True, kw_only=True, tag="file"):
 
 
 class ShownEvent(Shown, frozen=True, kw_only=True, tag="event"):
-    """A change in words. `about` is the kind of the object, `ref` its id."""
+    """A timeline event. `about` is the kind of the affected object and `ref` is its ID."""
 
     time: float
     about: str
@@ -204,7 +210,7 @@ def is_serving(task: Task) -> bool:
 
 
 def look_of(task: Task) -> str:
-    """The shape of a task's cell; see `ShownTask`."""
+    """Return a task's display state. See `TaskModel.look`."""
     state = task.status.state
     if state in FAILURES:
         return "failed"
@@ -221,7 +227,7 @@ def look_of(task: Task) -> str:
 
 
 def of_task(task: Task) -> ShownTask:
-    """A task."""
+    """Build the document for a task."""
     status_ns = task.ended_ns or task.healthy_ns or task.status.since_ns or task.created_ns
     return ShownTask(
         id=task.id,
@@ -237,8 +243,8 @@ def of_task(task: Task) -> ShownTask:
 
 
 def of_node(node: Node, manager: ManagerView | None) -> ShownNode:
-    """A node, and what it is to the database."""
-    has = node.description
+    """Build the document for a node, including its manager status."""
+    description = node.description
     return ShownNode(
         id=node.id,
         name=node.name,
@@ -248,11 +254,11 @@ def of_node(node: Node, manager: ManagerView | None) -> ShownNode:
         is_manager=node.role is NodeRole.MANAGER,
         runs_tasks=node.runs_tasks,
         message=node.message,
-        address=has.address or node.control_address.rpartition(":")[0],
-        system=f"{has.os}/{has.arch}".strip("/"),
-        engines=has.engines,
-        memory_bytes=has.memory_bytes,
-        cpus=has.cpu_nano / 1e9,
+        address=description.address or node.control_address.rpartition(":")[0],
+        system=f"{description.os}/{description.arch}".strip("/"),
+        engines=description.engines,
+        memory_bytes=description.memory_bytes,
+        cpus=description.cpu_nano / 1e9,
         labels=dict(node.labels),
         duplicates=tuple(duplicate.label for duplicate in node.duplicates),
         manager=None
@@ -260,13 +266,13 @@ def of_node(node: Node, manager: ManagerView | None) -> ShownNode:
         else ShownManager(
             role=manager.role.value, is_reachable=manager.is_reachable, lag=manager.lag or 0
         ),
-        disk_alert=has.disk_alert,
-        is_disk_full=bool(has.disk_problem) or has.is_engine_disk_full,
+        disk_alert=description.disk_alert,
+        is_disk_full=bool(description.disk_problem) or description.is_engine_disk_full,
     )
 
 
 def of_service(view: ServiceView, tasks: list[Task], stack: str, colour: int) -> ShownService:
-    """A service with its progress. `tasks` are those that have not ended."""
+    """Build the document for a service from its status and its non-terminal tasks."""
     service = view.service
     look, words = state.of_service(view)
     ports = tuple(
@@ -318,7 +324,7 @@ def _update(view: ServiceView, tasks: list[Task]) -> ShownUpdate | None:
 
 
 def of_stack(row: Stack, view: StackView | None) -> ShownStack:
-    """Return the document for a stack. It has no status until the manager's `view` is read."""
+    """Build the document for a stack. Its status is empty until `view` is available."""
     look, words = ("", "") if view is None else status_line(view)
     return ShownStack(
         id=row.id,
@@ -334,7 +340,7 @@ def of_stack(row: Stack, view: StackView | None) -> ShownStack:
 
 
 def of_other(row: AnyRow, stack: str) -> Shown | None:
-    """A network, a config or a secret; None for other objects."""
+    """Build the document for a network, config or secret. Return None for other objects."""
     if isinstance(row, Network):
         return ShownNetwork(
             id=row.id,
@@ -357,7 +363,7 @@ def of_other(row: AnyRow, stack: str) -> Shown | None:
 
 
 def of_event(change: Change, number: int) -> ShownEvent:
-    """A change in words; the `number` distinguishes those of one version."""
+    """Build the document for an event. `number` distinguishes events with the same version."""
     return ShownEvent(
         id=f"event-{change.version}-{number}",
         name=change.name,
@@ -372,5 +378,5 @@ def of_event(change: Change, number: int) -> ShownEvent:
 
 
 def seconds(time_ns: int) -> float:
-    """A wall time in seconds."""
+    """Convert a wall-clock time to seconds, rounded to milliseconds."""
     return round(time_ns / SECOND_NS, 3)
