@@ -1,4 +1,4 @@
-"""The web page in a real browser, for the ui suite: a cluster with the example, and its page."""
+"""Fixtures for the ui suite: a local cluster with the example stack, its web UI, and a browser."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ from tests.support.local_cluster import ROOT, LocalCluster, local_cluster
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    """They need Chromium."""
-    parser.addoption("--browser", action="store_true", help="run the tests of the web page")
+    """Add the --browser option. These tests are opt-in because they need Chromium."""
+    parser.addoption("--browser", action="store_true", help="run the web UI's browser tests")
 
 
 def pytest_ignore_collect(config: pytest.Config) -> bool | None:
@@ -26,7 +26,7 @@ def pytest_ignore_collect(config: pytest.Config) -> bool | None:
 
 @contextmanager
 def page_of(user: Commands) -> Iterator[str]:
-    """The address that logs in to the page of `skep ui`, which runs during the block."""
+    """Run `skep ui` and yield its login URL."""
     command = [sys.executable, "-m", "skep.cli.main", "ui", "--no-browser", "--port", "0"]
     with subprocess.Popen(
         command, env=user.environ, cwd=ROOT, stdout=subprocess.PIPE, text=True
@@ -40,29 +40,29 @@ def page_of(user: Commands) -> Iterator[str]:
 
 @pytest.fixture(scope="session")
 def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
-    """Three managers, three workers, and the example stack."""
+    """A cluster with three managers, three workers and the example stack."""
     with local_cluster(tmp_path_factory.mktemp("skep")) as cluster:
         yield cluster
 
 
 @pytest.fixture(scope="session")
 def address(shared: LocalCluster) -> Iterator[str]:
-    """The address of its page, with the login."""
-    with page_of(shared) as found:
-        yield found
+    """The login URL of the shared cluster's web UI."""
+    with page_of(shared) as url:
+        yield url
 
 
 @pytest.fixture(scope="session")
 def window() -> Iterator[Browser]:
-    """The browser, for all tests."""
-    with browser() as made:
-        made.resize(1440, 900)
-        yield made
+    """The browser shared by all tests."""
+    with browser() as instance:
+        instance.resize(1440, 900)
+        yield instance
 
 
 @pytest.fixture
 def page(window: Browser, address: str) -> Iterator[Browser]:
-    """The browser with the overview. A test fails if the page reports an error."""
+    """The browser, opened on the overview. The test fails if the page logs an error."""
     window.resize(1440, 900)
     window.open("about:blank")
     window.open(address)

@@ -1,4 +1,4 @@
-"""People who can't see the page, or can't use a mouse, can use it: checked by axe-core."""
+"""Accessibility checks of every page, using axe-core."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from tests.browser.webdriver import Browser
 from tests.clients.programs import node_packages
 
 AXE = "axe-core@4.14.1"
-# With a text that shows that the page is complete.
+# Maps each path to text that appears once the page has loaded.
 PAGES = {
     "/": "Everything runs",
     "/wall": "Everything runs",
@@ -33,17 +33,17 @@ return found.violations.map((each) =>
 
 @pytest.fixture(scope="session")
 def axe() -> str:
-    """The program that checks pages, from its makers' package."""
+    """The axe-core script, from its official npm package."""
     return (node_packages(AXE) / "node_modules/axe-core/axe.min.js").read_text()
 
 
 @pytest.mark.parametrize("is_dark", [False, True])
-def test_no_page_has_an_obstacle(page: Browser, axe: str, *, is_dark: bool) -> None:
+def test_pages_have_no_accessibility_violations(page: Browser, axe: str, *, is_dark: bool) -> None:
     page.resize(1440, 900, is_dark=is_dark)
     page.run(axe)
     problems = []
     for address, text in PAGES.items():
         page.run(GO, address)
         page.sees(text, within="main")
-        problems += [f"{address} {each}" for each in page.run(CHECK)]
+        problems += [f"{address} {violation}" for violation in page.run(CHECK)]
     assert not problems, "\n".join(problems)

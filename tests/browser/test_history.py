@@ -1,4 +1,4 @@
-"""A release that only makes things slow, and only on one node, as users find it on the page."""
+"""Diagnosing a release that is slow on only one node, and filtering the service list."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.support.local_cluster import LocalCluster, eventually
 
 HTTP_PORT, HTTPS_PORT = 8380, 8743
 HOST = "slow.example.org"
-# Enough for some points of 10 s on both sides of the release.
+# Long enough to collect several 10 s samples before and after the release.
 WITHIN_S = 120.0
 SERVER = """
 import http.server, os, sys, time
@@ -32,11 +32,11 @@ http.server.ThreadingHTTPServer((sys.argv[1], 8080), Answer).serve_forever()
 
 @contextmanager
 def visitors(address: str) -> Iterator[None]:
-    """Someone asks for the host name all the time."""
-    end = threading.Event()
+    """Send requests to the hostname continuously."""
+    stop = threading.Event()
 
     def visit() -> None:
-        while not end.wait(0.05):
+        while not stop.wait(0.05):
             connection = http.client.HTTPConnection(address, HTTP_PORT, timeout=10)
             try:
                 connection.request("GET", "/", headers={"Host": HOST})
@@ -51,11 +51,11 @@ def visitors(address: str) -> Iterator[None]:
     try:
         yield
     finally:
-        end.set()
+        stop.set()
         thread.join()
 
 
-def test_a_slow_release_is_found_and_taken_back(page: Browser, shared: LocalCluster) -> None:
+def test_slow_release_is_diagnosed_and_rolled_back(page: Browser, shared: LocalCluster) -> None:
     ports = ("--http-port", str(HTTP_PORT), "--https-port", str(HTTPS_PORT))
     shared.skep("ingress", "enable", *ports, within_s=WITHIN_S)
     route = ("--http", f"host={HOST},port=8080", "--env", "WORK_S=0", "--replicas", "3")
@@ -66,28 +66,28 @@ def test_a_slow_release_is_found_and_taken_back(page: Browser, shared: LocalClus
         page.click("slow")
         page.sees("99 % answered within", within_s=WITHIN_S)
 
-        def was_fast() -> bool:
-            answer = shared.sdk.history.get(HistoryOf.HOSTS, "slow", since_s=60, step_s=10)
-            return any(len([p for p in c.points if p == p]) >= 5 for c in answer.curves)
+        def has_baseline() -> bool:
+            response = shared.sdk.history.get(HistoryOf.HOSTS, "slow", since_s=60, step_s=10)
+            return any(len([p for p in c.points if p == p]) >= 5 for c in response.curves)
 
-        eventually(was_fast, WITHIN_S)
+        eventually(has_baseline, WITHIN_S)
         shared.skep("service", "update", "slow", "--env-add", "WORK_S=0.4", within_s=WITHIN_S)
         page.sees("p99 latency rose from", "with revision 2", within_s=WITHIN_S)
         page.sees("release: revision 2", "CPUs on node w2", within_s=WITHIN_S)
         page.click("Roll back", ".finding button")
-        page.sees("slow will run the spec of revision 1", within="dialog")
+        page.sees("slow will be rolled back to revision 1", within="dialog")
         page.click("Roll back", "dialog button")
         page.sees("rollback: ", within="main")
     page.click("Remove")
-    page.sees("its tasks stop", "skep service rm slow", within="dialog")
+    page.sees("its tasks will be stopped", "skep service rm slow", within="dialog")
     page.click("Remove", "dialog button")
     page.sees("This service was removed", within="main")
-    # The browser reports that it asked for the service once more.
+    # The browser logs a failed request for the removed service.
     page.errors()
     shared.skep("ingress", "disable", within_s=WITHIN_S)
 
 
-def test_services_are_found_by_a_part_of_their_name(page: Browser, shared: LocalCluster) -> None:
+def test_service_filter_matches_substring(page: Browser, shared: LocalCluster) -> None:
     for name in ("red", "green"):
         shared.skep("service", "create", "--name", name, "sleep", "1000")
     page.type("Filter services by name or stack", "gre")

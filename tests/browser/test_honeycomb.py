@@ -1,4 +1,4 @@
-"""The cells of the overview, which show what happens to tasks."""
+"""Task cell animations and replay on the overview page."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from pathlib import Path
 from tests.browser.webdriver import Browser
 from tests.support.local_cluster import LocalCluster, eventually
 
-# Notes the nodes between which each cell moves.
+# Records the source and destination node of each cell animation.
 WATCH = """
 const animate = Element.prototype.animate;
 const nodeAt = (transform) => {
@@ -36,13 +36,13 @@ slider.dispatchEvent(new Event("input"));
 
 
 def moves(page: Browser) -> list[list[str]]:
-    """From where to where cells have moved."""
-    found: list[list[str]] = page.run("return window.moves")
-    return found
+    """Return the source and destination node of each recorded animation."""
+    recorded: list[list[str]] = page.run("return window.moves")
+    return recorded
 
 
 def drain(shared: LocalCluster, node: str) -> float:
-    """Empty a node, and use it again; returns a time well within those in which it was drained."""
+    """Drain and reactivate a node, and return a time at which it was fully drained."""
     shared.skep("node", "update", node, "--availability", "drain")
     eventually(lambda: not shared.sdk.tasks.list(node=node), 60)
     empty_at = time.time() + SLIDER_STEP_S
@@ -51,15 +51,15 @@ def drain(shared: LocalCluster, node: str) -> float:
     return empty_at
 
 
-def test_cells_travel_when_a_node_is_drained(page: Browser, shared: LocalCluster) -> None:
+def test_cells_move_when_node_is_drained(page: Browser, shared: LocalCluster) -> None:
     page.run(WATCH)
     node = shared.running("demo_web")[0]["node"]
     drain(shared, node)
-    eventually(lambda: any(a == node != b for a, b in moves(page)), 30, "a cell that travels")
+    eventually(lambda: any(a == node != b for a, b in moves(page)), 30, "a moving cell")
     shared.sdk.wait_converged(["demo_web"], timeout_s=60)
 
 
-def test_a_cell_fills_when_its_task_runs(
+def test_cell_fills_when_task_starts_running(
     page: Browser, shared: LocalCluster, tmp_path: Path
 ) -> None:
     health = ("--health-cmd", f"test -e {tmp_path}/ready", "--health-interval", "200ms")
@@ -70,11 +70,11 @@ def test_a_cell_fills_when_its_task_runs(
     page.sees("Converging", within=".list")
     page.run(WATCH)
     (tmp_path / "ready").touch()
-    eventually(lambda: any(a == b for a, b in moves(page)), 30, "a cell that fills")
+    eventually(lambda: any(a == b for a, b in moves(page)), 30, "a filling cell")
     shared.skep("service", "rm", "filling")
 
 
-def test_nothing_moves_for_those_who_want_that(page: Browser, shared: LocalCluster) -> None:
+def test_reduced_motion_disables_animations(page: Browser, shared: LocalCluster) -> None:
     page.resize(1440, 900, is_still=True)
     page.run(WATCH)
     node = shared.running("demo_web")[0]["node"]
@@ -84,7 +84,7 @@ def test_nothing_moves_for_those_who_want_that(page: Browser, shared: LocalClust
     shared.sdk.wait_converged(["demo_web"], timeout_s=60)
 
 
-def test_what_happened_before_the_page_was_open_is_watched_again(
+def test_replay_includes_changes_before_page_load(
     page: Browser, address: str, shared: LocalCluster
 ) -> None:
     page.open("about:blank")
@@ -96,7 +96,7 @@ def test_what_happened_before_the_page_was_open_is_watched_again(
     page.run(WATCH)
     page.click("Watch it again")
     page.sees("as it was at", within=".hour")
-    eventually(lambda: any(a == node != b for a, b in moves(page)), 60, "a cell that travels")
+    eventually(lambda: any(a == node != b for a, b in moves(page)), 60, "a moving cell")
     eventually(lambda: page.text(".hour output") == "now", 60)
     page.run(GO_BACK, drained_at)
     page.sees(f"{node}\ndrained", within=".hive")

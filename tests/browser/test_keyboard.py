@@ -1,4 +1,4 @@
-"""The page without a mouse: everything by Tab, Enter, arrows, Escape and the search."""
+"""Keyboard navigation with Tab, Enter, Escape, the arrow keys and search."""
 
 from __future__ import annotations
 
@@ -6,9 +6,9 @@ from tests.browser.webdriver import Browser
 from tests.support.local_cluster import LocalCluster, eventually
 
 TAB, ENTER, ESCAPE, UP = "\ue004", "\ue007", "\ue00c", "\ue013"
-# More keys than to the farthest thing of a page.
+# More Tab presses than any element needs.
 TABS_LIMIT = 80
-# The text of what has the focus, and the row that it is in; "" unless users can see that it has it.
+# Returns the label of the focused element, or "" unless its focus outline is visible.
 FOCUSED = """
 const at = document.activeElement;
 const { top, bottom } = at.getBoundingClientRect();
@@ -19,27 +19,27 @@ return isSeen ? (at.ariaLabel ?? at.innerText).trim() : "";
 
 
 class Person:
-    """Someone with a keyboard, who has to see at any time where the focus is."""
+    """A keyboard-only user. Checks after every key press that the focus is visible."""
 
     def __init__(self, page: Browser) -> None:
         self._page = page
 
     def focused(self) -> str:
-        """What has the focus, which may still have to arrive."""
+        """Wait for a visibly focused element and return its label."""
         try:
             return str(eventually(lambda: self._page.run(FOCUSED), 10, "a visible focus"))
         except AssertionError:
             at = self._page.run("return document.activeElement.outerHTML.slice(0, 200)")
-            raise AssertionError(f"no visible focus, but on {at}") from None
+            raise AssertionError(f"focus is not visible; the active element is {at}") from None
 
     def press(self, keys: str) -> None:
-        """Press keys one after the other."""
+        """Press keys in sequence."""
         for key in keys:
             self._page.keys(key)
             self.focused()
 
     def find(self, name: str, title: str = "") -> None:
-        """Open something by the search."""
+        """Open a page using search."""
         self.press("/" + name)
         self._page.sees(name, within="#found")
         self.press(ENTER)
@@ -47,100 +47,98 @@ class Person:
         assert self.focused() == (title or name)
 
     def go_to(self, text: str) -> None:
-        """Press Tab until this has the focus."""
-        passed = []
+        """Press Tab until the element with this label has focus."""
+        visited = []
         for _ in range(TABS_LIMIT):
             self._page.keys(TAB)
-            passed.append(self.focused())
-            if passed[-1] == text:
+            visited.append(self.focused())
+            if visited[-1] == text:
                 return
-        raise AssertionError(f"no {text!r} among {passed}")
+        raise AssertionError(f"{text!r} not found among {visited}")
 
 
-def test_a_person_with_a_keyboard_gets_everywhere(page: Browser, shared: LocalCluster) -> None:
-    person = Person(page)
-    person.press(TAB)
-    person.find("demo_timecheck")
+def test_ui_is_usable_with_keyboard_only(page: Browser, shared: LocalCluster) -> None:
+    user = Person(page)
+    user.press(TAB)
+    user.find("demo_timecheck")
 
     # The heading appears first. Tabbing before the links load would skip them.
     page.sees("Output", within=".parts")
-    person.go_to("Output")
-    person.press(ENTER)
+    user.go_to("Output")
+    user.press(ENTER)
     page.sees("App version", within=".lines")
-    person.go_to("Output")
-    person.press(UP + UP)
+    user.go_to("Output")
+    user.press(UP + UP)
     line = page.run("return document.activeElement.closest('.lines > div').innerText")
     assert "App version" in line
 
-    person.find("demo_timecheck")
+    user.find("demo_timecheck")
     page.sees("Image and environment")
-    person.go_to("Restart")
-    person.press(ENTER)
+    user.go_to("Restart")
+    user.press(ENTER)
     page.sees("skep service restart demo_timecheck", within="dialog")
-    person.press(ESCAPE)
-    assert person.focused() == "Restart"
+    user.press(ESCAPE)
+    assert user.focused() == "Restart"
     before = {task["id"] for task in shared.running("demo_timecheck")}
-    person.press(ENTER)
+    user.press(ENTER)
     page.sees("skep service restart demo_timecheck", within="dialog")
-    eventually(lambda: person.focused() == "Restart", 10)
-    person.press(ENTER)
+    eventually(lambda: user.focused() == "Restart", 10)
+    user.press(ENTER)
 
     def is_restarted() -> bool:
-        # Meanwhile, the page shows each step.
-        assert person.focused() == "Restart"
+        # Focus must stay on the button while the page updates.
+        assert user.focused() == "Restart"
         now = {task["id"] for task in shared.running("demo_timecheck")}
         return len(now) == 2 and not now & before
 
     eventually(is_restarted, 60)
     page.sees("2 of 2 run", within="main")
 
-    person.find("Configs", "Configs and secrets")
-    person.go_to("Create a secret")
-    person.press(ENTER + "door")
-    person.go_to("Content")
+    user.find("Configs", "Configs and secrets")
+    user.go_to("Create a secret")
+    user.press(ENTER + "door")
+    user.go_to("Content")
     page.keys("open sesame")
-    person.go_to("See what changes")
-    person.press(ENTER)
+    user.go_to("See what changes")
+    user.press(ENTER)
     page.sees("skep secret create door -", within="dialog")
-    person.press(ENTER)
+    user.press(ENTER)
     page.sees("door", within="main table")
-    assert person.focused() == "Create a secret"
+    assert user.focused() == "Create a secret"
     shared.sdk.secrets.remove("door")
 
-    person.find("Overview", "Everything runs as specified")
-    person.go_to("demo_web")
-    person.press(ENTER)
+    user.find("Overview", "Everything runs as specified")
+    user.go_to("demo_web")
+    user.press(ENTER)
     page.sees("3 of 3 run", within="main")
     page.back()
     page.sees("demo_timecheck", within="main")
-    assert person.focused() == "demo_web"
+    assert user.focused() == "demo_web"
 
 
-def test_the_focus_stays_where_it_is_while_lists_change(
-    page: Browser, shared: LocalCluster
-) -> None:
-    person = Person(page)
-    person.press(TAB)
-    person.go_to("demo_web")
-    # A service with problems is put before all others.
+def test_focus_survives_list_updates(page: Browser, shared: LocalCluster) -> None:
+    user = Person(page)
+    user.press(TAB)
+    user.go_to("demo_web")
+    # A failing service is sorted to the top of the list.
     shared.skep("service", "create", "-d", "--name", "broken", "--", "sh", "-c", "exit 3")
     page.sees("broken", "exit (3)", within=".services")
-    assert person.focused() == "demo_web"
-    person.find("broken")
-    person.go_to("Remove")
+    assert user.focused() == "demo_web"
+    user.find("broken")
+    user.go_to("Remove")
     shared.sdk.services.remove("broken")
     page.sees("This service was removed", within="main")
-    assert person.focused() == "broken"
-    # The browser reports that the page asked for the service once more.
+    assert user.focused() == "broken"
+    # The browser logs a failed request for the removed service.
     page.errors()
 
 
-def test_escape_leaves_the_search(page: Browser) -> None:
-    person = Person(page)
-    person.press(TAB)
-    person.go_to("demo_web")
-    person.press("/demo")
+def test_escape_closes_search_and_restores_focus(page: Browser) -> None:
+    user = Person(page)
+    user.press(TAB)
+    user.go_to("demo_web")
+    user.press("/demo")
     page.sees("demo_web", within="#found")
-    person.press(ESCAPE)
-    assert person.focused() == "demo_web"
+    user.press(ESCAPE)
+    assert user.focused() == "demo_web"
     assert not page.text("#found")

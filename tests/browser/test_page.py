@@ -1,4 +1,4 @@
-"""What users do on the web page."""
+"""Browser tests of the overview and service pages."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ FRAME_S = 0.6
 SNEAKY = "<img src=x onerror=alert(1)>"
 
 
-def test_the_overview_shows_the_example(page: Browser) -> None:
+def test_overview_shows_example_stack(page: Browser) -> None:
     page.sees("Everything runs as specified", "demo_timecheck", "2/2", "demo_web", "3/3", "8080")
     page.sees("w1", "w2", "w3", "leads", within=".nodes")
 
 
-def test_a_service_is_scaled_after_its_effect_was_read(page: Browser, shared: LocalCluster) -> None:
+def test_scale_shows_plan_and_applies_it(page: Browser, shared: LocalCluster) -> None:
     page.click("demo_timecheck")
     page.type("Replicas", "4")
     page.click("Scale")
@@ -36,7 +36,7 @@ def test_a_service_is_scaled_after_its_effect_was_read(page: Browser, shared: Lo
     page.sees("2 of 2 run")
 
 
-def test_a_bad_release_goes_back_with_its_reason(page: Browser, shared: LocalCluster) -> None:
+def test_failed_release_shows_rollback_and_reason(page: Browser, shared: LocalCluster) -> None:
     def break_it(spec: ServiceSpec) -> ServiceSpec:
         run = replace(spec.task.run, command=("sh", "-c", "echo no database; exit 3"), args=())
         update = replace(spec.update, failure_action=FailureAction.ROLLBACK)
@@ -48,9 +48,7 @@ def test_a_bad_release_goes_back_with_its_reason(page: Browser, shared: LocalClu
     page.sees("the latest update", "no database", within="main")
 
 
-def test_a_paused_update_can_be_resumed_from_a_page_that_was_open(
-    page: Browser, shared: LocalCluster
-) -> None:
+def test_open_page_offers_resume_when_update_pauses(page: Browser, shared: LocalCluster) -> None:
     page.click("demo_timecheck")
     page.sees("2 of 2 run", within="main")
 
@@ -67,7 +65,7 @@ def test_a_paused_update_can_be_resumed_from_a_page_that_was_open(
     page.sees("2 of 2 run", within="main")
 
 
-def test_output_goes_on_through_an_update(page: Browser, shared: LocalCluster) -> None:
+def test_logs_continue_across_update(page: Browser, shared: LocalCluster) -> None:
     page.click("demo_timecheck")
     page.sees("App version: 1.0", within=".lines")
 
@@ -79,7 +77,7 @@ def test_output_goes_on_through_an_update(page: Browser, shared: LocalCluster) -
     page.sees("App version: 2.0", within=".lines", within_s=60)
 
 
-def test_the_page_goes_on_without_the_leader(page: Browser, shared: LocalCluster) -> None:
+def test_ui_survives_leader_failure(page: Browser, shared: LocalCluster) -> None:
     page.run("window.mark = 'not loaded again'")
     lost = shared.leader()
     shared.kill(lost)
@@ -91,21 +89,21 @@ def test_the_page_goes_on_without_the_leader(page: Browser, shared: LocalCluster
     shared.sdk.services.scale("demo_web", 3)
     shared.sdk.wait_converged(["demo_web"], timeout_s=60)
     page.sees("3/3", within="main")
-    # The browser reports streams that broke, but the page connects again.
+    # The browser logs the broken streams, although the UI reconnects.
     page.errors()
 
 
 def commands_of(shared: LocalCluster, folder: Path, name: str, *options: str) -> Commands:
-    """The commands of a new user."""
+    """Create a user and return a CLI that is logged in as that user."""
     shared.skep("user", "create", name, *options, "--file", str(folder / name))
-    found = Commands({**shared.environ, "SKEP_CONFIG": str(folder / "config.json")})
-    found.skep("context", "import", str(folder / name))
-    return found
+    commands = Commands({**shared.environ, "SKEP_CONFIG": str(folder / "config.json")})
+    commands.skep("context", "import", str(folder / name))
+    return commands
 
 
 def buttons(window: Browser) -> set[str]:
-    """Everything that can be clicked, but for links to other things."""
-    # Comparing revisions changes nothing, nor does another span of the curves, or saved output.
+    """Return the labels of the buttons that change something."""
+    # Exclude read-only buttons: revision comparison, chart ranges and log controls.
     script = """
         const others = "[aria-pressed], .output button";
         const found = document.querySelectorAll(`main button:not(${others})`);
@@ -123,7 +121,7 @@ def test_viewers_have_no_buttons(window: Browser, shared: LocalCluster, tmp_path
         assert buttons(window) == set()
 
 
-def test_deployers_of_some_stacks_have_buttons_for_them(
+def test_scoped_deployer_has_buttons_only_for_allowed_stacks(
     window: Browser, shared: LocalCluster, tmp_path: Path
 ) -> None:
     anna = commands_of(shared, tmp_path, "anna", "--role", "deployer", "--stacks", "shop*")
@@ -158,11 +156,11 @@ def test_deployers_of_some_stacks_have_buttons_for_them(
         window.keys("id -un\ue007")
         window.sees("nobody", within=".xterm-rows")
     shared.sdk.stacks.remove("shop")
-    # The browser reports the file that was refused.
+    # The browser logs the request for the rejected file.
     window.errors()
 
 
-def test_text_never_becomes_markup(page: Browser, shared: LocalCluster) -> None:
+def test_user_text_is_not_rendered_as_html(page: Browser, shared: LocalCluster) -> None:
     run = RunSpec(command=("sh", "-c", f"while :; do echo '{SNEAKY}'; sleep 1; done"), image=SNEAKY)
     spec = ServiceSpec(name="sneaky", task=TaskSpec(run=run), labels=pairs({"note": SNEAKY}))
     shared.sdk.services.create(spec)
@@ -172,15 +170,15 @@ def test_text_never_becomes_markup(page: Browser, shared: LocalCluster) -> None:
     shared.sdk.services.remove("sneaky")
 
 
-def test_the_page_changes_with_the_theme(page: Browser) -> None:
-    ground = "return getComputedStyle(document.body).backgroundColor"
-    light = page.run(ground)
+def test_ui_follows_color_scheme(page: Browser) -> None:
+    background = "return getComputedStyle(document.body).backgroundColor"
+    light = page.run(background)
     page.resize(1440, 900, is_dark=True)
     page.sees("demo_web")
-    assert page.run(ground) != light
+    assert page.run(background) != light
 
 
-def test_an_address_that_nothing_has_is_none(page: Browser) -> None:
+def test_unknown_path_shows_not_found(page: Browser) -> None:
     go = "history.pushState(null, '', arguments[0]); dispatchEvent(new PopStateEvent('popstate'))"
     for address in ("/100%", "/constructor"):
         page.run(go, address)
@@ -189,32 +187,32 @@ def test_an_address_that_nothing_has_is_none(page: Browser) -> None:
         page.sees("demo_web", within="main")
 
 
-def test_a_page_that_was_cut_off_loads_again(window: Browser, address: str) -> None:
+def test_interrupted_page_load_is_retried(window: Browser, address: str) -> None:
     window.open("about:blank")
     window.block("*/page/wall.js")
     window.open(address)
-    how = "return performance.getEntriesByType('navigation')[0].type"
-    eventually(lambda: window.run(how) == "reload", 30)
+    navigation_type = "return performance.getEntriesByType('navigation')[0].type"
+    eventually(lambda: window.run(navigation_type) == "reload", 30)
     window.block()
     window.sees("demo_web")
     window.errors()
 
 
-def test_each_list_opens(page: Browser) -> None:
+def test_list_pages_open(page: Browser) -> None:
     for name in ("Stacks", "Networks", "Configs & secrets", "Volumes"):
         page.click(name)
         page.sees(name.replace("&", "and"), within="main h1")
 
 
-def test_the_search_finds_things_by_keyboard(page: Browser) -> None:
+def test_search_works_with_keyboard(page: Browser) -> None:
     page.keys("/demo_w")
     page.sees("demo_web", within="#found")
     page.keys("\ue007")
     page.sees("demo_web", within="main h1")
 
 
-def test_the_readme_has_its_picture(page: Browser, shared: LocalCluster, tmp_path: Path) -> None:
-    """A release, during which a node is lost."""
+def test_record_readme_animation(page: Browser, shared: LocalCluster, tmp_path: Path) -> None:
+    """Record a rolling update during which a node fails."""
     sleeping = RunSpec(command=("sleep", "1000"))
     services = {"shop_cart": 6, "shop_orders": 4, "shop_search": 5, "mail": 2}
     for name, replicas in services.items():
@@ -228,20 +226,20 @@ def test_the_readme_has_its_picture(page: Browser, shared: LocalCluster, tmp_pat
         slowly = replace(spec.update, delay_ns=2 * SECOND_NS)
         return replace(spec, task=replace(spec.task, run=changed), update=slowly)
 
-    def done() -> int:
-        found = page.run("return document.querySelector('.services progress:not([hidden])')?.value")
-        return int(found or 0)
+    def updated_slots() -> int:
+        value = page.run("return document.querySelector('.services progress:not([hidden])')?.value")
+        return int(value or 0)
 
     frames = [tmp_path / "0.png"]
-    taken = 0.0
+    captured_at = 0.0
 
-    def film(until: Callable[[], object]) -> None:
-        """Take pictures until something has happened."""
+    def record(until: Callable[[], object]) -> None:
+        """Capture frames until a condition is met."""
 
         def look() -> bool:
-            nonlocal taken
-            if time.monotonic() - taken >= FRAME_S:
-                taken = time.monotonic()
+            nonlocal captured_at
+            if time.monotonic() - captured_at >= FRAME_S:
+                captured_at = time.monotonic()
                 page.picture(frames[-1])
                 frames.append(tmp_path / f"{len(frames)}.png")
             return bool(until())
@@ -251,13 +249,13 @@ def test_the_readme_has_its_picture(page: Browser, shared: LocalCluster, tmp_pat
     page.resize(1200, 640)
     eventually(lambda: "free memory" in page.text(".nodes"), 60)
     shared.sdk.services.change("shop_cart", release)
-    film(lambda: done() >= 2)
+    record(lambda: updated_slots() >= 2)
     shared.kill("w3")
-    film(lambda: "w3 is down" in page.text("h1"))
-    film(lambda: page.text("h1") == "w3 is down" and not done())
+    record(lambda: "w3 is down" in page.text("h1"))
+    record(lambda: page.text("h1") == "w3 is down" and not updated_slots())
     shared.start("w3")
-    film(lambda: "Everything runs" in page.text("h1"))
-    film(lambda: len(frames) % 4 == 0)
+    record(lambda: "Everything runs" in page.text("h1"))
+    record(lambda: len(frames) % 4 == 0)
     speed = ("-lossy", "-q", "70", "-d", str(int(FRAME_S * 600)))
     subprocess.run(("img2webp", *speed, *frames[:-1], "-o", PICTURE), check=True)
     for name in services:

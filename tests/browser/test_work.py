@@ -1,4 +1,4 @@
-"""What users do on the page beyond looking: stacks, terminals, and the page that managers serve."""
+"""Browser tests of stacks, secrets, logs, terminals, and the UI served by managers."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ from tests.support.local_cluster import LocalCluster, eventually
 ENTER = "\ue007"
 
 
-def test_a_stack_file_is_written_checked_and_deployed(page: Browser, shared: LocalCluster) -> None:
+def test_stack_file_is_validated_and_deployed(page: Browser, shared: LocalCluster) -> None:
     page.click("Stacks")
     page.click("Deploy a stack file")
-    # New lines begin where the one before did, or further in.
+    # The editor indents new lines automatically.
     page.type("Stack file", "name: hello\nservices:\nweb:\ncommand: sleep 1000\nscale: two")
     page.sees("Line 5", "'two' is not a whole number", within=".problems")
     page.type("Stack file", "name: hello\nservices:\nweb:\ncommand: sleep 1000\nscale: 2")
@@ -25,11 +25,11 @@ def test_a_stack_file_is_written_checked_and_deployed(page: Browser, shared: Loc
     page.click("Change it")
     page.sees("no service will change", within=".plan")
     shared.sdk.stacks.remove("hello")
-    # The browser reports that the file was refused.
+    # The browser logs the request for the rejected file.
     page.errors()
 
 
-def test_a_form_writes_the_file(page: Browser) -> None:
+def test_service_form_adds_service_to_file(page: Browser) -> None:
     page.click("Stacks")
     page.click("Deploy a stack file")
     page.click("PostgreSQL")
@@ -54,11 +54,13 @@ def test_a_form_writes_the_file(page: Browser) -> None:
         "environment": ["ADMINER_DEFAULT_SERVER=postgres"],
     }
     assert written["volumes"] == {"data": None}
-    # The browser reports that this cluster, which has no containers, refuses the file.
+    # The browser logs that the file was rejected, because this cluster cannot run containers.
     page.errors()
 
 
-def test_a_stack_goes_back_as_a_whole(page: Browser, shared: LocalCluster, tmp_path: Path) -> None:
+def test_stack_rollback_restores_all_services(
+    page: Browser, shared: LocalCluster, tmp_path: Path
+) -> None:
     for word in ("one", "two"):
         run = f"command: sh -c 'echo release {word}; exec sleep 1000'"
         (tmp_path / "again.yml").write_text(f"services: {{web: {{{run}}}, db: {{{run}}}}}")
@@ -69,14 +71,14 @@ def test_a_stack_goes_back_as_a_whole(page: Browser, shared: LocalCluster, tmp_p
     page.click("again")
     page.sees("again_db: command", "again_web: command", "release two", within="main")
     page.click("Go back")
-    page.sees("again will be as revision 1 was", "skep stack rollback again --to 1")
+    page.sees("again will be rolled back to revision 1", "skep stack rollback again --to 1")
     page.click("Go back to revision 1")
     page.sees("Its file, revision 3", "release one", within="main")
     shared.sdk.stacks.wait("again", timeout_s=60)
     shared.sdk.stacks.remove("again")
 
 
-def test_a_secret_is_created_and_removed(page: Browser) -> None:
+def test_create_and_remove_secret(page: Browser) -> None:
     page.click("Configs & secrets")
     page.click("Create a secret")
     page.type("Name", "door")
@@ -90,11 +92,11 @@ def test_a_secret_is_created_and_removed(page: Browser) -> None:
     page.click("Remove", "dialog button")
     page.click("Configs & secrets")
     eventually(lambda: "door" not in page.text("main"), 30)
-    # The page asked once more for a secret that was gone.
+    # The browser logs a failed request for the removed secret.
     page.errors()
 
 
-def test_advice_is_followed_by_a_button(page: Browser, shared: LocalCluster) -> None:
+def test_suggested_fix_can_be_applied_with_button(page: Browser, shared: LocalCluster) -> None:
     shared.skep(
         *(
             "service",
@@ -110,7 +112,7 @@ def test_advice_is_followed_by_a_button(page: Browser, shared: LocalCluster) -> 
     page.click("learner")
     page.click("Label a node gpu=true")
     page.click("See what changes")
-    page.sees("w1 gets the label gpu=true", "skep node update w1 --label-add", within="dialog")
+    page.sees("w1 will get the label gpu=true", "skep node update w1 --label-add", within="dialog")
     page.click("Label a node", "dialog button")
     page.sees("1 of 1 run", within="main")
     page.click("Overview")
@@ -118,31 +120,31 @@ def test_advice_is_followed_by_a_button(page: Browser, shared: LocalCluster) -> 
     shared.skep("node", "update", "w1", "--label-rm", "gpu")
 
 
-def test_output_is_shown_by_task_and_by_time(page: Browser, shared: LocalCluster) -> None:
+def test_logs_can_be_filtered_by_task_and_time(page: Browser, shared: LocalCluster) -> None:
     choose = """const field = document.querySelector(`select[aria-label="${arguments[0]}"]`);
         field.value = arguments[1];
         field.dispatchEvent(new Event("change"));"""
-    # Earlier tests have scaled it, and may have left any slots.
-    one, other, *_ = (task.name for task in shared.sdk.tasks.list(service="demo_web"))
+    # Earlier tests scaled this service, so its slot numbers are unpredictable.
+    first, second, *_ = (task.name for task in shared.sdk.tasks.list(service="demo_web"))
     page.click("demo_web")
-    page.sees(f"{one} on", f"{other} on", within=".lines")
-    page.run(choose, "Task", other)
-    eventually(lambda: f"{one} on" not in page.text(".lines"), 10)
+    page.sees(f"{first} on", f"{second} on", within=".lines")
+    page.run(choose, "Task", second)
+    eventually(lambda: f"{first} on" not in page.text(".lines"), 10)
     page.run(choose, "Since", "3600")
-    page.sees(f"{other} on", within=".lines")
-    assert f"{one} on" not in page.text(".lines")
+    page.sees(f"{second} on", within=".lines")
+    assert f"{first} on" not in page.text(".lines")
     page.run(choose, "Task", "")
-    page.sees(f"{one} on", f"{other} on", within=".lines")
+    page.sees(f"{first} on", f"{second} on", within=".lines")
 
 
-def test_a_link_leads_to_a_line_of_output(page: Browser, shared: LocalCluster) -> None:
+def test_link_opens_log_line(page: Browser, shared: LocalCluster) -> None:
     script = "i=0; while :; do i=$((i+1)); echo line $i.; [ $((i%30)) = 0 ] && sleep 0.3; done"
     shared.skep("service", "create", "--name", "counter", "--", "sh", "-c", script)
     page.click("counter")
     page.sees("line ", within=".lines")
     number, link = page.run("""const line = document.querySelector(".lines > div");
         return [Number(line.innerText.match(/line (\\d+)/)[1]), line.querySelector("a").href]""")
-    # By now, it isn't among those that are shown at first.
+    # Wait until the line is too old to be part of the initial tail.
     page.sees(f"line {number + 300}.", within=".lines", within_s=60)
     page.open("about:blank")
     page.open(link)
@@ -156,7 +158,7 @@ def test_a_link_leads_to_a_line_of_output(page: Browser, shared: LocalCluster) -
     shared.sdk.services.remove("counter")
 
 
-def test_a_terminal_runs_a_shell_in_a_task(page: Browser) -> None:
+def test_terminal_runs_shell_in_task(page: Browser) -> None:
     page.click("demo_web")
     page.click("Terminal")
     page.sees("#", within=".xterm-rows")
@@ -166,7 +168,7 @@ def test_a_terminal_runs_a_shell_in_a_task(page: Browser) -> None:
     page.sees("Ended with exit code 3", within="main")
 
 
-def test_a_manager_s_page_outlives_the_leader(window: Browser, shared: LocalCluster) -> None:
+def test_manager_hosted_ui_survives_leader_failure(window: Browser, shared: LocalCluster) -> None:
     link = shared.skep("ui", "--link").strip()
     window.open("about:blank")
     window.open(link)
@@ -179,9 +181,9 @@ def test_a_manager_s_page_outlives_the_leader(window: Browser, shared: LocalClus
     shared.start(lost)
     window.sees("Everything runs as specified")
     assert window.run("return window.mark") == "not loaded again"
-    # Another browser, to which the link was sent later.
+    # Simulate another browser that opens the same link later.
     window.run("localStorage.clear()")
     window.open("about:blank")
     window.open(link)
-    window.sees("Please log in", "This link isn't valid (any more)", "skep ui --link")
+    window.sees("Please log in", "This link is invalid or has expired", "skep ui --link")
     window.errors()

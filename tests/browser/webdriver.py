@@ -1,7 +1,7 @@
-"""A browser, controlled by the WebDriver protocol (https://www.w3.org/TR/webdriver2/).
+"""A minimal WebDriver client (https://www.w3.org/TR/webdriver2/).
 
-The page's tests need about ten of its commands, which are simple requests; Selenium would bring six
-packages for them.
+The tests need only about ten commands, each a simple HTTP request. Selenium would add six
+dependencies.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from typing import Any
 from tests.support.local_cluster import eventually
 
 PATIENCE_S = 30.0
-# For a single command, on a machine with much other work.
+# Timeout for a single command, generous enough for a heavily loaded machine.
 COMMAND_S = 300
 _ELEMENT = "element-6066-11e4-a52e-4f735466cecf"
 _FLAGS = (
@@ -34,7 +34,7 @@ _FLAGS = (
     "--disable-sync",
     "--hide-scrollbars",
 )
-# The innermost visible elements with a text, or whose accessible name it is.
+# Finds the first visible, enabled element with the given text or accessible name.
 _FIND = """
 const [selector, text] = arguments;
 return [...document.querySelectorAll(selector)].find((each) => each.checkVisibility()
@@ -43,7 +43,7 @@ return [...document.querySelectorAll(selector)].find((each) => each.checkVisibil
 
 
 class Browser:
-    """One window. What is looked for may still have to appear."""
+    """A browser window. Lookups wait for their element to appear."""
 
     def __init__(self, port: int) -> None:
         self._port = port
@@ -52,14 +52,14 @@ class Browser:
         if os.geteuid() == 0:
             flags.append("--no-sandbox")
         options = {"args": flags, "binary": shutil.which("chromium")}
-        wanted = {
+        capabilities = {
             "browserName": "chrome",
             "timeouts": {"script": COMMAND_S * 1000, "pageLoad": COMMAND_S * 1000},
             "goog:chromeOptions": options,
             "goog:loggingPrefs": {"browser": "ALL"},
         }
-        answer = self._call("POST", "/session", {"capabilities": {"alwaysMatch": wanted}})
-        self._session = f"/session/{answer['sessionId']}"
+        response = self._call("POST", "/session", {"capabilities": {"alwaysMatch": capabilities}})
+        self._session = f"/session/{response['sessionId']}"
 
     def _call(self, method: str, path: str, given: object = None) -> Any:
         connection = http.client.HTTPConnection("127.0.0.1", self._port, timeout=COMMAND_S)
@@ -74,21 +74,21 @@ class Browser:
         return value
 
     def close(self) -> None:
-        """End the browser."""
+        """Quit the browser."""
         self._call("DELETE", "")
 
     def open(self, address: str) -> None:
-        """Load an address."""
+        """Navigate to a URL."""
         self._call("POST", "/url", {"url": address})
 
     def back(self) -> None:
-        """Go back to the address before."""
+        """Navigate to the previous page."""
         self._call("POST", "/back")
 
     def resize(
         self, width: int, height: int, *, is_dark: bool = False, is_still: bool = False
     ) -> None:
-        """The size of the page, the theme that the user prefers, and whether nothing may move."""
+        """Set the viewport size and the color scheme and reduced motion preferences."""
         size = {"width": width, "height": height, "deviceScaleFactor": 1, "mobile": width < 600}
         self._chrome("Emulation.setDeviceMetricsOverride", size)
         scheme = {"name": "prefers-color-scheme", "value": "dark" if is_dark else "light"}
@@ -99,18 +99,18 @@ class Browser:
         self._call("POST", "/goog/cdp/execute", {"cmd": command, "params": parameters})
 
     def block(self, *addresses: str) -> None:
-        """From now on, requests for these addresses fail, and no others."""
+        """Block requests that match these URL patterns, replacing any earlier patterns."""
         self._chrome("Network.enable", {})
         self._chrome("Network.setBlockedURLs", {"urls": addresses})
 
     def run(self, script: str, *arguments: object) -> Any:
-        """The result of a function's body in the page."""
+        """Run a JavaScript function body in the page and return its result."""
         return self._call("POST", "/execute/sync", {"script": script, "args": arguments})
 
     def text(self, selector: str = "body") -> str:
-        """The visible text of the first element that fits; "" if there is none."""
-        found = self.run("return document.querySelector(arguments[0])?.innerText", selector)
-        return found or ""
+        """Return the visible text of the first matching element, or "" if there is none."""
+        text = self.run("return document.querySelector(arguments[0])?.innerText", selector)
+        return text or ""
 
     def sees(self, *texts: str, within: str = "body", within_s: float = PATIENCE_S) -> None:
         """Wait until all of these texts are visible."""
@@ -120,15 +120,15 @@ class Browser:
             raise AssertionError(f"{texts} not in:\n{self.text(within)}") from None
 
     def find(self, selector: str, text: str) -> str:
-        """The id of an element with this text or label, once it is there."""
-        found = eventually(lambda: self.run(_FIND, selector, text), PATIENCE_S, f"{text!r}")
-        return str(found[_ELEMENT])
+        """Wait for an element with this text or label and return its ID."""
+        element = eventually(lambda: self.run(_FIND, selector, text), PATIENCE_S, f"{text!r}")
+        return str(element[_ELEMENT])
 
     def click(self, text: str, selector: str = "button, a") -> None:
-        """Click what has this text or label."""
+        """Click the element with this text or label."""
 
         def is_clicked() -> bool:
-            # Lists may be made again between both calls.
+            # The element may be re-rendered between the two calls.
             with contextlib.suppress(AssertionError):
                 self._call("POST", f"/element/{self.find(selector, text)}/click")
                 return True
@@ -143,35 +143,35 @@ class Browser:
         self._call("POST", f"/element/{element}/value", {"text": text})
 
     def keys(self, text: str) -> None:
-        """Press keys, wherever the focus is."""
+        """Send keys to the focused element."""
         actions = [{"type": kind, "value": key} for key in text for kind in ("keyDown", "keyUp")]
         keyboard = {"type": "key", "id": "keyboard", "actions": actions}
         self._call("POST", "/actions", {"actions": [keyboard]})
 
     def picture(self, path: Path) -> None:
-        """Write what the window shows as a PNG file."""
+        """Save a screenshot as a PNG file."""
         path.write_bytes(base64.b64decode(self._call("GET", "/screenshot")))
 
     def errors(self) -> list[str]:
-        """Errors of the page since the last call, such as scripts that were refused."""
+        """Return the console errors logged since the last call, such as blocked scripts."""
         entries = self._call("POST", "/se/log", {"type": "browser"})
         return [entry["message"] for entry in entries if entry["level"] == "SEVERE"]
 
 
 @contextlib.contextmanager
 def browser() -> Iterator[Browser]:
-    """A headless Chromium that runs during the block."""
+    """Run a headless Chromium for the duration of the block."""
     with socket.socket() as free:
         free.bind(("127.0.0.1", 0))
         port = free.getsockname()[1]
     with subprocess.Popen(["chromedriver", f"--port={port}"], stdout=subprocess.DEVNULL) as driver:
         try:
-            made = eventually(lambda: _started(port), PATIENCE_S, "chromedriver")
-            assert made is not None
+            instance = eventually(lambda: _started(port), PATIENCE_S, "chromedriver")
+            assert instance is not None
             try:
-                yield made
+                yield instance
             finally:
-                made.close()
+                instance.close()
         finally:
             driver.terminate()
 

@@ -1,4 +1,4 @@
-"""Requests that other sites make a browser send are refused."""
+"""Tests for the Host and Origin checks."""
 
 from __future__ import annotations
 
@@ -17,24 +17,27 @@ OURS = frozenset(("http://127.0.0.1:7417", "http://localhost:7417"))
         Asked(method="GET", host="localhost:7417", origin="http://localhost:7417", is_socket=True),
     ],
 )
-def test_our_own_page_is_answered(asked: Asked) -> None:
+def test_same_origin_requests_are_allowed(asked: Asked) -> None:
     assert refusal(asked, OURS) == ""
 
 
 @pytest.mark.parametrize(
     ("asked", "why"),
     [
-        # A name that an attacker has pointed at this machine.
-        (Asked(method="GET", host="evil.example:7417"), "this page is at"),
-        (Asked(method="GET", host="127.0.0.1:8080"), "this page is at"),
-        (Asked(method="POST", host="127.0.0.1:7417", origin="https://evil.example"), "other sites"),
-        (Asked(method="POST", host="127.0.0.1:7417", origin="null"), "other sites"),
-        (Asked(method="POST", host="127.0.0.1:7417", origin="http://127.0.0.1:1"), "other sites"),
-        (Asked(method="POST", host="127.0.0.1:7417"), "the page itself"),
-        (Asked(method="GET", host="127.0.0.1:7417", is_socket=True), "the page itself"),
+        # DNS rebinding: another site's hostname resolves to this machine.
+        (Asked(method="GET", host="evil.example:7417"), "invalid Host header"),
+        (Asked(method="GET", host="127.0.0.1:8080"), "invalid Host header"),
+        (
+            Asked(method="POST", host="127.0.0.1:7417", origin="https://evil.example"),
+            "cross-origin",
+        ),
+        (Asked(method="POST", host="127.0.0.1:7417", origin="null"), "cross-origin"),
+        (Asked(method="POST", host="127.0.0.1:7417", origin="http://127.0.0.1:1"), "cross-origin"),
+        (Asked(method="POST", host="127.0.0.1:7417"), "missing Origin header"),
+        (Asked(method="GET", host="127.0.0.1:7417", is_socket=True), "missing Origin header"),
     ],
 )
-def test_others_are_refused(asked: Asked, why: str) -> None:
+def test_foreign_requests_are_rejected(asked: Asked, why: str) -> None:
     assert why in refusal(asked, OURS)
 
 
@@ -48,6 +51,8 @@ def test_others_are_refused(asked: Asked, why: str) -> None:
         ("m1.example.org:7417", "", False),
     ],
 )
-def test_a_page_with_any_name_must_have_the_same(host: str, origin: str, *, is_ours: bool) -> None:
+def test_origin_must_match_host_when_any_host_is_allowed(
+    host: str, origin: str, *, is_ours: bool
+) -> None:
     asked = Asked(method="POST", host=host, origin=origin)
     assert (refusal(asked, None) == "") is is_ours

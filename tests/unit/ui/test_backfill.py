@@ -1,4 +1,4 @@
-"""What happened before a page was opened, as steps that its viewer can watch again."""
+"""Tests for reconstructing the cluster's earlier state for replay."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.support.inprocess import ADDRESSES, InProcessCluster
 SPEC = ServiceSpec(name="web", task=TaskSpec(run=RunSpec(command=("x",))))
 
 
-def test_a_replaced_task_is_there_again_and_then_its_successor(
+def test_steps_show_replaced_task_and_then_its_replacement(
     cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def go() -> None:
@@ -26,7 +26,7 @@ def test_a_replaced_task_is_there_again_and_then_its_successor(
         await sdk.services.create(SPEC)
         cluster.freeze()
         old = cluster.task("web.1")
-        # Only what follows is within the history that the web UI reads.
+        # Limit the history to the three changes below.
         monkeypatch.setattr(backfill, "CHANGES", 3)
         stopping = cluster.put(old, desired_state=DesiredState.SHUTDOWN)
         cluster.delete(stopping)
@@ -34,18 +34,18 @@ def test_a_replaced_task_is_there_again_and_then_its_successor(
         new = cluster.put(old, id=TaskId("new"))
         first, *later = await past(sdk, {})
         assert old.status.state is TaskState.RUNNING
-        shown = {each.id: each for each in first.put}
-        assert shown[old.id].look == "running"  # type: ignore[attr-defined]
-        assert new.id not in shown
+        documents = {document.id: document for document in first.put}
+        assert documents[old.id].look == "running"  # type: ignore[attr-defined]
+        assert new.id not in documents
         assert [old.id in step.gone for step in later] == [True, False]
         times = [row.updated_ns / SECOND_NS for row in (stopping, new)]
         assert [step.time for step in later] == pytest.approx(times, abs=0.01)
-        assert new.id in {each.id for each in later[-1].put}
+        assert new.id in {document.id for document in later[-1].put}
 
     asyncio.run(go())
 
 
-def test_lost_changes_are_no_past(cluster: InProcessCluster) -> None:
+def test_compacted_history_yields_no_steps(cluster: InProcessCluster) -> None:
     async def go() -> None:
         sdk = client.connect(ADDRESSES, env=cluster.env)
         await sdk.services.create(SPEC)

@@ -1,4 +1,4 @@
-"""Changes by the page: what they say before, the command that does the same, and what they do."""
+"""Tests for web UI actions: their plans, equivalent commands and results."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ SPEC = ServiceSpec(name="web", replicas=2, task=TaskSpec(run=RUN))
 
 
 def run(cluster: InProcessCluster, script: Callable[[Cluster], Awaitable[None]]) -> None:
-    """Run a script with a service."""
+    """Create a service, and then run a script against the cluster."""
 
     async def go() -> None:
         sdk = client.connect(ADDRESSES, env=cluster.env)
@@ -37,24 +37,24 @@ def run(cluster: InProcessCluster, script: Callable[[Cluster], Awaitable[None]])
 
 
 async def both(sdk: Cluster, name: str, /, **given: object) -> dict[str, Any]:
-    """Plan a change and make it; returns the plan."""
+    """Plan a change, apply it, and return the plan."""
     plan = await change(sdk, name, given)
     assert isinstance(plan, dict)
     await change(sdk, name, {**given, "is_confirmed": True})
     return plan
 
 
-def test_image_and_environment(cluster: InProcessCluster) -> None:
+def test_edit_changes_image_and_environment(cluster: InProcessCluster) -> None:
     async def script(sdk: Cluster) -> None:
         env = "LEVEL=debug\nNEW=a=b\n"
         plan = await both(sdk, "edit", ref="web", image="shop:2", env=env)
-        words = "--image shop:2", "--env-add LEVEL=debug", "--env-add NEW=a=b", "--env-rm OLD"
-        assert all(each in plan["command"] for each in words)
-        assert any("shop:2" in each for each in plan["effects"])
+        options = "--image shop:2", "--env-add LEVEL=debug", "--env-add NEW=a=b", "--env-rm OLD"
+        assert all(text in plan["command"] for text in options)
+        assert any("shop:2" in text for text in plan["effects"])
         spec = (await sdk.services.get("web")).service.spec
         assert spec.task.run.image == "shop:2"
         assert dict(spec.task.run.env) == {"LEVEL": "debug", "NEW": "a=b"}
-        with pytest.raises(Wrong, match="already"):
+        with pytest.raises(Wrong, match="no changes to apply"):
             await change(sdk, "edit", {"ref": "web", "image": "shop:2", "env": env})
         with pytest.raises(Wrong, match="KEY=VALUE"):
             await change(sdk, "edit", {"ref": "web", "image": "shop:2", "env": "nothing"})
@@ -62,23 +62,23 @@ def test_image_and_environment(cluster: InProcessCluster) -> None:
     run(cluster, script)
 
 
-def test_a_new_release_has_its_steps(cluster: InProcessCluster) -> None:
+def test_edit_runs_pre_start_steps(cluster: InProcessCluster) -> None:
     async def script(sdk: Cluster) -> None:
         file = "name: bank\nservices: {web: {command: sleep 9, pre_start: [{command: migrate}]}}"
         await both(sdk, "deploy", file=file)
         await sdk.stacks.wait("bank", timeout_s=60)
         plan = await both(sdk, "edit", ref="bank_web", image="", env="RELEASE=2")
-        assert "pre_start run first" in plan["effects"][-2]
-        specs = {each.name: each for each in (await sdk.stacks.get("bank")).spec.services}
+        assert "pre_start steps will run first" in plan["effects"][-2]
+        specs = {spec.name: spec for spec in (await sdk.stacks.get("bank")).spec.services}
         assert dict(specs["bank_web-pre-start-1"].task.run.env)["RELEASE"] == "2"
 
     run(cluster, script)
 
 
-def test_a_node_is_drained_and_labelled(cluster: InProcessCluster) -> None:
+def test_drain_and_label_node(cluster: InProcessCluster) -> None:
     async def script(sdk: Cluster) -> None:
         plan = await both(sdk, "availability", ref="w1", availability="drain")
-        assert plan["effects"] == ("1 task of w1 will be replaced on other nodes",)
+        assert plan["effects"] == ("1 task on w1 will be rescheduled to other nodes",)
         assert plan["command"] == "skep node update w1 --availability drain"
         await both(sdk, "label", ref="w1", key="disk", value="ssd")
         node = await sdk.nodes.get("w1")
@@ -90,7 +90,7 @@ def test_a_node_is_drained_and_labelled(cluster: InProcessCluster) -> None:
     run(cluster, script)
 
 
-def test_a_drain_counts_what_moves_apart_from_global_services(cluster: InProcessCluster) -> None:
+def test_drain_plan_lists_global_services_separately(cluster: InProcessCluster) -> None:
     async def script() -> None:
         sdk = client.connect(ADDRESSES, env=cluster.env)
         await sdk.services.create(SPEC)
@@ -99,13 +99,13 @@ def test_a_drain_counts_what_moves_apart_from_global_services(cluster: InProcess
         plan = await change(sdk, "availability", {"ref": "w1", "availability": "drain"})
         assert isinstance(plan, dict)
         moved, bound = plan["effects"]
-        assert moved == "1 task of w1 will be replaced on other nodes"
-        assert bound == "global services won't run there until then: agent"
+        assert moved == "1 task on w1 will be rescheduled to other nodes"
+        assert bound == "global services will not run on the node while it is drained: agent"
 
     asyncio.run(script())
 
 
-def test_a_service_is_restarted_and_removed_as_a_whole(cluster: InProcessCluster) -> None:
+def test_restart_and_remove_service(cluster: InProcessCluster) -> None:
     async def script(sdk: Cluster) -> None:
         plan = await both(sdk, "restart-service", ref="web", at=" --context lab")
         assert plan["command"] == "skep service restart web --context lab"
@@ -123,31 +123,31 @@ def test_configs_and_secrets_are_created_and_removed(
 ) -> None:
     async def script(sdk: Cluster) -> None:
         kind = "secret" if is_secret else "config"
-        given = {"is_secret": is_secret}
-        plan = await both(sdk, "create-file", name="key", data="open sesame", **given)
+        params = {"is_secret": is_secret}
+        plan = await both(sdk, "create-file", name="key", data="open sesame", **params)
         assert plan["command"] == f"skep {kind} create key -"
         assert "sesame" not in str(plan)
-        of = sdk.secrets if is_secret else sdk.configs
-        assert len(await of.list()) == 1
-        plan = await both(sdk, "remove-file", ref="key", **given)
+        resources = sdk.secrets if is_secret else sdk.configs
+        assert len(await resources.list()) == 1
+        plan = await both(sdk, "remove-file", ref="key", **params)
         assert plan["command"] == f"skep {kind} rm key"
-        assert not await of.list()
+        assert not await resources.list()
 
     run(cluster, script)
 
 
-def test_a_stack_is_removed_with_all_that_it_has(cluster: InProcessCluster) -> None:
+def test_remove_stack_removes_its_services(cluster: InProcessCluster) -> None:
     async def script(sdk: Cluster) -> None:
         file = "name: bank\nservices: {web: {command: sleep 9}}"
         await both(sdk, "deploy", file=file)
         plan = await both(sdk, "remove-stack", ref="bank")
-        assert plan["effects"][1] == "all tasks of bank_web stop"
+        assert plan["effects"][1] == "tasks will be stopped for bank_web"
         assert [view.service.name for view in await sdk.services.list()] == ["web"]
 
     run(cluster, script)
 
 
-def test_a_drain_names_running_jobs_and_can_stop_them(cluster: InProcessCluster) -> None:
+def test_drain_plan_lists_running_jobs_and_can_stop_them(cluster: InProcessCluster) -> None:
     def left_s() -> float:
         return ((cluster.node("w1").jobs_end_ns or 0) - cluster.wall_ns()) / SECOND_NS
 
@@ -156,18 +156,18 @@ def test_a_drain_names_running_jobs_and_can_stop_them(cluster: InProcessCluster)
         sdk = client.connect(ADDRESSES, env=cluster.env)
         await sdk.services.create(replace(SPEC, name="sums", mode=ServiceMode.REPLICATED_JOB))
         plan = await both(sdk, "availability", ref="w1", availability="drain")
-        assert plan["effects"][1] == "running jobs may take up to 60 min to end: sums.0"
+        assert plan["effects"][1] == "running jobs have up to 60 min to finish: sums.0"
         assert left_s() == pytest.approx(3600, abs=1)
         now = {"availability": "drain", "job_deadline": 0}
         plan = await both(sdk, "availability", ref="w1", **now)
-        assert plan["effects"][1] == "running jobs stop now, and begin again: sums.0"
+        assert plan["effects"][1] == "running jobs will be stopped now and restarted: sums.0"
         assert plan["command"] == "skep node update w1 --availability drain --job-deadline 0"
         assert left_s() == pytest.approx(0, abs=1)
 
     asyncio.run(script())
 
 
-def test_going_back_names_the_revision(cluster: InProcessCluster) -> None:
+def test_rollback_plan_names_target_revision(cluster: InProcessCluster) -> None:
     async def script(sdk: Cluster) -> None:
         await both(sdk, "edit", ref="web", image="shop:2", env="")
         plan = await both(sdk, "rollback", ref="web", revision=1)
@@ -178,15 +178,15 @@ def test_going_back_names_the_revision(cluster: InProcessCluster) -> None:
     run(cluster, script)
 
 
-def test_only_what_is_paused_can_be_resumed(cluster: InProcessCluster) -> None:
+def test_resume_requires_paused_update(cluster: InProcessCluster) -> None:
     async def script(sdk: Cluster) -> None:
-        with pytest.raises(Wrong, match="isn't paused"):
+        with pytest.raises(Wrong, match="is not paused"):
             await change(sdk, "resume", {"ref": "web"})
 
     run(cluster, script)
 
 
-def test_each_change_has_the_least_role_that_may_make_its_call() -> None:
+def test_minimum_roles_match_api_permissions() -> None:
     calls = {
         "deploy": "Control/DeployStack",
         "rollback-stack": "Control/DeployStack",
@@ -197,26 +197,26 @@ def test_each_change_has_the_least_role_that_may_make_its_call() -> None:
         "label": "Control/UpdateNode",
         "role": "Identity/SetNodeRole",
     }
-    of_services = {*OF_SERVICES, "edit", "rollback"}
-    assert PLANNERS.keys() - of_services == LEAST_ROLES.keys() == calls.keys()
+    service_actions = {*OF_SERVICES, "edit", "rollback"}
+    assert PLANNERS.keys() - service_actions == LEAST_ROLES.keys() == calls.keys()
     for name, call in calls.items():
         allowed = PERMISSIONS[f"skep.v1.{call}"]
-        least = next(role for role in UserRole if role.certified in allowed)
-        assert LEAST_ROLES[name] is least, name
+        minimum = next(role for role in UserRole if role.certified in allowed)
+        assert LEAST_ROLES[name] is minimum, name
 
 
-def test_the_page_shows_what_managers_allow(cluster: InProcessCluster) -> None:
+def test_available_actions_follow_manager_permissions(cluster: InProcessCluster) -> None:
     async def script(sdk: Cluster) -> None:
         await both(sdk, "edit", ref="web", image="shop:2", env="")
-        story = await reads.service(sdk, {"ref": "web"})
-        every = "output scale resume pause start restart restart-service remove edit rollback"
-        assert story.may == tuple(every.split())
-        assert [each.can_return for each in story.revisions] == [False, True]
-        assert all(task.has_terminal for task in story.tasks if task.look == "running")
+        details = await reads.service(sdk, {"ref": "web"})
+        all_actions = "output scale resume pause start restart restart-service remove edit rollback"
+        assert details.may == tuple(all_actions.split())
+        assert [revision.can_return for revision in details.revisions] == [False, True]
+        assert all(task.has_terminal for task in details.tasks if task.look == "running")
         cluster.transport.respond("GetRights", Rights(can_read_output=True, revisions=(1,)))
-        story = await reads.service(sdk, {"ref": "web"})
-        assert story.may == tuple(every.replace(" edit", "").split())
-        assert not any(task.has_terminal for task in story.tasks)
+        details = await reads.service(sdk, {"ref": "web"})
+        assert details.may == tuple(all_actions.replace(" edit", "").split())
+        assert not any(task.has_terminal for task in details.tasks)
         cluster.transport.respond(
             "GetRights", Rights(refusal="anna is limited to the stacks shop*")
         )

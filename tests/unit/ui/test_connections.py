@@ -1,4 +1,4 @@
-"""Strangers can't take all connections, nor keep one."""
+"""Tests for the connection limit and the timeout of unauthenticated connections."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from skep.ui.adapters.connections import CONNECTIONS_LIMIT, STRANGERS_S, Connect
 
 
 class Transport:
-    """Like uvloop's, no subclass of asyncio's."""
+    """A fake transport. Like uvloop's, it does not subclass `asyncio.Transport`."""
 
     is_open = True
 
@@ -47,26 +47,26 @@ class StoppedClock(Clock):
         return cast("Timer", None)
 
 
-def test_a_connection_without_a_user_ends() -> None:
+def test_unauthenticated_connection_times_out() -> None:
     clock = StoppedClock()
     connections = Connections(Server(), clock)
-    of_user, of_stranger = connections.accept(), connections.accept()
-    assert isinstance(of_user, Handler)
-    assert isinstance(of_stranger, Handler)
-    connections.is_of_user(cast("Any", of_user))
+    authenticated, anonymous = connections.accept(), connections.accept()
+    assert isinstance(authenticated, Handler)
+    assert isinstance(anonymous, Handler)
+    connections.is_of_user(cast("Any", authenticated))
     for when, callback in clock.due:
         assert when == 100.0 + STRANGERS_S
         callback()
-    assert of_user.transport.is_open
-    assert not of_stranger.transport.is_open
+    assert authenticated.transport.is_open
+    assert not anonymous.transport.is_open
 
 
-def test_there_is_an_end_to_their_number() -> None:
+def test_connections_above_limit_are_aborted() -> None:
     connections = Connections(Server(), StoppedClock())
     for _ in range(CONNECTIONS_LIMIT):
         assert isinstance(connections.accept(), Handler)
-    refusal = connections.accept()
+    rejected = connections.accept()
     transport = Transport()
-    assert isinstance(refusal, asyncio.Protocol)
-    refusal.connection_made(cast("Any", transport))
+    assert isinstance(rejected, asyncio.Protocol)
+    rejected.connection_made(cast("Any", transport))
     assert not transport.is_open

@@ -1,4 +1,4 @@
-"""Viewers get the whole state first, and then the changes of the cluster's watch."""
+"""Tests that viewers receive a snapshot followed by incremental updates."""
 
 from __future__ import annotations
 
@@ -37,26 +37,26 @@ def run(cluster: InProcessCluster, script: Callable[[Cluster, Viewer], Awaitable
 
 
 async def batch_with(viewer: Viewer, document_id: str) -> dict[str, Any]:
-    """The document of this id, once it comes."""
+    """Wait for the document with this ID and return it."""
     while True:
-        for each in json.loads(await viewer.next()).get("put", ()):
-            if each["id"] == document_id:
-                found: dict[str, Any] = each
-                return found
+        for candidate in json.loads(await viewer.next()).get("put", ()):
+            if candidate["id"] == document_id:
+                document: dict[str, Any] = candidate
+                return document
 
 
-def test_a_change_follows_the_whole_state(cluster: InProcessCluster) -> None:
+def test_updates_follow_initial_snapshot(cluster: InProcessCluster) -> None:
     async def script(sdk: Cluster, viewer: Viewer) -> None:
-        whole = json.loads(await viewer.next())
-        assert whole["is_whole"]
-        assert {"web", "w1", "m1"} <= {each.get("name") for each in whole["put"]}
+        snapshot = json.loads(await viewer.next())
+        assert snapshot["is_whole"]
+        assert {"web", "w1", "m1"} <= {document.get("name") for document in snapshot["put"]}
         task = cluster.report(cluster.task("web.1"), is_healthy=False)
         assert (await batch_with(viewer, task.id))["look"] == "unhealthy"
 
     run(cluster, script)
 
 
-def test_lost_changes_are_read_again(cluster: InProcessCluster) -> None:
+def test_resync_reloads_state(cluster: InProcessCluster) -> None:
     cluster.transport.stub("Watch")
 
     async def script(sdk: Cluster, viewer: Viewer) -> None:
@@ -69,7 +69,7 @@ def test_lost_changes_are_read_again(cluster: InProcessCluster) -> None:
     run(cluster, script)
 
 
-def test_a_slow_viewer_gets_the_whole_state_again() -> None:
+def test_slow_viewer_gets_new_snapshot() -> None:
     async def go() -> None:
         viewer = Viewer(lambda: b"whole")
         viewer.begin()

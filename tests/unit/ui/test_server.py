@@ -1,4 +1,4 @@
-"""The server lets in users by their link, and refuses requests that other sites cause."""
+"""Tests for the web UI server's login, cross-site protection and API."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ SPEC = ServiceSpec(name="web", replicas=2, task=TaskSpec(run=RunSpec(command=("x
 
 
 class Door:
-    """Has one user, a viewer or more, with one link."""
+    """An authenticator with a single user and a single login token."""
 
     command = "skep ui"
     at = " --context lab"
@@ -53,25 +53,25 @@ class Door:
 
 
 class Page:
-    """A browser on our page."""
+    """An HTTP client that behaves like the web UI in a browser."""
 
     def __init__(self, http: aiohttp.ClientSession, base: str) -> None:
         self.http, self.base, self.key = http, base, ""
 
     async def log_in(self) -> None:
-        status, answer = await self.post("/login", {"token": TOKEN})
+        status, body = await self.post("/login", {"token": TOKEN})
         assert status == 200
-        self.key = json.loads(answer)["key"]
+        self.key = json.loads(body)["key"]
 
     async def get(self, path: str, **headers: str) -> tuple[int, str]:
         headers = {"Authorization": f"Bearer {self.key}", **headers}
-        async with self.http.get(self.base + path, headers=headers) as answer:
-            return answer.status, await answer.text()
+        async with self.http.get(self.base + path, headers=headers) as response:
+            return response.status, await response.text()
 
     async def post(self, path: str, given: object, origin: str = "") -> tuple[int, str]:
         headers = {"Origin": origin or self.base, "Authorization": f"Bearer {self.key}"}
-        async with self.http.post(self.base + path, json=given, headers=headers) as answer:
-            return answer.status, await answer.text()
+        async with self.http.post(self.base + path, json=given, headers=headers) as response:
+            return response.status, await response.text()
 
 
 def run(
@@ -100,9 +100,9 @@ def run(
     asyncio.run(go())
 
 
-def test_nothing_is_shown_before_the_login(cluster: InProcessCluster) -> None:
+def test_api_requires_login(cluster: InProcessCluster) -> None:
     async def script(page: Page) -> None:
-        assert (await page.get("/service/web"))[0] == 200  # The page itself has no content.
+        assert (await page.get("/service/web"))[0] == 200  # index.html contains no cluster data.
         assert (await page.get("/ask/service?ref=web"))[0] == 401
         assert (await page.get("/live", Origin=page.base))[0] == 401
         assert (await page.post("/do/scale", {"ref": "web", "replicas": 2}))[0] == 401
@@ -113,7 +113,7 @@ def test_nothing_is_shown_before_the_login(cluster: InProcessCluster) -> None:
     run(cluster, script)
 
 
-def test_keys_and_tokens_that_are_no_text_are_wrong(cluster: InProcessCluster) -> None:
+def test_undecodable_keys_and_tokens_are_rejected(cluster: InProcessCluster) -> None:
     async def script(page: Page) -> None:
         assert (await page.post("/login", {"token": "\ud800"}))[0] in (400, 401)
         port = int(page.base.rpartition(":")[2])
@@ -126,12 +126,12 @@ def test_keys_and_tokens_that_are_no_text_are_wrong(cluster: InProcessCluster) -
     run(cluster, script)
 
 
-def test_other_sites_are_refused_even_with_the_key(cluster: InProcessCluster) -> None:
+def test_cross_site_requests_are_rejected_even_with_valid_key(cluster: InProcessCluster) -> None:
     async def script(page: Page) -> None:
         await page.log_in()
-        given = {"ref": "web", "replicas": 9, "is_confirmed": True}
+        params = {"ref": "web", "replicas": 9, "is_confirmed": True}
         evil = "https://evil.example"
-        assert (await page.post("/do/scale", given, evil))[0] == 403
+        assert (await page.post("/do/scale", params, evil))[0] == 403
         assert (await page.get("/live", Origin=evil, Upgrade="websocket"))[0] == 403
         assert (await page.get("/me", Host="evil.example"))[0] == 403
         assert '"replicas":2' in (await page.get("/ask/service?ref=web"))[1]
@@ -139,19 +139,19 @@ def test_other_sites_are_refused_even_with_the_key(cluster: InProcessCluster) ->
     run(cluster, script)
 
 
-def test_browsers_send_nothing_that_logs_in_by_themselves(cluster: InProcessCluster) -> None:
+def test_login_sets_no_cookie(cluster: InProcessCluster) -> None:
     async def script(page: Page) -> None:
         headers = {"Origin": page.base}
         login = {"token": TOKEN}
-        async with page.http.post(f"{page.base}/login", json=login, headers=headers) as answer:
-            assert answer.status == 200
-            assert "Set-Cookie" not in answer.headers
+        async with page.http.post(f"{page.base}/login", json=login, headers=headers) as response:
+            assert response.status == 200
+            assert "Set-Cookie" not in response.headers
         assert (await page.get("/me"))[0] == 401
 
     run(cluster, script)
 
 
-def test_a_websocket_is_opened_with_the_key(cluster: InProcessCluster) -> None:
+def test_websocket_accepts_key_in_subprotocol(cluster: InProcessCluster) -> None:
     async def script(page: Page) -> None:
         await page.log_in()
         protocols = (SUBPROTOCOL, page.key)
@@ -164,15 +164,15 @@ def test_a_websocket_is_opened_with_the_key(cluster: InProcessCluster) -> None:
     run(cluster, script)
 
 
-def test_a_change_is_explained_before_it_is_made(cluster: InProcessCluster) -> None:
+def test_change_is_applied_only_after_confirmation(cluster: InProcessCluster) -> None:
     async def script(page: Page) -> None:
         await page.log_in()
-        given = {"ref": "web", "replicas": 3}
-        status, plan = await page.post("/do/scale", given)
+        params = {"ref": "web", "replicas": 3}
+        status, plan = await page.post("/do/scale", params)
         assert status == 200
         assert "skep service scale web=3" in plan
         assert '"replicas":2' in (await page.get("/ask/service?ref=web"))[1]
-        assert (await page.post("/do/scale", {**given, "is_confirmed": True}))[0] == 200
+        assert (await page.post("/do/scale", {**params, "is_confirmed": True}))[0] == 200
         assert '"replicas":3' in (await page.get("/ask/service?ref=web"))[1]
 
     run(cluster, script)
@@ -181,7 +181,7 @@ def test_a_change_is_explained_before_it_is_made(cluster: InProcessCluster) -> N
 @pytest.mark.parametrize(
     ("role", "may"), [(UserRole.VIEWER, False), (UserRole.DEPLOYER, True), (UserRole.ADMIN, True)]
 )
-def test_the_page_knows_what_its_user_may_do(
+def test_me_lists_actions_allowed_for_role(
     cluster: InProcessCluster, role: UserRole, *, may: bool
 ) -> None:
     async def script(page: Page) -> None:
@@ -191,12 +191,12 @@ def test_the_page_knows_what_its_user_may_do(
     run(cluster, script, role)
 
 
-def test_wrong_requests_are_answered_in_words(cluster: InProcessCluster) -> None:
+def test_invalid_requests_get_error_responses(cluster: InProcessCluster) -> None:
     async def script(page: Page) -> None:
         await page.log_in()
         assert (await page.get("/ask/service?ref=nothing"))[0] == 404
-        status, answer = await page.get("/ask/service")
-        assert (status, json.loads(answer)["problem"]) == (400, "'ref' is missing")
+        status, body = await page.get("/ask/service")
+        assert (status, json.loads(body)["problem"]) == (400, "'ref' is required")
         assert (await page.post("/do/nothing", {}))[0] == 404
         assert (await page.post("/do/scale", {"ref": "web", "replicas": "x"}))[0] == 400
         assert (await page.post("/do/scale", []))[0] == 400
@@ -204,5 +204,5 @@ def test_wrong_requests_are_answered_in_words(cluster: InProcessCluster) -> None
     run(cluster, script)
 
 
-def test_a_clone_has_the_files_for_terminals() -> None:
+def test_xterm_files_are_installed() -> None:
     assert all(terminals.library(name) for name in terminals.FILES)

@@ -1,4 +1,4 @@
-"""Stack files on the page: errors at their lines, and what a deployment would change."""
+"""Tests for validating, planning and rolling back stack files in the web UI."""
 
 from __future__ import annotations
 
@@ -47,13 +47,13 @@ def problems_of(of: dict[str, object]) -> tuple[Problem, ...]:
 
 
 @pytest.mark.parametrize("path", sorted(PAGE.glob("*.yaml")), ids=lambda path: path.stem)
-def test_files_to_begin_with_are_in_order(path: Path) -> None:
+def test_example_files_are_valid(path: Path) -> None:
     stack, warnings = read({"file": path.read_text()}, DOCKER)
     assert not warnings
     assert stack.spec.services
 
 
-def test_errors_have_their_lines() -> None:
+def test_errors_include_line_numbers() -> None:
     web = "  web:\n    command: x\n    portz: [1]\n"
     text = f"services:\n{web}  api:\n    command: y\n    deploy: {{replicas: -1}}\n"
     first, second = problems_of({"file": text, "name": "shop"})
@@ -63,23 +63,23 @@ def test_errors_have_their_lines() -> None:
     assert "stack.yml" not in first.text + second.text
 
 
-def test_other_lines_are_named_as_such() -> None:
+def test_secondary_locations_are_shown_as_line_numbers() -> None:
     port = "command: x, ports: ['80:80']"
-    [found] = problems_of({"file": f"name: a\nservices:\n  b: {{{port}}}\n  c: {{{port}}}\n"})
-    assert found.line == 4
-    assert found.text.startswith("port 80 is already published at line 3; ")
+    [problem] = problems_of({"file": f"name: a\nservices:\n  b: {{{port}}}\n  c: {{{port}}}\n"})
+    assert problem.line == 4
+    assert problem.text.startswith("port 80 is already published at line 3; ")
 
 
-def test_files_beside_it_come_from_the_page_alone() -> None:
+def test_referenced_files_come_only_from_uploads() -> None:
     [missing] = problems_of({"file": WEB})
     assert missing.line == 10
-    assert "./rules.conf: add this file to the page as well" in missing.text
+    assert './rules.conf: file not uploaded; add it with "Open files"' in missing.text
     text = WEB.replace("./rules.conf", "/etc/passwd")
-    [other] = problems_of(given(text))
-    assert "add this file to the page" in other.text
+    [outside] = problems_of(given(text))
+    assert "file not uploaded" in outside.text
 
 
-def test_variables_come_from_the_page_alone(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_variables_come_only_from_uploaded_env_file(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("SECRET_OF_THE_SERVER", "leaked")
     text = "name: a\nservices: {b: {command: 'run ${SECRET_OF_THE_SERVER}${OWN}'}}\n"
     stack, warnings = read(
@@ -91,12 +91,12 @@ def test_variables_come_from_the_page_alone(monkeypatch: pytest.MonkeyPatch) -> 
 
 def test_paths_on_nodes_must_be_absolute() -> None:
     text = "name: a\nservices:\n  b: {command: x, working_dir: ./src}\n"
-    [found] = problems_of({"file": text})
-    assert found.line == 3
-    assert "'./src' is a path beside this file" in found.text
+    [problem] = problems_of({"file": text})
+    assert problem.line == 3
+    assert "relative path './src' cannot be resolved" in problem.text
 
 
-def test_a_written_file_means_the_same_and_has_texts_line_by_line() -> None:
+def test_written_file_round_trips_with_literal_blocks() -> None:
     script = "    command:\n    - sh\n    - -c\n    - |\n      one\n      two\n"
     text = f"name: a\nservices:\n  b:\n{script}"
     stack, _ = read({"file": text}, PROCESS)
@@ -114,20 +114,22 @@ def run(cluster: InProcessCluster, script: Callable[[Cluster], Awaitable[None]])
 
 
 async def plan(sdk: Cluster, of: dict[str, object]) -> tuple[Any, list[tuple[str, str, Any]]]:
-    found: Any = await change(sdk, "deploy", of)
-    services = [(each.name, each.what, each.lines) for each in found["details"]["services"]]
-    return found, services
+    result: Any = await change(sdk, "deploy", of)
+    services = [
+        (service.name, service.what, service.lines) for service in result["details"]["services"]
+    ]
+    return result, services
 
 
-def test_a_deployment_is_compared_with_what_runs(cluster: InProcessCluster) -> None:
+def test_deploy_plan_compares_with_running_stack(cluster: InProcessCluster) -> None:
     async def script(sdk: Cluster) -> None:
-        found, services = await plan(sdk, given())
+        result, services = await plan(sdk, given())
         assert services == [("shop_web", "new", ())]
-        assert found["command"] == "skep stack deploy -c stack.yml shop"
+        assert result["command"] == "skep stack deploy -c stack.yml shop"
         await change(sdk, "deploy", given(is_confirmed=True))
-        found, services = await plan(sdk, given())
+        result, services = await plan(sdk, given())
         assert services == [("shop_web", "unchanged", ())]
-        assert found["effects"] == ("no service will change",)
+        assert result["effects"] == ("no service will change",)
         changed = WEB.replace("80", "81").replace("replicas: 2", "replicas: 3")
         _, services = await plan(sdk, given(changed, rules="b"))
         [(_, what, lines)] = services
@@ -154,21 +156,21 @@ def test_images_need_a_node_that_runs_containers(cluster: InProcessCluster) -> N
     run(cluster, script)
 
 
-def test_services_that_the_file_no_longer_has_are_named(cluster: InProcessCluster) -> None:
+def test_plan_lists_services_missing_from_file(cluster: InProcessCluster) -> None:
     async def script(sdk: Cluster) -> None:
         await change(sdk, "deploy", given(is_confirmed=True))
-        other = "name: shop\nservices: {api: {command: x}}\n"
-        found, services = await plan(sdk, {"file": other})
-        assert [each[:2] for each in services] == [("shop_api", "new"), ("shop_web", "kept")]
-        assert not found["is_dangerous"]
-        found, services = await plan(sdk, {"file": other, "is_prune": True})
+        new_file = "name: shop\nservices: {api: {command: x}}\n"
+        result, services = await plan(sdk, {"file": new_file})
+        assert [service[:2] for service in services] == [("shop_api", "new"), ("shop_web", "kept")]
+        assert not result["is_dangerous"]
+        result, services = await plan(sdk, {"file": new_file, "is_prune": True})
         assert services[1][1] == "removed"
-        assert found["is_dangerous"]
+        assert result["is_dangerous"]
 
     run(cluster, script)
 
 
-def test_a_stack_goes_back_as_a_whole(cluster: InProcessCluster) -> None:
+def test_stack_rollback_restores_all_services(cluster: InProcessCluster) -> None:
     text = """\
 name: shop
 services:
@@ -184,18 +186,20 @@ configs: {note: {content: a}}
         await sdk.stacks.wait("shop", timeout_s=60)
         page = await reads.stack(sdk, {"ref": "shop"})
         assert (page.revision, page.can_deploy, page.story.is_well) == (2, True, True)
-        assert [(each.number, each.what, each.can_return) for each in page.revisions] == [
+        assert [
+            (revision.number, revision.what, revision.can_return) for revision in page.revisions
+        ] == [
             (2, "shop_web: command; shop_api added; shop_db removed", False),
             (1, "", True),
         ]
-        found: Any = await change(sdk, "rollback-stack", {"ref": "shop", "revision": 1})
-        assert found["command"] == "skep stack rollback shop --to 1"
-        assert found["is_dangerous"]
-        assert found["effects"] == (
-            "shop will be as revision 1 was; data in volumes stays as it is",
+        result: Any = await change(sdk, "rollback-stack", {"ref": "shop", "revision": 1})
+        assert result["command"] == "skep stack rollback shop --to 1"
+        assert result["is_dangerous"]
+        assert result["effects"] == (
+            "shop will be rolled back to revision 1; volume data is not affected",
             "shop_db will be created",
-            "shop_web will be updated: its tasks are replaced",
-            "shop_api will be removed, with all tasks",
+            "shop_web will be updated and its tasks replaced",
+            "shop_api will be removed and its tasks stopped",
             "shop_web:",
             "- command: crash",
             "+ command: serve",
@@ -204,7 +208,7 @@ configs: {note: {content: a}}
         await sdk.stacks.wait("shop", timeout_s=60)
         names = [view.service.name for view in await sdk.services.list()]
         assert names == ["shop_db", "shop_web"]
-        with pytest.raises(Wrong, match="revision 9 isn't kept; there are 3, 2, 1"):
+        with pytest.raises(Wrong, match="revision 9 not found; available revisions: 3, 2, 1"):
             await change(sdk, "rollback-stack", {"ref": "shop", "revision": 9})
 
     run(cluster, script)

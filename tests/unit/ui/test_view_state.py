@@ -1,4 +1,4 @@
-"""What viewers are sent: everything once, then only what has changed."""
+"""Tests for the snapshot and incremental updates sent to viewers."""
 
 from __future__ import annotations
 
@@ -39,12 +39,12 @@ TASK = Task(
 
 
 def picture() -> Picture:
-    """A picture that has been sent, of a service whose task starts."""
-    made = Picture()
-    made.read(3, [NODE, SERVICE, TASK])
-    made.progress([ServiceView(service=SERVICE, desired=1)])
-    made.changes(NOW)
-    return made
+    """Return a flushed state with one service that has a starting task."""
+    state = Picture()
+    state.read(3, [NODE, SERVICE, TASK])
+    state.progress([ServiceView(service=SERVICE, desired=1)])
+    state.changes(NOW)
+    return state
 
 
 def written(task: Task, version: int, state: TaskState, **fields: object) -> WatchEvent:
@@ -53,90 +53,94 @@ def written(task: Task, version: int, state: TaskState, **fields: object) -> Wat
     return WatchEvent(version=version, action=WatchAction.UPDATE, task=row)
 
 
-def test_only_what_has_changed_is_sent() -> None:
-    shown = picture()
-    assert not shown.is_changed
-    shown.take(written(TASK, 4, TaskState.RUNNING))
-    batch = shown.changes(NOW)
-    assert {each.id for each in batch.put} == {"event-4-0", "t1", "s1"}
-    assert [each.look for each in batch.put if isinstance(each, ShownTask)] == ["running"]
-    assert [each.running for each in batch.put if isinstance(each, ShownService)] == [1]
-    assert not shown.changes(NOW).put
+def test_only_changed_documents_are_sent() -> None:
+    state = picture()
+    assert not state.is_changed
+    state.take(written(TASK, 4, TaskState.RUNNING))
+    batch = state.changes(NOW)
+    assert {document.id for document in batch.put} == {"event-4-0", "t1", "s1"}
+    assert [document.look for document in batch.put if isinstance(document, ShownTask)] == [
+        "running"
+    ]
+    assert [document.running for document in batch.put if isinstance(document, ShownService)] == [1]
+    assert not state.changes(NOW).put
 
 
-def test_a_new_viewer_gets_everything() -> None:
-    whole = picture().whole()
-    assert whole.is_whole
-    assert {each.id for each in whole.put} >= {"n1", "s1", "t1"}
+def test_snapshot_contains_all_documents() -> None:
+    snapshot = picture().whole()
+    assert snapshot.is_whole
+    assert {document.id for document in snapshot.put} >= {"n1", "s1", "t1"}
 
 
-def test_a_failed_task_stays_visible_for_a_while() -> None:
-    shown = picture()
-    ended = {"ended_ns": NOW, "desired_state": DesiredState.SHUTDOWN}
-    shown.take(written(TASK, 4, TaskState.FAILED, **ended))
-    assert "t1" in {each.id for each in shown.changes(NOW).put}
-    assert shown.changes(NOW + FAILED_SHOWN_NS).gone == ("t1",)
+def test_failed_task_stays_visible_temporarily() -> None:
+    state = picture()
+    fields = {"ended_ns": NOW, "desired_state": DesiredState.SHUTDOWN}
+    state.take(written(TASK, 4, TaskState.FAILED, **fields))
+    assert "t1" in {document.id for document in state.changes(NOW).put}
+    assert state.changes(NOW + FAILED_SHOWN_NS).gone == ("t1",)
 
 
-def test_only_the_last_failure_of_a_slot_is_shown() -> None:
-    shown = picture()
-    shown.take(written(TASK, 4, TaskState.FAILED, ended_ns=NOW))
-    shown.changes(NOW)
-    shown.take(written(replace(TASK, id=TaskId("t2")), 5, TaskState.FAILED, ended_ns=NOW))
-    batch = shown.changes(NOW)
-    assert "t2" in {each.id for each in batch.put}
+def test_only_latest_failure_of_slot_is_shown() -> None:
+    state = picture()
+    state.take(written(TASK, 4, TaskState.FAILED, ended_ns=NOW))
+    state.changes(NOW)
+    state.take(written(replace(TASK, id=TaskId("t2")), 5, TaskState.FAILED, ended_ns=NOW))
+    batch = state.changes(NOW)
+    assert "t2" in {document.id for document in batch.put}
     assert batch.gone == ("t1",)
 
 
-def test_a_stopped_task_disappears() -> None:
-    shown = picture()
-    shown.take(written(TASK, 4, TaskState.SHUTDOWN))
-    assert shown.changes(NOW).gone == ("t1",)
+def test_stopped_task_is_hidden() -> None:
+    state = picture()
+    state.take(written(TASK, 4, TaskState.SHUTDOWN))
+    assert state.changes(NOW).gone == ("t1",)
 
 
-def test_changes_before_the_reading_are_only_events() -> None:
-    shown = Picture()
-    shown.read(9, [NODE, SERVICE])
-    shown.changes(NOW)
-    shown.take(WatchEvent(version=3, action=WatchAction.CREATE, task=TASK))
-    assert [each.id for each in shown.changes(NOW).put] == ["event-3-0"]
+def test_changes_older_than_snapshot_only_add_events() -> None:
+    state = Picture()
+    state.read(9, [NODE, SERVICE])
+    state.changes(NOW)
+    state.take(WatchEvent(version=3, action=WatchAction.CREATE, task=TASK))
+    assert [document.id for document in state.changes(NOW).put] == ["event-3-0"]
 
 
-def test_what_a_new_reading_lacks_is_gone() -> None:
-    shown = picture()
-    shown.read(9, [NODE, SERVICE])
-    assert shown.changes(NOW).gone == ("t1",)
+def test_objects_missing_from_new_snapshot_are_removed() -> None:
+    state = picture()
+    state.read(9, [NODE, SERVICE])
+    assert state.changes(NOW).gone == ("t1",)
 
 
-def test_progress_is_read_again_for_what_changes_or_is_under_way() -> None:
-    shown = picture()
-    shown.take_unread()
-    assert shown.take_unread() == {"s1"}
-    shown.progress([ServiceView(service=SERVICE, desired=1, running=1, is_converged=True)])
-    assert shown.take_unread() == set()
-    shown.take(written(TASK, 4, TaskState.RUNNING))
-    assert shown.take_unread() == {"s1"}
+def test_changed_and_converging_services_need_refresh() -> None:
+    state = picture()
+    state.take_unread()
+    assert state.take_unread() == {"s1"}
+    state.progress([ServiceView(service=SERVICE, desired=1, running=1, is_converged=True)])
+    assert state.take_unread() == set()
+    state.take(written(TASK, 4, TaskState.RUNNING))
+    assert state.take_unread() == {"s1"}
 
 
-def test_a_stack_is_as_its_services_are() -> None:
-    shown = Picture()
+def test_stack_status_follows_its_services() -> None:
+    state = Picture()
     row = Stack(id=StackId("shop-id"), name="shop", version=1, spec=StackSpec(name="shop"))
     service = replace(SERVICE, stack_id=row.id)
-    shown.read(3, [row, service])
+    state.read(3, [row, service])
 
     def stack_with(phase: Phase) -> tuple[str, str, int] | None:
         view = ServiceView(
             service=service, desired=1, is_converged=phase is Phase.CONVERGED, phase=phase
         )
-        shown.progress([view], [evaluate(row, [view])])
-        stacks = [each for each in shown.changes(NOW).put if isinstance(each, ShownStack)]
+        state.progress([view], [evaluate(row, [view])])
+        stacks = [
+            document for document in state.changes(NOW).put if isinstance(document, ShownStack)
+        ]
         return (stacks[0].look, stacks[0].words, stacks[0].services) if stacks else None
 
     assert stack_with(Phase.STARTING) == ("busy", "Converging: web", 1)
     assert stack_with(Phase.CONVERGED) == ("good", "Converged", 1)
     assert stack_with(Phase.CONVERGED) is None
-    # It is removed before its services are.
-    shown.take(WatchEvent(version=4, action=WatchAction.REMOVE, stack=replace(row, version=4)))
+    # A stack is removed before its services.
+    state.take(WatchEvent(version=4, action=WatchAction.REMOVE, stack=replace(row, version=4)))
     gone = replace(service, version=5)
-    shown.take(WatchEvent(version=5, action=WatchAction.REMOVE, service=gone))
-    assert set(shown.changes(NOW).gone) == {row.id, service.id}
+    state.take(WatchEvent(version=5, action=WatchAction.REMOVE, service=gone))
+    assert set(state.changes(NOW).gone) == {row.id, service.id}
