@@ -1,1 +1,1 @@
-"""Network diagnoses, merged from the answers of all nodes' netproxies."""
+"""Network diagnostics, merged from the netproxies of all nodes."""

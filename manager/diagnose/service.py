@@ -1,7 +1,7 @@
-"""`network doctor` and `network why`: asks the netproxies of all nodes, and changes nothing.
+"""Read-only network diagnostics for `network doctor` and `network why`.
 
-The manager that is called asks every manager, and each asks the netproxies that follow it. Those
-that don't answer in time are reported as silent.
+The manager that receives the call queries every manager, and each manager queries the netproxies
+connected to it. Netproxies that do not respond in time are reported as silent.
 """
 
 from __future__ import annotations
@@ -27,10 +27,10 @@ from skep.runtime.env import CallHandler, Env
 
 METHOD = "skep.v1.Control/DiagnoseNetwork"
 PART_METHOD = "skep.v1.Managers/Diagnose"
-# Reading a kernel's tables and trying a dozen endpoints takes less; a hung netproxy isn't waited
-# for any longer.
+# Long enough to read the kernel's tables and probe a dozen endpoints, but short enough that a hung
+# netproxy does not stall the call.
 ANSWER_S = 4.0
-# Above that, by what an answer takes to come back.
+# The netproxy timeout, plus time for the response to travel back.
 PART_DEADLINE_S = 5.0
 
 
@@ -45,26 +45,30 @@ class Diagnoses:
     own_address: str
 
     def handlers(self) -> dict[str, CallHandler]:
-        """The client's call, and the one between managers."""
+        """Return the handlers for the client-facing and manager-to-manager calls."""
         return {METHOD: self._whole, PART_METHOD: self._part}
 
     async def _whole(self, data: bytes) -> bytes:
         request = codec.decode(DiagnoseNetworkRequest, data)
         nodes = {node.id: node for node in self.store.tables.all(Node)}
-        asked = self._asked(request)
-        others = sorted(
+        source_node_id = self._asked(request)
+        peer_addresses = sorted(
             {node.control_address for node in nodes.values() if node.control_address}
             - {self.own_address}
         )
-        work = [
+        queries = [
             self.env.spawn("diagnose", self._ask(request)),
-            *(self.env.spawn("diagnose", self._ask_manager(a, data)) for a in others),
+            *(self.env.spawn("diagnose", self._ask_manager(a, data)) for a in peer_addresses),
         ]
-        await asyncio.wait(work)
-        answer = merged(each.result() for each in work)
-        wanted = nodes if asked is None else {i: n for i, n in nodes.items() if i == asked}
-        whole = compared(answer, wanted, self.endpoints.feed.last_change)
-        return codec.encode(whole)
+        await asyncio.wait(queries)
+        response = merged(query.result() for query in queries)
+        expected = (
+            nodes
+            if source_node_id is None
+            else {i: n for i, n in nodes.items() if i == source_node_id}
+        )
+        result = compared(response, expected, self.endpoints.feed.last_change)
+        return codec.encode(result)
 
     async def _part(self, data: bytes) -> bytes:
         return codec.encode(await self._ask(codec.decode(DiagnoseNetworkRequest, data)))
@@ -78,29 +82,36 @@ class Diagnoses:
         )
         node_id = None if task is None else task.node_id
         diagnoses, silent = await self.endpoints.ask(question, node_id, ANSWER_S)
-        names = (node_name(self.store.tables, each) for each in silent)
+        names = (node_name(self.store.tables, silent_id) for silent_id in silent)
         return DiagnoseNetworkResponse(
             version=self.store.version,
             diagnoses=diagnoses,
-            silent=tuple((name, f"gave no answer in {ANSWER_S:g} s") for name in names),
+            silent=tuple((name, f"did not respond within {ANSWER_S:g} s") for name in names),
         )
 
     async def _ask_manager(self, address: str, data: bytes) -> DiagnoseNetworkResponse:
         try:
-            answer = await self.leader.call(address, PART_METHOD, data, deadline_s=PART_DEADLINE_S)
+            response = await self.leader.call(
+                address, PART_METHOD, data, deadline_s=PART_DEADLINE_S
+            )
         except CallError:
-            # Its netproxies follow another manager by now, or are reported as silent.
+            # That manager's netproxies have either reconnected elsewhere or are reported as silent.
             return DiagnoseNetworkResponse(version=0)
-        return codec.decode(DiagnoseNetworkResponse, answer)
+        return codec.decode(DiagnoseNetworkResponse, response)
 
     def _asked(self, request: DiagnoseNetworkRequest) -> NodeId | None:
-        """The node of the task that asks for a name; None for a diagnosis of all nodes. Raises
-        CallError."""
+        """Return the node of the task that resolves the name, or None to diagnose all nodes.
+
+        Raises:
+            CallError: Only one of `name` and `from_task` is set, or the task is not found or has no
+                network.
+        """
         if bool(request.name) != bool(request.from_task):
             missing = "from_task" if request.name else "name"
             raise CallError(
                 Code.INVALID_ARGUMENT,
-                f"{missing}: required, since what a name leads to depends on who asks",
+                f"{missing}: required, because name resolution depends on the task that makes the "
+                "query",
                 {"field": missing},
             )
         task = self._task(request)
@@ -108,7 +119,7 @@ class Diagnoses:
             return None
         if task.node_id is None or task.is_terminal:
             raise failed_precondition(
-                f"task {task.name} is {task.status.state.value}: it has no network to ask from"
+                f"task {task.name} is {task.status.state.value} and has no network to query from"
             )
         return task.node_id
 

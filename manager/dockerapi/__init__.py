@@ -1,1 +1,1 @@
-"""Docker Engine's API for Swarm, answered by a manager."""
+"""The Swarm part of the Docker Engine API, served by a manager."""

@@ -1,4 +1,4 @@
-"""Calls of Skep's own API that change something, as clients of Docker's expect them to end."""
+"""Mutating calls to the Skep API, with the retries and waits that Docker clients expect."""
 
 from __future__ import annotations
 
@@ -14,15 +14,15 @@ from skep.manager.dockerapi.core.errors import NO_LEADER
 
 A = TypeVar("A", bound=Struct)
 
-# Clients wait for longer, and only a few try again.
+# Shorter than clients' timeouts. Few clients retry by themselves.
 PATIENCE_S = 10.0
 PAUSE_S = 0.1
-# Most clients give up after 60 s.
+# Most clients time out after 60 s.
 REMOVAL_S = 50.0
 
 
 class Calls:
-    """Makes calls for the current caller."""
+    """Calls the Skep API on behalf of the current caller."""
 
     def __init__(self, context: Context) -> None:
         self._context = context
@@ -31,26 +31,28 @@ class Calls:
         return self._context.env.ids.new_id()
 
     async def call(self, method: str, request: Struct, kind: type[A]) -> A:
-        """Make a call, and wait until this manager's store has what it wrote. Managers need some
-        seconds to replace a lost leader. A request that may have reached it is repeated, too: its
-        id prevents that it is done twice."""
-        env, why = self._context.env, ""
-        ends_at = env.now() + PATIENCE_S
-        while env.now() < ends_at:
+        """Make a call and wait until its writes are visible in the local store.
+
+        Electing a new leader takes a few seconds, so the call is retried. Retrying is safe even if
+        the request reached the old leader, because the request ID makes it idempotent.
+        """
+        env, last_error = self._context.env, ""
+        deadline = env.now() + PATIENCE_S
+        while env.now() < deadline:
             try:
-                found = await self._context.channel.call(method, request, kind)
+                response = await self._context.channel.call(method, request, kind)
             except CallError as error:
                 if error.code not in (Code.UNAVAILABLE, Code.UNKNOWN):
                     raise
-                why = error.message
+                last_error = error.message
             else:
                 await self._context.freshness.wait(has_written=True)
-                return found
+                return response
             await env.clock.sleep(PAUSE_S)
-        raise CallError(Code.UNAVAILABLE, f"{NO_LEADER} ({why})")
+        raise CallError(Code.UNAVAILABLE, f"{NO_LEADER} ({last_error})")
 
     async def until(self, is_done: Callable[[], bool]) -> None:
-        """Wait until the database says so, for as long as clients do."""
+        """Wait until `is_done` returns True, or until the removal timeout expires."""
         changed = asyncio.Event()
 
         async def wait() -> None:

@@ -1,4 +1,4 @@
-"""Changes that clients ask for by Docker's API, as calls of Skep's own."""
+"""Mutating Docker API endpoints, implemented as calls to the Skep API."""
 
 from __future__ import annotations
 
@@ -33,18 +33,18 @@ from skep.manager.dockerapi.messages import Answer, Request, answer
 from skep.manager.services.revisions import stack_name
 
 IDENTITY = "skep.v1.Identity/"
-# Statuses change a service's row all the time, and a spec is written on the row as it was read.
+# Status updates change a service's row constantly, so the optimistic write of a spec can conflict.
 ATTEMPTS = 20
-# Of updates, in the query. dockerode sends them in the body as well.
+# Query parameters of an update. dockerode also sends them in the body.
 _PARAMETERS = frozenset(("version", "registryAuthFrom", "rollback"))
 NOT_HERE = (
-    "this is a Skep cluster: machines join and leave by 'skep join' and 'skep leave', and 'skep "
-    "init' founds one"
+    "this is a Skep cluster: use 'skep init' to create a cluster, and 'skep join' or 'skep leave' "
+    "to add or remove nodes"
 )
 
 
 class Changes:
-    """See the module."""
+    """Handlers that create, update and remove objects."""
 
     def __init__(self, context: Context) -> None:
         self._context = context
@@ -52,7 +52,7 @@ class Changes:
         self._call, self._id, self._until = calls.call, calls.new_id, calls.until
 
     def handlers(self) -> dict[str, Callable[[Request, str], Awaitable[Answer]]]:
-        """Handlers by method and path."""
+        """Return the handlers, keyed by method and path."""
         return {
             "POST /services/create": self._create_service,
             "POST /services/{}/update": self._update_service,
@@ -75,10 +75,10 @@ class Changes:
         }
 
     async def _until_gone(self, kind: type[Service] | type[Network], name: str) -> None:
-        """Wait for the tasks of a removed service or network of this name.
+        """Wait for the tasks of a removed service or network with this name to stop.
 
-        A Swarm forgets both at once, and scripts create the next one right after. If it takes too
-        long, the call is refused with the reason.
+        Swarm removes both immediately, and scripts recreate them right away. If the wait times out,
+        the subsequent create call is rejected with the reason.
         """
 
         def is_gone() -> bool:
@@ -125,34 +125,38 @@ class Changes:
     async def _write_service(self, request: Request, service: Service) -> None:
         if request.query.get("rollback") == "previous":
             if service.previous_revision is None:
-                why = f"service {service.id} does not have a previous spec"
-                raise CallError(Code.FAILED_PRECONDITION, why)
-            back = control.RollbackServiceRequest(
+                message = f"service {service.id} does not have a previous spec"
+                raise CallError(Code.FAILED_PRECONDITION, message)
+            rollback = control.RollbackServiceRequest(
                 request_id=self._id(), ref=service.id, version=service.version
             )
-            await self._call(f"{CONTROL}RollbackService", back, Service)
+            await self._call(f"{CONTROL}RollbackService", rollback, Service)
             return
         spec = self._spec(request, service)
         if spec == service.spec:
             return
         await self._log_in(request, spec)
-        present = stack_name(self._context.tables, service)
+        current_stack = stack_name(self._context.tables, service)
         update = control.UpdateServiceRequest(
             request_id=self._id(),
             ref=service.id,
             spec=spec,
             version=service.version,
-            stack=present or requests.named_stack(spec.labels),
+            stack=current_stack or requests.named_stack(spec.labels),
         )
         await self._call(f"{CONTROL}UpdateService", update, Service)
 
     def _spec(self, request: Request, service: Service | None = None) -> ServiceSpec:
-        """The spec that a client has posted. Raises Rejected."""
+        """Convert the request body to a service spec.
+
+        Raises:
+            Rejected: The body is invalid.
+        """
         view = self._context.tables
         name_of = partial(requests.network_name, view)
-        present = None if service is None else service.spec
-        body = {name: each for name, each in request.object().items() if name not in _PARAMETERS}
-        convert = partial(service_from_docker, body, present, network_name=name_of, api=request.api)
+        current = None if service is None else service.spec
+        body = {name: value for name, value in request.object().items() if name not in _PARAMETERS}
+        convert = partial(service_from_docker, body, current, network_name=name_of, api=request.api)
         try:
             spec = self._context.channel.meter.run_limited(convert)
         except BadValue as error:
@@ -160,22 +164,24 @@ class Changes:
         return requests.own_spec(view, spec, service)
 
     async def _log_in(self, request: Request, spec: ServiceSpec) -> None:
-        """Keep the client's login at the image's registry for nodes, where it sends one: for its
-        stack, or for all if it deploys none."""
-        login = _login(request.registry_login)
-        if not login.get("username"):
+        """Store the registry credentials sent by the client, if any, so that nodes can pull.
+
+        The credentials are scoped to the service's stack, or are cluster-wide if it has none.
+        """
+        credentials = _login(request.registry_login)
+        if not credentials.get("username"):
             return
         server, stack = registry_of(spec.task.run.image), labelled_stack(spec.labels)
         registry = files.SetRegistryRequest(
             request_id=self._id(),
             name=f"{stack}@{server}" if stack else server,
-            username=str(login["username"]),
-            password=str(login.get("password", "")),
+            username=str(credentials["username"]),
+            password=str(credentials.get("password", "")),
         )
         try:
             await self._call(f"{CONTROL}SetRegistry", registry, files.RegistryView)
         except CallError as error:
-            # Deployers send theirs, too, but nodes use the one that an admin has set.
+            # Deployers also send credentials. If an admin has already stored some, nodes use those.
             is_set = any(row.name == registry.name for row in self._context.tables.all(Registry))
             if error.code is not Code.PERMISSION_DENIED or not is_set:
                 raise
@@ -216,21 +222,23 @@ class Changes:
     def _update_file(
         self, kind: type[Config] | type[Secret]
     ) -> Callable[[Request, str], Awaitable[Answer]]:
-        """Configs and secrets never change: an update is fine where it changes nothing, as when a
-        stack is deployed again."""
+        """Return a handler that accepts only no-op updates, such as from redeploying a stack.
+
+        Configs and secrets are immutable.
+        """
         method = f"Create{get_wire_name(kind)}"
         spec_of = requests.config_spec if kind is Config else requests.secret_spec
 
         async def update(request: Request, ref: str) -> Answer:
             await self._context.allow(method)
             row = resolve(self._context.tables, kind, ref)
-            # The comparison reveals whether a guess is the secret.
+            # Check ownership first, because the comparison would let a caller guess the secret.
             self._context.check_owner(method, row)
             if not requests.is_unchanged(row, spec_of(request.object())):
-                what = get_wire_name(kind).lower()
+                kind_name = get_wire_name(kind).lower()
                 raise Rejected(
-                    f"{what} {row.name} can't be changed; create one with another name, and let "
-                    "the service use that"
+                    f"{kind_name} {row.name} is immutable; create a new one with a different name "
+                    "and update the service to use it"
                 )
             return Answer()
 
@@ -243,8 +251,8 @@ class Changes:
             await self._context.allow(method)
             row = resolve(self._context.tables, kind, ref)
             if isinstance(row, Network) and is_of_nodes(row):
-                why = f"{row.name} is a pre-defined network and cannot be removed"
-                raise CallError(Code.PERMISSION_DENIED, why)
+                message = f"{row.name} is a pre-defined network and cannot be removed"
+                raise CallError(Code.PERMISSION_DENIED, message)
             stack = stack_name(self._context.tables, row) if isinstance(row, Service) else ""
             await self._call(
                 f"{CONTROL}{method}",
@@ -262,16 +270,16 @@ class Changes:
         node = resolve(self._context.tables, Node, ref)
         if _version(request) != node_index(self._context.tables, node):
             raise CallError(Code.ABORTED, OUT_OF_SEQUENCE)
-        wanted = requests.node_change(node, request.object())
-        if wanted.role is not None:
-            role = joining.SetNodeRoleRequest(ref=node.id, role=wanted.role)
+        desired = requests.node_change(node, request.object())
+        if desired.role is not None:
+            role = joining.SetNodeRoleRequest(ref=node.id, role=desired.role)
             await self._call(f"{IDENTITY}SetNodeRole", role, Node)
         change = control.UpdateNodeRequest(
             request_id=self._id(),
             ref=node.id,
-            availability=wanted.availability,
-            labels_set=wanted.labels_set,
-            labels_removed=wanted.labels_removed,
+            availability=desired.availability,
+            labels_set=desired.labels_set,
+            labels_removed=desired.labels_removed,
         )
         await self._call(f"{CONTROL}UpdateNode", change, Node)
         return Answer()
@@ -297,10 +305,10 @@ class Changes:
         if change.rotation_count:
             rotation = joining.RotateRootRequest(count=change.rotation_count)
             await self._call(f"{IDENTITY}RotateRoot", rotation, joining.AuthorityView)
-        is_rotated = request.flag("rotateManagerUnlockKey")
-        if change.autolock is not None or is_rotated:
+        rotate_key = request.flag("rotateManagerUnlockKey")
+        if change.autolock is not None or rotate_key:
             autolock = SetAutolockRequest(
-                request_id=self._id(), is_on=change.autolock is not False, is_rotated=is_rotated
+                request_id=self._id(), is_on=change.autolock is not False, is_rotated=rotate_key
             )
             await self._call(f"{CONTROL}SetAutolock", autolock, AutolockSet)
         return Answer()
@@ -312,14 +320,14 @@ class Changes:
 def _version(request: Request) -> int:
     version = request.number("version")
     if version is None:
-        raise Rejected("invalid version '': it is the Version.Index of the object as it was read")
+        raise Rejected("invalid version '': must be the object's Version.Index")
     return version
 
 
 def _login(header: str) -> dict[str, Any]:
     try:
         padded = header + "=" * (-len(header) % 4)
-        found = msgspec.json.decode(base64.urlsafe_b64decode(padded)) if header else {}
+        decoded = msgspec.json.decode(base64.urlsafe_b64decode(padded)) if header else {}
     except (ValueError, msgspec.DecodeError):
         return {}
-    return found if isinstance(found, dict) else {}
+    return decoded if isinstance(decoded, dict) else {}

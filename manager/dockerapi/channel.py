@@ -1,4 +1,4 @@
-"""Calls of a manager's own API, without a connection."""
+"""In-process calls to the manager's own API."""
 
 from __future__ import annotations
 
@@ -13,13 +13,15 @@ from skep.runtime.env import Env, Service, StreamHandler
 
 A = TypeVar("A", bound=Struct)
 
-# Frames that wait in each direction.
+# Maximum number of frames buffered in each direction.
 FRAMES_LIMIT = 8
 
 
 class OwnChannel:
-    """Calls the handlers of this process. Each call is authorized as one that comes from outside,
-    for `skep.domain.identity.current_caller`."""
+    """A channel that calls this process's handlers directly.
+
+    Each call is authorized for `skep.domain.identity.current_caller`, like an external call.
+    """
 
     def __init__(self, env: Env, service: Service) -> None:
         self._env = env
@@ -27,27 +29,34 @@ class OwnChannel:
         self.meter = service.meter
 
     def allow(self, method: str, request: bytes = b"") -> None:
-        """Check that the caller may make this call. Raises CallError."""
+        """Raise CallError unless the caller is allowed to make this call."""
         if self._service.authorize is not None:
             self._service.authorize(method, request)
 
     async def call(self, method: str, request: Struct, kind: type[A]) -> A:
-        """One call; `kind` is the type of its answer. Raises CallError, Rejected, Retryable."""
+        """Make a unary call and decode the response as `kind`.
+
+        The handler's CallError, Rejected and Retryable exceptions propagate to the caller.
+        """
         return codec.decode(kind, await self.answer(method, codec.encode(request)))
 
     async def answer(self, method: str, request: bytes) -> bytes:
-        """The same, as it travels."""
+        """Make a unary call with an encoded request, and return the encoded response."""
         self.allow(method, request)
         return await self._service.calls[method](request)
 
     def open(self, method: str) -> OwnStream:
-        """A new stream, which must be closed. Raises CallError."""
+        """Open a stream, which the caller must close.
+
+        Raises:
+            CallError: The caller is not authorized.
+        """
         self.allow(method)
         return OwnStream(self._env, method, self._service.streams[method])
 
 
 class OwnStream:
-    """The client's end of a stream to a handler of this process."""
+    """The client side of a stream to an in-process handler."""
 
     peer = "this manager"
     certificate = b""
@@ -75,7 +84,7 @@ class OwnStream:
         await self._sent.put(frame)
 
     async def receive(self) -> bytes | None:
-        """See `skep.runtime.env.Stream.receive`. Raises what the handler has raised."""
+        """Return the next frame, or None at the end of the stream. Re-raises handler errors."""
         frame = None if self._is_over else await self._received.get()
         if frame is None:
             self._is_over = True
@@ -84,11 +93,12 @@ class OwnStream:
         return frame
 
     async def close(self) -> None:
-        """Cancel the handler; idempotent."""
+        """Cancel the handler. Safe to call more than once."""
         self._is_over = True
         if self._task is not None:
             self._task.cancel()
-            # A cancelled task keeps all that it was using, such as a connection to the leader.
+            # A canceled task keeps references to whatever it was using, such as a connection to the
+            # leader.
             self._task = None
 
 
@@ -109,4 +119,4 @@ class _HandlersEnd:
         return await self._received.get()
 
     async def close(self) -> None:
-        """The handler's return is what closes the stream."""
+        """Do nothing. The stream closes when the handler returns."""

@@ -1,5 +1,4 @@
-"""What all parts of the gateway share: how current this manager's copy of the database is, and
-which managers don't answer."""
+"""State shared by all Docker API handlers, including store freshness and manager reachability."""
 
 from __future__ import annotations
 
@@ -36,7 +35,7 @@ R = TypeVar("R", bound=Object)
 
 @dataclass(frozen=True)
 class Context:
-    """One manager, as the gateway sees it."""
+    """The manager's components, as used by the Docker API handlers."""
 
     env: Env
     store: Store
@@ -49,12 +48,12 @@ class Context:
 
     @property
     def tables(self) -> Tables:
-        """The rows as they are now."""
+        """The current contents of the store."""
         return self.store.tables
 
     @property
     def facts(self) -> Facts:
-        """Values for answers that aren't in the rows."""
+        """Values for responses that are not in the store."""
         return Facts(
             node_id=self.config.node_id,
             leader_id=self.leader.node_id,
@@ -67,30 +66,36 @@ class Context:
 
     @property
     def redactor(self) -> Redactor:
-        """Hides from the caller what it may not know about other stacks."""
+        """A redactor that hides other stacks' sensitive data from the current caller."""
         return Redactor(self.tables, current_caller.get())
 
     @property
     def visible(self) -> View:
-        """The rows as the caller may see them."""
+        """A view of the store, redacted for the current caller."""
         redactor = self.redactor
         return self.tables if redactor.scope is None else RedactedView(self.tables, redactor)
 
     async def select(self, kind: type[R], filters: Filters) -> list[R]:
-        """Like `skep.manager.dockerapi.core.filters.select`, with pauses for other work."""
+        """Like `skep.manager.dockerapi.core.filters.select`, but yield to the event loop."""
         rows = sift(self.tables, kind, filters, self.facts)
         return [row async for row in with_pauses(self.env, rows) if row is not None]
 
     async def allow(self, method: str) -> None:
-        """Check that the caller may make this call of Skep's API, and wait until the store is
-        current. Raises CallError."""
+        """Authorize a Skep API method for the caller, then wait until the store is current.
+
+        Raises:
+            CallError: The caller is not authorized, or the cluster state is not known yet.
+        """
         self.channel.allow(f"{CONTROL}{method}")
         await self.freshness.wait()
         await self.channel.meter.wait()
 
     def check_owner(self, method: str, target: Config | Secret) -> None:
-        """Authorize a request that the gateway handles without calling `method` of Skep's API.
-        Raises CallError, and logs the denial, if the target is not of the caller's stacks."""
+        """Authorize a request that is handled without calling the Skep API's `method`.
+
+        Raises:
+            CallError: The target is not in one of the caller's stacks. The denial is logged.
+        """
         with note_denials(self.note, f"{CONTROL}{method}", target.name):
             if (user := limited_user(self.tables, current_caller.get())) is not None:
                 check_rows(self.tables, user, (target,))
@@ -99,25 +104,28 @@ class Context:
 def context_of(
     env: Env, store: Store, leader: LeaderClient, config: ManagerConfig, service: Service
 ) -> Context:
-    """The context of a manager that serves `service`."""
-    channel, freshness = OwnChannel(env, service), Freshness(env, store, leader)
+    """Create the context for a manager that serves `service`."""
+    channel, barrier = OwnChannel(env, service), Freshness(env, store, leader)
     reachability = Reachability(env, channel)
-    return Context(env, store, leader, config, channel, freshness, reachability)
+    return Context(env, store, leader, config, channel, barrier, reachability)
 
 
 FRESHNESS_METHOD = "skep.v1.Control/GetCluster"
-# What others have changed through another manager is seen after this time at most. Traefik makes
-# hundreds of requests in a row: one question to the leader is enough for all of them.
+# Maximum time before a write made through another manager becomes visible. Traefik sends hundreds
+# of requests in a row, and one call to the leader covers all of them.
 FRESHNESS_AGE_S = 0.1
-# Without a majority, the next attempt is made after this time. Callers don't wait for it.
+# Time between attempts while there is no quorum. Callers are not blocked in between.
 PAUSE_S = 1.0
 DEADLINE_S = 2.0
 
 
 class Freshness:
-    """Waits until the store is current. While no manager leads, the last known state counts as
-    current: services run on, and an empty list would remove every route of a proxy. A manager that
-    hasn't been current since its start has nothing to show."""
+    """Blocks reads until the local store has caught up with the leader.
+
+    While there is no leader, the last known state is served: services keep running, and an empty
+    list would make a proxy drop all its routes. A manager that has never caught up since it started
+    serves nothing.
+    """
 
     def __init__(self, env: Env, store: Store, leader: LeaderClient) -> None:
         self._env = env
@@ -132,19 +140,25 @@ class Freshness:
 
     @property
     def problem(self) -> str:
-        """Why the store may not be current; "" if the last attempt has succeeded."""
+        """The reason the store may be stale, or "" if the last sync succeeded."""
         return self._why
 
     async def wait(self, *, has_written: bool = False) -> None:
-        """Return when reads may be answered. With `has_written`, they include all that was
-        acknowledged before. Raises CallError."""
+        """Wait until reads can be served.
+
+        Args:
+            after_write: Guarantee that reads include every write acknowledged before this call.
+
+        Raises:
+            CallError: The store has never caught up, and the leader cannot be reached.
+        """
         if not has_written and self._is_fresh():
             return
         called_at = self._env.now()
         async with self._turn:
-            # One question is enough for all that have come before it.
-            is_asked = self._has_been and self._asked_at > called_at
-            if not (is_asked if has_written else self._is_fresh()):
+            # One sync covers every caller that arrived before it started.
+            is_covered = self._has_been and self._asked_at > called_at
+            if not (is_covered if has_written else self._is_fresh()):
                 await self._ask()
 
     def _is_fresh(self) -> bool:
@@ -155,8 +169,8 @@ class Freshness:
         return is_paused and self._has_been
 
     async def _ask(self) -> None:
-        self._asked_at = began = self._env.now()
-        # All callers wait for this call, so the leader must not make it wait for one user's turn.
+        self._asked_at = started_at = self._env.now()
+        # All callers wait for this call, so it must not be throttled under one user's quota.
         caller = current_caller.set(None)
         try:
             if self._leader.is_here:
@@ -166,64 +180,64 @@ class Freshness:
                 data = await self._leader.forward(FRESHNESS_METHOD, request, deadline_s=DEADLINE_S)
                 await self._reach(codec.decode(GetClusterResponse, data).version)
         except (CallError, TimeoutError) as error:
-            self._why = str(error) or "the leader is far ahead"
+            self._why = str(error) or "timed out catching up with the leader"
             self._current_at, self._failed_at = None, self._env.now()
             if not self._has_been:
-                why = f"this manager doesn't know the cluster's state yet: {self._why}"
-                raise CallError(Code.UNAVAILABLE, why) from None
+                message = f"this manager has not synced the cluster state yet: {self._why}"
+                raise CallError(Code.UNAVAILABLE, message) from None
             return
         finally:
             current_caller.reset(caller)
-        self._current_at, self._failed_at = began, None
+        self._current_at, self._failed_at = started_at, None
         self._has_been, self._why = True, ""
 
     async def _reach(self, version: int) -> None:
         reached = asyncio.Event()
 
-        def look(_: object = None) -> None:
+        def check_version(_: object = None) -> None:
             if self._store.version >= version:
                 reached.set()
 
-        unsubscribe = self._store.subscribe(look)
+        unsubscribe = self._store.subscribe(check_version)
         try:
-            look()
+            check_version()
             await self._env.clock.within(DEADLINE_S, reached.wait())
         finally:
             unsubscribe()
 
 
 REACHABILITY_METHOD = "skep.v1.Control/ListManagers"
-# A client that waits for a service lists the nodes five times a second.
+# A client waiting for a service lists the nodes five times per second.
 REACHABILITY_AGE_S = 2.0
-# One that doesn't answer delays only the first list.
+# An unresponsive manager delays only the first list request.
 FIRST_DEADLINE_S = 1.0
 
 
 class Reachability:
-    """Keeps `unreachable` current while clients list nodes."""
+    """Tracks which managers are unreachable, refreshing while clients list nodes."""
 
     def __init__(self, env: Env, channel: OwnChannel) -> None:
         self._env = env
         self._channel = channel
         self._looked_at: float | None = None
         self.unreachable: frozenset[str] = frozenset()
-        """The nodes of managers that didn't answer the last time."""
+        """Node IDs of the managers that did not respond to the last probe."""
 
     async def refresh(self) -> None:
-        """Ask all managers, unless that was done just now. Waits only the first time."""
+        """Probe all managers unless the last result is recent. Only the first call blocks."""
         is_first, now = self._looked_at is None, self._env.now()
         if self._looked_at is not None and now < self._looked_at + REACHABILITY_AGE_S:
             return
         self._looked_at = now
-        asking = self._env.spawn("gateway/managers", self._ask())
+        probe = self._env.spawn("gateway/managers", self._ask())
         if is_first:
             with contextlib.suppress(TimeoutError):
-                await self._env.clock.within(FIRST_DEADLINE_S, asyncio.shield(asking))
+                await self._env.clock.within(FIRST_DEADLINE_S, asyncio.shield(probe))
 
     async def _ask(self) -> None:
         with contextlib.suppress(CallError, Rejected, Retryable):
-            found = await self._channel.call(
+            response = await self._channel.call(
                 REACHABILITY_METHOD, ListManagersRequest(), ListManagersResponse
             )
-            away = (view.node_id for view in found.managers if not view.is_reachable)
-            self.unreachable = frozenset(away)
+            unreachable = (view.node_id for view in response.managers if not view.is_reachable)
+            self.unreachable = frozenset(unreachable)

@@ -1,4 +1,4 @@
-"""Objects as JSON, encoded once for as long as they stay the same."""
+"""A cache of Docker objects encoded as JSON."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ from skep.manager.store.core.command import Change
 from skep.manager.store.store import Store
 from skep.runtime.env import Env
 
-# A list of thousands of objects takes tens of milliseconds, or hundreds the first time. The manager
-# does its own work between these parts of it.
+# Listing thousands of objects takes tens of milliseconds, or hundreds with a cold cache. Yield to
+# the event loop after each batch of this size.
 PART = 50
 
 Item = TypeVar("Item")
@@ -29,8 +29,10 @@ _Pieces = tuple[bytes | msgspec.Raw, ...]
 
 
 class _Known(NamedTuple):
-    """An encoded object: made of this `row`, and looked at when the other rows were as `age` says.
-    In `pieces`, thousands of tasks share the text of their spec."""
+    """An encoded object, with the row it came from and the generation it was last validated at.
+
+    The encoding is split into `pieces` so that thousands of tasks can share one encoded spec.
+    """
 
     row: Object
     age: int
@@ -39,17 +41,17 @@ class _Known(NamedTuple):
 
 
 async def in_parts(env: Env, rows: Iterable[Item]) -> AsyncIterator[Item]:
-    """Rows, or what is made of them, with pauses for other work of this process."""
-    number = 0
+    """Yield the items, periodically letting other tasks on the event loop run."""
+    count = 0
     async for row in with_pauses(env, rows):
         yield row
-        number += 1
-        if number % PART == 0:
+        count += 1
+        if count % PART == 0:
             await env.clock.sleep(0)
 
 
 class Documents:
-    """The encoded objects of one kind."""
+    """A cache of the encoded Docker objects of one kind."""
 
     def __init__(self, env: Env, store: Store, rows: type[Object], kind: Kind) -> None:
         self._env = env
@@ -66,54 +68,57 @@ class Documents:
                 if change.action is WatchAction.REMOVE:
                     self._known.pop(change.row.id, None)
             elif type(change.row) is not Task:
-                # Objects depend on rows of other kinds, but for tasks, which change most.
+                # Objects can depend on rows of any other kind except tasks, which change most
+                # often.
                 self._age += 1
 
     def of(self, row: Object) -> bytes:
-        """The object of a row."""
+        """Return the encoded object for a row."""
         return b"".join(self._pieces(row, Redactor(self._store.tables, current_caller.get())))
 
     async def list(self, rows: Iterable[R], more: Callable[[R], bytes] | None = None) -> bytes:
-        """A list of the objects of these rows. `more` returns a further field of an object, with
-        its name, as JSON."""
-        found: list[bytes | msgspec.Raw] = []
+        """Return the objects for `rows` as a JSON array.
+
+        `extra_field` returns an additional `"name":value` member to append to each object.
+        """
+        parts: list[bytes | msgspec.Raw] = []
         redactor = Redactor(self._store.tables, current_caller.get())
         async for row in in_parts(self._env, rows):
-            found += self._pieces(row, redactor)
+            parts += self._pieces(row, redactor)
             if more is not None:
-                found[-1:] = b",", more(row), b"}"
-            found.append(b",")
-        return b"".join((b"[", *found[:-1], b"]"))
+                parts[-1:] = b",", more(row), b"}"
+            parts.append(b",")
+        return b"".join((b"[", *parts[:-1], b"]"))
 
     def _pieces(self, row: Object, redactor: Redactor) -> _Pieces:
         pieces = self._pieces_with_digests(row, redactor)
-        # A task's object has its service's spec, which is not in its row.
+        # A task's object includes its service's spec, which is not part of the task row.
         if redactor.may_see_digests(row) or not mentions_digest(data := b"".join(pieces[:-1])):
             return pieces
         return strip_digests(data.decode()).encode(), pieces[-1]
 
     def _pieces_with_digests(self, row: Object, redactor: Redactor) -> _Pieces:
-        known, view = self._known.get(row.id), self._store.tables
+        entry, view = self._known.get(row.id), self._store.tables
         if (redacted := redactor.hide_errors(row)) is not row:
             # The cache is shared by all callers.
             return _encoded(self._kind.object_of(view, redacted))
-        is_known = known is not None and known.row is row and known.age == self._age
-        if known is not None and is_known and not self._kind.has_facts:
-            return known.pieces
+        is_current = entry is not None and entry.row is row and entry.age == self._age
+        if entry is not None and is_current and not self._kind.has_facts:
+            return entry.pieces
         key = self._kind.key(view, row)
-        if known is None or known.key != key:
+        if entry is None or entry.key != key:
             pieces = _encoded(self._kind.object_of(view, row))
         else:
-            pieces = known.pieces
+            pieces = entry.pieces
         self._known[row.id] = _Known(row, self._age, key, pieces)
         return pieces
 
 
 def _encoded(found: dict[str, Any]) -> _Pieces:
-    """The object in pieces: what is JSON already isn't copied."""
+    """Encode an object in pieces, without copying the parts that are already JSON."""
     shared = {name: value for name, value in found.items() if isinstance(value, msgspec.Raw)}
-    own = {name: value for name, value in found.items() if name not in shared}
-    pieces: list[bytes | msgspec.Raw] = [msgspec.json.encode(own)[:-1]]
+    unshared = {name: value for name, value in found.items() if name not in shared}
+    pieces: list[bytes | msgspec.Raw] = [msgspec.json.encode(unshared)[:-1]]
     for name, value in shared.items():
         pieces += (f',"{name}":'.encode(), value)
     return (*pieces, b"}")

@@ -1,5 +1,7 @@
-"""`docker login`: whether a registry accepts a login. Clients keep it themselves, and send it with
-the services that need it."""
+"""The `docker login` endpoint, which checks whether a registry accepts credentials.
+
+Clients store the credentials themselves and send them with the services that need them.
+"""
 
 from __future__ import annotations
 
@@ -13,17 +15,17 @@ from skep.manager.dockerapi.core.registries import Attempt, Login, Outcome, logi
 from skep.manager.dockerapi.messages import Answer, Request, answer
 from skep.manager.identity.fairness import Shares
 
-# Registries answer within a second, and the Docker Hub asks for three requests.
+# Registries respond within a second, and a Docker Hub login takes three requests.
 DEADLINE_S = 10.0
-# A refusal takes those who are limited this long, whatever its reason is: by the time they could
-# find out which servers are there.
+# For stack-scoped users, every rejection takes this long, so that they cannot use timing to
+# discover which servers exist.
 REFUSAL_S = 5.0
 ATTEMPTS_LIMIT = 16
-NO = "unauthorized: the registry doesn't accept this login, or gives the manager no answer"
+NO = "unauthorized: the registry rejected the credentials or is not reachable from the manager"
 
 
 class Logins:
-    """See the module."""
+    """Handlers for `docker login`."""
 
     def __init__(self, context: Context, attempt: Attempt) -> None:
         self._context = context
@@ -31,26 +33,26 @@ class Logins:
         self._places = Shares("logins", ATTEMPTS_LIMIT)
 
     def handlers(self) -> dict[str, Callable[[Request, str], Awaitable[Answer]]]:
-        """Handlers by method and path."""
+        """Return the handlers, keyed by method and path."""
         return {"POST /auth": self._check}
 
     async def _check(self, request: Request, _: str) -> Answer:
-        """Those who are limited to some stacks learn yes or no."""
+        """Verify credentials. Stack-scoped users are told only whether the login succeeded."""
         await self._context.allow("SetRegistry")
-        login = login_of(request.object())
+        credentials = login_of(request.object())
         is_limited = limited_user(self._context.tables, current_caller.get()) is not None
         clock = self._context.env.clock
         with self._places.place():
-            began = clock.now()
-            outcome = await self._outcome(
-                login, REFUSAL_S if is_limited else DEADLINE_S, is_limited
+            started_at = clock.now()
+            result = await self._outcome(
+                credentials, REFUSAL_S if is_limited else DEADLINE_S, is_limited
             )
-            if is_limited and not outcome.is_accepted:
-                await clock.sleep(max(began + REFUSAL_S - clock.now(), 0.0))
-        if outcome.is_accepted:
+            if is_limited and not result.is_accepted:
+                await clock.sleep(max(started_at + REFUSAL_S - clock.now(), 0.0))
+        if result.is_accepted:
             return answer({"IdentityToken": "", "Status": "Login Succeeded"})
-        if outcome.problem and not is_limited:
-            raise CallError(Code.UNKNOWN, f"{login.server}: {outcome.problem}")
+        if result.problem and not is_limited:
+            raise CallError(Code.UNKNOWN, f"{credentials.server}: {result.problem}")
         return answer({"message": NO}, 401)
 
     async def _outcome(self, login: Login, within_s: float, is_limited: bool) -> Outcome:
@@ -59,4 +61,4 @@ class Logins:
                 within_s, self._attempt(login, not is_limited)
             )
         except TimeoutError:
-            return Outcome(is_accepted=False, problem=f"no answer within {within_s:g} s")
+            return Outcome(is_accepted=False, problem=f"no response within {within_s:g} s")

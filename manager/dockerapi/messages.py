@@ -1,4 +1,4 @@
-"""Requests and answers of the gateway, without HTTP around them."""
+"""Docker API requests and responses, independent of the HTTP server."""
 
 from __future__ import annotations
 
@@ -18,51 +18,57 @@ RAW_STREAM = "application/vnd.docker.raw-stream"
 TAR = "application/x-tar"
 MULTIPLEXED_STREAM = "application/vnd.docker.multiplexed-stream"
 VERSION = re.compile(r"\A/v1\.(\d+)(?=/)")
-# Of numbers of 64 bits.
+# Maximum number of digits in a 64-bit integer.
 _DIGITS_LIMIT = 20
 _TRUE = frozenset(("1", "true", "t", "yes"))
 
 
 @dataclass(frozen=True)
 class Request:
-    """One request. `path` may begin with a version, as in "/v1.41/services/web"; `registry_login`
-    is what the client has sent of its login at a registry. `client` is the name that it gives
-    itself. `pieces` are those of a body that is too large to be in memory, as archives may be."""
+    """A Docker API request."""
 
     method: str
     path: str
+    """Request path, optionally with a version prefix, such as "/v1.41/services/web"."""
     query: Mapping[str, str] = field(default_factory=dict)
     body: bytes = b""
     registry_login: str = ""
+    """Value of the X-Registry-Auth header."""
     client: str = ""
+    """Value of the User-Agent header."""
     pieces: AsyncIterator[bytes] | None = None
+    """The body as a stream, for archives that may not fit in memory."""
 
     @property
     def api(self) -> int:
-        """The N of the client's API version, 1.N; the newest if the path has none."""
-        found = VERSION.match(self.path)
-        return int(found[1]) if found else NEWEST_API
+        """The minor number of the client's API version, or the latest if the path has none."""
+        match = VERSION.match(self.path)
+        return int(match[1]) if match else NEWEST_API
 
     @property
     def is_docker_command(self) -> bool:
-        """Whether the client is the `docker` command, and not another program."""
+        """Whether the client is the Docker CLI."""
         return self.client.startswith("Docker-Client/")
 
     def flag(self, name: str) -> bool:
-        """Whether a parameter is true, in any of the spellings that clients use."""
+        """Return whether a query parameter is true, in any spelling that clients use."""
         return self.query.get(name, "").lower() in _TRUE
 
     def number(self, name: str) -> int | None:
-        """A parameter that is a number; None where it is absent. Raises Rejected."""
+        """Return an integer query parameter, or None if it is missing.
+
+        Raises:
+            Rejected: The value is not a non-negative integer.
+        """
         text = self.query.get(name, "")
         if not text:
             return None
         if not text.isdecimal() or len(text) > _DIGITS_LIMIT:
-            raise Rejected(f"invalid {name} '{text[:80]}': it must be a number", field=name)
+            raise Rejected(f"invalid {name} '{text[:80]}': must be a number", field=name)
         return int(text)
 
     def object(self) -> dict[str, Any]:
-        """The body, which must be a JSON object. Raises Rejected."""
+        """Return the body as a JSON object, or raise Rejected if it is not one."""
         try:
             return msgspec.json.decode(self.body, type=dict[str, Any])
         except msgspec.DecodeError as error:
@@ -71,7 +77,7 @@ class Request:
 
 @dataclass(frozen=True)
 class Answer:
-    """A whole answer, or one that goes on: the `chunks` follow the `body`."""
+    """A Docker API response. In a streaming response, `chunks` follow the `body`."""
 
     status: int = 200
     body: bytes = b""
@@ -82,18 +88,20 @@ class Answer:
 
 @dataclass(frozen=True)
 class Upgrade:
-    """The connection becomes a stream of bytes in both directions, for as long as `run` takes. On
-    that stream, `receive` gives None when the client has closed its end."""
+    """A response that hijacks the connection as a bidirectional byte stream until `run` returns.
+
+    On that stream, `receive` returns None once the client has closed its write side.
+    """
 
     kind: str
     run: Callable[[Stream], Awaitable[None]]
 
 
 def answer(value: Any, status: int = 200) -> Answer:
-    """An answer with a JSON value."""
+    """Return a response with a JSON body."""
     return Answer(status, msgspec.json.encode(value))
 
 
 def refusal(status: int, message: str) -> Answer:
-    """An error in Docker's form."""
+    """Return an error response in Docker's format."""
     return answer({"message": message}, status)

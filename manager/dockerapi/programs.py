@@ -1,4 +1,4 @@
-"""`docker exec` and `docker logs`, where the name of a task stands for that of its container."""
+"""The endpoints for `docker exec` and container inspection, with tasks as containers."""
 
 from __future__ import annotations
 
@@ -31,9 +31,9 @@ from skep.manager.dockerapi.messages import (
 from skep.runtime.env import Stream
 
 METHOD = "skep.v1.Execution/Exec"
-# Clients ask for the exit code right after the end. The oldest programs of each user are forgotten.
+# Clients query the exit code right after the command exits. Each user's oldest execs are evicted.
 KEPT = 256
-# The exit code of a program whose client has gone.
+# Exit code reported for a command after its client disconnects.
 KILLED = 137
 
 
@@ -47,14 +47,14 @@ class _Program:
 
 
 class Programs:
-    """See the module."""
+    """Handlers for exec instances and container inspection."""
 
     def __init__(self, context: Context) -> None:
         self._context = context
         self._programs: dict[str, _Program] = {}
 
     def handlers(self) -> dict[str, Callable[[Request, str], Awaitable[Answer | Upgrade]]]:
-        """Handlers by method and path."""
+        """Return the handlers, keyed by method and path."""
         return {
             "GET /containers/{}/json": self._inspect_container,
             "POST /containers/{}/exec": self._create,
@@ -65,8 +65,8 @@ class Programs:
 
     async def _inspect_container(self, request: Request, ref: str) -> Answer:
         await self._context.allow("GetTask")
-        # The command asks for a container whatever it looks for, and shows tasks by as much of
-        # their ids as hostnames have.
+        # The Docker CLI tries every reference as a container first, and its short task IDs are
+        # identical to default hostnames.
         task = task_of_container(
             self._context.tables, ref, has_hostnames=not request.is_docker_command
         )
@@ -81,40 +81,41 @@ class Programs:
         caller = current_caller.get()
         user = "" if caller is None else caller.identity.name
         self._programs[exec_id] = _Program(user, task, spec)
-        own = [each for each, program in self._programs.items() if program.user == user]
-        for each in own[:-KEPT]:
-            del self._programs[each]
+        user_exec_ids = [id_ for id_, instance in self._programs.items() if instance.user == user]
+        for id_ in user_exec_ids[:-KEPT]:
+            del self._programs[id_]
         return answer({"Id": exec_id}, 201)
 
     def _program(self, exec_id: str) -> _Program:
-        program = self._programs.get(exec_id)
-        if program is None:
+        instance = self._programs.get(exec_id)
+        if instance is None:
             raise CallError(Code.NOT_FOUND, f"No such exec instance: {exec_id[:80]}")
-        return program
+        return instance
 
     async def _start(self, request: Request, ref: str) -> Answer | Upgrade:
-        program = self._program(ref)
-        if program.stream is not None:
+        instance = self._program(ref)
+        if instance.stream is not None:
             raise CallError(Code.ALREADY_EXISTS, f"exec {ref} has already been started")
         if value_in(request.object() if request.body else {}, "Detach"):
             raise CallError(
                 Code.UNIMPLEMENTED,
-                "a program in a task ends with its client, so --detach isn't possible; start a job",
+                "--detach is not supported, because a command stops when its client disconnects; "
+                "run a job instead",
             )
-        program.stream = stream = self._context.channel.open(METHOD)
-        first = ExecMessage(request=ExecRequest(task=program.task.id, spec=program.spec))
+        instance.stream = stream = self._context.channel.open(METHOD)
+        first = ExecMessage(request=ExecRequest(task=instance.task.id, spec=instance.spec))
         try:
             await stream.send(codec.encode(first))
-            # The program runs. What prevents that is an answer of its own.
-            await self._received(program)
+            # Wait for the command to start, so that a failure is returned as an error response.
+            await self._received(instance)
         except BaseException:
             await stream.close()
             raise
 
         async def run(client: Stream) -> None:
-            await self._exchange(program, client)
+            await self._exchange(instance, client)
 
-        return Upgrade(RAW_STREAM if program.spec.is_tty else MULTIPLEXED_STREAM, run)
+        return Upgrade(RAW_STREAM if instance.spec.is_tty else MULTIPLEXED_STREAM, run)
 
     async def _exchange(self, program: _Program, client: Stream) -> None:
         assert program.stream is not None
@@ -122,7 +123,7 @@ class Programs:
         sending = spawn(f"gateway/output/{task_id}", self._send_output(program, client))
         feeding = spawn(f"gateway/input/{task_id}", _feed(client, program.stream))
         try:
-            # A program ends with its client, also one that is gone without a word.
+            # A command stops when its client disconnects, even if the disconnect is abrupt.
             await asyncio.wait((sending, feeding), return_when=asyncio.FIRST_COMPLETED)
         finally:
             sending.cancel()
@@ -133,7 +134,7 @@ class Programs:
                 program.exit_code = KILLED
 
     async def _send_output(self, program: _Program, client: Stream) -> None:
-        """Returns at the end of the program, or when the client is gone."""
+        """Forward output until the command exits or the client disconnects."""
         with contextlib.suppress(StreamBroken):
             while program.exit_code is None:
                 try:
@@ -152,33 +153,33 @@ class Programs:
         assert program.stream is not None
         frame = await program.stream.receive()
         if frame is None:
-            raise CallError(Code.UNKNOWN, "the connection to the task is lost")
+            raise CallError(Code.UNKNOWN, "lost connection to the task")
         output = codec.decode(ExecOutput, frame)
         program.exit_code = output.exit_code
         return output
 
     async def _resize(self, request: Request, ref: str) -> Answer:
-        program = self._program(ref)
+        instance = self._program(ref)
         rows, columns = request.number("h"), request.number("w")
-        if program.stream is not None and rows and columns and program.exit_code is None:
+        if instance.stream is not None and rows and columns and instance.exit_code is None:
             size = ExecInput(size=terminal_size(rows, columns))
-            await program.stream.send(codec.encode(ExecMessage(input=size)))
+            await instance.stream.send(codec.encode(ExecMessage(input=size)))
         return Answer()
 
     async def _inspect(self, request: Request, ref: str) -> Answer:
-        program = self._program(ref)
-        found = {
+        instance = self._program(ref)
+        result = {
             "ID": ref,
-            "ContainerID": container_id(program.task),
-            "Running": program.stream is not None and program.exit_code is None,
-            "ExitCode": program.exit_code,
+            "ContainerID": container_id(instance.task),
+            "Running": instance.stream is not None and instance.exit_code is None,
+            "ExitCode": instance.exit_code,
             "Pid": 0,
         }
-        return answer(found)
+        return answer(result)
 
 
 async def _feed(client: Stream, program: OwnStream) -> None:
-    """Pass the client's input on, and its end. Returns when the client is gone."""
+    """Forward the client's input and EOF, then block until canceled or disconnected."""
     with contextlib.suppress(StreamBroken):
         while (data := await client.receive()) is not None:
             await program.send(codec.encode(ExecMessage(input=ExecInput(data=data))))

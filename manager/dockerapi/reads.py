@@ -1,4 +1,4 @@
-"""Lists and single objects, from this manager's store."""
+"""List and inspect endpoints, served from the local store."""
 
 from __future__ import annotations
 
@@ -35,19 +35,19 @@ Handler = Callable[[Request, str], Awaitable[Answer]]
 
 
 class Reads:
-    """See the module."""
+    """Handlers that list and inspect objects."""
 
     def __init__(self, context: Context) -> None:
         self._context = context
         env, store = context.env, context.store
         self._documents: dict[type[Object], Documents] = {
-            rows: Documents(env, store, rows, kind)
-            for rows, kind in objects.kinds(lambda: context.facts).items()
+            row_type: Documents(env, store, row_type, converter)
+            for row_type, converter in objects.kinds(lambda: context.facts).items()
         }
 
     def handlers(self) -> dict[str, Handler]:
-        """Handlers by method and path."""
-        found: dict[str, Handler] = {
+        """Return the handlers, keyed by method and path."""
+        handlers: dict[str, Handler] = {
             "GET /_ping": self._ping,
             "GET /version": self._version,
             "GET /info": self._info,
@@ -59,12 +59,12 @@ class Reads:
             "GET /nodes/{}": self._get_node,
             "GET /containers/json": self._list_containers,
             "GET /networks/{}": self._get_network,
-            # Web pages for Swarm show nothing at all if one of their lists is missing.
+            # Swarm web UIs show nothing at all if one of these lists is missing.
             "GET /images/json": self._list_images,
             "GET /plugins": self._none,
             "GET /system/df": self._usage,
             "GET /distribution/{}/json": self._distribution,
-            # `docker inspect` looks for an object of each kind, until one has the name.
+            # `docker inspect` tries each object type in turn until one matches the name.
             "GET /images/{}/json": self._get_image,
             "GET /plugins/{}/json": self._missing("plugin"),
         }
@@ -77,9 +77,9 @@ class Reads:
             ("secrets", Secret),
             ("volumes", Volume),
         ):
-            found.setdefault(f"GET /{path}", self._lister(kind))
-            found.setdefault(f"GET /{path}/{{}}", self._getter(kind))
-        return found
+            handlers.setdefault(f"GET /{path}", self._lister(kind))
+            handlers.setdefault(f"GET /{path}/{{}}", self._getter(kind))
+        return handlers
 
     @property
     def _tables(self) -> Tables:
@@ -108,14 +108,14 @@ class Reads:
         return get
 
     async def _list_services(self, request: Request, _: str) -> Answer:
-        rows, documents = await self._rows(Service, request), self._documents[Service]
+        rows, cache = await self._rows(Service, request), self._documents[Service]
 
         def status(row: Service) -> bytes:
-            found = service_status(self._tables, row)
-            return b'"ServiceStatus":' + msgspec.json.encode(found)
+            counts = service_status(self._tables, row)
+            return b'"ServiceStatus":' + msgspec.json.encode(counts)
 
-        more = status if request.flag("status") else None
-        return Answer(body=await documents.list(rows, more))
+        extra_field = status if request.flag("status") else None
+        return Answer(body=await cache.list(rows, extra_field))
 
     async def _get_service(self, request: Request, ref: str) -> Answer:
         await self._context.allow("GetService")
@@ -138,11 +138,14 @@ class Reads:
     async def _containers(self, filters: Filters, *, is_all: bool) -> list[dict[str, Any]]:
         env = self._context.env
         containers = container_list(self._context.visible, filters, env.wall(), is_all=is_all)
-        return [shown async for shown in in_parts(env, containers) if shown is not None]
+        return [summary async for summary in in_parts(env, containers) if summary is not None]
 
     async def _redact_tasks(self) -> View:
-        """Return the rows as the caller may see them. The view caches redacted rows, so reading
-        tasks and their specs here, with pauses, makes it cheap to read them again."""
+        """Return a view redacted for the caller, with its task cache warmed.
+
+        The view caches redacted rows. Reading all tasks and their specs here, while yielding to the
+        event loop, makes later synchronous reads cheap.
+        """
         view = self._context.visible
         if view is not self._tables:
             async for task in with_pauses(self._context.env, list(self._tables.all(Task))):
@@ -170,7 +173,7 @@ class Reads:
         return answer([])
 
     async def _usage(self, request: Request, _: str) -> Answer:
-        """Volumes and containers with unknown sizes: managers don't know how much they take up."""
+        """Report disk usage with unknown sizes, because managers do not track them."""
         await self._context.allow("ListVolumes")
         unknown = {"Size": -1, "RefCount": -1}
         volumes = [
@@ -178,27 +181,27 @@ class Reads:
         ]
         containers = await self._containers({}, is_all=True)
         images = image_list(await self._redact_tasks(), {})
-        nothing: dict[str, Any] = {"LayersSize": 0, "BuildCache": []}
-        return answer({**nothing, "Images": images, "Containers": containers, "Volumes": volumes})
+        empty: dict[str, Any] = {"LayersSize": 0, "BuildCache": []}
+        return answer({**empty, "Images": images, "Containers": containers, "Volumes": volumes})
 
     async def _get_node(self, request: Request, ref: str) -> Answer:
         await self._context.allow("GetNode")
-        me = self._context.facts.node_id
+        local_id = self._context.facts.node_id
         try:
-            row = resolve(self._tables, Node, me if ref == "self" else ref)
+            row = resolve(self._tables, Node, local_id if ref == "self" else ref)
         except CallError as error:
-            # Traefik leaves out a task whose node it can't read.
-            gone = removed_node(self._tables, ref) if error.code is Code.NOT_FOUND else None
-            if gone is None:
+            # Traefik ignores a task if it cannot inspect the task's node.
+            placeholder = removed_node(self._tables, ref) if error.code is Code.NOT_FOUND else None
+            if placeholder is None:
                 raise
-            return answer(gone)
+            return answer(placeholder)
         return Answer(body=self._documents[Node].of(row))
 
     def _missing(self, what: str) -> Handler:
-        async def refuse(request: Request, ref: str) -> Answer:
+        async def not_found(request: Request, ref: str) -> Answer:
             raise CallError(Code.NOT_FOUND, f"No such {what}: {ref[:80]}")
 
-        return refuse
+        return not_found
 
     # ------------------------------------------------------------------------------ the cluster
 
@@ -221,17 +224,17 @@ class Reads:
                 "Manager": await self._token(NodeRole.MANAGER),
             }
         except CallError as error:
-            # Those who may not have them see the rest.
+            # Callers that may not read the join tokens still get the rest of the object.
             if error.code is not Code.PERMISSION_DENIED:
                 raise
         return answer(swarm_object(self._tables, self._context.facts, tokens))
 
     async def _token(self, role: NodeRole) -> str:
         request = joining.GetJoinTokenRequest(role=role)
-        found = await self._context.channel.call(
+        response = await self._context.channel.call(
             f"{IDENTITY}GetJoinToken", request, joining.GetJoinTokenResponse
         )
-        return found.token
+        return response.token
 
     async def _unlock_key(self, request: Request, _: str) -> Answer:
         key = await self._context.channel.call(
@@ -240,6 +243,8 @@ class Reads:
         return answer({"UnlockKey": key.unlock_key})
 
     async def _distribution(self, request: Request, ref: str) -> Answer:
-        """Clients ask for an image's digest, to add it to its name. Managers do that themselves,
-        when a spec is written, so the digest here is empty."""
+        """Return an empty digest.
+
+        Clients query the digest to pin the image, but managers do that when the spec is written.
+        """
         return answer({"Descriptor": {"mediaType": "", "digest": "", "size": 0}, "Platforms": []})

@@ -1,7 +1,7 @@
-"""The Swarm part of Docker Engine's API, answered by one manager.
+"""The Swarm part of the Docker Engine API, served by one manager.
 
-https://docs.docker.com/reference/api/engine/ describes the API. Reads come from this manager's
-store; changes are calls of Skep's own API.
+The API is documented at https://docs.docker.com/reference/api/engine/. Reads are served from the
+local store, and writes are translated to Skep API calls.
 """
 
 from __future__ import annotations
@@ -31,23 +31,22 @@ from skep.manager.identity.meter import limited_name
 log = logging.getLogger(__name__)
 
 Handler = Callable[[Request, str], Awaitable[Answer | Upgrade]]
-"""Answers a request. The text is the object's name or id in its path, or ""."""
+"""Handles a request. The string argument is the object name or ID from the path, or ""."""
 
-# Their names may have slashes: "/images/registry.example.org/team/web/json".
+# Image names can contain slashes: "/images/registry.example.org/team/web/json".
 _IMAGES = frozenset(("distribution", "images"))
 NO_IMAGES = (
-    "this is a Skep cluster, which has services and no single containers or images; use 'docker "
-    "service' and 'docker stack', or a Docker engine on the machine itself"
+    "this is a Skep cluster, which manages services rather than standalone containers or images; "
+    "use 'docker service' and 'docker stack', or connect to the Docker engine on a node"
 )
 NO_CONTAINERS = (
-    "this is a Skep cluster, whose containers are the tasks of services: none can be created or "
-    "changed by itself; use 'docker service' and 'docker stack', or a Docker engine on the machine "
-    "itself"
+    "this is a Skep cluster: containers are service tasks and cannot be created or modified "
+    "directly; use 'docker service' and 'docker stack', or connect to the Docker engine on a node"
 )
 
 
 class Gateway:
-    """Answers requests for `skep.domain.identity.current_caller`."""
+    """Routes Docker API requests on behalf of `skep.domain.identity.current_caller`."""
 
     def __init__(self, context: Context) -> None:
         self._channel = context.channel
@@ -62,17 +61,17 @@ class Gateway:
         }
 
     def try_logins_by(self, attempt: Attempt) -> None:
-        """Check clients' logins at registries, by `attempt`."""
+        """Enable `docker login`, using `attempt` to verify registry credentials."""
         self._handlers |= Logins(self._context, attempt).handlers()
 
     async def answer(self, request: Request) -> Answer | Upgrade:
-        """Answer one request, also where it fails."""
+        """Serve one request, converting any error to an error response."""
         if request.api < OLDEST_API:
-            why = (
+            message = (
                 f"client version 1.{request.api} is too old. Minimum supported API version is "
                 f"1.{OLDEST_API}, please upgrade your client to a newer version"
             )
-            return refusal(400, why)
+            return refusal(400, message)
         path = VERSION.sub("", request.path)
         try:
             size = len(request.body)
@@ -81,10 +80,10 @@ class Gateway:
             return refusal(*status_of(error))
         except Exception:
             log.exception("docker-api=%s %s failed", request.method, path)
-            return refusal(500, "the manager has failed here; its log says why")
+            return refusal(500, "internal error; see the manager's log for details")
 
     async def _handle(self, request: Request, path: str) -> Answer | Upgrade:
-        # Only some callers may use the API at all, whatever else they may do.
+        # Only some callers may use this API at all, regardless of their other permissions.
         self._channel.allow(f"{CONTROL}GetCluster")
         handler, ref = self._find(request.method, path)
         if handler is None:
@@ -125,11 +124,13 @@ _ENGINES = ("images", "build", "commit", "exec", "plugins", "session", "grpc")
 _REFUSED = {
     **dict.fromkeys((*_ENGINES, "system"), NO_IMAGES),
     "containers": NO_CONTAINERS,
-    "networks": "Skep's networks are removed by name, by 'docker network rm', and services are "
-    "connected by 'docker service update --network-add'",
+    "networks": (
+        "this operation is not supported by Skep; use 'docker network rm' to remove a network and "
+        "'docker service update --network-add' to attach a service"
+    ),
 }
 
 
 def _unknown(path: str) -> Answer:
-    why = _REFUSED.get(path.strip("/").partition("/")[0])
-    return refusal(404, "page not found") if why is None else refusal(501, why)
+    message = _REFUSED.get(path.strip("/").partition("/")[0])
+    return refusal(404, "page not found") if message is None else refusal(501, message)

@@ -1,4 +1,4 @@
-"""Answers that go on: logs and events."""
+"""Streaming endpoints: logs and events."""
 
 from __future__ import annotations
 
@@ -28,22 +28,22 @@ from skep.manager.identity.fairness import Shares
 from skep.manager.resources.core.find import find
 from skep.manager.store.core.command import Change
 
-# A stream of logs is taken up again after a change of leaders, which takes a few seconds.
+# A log stream is resumed after a leader change, which takes a few seconds.
 ATTEMPTS = 40
 PAUSE_S = 0.5
-# Each costs a part of every write.
+# Every watcher adds to the cost of every write.
 WATCHERS_LIMIT = 64
 
 
 class Streams:
-    """See the module."""
+    """Handlers that stream logs and events."""
 
     def __init__(self, context: Context) -> None:
         self._context = context
-        self._watchers = Shares("streams of events", WATCHERS_LIMIT)
+        self._watchers = Shares("event streams", WATCHERS_LIMIT)
 
     def handlers(self) -> dict[str, Callable[[Request, str], Awaitable[Answer]]]:
-        """Handlers by method and path."""
+        """Return the handlers, keyed by method and path."""
         return {
             "GET /services/{}/logs": self._service_logs,
             "GET /tasks/{}/logs": self._task_logs,
@@ -87,7 +87,7 @@ class Streams:
             since_ns=events.parse_time(request.query.get("since", "")) or None,
             is_follow=request.flag("follow"),
         )
-        shown = frames.LogForm(
+        log_format = frames.LogForm(
             streams=frozenset(streams),
             has_times=request.flag("timestamps"),
             has_details=request.flag("details"),
@@ -95,20 +95,20 @@ class Streams:
             until_ns=events.parse_time(request.query.get("until", "")) or None,
         )
         lines = self._lines(wanted)
-        # What is refused gets its status: it isn't known before the first event.
+        # Wait for the first event, so that a rejected request gets the right HTTP status.
         first = await anext(lines, None)
 
         async def chunks() -> AsyncGenerator[bytes, None]:
             async with contextlib.aclosing(lines):
                 if first is not None:
-                    yield frames.log_chunk(self._context.tables, first, shown)
+                    yield frames.log_chunk(self._context.tables, first, log_format)
                     async for event in lines:
-                        yield frames.log_chunk(self._context.tables, event, shown)
+                        yield frames.log_chunk(self._context.tables, event, log_format)
 
         return Answer(kind=RAW_STREAM if is_raw else MULTIPLEXED_STREAM, chunks=chunks())
 
     async def _lines(self, request: LogsRequest) -> AsyncGenerator[LogEvent, None]:
-        """Events of one reader, over changes of leaders. The first may have no lines."""
+        """Yield log events, resuming after leader changes. The first event may have no lines."""
         positions: dict[str, str] = {}
         failures = 0
         while True:
@@ -137,7 +137,7 @@ class Streams:
         since = events.parse_time(request.query.get("since", ""))
         until = events.parse_time(request.query.get("until", ""))
         with self._watchers.place():
-            pass  # What is refused gets its status.
+            pass  # Fail early if at the limit, so that the error gets the right HTTP status.
         return Answer(chunks=self._changes(events.Feed(filters), since, until))
 
     async def _changes(
@@ -145,9 +145,9 @@ class Streams:
     ) -> AsyncGenerator[bytes, None]:
         store, env = self._context.store, self._context.env
         position, wake = store.version, asyncio.Event()
-        with contextlib.ExitStack() as held:
-            held.enter_context(self._watchers.place())
-            held.callback(store.subscribe(lambda _: wake.set()))
+        with contextlib.ExitStack() as cleanup:
+            cleanup.enter_context(self._watchers.place())
+            cleanup.callback(store.subscribe(lambda _: wake.set()))
             if since_ns is not None:
                 yield _lines_of(feed.past(self._redact(store.window.kept()), since_ns, until_ns))
             while until_ns is None or env.wall() < until_ns:
@@ -155,7 +155,7 @@ class Streams:
                 position = store.version
                 wake.clear()
                 if changes is None:
-                    # The client has been slower than the cluster changes, for long.
+                    # The client has fallen too far behind the change history.
                     return
                 if data := _lines_of(feed.taken(self._redact(changes))):
                     yield data
@@ -163,12 +163,12 @@ class Streams:
                     await wake.wait()
                 else:
                     with contextlib.suppress(TimeoutError):
-                        pause_s = max(until_ns - env.wall(), 0) / SECOND_NS
-                        await env.clock.within(pause_s, wake.wait())
+                        timeout_s = max(until_ns - env.wall(), 0) / SECOND_NS
+                        await env.clock.within(timeout_s, wake.wait())
                 try:
                     self._context.channel.allow(f"{CONTROL}Watch")
                 except CallError:
-                    # What has changed may be the user.
+                    # The change may have revoked the user's access.
                     return
 
     def _redact(self, changes: Iterable[Change]) -> Iterable[Change]:
@@ -176,4 +176,4 @@ class Streams:
 
 
 def _lines_of(found: Any) -> bytes:
-    return b"".join(msgspec.json.encode(each) + b"\n" for each in found)
+    return b"".join(msgspec.json.encode(item) + b"\n" for item in found)

@@ -1,4 +1,4 @@
-"""`docker stats`, `docker top` and `docker cp`, which the tasks' nodes answer."""
+"""The endpoints for `docker stats`, `docker top` and `docker cp`, proxied to the task's node."""
 
 from __future__ import annotations
 
@@ -30,20 +30,20 @@ from skep.runtime.chunks import in_pieces
 OBSERVE = "skep.v1.Execution/Observe"
 COPY = "skep.v1.Execution/Copy"
 FILE_HEADER = "X-Docker-Container-Path-Stat"
-"""The facts about a copied file that clients need."""
+"""The response header that carries the metadata of a copied file."""
 
-# The engine's status for a refusal, which is the exit code.
+# When the engine rejects a request, its HTTP status is reported as the exit code.
 _CODES = {400: Code.INVALID_ARGUMENT, 403: Code.PERMISSION_DENIED, 404: Code.NOT_FOUND}
 
 
 class TaskJobs:
-    """See the module."""
+    """Handlers for task stats, process lists and file copies."""
 
     def __init__(self, context: Context) -> None:
         self._context = context
 
     def handlers(self) -> dict[str, Callable[[Request, str], Awaitable[Answer]]]:
-        """Handlers by method and path."""
+        """Return the handlers, keyed by method and path."""
         return {
             "GET /containers/{}/stats": self._stats,
             "GET /containers/{}/top": self._top,
@@ -63,21 +63,21 @@ class TaskJobs:
         if task.status.state is not TaskState.RUNNING:
             return answer(stats_object(task))
         reports = self._reports(task)
-        # What is refused gets its status.
+        # Wait for the first sample, so that a rejected request gets the right HTTP status.
         first = await anext(reports, b"")
         if is_stream:
             return Answer(body=first, chunks=reports)
         async with contextlib.aclosing(reports):
-            # The share of the processors needs two reports.
-            is_enough = request.flag("one-shot")
-            return Answer(body=first if is_enough else await anext(reports, first))
+            # Computing CPU usage takes two samples.
+            one_shot = request.flag("one-shot")
+            return Answer(body=first if one_shot else await anext(reports, first))
 
     async def _reports(self, task: Task) -> AsyncGenerator[bytes, None]:
-        before = None
+        previous = None
         async with self._begin(OBSERVE, task, TaskAction.USAGE) as stream:
             while (output := await _received(stream)).usage is not None:
-                yield msgspec.json.encode(stats_object(task, output.usage, before)) + b"\n"
-                before = output.usage
+                yield msgspec.json.encode(stats_object(task, output.usage, previous)) + b"\n"
+                previous = output.usage
 
     async def _top(self, request: Request, ref: str) -> Answer:
         task = await self._task(ref)
@@ -96,7 +96,7 @@ class TaskJobs:
         return Answer(kind=TAR, headers=headers, chunks=archive)
 
     async def _archive(self, task: Task, path: str) -> AsyncGenerator[bytes, None]:
-        """The facts about the file, and then an archive of it."""
+        """Yield the file's metadata, followed by a tar archive of the file."""
         async with self._begin(COPY, task, TaskAction.READ, path=path) as stream:
             while (output := await _received(stream)).exit_code is None:
                 yield output.data
@@ -109,10 +109,11 @@ class TaskJobs:
             sending = spawn(f"gateway/archive/{task.id}", _send(request, stream))
             receiving = spawn(f"gateway/copied/{task.id}", _received(stream))
             try:
-                # A refusal comes before the archive has ended.
+                # A rejection can arrive before the upload finishes.
                 await asyncio.wait((sending, receiving), return_when=asyncio.FIRST_COMPLETED)
                 if sending.done():
-                    # An archive that its client hasn't finished must not count as a whole one.
+                    # Raise if the upload failed, so that a truncated archive is not treated as
+                    # complete.
                     sending.result()
                 await receiving
             finally:
@@ -125,12 +126,12 @@ class TaskJobs:
     async def _begin(
         self, method: str, task: Task, action: TaskAction, *, path: str = "", options: Pairs = ()
     ) -> AsyncIterator[OwnStream]:
-        """A stream on which the task's node works."""
+        """Start an operation on the task's node and yield its stream."""
         stream = self._context.channel.open(method)
         try:
-            job = TaskJob(task=task.id, action=action, path=path, options=options)
-            await stream.send(codec.encode(ExecMessage(job=job)))
-            # Both ends are connected.
+            operation = TaskJob(task=task.id, action=action, path=path, options=options)
+            await stream.send(codec.encode(ExecMessage(job=operation)))
+            # The first output confirms that both ends are connected.
             await _received(stream)
             yield stream
         finally:
@@ -138,28 +139,28 @@ class TaskJobs:
 
 
 async def _received(stream: OwnStream) -> ExecOutput:
-    """The next output. Raises CallError for a refusal."""
+    """Return the next output, or raise CallError if the operation failed."""
     frame = await stream.receive()
     if frame is None:
-        raise CallError(Code.UNKNOWN, "the connection to the task is lost")
+        raise CallError(Code.UNKNOWN, "lost connection to the task")
     output = codec.decode(ExecOutput, frame)
     if output.exit_code:
-        why = output.data.decode(errors="replace")
-        raise CallError(_CODES.get(output.exit_code, Code.UNKNOWN), why)
+        message = output.data.decode(errors="replace")
+        raise CallError(_CODES.get(output.exit_code, Code.UNKNOWN), message)
     return output
 
 
 async def _send(request: Request, stream: OwnStream) -> None:
     assert request.pieces is not None
-    async for piece in in_pieces(request.pieces):
-        await stream.send(codec.encode(ExecMessage(input=ExecInput(data=piece))))
+    async for chunk in in_pieces(request.pieces):
+        await stream.send(codec.encode(ExecMessage(input=ExecInput(data=chunk))))
     await stream.send(codec.encode(ExecMessage(input=ExecInput(is_end=True))))
 
 
 def _path(request: Request) -> str:
     path = request.query.get("path", "")
     if not path:
-        raise Rejected("invalid path: it must name a file in the container", field="path")
+        raise Rejected("invalid path: must specify a file in the container", field="path")
     return path
 
 

@@ -1,4 +1,4 @@
-"""Volumes, and removing what nothing uses, as `docker volume` and `docker network prune` do."""
+"""The endpoints for `docker volume` and `docker network prune`."""
 
 from __future__ import annotations
 
@@ -23,19 +23,19 @@ from skep.manager.dockerapi.core.volumes import (
 from skep.manager.dockerapi.messages import Answer, Request, answer
 
 VOLUME_METHOD = "skep.v1.Execution/Volume"
-# Of what is used after all, or isn't the caller's.
+# Prune skips objects that turn out to be in use, belong to someone else, or are already gone.
 _KEPT = frozenset((Code.FAILED_PRECONDITION, Code.PERMISSION_DENIED, Code.NOT_FOUND))
 
 
 class Volumes:
-    """See the module."""
+    """Handlers that create, remove and prune volumes, and prune networks."""
 
     def __init__(self, context: Context) -> None:
         self._context = context
         self._calls = Calls(context)
 
     def handlers(self) -> dict[str, Callable[[Request, str], Awaitable[Answer]]]:
-        """Handlers by method and path."""
+        """Return the handlers, keyed by method and path."""
         return {
             "POST /volumes/create": self._create,
             "DELETE /volumes/{}": self._remove,
@@ -44,16 +44,19 @@ class Volumes:
         }
 
     async def _create(self, request: Request, _: str) -> Answer:
-        """Nodes make the volume for the tasks that use it, wherever these run."""
+        """Register a volume. Each node creates it on demand for the tasks that use it."""
         await self._context.allow("CreateVolume")
-        wanted = volume_request(request.object(), self._calls.new_id())
-        await self._calls.call(f"{CONTROL}CreateVolume", wanted, files.VolumeView)
-        # The answer to the call is from before the row had its times.
-        row = resolve(self._context.tables, Volume, wanted.name)
+        create = volume_request(request.object(), self._calls.new_id())
+        await self._calls.call(f"{CONTROL}CreateVolume", create, files.VolumeView)
+        # Read the row back, because the call's response does not have its timestamps yet.
+        row = resolve(self._context.tables, Volume, create.name)
         return answer(volume_object(row), 201)
 
     async def _remove(self, request: Request, ref: str) -> Answer:
-        """Docker answers when the files are gone. Nodes that are down delete theirs later."""
+        """Remove a volume and, like Docker, respond once its files are deleted.
+
+        Nodes that are down delete their files later.
+        """
         await self._context.allow("RemoveVolume")
         try:
             row = resolve(self._context.tables, Volume, ref)
@@ -72,15 +75,15 @@ class Volumes:
     def _is_deleting(self, volume: Volume) -> bool:
         return any(
             node.state is NodeState.READY
-            and volume.id in {each.id for each in node.removed_volumes}
+            and volume.id in {removed.id for removed in node.removed_volumes}
             for node in self._context.tables.all(Node)
         )
 
     async def _delete_shared(self, volume: Volume) -> None:
         stream = self._context.channel.open(VOLUME_METHOD)
         try:
-            wanted = VolumeRequest(volume=volume.id, action=VolumeAction.DELETE)
-            await stream.send(codec.encode(ExecMessage(volume=wanted)))
+            request = VolumeRequest(volume=volume.id, action=VolumeAction.DELETE)
+            await stream.send(codec.encode(ExecMessage(volume=request)))
             while (frame := await stream.receive()) is not None:
                 if problem := codec.decode(ExecOutput, frame).problem:
                     raise CallError(Code.FAILED_PRECONDITION, problem)
@@ -92,18 +95,21 @@ class Volumes:
         await self._calls.call(f"{CONTROL}{method}", removal, control.RemoveResponse)
 
     async def _prune_volumes(self, request: Request, _: str) -> Answer:
-        """Remove those that no service uses, with their files: without the filter `all`, only
-        unnamed ones. As in Docker, those of other drivers or with options stay."""
+        """Remove unused volumes and their files.
+
+        Without the `all` filter, only anonymous volumes are removed. As in Docker, volumes with a
+        non-default driver or with driver options are kept.
+        """
         await self._context.allow("RemoveVolume")
         filters = dict(parse_filters(request.query.get("filters", "")))
-        is_all = "true" in truths(filters.pop("all", ()))
+        include_named = "true" in truths(filters.pop("all", ()))
         if "true" not in truths(filters.get("dangling", ("true",))):
             return answer({"VolumesDeleted": [], "SpaceReclaimed": 0})
         unused = [
             row
             for row in await self._context.select(Volume, {**filters, "dangling": ("true",)})
             if not (row.driver or row.driver_options)
-            and (is_all or any(name == ANONYMOUS for name, _ in row.labels))
+            and (include_named or any(name == ANONYMOUS for name, _ in row.labels))
         ]
         removed = await self._prune("RemoveVolume", unused)
         return answer({"VolumesDeleted": removed, "SpaceReclaimed": 0})
@@ -116,7 +122,7 @@ class Volumes:
         return answer({"NetworksDeleted": await self._prune("RemoveNetwork", unused)})
 
     async def _prune(self, method: str, rows: Iterable[Any]) -> list[str]:
-        """Remove rows, but for those that can't be removed; returns the names of the others."""
+        """Remove the rows that can be removed, and return their names."""
         names = []
         for row in rows:
             try:

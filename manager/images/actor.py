@@ -1,4 +1,4 @@
-"""The image keeper: applies the rules of `core.copies` to all images of one name at a time."""
+"""The image replicator, which applies the rules in `core.copies` one repository at a time."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ log = logging.getLogger(__name__)
 
 
 class ImageKeeper(Reconciler):
-    """See the module."""
+    """A reconciler that replicates images across nodes and removes unused images."""
 
     kinds = frozenset((Image, Node, Revision, StackRevision))
 
@@ -35,11 +35,11 @@ class ImageKeeper(Reconciler):
         self.indexes = (self._used,)
 
     def all_keys(self) -> tuple[Hashable, ...]:
-        """The names of all images."""
+        """Return the names of all images."""
         return tuple({image.name: None for image in self.store.tables.all(Image)})
 
     def keys_for(self, change: Change) -> tuple[Hashable, ...]:
-        """The names of the images that a change may concern."""
+        """Return the names of the images that a change may affect."""
         match change.row:
             case Image(name=name):
                 return (name,)
@@ -48,34 +48,34 @@ class ImageKeeper(Reconciler):
         return tuple(id_.partition("@")[0] for id_ in images_of(change.row))
 
     async def reconcile(self, key: Hashable) -> None:
-        """Remove what isn't needed, and have enough nodes keep the rest."""
+        """Remove unused images with this name and assign enough nodes to store the rest."""
         before = self._named(key)
         await self.update_if_due(partial(self._keep, name=str(key)))
         images = self._named(key)
         nodes = {node.id: node for node in self.store.tables.all(Node)}
         for id_ in before.keys() | images.keys():
             _log_change(before.get(id_), images.get(id_), nodes)
-        now_ns, times = self.store.wall_ns, list[int]()
+        now_ns, deadlines = self.store.wall_ns, list[int]()
         for image in images.values():
-            times += [image.pushed_ns + UNUSED_NS] if len(images) > 1 else []
-            times += [at for at in (due_ns(image, nodes),) if at is not None]
-        if later := [at for at in times if at > now_ns]:
-            self.requeue_after(key, (min(later) - now_ns) / SECOND_NS)
+            deadlines += [image.pushed_ns + UNUSED_NS] if len(images) > 1 else []
+            deadlines += [at for at in (due_ns(image, nodes),) if at is not None]
+        if upcoming := [at for at in deadlines if at > now_ns]:
+            self.requeue_after(key, (min(upcoming) - now_ns) / SECOND_NS)
 
     def _keep(self, tx: Transaction, name: str) -> None:
-        used, everything = self._used.at(tx), list(tx.all(Image))
-        named = [image for image in everything if image.name == name]
-        newest = max(named, key=lambda image: (image.pushed_ns, image.id), default=None)
+        used, all_images = self._used.at(tx), list(tx.all(Image))
+        named = [image for image in all_images if image.name == name]
+        latest = max(named, key=lambda image: (image.pushed_ns, image.id), default=None)
         for image in unneeded(named, used, tx.now_ns):
-            if image is not newest:
+            if image is not latest:
                 tx.remove(Image, image.id)
                 named.remove(image)
         nodes: dict[NodeId, Node] = {node.id: node for node in tx.all(Node)}
-        candidates = in_order(name, everything, nodes.values())
+        candidates = in_order(name, all_images, nodes.values())
         for image in named:
-            after = with_copies(image, candidates, nodes, tx.now_ns)
-            if after is not image:
-                tx.update(after)
+            updated = with_copies(image, candidates, nodes, tx.now_ns)
+            if updated is not image:
+                tx.update(updated)
 
     def _named(self, name: Hashable) -> dict[str, Image]:
         return {image.id: image for image in self.store.tables.all(Image) if image.name == name}
@@ -85,5 +85,5 @@ def _log_change(before: Image | None, after: Image | None, nodes: Mapping[NodeId
     if after is None:
         log.info("image=%s removed=yes why=no service uses it", before and before.id)
     elif before is None or before.copies != after.copies:
-        on = (nodes.get(copy.node_id) for copy in after.copies)
-        log.info("image=%s nodes=%s", after.id, ",".join(node.name for node in on if node))
+        holders = (nodes.get(copy.node_id) for copy in after.copies)
+        log.info("image=%s nodes=%s", after.id, ",".join(node.name for node in holders if node))

@@ -1,1 +1,1 @@
-"""Streams tasks' output from nodes to clients."""
+"""Streams task logs from nodes to clients."""

@@ -1,7 +1,7 @@
-"""Streams of logs: to clients that read them, and from the nodes that have them.
+"""Log streaming from nodes to clients.
 
-Backpressure reaches from client to node: while a client's stream is full, its `LogSubscription`
-takes no more pages, and the streams of the nodes aren't read.
+Backpressure extends from the client to the nodes: while a client's stream is full, its
+`LogSubscription` accepts no more pages and the nodes' streams are not read.
 """
 
 from __future__ import annotations
@@ -42,24 +42,24 @@ log = logging.getLogger(__name__)
 METHOD = "skep.v1.Control/Logs"
 PUBLISH = "skep.v1.Workers/PublishLogs"
 
-# Each costs a page or two of every node: with these and a hundred nodes, some 400 MiB at the very
-# worst. People at terminals are far fewer.
+# Each reader buffers a page or two per node: about 400 MiB in the worst case with a hundred nodes.
+# Interactive use needs far fewer.
 READERS_LIMIT = 64
-# A node has a thread for logs, and its real work to do. Below what a worker takes.
+# A node has one thread for logs, and other work to do. This is below the worker's own limit.
 ORDERS_OF_NODE_LIMIT = 200
-# How late a reader notices that a node is gone, or that this manager no longer leads.
+# Maximum delay before a reader notices that a node is gone or that leadership was lost.
 TICK_S = 0.5
-# Some readers follow thousands of tasks. Each takes one part of a manager's time at most, unless it
-# would look less often than this.
+# Some readers follow thousands of tasks. Each may spend at most 1/200 of the manager's time on
+# polling, unless that would exceed the maximum interval.
 LOOK_PARTS = 200
 LONGEST_PAUSE_S = 5.0
-# A busy cluster commits hundreds of changes a second; each look goes over a service's tasks.
+# A busy cluster commits hundreds of changes per second, and each poll scans a service's tasks.
 LOOK_PAUSE_S = 0.1
 
 
 @dataclass(eq=False)
 class _Reading:
-    """One reader: its subscription, and who is to be woken when something has come."""
+    """A client's subscription, and the events that wake its producers and consumer."""
 
     subscription: LogSubscription
     is_changed: bool = False
@@ -69,7 +69,7 @@ class _Reading:
 
 @dataclass(eq=False)
 class _Opened:
-    """A request that a node may send a stream for."""
+    """A request for which a node may open a stream."""
 
     reading: _Reading
     request: NodeRequest
@@ -78,7 +78,7 @@ class _Opened:
 
 
 def pause_after(look_s: float) -> float:
-    """The time until a reader looks again which tasks there are, after that has taken so long."""
+    """Return the delay until a reader's next poll, given how long the last poll took."""
     return min(max(TICK_S, LOOK_PARTS * look_s), LONGEST_PAUSE_S)
 
 
@@ -98,14 +98,14 @@ class LogReaders:
         self._store = store
         self._leader = leader
         self._cluster_id = cluster_id
-        self._readers = Shares("readers of logs", READERS_LIMIT)
+        self._readers = Shares("log readers", READERS_LIMIT)
         self._opened: dict[str, _Opened] = {}
 
     def streams(self) -> dict[str, StreamHandler]:
-        """Handlers by method name."""
+        """Return the handlers, keyed by method name."""
         return {**self._leader.streams(METHOD, self._serve), PUBLISH: self._serve_publish}
 
-    # ---------------------------------------------------------------------- those who read
+    # ------------------------------------------------------------------------------- clients
 
     async def _serve(self, stream: Stream, frame: bytes, sessions: Dispatcher) -> None:
         request = codec.decode(LogsRequest, frame)
@@ -122,59 +122,60 @@ class LogReaders:
             subject = next(iter((*request.stacks, *request.services, *request.tasks)), "")
             with note_denials(self._note, METHOD, subject):
                 check_rows(self._store.tables, user, [*rows, *tasks])
-        reading = _Reading(LogSubscription(request, selection, self._env.ids))
+        reader = _Reading(LogSubscription(request, selection, self._env.ids))
 
-        def changed(changes: list[Change]) -> None:
+        def on_changes(changes: list[Change]) -> None:
             if request.is_follow and any(isinstance(each.row, Task | Node) for each in changes):
-                reading.is_changed = True
-                reading.wake.set()
+                reader.is_changed = True
+                reader.wake.set()
 
-        unsubscribe = self._store.subscribe(changed)
+        unsubscribe = self._store.subscribe(on_changes)
         try:
-            await self._run(stream, reading, sessions)
+            await self._run(stream, reader, sessions)
         finally:
             unsubscribe()
-            for asked in reading.subscription.requests:
-                self._end(asked.message.stream_id)
-                self._cancel(sessions, asked)
+            for node_request in reader.subscription.requests:
+                self._end(node_request.message.stream_id)
+                self._cancel(sessions, node_request)
 
     async def _run(self, stream: Stream, reading: _Reading, sessions: Dispatcher) -> None:
-        look_at: float = self._env.now()
+        poll_at: float = self._env.now()
         while True:
             reading.wake.clear()
             now = self._env.now()
-            if now >= look_at or (reading.is_changed and now >= look_at - TICK_S + LOOK_PAUSE_S):
+            if now >= poll_at or (reading.is_changed and now >= poll_at - TICK_S + LOOK_PAUSE_S):
                 reading.is_changed = False
                 self._look(reading, sessions)
-                look_at = now + pause_after(self._env.now() - now)
+                poll_at = now + pause_after(self._env.now() - now)
             if await self._send(stream, reading):
                 continue
             if reading.subscription.is_over(self._store.tables):
                 return
             with contextlib.suppress(TimeoutError):
-                pause_s = LOOK_PAUSE_S if reading.is_changed else max(look_at - now, 0.0)
-                await self._env.clock.within(pause_s, reading.wake.wait())
+                timeout_s = LOOK_PAUSE_S if reading.is_changed else max(poll_at - now, 0.0)
+                await self._env.clock.within(timeout_s, reading.wake.wait())
 
     def _look(self, reading: _Reading, sessions: Dispatcher) -> None:
         if self._leader.dispatcher is not sessions or not self._leader.is_here:
             raise CallError(Code.UNAVAILABLE, "leadership has changed")
-        before = {request.message.stream_id: request for request in reading.subscription.requests}
+        previous = {request.message.stream_id: request for request in reading.subscription.requests}
         for request in reading.subscription.look(
             self._env.now(), self._store.tables, sessions.session_of
         ):
             stream_id = request.message.stream_id
-            busy = sum(
-                1 for each in self._opened.values() if each.request.node_id == request.node_id
+            stream_count = sum(
+                1 for pending in self._opened.values() if pending.request.node_id == request.node_id
             )
-            if busy >= ORDERS_OF_NODE_LIMIT:
+            if stream_count >= ORDERS_OF_NODE_LIMIT:
                 raise CallError(
                     Code.RESOURCE_EXHAUSTED,
-                    f"{busy} streams of logs come from node {request.node_id} already",
+                    f"too many log streams from node {request.node_id}: {stream_count} are "
+                    "already open",
                 )
             self._opened[stream_id] = _Opened(reading, request)
             log.info("request=%s node=%s logs=wanted", stream_id, request.node_id)
             sessions.send(request.node_id, LeaderMessage(logs=request.message))
-        for stream_id, request in before.items():
+        for stream_id, request in previous.items():
             if request.is_closed:
                 self._end(stream_id)
                 self._cancel(sessions, request)
@@ -185,9 +186,9 @@ class LogReaders:
             sessions.send(request.node_id, LeaderMessage(logs_cancelled=cancelled))
 
     def _end(self, stream_id: str) -> None:
-        opened = self._opened.pop(stream_id, None)
-        if opened is not None:
-            opened.ended.set()
+        pending = self._opened.pop(stream_id, None)
+        if pending is not None:
+            pending.ended.set()
 
     async def _send(self, stream: Stream, reading: _Reading) -> bool:
         event = reading.subscription.take(self._env.now())
@@ -197,10 +198,10 @@ class LogReaders:
         await stream.send(codec.encode(event))
         return True
 
-    # -------------------------------------------------------------------- nodes that send
+    # --------------------------------------------------------------------------------- nodes
 
     async def _serve_publish(self, stream: Stream) -> None:
-        """Receives a request's lines from its node."""
+        """Receive the log pages for a request from its node."""
         header = await receive_handshake(
             self._env,
             stream,
@@ -208,26 +209,26 @@ class LogReaders:
             LOGS_FORMAT,
             self._cluster_id,
         )
-        opened = self._opened.get(header.stream_id)
-        if opened is None:
-            raise CallError(Code.NOT_FOUND, "this request has ended")
-        if opened.request.node_id != header.node_id or opened.is_taken:
+        pending = self._opened.get(header.stream_id)
+        if pending is None:
+            raise CallError(Code.NOT_FOUND, "request not found or already finished")
+        if pending.request.node_id != header.node_id or pending.is_taken:
             log.warning("request=%s node=%s logs=refused", header.stream_id, header.node_id)
-            raise CallError(Code.PERMISSION_DENIED, "this request is for another node")
-        opened.is_taken = True
-        opened.reading.subscription.opened(self._env.now(), opened.request)
+            raise CallError(Code.PERMISSION_DENIED, "request belongs to another node")
+        pending.is_taken = True
+        pending.reading.subscription.opened(self._env.now(), pending.request)
         receiving = self._env.spawn(
-            f"logs/{header.stream_id}", self._receive(stream, opened.reading, opened.request)
+            f"logs/{header.stream_id}", self._receive(stream, pending.reading, pending.request)
         )
-        receiving.add_done_callback(lambda _: opened.ended.set())
+        receiving.add_done_callback(lambda _: pending.ended.set())
         try:
-            await opened.ended.wait()
+            await pending.ended.wait()
         finally:
             receiving.cancel()
             self._opened.pop(header.stream_id, None)
-            if not opened.request.is_closed and opened.request.left:
-                opened.reading.subscription.close(self._env.now(), opened.request)
-            opened.reading.wake.set()
+            if not pending.request.is_closed and pending.request.left:
+                pending.reading.subscription.close(self._env.now(), pending.request)
+            pending.reading.wake.set()
         error = None if receiving.cancelled() or not receiving.done() else receiving.exception()
         if error is not None:
             raise error
@@ -240,7 +241,7 @@ class LogReaders:
             if page is None:
                 continue
             if page.task_id not in task_ids:
-                raise CallError(Code.PERMISSION_DENIED, "this task is not of this request")
+                raise CallError(Code.PERMISSION_DENIED, "task is not part of this request")
             await self._put(reading, request, page)
 
     async def _put(self, reading: _Reading, request: NodeRequest, page: LogPage) -> None:

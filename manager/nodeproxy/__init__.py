@@ -1,1 +1,4 @@
-"""The `skep.v1.Execution` service: programs in tasks, and upgrades of nodes."""
+"""The `skep.v1.Execution` service, which proxies client streams to nodes.
+
+It serves exec, stats, file copies, volume operations, image pushes and node upgrades.
+"""

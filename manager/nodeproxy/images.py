@@ -1,7 +1,7 @@
-"""Pushes of images, and the questions of nodes about them.
+"""Image pushes from clients, and image queries from nodes.
 
-The way of a push is that of programs in tasks (see `programs`): the leader connects the client with
-the node that stores the image. What the node has stored becomes an image of the cluster here.
+A push is routed like an exec (see `exec`): the leader connects the client to the node that stores
+the image, and records the image once the node has stored it.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ log = logging.getLogger(__name__)
 
 PUSH = "skep.v1.Execution/Push"
 SERVICE = "skep.v1.Images"
-# A client waits for the answer to each manifest before it sends many others.
+# A client does not send many manifests without waiting for their responses.
 MANIFESTS_LIMIT = 100
 # Nodes find a new leader within about a second.
 RECONNECT_S = 3.0
@@ -60,15 +60,21 @@ LOOK_S = 0.1
 async def first_connected(
     env: Env, nodes: Sequence[Node], is_connected: Callable[[NodeId], bool]
 ) -> Node:
-    """The first of these nodes that has a session. The very first one has `RECONNECT_S` to get one,
-    since another one would need all layers anew. Raises CallError if none has."""
-    gives_up_at = env.now() + RECONNECT_S
-    while not is_connected(nodes[0].id) and env.now() < gives_up_at:
+    """Return the first of the nodes that has a session.
+
+    The preferred node gets `RECONNECT_S` to reconnect, because any other node would need all layers
+    uploaded again.
+
+    Raises:
+        CallError: None of the nodes is connected.
+    """
+    deadline = env.now() + RECONNECT_S
+    while not is_connected(nodes[0].id) and env.now() < deadline:
         await env.clock.sleep(LOOK_S)
     for node in nodes:
         if is_connected(node.id):
             return node
-    raise CallError(Code.UNAVAILABLE, f"node {nodes[0].name} isn't connected at the moment")
+    raise CallError(Code.UNAVAILABLE, f"node {nodes[0].name} is not connected")
 
 
 @dataclass(eq=False)
@@ -81,13 +87,13 @@ class Pushes:
     note: Note
 
     def streams(self, leader: LeaderClient) -> dict[str, StreamHandler]:
-        """Handlers by method name."""
+        """Return the handlers, keyed by method name."""
         return leader.streams(PUSH, self._serve, self.execs.relay)
 
     async def _serve(self, stream: Stream, frame: bytes, sessions: Dispatcher) -> None:
         request = codec.decode(ExecMessage, frame).push
         if request is None:
-            raise CallError(Code.INVALID_ARGUMENT, "push: the name of the image is missing")
+            raise CallError(Code.INVALID_ARGUMENT, "push: image name is required")
         await catch_up(self.store)
         view = self.store.tables
         user = limited_user(view, current_caller.get())
@@ -103,17 +109,18 @@ class Pushes:
         )
         message = ExecStreamRequest(
             stream_id=self.env.ids.new_id(),
-            # Releases that know no such work look for this task, and refuse the request.
+            # Older versions without this operation look up the empty task ID and reject the
+            # request.
             task_id=TaskId(""),
             spec=ExecSpec(argv=()),
             push=PushJob(name=request.name, readable=registry.readable(view, user, node.id)),
         )
         log.info("push=%s image=%s node=%s", message.stream_id, request.name, node.name)
-        recorded = _Recorded(stream, request.name, node.id, self._recorder(request.name, node.id))
-        await self.execs.run_on_node(recorded, node.id, message, sessions)
+        client = _Recorded(stream, request.name, node.id, self._recorder(request.name, node.id))
+        await self.execs.run_on_node(client, node.id, message, sessions)
 
     def _recorder(self, name: str, node_id: NodeId) -> Callable[[Image], Awaitable[None]]:
-        """Writes an image that the node has stored, with the rights that the caller has by then."""
+        """Return a function that records a stored image, rechecking the caller's permissions."""
         caller = current_caller.get()
 
         async def record(image: Image) -> None:
@@ -133,8 +140,10 @@ class Pushes:
 
 @dataclass(eq=False)
 class _Recorded:
-    """A client's stream. Images are recorded before the client gets the answer of the node. What
-    they are called and consist of is taken from the client's own requests."""
+    """A client stream that records each image before forwarding the node's response.
+
+    The image's name and contents are taken from the client's requests, not from the node.
+    """
 
     stream: Stream
     name: str
@@ -163,7 +172,7 @@ class _Recorded:
         await self.stream.send(frame)
 
     def _stored_image(self, push: PushOutput) -> Image | None:
-        """The image that a response confirms, if any. Raises CallError for an invalid response."""
+        """Return the image that a response confirms, if any. Raises CallError if it is invalid."""
         image = self._pushed.pop(push.number, None)
         try:
             check_output(push)
@@ -180,14 +189,14 @@ class _Recorded:
 
     async def receive(self) -> bytes | None:
         frame = await self.stream.receive()
-        given = None if frame is None else codec.decode(ExecMessage, frame).input
-        push = None if given is None else given.push
+        client_input = None if frame is None else codec.decode(ExecMessage, frame).input
+        push = None if client_input is None else client_input.push
         if push is None or push.manifest is None:
             return frame
         manifest = self._manifests.add(push.manifest.data)
         if push.manifest.tag:
             if len(self._pushed) >= MANIFESTS_LIMIT:
-                raise CallError(Code.RESOURCE_EXHAUSTED, "too many manifests at a time")
+                raise CallError(Code.RESOURCE_EXHAUSTED, "too many manifests in flight")
             self._pushed[push.number] = Image(
                 id="",
                 name=self.name,
@@ -203,8 +212,10 @@ class _Recorded:
 
 @dataclass(eq=False)
 class ImageCalls:
-    """Serves the calls of nodes. `check_valid` refuses a caller whose certificate isn't accepted
-    any more."""
+    """Serves image calls from nodes.
+
+    `check_valid` rejects a caller with a certificate that is no longer accepted.
+    """
 
     store: Store
     leader: LeaderClient
@@ -212,7 +223,7 @@ class ImageCalls:
     _rejections: logging.Logger = field(default_factory=lambda: create_rejection_log(__name__))
 
     def handlers(self) -> dict[str, CallHandler]:
-        """Handlers by method name."""
+        """Return the handlers, keyed by method name."""
         return {
             **self._method("Locate", self._locate),
             **self._method("LocatePulled", self._locate_pulled),
@@ -227,7 +238,7 @@ class ImageCalls:
         async def handle(data: bytes) -> bytes:
             caller = current_caller.get()
             if caller is None:
-                raise CallError(Code.PERMISSION_DENIED, "a certificate of this cluster is needed")
+                raise CallError(Code.PERMISSION_DENIED, "a cluster certificate is required")
             await catch_up(self.store)
             node_id = caller.identity.name
             try:
@@ -254,7 +265,7 @@ class ImageCalls:
         request = codec.decode(CheckReaderRequest, data)
         reader = read_caller(request.certificate)
         if reader.identity.role is not Role.WORKER:
-            raise CallError(Code.PERMISSION_DENIED, "only nodes read images")
+            raise CallError(Code.PERMISSION_DENIED, "only nodes may read images")
         self.check_valid(reader)
         name, digest = reader.identity.name, request.digest
         if not request.repository:
@@ -262,14 +273,14 @@ class ImageCalls:
         elif not peers.may_read_pulled(
             self.store.tables, name, request.repository, digest, request.login
         ):
-            why = f"node {name} has no task that may use {request.repository}@{digest}"
-            raise CallError(Code.PERMISSION_DENIED, why)
+            message = f"node {name} has no task that may use {request.repository}@{digest}"
+            raise CallError(Code.PERMISSION_DENIED, message)
         return CheckReaderResponse()
 
     def _check_needed(self, node_id: str, digest: str) -> None:
         if not registry.may_read(self.store.tables, node_id, digest):
-            why = f"node {node_id} neither runs nor keeps image {digest}"
-            raise CallError(Code.PERMISSION_DENIED, why)
+            message = f"node {node_id} neither runs nor stores image {digest}"
+            raise CallError(Code.PERMISSION_DENIED, message)
 
     async def _report(self, data: bytes, node_id: str) -> ImageReportResponse:
         report = codec.decode(ImageReport, data)

@@ -1,6 +1,6 @@
-"""Programs in tasks: the leader connects a client's stream with one that the task's node opens.
+"""Exec in tasks: the leader connects a client's stream to a stream opened by the task's node.
 
-Frames are passed on, each side at the pace of the other, and both streams end together.
+Frames are forwarded with backpressure in both directions, and both streams close together.
 """
 
 from __future__ import annotations
@@ -48,9 +48,9 @@ log = logging.getLogger(__name__)
 METHOD = "skep.v1.Execution/Exec"
 RUN = "skep.v1.ExecutionWorkers/RunExec"
 
-# For people at terminals and their scripts; each program costs two streams.
+# Sized for interactive use and scripts. Each exec takes two streams.
 LIMIT = 128
-# For `docker stats` and web pages. Programs have places of their own.
+# For `docker stats` and the web UI. Counted separately from execs.
 OBSERVERS_LIMIT = 128
 OBSERVING = frozenset((TaskAction.USAGE, TaskAction.PROCESSES))
 # A worker opens its stream within milliseconds.
@@ -59,7 +59,7 @@ ANSWER_DEADLINE_S = 5.0
 
 @dataclass(eq=False)
 class _Opened:
-    """A request for which a node may open a stream, and that stream once it is open."""
+    """A request for which a node may open a stream, and the stream once it is open."""
 
     node_id: NodeId
     worker: Stream | None = None
@@ -77,23 +77,23 @@ class Execs:
     cluster_id: ClusterId
     note: Note = discard
     _opened: dict[str, _Opened] = field(default_factory=dict)
-    _places: Shares = field(default_factory=lambda: Shares("programs in tasks", LIMIT))
+    _places: Shares = field(default_factory=lambda: Shares("exec sessions", LIMIT))
     _observers: Shares = field(
-        default_factory=lambda: Shares("observers of tasks", OBSERVERS_LIMIT)
+        default_factory=lambda: Shares("task stats streams", OBSERVERS_LIMIT)
     )
 
     def streams(self) -> dict[str, StreamHandler]:
-        """Handlers by method name."""
+        """Return the handlers, keyed by method name."""
         return {**self.leader.streams(METHOD, self._serve, self.relay), RUN: self._serve_run}
 
     async def _serve(self, stream: Stream, frame: bytes, sessions: Dispatcher) -> None:
         request = codec.decode(ExecMessage, frame).request
         if request is None or not request.spec.argv:
-            raise CallError(Code.INVALID_ARGUMENT, "spec.argv: what to run is missing")
+            raise CallError(Code.INVALID_ARGUMENT, "spec.argv: a command is required")
         await self._run(stream, request, sessions)
 
     async def relay(self, stream: Stream, leader: Stream, frame: bytes) -> None:
-        """Connect a client with the leader, both ways. Raises CallError."""
+        """Relay frames between a client and the leader. Raises CallError if the leader is lost."""
         await leader.send(frame)
         await self._pass_both_ways(stream, leader.send, self._from(leader, "the leader"))
 
@@ -102,7 +102,7 @@ class Execs:
             try:
                 return await leader.receive()
             except StreamBroken as error:
-                raise CallError(Code.UNKNOWN, f"{who} is gone: {error}") from None
+                raise CallError(Code.UNKNOWN, f"lost connection to {who}: {error}") from None
 
         return receive
 
@@ -122,8 +122,13 @@ class Execs:
     async def running_task(
         self, ref: str, method: str, check: Callable[[View, User, Task], None]
     ) -> Task:
-        """A task that runs, and that the caller may use in this way: `check` refuses users with
-        limits. Raises CallError."""
+        """Return a running task after authorizing the caller.
+
+        `check` is called for stack-scoped users and raises if they may not perform the operation.
+
+        Raises:
+            CallError: The task is not found or not running, or the caller is not authorized.
+        """
         await catch_up(self.store)
         task = find(self.store.tables, Task, ref)
         user = limited_user(self.store.tables, current_caller.get())
@@ -135,54 +140,61 @@ class Execs:
                 raise
         if task.status.state is not TaskState.RUNNING or task.node_id is None:
             raise failed_precondition(
-                f"task {task.name} ({task.id}) is {task.status.state.value}; it must be running "
-                "for this"
+                f"task {task.name} ({task.id}) is {task.status.state.value}; it must be running"
             )
         return task
 
     async def run_on_node(
         self, stream: Stream, node_id: NodeId, message: ExecStreamRequest, sessions: Dispatcher
     ) -> None:
-        """Send a request to a node, and connect the client with the stream that it opens, until
-        either ends. Raises CallError."""
+        """Send a request to a node and proxy the client to the stream that the node opens.
+
+        Returns when either side closes its stream.
+
+        Raises:
+            CallError: The node is not connected, does not respond, or reports an error.
+        """
         if sessions.session_of(node_id) is None:
             name = node_name(self.store.tables, node_id)
             raise failed_precondition(wire_text.node_not_connected(name))
         is_observing = message.job is not None and message.job.action in OBSERVING
         with (self._observers if is_observing else self._places).place():
-            opened = self._opened[message.stream_id] = _Opened(node_id)
+            pending = self._opened[message.stream_id] = _Opened(node_id)
             sessions.send(node_id, LeaderMessage(exec=message))
             try:
-                await self._pair(stream, opened)
+                await self._pair(stream, pending)
             finally:
                 del self._opened[message.stream_id]
-                opened.ended.set()
+                pending.ended.set()
 
     async def _pair(self, stream: Stream, opened: _Opened) -> None:
         try:
             await self.env.clock.within(ANSWER_DEADLINE_S, opened.arrived.wait())
         except TimeoutError:
-            raise CallError(Code.UNAVAILABLE, "the task's node does not answer") from None
+            raise CallError(Code.UNAVAILABLE, "the task's node is not responding") from None
         worker = opened.worker
         assert worker is not None
-        is_over = False
+        has_exited = False
 
         async def receive() -> bytes | None:
-            nonlocal is_over
-            if is_over:
+            nonlocal has_exited
+            if has_exited:
                 return None
             frame = await self._from(worker, "the task's node")()
             output = None if frame is None else codec.decode(ExecAnswer, frame).output
             if output is None:
-                raise CallError(Code.UNKNOWN, "the task's node went away before the program ended")
+                raise CallError(
+                    Code.UNKNOWN, "the task's node disconnected before the command exited"
+                )
             if output.is_partial:
                 raise CallError(Code.UNKNOWN, output.problem)
             if output.problem:
                 raise failed_precondition(output.problem)
-            is_over = output.exit_code is not None
+            has_exited = output.exit_code is not None
             return codec.encode(output)
 
-        # Both begin now: until then nothing was done, and the client may ask another manager.
+        # Signal both sides to start. Up to this point nothing has run, so the client can safely
+        # retry with another manager.
         await worker.send(codec.encode(ExecMessage()))
         await stream.send(codec.encode(ExecOutput()))
         await self._pass_both_ways(stream, worker.send, receive)
@@ -193,37 +205,39 @@ class Execs:
         send: Callable[[bytes], Awaitable[None]],
         receive: Callable[[], Awaitable[bytes | None]],
     ) -> None:
-        """Pass frames both ways until the program's output or the client's stream ends: a client
-        that has gone needs no program any more."""
+        """Forward frames in both directions until the output ends or the client disconnects."""
 
-        async def outward() -> None:
+        async def forward_output() -> None:
             while (frame := await receive()) is not None:
                 await self.env.turn()
                 await client.send(frame)
 
-        async def inward() -> None:
+        async def forward_input() -> None:
             while (frame := await client.receive()) is not None:
                 await self.env.turn()
                 message = codec.decode(ExecMessage, frame)
                 if message.input is not None:
-                    # The program may have ended, with output that is still on its way out.
+                    # The command may have exited while its output is still being forwarded.
                     with contextlib.suppress(CallError, StreamBroken):
                         await send(frame)
 
-        both = [self.env.spawn("exec/out", outward()), self.env.spawn("exec/in", inward())]
+        pumps = [
+            self.env.spawn("exec/out", forward_output()),
+            self.env.spawn("exec/in", forward_input()),
+        ]
         try:
-            await asyncio.wait(both, return_when=asyncio.FIRST_COMPLETED)
-            # A client closes its stream when it has all, or when it wants no more of it.
-            error = (both[0] if both[0].done() else both[1]).exception()
+            await asyncio.wait(pumps, return_when=asyncio.FIRST_COMPLETED)
+            # A client closes its stream once it has all the output or no longer needs it.
+            error = (pumps[0] if pumps[0].done() else pumps[1]).exception()
             if error is not None:
                 raise error
         finally:
-            for each in both:
-                each.cancel()
-            await asyncio.wait(both)
+            for pump in pumps:
+                pump.cancel()
+            await asyncio.wait(pumps)
 
     async def _serve_run(self, stream: Stream) -> None:
-        """Receives a requested stream from its node."""
+        """Accept the stream that a node opens for a request."""
         header = await receive_handshake(
             self.env,
             stream,
@@ -231,12 +245,12 @@ class Execs:
             EXEC_FORMAT,
             self.cluster_id,
         )
-        opened = self._opened.get(header.stream_id)
-        if opened is None:
-            raise CallError(Code.NOT_FOUND, "this request has ended")
-        if opened.node_id != header.node_id or opened.worker is not None:
+        pending = self._opened.get(header.stream_id)
+        if pending is None:
+            raise CallError(Code.NOT_FOUND, "request not found or already finished")
+        if pending.node_id != header.node_id or pending.worker is not None:
             log.warning("exec=%s node=%s refused", header.stream_id, header.node_id)
-            raise CallError(Code.PERMISSION_DENIED, "this request is for another node")
-        opened.worker = stream
-        opened.arrived.set()
-        await opened.ended.wait()
+            raise CallError(Code.PERMISSION_DENIED, "request belongs to another node")
+        pending.worker = stream
+        pending.arrived.set()
+        await pending.ended.wait()

@@ -1,7 +1,7 @@
-"""The resources, processes and files of tasks: the leader connects a client with a task's node.
+"""Proxies task stats, process lists and file copies between a client and the task's node.
 
-Streams are routed like those of `programs`. Users who may read a task's logs may see its resource
-usage and processes. Only admins may copy files.
+Streams are routed as in `exec`. Users who may read a task's logs may see its resource usage and
+processes. Only admins may copy files.
 """
 
 from __future__ import annotations
@@ -41,33 +41,34 @@ class TaskJobs:
     execs: Execs
 
     def streams(self, leader: LeaderClient) -> dict[str, StreamHandler]:
-        """Handlers by method name."""
+        """Return the handlers, keyed by method name."""
         return {
             **leader.streams(OBSERVE, self._observe, self.execs.relay),
             **leader.streams(COPY, self._copy, self.execs.relay),
         }
 
     async def _observe(self, stream: Stream, frame: bytes, sessions: Dispatcher) -> None:
-        job = _job_in(frame)
-        if job.action not in OBSERVING:
-            raise _refused(job.action, COPY)
-        task = await self.execs.running_task(job.task, OBSERVE, _check_reader)
-        await self._run(stream, task, job, sessions)
+        operation = _job_in(frame)
+        if operation.action not in OBSERVING:
+            raise _refused(operation.action, COPY)
+        task = await self.execs.running_task(operation.task, OBSERVE, _check_reader)
+        await self._run(stream, task, operation, sessions)
 
     async def _copy(self, stream: Stream, frame: bytes, sessions: Dispatcher) -> None:
-        job = _job_in(frame)
-        if job.action in OBSERVING:
-            raise _refused(job.action, OBSERVE)
-        if not job.path:
-            raise CallError(Code.INVALID_ARGUMENT, "job.path: which file is missing")
-        task = await self.execs.running_task(job.task, COPY, _reject_copy)
+        operation = _job_in(frame)
+        if operation.action in OBSERVING:
+            raise _refused(operation.action, OBSERVE)
+        if not operation.path:
+            raise CallError(Code.INVALID_ARGUMENT, "job.path: a path is required")
+        task = await self.execs.running_task(operation.task, COPY, _reject_copy)
         self.execs.note(COPY, task.name, "")
-        await self._run(stream, task, job, sessions)
+        await self._run(stream, task, operation, sessions)
 
     async def _run(self, stream: Stream, task: Task, job: TaskJob, sessions: Dispatcher) -> None:
         message = ExecStreamRequest(
             stream_id=self.execs.env.ids.new_id(),
-            # Releases that know no such work look for this task, and refuse the request.
+            # Older versions without this operation look up the empty task ID and reject the
+            # request.
             task_id=TaskId(""),
             spec=ExecSpec(argv=()),
             job=replace(job, task=task.id),
@@ -78,19 +79,22 @@ class TaskJobs:
 
 
 def _job_in(frame: bytes) -> TaskJob:
-    job = codec.decode(ExecMessage, frame).job
-    if job is None:
-        raise CallError(Code.INVALID_ARGUMENT, "job: the task, and what to do, is missing")
-    return job
+    operation = codec.decode(ExecMessage, frame).job
+    if operation is None:
+        raise CallError(Code.INVALID_ARGUMENT, "job: a task and an action are required")
+    return operation
 
 
 def _refused(action: TaskAction, method: str) -> CallError:
-    return CallError(Code.INVALID_ARGUMENT, f"job.action: {action.value} is work of {method}")
+    return CallError(Code.INVALID_ARGUMENT, f"job.action: {action.value} must be sent to {method}")
 
 
 def _reject_copy(view: View, user: User, task: Task) -> None:
-    """The engine prepares a copy as root on the node, along paths that the running task controls.
-    So a user who also controls the task must not be able to start one."""
+    """Reject a file copy by a stack-scoped user.
+
+    The engine prepares a copy as root on the node, following paths that the running task controls.
+    A user who also controls the task must therefore not be able to start one.
+    """
     check_program(view, user, task)
     raise CallError(
         Code.PERMISSION_DENIED,

@@ -1,7 +1,7 @@
-"""Upgrades of nodes: sends a package of Skep from an administrator to a node's agent.
+"""Node upgrades: proxies a Skep package from an administrator to a node's agent.
 
-The way is that of programs in tasks (see `programs`): the leader sends a request to the node, and
-connects the client with the stream that the node opens for it.
+Streams are routed as in `exec`: the leader sends a request to the node and connects the client to
+the stream that the node opens.
 """
 
 from __future__ import annotations
@@ -37,18 +37,19 @@ class Upgrades:
     note: Note
 
     def streams(self, leader: LeaderClient) -> dict[str, StreamHandler]:
-        """Handlers by method name."""
+        """Return the handlers, keyed by method name."""
         return leader.streams(METHOD, self._serve, self.execs.relay)
 
     async def _serve(self, stream: Stream, frame: bytes, sessions: Dispatcher) -> None:
         request = codec.decode(ExecMessage, frame).upgrade
         if request is None:
-            raise CallError(Code.INVALID_ARGUMENT, "upgrade: the node and its package are missing")
+            raise CallError(Code.INVALID_ARGUMENT, "upgrade: a node and a package are required")
         await catch_up(self.store)
         node = find(self.store.tables, Node, request.node)
         message = ExecStreamRequest(
             stream_id=self.env.ids.new_id(),
-            # Releases without upgrades look for this task, and refuse the request.
+            # Older versions without upgrade support look up the empty task ID and reject the
+            # request.
             task_id=TaskId(""),
             spec=ExecSpec(argv=()),
             package=request.package,

@@ -1,6 +1,6 @@
-"""Work on volumes' files: the leader connects a client with a node that has them.
+"""Volume file operations: the leader connects a client to a node that has the files.
 
-The way is that of programs in tasks (see `programs`).
+Streams are routed as in `exec`.
 """
 
 from __future__ import annotations
@@ -66,13 +66,13 @@ class VolumeJobs:
     note: Note
 
     def streams(self, leader: LeaderClient) -> dict[str, StreamHandler]:
-        """Handlers by method name."""
+        """Return the handlers, keyed by method name."""
         return leader.streams(METHOD, self._serve, self.execs.relay)
 
     async def _serve(self, stream: Stream, frame: bytes, sessions: Dispatcher) -> None:
         request = codec.decode(ExecMessage, frame).volume
         if request is None:
-            raise CallError(Code.INVALID_ARGUMENT, "volume: which one, and what to do, is missing")
+            raise CallError(Code.INVALID_ARGUMENT, "volume: a volume and an action are required")
         await catch_up(self.store)
         view = self.store.tables
         volume = find(view, Volume, request.volume)
@@ -82,18 +82,19 @@ class VolumeJobs:
                 check_volume(view, user, volume)
         if volume.is_bind:
             raise failed_precondition(
-                f"{volume.name} is a bind mount, not a volume; work on its files on the node"
+                f"{volume.name} is a bind mount, not a volume; access its files directly on the "
+                "node"
             )
         is_lost = is_for_lost(view, volume, request)
-        if not is_lost and (why := why_refused(view, volume, request.action)):
-            raise failed_precondition(why)
+        if not is_lost and (reason := why_refused(view, volume, request.action)):
+            raise failed_precondition(reason)
         candidates = nodes_with(view, volume, request)
         connected = [node for node in candidates if sessions.session_of(node.id)] or candidates
         node = min(connected, key=lambda node: node.id not in volume.partly_restored_on)
         if request.action is VolumeAction.BACKUP and (
-            why := restores.why_incomplete(volume, node.id)
+            reason := restores.why_incomplete(volume, node.id)
         ):
-            raise failed_precondition(why)
+            raise failed_precondition(reason)
         if request.action is not VolumeAction.MEASURE:
             self.note(METHOD, volume.name, "")
         if request.action is VolumeAction.RESTORE:
@@ -104,8 +105,10 @@ class VolumeJobs:
     async def _restore(
         self, stream: Stream, volume: Volume, node: Node, sessions: Dispatcher, is_lost: bool
     ) -> None:
-        """Restore a volume under a lock; see `restores`. With `is_lost`, give the files to the
-        slots that have lost the volume."""
+        """Restore a volume while holding its lock (see `restores`).
+
+        If `is_lost` is set, the restored files are assigned to the slots that lost the volume.
+        """
         restore_id = self.env.ids.new_id()
         engine = engine_of(self.store.tables, volume, node) if is_lost else ""
         was_intact = False
@@ -115,8 +118,8 @@ class VolumeJobs:
             row = find(tx, Volume, volume.id)
             # Replicas with separate copies keep running while a lost copy is restored.
             in_use = "" if is_lost and row.lost else why_in_use(tx, row)
-            if why := restores.why_locked(row) or in_use:
-                raise failed_precondition(why)
+            if reason := restores.why_locked(row) or in_use:
+                raise failed_precondition(reason)
             was_intact = node.id not in row.partly_restored_on
             tx.update(replace(row, restore_id=restore_id))
 
@@ -138,17 +141,17 @@ class VolumeJobs:
         except Retryable as error:
             raise CallError(Code.UNAVAILABLE, f"volume {volume.name}: {error}") from None
         except CallError as error:
-            # The node reports in this way that it has not changed any files.
+            # The node uses this code to report that it has not changed any files.
             is_rejected = error.code is Code.FAILED_PRECONDITION
             raise
         finally:
             is_intact = was_intact and (is_rejected or not client.has_input_ended)
             release = self._unlock(volume.id, restore_id, node.id if is_intact else None)
-            # This handler is cancelled when its client disconnects.
+            # This handler is canceled when its client disconnects.
             await asyncio.shield(self.env.spawn(f"volume/unlock/{restore_id}", release))
 
     async def _record(self, write: Callable[[Transaction], None]) -> None:
-        """Commit a step of a restore. Raises CallError."""
+        """Commit one step of a restore, or raise CallError if the write fails."""
         try:
             await self.store.update(write)
         except (Retryable, OutcomeUnknown) as error:
@@ -157,7 +160,7 @@ class VolumeJobs:
             ) from None
 
     async def _unlock(self, volume_id: VolumeId, restore_id: str, intact_on: NodeId | None) -> None:
-        """Retry until the lock is released, or is the next leader's to release."""
+        """Release the restore lock, retrying until it succeeds or leadership is lost."""
         while self.execs.leader.is_here:
             with contextlib.suppress(Retryable, OutcomeUnknown):
                 await self.store.update(
@@ -167,15 +170,23 @@ class VolumeJobs:
             await self.env.clock.sleep(UNLOCK_RETRY_S)
 
     async def delete(self, volume: Volume) -> None:
-        """Delete the files of a shared volume that nothing uses. Raises CallError, StreamBroken."""
+        """Delete the files of an unused shared volume.
+
+        Raises:
+            CallError: The volume cannot be deleted, or this manager is not the leader.
+            StreamBroken: The connection to the node was lost.
+        """
         view, action = self.store.tables, VolumeAction.DELETE
         sessions = self.execs.leader.dispatcher
         if sessions is None:
-            raise CallError(Code.UNAVAILABLE, "this manager does not lead")
-        if why := why_refused(view, volume, action):
-            raise failed_precondition(why)
-        found = nodes_with(view, volume, VolumeRequest(volume=volume.id, action=action))
-        node = next((each for each in found if sessions.session_of(each.id)), found[0])
+            raise CallError(Code.UNAVAILABLE, "this manager is not the leader")
+        if reason := why_refused(view, volume, action):
+            raise failed_precondition(reason)
+        candidates = nodes_with(view, volume, VolumeRequest(volume=volume.id, action=action))
+        node = next(
+            (candidate for candidate in candidates if sessions.session_of(candidate.id)),
+            candidates[0],
+        )
         await self._run(Unattended(), volume, action, node, sessions)
 
     async def _run(  # noqa: PLR0913 - they describe one request
@@ -189,7 +200,8 @@ class VolumeJobs:
     ) -> None:
         message = ExecStreamRequest(
             stream_id=self.env.ids.new_id(),
-            # Releases that know no such work look for this task, and refuse the request.
+            # Older versions without this operation look up the empty task ID and reject the
+            # request.
             task_id=TaskId(""),
             spec=ExecSpec(argv=()),
             volume=VolumeJob(
@@ -210,8 +222,11 @@ class VolumeJobs:
 
 @dataclass(eq=False)
 class Restored:
-    """A client's stream during a restore. The end of the archive is passed on once `before_end` has
-    returned, and success once `done` has."""
+    """A client stream that records the progress of a restore.
+
+    It awaits `before_end` before forwarding the end of the archive, and `done` before reporting
+    success.
+    """
 
     stream: Stream
     before_end: Callable[[], Awaitable[None]]
@@ -233,8 +248,8 @@ class Restored:
 
     async def receive(self) -> bytes | None:
         frame = await self.stream.receive()
-        given = None if frame is None else codec.decode(ExecMessage, frame).input
-        if given is not None and given.is_end and not self.has_input_ended:
+        client_input = None if frame is None else codec.decode(ExecMessage, frame).input
+        if client_input is not None and client_input.is_end and not self.has_input_ended:
             await self.before_end()
             self.has_input_ended = True
         return frame
@@ -244,46 +259,48 @@ class Restored:
 
 
 class Unattended:
-    """The client's stream of work that no client has asked for. It is open until the work ends."""
+    """A placeholder client stream for operations that the manager starts. It never closes."""
 
     peer = ""
     certificate = b""
 
     async def send(self, frame: bytes) -> None:
-        """Ignore the output. Errors are raised by what runs the work."""
+        """Discard the output. Errors are raised by the code that runs the operation."""
 
     async def receive(self) -> bytes | None:
         await asyncio.Event().wait()
         return None
 
     async def close(self) -> None:
-        """Nothing is open."""
+        """Do nothing, because there is no connection."""
 
 
 def is_for_lost(view: View, volume: Volume, request: VolumeRequest) -> bool:
-    """Whether files are to be restored for slots that have lost the volume with a node."""
+    """Return whether a request restores files for slots that lost the volume with its node."""
     if request.action is not VolumeAction.RESTORE or not volume.lost:
         return False
-    # Others may have files of their own in it.
-    wanted = find(view, Node, request.node).id if request.node else None
-    return wanted not in _nodes_with_data(view, volume)
+    # Other slots may still have their own data in the volume.
+    target_id = find(view, Node, request.node).id if request.node else None
+    return target_id not in _nodes_with_data(view, volume)
 
 
 def _nodes_with_data(view: View, volume: Volume) -> set[NodeId]:
-    """The nodes where tasks may have written to a volume. Those that only read it have nothing that
-    a restore could replace."""
-    users = ((place, view.named(Service, place.service_name)) for place in volume.places)
+    """Return the nodes on which tasks may have written to a volume.
+
+    Nodes with read-only use have no data that a restore could overwrite.
+    """
+    usages = ((location, view.named(Service, location.service_name)) for location in volume.places)
     return {
-        place.node_id
-        for place, user in users
-        if user is None
-        or writes_to_any(user.spec, [volume.name])
-        or not uses(user.spec, volume.name)
+        location.node_id
+        for location, service in usages
+        if service is None
+        or writes_to_any(service.spec, [volume.name])
+        or not uses(service.spec, volume.name)
     }
 
 
 def _tasks_without(view: View, volume: Volume) -> Iterator[Task]:
-    """A task for each slot that has lost the volume, whether or not its service runs at present."""
+    """Yield a placeholder task for each slot that lost the volume, running or not."""
     for lost in volume.lost:
         if (service := view.named(Service, lost.service_name)) is not None:
             yield Task(
@@ -296,69 +313,79 @@ def _tasks_without(view: View, volume: Volume) -> Iterator[Task]:
 
 
 def engine_of(view: View, volume: Volume, node: Node) -> str:
-    """The engine whose tasks have lost a volume."""
+    """Return the engine of the tasks that lost a volume."""
     if is_lost_as_a_whole(volume):
         # Shared volumes are created by Skep's own storage drivers.
         return PROCESS
     services = (view.named(Service, lost.service_name) for lost in volume.lost)
     engine = DOCKER if DOCKER in node.description.engines else PROCESS
-    return next((each.spec.task.engine for each in services if each is not None), engine)
+    return next((service.spec.task.engine for service in services if service is not None), engine)
 
 
 def why_refused(view: View, volume: Volume, action: VolumeAction) -> str:
-    """Why this can't be done with a volume now; empty if it can."""
-    if why := why_invalid_name(volume.name):
-        return f"{why}, so it has no files; remove it: skep volume rm {volume.id}"
-    if action is not VolumeAction.MEASURE and (why := restores.why_locked(volume)):
-        return why
+    """Return why an action on a volume is not allowed now, or "" if it is."""
+    if reason := why_invalid_name(volume.name):
+        return f"{reason}, so it has no files; remove it: skep volume rm {volume.id}"
+    if action is not VolumeAction.MEASURE and (reason := restores.why_locked(volume)):
+        return reason
     if action is VolumeAction.DELETE:
         if volume.driver != SHARED:
-            return f"volume {volume.name!r} is not shared, and its files stay on its nodes"
-        why = why_needed(view, f"volume {volume.name!r}", VolumeMatcher(volume.name).is_used_by)
-        return why or why_in_use(view, volume)
+            return f"volume {volume.name!r} is not shared; its files remain on its nodes"
+        reason = why_needed(view, f"volume {volume.name!r}", VolumeMatcher(volume.name).is_used_by)
+        return reason or why_in_use(view, volume)
     return why_in_use(view, volume) if action is VolumeAction.RESTORE else ""
 
 
 def nodes_with(view: View, volume: Volume, request: VolumeRequest) -> tuple[Node, ...]:
-    """The nodes that can work on a volume's files, at least one; for a lost volume, those that
-    could run its tasks, and where no other task has files of its own. Raises CallError."""
-    places = {place.node_id for place in volume.places}
+    """Return the nodes that can operate on a volume's files.
+
+    For a lost volume, these are the nodes that could run its tasks and hold no other task's data.
+
+    Raises:
+        CallError: No node qualifies, or several have separate data and none was specified.
+    """
+    node_ids = {location.node_id for location in volume.places}
     is_lost = is_for_lost(view, volume, request)
     if is_lost:
-        places = _nodes_with_data(view, volume)
-        able = set(nodes_for(view, _tasks_without(view, volume)))
-        if able and able <= places:
+        node_ids = _nodes_with_data(view, volume)
+        eligible = set(nodes_for(view, _tasks_without(view, volume)))
+        if eligible and eligible <= node_ids:
             raise failed_precondition(
-                f"every node that could run the tasks without volume {volume.name!r} has files of "
-                "other tasks in it, which a restore would replace; add a node, or let them share "
-                f"these files: skep volume restore {volume.name} --empty"
+                f"every eligible node already has other tasks' data in volume {volume.name!r}, "
+                "which a restore would overwrite; add a node, or share the existing data: skep "
+                f"volume restore {volume.name} --empty"
             )
-        places = able - places
-    wanted: NodeId | None = find(view, Node, request.node).id if request.node else None
-    if places and wanted is not None and wanted in volume.partly_restored_on:
-        places.add(wanted)
-    if volume.lost and wanted is not None and request.action is not VolumeAction.RESTORE:
-        # A machine that has joined again may still have the files.
-        places.add(wanted)
-    found = sorted(
+        node_ids = eligible - node_ids
+    target_id: NodeId | None = find(view, Node, request.node).id if request.node else None
+    if node_ids and target_id is not None and target_id in volume.partly_restored_on:
+        node_ids.add(target_id)
+    if volume.lost and target_id is not None and request.action is not VolumeAction.RESTORE:
+        # A machine that has rejoined may still have the files.
+        node_ids.add(target_id)
+    candidates = sorted(
         (
             node
             for node in view.all(Node)
             if node.runs_tasks
             and node.state is NodeState.READY
-            and (wanted is None or node.id == wanted)
-            and (node.id in places or (not places and (volume.driver or volume.driver_options)))
+            and (target_id is None or node.id == target_id)
+            and (node.id in node_ids or (not node_ids and (volume.driver or volume.driver_options)))
             and can_use(node.description.notes, volume.driver)
         ),
         key=lambda node: node.name,
     )
-    if not found:
-        where = f"node {request.node} is not" if request.node else "no node is"
-        raise failed_precondition(f"{where} ready that has the files of volume {volume.name!r}")
-    if len(found) > 1 and places and not is_lost:
-        names = ", ".join(node.name for node in found)
+    if not candidates:
+        subject = (
+            f"node {request.node} is not ready or does not have"
+            if request.node
+            else "no ready node has"
+        )
+        raise failed_precondition(f"{subject} the files of volume {volume.name!r}")
+    if len(candidates) > 1 and node_ids and not is_lost:
+        names = ", ".join(node.name for node in candidates)
         raise failed_precondition(
-            f"each of {names} has files of its own in volume {volume.name!r}; say which by --node",
+            f"nodes {names} each have separate data in volume {volume.name!r}; select one with "
+            "--node",
             "node",
         )
-    return tuple(found)
+    return tuple(candidates)

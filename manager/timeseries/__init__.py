@@ -1,1 +1,1 @@
-"""The history of what tasks, nodes and ports use and do."""
+"""Time-series storage for the metrics of tasks, nodes and ports."""

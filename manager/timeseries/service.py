@@ -1,7 +1,7 @@
-"""Keeps the history of what tasks, nodes and ports use, and answers questions about it.
+"""Stores and serves the metrics of tasks, nodes and ports.
 
-Nodes report to the leader, and every manager keeps a copy: each one asks the others for what it
-lacks. So there is a history while managers are replaced, and of nodes that are lost.
+Nodes report to the leader, and every manager keeps a copy by polling the others for the reports it
+is missing. The data therefore survives the replacement of managers and the loss of nodes.
 """
 
 from __future__ import annotations
@@ -60,12 +60,12 @@ FOLLOW = "skep.v1.Managers/FollowHistory"
 GET = "skep.v1.Control/GetHistory"
 PERIOD_S = 10.0
 FIRST_PERIOD_S = 0.5
-# Readings of all nodes are here by then.
+# Samples from all nodes have arrived after this delay.
 LAG_S = 12
 CALL_DEADLINE_S = 5.0
-# A node's clock may be wrong by any time; less than this comes from the network.
+# A node's clock can be off by any amount. Smaller differences are attributed to network latency.
 SKEW_S = 2
-# `REPORT_READINGS_LIMIT` readings of the largest kind, with long names.
+# Fits a report with the maximum number of samples of the largest kind, with long names.
 REPORT_LIMIT_BYTES = 3 * 1024**2
 NAME_LIMIT = 300
 POINTS_LIMIT = 1500
@@ -73,8 +73,11 @@ NAMES_LIMIT = 1000
 
 
 class History:
-    """See the module. `address` is that of this manager's control API. Without a `disk`, it takes
-    and has nothing."""
+    """Ingests, replicates and queries time series on one manager.
+
+    `address` is this manager's control API address. If `disk` is None, reports are discarded and
+    queries fail.
+    """
 
     def __init__(
         self, env: Env, store: Store, leader: LeaderClient, address: str, disk: HistoryDisk | None
@@ -90,18 +93,18 @@ class History:
         self.is_open = asyncio.Event()
 
     def handlers(self) -> dict[str, CallHandler]:
-        """Handlers by method name."""
+        """Return the handlers, keyed by method name."""
         get = self._leader.calls(GET, self._get)
 
-        async def called(data: bytes) -> bytes:
+        async def route_get(data: bytes) -> bytes:
             is_stale = codec.decode(GetHistoryRequest, data).is_stale
             return await (self._get if is_stale else get[GET])(data)
 
         report = self._leader.calls(REPORT, self._report)
-        return {**report, FOLLOW: self._give, **get, GET: called}
+        return {**report, FOLLOW: self._give, **get, GET: route_get}
 
     async def run(self) -> None:
-        """Follow the other managers, and write what is complete."""
+        """Replicate reports from the other managers and write completed minutes to disk."""
         if self._disk is None:
             return
         try:
@@ -112,11 +115,11 @@ class History:
             return
         self._store.subscribe(self._committed, (Service, Task, Node))
         self.is_open.set()
-        summed_at, has_followed = 0, False
+        downsampled_quarter, has_replicated = 0, False
         while True:
-            # A manager that has just been started lacks what wasn't on its disk yet.
-            await self._env.clock.sleep(PERIOD_S if has_followed else FIRST_PERIOD_S)
-            has_followed = has_followed or self._leader.address is not None
+            # After a restart, quickly fetch the reports that had not been written to disk.
+            await self._env.clock.sleep(PERIOD_S if has_replicated else FIRST_PERIOD_S)
+            has_replicated = has_replicated or self._leader.address is not None
             await self._follow()
             if self._disk is None:
                 return
@@ -126,15 +129,15 @@ class History:
             try:
                 if minutes or marks:
                     await self._disk.write(minutes, marks)
-                if now_s // QUARTER_S != summed_at:
-                    summed_at = now_s // QUARTER_S
+                if now_s // QUARTER_S != downsampled_quarter:
+                    downsampled_quarter = now_s // QUARTER_S
                     await self._disk.sum_up(now_s)
             except OSError as error:
-                # A full disk must not end a manager.
+                # A full disk must not crash the manager.
                 log.warning("history written=no why=%s", error)
 
     async def close(self) -> None:
-        """Write what there is, and close the database."""
+        """Flush buffered data and close the database."""
         if self._disk is not None:
             disk, self._disk = self._disk, None
             try:
@@ -150,25 +153,28 @@ class History:
 
     async def _report(self, data: bytes) -> bytes:
         if len(data) > REPORT_LIMIT_BYTES:
-            # Decoding it takes too long, and an agent of 0.2.0 would resend it after an error.
+            # Decoding would take too long, and a 0.2.0 agent would resend the report after an
+            # error.
             log.warning("history report=dropped bytes=%d", len(data))
             return codec.encode(HistoryReportResponse())
         report, caller = codec.decode(HistoryReport, data), current_caller.get()
         if caller is None:
-            raise CallError(Code.PERMISSION_DENIED, "a certificate of this cluster is needed")
+            raise CallError(Code.PERMISSION_DENIED, "a cluster certificate is required")
         if self._disk is not None:
             node, now_s = caller.identity.name, self._now_s()
-            moments = self._minutes.take(node, _corrected(report, now_s))
-            self._backlog.add(node, HistoryReport(now_s=now_s, moments=moments), self._env.now())
+            batches = self._minutes.take(node, _corrected(report, now_s))
+            self._backlog.add(node, HistoryReport(now_s=now_s, moments=batches), self._env.now())
         return codec.encode(HistoryReportResponse())
 
     async def _give(self, data: bytes) -> bytes:
-        """Give another manager the reports that it lacks."""
+        """Return the reports that another manager is missing."""
         return codec.encode(self._backlog.answer(codec.decode(FollowHistoryRequest, data)))
 
     async def _follow(self) -> None:
-        """Copy what the other managers have, the leader first. The others may have reports of an
-        earlier leader."""
+        """Fetch new reports from the other managers, starting with the leader.
+
+        The others may have reports from a previous leader.
+        """
         for address in dict.fromkeys((self._leader.address, *self._leader.managers)):
             if address is None or address == self._address:
                 continue
@@ -176,26 +182,26 @@ class History:
                 while await self._copy(address):
                     pass
             except CallError as error:
-                log.debug("history of=%s not read why=%s", address, error)
+                log.debug("history of=%s fetch failed why=%s", address, error)
 
     async def _copy(self, address: str) -> bool:
-        """Copy a manager's next reports; returns whether it has more. Raises CallError."""
+        """Fetch a manager's next reports and return whether it has more. Raises CallError."""
         request = codec.encode(self._backlog.request())
         data = await self._leader.call(address, FOLLOW, request, deadline_s=CALL_DEADLINE_S)
-        answer = codec.decode(FollowHistoryResponse, data)
-        for node, report in self._backlog.copy(answer, self._env.now()):
+        response = codec.decode(FollowHistoryResponse, data)
+        for node, report in self._backlog.copy(response, self._env.now()):
             self._minutes.take(node, report.moments)
-        return answer.has_more
+        return response.has_more
 
     def _committed(self, changes: list[Change]) -> None:
         for change in changes:
             mark = mark_of(change.old, change.row, self._now_s(), self._node_name)
             if mark is None:
                 continue
-            # A service that crashes all the time has one mark for each `PERIOD_S`.
+            # A crash-looping service gets only one annotation per `PERIOD_S`.
             if mark.what != CRASH or not any(
-                (each.what, each.service, each.node) == (CRASH, mark.service, mark.node)
-                for each in self._marks[-20:]
+                (recent.what, recent.service, recent.node) == (CRASH, mark.service, mark.node)
+                for recent in self._marks[-20:]
             ):
                 self._marks.append(mark)
 
@@ -203,39 +209,39 @@ class History:
         node = self._store.tables.get(Node, node_id)
         return node_id if node is None else node.name
 
-    # --------------------------------------------------------------------------------- questions
+    # ----------------------------------------------------------------------------------- queries
 
     async def _get(self, data: bytes) -> bytes:
         request = codec.decode(GetHistoryRequest, data)
         if self._disk is None:
-            raise CallError(Code.UNAVAILABLE, "this manager keeps no history")
+            raise CallError(Code.UNAVAILABLE, "metrics history is not available on this manager")
         step_s, count = _checked(request)
         first_s = ((self._now_s() - LAG_S) // step_s - count) * step_s
         names = self._ids_of(request)
-        of = HistoryOf.SERVICES if request.of is HistoryOf.STACKS else request.of
-        question, table = Question(of, names, first_s, count, step_s), Table()
+        scope = HistoryOf.SERVICES if request.of is HistoryOf.STACKS else request.of
+        query, table = Question(scope, names, first_s, count, step_s), Table()
         if names or not request.names:
-            table = await self._disk.read(question, tuple(self._minutes.all()))
+            table = await self._disk.read(query, tuple(self._minutes.all()))
         if request.of is HistoryOf.STACKS:
             table = self._by_stack(table)
         if request.of is HistoryOf.NODES:
             table = {self._node_name(name): columns for name, columns in table.items()}
         marks = await self._disk.marks(first_s)
-        wanted = set(request.names) | set(names)
+        requested = set(request.names) | set(names)
         marks = tuple(
             mark
             for mark in (*marks, *self._marks)
-            if not wanted
-            or mark.service in wanted
-            or mark.node in wanted
-            or any(name.startswith(f"{mark.service}.") for name in wanted if mark.service)
+            if not requested
+            or mark.service in requested
+            or mark.node in requested
+            or any(name.startswith(f"{mark.service}.") for name in requested if mark.service)
         )
-        curves = tuple(_curves(SUBJECTS[of], table))
+        curves = tuple(_curves(SUBJECTS[scope], table))
         response = GetHistoryResponse(first_s=first_s, step_s=step_s, curves=curves, marks=marks)
         return codec.encode(Redactor(self._store.tables, current_caller.get()).apply(response))
 
     def _ids_of(self, request: GetHistoryRequest) -> tuple[str, ...]:
-        """The names by which the database knows what is asked for."""
+        """Translate the requested names to the names used in the database."""
         view = self._store.tables
         if request.of is HistoryOf.NODES:
             return tuple(row.id for row in view.all(Node) if {row.id, row.name} & {*request.names})
@@ -245,14 +251,14 @@ class History:
         return request.names
 
     def _by_stack(self, table: Table) -> Table:
-        view, found = self._store.tables, Table()
+        view, totals = self._store.tables, Table()
         for name, columns in table.items():
             stack = stack_name(view, view.named(Service, name))
             if not stack:
                 continue
-            old = found.get(stack)
-            found[stack] = columns if old is None else _added(old, columns)
-        return found
+            old = totals.get(stack)
+            totals[stack] = columns if old is None else _added(old, columns)
+        return totals
 
 
 def _added(one: Sequence[list[float]], two: Sequence[list[float]]) -> list[list[float]]:
@@ -263,37 +269,41 @@ def _added(one: Sequence[list[float]], two: Sequence[list[float]]) -> list[list[
 
 
 def _corrected(report: HistoryReport, now_s: int) -> tuple[Moment, ...]:
-    """A node's moments by this manager's clock, without those that no database could hold."""
-    ahead = report.now_s - now_s
-    shift = round(ahead / STEP_S) * STEP_S if abs(ahead) > SKEW_S else 0
-    found = []
-    for moment in report.moments[-HOUR_S // STEP_S :]:
-        readings = tuple(
-            reading
-            for reading in moment.readings
-            if len(reading.service) + len(reading.name) <= NAME_LIMIT
+    """Shift a node's sample batches to this manager's clock, dropping out-of-range data."""
+    skew_s = report.now_s - now_s
+    shift = round(skew_s / STEP_S) * STEP_S if abs(skew_s) > SKEW_S else 0
+    batches = []
+    for batch in report.moments[-HOUR_S // STEP_S :]:
+        samples = tuple(
+            sample
+            for sample in batch.readings
+            if len(sample.service) + len(sample.name) <= NAME_LIMIT
         )
-        at_s = moment.at_s - shift
+        at_s = batch.at_s - shift
         if now_s - HOUR_S < at_s <= now_s + MINUTE_S:
-            found.append(replace(moment, at_s=at_s // STEP_S * STEP_S, readings=readings))
-    return tuple(found)
+            batches.append(replace(batch, at_s=at_s // STEP_S * STEP_S, readings=samples))
+    return tuple(batches)
 
 
 def _checked(request: GetHistoryRequest) -> tuple[int, int]:
-    """The length of a step, and the number of steps. Raises Rejected."""
+    """Return the step size and the number of steps, or raise Rejected if they are invalid."""
     step_s, since_s = request.step_s, request.since_s
     if not 0 < since_s <= KEPT_S:
-        raise refuse("since_s", f"it is 1 to {KEPT_S}: there is a history of 14 days")
-    own_s = STEP_S if step_s < MINUTE_S else MINUTE_S if step_s < QUARTER_S else QUARTER_S
-    if step_s <= 0 or step_s % own_s:
-        raise refuse("step_s", "it is a multiple of 5; from 60 on of 60; from 900 on of 900")
+        raise refuse("since_s", f"must be between 1 and {KEPT_S}; metrics are retained for 14 days")
+    resolution_s = STEP_S if step_s < MINUTE_S else MINUTE_S if step_s < QUARTER_S else QUARTER_S
+    if step_s <= 0 or step_s % resolution_s:
+        raise refuse(
+            "step_s", "must be a multiple of 5 below 60, of 60 below 900, and otherwise of 900"
+        )
     if step_s < QUARTER_S and since_s > HOUR_S:
-        raise refuse("step_s", "it is a multiple of 900 for times before the last hour")
+        raise refuse("step_s", "must be a multiple of 900 for ranges longer than one hour")
     count = math.ceil(since_s / step_s)
     if count > POINTS_LIMIT:
-        raise refuse("step_s", f"these are {count} steps; {POINTS_LIMIT} are possible")
+        raise refuse(
+            "step_s", f"the query has {count} steps, but at most {POINTS_LIMIT} are allowed"
+        )
     if len(request.names) > NAMES_LIMIT:
-        raise refuse("names", f"they are more than {NAMES_LIMIT}")
+        raise refuse("names", f"at most {NAMES_LIMIT} names are allowed")
     return step_s, count
 
 
@@ -302,10 +312,12 @@ def _curves(subject: Subject, table: Table) -> Iterable[Curve]:
         measures = list(zip(MEASURES[subject], columns, strict=True))
         if subject is Subject.HOST:
             counts = [column for _, column in measures[2:]]
-            moments = list(zip(*counts, strict=True))
+            histograms = list(zip(*counts, strict=True))
             measures = measures[:2]
-            for share in (0.5, 0.99):
-                points = [quantile(moment, LATENCY_BOUNDS_S, share) for moment in moments]
-                measures.append((f"p{share * 100:g}", points))
+            for fraction in (0.5, 0.99):
+                points = [
+                    quantile(histogram, LATENCY_BOUNDS_S, fraction) for histogram in histograms
+                ]
+                measures.append((f"p{fraction * 100:g}", points))
         for measure, points in measures:
             yield Curve(name=name, measure=measure, points=tuple(points))

@@ -1,1 +1,1 @@
-"""The web page, served by a manager to users who log in by a link."""
+"""The web UI, served by a manager to users who log in with a link."""

@@ -20,7 +20,7 @@ INLINE_LIMIT_S = 0.1
 
 
 class ManagerAccount(Account):
-    """See `skep.ui.accounts.Account`."""
+    """An `Account` that applies the manager's authorization and resource limits."""
 
     def __init__(self, context: PageContext, caller: Caller) -> None:
         self._service = context.service
@@ -28,28 +28,31 @@ class ManagerAccount(Account):
         self._caller = caller
 
     def authorize(self, call: str) -> None:
-        """Denials appear in the audit log."""
+        """Authorize a call for the user. Denials are recorded in the audit log."""
         assert self._service.authorize is not None
         with calling_as(self._caller):
             self._service.authorize(call)
 
     async def charge(self, work: Awaitable[T], size: int | None = None) -> T:
-        """Use the same meter as the manager's API."""
+        """Run `work`, charging it to the same meter as the user's API calls."""
         with calling_as(self._caller):
             return await self._service.meter.charge(work, size)
 
     def hold_response(self, size: int) -> None:
-        """Unread responses count together with those of the API."""
+        """Count an unread response against the same limit as the user's API responses."""
         with calling_as(self._caller):
             self._service.meter.hold_response_in_task(size)
 
     async def parse(self, function: Callable[..., T], *arguments: object) -> T:
-        """Always use a child process: a time limit would not bound the memory."""
+        """Run `function` in a child process, because a time limit alone would not bound memory."""
         with calling_as(self._caller):
             return await self._service.meter.run_isolated(function, *arguments)
 
     async def compute(self, function: Callable[..., T], *arguments: object) -> T:
-        """Try it in this process first: a child takes a third of a second to start."""
+        """Run `function` in this process, falling back to a child process if it takes too long.
+
+        Starting a child takes a third of a second.
+        """
         with calling_as(self._caller):
             await self._service.meter.wait()
         try:

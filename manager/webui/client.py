@@ -1,5 +1,7 @@
-"""A client of this manager's own API, without a connection: each call is authorized as one that its
-user makes from outside."""
+"""An in-process client for the manager's API.
+
+Each call is authorized as if the user had made it over the network.
+"""
 
 from __future__ import annotations
 
@@ -15,24 +17,24 @@ from skep.manager.dockerapi.channel import OwnChannel
 from skep.rpc.errors import as_call_error
 from skep.runtime.env import Channel, Env, Listener, Service, Stream
 
-# The client wants an address. Whichever it is, the calls are made here.
+# The client requires an address, but calls are always served locally.
 HERE = "this manager"
 
 
 @contextmanager
 def calling_as(caller: Caller) -> Iterator[None]:
-    """Make the calls within as `caller`."""
-    before = current_caller.set(caller)
+    """Make all calls in this context as `caller`."""
+    token = current_caller.set(caller)
     try:
         yield
     finally:
-        current_caller.reset(before)
+        current_caller.reset(token)
 
 
 def connect(env: Env, service: Service, caller: Caller, address: str = HERE) -> Cluster:
-    """A client whose calls are `caller`'s."""
-    here = replace(env, transport=_OwnTransport(env, service, caller))
-    return client.connect([address], env=here)
+    """Return a client that makes its calls as `caller`."""
+    local_env = replace(env, transport=_OwnTransport(env, service, caller))
+    return client.connect([address], env=local_env)
 
 
 @dataclass(frozen=True)
@@ -42,7 +44,7 @@ class _OwnTransport:
     caller: Caller
 
     async def listen(self, address: str, service: Service) -> Listener:
-        raise OSError("this is for calls alone")
+        raise OSError("the in-process transport cannot listen")
 
     def channel(self, address: str) -> Channel:
         return _CallerChannel(self.env, OwnChannel(self.env, self.service), self.caller)
@@ -57,21 +59,21 @@ class _CallerChannel:
     async def call(self, method: str, request: bytes, *, deadline_s: float) -> bytes:
         with calling_as(self.caller):
             try:
-                answer = await self.env.clock.within(deadline_s, self.own.answer(method, request))
+                response = await self.env.clock.within(deadline_s, self.own.answer(method, request))
             except TimeoutError:
-                raise CallError(Code.DEADLINE_EXCEEDED, f"no answer to {method}") from None
+                raise CallError(Code.DEADLINE_EXCEEDED, f"{method} timed out") from None
             except (Rejected, Retryable) as error:
                 raise as_call_error(error) from None
-        # Thousands of tasks take long to encode, and as long to decode: heartbeats go between.
+        # Encoding and decoding thousands of tasks are both slow. Let heartbeats run in between.
         await self.env.clock.sleep(0)
         # The call has taken effect, so it must not fail now.
         with calling_as(self.caller), suppress(CallError):
             await self.own.meter.wait()
-        return answer
+        return response
 
     async def open(self, method: str, *, deadline_s: float) -> Stream:
         with calling_as(self.caller):
             return self.own.open(method)
 
     async def close(self) -> None:
-        """There is no connection."""
+        """Do nothing, because there is no connection."""

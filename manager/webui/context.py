@@ -1,4 +1,7 @@
-"""The manager's side of the page. It is imported at the start, and so is nothing beyond it."""
+"""The manager components that the web UI uses.
+
+This module is imported at startup, so it must not import the web UI itself.
+"""
 
 from __future__ import annotations
 
@@ -12,14 +15,13 @@ from skep.runtime.env import Env, Service
 
 @dataclass(frozen=True)
 class PageContext:
-    """One manager, as the page sees it.
-
-    `service` is what it serves. `attend` does some work, but only until its caller loses access.
-    `identity` is the manager's own.
-    """
+    """The manager's components, as used by the web UI."""
 
     env: Env
     store: Store
     service: Service
+    """The RPC service that the manager serves."""
     attend: Callable[[Awaitable[None]], Awaitable[None]]
+    """Runs a coroutine until it finishes or its caller loses access."""
     identity: Identity
+    """The manager's identity."""

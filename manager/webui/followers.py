@@ -1,4 +1,4 @@
-"""Gives each open page a follower that has read only what the page's user may read."""
+"""Gives each open browser tab a follower that has read only what the tab's user may read."""
 
 from __future__ import annotations
 
@@ -18,10 +18,12 @@ from skep.ui.users import User
 
 
 class Followers:
-    """Users from whom the API hides nothing share one follower, which reads as the manager `own`.
+    """The followers that feed cluster state to open browser tabs.
 
-    Each other user has a follower that calls the API as that user, at that user's cost. It is not
-    shared among users with equal stacks, so it never outlives the certificate that it reads with.
+    Unrestricted users share one follower, which reads with the manager's identity. Every
+    stack-scoped user gets a separate follower that calls the API as, and is charged to, that user.
+    Users with the same stacks do not share one, so a follower never outlives the certificate it
+    uses.
     """
 
     def __init__(self, context: PageContext, own: Caller) -> None:
@@ -32,9 +34,10 @@ class Followers:
 
     @contextmanager
     def use(self, user: User) -> Iterator[Follower]:
-        """Provide the follower for one open page. A limited user's stops with the last page."""
+        """Provide the follower for one tab. A scoped user's follower stops with their last tab."""
         assert user.caller is not None
-        # A user's stack patterns never change, and pages close when their user is removed.
+        # A user's stack patterns never change, and tabs are disconnected when their user is
+        # removed.
         if Redactor(self._context.store.tables, user.caller).scope is None:
             yield self._shared
             return

@@ -1,4 +1,4 @@
-"""Who may use a manager's page: users with a link, for as long as they have access."""
+"""Web UI authentication: users log in with a link and stay logged in while they have access."""
 
 from __future__ import annotations
 
@@ -24,16 +24,16 @@ from skep.manager.webui.client import calling_as, connect
 from skep.manager.webui.context import PageContext
 from skep.ui.users import User
 
-# What any user may do.
+# A method that every user may call.
 LOOK = "skep.v1.Control/GetCluster"
-# In the audit log, beside the address that a call came from.
+# Appears in the audit log next to the caller's address.
 FROM = "web page"
-# A certificate of this kind never expires before the process ends.
+# The manager's own identity never expires.
 _FOREVER_NS = (1 << 63) - 1
 
 
 class PageDoor:
-    """See `skep.ui.users.Door`."""
+    """Authenticates web UI users on a manager. See `skep.ui.users.Authenticator`."""
 
     command = "skep ui --link"
     at = ""
@@ -45,7 +45,7 @@ class PageDoor:
         )
 
     async def log_in(self, token: str, port: int) -> str | None:
-        """Use up a link, which the leader has."""
+        """Redeem a one-time login link with the leader, and return a session key if it is valid."""
         channel = OwnChannel(self._context.env, self._context.service)
         with calling_as(self.own):
             try:
@@ -58,7 +58,7 @@ class PageDoor:
         return None if secret is None else new_key(login, secret, self._context.env.wall())
 
     def user_of(self, key: str, address: str) -> User | None:
-        """Whose key it is, while the user has access."""
+        """Return the user of a session key, or None if it is invalid or access was revoked."""
         secret = self._secret()
         login = None if secret is None else read_key(key, secret, self._context.env.wall())
         if login is None:
@@ -75,7 +75,7 @@ class PageDoor:
         return user
 
     def cluster_for(self, user: User) -> Cluster:
-        """A client that calls this manager as the user."""
+        """Return a client that calls this manager as the user."""
         assert user.caller is not None
         return connect(self._context.env, self._context.service, user.caller)
 
@@ -85,17 +85,21 @@ class PageDoor:
         return ManagerAccount(self._context, user.caller)
 
     async def attend(self, user: User, work: Awaitable[None]) -> None:
-        """Raises CallError when the user loses access, or when keys are signed with another
-        secret: who had stolen the root's key could have signed this one."""
+        """Run `work` for as long as the user has access.
+
+        Raises:
+            CallError: The user lost access, or the signing secret changed. Anyone who had stolen
+                the old root key could have forged this session.
+        """
         assert user.caller is not None
         task, secret = asyncio.current_task(), self._secret()
         assert task is not None
 
-        def changed(_: object) -> None:
+        def on_change(_: object) -> None:
             if self._secret() != secret:
                 task.cancel()
 
-        unsubscribe = self._context.store.subscribe(changed, (Authority,))
+        unsubscribe = self._context.store.subscribe(on_change, (Authority,))
         try:
             with calling_as(user.caller):
                 await self._context.attend(work)
@@ -103,20 +107,20 @@ class PageDoor:
             if self._secret() == secret:
                 raise
             task.uncancel()
-            why = "the root certificate was replaced: log in again"
-            raise CallError(Code.PERMISSION_DENIED, why) from None
+            message = "the root certificate was rotated; log in again"
+            raise CallError(Code.PERMISSION_DENIED, message) from None
         finally:
             unsubscribe()
 
     def _secret(self) -> bytes | None:
-        """The secret that signs keys; None while the cluster is being founded."""
+        """Return the secret that signs session keys, or None while the cluster is initializing."""
         cluster_id = self._context.identity.cluster_id
         authority = self._context.store.tables.get(Authority, cluster_id)
         return None if authority is None else secret_of(authority.key)
 
 
 def _user(login: PageLogin, address: str) -> User:
-    """The user that a key names. People who are root on a manager's machine use its identity."""
+    """Return the user for a login. Root on a manager's host logs in with the manager's identity."""
     identity = parse_uri(login.uri)
     caller = Caller(
         identity=identity,
@@ -130,17 +134,17 @@ def _user(login: PageLogin, address: str) -> User:
     return User(name=identity.name, role=UserRole(identity.role.value), caller=caller)
 
 
-# The keys by which browsers stay logged in.
+# Session keys, which keep browsers logged in.
 #
-# A key says whose it is, and is signed with a secret that all managers know. So none of them has to
-# remember who is logged in, and pages go on when a manager was restarted.
+# A key identifies its user and is signed with a secret that all managers know. Managers therefore
+# store no session state, and sessions survive a manager restart.
 
-# A page that stays open somewhere needs a new link once a month.
+# A tab that stays open needs a new login link once a month.
 LIFE_NS = 30 * 24 * 3600 * SECOND_NS
 
 
 class PageKey(Struct, frozen=True, kw_only=True):
-    """The content of a key: who is logged in, and until what wall time (ns)."""
+    """The payload of a session key: the login, and its expiration as wall time in nanoseconds."""
 
     login: PageLogin
     until_ns: int
@@ -150,29 +154,29 @@ _decode = decoder(PageKey)
 
 
 def secret_of(authority_key: bytes) -> bytes:
-    """The secret that signs keys, derived from the private key of the cluster's authority."""
+    """Derive the secret that signs session keys from the cluster CA's private key."""
     return hmac.digest(authority_key, b"skep web page", hashlib.sha256)
 
 
 def new_key(login: PageLogin, secret: bytes, now_ns: int) -> str:
-    """A key for a user who has just logged in. It fits into a header."""
+    """Return a session key for a user who has just logged in. It fits in an HTTP header."""
     body = _text(encode(PageKey(login=login, until_ns=now_ns + LIFE_NS)))
     return f"{body}.{_signature(body, secret)}"
 
 
 def read_key(key: str, secret: bytes, now_ns: int) -> PageLogin | None:
-    """Whose key it is; None for one that is wrong or too old."""
+    """Return the login in a session key, or None if the key is invalid or expired."""
     if not key.isascii():
         return None
     body, _, signature = key.partition(".")
     if not hmac.compare_digest(signature.encode(), _signature(body, secret).encode()):
         return None
     try:
-        found = _decode(urlsafe_b64decode(body + "=" * (-len(body) % 4)))
+        payload = _decode(urlsafe_b64decode(body + "=" * (-len(body) % 4)))
     except (ValueError, msgspec.DecodeError):
-        # Another release has signed it.
+        # The key was issued by a different version.
         return None
-    return found.login if now_ns < found.until_ns else None
+    return payload.login if now_ns < payload.until_ns else None
 
 
 def _signature(body: str, secret: bytes) -> str:

@@ -1,1 +1,1 @@
-"""Objects as lists and documents of them show them: made by `skep`, and by managers for it."""
+"""Tables and documents for CLI output, rendered by the CLI or by a manager on its behalf."""

@@ -35,7 +35,7 @@ def timestamp(wall_ns: int) -> str:
 
 @functools.lru_cache(1024)
 def _format_seconds(seconds: int) -> str:
-    """Cached, because many objects are written within the same second."""
+    """Format whole seconds. Cached, because many objects are written within the same second."""
     return time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime(seconds))
 
 

@@ -1,11 +1,11 @@
-"""The fields of objects in lists: each is defined once, for tables, JSON, YAML and templates.
+"""Field definitions for object lists, shared by tables, JSON, YAML and templates.
 
-To add a column, add a `Field` to the list's fields, which are in this package or beside the
-command. Its value is for scripts, and `text` for people, such as `ago` for a time. If Docker's
-templates have another name for it, add that to `skep.cli.views.listformat`.
+To add a column, add a `Field` to the list's fields, either in this package or next to the command.
+Its `value` is for scripts, and its `text` is for users, such as `ago` for a timestamp. If Docker's
+templates use a different name for it, add that name to `skep.cli.views.listformat`.
 
-The web page has columns of its own: services in skep/ui/static/home.js, all others in lists.js.
-Their values are fields of the documents in `skep.ui.core.viewmodels`.
+The web UI defines its own columns: services in skep/ui/static/home.js, and everything else in
+lists.js. Their values are fields of the documents in `skep.ui.core.viewmodels`.
 """
 
 from __future__ import annotations
@@ -20,36 +20,40 @@ T = TypeVar("T")
 
 
 class Field(NamedTuple, Generic[T]):
-    """A field of each row: its `key` in JSON, its `title` in tables ("" where it isn't shown), its
-    `value`, and that value as `text`. Templates know all titles, also `is_hidden` ones. With a
-    `look`, such as "good" or "bad", the text has a colour on terminals."""
+    """One field of every row in a list."""
 
     key: str
+    """Key in JSON and YAML output, or "" to omit the field there."""
     title: str
+    """Column title in tables, or "" to omit the column."""
     value: Callable[[T], Any]
+    """Returns the field's value for an object."""
     text: Callable[[Any], str] = lambda value: "" if value is None else str(value)
+    """Formats the value for display."""
     is_hidden: bool = False
+    """Whether the column is only available to templates."""
     look: Callable[[T], str] | None = None
+    """Returns a severity such as "good" or "bad", which colors the text on terminals."""
 
 
 Fields = Sequence[Field[T]]
 
 
 def rows(objects: Iterable[T], fields: Fields[T]) -> list[dict[str, Any]]:
-    """The objects as JSON has them."""
-    return [{f.key: f.value(each) for f in fields if f.key} for each in objects]
+    """Return the objects as JSON rows."""
+    return [{field.key: field.value(obj) for field in fields if field.key} for obj in objects]
 
 
 def listing(
     objects: Sequence[T], fields: Fields[T], notes: Sequence[str] = (), *, key: str = "id"
 ) -> Listing:
-    """The objects with all that any format shows of them."""
+    """Return a listing with everything that any output format needs for the objects."""
     columns = [field for field in fields if field.title]
     return Listing(
         columns=[(field.title, field.is_hidden) for field in columns],
-        cells=[[printable(f.text(f.value(each))) for f in columns] for each in objects],
+        cells=[[printable(f.text(f.value(obj))) for f in columns] for obj in objects],
         as_json=rows(objects, fields),
         notes=notes,
-        looks=[(i, [f.look(each) for each in objects]) for i, f in enumerate(columns) if f.look],
+        looks=[(i, [f.look(obj) for obj in objects]) for i, f in enumerate(columns) if f.look],
         key=key,
     )

@@ -21,7 +21,7 @@ FIELDS: Fields[SecretView] = (
 
 
 def without_data(view: ConfigView) -> SecretView:
-    """A config without its data, in the form of secrets."""
+    """Return a config without its data, in the same form as a secret."""
     config = view.config
     return SecretView(
         id=config.id,
@@ -36,6 +36,6 @@ def without_data(view: ConfigView) -> SecretView:
     )
 
 
-# Skep keeps all secrets itself, for which Docker's list names no driver.
+# Skep stores all secrets itself, and Docker shows an empty driver for built-in secrets.
 _DRIVER: Field[SecretView] = Field("", "DRIVER", lambda view: "", is_hidden=True)
 SECRET_FIELDS: Fields[SecretView] = (*FIELDS, _DRIVER)

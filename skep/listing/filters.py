@@ -1,5 +1,8 @@
-"""Filters of lists, as Docker has them: names and ids match by their beginning; of several values
-of one key any must match, but of labels all."""
+"""List filters with Docker's semantics.
+
+Names and IDs match by prefix. Multiple values for one key are alternatives, except for labels,
+which must all match.
+"""
 
 from __future__ import annotations
 
@@ -18,17 +21,20 @@ V = TypeVar("V")
 
 
 def matches(filters: Filters, name: str, id_: str, labels: Pairs = ()) -> bool:
-    """Whether an object has one of the names and ids, and all labels: "key" or "key=value"."""
-    there = {key for key, _ in labels} | {f"{key}={value}" for key, value in labels}
+    """Return whether an object matches the name, ID and label filters.
+
+    A label filter is either "key" or "key=value".
+    """
+    selectors = {key for key, _ in labels} | {f"{key}={value}" for key, value in labels}
     return (
         name.startswith(tuple(filters.get("name", ("",))))
         and id_.startswith(tuple(filters.get("id", ("",))))
-        and there.issuperset(filters.get("label", ()))
+        and selectors.issuperset(filters.get("label", ()))
     )
 
 
 def services(views: Iterable[ServiceView], filters: Filters) -> list[ServiceView]:
-    """The services that match."""
+    """Return the matching services."""
     return [
         view
         for view in views
@@ -37,7 +43,7 @@ def services(views: Iterable[ServiceView], filters: Filters) -> list[ServiceView
 
 
 def nodes(found: Iterable[Node], filters: Filters) -> list[Node]:
-    """The nodes that match."""
+    """Return the matching nodes."""
     roles = filters.get("role")
     return [
         node
@@ -48,20 +54,20 @@ def nodes(found: Iterable[Node], filters: Filters) -> list[Node]:
 
 
 def files(views: Iterable[SecretView], filters: Filters) -> list[SecretView]:
-    """The configs or secrets that match, by name."""
-    fits = [view for view in views if matches(filters, view.name, view.id, view.labels)]
-    return sorted(fits, key=lambda view: view.name)
+    """Return the matching configs or secrets, sorted by name."""
+    matching = [view for view in views if matches(filters, view.name, view.id, view.labels)]
+    return sorted(matching, key=lambda view: view.name)
 
 
 async def networks(
     cluster: Cluster, filters: Filters, *, is_stale: bool = False
 ) -> list[NetworkView]:
-    """The networks that match, by name. Raises NotFound for an unknown stack."""
-    found = await of_stacks(
+    """Return the matching networks, sorted by name. Raises NotFound for an unknown stack."""
+    views = await of_stacks(
         filters, lambda stack: cluster.networks.list(stack=stack, is_stale=is_stale)
     )
-    # Two values may name the same stack, by its name and by its id.
-    by_id = {view.network.id: view for view in found}
+    # Two values can refer to the same stack, one by name and one by ID.
+    by_id = {view.network.id: view for view in views}
     drivers = filters.get("driver")
     return [
         view
@@ -74,8 +80,11 @@ async def networks(
 async def of_stacks(
     filters: Filters, read: Callable[[str | None], Awaitable[tuple[V, ...]]]
 ) -> list[V]:
-    """The results of `read` for the stacks of the filter, or for None without one. Raises NotFound
-    for an unknown stack."""
+    """Call `read` for each stack in the filters, or once with None, and join the results.
+
+    Raises:
+        NotFound: A stack does not exist.
+    """
     stacks = dict.fromkeys(filters.get("stack", (None,)))
     return [view for stack in stacks for view in await read(stack)]
 
@@ -83,7 +92,7 @@ async def of_stacks(
 def volumes(
     views: Iterable[VolumeView], filters: Filters, node_names: Mapping[str, str]
 ) -> list[VolumeView]:
-    """The volumes that match."""
+    """Return the matching volumes."""
     nodes, dangling = filters.get("node"), filters.get("dangling")
     return [
         view
@@ -91,7 +100,10 @@ def volumes(
         if matches(filters, view.volume.name, "")
         and (
             nodes is None
-            or any(node_names.get(at.node_id, at.node_id) in nodes for at in view.volume.places)
+            or any(
+                node_names.get(location.node_id, location.node_id) in nodes
+                for location in view.volume.places
+            )
         )
         and (dangling is None or str(not view.services).lower() in dangling)
     ]
@@ -100,7 +112,7 @@ def volumes(
 async def tasks(
     cluster: Cluster, found: Iterable[Task], filters: Filters, *, is_stale: bool = False
 ) -> list[Task]:
-    """The tasks that match. Raises NotFound for an unknown node."""
+    """Return the matching tasks. Raises NotFound for an unknown node."""
     refs = filters.get("node", ())
     nodes = {(await cluster.nodes.get(ref, is_stale=is_stale)).id for ref in refs}
     states = filters.get("desired-state")

@@ -1,4 +1,4 @@
-"""The names of objects, for completion."""
+"""Object names for shell completion."""
 
 from __future__ import annotations
 
@@ -6,8 +6,10 @@ from skep.client import Cluster
 
 
 async def names(cluster: Cluster, kind: str, of: str) -> list[str]:
-    """The names of all objects of a kind, such as "services", as one manager has them; of
-    "revisions", the numbers of those of service `of`."""
+    """Return the names of all objects of a kind, such as "services", allowing stale reads.
+
+    For the kind "revisions", return the revision numbers of `service`.
+    """
     match kind:
         case "nodes":
             return [node.name for node in await cluster.nodes.list(is_stale=True)]
@@ -16,8 +18,8 @@ async def names(cluster: Cluster, kind: str, of: str) -> list[str]:
         case "revisions":
             if not of:
                 return []
-            kept = await cluster.services.history(of, is_stale=True)
-            return [str(revision.number) for revision in kept]
+            revisions = await cluster.services.history(of, is_stale=True)
+            return [str(revision.number) for revision in revisions]
         case "networks":
             return [view.network.name for view in await cluster.networks.list(is_stale=True)]
         case "configs":
@@ -33,6 +35,6 @@ async def names(cluster: Cluster, kind: str, of: str) -> list[str]:
         case "tasks":
             tasks = await cluster.tasks.list(is_stale=True)
             return sorted({task.name for task in tasks if task.is_wanted})
-    end = "=" if kind == "scale" else ""
+    suffix = "=" if kind == "scale" else ""
     views = await cluster.services.list(is_stale=True)
-    return [f"{view.service.name}{end}" for view in views]
+    return [f"{view.service.name}{suffix}" for view in views]

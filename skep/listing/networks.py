@@ -1,4 +1,4 @@
-"""Networks in lists."""
+"""Table columns for networks."""
 
 from __future__ import annotations
 
@@ -16,19 +16,19 @@ def _status(view: NetworkView) -> str:
         return "Removing"
     if network.vni is None:
         return f"Waiting: {network.message}" if network.message else "Waiting for addresses"
-    marks = ["ingress"] if network.is_ingress else []
-    marks += ["internal"] if network.spec.is_internal else []
-    return f"Ready ({', '.join(marks)})" if marks else "Ready"
+    flags = ["ingress"] if network.is_ingress else []
+    flags += ["internal"] if network.spec.is_internal else []
+    return f"Ready ({', '.join(flags)})" if flags else "Ready"
 
 
 def _created(view: NetworkView) -> str:
-    """As in Docker's list, such as "2026-01-31 08:00:00.25 +0000 UTC"."""
+    """Format the creation time as Docker does, such as "2026-01-31 08:00:00.25 +0000 UTC"."""
     whole_s, rest_ns = divmod(view.network.created_ns, SECOND_NS)
     fraction = f".{rest_ns:09}".rstrip("0").rstrip(".")
     return f"{time.strftime('%Y-%m-%d %H:%M:%S', time.gmtime(whole_s))}{fraction} +0000 UTC"
 
 
-# `subnet` is empty, and `vxlan_id` null, until managers have assigned them.
+# `subnet` is empty and `vxlan_id` is null until the managers allocate them.
 FIELDS: Fields[NetworkView] = (
     Field("id", "ID", lambda view: view.network.id),
     Field("name", "NAME", lambda view: view.network.name),

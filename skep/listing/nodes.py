@@ -1,4 +1,4 @@
-"""Nodes in lists."""
+"""Table columns for nodes."""
 
 from __future__ import annotations
 
@@ -31,14 +31,17 @@ def fields(
     *,
     show_duplicates: bool = False,
 ) -> Fields[Node]:
-    """The fields of nodes; `reachable` is null for workers.
+    """Return the fields of the node list. `reachable` is null for workers.
 
-    `called` is the address of the manager that answers, and `outdated` has the names of nodes
-    without a certificate of the newest root; None if that isn't known. Only templates show them.
-    With `show_duplicates`, tables have a column for the addresses of duplicates.
+    Args:
+        managers: Status of the managers.
+        manager_address: Address of the manager that served the request. Only used by templates.
+        outdated: Names of the nodes without a certificate from the latest root CA, or None if
+            unknown. Only used by templates.
+        show_duplicates: Whether tables get a column with the addresses of duplicate nodes.
     """
     reachable = {view.node_id for view in managers.managers if view.is_reachable}
-    answering = {view.node_id for view in managers.managers if view.control_address == called}
+    serving = {view.node_id for view in managers.managers if view.control_address == called}
     releases = {view.node_id: view.figures.release for view in managers.managers if view.figures}
 
     def is_leader(node: Node) -> bool:
@@ -56,7 +59,7 @@ def fields(
         return node.description.address or node.control_address.rpartition(":")[0]
 
     def engine(node: Node) -> str:
-        """As in Docker's API, where Skep is the engine."""
+        """Return Skep's version as the engine version, as the Docker API does."""
         release = lookup(node.description.notes, RELEASE_NOTE) or releases.get(node.id)
         return f"skep {release}" if release else ""
 
@@ -81,7 +84,7 @@ def fields(
             ", ".join,
             is_hidden=not show_duplicates,
         ),
-        Field("", "SELF", lambda node: str(node.id in answering).lower(), is_hidden=True),
+        Field("", "SELF", lambda node: str(node.id in serving).lower(), is_hidden=True),
         Field("", "ENGINE VERSION", engine, is_hidden=True),
         Field("", "TLS STATUS", tls_status, is_hidden=True),
         Field("leader", "", is_leader),

@@ -1,4 +1,4 @@
-"""Whole objects in JSON's terms."""
+"""Conversion of domain objects to JSON-compatible values."""
 
 from __future__ import annotations
 
@@ -13,14 +13,16 @@ from skep.domain.rows.objects import Task
 
 
 def plain(of: Any) -> Any:
-    """A domain object with all its fields, including defaults: pairs of strings become an object,
-    and bytes base64."""
+    """Convert a domain object to JSON-compatible values, including fields with default values.
+
+    String pairs become an object, and bytes become base64.
+    """
     if isinstance(of, msgspec.Struct):
-        found = {}
+        fields = {}
         for field in msgspec.structs.fields(of):
             value = getattr(of, field.name)
-            found[field.encode_name] = dict(value) if field.type == Pairs else plain(value)
-        return found | ({"name": of.name} if isinstance(of, Task) else {})
+            fields[field.encode_name] = dict(value) if field.type == Pairs else plain(value)
+        return fields | ({"name": of.name} if isinstance(of, Task) else {})
     if isinstance(of, enum.Enum):
         return of.value
     if isinstance(of, bytes):
@@ -31,5 +33,5 @@ def plain(of: Any) -> Any:
 
 
 def labels_text(labels: Pairs) -> str:
-    """Labels as Docker's lists write them: "disk=ssd,zone=a"."""
+    """Format labels as Docker's lists do: "disk=ssd,zone=a"."""
     return ",".join(f"{name}={value}" for name, value in labels)

@@ -1,5 +1,7 @@
-"""Functions that read and describe objects, by the command: for `skep`, and for managers that do it
-in its place."""
+"""The read functions behind the list and inspect commands.
+
+They run either in the CLI or in a manager that renders the output on its behalf.
+"""
 
 from __future__ import annotations
 
@@ -19,33 +21,33 @@ Read = Callable[[Cluster, ShowRequest], Awaitable[Any]]
 
 
 def _filters(request: ShowRequest) -> filters.Filters:
-    found: dict[str, list[str]] = {}
-    for each in request.filters:
-        key, _, value = each.partition("=")
-        found.setdefault(key, []).append(value)
-    return found
+    by_key: dict[str, list[str]] = {}
+    for expression in request.filters:
+        key, _, value = expression.partition("=")
+        by_key.setdefault(key, []).append(value)
+    return by_key
 
 
 async def _services(cluster: Cluster, request: ShowRequest) -> Listing:
-    found = await cluster.services.list(is_stale=request.is_stale)
-    return listing(filters.services(found, _filters(request)), services.FIELDS)
+    views = await cluster.services.list(is_stale=request.is_stale)
+    return listing(filters.services(views, _filters(request)), services.FIELDS)
 
 
 async def _stack_services(cluster: Cluster, request: ShowRequest) -> Listing:
     (stack,) = request.refs
-    found = await cluster.services.list(stack=stack)
-    return listing(filters.services(found, _filters(request)), services.FIELDS)
+    views = await cluster.services.list(stack=stack)
+    return listing(filters.services(views, _filters(request)), services.FIELDS)
 
 
 async def _nodes(cluster: Cluster, request: ShowRequest) -> Listing:
-    found = await cluster.nodes.list(is_stale=request.is_stale)
-    kept = filters.nodes(found, _filters(request))
+    all_nodes = await cluster.nodes.list(is_stale=request.is_stale)
+    matching = filters.nodes(all_nodes, _filters(request))
     notes = [
         f"skep: warning: {node.name}: {node.description.disk_alert}"
-        for node in kept
+        for node in matching
         if node.description.disk_alert
     ]
-    for node in kept:
+    for node in matching:
         if node.jobs_end_ns is not None:
             from skep.explain import drains
 
@@ -53,16 +55,18 @@ async def _nodes(cluster: Cluster, request: ShowRequest) -> Listing:
                 notes.append(f"{node.name} {text}; {drains.end_jobs(node).render()}")
     outdated = await _outdated(cluster) if request.has_certificates else None
     managers = await cluster.managers.snapshot()
-    warnings = [nodes.duplicate_warning(node) for node in kept if node.duplicates]
+    warnings = [nodes.duplicate_warning(node) for node in matching if node.duplicates]
     fields = nodes.fields(
         managers, cluster.manager_address, outdated, show_duplicates=bool(warnings)
     )
-    return listing(kept, fields, [*notes, *warnings])
+    return listing(matching, fields, [*notes, *warnings])
 
 
 async def _outdated(cluster: Cluster) -> Collection[str] | None:
-    """The names of nodes without a certificate of the newest root; None to users who aren't admins,
-    who can't know."""
+    """Return the names of nodes without a certificate from the latest root CA.
+
+    Returns None for users who are not admins, because they may not read the CA's status.
+    """
     try:
         return (await cluster.membership.authority()).waiting
     except PermissionDenied:
@@ -70,30 +74,30 @@ async def _outdated(cluster: Cluster) -> Collection[str] | None:
 
 
 async def _tasks_of_services(cluster: Cluster, request: ShowRequest) -> Listing:
-    found: list[Task] = []
+    service_tasks: list[Task] = []
     for ref in request.refs:
         view = await cluster.services.get(ref, is_stale=request.is_stale)
-        found += await cluster.tasks.list(
+        service_tasks += await cluster.tasks.list(
             service=view.service.id, is_all=True, is_stale=request.is_stale
         )
-    return await _tasks(cluster, found, request)
+    return await _tasks(cluster, service_tasks, request)
 
 
 async def _tasks_anywhere(cluster: Cluster, request: ShowRequest) -> Listing:
-    """Those of services and stacks, also ended ones; without any, all that should run."""
-    is_stale = request.is_stale
+    """List all tasks of the given services and stacks, or else the tasks that should run."""
+    allow_stale = request.is_stale
     if not request.refs:
-        found = await cluster.tasks.list(is_all=request.is_all, is_stale=is_stale)
-        kept = [task for task in found if task.is_wanted or request.is_all]
-        return await _tasks(cluster, kept, request)
+        all_tasks = await cluster.tasks.list(is_all=request.is_all, is_stale=allow_stale)
+        selected = [task for task in all_tasks if task.is_wanted or request.is_all]
+        return await _tasks(cluster, selected, request)
     by_id: dict[str, Task] = {}
     for ref in request.refs:
         try:
-            service = (await cluster.services.get(ref, is_stale=is_stale)).service.id
-            tasks = await cluster.tasks.list(service=service, is_all=True, is_stale=is_stale)
+            service = (await cluster.services.get(ref, is_stale=allow_stale)).service.id
+            tasks = await cluster.tasks.list(service=service, is_all=True, is_stale=allow_stale)
         except NotFound as error:
             try:
-                tasks = await cluster.tasks.list(stack=ref, is_all=True, is_stale=is_stale)
+                tasks = await cluster.tasks.list(stack=ref, is_all=True, is_stale=allow_stale)
             except NotFound:
                 raise error from None
         by_id |= {task.id: task for task in tasks}
@@ -101,11 +105,11 @@ async def _tasks_anywhere(cluster: Cluster, request: ShowRequest) -> Listing:
 
 
 async def _tasks_of_nodes(cluster: Cluster, request: ShowRequest) -> Listing:
-    found: list[Task] = []
+    node_tasks: list[Task] = []
     for ref in request.refs:
         node = await cluster.nodes.get(ref)
-        found += await cluster.tasks.list(node=node.id, is_all=request.is_all)
-    return await _tasks(cluster, found, request)
+        node_tasks += await cluster.tasks.list(node=node.id, is_all=request.is_all)
+    return await _tasks(cluster, node_tasks, request)
 
 
 async def _tasks_of_stack(cluster: Cluster, request: ShowRequest) -> Listing:
@@ -114,15 +118,15 @@ async def _tasks_of_stack(cluster: Cluster, request: ShowRequest) -> Listing:
 
 
 async def _tasks(cluster: Cluster, found: Sequence[Task], request: ShowRequest) -> Listing:
-    is_stale = request.is_stale
-    kept = await filters.tasks(cluster, found, _filters(request), is_stale=is_stale)
-    return await tasks.listed(cluster, kept, is_whole=request.is_whole, is_stale=is_stale)
+    allow_stale = request.is_stale
+    matching = await filters.tasks(cluster, found, _filters(request), is_stale=allow_stale)
+    return await tasks.listed(cluster, matching, is_whole=request.is_whole, is_stale=allow_stale)
 
 
 async def _whole_services(cluster: Cluster, request: ShowRequest) -> list[Any]:
-    """Each with Docker's names for its fields, and with its own."""
-    found = [await cluster.services.get(ref) for ref in request.refs]
-    return [(inspect_service(view), plain(view)) for view in found]
+    """Return each service in both Docker's format and Skep's."""
+    views = [await cluster.services.get(ref) for ref in request.refs]
+    return [(inspect_service(view), plain(view)) for view in views]
 
 
 async def _whole_nodes(cluster: Cluster, request: ShowRequest) -> list[Any]:
@@ -135,39 +139,39 @@ async def _stacks(cluster: Cluster, request: ShowRequest) -> Listing:
 
 
 async def _networks(cluster: Cluster, request: ShowRequest) -> Listing:
-    found = await filters.networks(cluster, _filters(request), is_stale=request.is_stale)
-    return listing(found, networks.FIELDS)
+    views = await filters.networks(cluster, _filters(request), is_stale=request.is_stale)
+    return listing(views, networks.FIELDS)
 
 
 async def _whole_networks(cluster: Cluster, request: ShowRequest) -> list[Any]:
-    found = [await cluster.networks.get(ref) for ref in request.refs]
-    return [(inspect_network(view), plain(view)) for view in found]
+    views = [await cluster.networks.get(ref) for ref in request.refs]
+    return [(inspect_network(view), plain(view)) for view in views]
 
 
 async def _configs(cluster: Cluster, request: ShowRequest) -> Listing:
-    wanted, is_stale = _filters(request), request.is_stale
-    found = await filters.of_stacks(
-        wanted, lambda stack: cluster.configs.list(stack=stack, is_stale=is_stale)
+    requested, allow_stale = _filters(request), request.is_stale
+    views = await filters.of_stacks(
+        requested, lambda stack: cluster.configs.list(stack=stack, is_stale=allow_stale)
     )
-    return listing(filters.files(map(files.without_data, found), wanted), files.FIELDS)
+    return listing(filters.files(map(files.without_data, views), requested), files.FIELDS)
 
 
 async def _secrets(cluster: Cluster, request: ShowRequest) -> Listing:
-    wanted, is_stale = _filters(request), request.is_stale
-    found = await filters.of_stacks(
-        wanted, lambda stack: cluster.secrets.list(stack=stack, is_stale=is_stale)
+    requested, allow_stale = _filters(request), request.is_stale
+    views = await filters.of_stacks(
+        requested, lambda stack: cluster.secrets.list(stack=stack, is_stale=allow_stale)
     )
-    return listing(filters.files(found, wanted), files.SECRET_FIELDS)
+    return listing(filters.files(views, requested), files.SECRET_FIELDS)
 
 
 async def _whole_configs(cluster: Cluster, request: ShowRequest) -> list[Any]:
-    found = [await cluster.configs.get(ref) for ref in request.refs]
-    return [(inspect_config(view), plain(view)) for view in found]
+    views = [await cluster.configs.get(ref) for ref in request.refs]
+    return [(inspect_config(view), plain(view)) for view in views]
 
 
 async def _whole_secrets(cluster: Cluster, request: ShowRequest) -> list[Any]:
-    found = [await cluster.secrets.get(ref) for ref in request.refs]
-    return [(inspect_secret(view), plain(view)) for view in found]
+    views = [await cluster.secrets.get(ref) for ref in request.refs]
+    return [(inspect_secret(view), plain(view)) for view in views]
 
 
 async def _names(cluster: Cluster, request: ShowRequest) -> list[str]:
@@ -196,4 +200,6 @@ READS: Mapping[str, Read] = {
     "files.inspect_secrets": _whole_secrets,
     "names": _names,
 }
-"""Lists are a `Listing`, whole objects pairs of documents, and names for completion are words."""
+"""Read functions by command. List commands return a `Listing`, inspect commands return pairs of
+documents, and completion returns names.
+"""

@@ -1,4 +1,4 @@
-"""Objects as they can be written without knowing them. Nothing else is imported for it."""
+"""A rendered list that can be printed without importing the domain types."""
 
 from __future__ import annotations
 
@@ -10,18 +10,21 @@ if TYPE_CHECKING:
     from typing import Any, NamedTuple
 
     class Listing(NamedTuple):
-        """The titles of `columns`, and whether they are hidden; their texts in each row; and the
-        rows `as_json`. `notes` are for people, beside a table. `looks` are places of columns, each
-        with the look of its cells: "good", "busy", "bad" or "". `key` is the field by which
-        commands know the objects."""
+        """A list of objects, rendered for every output format."""
 
         columns: Sequence[tuple[str, bool]]
+        """Title of each column, and whether it is hidden."""
         cells: Sequence[Sequence[str]]
+        """Text of each cell, row by row."""
         as_json: Sequence[Mapping[str, Any]]
+        """The rows for JSON and YAML output."""
         notes: Sequence[str] = ()
+        """Messages to show to the user alongside a table."""
         looks: Sequence[tuple[int, Sequence[str]]] = ()
+        """Column indexes, each with the severity of its cells: "good", "busy", "bad" or ""."""
         key: str = "id"
+        """The field that identifies an object in commands."""
 else:
-    # typing.NamedTuple takes as long to import as half of Python.
+    # Importing typing for NamedTuple would slow down CLI startup noticeably.
     _FIELDS = "columns cells as_json notes looks key"
     Listing = collections.namedtuple("Listing", _FIELDS, defaults=((), (), "id"))

@@ -1,4 +1,4 @@
-"""Services in lists."""
+"""Table columns for services."""
 
 from __future__ import annotations
 
@@ -25,12 +25,12 @@ _PORT_KEYS = (
 
 
 def port_rows(ports: Iterable[Port]) -> list[dict[str, Any]]:
-    """Ports as JSON has them; `published` is null until a number is chosen."""
+    """Return ports as JSON rows. `published` is null until a port is allocated."""
     return [{key: plain(port)[key] for key in _PORT_KEYS} for port in ports]
 
 
 def ports_text(ports: Iterable[Port]) -> str:
-    """Ports as Docker writes them, such as "*:8080->80/tcp", with what is special about them."""
+    """Format ports as Docker does, such as "*:8080->80/tcp", followed by any special options."""
     return ", ".join(
         f"{port.host_ip or '*'}:{'?' if port.published is None else port.published}"
         f"->{port.target}/{port.protocol.value}{_marks(port)}"
@@ -39,23 +39,23 @@ def ports_text(ports: Iterable[Port]) -> str:
 
 
 def _marks(port: Port) -> str:
-    marks = ["host"] if port.mode is PortMode.HOST else []
+    options = ["host"] if port.mode is PortMode.HOST else []
     if port.proxy_protocol is not ProxyProtocol.NONE:
-        marks.append(f"PROXY {port.proxy_protocol.value}")
+        options.append(f"PROXY {port.proxy_protocol.value}")
     if port.accepts_proxy_protocol:
-        marks.append("accepts PROXY")
-    return f" ({', '.join(marks)})" if marks else ""
+        options.append("accepts PROXY")
+    return f" ({', '.join(options)})" if options else ""
 
 
 def _replicas(view: ServiceView) -> str:
-    """As Docker writes them: running and desired tasks, and a job's completed ones."""
+    """Format running and desired tasks as Docker does, with the completed count for jobs."""
     total = _completions(view)
-    end = "" if total is None else f" ({view.completed}/{total} completed)"
-    return f"{view.running}/{view.desired}{end}"
+    suffix = "" if total is None else f" ({view.completed}/{total} completed)"
+    return f"{view.running}/{view.desired}{suffix}"
 
 
 def _completions(view: ServiceView) -> int | None:
-    """How many tasks of a job are to complete, as Docker counts them; None for other services."""
+    """Return the completions that a job needs, as Docker counts them, or None for non-jobs."""
     if view.service.job is None:
         return None
     is_counted = view.service.spec.mode.is_counted
@@ -63,7 +63,7 @@ def _completions(view: ServiceView) -> int | None:
 
 
 def _run_state(view: ServiceView) -> str | None:
-    """The state of a job's newest run."""
+    """Return the state of a job's latest run."""
     run = view.service.newest_run
     return None if run is None else run.status
 

@@ -1,4 +1,4 @@
-"""Stacks in lists."""
+"""Table columns for stacks."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from skep.listing.fields import Field, Fields
 
 
 def _left(at_s: float | None) -> str:
-    """The time that a preview has left, such as "in 3 days"."""
+    """Format the time until a preview expires, such as "in 3 days"."""
     return "" if at_s is None else f"in {span(int(at_s * SECOND_NS) - time.time_ns())}"
 
 
@@ -31,7 +31,7 @@ FIELDS: Fields[StackView] = (
     Field("is_well", "", lambda view: view.status is StackStatus.CONVERGED),
     Field("verdict", "", lambda view: view.verdict.value),
     Field("warnings", "", warning_lines),
-    # Docker has had Kubernetes here as well.
+    # Docker has this column because it once supported Kubernetes as well.
     Field("", "ORCHESTRATOR", lambda view: "Swarm", is_hidden=True),
     Field("id", "", lambda view: view.stack.id),
 )

@@ -1,4 +1,4 @@
-"""Tasks in lists."""
+"""Table columns for tasks."""
 
 from __future__ import annotations
 
@@ -19,58 +19,65 @@ from skep.listing.fields import Field, Fields, listing
 from skep.listing.rows import Listing
 from skep.listing.services import port_rows, ports_text
 
-# Columns of an error; --no-trunc shows all of it.
+# Width of the error column, unless --no-trunc is given.
 ERROR_SHOWN = 60
-# That of a task that has not ended by its stop signal.
+# Exit code of a task that was killed after ignoring its stop signal.
 EXIT_KILLED = 128 + 9
-# The data plane in which tasks have addresses of their own on networks.
+# The data plane in which tasks have routable network addresses.
 KERNEL = "kernel"
 
 Specs = Mapping[tuple[str, int], ServiceSpec]
-"""Specs by service id and revision, as far as they are known."""
+"""The known specs, keyed by service ID and revision."""
 
 
 async def listed(
     cluster: Cluster, tasks: Sequence[Task], *, is_whole: bool, is_stale: bool = False
 ) -> Listing:
-    """These tasks with all that belongs to them; errors are shortened unless `is_whole`."""
+    """Return a listing of tasks with their nodes, specs and networks.
+
+    Errors are truncated unless `no_trunc` is set.
+    """
     nodes = await cluster.nodes.list(is_stale=is_stale)
     specs = await _specs(cluster, tasks, is_stale=is_stale)
     networks: dict[str, str] = {}
     if any(task.attachments for task in tasks):
-        # An older cluster has no networks.
+        # Older clusters do not support networks.
         with contextlib.suppress(client.Unsupported):
             views = await cluster.networks.list(is_stale=is_stale)
             networks = {view.network.id: view.network.name for view in views}
-    shown = in_order(tasks)
-    return listing(shown, fields(shown, nodes, specs, networks, is_whole=is_whole))
+    ordered = in_order(tasks)
+    return listing(ordered, fields(ordered, nodes, specs, networks, is_whole=is_whole))
 
 
 async def _specs(cluster: Cluster, tasks: Iterable[Task], *, is_stale: bool) -> Specs:
-    found = {}
+    specs = {}
     for service_id in dict.fromkeys(task.service_id for task in tasks):
-        # A service may have been removed; an older cluster keeps no revisions.
+        # The service may have been removed, and older clusters do not retain revisions.
         with contextlib.suppress(client.NotFound, client.Unsupported):
             revisions = await cluster.services.history(service_id, is_stale=is_stale)
             ports: Sequence[Port] = ()
-            if any(port.published is None for each in revisions for port in each.spec.ports):
+            if any(
+                port.published is None for revision in revisions for port in revision.spec.ports
+            ):
                 view = await cluster.services.get(service_id, is_stale=is_stale)
                 ports = view.service.shown_ports
-            for each in revisions:
-                numbered = tuple(_numbered(port, ports) for port in each.spec.ports)
-                found[(str(service_id), each.number)] = replace(each.spec, ports=numbered)
-    return found
+            for revision in revisions:
+                allocated = tuple(_numbered(port, ports) for port in revision.spec.ports)
+                specs[(str(service_id), revision.number)] = replace(revision.spec, ports=allocated)
+    return specs
 
 
 def _numbered(port: Port, among: Iterable[Port]) -> Port:
-    """The port with the published number that managers chose, if it is among these."""
+    """Return the port with its allocated published port, if it has one."""
     if port.published is not None:
         return port
-    return next((each for each in among if replace(each, published=None) == port), port)
+    return next(
+        (candidate for candidate in among if replace(candidate, published=None) == port), port
+    )
 
 
 def in_order(tasks: Iterable[Task]) -> list[Task]:
-    """Tasks by service and slot; in each slot those that are wanted first, then the newest."""
+    """Sort tasks by service and slot, with desired tasks first and then the most recent."""
     return sorted(
         tasks,
         key=lambda task: (
@@ -90,23 +97,27 @@ def fields(
     *,
     is_whole: bool = True,
 ) -> Fields[Task]:
-    """The fields of these tasks, which are `in_order`. `networks` are names by id; errors are
-    shortened in tables unless `is_whole`."""
-    # The first of each slot.
+    """Return the fields for `tasks`, which must be sorted with `sort_tasks`.
+
+    `networks` maps network IDs to names. Tables truncate errors unless `no_trunc` is set.
+    """
+    # The first task of each slot.
     current = {(task.service_id, task.slot): task.id for task in reversed(tasks)}
-    around = _Surroundings(
+    context = _Surroundings(
         nodes={node.id: node for node in nodes},
         specs=specs or {},
         networks=networks or {},
         current=frozenset(current.values()),
     )
-    return (*_columns(tasks, around, is_whole=is_whole), *_details(around))
+    return (*_columns(tasks, context, is_whole=is_whole), *_details(context))
 
 
 @dataclass(frozen=True, kw_only=True)
 class _Surroundings:
-    """The objects that tasks refer to: nodes by id, specs, names of networks by id. `current` are
-    the ids of tasks that no other has replaced."""
+    """The objects that tasks refer to: nodes by ID, specs, and network names by ID.
+
+    `current` holds the IDs of the tasks that have not been replaced.
+    """
 
     nodes: Mapping[str, Node]
     specs: Specs
@@ -125,7 +136,7 @@ class _Surroundings:
         return task.node_id if node is None else node.name
 
     def ports(self, task: Task) -> list[Port]:
-        """The ports that it has open on its own node."""
+        """Return the ports that a task publishes on its node."""
         spec = None if task.is_terminal else self.spec(task)
         return [] if spec is None else [p for p in spec.ports if p.mode is PortMode.HOST]
 
@@ -138,22 +149,22 @@ class _Surroundings:
         return {names.get(a.network_id, a.network_id): a.address for a in task.attachments}
 
     def addresses_text(self, task: Task) -> str:
-        # In the relay plane, a task's addresses on networks can't be reached.
-        found = self.addresses(task) if self.is_in_kernel(task) else {}
-        return ", ".join(f"{name} {address}" for name, address in found.items())
+        # In the relay data plane, a task's network addresses are not reachable.
+        addresses = self.addresses(task) if self.is_in_kernel(task) else {}
+        return ", ".join(f"{name} {address}" for name, address in addresses.items())
 
     def error(self, task: Task) -> str:
         return task.status.error or _loss(task, self.spec(task))
 
 
 def _columns(tasks: Sequence[Task], around: _Surroundings, *, is_whole: bool) -> Fields[Task]:
-    """The columns of a table, each beside what other formats have instead of it."""
+    """Return the table columns, each next to its equivalent for other formats."""
 
     def error(task: Task) -> str:
         text = printable(around.error(task) or _notable(task))
         return text if is_whole else fit(text, ERROR_SHOWN)
 
-    def own_address(task: Task) -> str:
+    def process_address(task: Task) -> str:
         return "" if around.is_in_kernel(task) else task.address
 
     has_ports = any(map(around.ports, tasks))
@@ -171,15 +182,15 @@ def _columns(tasks: Sequence[Task], around: _Surroundings, *, is_whole: bool) ->
         Field("ports", "", lambda task: port_rows(around.ports(task))),
         Field("", "PORTS", lambda task: ports_text(around.ports(task)), is_hidden=not has_ports),
         Field("", "NETWORKS" if has_networks else "", around.addresses_text),
-        # Processes without a network namespace are reached by these instead.
-        Field("", "ADDRESS" if has_processes else "", own_address),
+        # Processes without a network namespace are reached at this address instead.
+        Field("", "ADDRESS" if has_processes else "", process_address),
         Field("pid", "PID", lambda task: task.status.pid),
         Field("", "ERROR", error),
     )
 
 
 def _details(around: _Surroundings) -> Fields[Task]:
-    """The fields that tables don't show."""
+    """Return the fields that tables do not show."""
     return (
         Field("error", "", around.error),
         Field("service", "", lambda task: task.service_name),
@@ -203,11 +214,11 @@ def _since(task: Task) -> float:
 
 
 def state_text(task: Task) -> str:
-    """Such as "Running 5 seconds ago"."""
-    words = task.status.state.value.capitalize()
+    """Format a task's state, such as "Running 5 seconds ago"."""
+    text = task.status.state.value.capitalize()
     if task.status.state is TaskState.RUNNING and not task.status.is_healthy:
-        words += " (unhealthy)"
-    return f"{words} {ago(_since(task))}" if _since(task) else words
+        text += " (unhealthy)"
+    return f"{text} {ago(_since(task))}" if _since(task) else text
 
 
 def _look(task: Task) -> str:
@@ -220,23 +231,25 @@ def _look(task: Task) -> str:
 
 
 def _desired_state(task: Task) -> str:
-    """As Docker has it, a job's task is to complete."""
+    """Return the desired state. As in Docker, it is "Complete" for a job's task."""
     is_to_complete = task.run and task.desired_state is DesiredState.RUNNING
     return "Complete" if is_to_complete else task.desired_state.value.capitalize()
 
 
 def _loss(task: Task, spec: ServiceSpec | None) -> str:
-    """A sentence about a task whose node was lost."""
+    """Return the error text for a task on a lost node, or "" for any other task."""
     if task.lost_ns is None or task.is_terminal:
         return ""
     if spec is not None and spec.task.is_exclusive:
-        return "node lost: replaced once its worker must have stopped it"
-    return "node lost: may run on there until it is replaced"
+        return "node lost: will be replaced once its lease expires"
+    return "node lost: may still be running until it is replaced"
 
 
 def _notable(task: Task) -> str:
-    """Why a task has not started, or was killed: what a user of a stuck service, or of a slow
-    update, looks for."""
+    """Return the status message if it explains why a task has not started or was killed.
+
+    This is what users look for when a service is stuck or an update is slow.
+    """
     state, message = task.status.state, task.status.message
     is_stuck = state in (TaskState.PREPARING, TaskState.STARTING) and message != state.value
     is_killed = state is TaskState.SHUTDOWN and task.status.exit_code == EXIT_KILLED

@@ -1,1 +1,1 @@
-"""Comparing what managers and netproxies say."""
+"""Comparison of the network state reported by managers and netproxies."""

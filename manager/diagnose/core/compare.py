@@ -1,4 +1,4 @@
-"""Puts the diagnoses of all netproxies together, and says in words where nodes differ."""
+"""Merges the netproxies' diagnoses and describes the differences between nodes."""
 
 from __future__ import annotations
 
@@ -11,21 +11,24 @@ from skep.domain.rows.nodes import Node, NodeState
 
 
 def merged(parts: Iterable[DiagnoseNetworkResponse]) -> DiagnoseNetworkResponse:
-    """The answers of several managers as one. A netproxy that has moved from one to the other
-    counts once, and is silent only if no manager got an answer."""
+    """Merge the responses of several managers.
+
+    A netproxy that moved from one manager to another is counted once. It is considered unresponsive
+    only if no manager got a response from it.
+    """
     version = 0
-    answered: dict[NodeId, Diagnosis] = {}
+    diagnoses: dict[NodeId, Diagnosis] = {}
     silent: dict[str, str] = {}
     for part in parts:
         version = max(version, part.version)
         for diagnosis in part.diagnoses:
-            before = answered.get(diagnosis.node_id)
-            if before is None or before.held_version < diagnosis.held_version:
-                answered[diagnosis.node_id] = diagnosis
+            previous = diagnoses.get(diagnosis.node_id)
+            if previous is None or previous.held_version < diagnosis.held_version:
+                diagnoses[diagnosis.node_id] = diagnosis
         silent.update(part.silent)
     return DiagnoseNetworkResponse(
         version=version,
-        diagnoses=tuple(answered.values()),
+        diagnoses=tuple(diagnoses.values()),
         silent=pairs(silent),
     )
 
@@ -33,27 +36,32 @@ def merged(parts: Iterable[DiagnoseNetworkResponse]) -> DiagnoseNetworkResponse:
 def compared(
     answer: DiagnoseNetworkResponse, nodes: Mapping[NodeId, Node], feed_version: int
 ) -> DiagnoseNetworkResponse:
-    """The whole answer by node name, with the differences in words. `feed_version` is the last one
-    at which the endpoints changed."""
-    answered = {diagnosis.node_id for diagnosis in answer.diagnoses}
+    """Sort the diagnoses by node name and describe the differences between nodes.
+
+    Args:
+        response: Merged responses of all managers.
+        nodes: Nodes that were expected to respond.
+        feed_version: Store version at which the endpoints last changed.
+    """
+    responded = {diagnosis.node_id for diagnosis in answer.diagnoses}
     silent = {
         node.name: _why_silent(node, dict(answer.silent))
         for node in nodes.values()
-        if node.description.has_netproxy and node.id not in answered
+        if node.description.has_netproxy and node.id not in responded
     }
     names = {
-        each.node_id: nodes[each.node_id].name if each.node_id in nodes else each.node_id
-        for each in answer.diagnoses
+        item.node_id: nodes[item.node_id].name if item.node_id in nodes else item.node_id
+        for item in answer.diagnoses
     }
-    ordered = sorted(answer.diagnoses, key=lambda each: names[each.node_id])
+    ordered = sorted(answer.diagnoses, key=lambda item: names[item.node_id])
     differences = [
-        text for each in ordered for text in _differences(names[each.node_id], each, feed_version)
+        text for item in ordered for text in _differences(names[item.node_id], item, feed_version)
     ]
     planes = {diagnosis.plane for diagnosis in ordered}
     if len(planes) > 1:
         differences.append(
-            f"nodes have different data planes ({', '.join(sorted(planes))}): "
-            "tasks on the one kind don't reach those on the other"
+            f"nodes use different data planes ({', '.join(sorted(planes))}): tasks on one data "
+            "plane cannot reach tasks on another"
         )
     return DiagnoseNetworkResponse(
         version=answer.version,
@@ -64,21 +72,21 @@ def compared(
 
 
 def _differences(name: str, diagnosis: Diagnosis, feed_version: int) -> list[str]:
-    found = []
+    differences = []
     if diagnosis.held_version < feed_version:
-        found.append(
-            f"{name}: has received version {diagnosis.held_version}, but endpoints have changed at "
-            f"{feed_version}"
+        differences.append(
+            f"{name}: received version {diagnosis.held_version}, but the endpoints changed at "
+            f"version {feed_version}"
         )
     if diagnosis.applied_version < diagnosis.held_version:
-        found.append(
-            f"{name}: has received version {diagnosis.held_version}, but applied "
+        differences.append(
+            f"{name}: received version {diagnosis.held_version}, but applied version "
             f"{diagnosis.applied_version}"
         )
-    return found
+    return differences
 
 
 def _why_silent(node: Node, reasons: Mapping[str, str]) -> str:
     if node.state is not NodeState.READY:
         return f"the node is {node.state.value}"
-    return reasons.get(node.name, "no manager has a netproxy of it at the other end")
+    return reasons.get(node.name, "its netproxy is not connected to any manager")

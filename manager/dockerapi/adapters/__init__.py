@@ -1,1 +1,1 @@
-"""HTTP and TLS, as Docker's clients speak them."""
+"""HTTP and TLS adapters for Docker clients."""

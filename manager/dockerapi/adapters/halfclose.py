@@ -1,7 +1,7 @@
-"""TLS on which a client may end its input and still get the rest of the output.
+"""A TLS transport that supports half-close.
 
-`docker exec` does that, and asyncio closes such a connection at once. TLS 1.3 allows it (RFC 8446,
-section 6.1), and so does OpenSSL.
+`docker exec` closes its write side and then reads the remaining output, but asyncio closes such a
+connection immediately. TLS 1.3 (RFC 8446, section 6.1) and OpenSSL both allow half-close.
 """
 
 from __future__ import annotations
@@ -17,8 +17,10 @@ _RECORDS_BYTES = 64 * 1024
 
 
 class HalfClosingTls(asyncio.Protocol, asyncio.Transport):
-    """One connection: the protocol of the encrypted side, and the transport of the plain one. The
-    plain side's protocol is made by `factory` once the handshake is over."""
+    """A TLS connection that acts as protocol for ciphertext and as transport for plaintext.
+
+    `factory` creates the plaintext protocol once the handshake completes.
+    """
 
     def __init__(self, context: ssl.SSLContext, factory: Callable[[], Any]) -> None:
         super().__init__()
@@ -30,16 +32,16 @@ class HalfClosingTls(asyncio.Protocol, asyncio.Transport):
         self._deadline: asyncio.TimerHandle
         self._is_ended = False
 
-    # ---------------------------------------------------------------------- the encrypted side
+    # ---------------------------------------------------------------------------- ciphertext side
 
     def connection_made(self, transport: Any) -> None:
-        """Wait for the handshake."""
+        """Start the handshake timeout."""
         self._under = transport
         loop = asyncio.get_running_loop()
         self._deadline = loop.call_later(HANDSHAKE_DEADLINE_S, self.abort)
 
     def data_received(self, data: bytes) -> None:
-        """Go on with the handshake, or pass data on."""
+        """Continue the handshake, or decrypt the data and forward it."""
         self._incoming.write(data)
         try:
             if self._plain is None:
@@ -60,7 +62,7 @@ class HalfClosingTls(asyncio.Protocol, asyncio.Transport):
             self._under.close()
 
     def eof_received(self) -> bool:
-        """The client has ended its side without a word of TLS."""
+        """Handle a client that closed its write side without sending close_notify."""
         self._end_of_input()
         return not self._under.is_closing()
 
@@ -71,18 +73,18 @@ class HalfClosingTls(asyncio.Protocol, asyncio.Transport):
                 self.close()
 
     def connection_lost(self, error: Exception | None) -> None:
-        """Pass it on to the plain side."""
+        """Notify the plaintext protocol that the connection was lost."""
         self._deadline.cancel()
         if self._plain is not None:
             self._plain.connection_lost(error)
 
     def pause_writing(self) -> None:
-        """Pass it on to the plain side."""
+        """Tell the plaintext protocol to pause writing."""
         if self._plain is not None:
             self._plain.pause_writing()
 
     def resume_writing(self) -> None:
-        """Pass it on to the plain side."""
+        """Tell the plaintext protocol to resume writing."""
         if self._plain is not None:
             self._plain.resume_writing()
 
@@ -90,58 +92,58 @@ class HalfClosingTls(asyncio.Protocol, asyncio.Transport):
         if self._outgoing.pending and not self._under.is_closing():
             self._under.write(self._outgoing.read())
 
-    # --------------------------------------------------------------------------- the plain side
+    # ----------------------------------------------------------------------------- plaintext side
 
     def write(self, data: bytes | bytearray | memoryview) -> None:
-        """Encrypt and send."""
+        """Encrypt and send data."""
         if data and not self._under.is_closing():
             self._tls.write(data)
             self._flush()
 
     def writelines(self, list_of_data: Iterable[Any]) -> None:
-        """Encrypt and send."""
+        """Encrypt and send a sequence of buffers."""
         self.write(b"".join(list_of_data))
 
     def close(self) -> None:
-        """Close it once everything is sent."""
+        """Close the connection after flushing buffered data."""
         if self._under.is_closing():
             return
-        # The client's answer isn't waited for.
+        # Do not wait for the client's close_notify.
         with contextlib.suppress(ssl.SSLError):
             self._tls.unwrap()
         self._flush()
         self._under.close()
 
     def abort(self) -> None:
-        """Close it at once."""
+        """Close the connection immediately."""
         self._under.abort()
 
     def is_closing(self) -> bool:
-        """Whether it is closed, or about to be."""
+        """Return whether the connection is closing or closed."""
         return self._under.is_closing()
 
     def set_protocol(self, protocol: Any) -> None:
-        """Give the plain side another protocol."""
+        """Replace the plaintext protocol."""
         self._plain = protocol
 
     def get_protocol(self) -> Any:
-        """The plain side's protocol."""
+        """Return the plaintext protocol."""
         return self._plain
 
     def pause_reading(self) -> None:
-        """Receive nothing for now."""
+        """Pause receiving data."""
         self._under.pause_reading()
 
     def resume_reading(self) -> None:
-        """Receive again."""
+        """Resume receiving data."""
         self._under.resume_reading()
 
     def get_write_buffer_size(self) -> int:
-        """The number of bytes that have yet to be sent."""
+        """Return the number of bytes waiting to be sent."""
         return self._under.get_write_buffer_size()
 
     def get_extra_info(self, name: str, default: Any = None) -> Any:
-        """The values that asyncio's own transports for TLS have, too."""
+        """Return transport information, using the same keys as asyncio's TLS transports."""
         if name == "sslcontext":
             return self._tls.context
         if name == "ssl_object":

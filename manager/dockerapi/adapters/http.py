@@ -1,7 +1,7 @@
-"""The gateway's HTTP server, by aiohttp: on a unix socket, and by TLS for the cluster's users.
+"""The aiohttp server for the Docker API, on a Unix socket and over TLS for cluster users.
 
-aiohttp takes 15 MB and a quarter of a second to import. A manager does that when the first client
-connects.
+Importing aiohttp costs 15 MB and a quarter of a second, so the import is deferred until the first
+client connects.
 """
 
 from __future__ import annotations
@@ -34,21 +34,22 @@ log = logging.getLogger(__name__)
 
 Handler = Callable[[Request], Awaitable[Answer | Upgrade]]
 
-# A spec with its configs stays far below that; the control API takes no more either.
+# Far larger than a spec with its configs. The control API does not accept larger requests either.
 BODY_LIMIT_BYTES = 8 * 1024 * 1024
-# As in dockerd: dockerode repeats a whole spec in the query, and logins at registries are long.
+# Same as dockerd: dockerode repeats the entire spec in the query string, and registry credentials
+# are long.
 HEAD_LIMIT_BYTES = 1024 * 1024
 BACKLOG = 1024
 PIECE_BYTES = 64 * 1024
-# A certificate of this kind never expires before the process ends.
+# The identity of Unix socket callers never expires.
 _FOREVER_NS = (1 << 63) - 1
 
 
 class HttpServer:
-    """Listens from `start` on, and serves from the first connection on."""
+    """An HTTP server that binds its sockets eagerly and starts serving on the first connection."""
 
     def __init__(self, env: Env, handler: Handler, local: Identity) -> None:
-        """Callers on the unix socket act as `local`."""
+        """Create the server. Callers on the Unix socket get the identity `local`."""
         self._env = env
         self._handler = handler
         self._local = Caller(identity=local, serial="", expires_ns=_FOREVER_NS, address="unix")
@@ -59,14 +60,20 @@ class HttpServer:
         self._turn = asyncio.Lock()
 
     def listen_unix(self, path: Path) -> None:
-        """Listen on a unix socket that only this process's user, and root, can open. Raises
-        OSError."""
+        """Listen on a Unix socket that only this process's user and root can open.
+
+        Raises:
+            OSError: The socket cannot be bound.
+        """
         self._listen(unixsocket.bind(path), None)
         self._path = path
 
     def listen_tls(self, address: tuple[str, int], context: ssl.SSLContext) -> int:
-        """Listen for clients with a certificate of the cluster; returns the port. Raises
-        OSError."""
+        """Listen for clients with a cluster certificate, and return the bound port.
+
+        Raises:
+            OSError: The address cannot be bound.
+        """
         sock = socket.socket(socket.AF_INET6 if ":" in address[0] else socket.AF_INET)
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         sock.bind(address)
@@ -79,19 +86,19 @@ class HttpServer:
         self._waiting.append(sock)
         loop = asyncio.get_running_loop()
 
-        def connected() -> None:
+        def on_connection() -> None:
             loop.remove_reader(sock)
             self._waiting.remove(sock)
             self._env.spawn("gateway/http", self._serve(sock, context))
 
-        loop.add_reader(sock, connected)
+        loop.add_reader(sock, on_connection)
 
     async def _serve(self, sock: socket.socket, context: ssl.SSLContext | None) -> None:
         async with self._turn:
             if self._runner is None:
                 loop = asyncio.get_running_loop()
                 module = await loop.run_in_executor(None, importlib.import_module, "aiohttp.web")
-                # The stream of a client that has gone must end, also while nothing happens.
+                # Cancel the handler when its client disconnects, so that idle streams end too.
                 server = module.Server(
                     self._answer,
                     access_log=None,
@@ -112,7 +119,7 @@ class HttpServer:
         self._listening.append(await listen(factory, sock=sock, backlog=BACKLOG))
 
     async def close(self) -> None:
-        """Stop listening, and break open connections."""
+        """Stop listening and close all open connections."""
         loop = asyncio.get_running_loop()
         for sock in self._waiting:
             loop.remove_reader(sock)
@@ -125,7 +132,7 @@ class HttpServer:
         if self._path is not None:
             self._path.unlink(missing_ok=True)
 
-    # ------------------------------------------------------------------------------- one request
+    # --------------------------------------------------------------------------- request handling
 
     async def _answer(self, http: web.BaseRequest) -> web.StreamResponse:
         from aiohttp import web
@@ -133,28 +140,29 @@ class HttpServer:
         try:
             caller = self._caller_of(http)
             if "Origin" in http.headers and caller is not self._local:
-                # A browser has the user's certificate, and any page could send requests with it. No
-                # browser opens the socket: there, Portainer passes on what its own page has sent.
-                return _whole(refusal(403, "web pages can't call this API"))
+                # A browser holds the user's certificate, so any website could send requests with
+                # it. Browsers cannot open the Unix socket; an Origin header there is just Portainer
+                # forwarding requests from its own UI.
+                return _whole(refusal(403, "requests from web pages are not allowed"))
             current_caller.set(caller)
-            answer = await self._handler(await _request_of(http))
+            result = await self._handler(await _request_of(http))
         except _TooLarge:
-            answer = refusal(413, f"the request's body is larger than {BODY_LIMIT_BYTES} bytes")
+            result = refusal(413, f"request body exceeds the limit of {BODY_LIMIT_BYTES} bytes")
         except Rejected as error:
-            answer = refusal(403, str(error))
-        if isinstance(answer, Upgrade):
-            return await _upgrade(http, answer)
-        if answer.chunks is None:
-            return _whole(answer)
-        headers = {"Content-Type": answer.kind, **_HEADERS, **answer.headers}
-        response = web.StreamResponse(status=answer.status, headers=headers)
+            result = refusal(403, str(error))
+        if isinstance(result, Upgrade):
+            return await _upgrade(http, result)
+        if result.chunks is None:
+            return _whole(result)
+        headers = {"Content-Type": result.kind, **_HEADERS, **result.headers}
+        response = web.StreamResponse(status=result.status, headers=headers)
         response.enable_chunked_encoding()
         await response.prepare(http)
         with contextlib.suppress(ConnectionError):
-            # Clients wait for the headers, and the first chunk may come late.
-            if answer.body:
-                await response.write(answer.body)
-            async with contextlib.aclosing(answer.chunks) as chunks:
+            # Clients wait for the headers, and the first chunk may be delayed.
+            if result.body:
+                await response.write(result.body)
+            async with contextlib.aclosing(result.chunks) as chunks:
                 async for chunk in chunks:
                     await response.write(chunk)
             await response.write_eof()
@@ -163,7 +171,7 @@ class HttpServer:
     def _caller_of(self, http: web.BaseRequest) -> Caller:
         transport = http.transport
         if transport is None:
-            raise Rejected("the connection is gone")
+            raise Rejected("connection closed")
         if transport.get_extra_info("sslcontext") is None:
             return self._local
         host, port, *_ = transport.get_extra_info("peername")
@@ -182,53 +190,60 @@ _HEADERS = {
 def _whole(answer: Answer) -> web.Response:
     from aiohttp import web
 
-    kind = {"Content-Type": answer.kind} if answer.body else {}
-    headers = {**kind, **_HEADERS, **answer.headers}
+    content_type = {"Content-Type": answer.kind} if answer.body else {}
+    headers = {**content_type, **_HEADERS, **answer.headers}
     return web.Response(status=answer.status, body=answer.body, headers=headers)
 
 
 def _requests_log() -> logging.Logger:
-    """A log without malformed requests, which aiohttp writes out: they may contain secrets."""
+    """Return a logger that drops aiohttp's malformed-request records, which may hold secrets."""
     from aiohttp.http import HttpProcessingError
 
-    def is_ours(record: logging.LogRecord) -> bool:
+    def should_log(record: logging.LogRecord) -> bool:
         return not (record.exc_info and isinstance(record.exc_info[1], HttpProcessingError))
 
-    found = logging.getLogger(f"{__name__}.requests")
-    found.addFilter(is_ours)
-    return found
+    logger = logging.getLogger(f"{__name__}.requests")
+    logger.addFilter(should_log)
+    return logger
 
 
 class _TooLarge(Exception):
-    """A body is larger than the limit."""
+    """The request body exceeds the size limit."""
 
 
 def _continue(http: web.BaseRequest) -> None:
-    """Have the client send the body: until then, some wait for a second, and others forever."""
+    """Send "100 Continue" if the client expects it.
+
+    Without it, some clients wait a second before sending the body, and others wait forever.
+    """
     is_expected = http.headers.get("Expect", "").lower() == "100-continue"
     if is_expected and http.transport is not None and not http.transport.is_closing():
         http.transport.write(b"HTTP/1.1 100 Continue\r\n\r\n")
 
 
 async def _body_of(http: web.BaseRequest) -> bytes:
-    """The body, of which clients may not say the length. Raises _TooLarge."""
+    """Read the request body, which may have no declared length.
+
+    Raises:
+        _TooLarge: The body exceeds the size limit.
+    """
     if (http.content_length or 0) > BODY_LIMIT_BYTES:
         raise _TooLarge
     if http.headers.get("Upgrade", "").lower() == "tcp":
-        # What follows the body is for the program that the client starts.
+        # Any bytes after the body are input for the process that the client starts.
         length = http.content_length
         return await http.content.readexactly(length) if length else b""
     _continue(http)
     body = bytearray()
-    async for piece in http.content.iter_any():
-        body += piece
+    async for chunk in http.content.iter_any():
+        body += chunk
         if len(body) > BODY_LIMIT_BYTES:
             raise _TooLarge
     return bytes(body)
 
 
 async def _request_of(http: web.BaseRequest) -> Request:
-    # Nothing but archives is sent by this method.
+    # PUT is only used to upload archives.
     is_archive = http.method == "PUT"
     if is_archive:
         _continue(http)
@@ -245,7 +260,7 @@ async def _request_of(http: web.BaseRequest) -> Request:
 
 
 async def _upgrade(http: web.BaseRequest, upgrade: Upgrade) -> web.StreamResponse:
-    """Give the connection to `upgrade`, and close it afterwards."""
+    """Hand the connection over to `upgrade`, and close it afterward."""
     from aiohttp import web
 
     headers = {"Connection": "Upgrade", "Upgrade": "tcp", "Content-Type": upgrade.kind}
@@ -255,11 +270,11 @@ async def _upgrade(http: web.BaseRequest, upgrade: Upgrade) -> web.StreamRespons
     transport = http.transport
     if transport is None:
         return response
-    taken = _Taken(transport)
-    # aiohttp closes a connection when its client has nothing more to send.
-    transport.set_protocol(taken)
+    stream = _Taken(transport)
+    # Replace aiohttp's protocol, which would close the connection when the client half-closes.
+    transport.set_protocol(stream)
     try:
-        await upgrade.run(taken)
+        await upgrade.run(stream)
     except StreamBroken:
         pass
     finally:
@@ -268,7 +283,7 @@ async def _upgrade(http: web.BaseRequest, upgrade: Upgrade) -> web.StreamRespons
 
 
 class _Taken(asyncio.Protocol):
-    """A connection without HTTP, as a `skep.runtime.env.Stream` of bytes."""
+    """A hijacked HTTP connection, exposed as a `skep.runtime.env.Stream` of raw bytes."""
 
     certificate = b""
 
@@ -291,7 +306,7 @@ class _Taken(asyncio.Protocol):
     def eof_received(self) -> bool:
         self._is_ended = True
         self._changed.set()
-        # The other direction goes on.
+        # Keep the write side open.
         return True
 
     def connection_lost(self, error: Exception | None) -> None:
@@ -312,17 +327,21 @@ class _Taken(asyncio.Protocol):
         self._transport.write(frame)
 
     async def receive(self) -> bytes | None:
-        """Some bytes, or None once the client has closed its end. Raises StreamBroken."""
+        """Return the next bytes, or None once the client has closed its write side.
+
+        Raises:
+            StreamBroken: The connection was lost.
+        """
         while not self._received and not self._is_ended:
             self._changed.clear()
             await self._changed.wait()
         if self._is_lost:
             raise StreamBroken(f"{self.peer}: closed by the client")
-        found = bytes(self._received)
+        data = bytes(self._received)
         self._received.clear()
-        if found and not self._is_ended:
+        if data and not self._is_ended:
             self._transport.resume_reading()
-        return found or None
+        return data or None
 
     async def close(self) -> None:
         self._transport.close()

@@ -1,4 +1,4 @@
-"""Tries logins at registries, by the API of the distribution specification. Nothing is kept."""
+"""Verifies registry credentials using the OCI distribution API. Nothing is stored."""
 
 from __future__ import annotations
 
@@ -20,9 +20,12 @@ from skep.rpc.registries import authorization, trusted
 
 
 async def attempt_login(login: Login, is_anywhere: bool) -> Outcome:
-    """Ask a registry whether it accepts a login. Without `is_anywhere`, only at addresses that are
-    for all, wherever names, redirects or the registry's own answers lead."""
-    # Without redirects, cookies and proxies: each connection is one that is checked.
+    """Check whether a registry accepts the credentials.
+
+    Unless `allow_restricted` is set, every connection is limited to unrestricted addresses,
+    regardless of where DNS names, redirects or the registry's responses point.
+    """
+    # Redirects, cookies and proxies are disabled, so that every connection is checked.
     route = Route(tls=await asyncio.to_thread(trusted, login.server))
     http = BoundedHttp(_open_anywhere if is_anywhere else _open_for_all)
     problem = ""
@@ -40,8 +43,8 @@ async def _is_accepted(http: BoundedHttp, route: Route, url: str, login: Login) 
     async with http.request("GET", url, route) as response:
         if response.status != 401:
             return response.status == 200
-        question = response.headers.get("WWW-Authenticate", "")
-    header = await authorization(http, route, url, question, (login.username, login.password))
+        challenge = response.headers.get("WWW-Authenticate", "")
+    header = await authorization(http, route, url, challenge, (login.username, login.password))
     if not header:
         return False
     async with http.request("GET", url, route, {"Authorization": header}) as response:
@@ -53,8 +56,8 @@ def _open_anywhere(info: tuple[Any, ...]) -> socket.socket:
 
 
 def _open_for_all(info: tuple[Any, ...]) -> socket.socket:
-    """A socket for an address that was looked up, of which it depends whether it may be used."""
+    """Create a socket for a resolved address, or raise OSError if the address is restricted."""
     address = info[4][0]
     if not is_for_all(address):
-        raise OSError(f"{address} is for admins")
+        raise OSError(f"only admins may connect to {address}")
     return socket.socket(*info[:3])

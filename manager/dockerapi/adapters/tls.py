@@ -1,7 +1,7 @@
-"""The certificate by which Docker's clients and browsers know a manager.
+"""The server certificate that a manager presents to Docker clients and browsers.
 
-Skep's own clients ask a manager for a name that all managers have. Others ask for the host in the
-address, so the gateway has a certificate of its own, which each manager signs for itself.
+Skep clients verify a name that all managers share. Other clients verify the host they connect to,
+so each manager signs a separate certificate for its own hosts.
 """
 
 from __future__ import annotations
@@ -27,9 +27,9 @@ Find = Callable[[str], ssl.SSLContext | None]
 
 
 class ServerCertificate:
-    """The present certificate for `hosts`, with the roots that clients' are checked against.
+    """The current certificate for `hosts`, and the roots used to verify client certificates.
 
-    `make` makes the contexts. `find` may have another one for the name that a client asks for.
+    `make` creates TLS contexts. `find` may return a different context for the client's SNI name.
     """
 
     def __init__(  # noqa: PLR0913 - what all certificates need, and two ways to differ
@@ -54,31 +54,35 @@ class ServerCertificate:
         self._context: ssl.SSLContext | None = None
 
     def context(self) -> ssl.SSLContext:
-        """For listening, for as long as the process likes. Connections are refused while the
-        database has no authority."""
+        """Return a TLS context that stays valid for the lifetime of a listener.
+
+        Handshakes fail while the store has no CA.
+        """
         context = self._make(self._credentials.present)
 
-        def choose(connection: Any, name: str | None, _context: ssl.SSLContext) -> int | None:
+        def select_context(
+            connection: Any, name: str | None, _context: ssl.SSLContext
+        ) -> int | None:
             present = (self._find(name) if name else None) or self._present()
             if present is None:
                 return ssl.ALERT_DESCRIPTION_INTERNAL_ERROR
             connection.context = present
             return None
 
-        context.sni_callback = choose
+        context.sni_callback = select_context
         return context
 
     def _present(self) -> ssl.SSLContext | None:
         cluster_id = ClusterId(self._credentials.identity.cluster_id)
-        of = self._store.tables.get(Authority, cluster_id)
-        if of is None:
+        ca = self._store.tables.get(Authority, cluster_id)
+        if ca is None:
             return None
-        used, now = (of.certificate, self._credentials.version), self._env.now()
-        if self._context is None or used != self._used or now >= self._renew_at:
+        issued_with, now = (ca.certificate, self._credentials.version), self._env.now()
+        if self._context is None or issued_with != self._used or now >= self._renew_at:
             self._key = self._key or certificates.new_key()
-            public = certificates.public_key(self._key)
-            chain = authority.issue_server(of, public, self._hosts, self._env.wall(), LIFE_S)
+            public_key = certificates.public_key(self._key)
+            chain = authority.issue_server(ca, public_key, self._hosts, self._env.wall(), LIFE_S)
             presented = Presented(self._key, chain, self._credentials.present.roots)
-            self._context, self._used = self._make(presented), used
+            self._context, self._used = self._make(presented), issued_with
             self._renew_at = now + RENEWED_AFTER_S
         return self._context

@@ -1,1 +1,1 @@
-"""The gateway's core: rows of the database as Docker's objects, and Docker's requests as Skep's."""
+"""Conversion of store rows to Docker objects, and of Docker requests to Skep requests."""

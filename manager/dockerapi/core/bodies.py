@@ -1,5 +1,8 @@
-"""Values in the bodies of requests, by Docker's names in any case. All raise Rejected for a value
-of the wrong type."""
+"""Typed accessors for request bodies.
+
+Docker's field names are matched case-insensitively. Every accessor raises Rejected if the value has
+the wrong type.
+"""
 
 from __future__ import annotations
 
@@ -12,39 +15,41 @@ from skep.errors import Rejected
 
 
 def refuse(field: str, why: str) -> Rejected:
-    """The error for a value that can't be used, by Docker's name of its place."""
+    """Return the error for an invalid value, using Docker's name for the field."""
     return Rejected(f"{field}: {why}", field=field)
 
 
 def text_at(body: Any, name: str) -> str:
-    """A text; "" where there is none."""
-    found = find(body, name)
-    if found is None:
+    """Return a string field, or "" if it is missing."""
+    value = find(body, name)
+    if value is None:
         return ""
-    if not isinstance(found, str):
-        raise refuse(name, "it must be a text")
-    return found
+    if not isinstance(value, str):
+        raise refuse(name, "must be a string")
+    return value
 
 
 def truth_at(body: Any, name: str) -> bool:
-    """Whether a setting is there and true."""
-    found = find(body, name)
-    if not isinstance(found, bool | None):
-        raise refuse(name, "it must be true or false")
-    return bool(found)
+    """Return a boolean field, or False if it is missing."""
+    value = find(body, name)
+    if not isinstance(value, bool | None):
+        raise refuse(name, "must be true or false")
+    return bool(value)
 
 
 def list_at(body: Any, name: str) -> tuple[str, ...]:
-    """A list of texts."""
-    found = find(body, name) or []
-    if not isinstance(found, list) or not all(isinstance(each, str) for each in found):
-        raise refuse(name, "it must be a list of texts")
-    return tuple(found)
+    """Return a field that is a list of strings."""
+    values = find(body, name) or []
+    if not isinstance(values, list) or not all(isinstance(value, str) for value in values):
+        raise refuse(name, "must be a list of strings")
+    return tuple(values)
 
 
 def texts_at(body: Any, name: str) -> Pairs:
-    """Texts by their names."""
-    found = find(body, name) or {}
-    if not isinstance(found, Mapping) or not all(isinstance(each, str) for each in found.values()):
-        raise refuse(name, "it must be an object of texts")
-    return pairs(found)
+    """Return a field that maps strings to strings."""
+    mapping = find(body, name) or {}
+    if not isinstance(mapping, Mapping) or not all(
+        isinstance(value, str) for value in mapping.values()
+    ):
+        raise refuse(name, "must be an object with string values")
+    return pairs(mapping)

@@ -1,4 +1,4 @@
-"""The cluster and the manager that answers, as Docker shows a Swarm and its own daemon."""
+"""The cluster and the serving manager, in Docker's swarm, version and info formats."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from skep.manager.dockerapi.core.nodes import authority_of, tls_info
 from skep.manager.identity.core.rotation import is_rotating
 from skep.manager.store.core.tables import View
 
-# What Docker shows of settings that Skep doesn't have: its own defaults.
+# Docker's defaults, reported for settings that Skep does not have.
 _RAFT = {
     "SnapshotInterval": 10_000,
     "KeepOldSnapshots": 0,
@@ -33,10 +33,15 @@ _VXLAN_PORT = 4789
 def swarm_object(
     view: View, facts: Facts, tokens: Mapping[str, str] | None = None
 ) -> dict[str, Any]:
-    """The cluster. `tokens` are those to join with, by "Worker" and "Manager". Raises CallError in
-    a cluster that is just being founded."""
+    """Return the cluster as a Docker swarm object.
+
+    `tokens` holds the join tokens under the keys "Worker" and "Manager".
+
+    Raises:
+        CallError: The cluster is still initializing.
+    """
     cluster = cluster_of(view)
-    found: dict[str, Any] = {
+    swarm: dict[str, Any] = {
         **metadata(cluster, index=cluster_index(view)),
         "Spec": cluster_spec(view),
         "TLSInfo": tls_info(view) or {},
@@ -46,21 +51,21 @@ def swarm_object(
         "DataPathPort": _VXLAN_PORT,
     }
     if tokens is not None:
-        found["JoinTokens"] = dict(tokens)
-    return found
+        swarm["JoinTokens"] = dict(tokens)
+    return swarm
 
 
 def cluster_of(view: View) -> Cluster:
-    """The cluster's row. Raises CallError while there is none."""
+    """Return the cluster row, or raise CallError if it does not exist yet."""
     for cluster in view.all(Cluster):
         return cluster
-    raise CallError(Code.UNAVAILABLE, "the cluster is just being founded; try again")
+    raise CallError(Code.UNAVAILABLE, "the cluster is still initializing; try again")
 
 
 def cluster_spec(view: View) -> dict[str, Any]:
-    """The cluster's settings, as clients read them and send them back."""
+    """Return the cluster's settings as a Docker swarm spec."""
     authority = authority_of(view)
-    life_s = NODE_LIFE_S if authority is None else authority.node_life_s
+    lifetime_s = NODE_LIFE_S if authority is None else authority.node_life_s
     count = 0 if authority is None else authority.rotation_count
     cluster = cluster_of(view)
     return {
@@ -70,7 +75,7 @@ def cluster_spec(view: View) -> dict[str, Any]:
         "Raft": _RAFT,
         "Dispatcher": {"HeartbeatPeriod": _HEARTBEAT_NS},
         "CAConfig": {
-            "NodeCertExpiry": life_s * SECOND_NS,
+            "NodeCertExpiry": lifetime_s * SECOND_NS,
             **({"ForceRotate": count} if count else {}),
         },
         "TaskDefaults": {},
@@ -79,32 +84,32 @@ def cluster_spec(view: View) -> dict[str, Any]:
 
 
 def cluster_index(view: View) -> int:
-    """The `Version.Index` of the cluster: the newest commit that wrote one of its settings."""
+    """Return the cluster's `Version.Index`: the latest commit that changed a setting."""
     return max(row.version for row in (cluster_of(view), *view.all(UnlockKey)))
 
 
 def is_locked(view: View) -> bool:
-    """Whether managers that start need the unlock key."""
+    """Return whether managers need the unlock key to start."""
     return any(row.key for row in view.all(UnlockKey))
 
 
 def version_object(view: View, facts: Facts) -> dict[str, Any]:
-    """The answer to `/version`."""
+    """Return the response body for `/version`."""
     arch = _architecture(view)
-    about = {
+    platform_info = {
         "ApiVersion": API_VERSION,
         "MinAPIVersion": f"1.{OLDEST_API}",
         "Os": "linux",
         "Arch": _GO_NAMES.get(arch, arch),
         **dict.fromkeys(("BuildTime", "GitCommit", "GoVersion", "KernelVersion"), ""),
     }
-    details = {**about, "Experimental": "false"}
+    details = {**platform_info, "Experimental": "false"}
     engine = {"Name": "Engine", "Version": facts.release, "Details": details}
     return {
         "Platform": {"Name": "Skep"},
         "Components": [engine],
         "Version": facts.release,
-        **about,
+        **platform_info,
     }
 
 
@@ -112,25 +117,25 @@ _GO_NAMES = {"x86_64": "amd64", "aarch64": "arm64"}
 
 
 def _architecture(view: View) -> str:
-    """That of the first worker: managers don't report theirs."""
+    """Return the first worker's architecture. Managers do not report theirs."""
     return next((node.description.arch for node in view.all(Node) if node.description.arch), "")
 
 
 def info_object(view: View, facts: Facts) -> dict[str, Any]:
-    """The answer to `/info`. Processors, memory and containers are those of all workers."""
+    """Return the response body for `/info`, with CPUs, memory and containers of all workers."""
     nodes = tuple(view.all(Node))
-    me = view.get(Node, facts.node_id)
+    local_node = view.get(Node, facts.node_id)
     workers = [node.description for node in nodes if node.runs_tasks]
     return {
         "ID": facts.node_id,
-        "Name": facts.node_id if me is None else me.name,
+        "Name": facts.node_id if local_node is None else local_node.name,
         "ServerVersion": facts.release,
         "OperatingSystem": "Skep",
         "OSType": "linux",
         "Architecture": _architecture(view),
         "KernelVersion": facts.kernel,
-        "NCPU": sum(each.cpu_nano for each in workers) // SECOND_NS,
-        "MemTotal": sum(each.memory_bytes for each in workers),
+        "NCPU": sum(worker.cpu_nano for worker in workers) // SECOND_NS,
+        "MemTotal": sum(worker.memory_bytes for worker in workers),
         "LoggingDriver": "json-file",
         "Plugins": {"Volume": ["local"], "Network": ["overlay"], "Authorization": None, "Log": []},
         "Runtimes": {},
@@ -143,7 +148,7 @@ def info_object(view: View, facts: Facts) -> dict[str, Any]:
 
 
 def _container_counts(view: View) -> dict[str, int]:
-    """As many containers as `docker ps --all` lists."""
+    """Return container and image counts that match `docker ps --all`."""
     states = [task.status.state for task in view.all(Task)]
     running = states.count(TaskState.RUNNING)
     return {
@@ -155,13 +160,14 @@ def _container_counts(view: View) -> dict[str, int]:
     }
 
 
-# What managers don't know, or haven't got. Clients go through these lists, and print these texts.
+# Fields that managers have no value for. They must be present, because clients iterate over the
+# lists and print the strings.
 _LISTS = ("DriverStatus", "Labels", "SecurityOptions", "Warnings")
 _TEXTS = (
     *("Driver", "DockerRootDir", "CgroupDriver", "CgroupVersion", "DefaultRuntime", "InitBinary"),
     *("IndexServerAddress", "HttpProxy", "HttpsProxy", "NoProxy"),
 )
-# Older clients print a warning for each of these that is missing.
+# Older clients print a warning for each of these fields that is missing.
 _ABILITIES = (
     *("MemoryLimit", "SwapLimit", "OomKillDisable", "CpuCfsQuota", "CpuCfsPeriod", "CPUShares"),
     *("CPUSet", "PidsLimit", "IPv4Forwarding", "BridgeNfIptables", "BridgeNfIp6tables"),
@@ -170,21 +176,23 @@ _ABILITIES = (
 
 def _swarm_info(view: View, facts: Facts, nodes: tuple[Node, ...]) -> dict[str, Any]:
     managers = [node for node in nodes if node.control_address]
-    me = view.get(Node, facts.node_id)
-    found: dict[str, Any] = {
+    local_node = view.get(Node, facts.node_id)
+    info: dict[str, Any] = {
         "NodeID": facts.node_id,
-        "NodeAddr": "" if me is None else me.description.address,
+        "NodeAddr": "" if local_node is None else local_node.description.address,
         "LocalNodeState": "active",
         "ControlAvailable": True,
         "Error": facts.problem,
-        "RemoteManagers": [{"NodeID": each.id, "Addr": each.control_address} for each in managers],
+        "RemoteManagers": [
+            {"NodeID": manager.id, "Addr": manager.control_address} for manager in managers
+        ],
         "Nodes": len(nodes),
         "Managers": len(managers),
         "Warnings": [],
     }
-    is_founded = any(True for _ in view.all(Cluster))
-    found["Cluster"] = swarm_object(view, facts) if is_founded else {"ID": facts.cluster_id}
-    return found
+    is_initialized = any(True for _ in view.all(Cluster))
+    info["Cluster"] = swarm_object(view, facts) if is_initialized else {"ID": facts.cluster_id}
+    return info
 
 
 def _is_rotating(view: View) -> bool:

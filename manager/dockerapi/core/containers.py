@@ -1,4 +1,4 @@
-"""Tasks in the list of containers, as `docker ps` shows it on a machine of a Swarm."""
+"""Tasks as entries in the container list, like `docker ps` on a Swarm node."""
 
 from __future__ import annotations
 
@@ -22,64 +22,79 @@ _KNOWN = frozenset(("ancestor", "id", "is-task", "label", "name", "network", "st
 def container_list(
     view: View, filters: Filters, now_ns: int, *, is_all: bool
 ) -> Iterator[dict[str, Any] | None]:
-    """The tasks of all nodes that run, or all that are kept, newest first; None for each that
-    doesn't pass the filters, so that callers can pause. Raises Rejected for a filter that isn't
-    supported."""
+    """Yield the running tasks of all nodes as containers, most recent first.
+
+    With `include_stopped`, all retained tasks are included. Yields None for each task that is
+    filtered out, so that callers can pause between tasks.
+
+    Raises:
+        Rejected: A filter is not supported.
+    """
     for name in filters:
         if name not in _KNOWN:
-            known = ", ".join(sorted(_KNOWN))
-            raise Rejected(f"invalid filter '{name[:80]}'; known are {known}", field="filters")
+            supported = ", ".join(sorted(_KNOWN))
+            raise Rejected(
+                f"invalid filter '{name[:80]}'; supported filters: {supported}", field="filters"
+            )
     for state in filters.get("status", ()):
         if state not in _STATES:
             raise Rejected(f"invalid filter 'status={state[:80]}'", field="filters")
     is_all = is_all or "status" in filters
     for task in sorted(view.all(Task), key=lambda task: -task.created_ns):
         if is_all or task.status.state is TaskState.RUNNING:
-            shown = _summary(container_object(view, task), task, now_ns)
-            yield shown if _passes(shown, task, filters) else None
+            summary = _summary(container_object(view, task), task, now_ns)
+            yield summary if _passes(summary, task, filters) else None
 
 
 def task_of_container(view: View, ref: str, *, has_hostnames: bool = True) -> Task:
-    """The task of a container, by its name, the beginning of its id, or the hostname that it has by
-    default. It is also found by the id that it had before the engine's was known. Raises
-    CallError."""
-    fits = _named(view, ref) or _with_id(view, ref)
-    if len(fits) == 1:
-        return fits[0]
-    if fits:
-        text = f"multiple containers found with the provided prefix: {ref[:80]}"
-        raise CallError(Code.INVALID_ARGUMENT, text)
-    missing = CallError(Code.NOT_FOUND, f"No such container: {ref[:80]}")
+    """Find a task by container name, container ID prefix or default hostname.
+
+    The placeholder ID that the task had before the engine assigned one also matches.
+
+    Raises:
+        CallError: No container matches, or several do.
+    """
+    matches = _named(view, ref) or _with_id(view, ref)
+    if len(matches) == 1:
+        return matches[0]
+    if matches:
+        message = f"multiple containers found with the provided prefix: {ref[:80]}"
+        raise CallError(Code.INVALID_ARGUMENT, message)
+    not_found = CallError(Code.NOT_FOUND, f"No such container: {ref[:80]}")
     try:
         task = find(view, Task, ref)
     except CallError as error:
-        raise missing if error.code is Code.NOT_FOUND else error from None
+        raise not_found if error.code is Code.NOT_FOUND else error from None
     if task.id.startswith(ref) and not (has_hostnames and ref == default_hostname(task.id)):
-        # `docker inspect` takes whatever has the id first, and must find a task by its own.
-        raise missing
+        # `docker inspect` uses the first object type that matches an ID, so a task ID must resolve
+        # to the task rather than to a container.
+        raise not_found
     return task
 
 
 def _named(view: View, ref: str) -> list[Task]:
-    """The task whose container has this name, if there is one."""
+    """Return the task with this container name, as a list of at most one."""
     task = view.get(Task, ref.rpartition(".")[2])
     return [task] if task is not None and task.full_name == ref.removeprefix("/") else []
 
 
 def _with_id(view: View, ref: str) -> list[Task]:
-    """The tasks whose containers' ids begin with `ref`. Lists of containers ask for each of them:
-    most tasks are ruled out by a look at their bytes."""
+    """Return the tasks with a container ID that starts with `ref`.
+
+    Clients look up every container in a list, so most tasks are ruled out with a cheap comparison
+    of raw bytes.
+    """
     try:
-        whole = bytes.fromhex(ref[: len(ref) // 2 * 2])
+        prefix = bytes.fromhex(ref[: len(ref) // 2 * 2])
     except ValueError:
         return []
     if not ref:
         return []
-    tasks = [task for task in view.all(Task) if task.status.container_id.startswith(whole)]
-    if fits := [task for task in tasks if container_id(task).startswith(ref)]:
-        return fits
-    start = whole.rstrip(b"\0").decode(errors="replace")
-    tasks = [task for task in view.all(Task) if task.id.startswith(start)]
+    tasks = [task for task in view.all(Task) if task.status.container_id.startswith(prefix)]
+    if matches := [task for task in tasks if container_id(task).startswith(ref)]:
+        return matches
+    task_prefix = prefix.rstrip(b"\0").decode(errors="replace")
+    tasks = [task for task in view.all(Task) if task.id.startswith(task_prefix)]
     return [task for task in tasks if invented_id(task).startswith(ref)]
 
 
@@ -90,12 +105,12 @@ def _passes(shown: dict[str, Any], task: Task, filters: Filters) -> bool:
         "status": (shown["State"],),
         "is-task": ("true", "1"),
         "ancestor": (shown["Image"], shown["Image"].partition("@")[0]),
-        "network": (*networks, *(each["NetworkID"] for each in networks.values())),
+        "network": (*networks, *(item["NetworkID"] for item in networks.values())),
     }
     ids = filters.get("id", ("",))
     return (
         (shown["Id"].startswith(ids) or invented_id(task).startswith(ids))
-        and any(each.lstrip("^/").rstrip("$") in name for each in filters.get("name", ("",)))
+        and any(item.lstrip("^/").rstrip("$") in name for item in filters.get("name", ("",)))
         and all(set(filters[key]) & set(exact[key]) for key in exact if key in filters)
         and has_labels(shown["Labels"], filters.get("label", ()))
     )
@@ -126,7 +141,7 @@ def _summary(container: dict[str, Any], task: Task, now_ns: int) -> dict[str, An
 
 
 def _duration(seconds: int) -> str:
-    """A time in its largest unit, such as "5 minutes"."""
+    """Format a duration in its largest unit, such as "5 minutes"."""
     for unit, length in _UNITS:
         if seconds >= length:
             count = seconds // length

@@ -1,7 +1,7 @@
-"""Skep's errors as the status and message of Docker's answers.
+"""Maps Skep errors to the HTTP statuses and messages of the Docker API.
 
-Clients print the message, and decide by the status: after 404 they look for another kind of object,
-after 409 they know that a name is taken.
+Clients print the message and act on the status: on 404 they try another object type, and 409 tells
+them that a name is in use.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from skep.domain.options.service import SERVICE
 from skep.errors import CallError, Code, Rejected, Retryable
 
 OUT_OF_SEQUENCE = "update out of sequence"
-"""The words by which clients know that an object has changed since they read it."""
+"""The text that clients match to detect that an object changed since they read it."""
 
 NO_LEADER = (
     "The swarm does not have a leader. It's possible that too few managers are online. Make sure "
@@ -31,7 +31,7 @@ _STATUSES = {
     Code.UNIMPLEMENTED: 501,
     Code.INTERNAL: 500,
 }
-# Of services that have no option of their own, and of networks, configs and secrets.
+# Service fields without a corresponding option, and fields of networks, configs and secrets.
 _OTHER_NAMES = {
     "name": "Name",
     "mode": "Mode",
@@ -42,7 +42,8 @@ _OTHER_NAMES = {
     "is_encrypted": "Options.encrypted",
     "data": "Data",
 }
-# By their paths in Skep's specs. Longer ones first, since some begin like others.
+# Pairs of Skep spec path and Docker field name. Longest first, because some paths are prefixes of
+# others.
 _DOCKER_NAMES = sorted(
     (
         *((option.field, option.docker) for option in SERVICE if option.docker),
@@ -55,7 +56,7 @@ _SPEC = "spec."
 
 
 def status_of(error: CallError | Rejected | Retryable) -> tuple[int, str]:
-    """The HTTP status and the message for an error. Fields have their names in Docker's API."""
+    """Return the HTTP status and message for an error, using Docker's field names."""
     if isinstance(error, CallError):
         message = _renamed(error.message, error.details.get("field", ""))
         if error.code is Code.ABORTED and OUT_OF_SEQUENCE not in message:
@@ -67,11 +68,11 @@ def status_of(error: CallError | Rejected | Retryable) -> tuple[int, str]:
 
 
 def _renamed(message: str, field: str) -> str:
-    """The message with the field's name in Docker's API, where it begins with Skep's."""
+    """Replace the Skep field name at the start of a message with Docker's name for it."""
     path = field.removeprefix(_SPEC)
     if path == field or not message.startswith(field):
         return message
-    for ours, theirs in _DOCKER_NAMES:
-        if path.startswith(ours):
-            return f"{theirs}{path[len(ours) :]}{message[len(field) :]}"
+    for skep_name, docker_name in _DOCKER_NAMES:
+        if path.startswith(skep_name):
+            return f"{docker_name}{path[len(skep_name) :]}{message[len(field) :]}"
     return message

@@ -1,4 +1,4 @@
-"""Changes of the database as Docker's events."""
+"""Converts store changes to Docker events."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from skep.manager.dockerapi.core.tasks import container_id, container_labels
 from skep.manager.store.core.command import Change
 
 Event = dict[str, Any]
-"""An event as Docker shows it."""
+"""An event in Docker's format."""
 
 _TYPES: Mapping[type[Object], str] = {
     Service: "service",
@@ -28,35 +28,43 @@ _TYPES: Mapping[type[Object], str] = {
     Config: "config",
     Secret: "secret",
 }
-# Filters by the name or id of an object.
+# Filters that match an object's name or ID.
 _OBJECTS = (
     *("service", "node", "network", "config", "secret"),
     *("container", "image", "plugin", "volume", "daemon"),
 )
 _KNOWN = frozenset((*_OBJECTS, "type", "event", "scope", "label"))
 _FRACTION_DIGITS = 9
-# Times after the year 30,000 aren't times.
+# Reject timestamps beyond roughly the year 30,000.
 _SECONDS_DIGITS = 12
 
 
 def parse_time(text: str) -> int | None:
-    """The wall time in nanoseconds that `since` or `until` stands for: seconds, with or without a
-    fraction, such as "1795402598.25". None for an empty text. Raises Rejected."""
+    """Parse a `since` or `until` value to Unix nanoseconds, or None if it is empty.
+
+    The value is in seconds with an optional fraction, such as "1795402598.25".
+
+    Raises:
+        Rejected: The value is not a valid timestamp.
+    """
     if not text:
         return None
     seconds, _, fraction = text.partition(".")
     digits = f"{seconds}{fraction}"
     is_number = digits.isascii() and digits.isdigit()
     if not (is_number and 0 < len(seconds) <= _SECONDS_DIGITS):
-        raise Rejected(f"'{text[:40]}' is not a time in seconds since 1970, such as 1795402598.25")
+        raise Rejected(
+            f"invalid timestamp '{text[:40]}': must be seconds since the Unix epoch, such as "
+            "1795402598.25"
+        )
     return int(seconds) * SECOND_NS + int(fraction[:_FRACTION_DIGITS].ljust(_FRACTION_DIGITS, "0"))
 
 
 class Feed:
-    """The events of one client, which pass its filters."""
+    """The filtered event stream of one client."""
 
     def __init__(self, filters: Filters) -> None:
-        """Raises Rejected for an unknown filter."""
+        """Create a feed. Raises Rejected if a filter is not supported."""
         for name in filters:
             if name not in _KNOWN:
                 raise Rejected(f"invalid filter '{name[:80]}'", field="filters")
@@ -64,11 +72,11 @@ class Feed:
         self._wall_ns = 0
 
     def taken(self, changes: Iterable[Change]) -> Iterator[Event]:
-        """The events of changes, which must come in the order of their commits."""
+        """Yield the events for `changes`, which must be in commit order."""
         changes = tuple(changes)
         times = _times(changes)
         for change in changes:
-            # A commit that only removes rows has no time of its own.
+            # A commit that only removes rows has no timestamp, so it inherits the previous one.
             self._wall_ns = max(self._wall_ns, times.get(change.version, 0))
             event = _event(change, self._wall_ns)
             if event is not None and self._passes(event):
@@ -77,7 +85,7 @@ class Feed:
     def past(
         self, changes: Iterable[Change], since_ns: int, until_ns: int | None = None
     ) -> Iterator[Event]:
-        """The events of former changes from `since_ns` until `until_ns` (wall times)."""
+        """Yield the events of past changes between the wall times `since_ns` and `until_ns`."""
         for event in self.taken(changes):
             if since_ns <= event["timeNano"] and (
                 until_ns is None or event["timeNano"] <= until_ns
@@ -105,16 +113,16 @@ class Feed:
 
 
 def _times(changes: tuple[Change, ...]) -> dict[int, int]:
-    """The wall time of each commit, which the rows have that it wrote."""
-    found: dict[int, int] = {}
+    """Return the wall time of each commit, taken from the rows it wrote."""
+    times: dict[int, int] = {}
     for change in changes:
         if change.action is not WatchAction.REMOVE:
-            found[change.version] = change.row.updated_ns
-    return found
+            times[change.version] = change.row.updated_ns
+    return times
 
 
 def _event(change: Change, wall_ns: int) -> Event | None:
-    """The event of a change; None if Docker has none for it."""
+    """Return the event for a change, or None if Docker has no equivalent."""
     row, old = change.row, change.old
     if isinstance(row, Task):
         return _of_container(row, change, wall_ns)
@@ -122,32 +130,33 @@ def _event(change: Change, wall_ns: int) -> Event | None:
     if kind is None:
         return None
     if isinstance(row, Service | Network):
-        # For Docker's clients it is gone once it is marked, while its tasks still stop.
+        # To Docker clients, the object is gone once it is marked for removal, even while its tasks
+        # are still stopping.
         if getattr(old, "is_removing", False):
             return None
         if row.is_removing:
             return _shown(kind, "remove", row, {}, wall_ns)
-    more = {}
+    attributes = {}
     if change.action is WatchAction.UPDATE:
-        more = _differences(_attributes(old), _attributes(row))
-    return _shown(kind, change.action.value, row, more, wall_ns)
+        attributes = _differences(_attributes(old), _attributes(row))
+    return _shown(kind, change.action.value, row, attributes, wall_ns)
 
 
 def _of_container(task: Task, change: Change, wall_ns: int) -> Event | None:
-    """The event of a task's container. Web pages that list containers wait for these."""
+    """Return the container event for a task. Web UIs use these to refresh container lists."""
     state = task.status.state
-    before = change.old.status.state if isinstance(change.old, Task) else TaskState.NEW
-    more = container_labels(task)
+    previous_state = change.old.status.state if isinstance(change.old, Task) else TaskState.NEW
+    attributes = container_labels(task)
     if change.action is WatchAction.REMOVE:
         action = "destroy"
-    elif state is TaskState.RUNNING and before is not state:
+    elif state is TaskState.RUNNING and previous_state is not state:
         action = "start"
-    elif task.is_terminal and before is TaskState.RUNNING:
+    elif task.is_terminal and previous_state is TaskState.RUNNING:
         action = "die"
-        more["exitCode"] = str(task.status.exit_code or 0)
+        attributes["exitCode"] = str(task.status.exit_code or 0)
     else:
         return None
-    actor = {"ID": container_id(task), "Attributes": {"name": task.full_name, **more}}
+    actor = {"ID": container_id(task), "Attributes": {"name": task.full_name, **attributes}}
     return {
         # Older clients read these.
         "status": action,
@@ -173,16 +182,16 @@ def _shown(kind: str, action: str, row: Any, more: Mapping[str, str], wall_ns: i
 
 
 def _attributes(row: Object | None) -> dict[str, str]:
-    """The attributes of an object in events about it."""
+    """Return the attributes that events report for an object."""
     match row:
         case Service():
             run = row.spec.task.run
-            found = {"image": with_digest(run.image, run.image_digest)}
+            attributes = {"image": with_digest(run.image, run.image_digest)}
             if row.spec.mode is ServiceMode.REPLICATED:
-                found["replicas"] = str(row.spec.replicas)
+                attributes["replicas"] = str(row.spec.replicas)
             if row.update is not None:
-                found["updatestate"] = row.update.state.value
-            return found
+                attributes["updatestate"] = row.update.state.value
+            return attributes
         case Node():
             return {
                 "availability": node_availability(row).value,
@@ -193,10 +202,10 @@ def _attributes(row: Object | None) -> dict[str, str]:
 
 
 def _differences(old: Mapping[str, str], new: Mapping[str, str]) -> dict[str, str]:
-    found = {}
+    differences = {}
     for name, value in new.items():
         if old.get(name) != value:
-            found[f"{name}.new"] = value
+            differences[f"{name}.new"] = value
             if name in old:
-                found[f"{name}.old"] = old[name]
-    return found
+                differences[f"{name}.old"] = old[name]
+    return differences

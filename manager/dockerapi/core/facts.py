@@ -9,26 +9,29 @@ from skep.domain.options.docker import NEWEST_API
 
 @dataclass(frozen=True, kw_only=True)
 class Facts:
-    """Values for answers that aren't in the tables.
-
-    `node_id` is the node of the manager that answers, and `leader_id` that of the leader, as far as
-    the manager knows it. `release` is Skep's, and `kernel` that of the machine. `problem` says why
-    the tables may not be current; "" where they are. `unreachable` are the nodes of managers that
-    are known not to answer.
-    """
+    """Values for responses that are not in the store."""
 
     node_id: str
+    """Node ID of the manager that serves the request."""
     leader_id: str | None = None
+    """Node ID of the leader, if known."""
     cluster_id: str = ""
     release: str = ""
+    """Skep version."""
     kernel: str = ""
+    """Kernel version of the manager's host."""
     problem: str = ""
+    """The reason the store may be stale, or "" if it is current."""
     unreachable: frozenset[str] = frozenset()
+    """Node IDs of the managers that are known to be unreachable."""
 
 
 API_VERSION = f"1.{NEWEST_API}"
-"""The newest version of Docker's API that the gateway speaks. Clients choose theirs by the header
-of `/_ping`, or by the body of `/version`: both must have this value."""
+"""The latest supported Docker API version. Clients negotiate using either the `/_ping` header or
+the `/version` body, so both must report this value.
+"""
 
 OLDEST_API = 24
-"""The N of the oldest one, 1.N. Neither Docker's command line nor docker-py uses one below it."""
+"""Minor number of the oldest supported API version. Neither the Docker CLI nor docker-py uses an
+older one.
+"""

@@ -1,4 +1,4 @@
-"""Configs and secrets as Docker shows them."""
+"""Configs and secrets in Docker's format."""
 
 from __future__ import annotations
 

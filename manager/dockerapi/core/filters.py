@@ -1,8 +1,8 @@
-"""Finds rows as dockerd does: by `filters`, and by a name or id in a path.
+"""Looks up rows the way dockerd does: by `filters`, or by a name or ID in the path.
 
-Values of one filter are alternatives, except labels, which must all be there. An object has to pass
-every filter. Services and networks that are being removed are gone for Docker's clients, although
-their tasks may still be stopping.
+An object must match every filter. Multiple values of one filter are alternatives, except for
+labels, which must all match. Services and networks that are being removed are hidden from Docker
+clients, even though their tasks may still be stopping.
 """
 
 from __future__ import annotations
@@ -31,18 +31,21 @@ from skep.runtime.env import ID_LENGTH
 R = TypeVar("R", bound=Object)
 
 Filters = Mapping[str, tuple[str, ...]]
-"""Values by the name of the filter."""
+"""Filter values, keyed by filter name."""
 
 Test = Callable[[View, Any, tuple[str, ...]], bool]
-"""Whether a row passes one filter with these values."""
+"""Returns whether a row matches one filter with the given values."""
 
-# As many as a client may sensibly name; each is compared with each row.
+# More than any reasonable client sends. Every value is compared with every row.
 VALUES_LIMIT = 1000
 
 
 def parse_filters(text: str) -> Filters:
-    """Read the parameter `filters`: {"name": {"web": true}}, or {"name": ["web"]}. Raises
-    Rejected."""
+    """Parse the `filters` parameter: {"name": {"web": true}} or {"name": ["web"]}.
+
+    Raises:
+        Rejected: The parameter is malformed or has too many values.
+    """
     if not text:
         return {}
     try:
@@ -50,77 +53,86 @@ def parse_filters(text: str) -> Filters:
     except msgspec.DecodeError as error:
         raise Rejected(f"invalid filter: {error}", field="filters") from None
     if not isinstance(data, dict):
-        raise Rejected("invalid filter: it must be a JSON object", field="filters")
-    found = {name: _values(name, values) for name, values in data.items()}
-    if sum(map(len, found.values())) > VALUES_LIMIT:
-        raise Rejected(f"invalid filter: at most {VALUES_LIMIT} values", field="filters")
-    return {name: values for name, values in found.items() if values}
+        raise Rejected("invalid filter: must be a JSON object", field="filters")
+    filters = {name: _values(name, values) for name, values in data.items()}
+    if sum(map(len, filters.values())) > VALUES_LIMIT:
+        raise Rejected(
+            f"invalid filter: at most {VALUES_LIMIT} values are allowed", field="filters"
+        )
+    return {name: values for name, values in filters.items() if values}
 
 
 def select(view: View, kind: type[R], filters: Filters, facts: Facts | None = None) -> list[R]:
-    """The rows of a kind that pass all filters. Raises Rejected for a filter that the kind doesn't
-    have, and CallError if tasks are asked for by a service or node that doesn't exist."""
+    """Return the rows of a kind that match all filters.
+
+    Raises:
+        Rejected: The kind does not support one of the filters.
+        CallError: A task filter names a service or node that does not exist.
+    """
     return [row for row in sift(view, kind, filters, facts) if row is not None]
 
 
 def sift(
     view: View, kind: type[R], filters: Filters, facts: Facts | None = None
 ) -> Iterator[R | None]:
-    """Like `select`, but yields None for a row that does not pass, so that callers can pause."""
-    tests = dict(_TESTS[kind])
+    """Like `select`, but yield None for each row that is filtered out, so callers can pause."""
+    predicates = dict(_TESTS[kind])
     if "dangling" in filters and kind in _DANGLING:
-        tests["dangling"] = _DANGLING[kind](view)
+        predicates["dangling"] = _DANGLING[kind](view)
     for name in filters:
-        if name not in tests:
+        if name not in predicates:
             raise Rejected(f"invalid filter '{name[:80]}'", field="filters")
     if kind is Task:
         filters = _with_ids(view, filters, facts)
     rows = _candidates(view, kind, filters)
     for name, values in filters.items():
-        check = _CHECKS.get((kind, name))
-        if check is not None:
-            check(values)
+        validate = _CHECKS.get((kind, name))
+        if validate is not None:
+            validate(values)
     for row in rows:
-        passes = all(tests[name](view, row, values) for name, values in filters.items())
-        yield row if passes else None
+        is_match = all(predicates[name](view, row, values) for name, values in filters.items())
+        yield row if is_match else None
 
 
 def resolve(view: View, kind: type[R], ref: str) -> R:
-    """The row with this id, this name, or an id that begins so. Raises CallError: NOT_FOUND, or
-    INVALID_ARGUMENT if several do."""
-    found = view.get(kind, ref)
-    if found is None:
-        found = _named(view, kind, ref)
-    if found is not None and not _is_hidden(found):
-        return found
-    if kind is Network and (of_nodes := node_network(ref)) is not None:
-        return cast("R", of_nodes)
-    # An id can't begin with a whole one that doesn't exist.
-    is_part = 0 < len(ref) < ID_LENGTH
-    fits = _shown(row for row in view.all(kind) if row.id.startswith(ref)) if is_part else []
-    if len(fits) == 1:
-        return fits[0]
-    what, shown = KINDS[kind], ref[:80]
-    if fits:
-        text = f"{what} {shown} is ambiguous ({len(fits)} matches found)"
-        raise CallError(Code.INVALID_ARGUMENT, text)
+    """Return the row with the given ID, name or ID prefix.
+
+    Raises:
+        CallError: NOT_FOUND if no row matches, or INVALID_ARGUMENT if several do.
+    """
+    match = view.get(kind, ref)
+    if match is None:
+        match = _named(view, kind, ref)
+    if match is not None and not _is_hidden(match):
+        return match
+    if kind is Network and (predefined := node_network(ref)) is not None:
+        return cast("R", predefined)
+    # A full-length ID that was not found cannot be a prefix of another ID.
+    is_prefix = 0 < len(ref) < ID_LENGTH
+    matches = _shown(row for row in view.all(kind) if row.id.startswith(ref)) if is_prefix else []
+    if len(matches) == 1:
+        return matches[0]
+    kind_name, short_ref = KINDS[kind], ref[:80]
+    if matches:
+        message = f"{kind_name} {short_ref} is ambiguous ({len(matches)} matches found)"
+        raise CallError(Code.INVALID_ARGUMENT, message)
     if kind is Volume:
-        raise CallError(Code.NOT_FOUND, f"get {shown}: no such volume")
-    raise CallError(Code.NOT_FOUND, f"{what} {shown} not found")
+        raise CallError(Code.NOT_FOUND, f"get {short_ref}: no such volume")
+    raise CallError(Code.NOT_FOUND, f"{kind_name} {short_ref} not found")
 
 
 def _named(view: View, kind: type[R], ref: str) -> R | None:
     if kind in NAMED:
         return view.named(kind, ref)
-    # A task's name ends with its id.
+    # A task's name ends with its ID.
     row: Any = view.get(kind, ref.rpartition(".")[2])
     is_same = isinstance(row, Task) and row.full_name == ref
     return row if is_same else None
 
 
 def _values(name: str, values: Any) -> tuple[str, ...]:
-    if not isinstance(values, dict | list) or not all(isinstance(each, str) for each in values):
-        raise Rejected(f"invalid filter '{name[:80]}': its values must be texts", field="filters")
+    if not isinstance(values, dict | list) or not all(isinstance(value, str) for value in values):
+        raise Rejected(f"invalid filter '{name[:80]}': values must be strings", field="filters")
     return tuple(dict.fromkeys(values))
 
 
@@ -135,69 +147,72 @@ def _shown(rows: Iterable[R]) -> list[R]:
 
 
 def _with_ids(view: View, filters: Filters, facts: Facts | None) -> Filters:
-    """Filters of tasks, with the ids of the services and nodes that they name."""
-    found = dict(filters)
-    if "service" in found:
-        ids = (resolve(view, Service, ref).id for ref in found["service"])
-        found["service"] = tuple(dict.fromkeys(ids))
-    if "node" in found:
-        me = "" if facts is None else facts.node_id
-        refs = (me if ref == "self" and me else ref for ref in found["node"])
-        found["node"] = tuple(dict.fromkeys(_node_id(view, ref) for ref in refs))
-    return found
+    """Return the task filters with service and node references resolved to IDs."""
+    resolved = dict(filters)
+    if "service" in resolved:
+        ids = (resolve(view, Service, ref).id for ref in resolved["service"])
+        resolved["service"] = tuple(dict.fromkeys(ids))
+    if "node" in resolved:
+        local_id = "" if facts is None else facts.node_id
+        refs = (local_id if ref == "self" and local_id else ref for ref in resolved["node"])
+        resolved["node"] = tuple(dict.fromkeys(_node_id(view, ref) for ref in refs))
+    return resolved
 
 
 def _node_id(view: View, ref: str) -> str:
-    """Tasks may name a node that was removed."""
+    """Resolve a node reference. Tasks may still refer to a node that was removed."""
     return ref if any(True for _ in view.tasks_of_node(ref)) else resolve(view, Node, ref).id
 
 
 def _candidates(view: View, kind: type[R], filters: Filters) -> list[R]:
-    """The rows among which the filters choose, by an index where there is one."""
-    found: list[Any]
+    """Return the rows to apply the filters to, using an index where possible."""
+    rows: list[Any]
     if kind is Task and "service" in filters:
-        found = [row for id_ in filters["service"] for row in view.tasks_of_service(id_)]
+        rows = [row for id_ in filters["service"] for row in view.tasks_of_service(id_)]
     elif kind is Task and "node" in filters:
-        found = [row for id_ in filters["node"] for row in view.tasks_of_node(id_)]
+        rows = [row for id_ in filters["node"] for row in view.tasks_of_node(id_)]
     elif kind is Task and "label" in filters:
-        # `docker stack rm` asks for them again and again without a pause, until there are none. It
-        # would wait forever if it saw one that has ended, and is then gone.
-        labelled = (
+        # `docker stack rm` polls this list in a tight loop until it is empty. It would wait forever
+        # if it saw a terminated task that then disappeared.
+        labeled = (
             row for row in view.all(Service) if _by_service_label(view, row, filters["label"])
         )
-        found = [
+        rows = [
             row
-            for service in labelled
+            for service in labeled
             for row in view.tasks_of_service(service.id)
             if not (service.is_removing and row.is_terminal)
         ]
     else:
-        found = _shown(view.all(kind))
+        rows = _shown(view.all(kind))
         if kind is Network:
-            found += NODE_NETWORKS.values()
-    return found
+            rows += NODE_NETWORKS.values()
+    return rows
 
 
 # ---------------------------------------------------------------------------------------- filters
 
 
 def has_labels(labels: Mapping[str, str], wanted: tuple[str, ...]) -> bool:
-    """Whether all of these are there: "key", or "key=value"."""
-    for each in wanted:
-        key, _, value = each.partition("=")
+    """Return whether the labels match every selector, given as "key" or "key=value"."""
+    for selector in wanted:
+        key, _, value = selector.partition("=")
         if key not in labels or (value and labels[key] != value):
             return False
     return True
 
 
 def _matches(text: str, patterns: tuple[str, ...]) -> bool:
-    """Whether a text contains one of these. dockerd takes regular expressions. Of those, "^" for
-    the beginning, "$" for the end and ".*" are known here; others could take forever."""
+    """Return whether `text` matches any of the patterns.
+
+    dockerd accepts regular expressions. Only "^", "$" and ".*" are supported here, because
+    arbitrary expressions could take unbounded time.
+    """
     return any(_contains(f"^{text}$", pattern.split(".*")) for pattern in patterns)
 
 
 def _contains(text: str, parts: list[str]) -> bool:
-    """Whether a text contains these parts, one after the other."""
+    """Return whether `text` contains all the parts in order."""
     position = 0
     for part in parts:
         position = text.find(part, position) + len(part)
@@ -249,15 +264,15 @@ def _is_up_to_date(view: View, row: Task, values: tuple[str, ...]) -> bool:
 
 
 def _has_type(view: View, row: Network, values: tuple[str, ...]) -> bool:
-    """Whether a network has the wanted type: "builtin" are those of nodes, also for a Swarm."""
+    """Return whether a network has a requested type. As in Swarm, predefined is "builtin"."""
     return ("builtin" if is_of_nodes(row) else "custom") in values
 
 
 def _test_dangling_networks(view: View) -> Test:
-    """Return a test of whether no task is on a network, or whether one is."""
+    """Return a predicate for the `dangling` filter, based on whether tasks use a network."""
     live = (task for task in view.all(Task) if not task.is_terminal)
     used = {attachment.network_id for task in live for attachment in task.attachments}
-    # Those of nodes are always there.
+    # Predefined networks are never dangling.
     return _test_truth(lambda row: row.id not in used and not is_of_nodes(row))
 
 
@@ -271,7 +286,7 @@ def _test_truth(holds: Callable[[Any], bool]) -> Test:
 
 
 def truths(values: tuple[str, ...]) -> set[str]:
-    """The words "true" and "false" for all spellings of them."""
+    """Normalize the accepted spellings of booleans to "true" and "false"."""
     return {{"1": "true", "0": "false"}.get(value, value.lower()) for value in values}
 
 
@@ -320,7 +335,7 @@ _TESTS: Mapping[type[Object], Mapping[str, Test]] = {
         "driver": _one_of(driver_of),
     },
 }
-# These tests first index all tasks or services.
+# These predicates are built per request, because they first index all tasks or services.
 _DANGLING: Mapping[type[Object], Callable[[View], Test]] = {
     Network: _test_dangling_networks,
     Volume: _test_dangling_volumes,
@@ -328,16 +343,18 @@ _DANGLING: Mapping[type[Object], Callable[[View], Test]] = {
 
 
 def _among(name: str, known: Iterable[str]) -> Callable[[tuple[str, ...]], None]:
-    """A check of a filter's values."""
-    words = frozenset(known)
+    """Return a function that rejects filter values that are not among the choices."""
+    allowed = frozenset(known)
 
-    def check(values: tuple[str, ...]) -> None:
+    def validate(values: tuple[str, ...]) -> None:
         for value in values:
-            if value not in words:
+            if value not in allowed:
                 text = f"invalid {name} filter: '{value[:80]}'"
-                raise Rejected(f"{text}; known are {', '.join(sorted(words))}", field="filters")
+                raise Rejected(
+                    f"{text}; valid values: {', '.join(sorted(allowed))}", field="filters"
+                )
 
-    return check
+    return validate
 
 
 _CHECKS: Mapping[tuple[type[Object], str], Callable[[tuple[str, ...]], None]] = {

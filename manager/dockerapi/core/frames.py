@@ -1,7 +1,7 @@
-"""Output of tasks in the form of Docker's streams.
+"""Task output in Docker's stream format.
 
-Each frame has a header of eight bytes: the number of the stream, three zeros, and the length of the
-rest. Services with a terminal have one stream, which comes without headers.
+Each frame has an eight-byte header: the stream number, three zero bytes and the payload length.
+Services with a TTY have a single raw stream without headers.
 """
 
 from __future__ import annotations
@@ -22,33 +22,36 @@ _BOTH = frozenset(LogStream)
 
 @dataclass(frozen=True, kw_only=True)
 class LogForm:
-    """How a client wants lines: of which `streams`, each with its time, and with the details by
-    which it finds the task; none that are later than `until_ns` (wall time). `is_raw` is for
-    services with a terminal."""
+    """The log lines that a client requested, and how to format them."""
 
     streams: frozenset[LogStream] = _BOTH
+    """Streams to include."""
     has_times: bool = False
+    """Whether to prefix each line with its timestamp."""
     has_details: bool = False
+    """Whether to prefix each line with the attributes that identify its task."""
     is_raw: bool = False
+    """Whether to omit frame headers, as for services with a TTY."""
     until_ns: int | None = None
+    """Wall time after which lines are omitted."""
 
     def has(self, line: LogLine) -> bool:
-        """Whether the client wants this line."""
+        """Return whether the client requested this line."""
         is_late = self.until_ns is not None and line.time_ns > self.until_ns
         return line.stream in self.streams and not is_late
 
 
 def frame(data: bytes, *, is_error: bool = False) -> bytes:
-    """Some output of one stream."""
+    """Wrap data in a stdout or stderr frame."""
     return _HEADER.pack(_STDERR if is_error else _STDOUT, len(data)) + data
 
 
 def log_chunk(view: View, event: LogEvent, form: LogForm) -> bytes:
-    """The lines of an event, each in a frame; b"" if there is nothing to show.
+    """Return the framed lines of a log event, or b"" if there are none.
 
-    With details, lines of tasks whose row is gone are left out: clients look up each task, and end
-    if one is missing. A problem is a line of the error output. Its time is that of the last change
-    of the task, which is marked when its node is lost.
+    When details are requested, lines of deleted tasks are dropped, because clients look up each
+    task and exit if one is missing. A problem is reported as a line on stderr. Its timestamp is the
+    task's last update, which records when the node was lost.
     """
     task = None if event.task_id is None else view.get(Task, event.task_id)
     if form.has_details and task is None:
@@ -69,7 +72,7 @@ def _line(line: LogLine, context: bytes, form: LogForm) -> bytes:
 
 
 def _context(task: Task) -> bytes:
-    """The details that clients need before each line."""
+    """Return the attributes that clients expect in front of each line."""
     details = {
         "com.docker.swarm.node.id": task.node_id or "",
         "com.docker.swarm.service.id": task.service_id,

@@ -1,5 +1,7 @@
-"""The images of tasks. Managers know their names, and their digests in registries, but nothing of
-what is in them."""
+"""Task images in Docker's format.
+
+Managers know the names and registry digests of images, but not their contents.
+"""
 
 from __future__ import annotations
 
@@ -16,21 +18,27 @@ from skep.manager.dockerapi.core.filters import Filters
 from skep.manager.dockerapi.core.specs import ALGORITHM, image_id, spec_of_task
 from skep.manager.store.core.tables import View
 
-# As many digits as lists show. Fewer may be the beginning of a service's id.
+# The number of digits shown in lists. A shorter prefix could be part of a service ID.
 _LEAST_DIGITS = 12
-# The total length of the patterns in a filter. Each is compiled to a regular expression.
+# Maximum total length of a filter's patterns. Each is compiled to a regular expression.
 _PATTERNS_LIMIT = 2048
-# Each is compared with every name of every image.
+# Every pattern is compared with every name of every image.
 _PATTERN_COUNT_LIMIT = 16
 _KNOWN = frozenset(("dangling", "reference"))
 
 
 def image_list(view: View, filters: Filters) -> list[dict[str, Any]]:
-    """The answer to `/images/json`. Raises Rejected for a filter that isn't supported."""
+    """Return the response body for `/images/json`.
+
+    Raises:
+        Rejected: A filter is not supported or is too large.
+    """
     for name in filters:
         if name not in _KNOWN:
-            known = ", ".join(sorted(_KNOWN))
-            raise Rejected(f"invalid filter '{name[:80]}'; known are {known}", field="filters")
+            supported = ", ".join(sorted(_KNOWN))
+            raise Rejected(
+                f"invalid filter '{name[:80]}'; supported filters: {supported}", field="filters"
+            )
     if "true" in filters.get("dangling", ()):
         return []
     patterns = filters.get("reference", ("*",))
@@ -40,7 +48,8 @@ def image_list(view: View, filters: Filters) -> list[dict[str, Any]]:
         )
     if len(patterns) > _PATTERN_COUNT_LIMIT:
         raise Rejected(
-            f"invalid filter 'reference': at most {_PATTERN_COUNT_LIMIT} patterns", field="filters"
+            f"invalid filter 'reference': at most {_PATTERN_COUNT_LIMIT} patterns are allowed",
+            field="filters",
         )
     return [
         {
@@ -54,12 +63,12 @@ def image_list(view: View, filters: Filters) -> list[dict[str, Any]]:
             "Labels": {},
         }
         for image, tasks in sorted(images_in_use(view).items())
-        if any(fnmatchcase(name, each) for name in _spellings(image) for each in patterns)
+        if any(fnmatchcase(name, pattern) for name in _spellings(image) for pattern in patterns)
     ]
 
 
 def image_object(view: View, ref: str) -> dict[str, Any]:
-    """The image with this name, or with an id that begins so. Raises CallError."""
+    """Return the image with the given name or ID prefix, or raise CallError if not found."""
     digits = ref.removeprefix(ALGORITHM)
     for image, tasks in images_in_use(view).items():
         is_id = image_id(image).removeprefix(ALGORITHM).startswith(digits)
@@ -83,28 +92,27 @@ def image_object(view: View, ref: str) -> dict[str, Any]:
 
 
 def images_in_use(view: View) -> dict[str, list[Task]]:
-    """The tasks of each image. Those of a service have one together."""
-    alike: dict[tuple[ServiceId, int], list[Task]] = {}
+    """Return tasks grouped by image. The image is looked up once per service revision."""
+    by_revision: dict[tuple[ServiceId, int], list[Task]] = {}
     for task in view.all(Task):
-        alike.setdefault((task.service_id, task.revision), []).append(task)
-    found: dict[str, list[Task]] = {}
-    for tasks in alike.values():
+        by_revision.setdefault((task.service_id, task.revision), []).append(task)
+    by_image: dict[str, list[Task]] = {}
+    for tasks in by_revision.values():
         spec = spec_of_task(view, tasks[0])
         run = None if spec is None else spec.task.run
         image = with_digest(run.image, run.image_digest) if run and run.image else PROCESS
-        found.setdefault(image, []).extend(tasks)
-    return found
+        by_image.setdefault(image, []).extend(tasks)
+    return by_image
 
 
 def _since_ns(tasks: list[Task]) -> int:
-    """The time of the first task: clients need one, and managers don't know when an image was
-    made."""
+    """Return the oldest task's creation time as a stand-in for the image's, which is unknown."""
     return min(task.created_ns for task in tasks)
 
 
 def _names(image: str) -> dict[str, Any]:
     if not registry_of(image):
-        # A task without a container may call its program anything.
+        # The executable of a process task is not necessarily a valid image reference.
         return {"Id": image_id(image), "RepoTags": [image], "RepoDigests": []}
     name = parse_image(image)
     repository = replace(name, tag="", digest="").familiar
@@ -116,8 +124,8 @@ def _names(image: str) -> dict[str, Any]:
 
 
 def _spellings(image: str) -> tuple[str, ...]:
-    """All names by which clients may ask for an image."""
+    """Return every name that clients may use to refer to an image."""
     names = _names(image)
-    short = [each.removesuffix(f":{DEFAULT_TAG}") for each in names["RepoTags"]]
-    whole = [parse_image(image).text] if registry_of(image) else []
-    return (image, *names["RepoTags"], *names["RepoDigests"], *whole, *short)
+    short = [tag.removesuffix(f":{DEFAULT_TAG}") for tag in names["RepoTags"]]
+    canonical = [parse_image(image).text] if registry_of(image) else []
+    return (image, *names["RepoTags"], *names["RepoDigests"], *canonical, *short)

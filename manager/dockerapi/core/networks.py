@@ -1,4 +1,4 @@
-"""Networks as Docker shows them, and the addresses on them."""
+"""Networks and their addresses in Docker's format."""
 
 from __future__ import annotations
 
@@ -19,50 +19,53 @@ from skep.manager.dockerapi.core.specs import as_json, kept_for_row, labels_of
 from skep.manager.store.core.tables import View
 
 RELAY_PLANE = "relay"
-# More than most clusters have; those of a stack's tasks come one after the other.
+# Cache size. Larger than most clusters need, and a stack's tasks are listed consecutively.
 NETWORKS_LIMIT = 1024
 VNI_OPTION = "com.docker.network.driver.overlay.vxlanid_list"
-# Of addresses in the relay plane, which are the node's own.
+# Prefix length of the node-local loopback addresses used by the relay data plane.
 _LOOPBACK_PREFIX = "8"
 
 
 def network_object(view: View, network: Network, *, is_verbose: bool = False) -> dict[str, Any]:
-    """A network as Docker shows it. It depends on its row and the name of its stack. One that
-    `is_verbose` lists services and tasks as well, and depends on all of them."""
-    found = network_summary(
+    """Return a network in Docker's format.
+
+    The result depends only on the row and its stack's name. With `verbose`, it also lists, and
+    depends on, all services and tasks on the network.
+    """
+    result = network_summary(
         network,
         driver=network.spec.driver or DRIVER,
         ranges=_ranges(network),
         options=_options(network),
         labels=labels_of(network.spec.labels, stack_of(view, network)),
     )
-    found["Scope"] = scope_of(network)
+    result["Scope"] = scope_of(network)
     if is_verbose:
-        found["Services"] = _services(view, network)
-        found["Peers"] = _peers(view, network)
-    return found
+        result["Services"] = _services(view, network)
+        result["Peers"] = _peers(view, network)
+    return result
 
 
 def scope_of(network: Network) -> str:
-    """Whether a network spans the cluster, or is each node's own."""
+    """Return "swarm" for a cluster-wide network, or "local" for a node-local one."""
     return "local" if is_of_nodes(network) else "swarm"
 
 
 def network_key(view: View, network: Network) -> Hashable:
-    """Everything that `network_object` depends on, unless it is verbose."""
+    """Return the cache key for a non-verbose `network_object`."""
     return network.version, stack_of(view, network)
 
 
 def stack_of(view: View, row: Network) -> str:
-    """The name of a network's stack; "" where there is none."""
+    """Return the name of a network's stack, or "" if it has none."""
     stack = None if row.stack_id is None else view.get(Stack, row.stack_id)
     return "" if stack is None else stack.name
 
 
 @kept_for_row(NETWORKS_LIMIT)
 def attached_network(network: Network) -> msgspec.Raw:
-    """A network as a task's attachment shows it, in JSON."""
-    found = {
+    """Return a network as it appears in a task's attachments, encoded as JSON."""
+    result = {
         **metadata(network),
         "Spec": {
             "Name": network.name,
@@ -76,18 +79,21 @@ def attached_network(network: Network) -> msgspec.Raw:
         "DriverState": {"Name": network.spec.driver or DRIVER, "Options": _options(network)},
         "IPAMOptions": {"Driver": {"Name": "default"}, "Configs": _ranges(network)},
     }
-    return as_json(found)
+    return as_json(result)
 
 
 def with_mask(address: str, network: Network | None) -> str:
-    """An address with the length of its subnet's prefix, such as "10.0.1.3/24"."""
+    """Return an address in CIDR notation, such as "10.0.1.3/24"."""
     subnet = "" if network is None else subnet_of(address, network.subnets)
     return f"{address}/{subnet.rpartition('/')[2] or '32'}"
 
 
 def has_own_addresses(view: View) -> bool:
-    """Whether tasks and services can be reached at their addresses on networks. In the relay plane,
-    nodes have loopback addresses for them. All nodes have the same plane."""
+    """Return whether tasks and services are reachable at their network addresses.
+
+    The relay data plane uses node-local loopback addresses instead. All nodes use the same data
+    plane.
+    """
     for node in view.all(Node):
         if node.runs_tasks:
             return node.description.plane != RELAY_PLANE
@@ -95,21 +101,24 @@ def has_own_addresses(view: View) -> bool:
 
 
 def plane_of(view: View, task: Task) -> str:
-    """The data plane of a task's node; "" if it has none, or that was removed."""
+    """Return the data plane of a task's node, or "" if it is unassigned or the node is gone."""
     node = None if task.node_id is None else view.get(Node, task.node_id)
     return "" if node is None else node.description.plane
 
 
 def task_addresses(task: Task, network: Network | None, *, is_own: bool) -> list[str]:
-    """The task's addresses on a network. In the relay plane (not `is_own`) it is the loopback
-    address at which its node reaches it."""
+    """Return the task's addresses on a network.
+
+    If `routable` is False, as in the relay data plane, return the loopback address at which the
+    task's node reaches it.
+    """
     if not is_own:
         return [f"{task.address}/{_LOOPBACK_PREFIX}"] if task.address else []
     network_id = "" if network is None else network.id
     return [
-        with_mask(each.address, network)
-        for each in task.attachments
-        if each.network_id == network_id
+        with_mask(attachment.address, network)
+        for attachment in task.attachments
+        if attachment.network_id == network_id
     ]
 
 
@@ -117,22 +126,22 @@ def _ranges(network: Network) -> list[dict[str, str]]:
     subnet = network.subnet or network.spec.subnet
     gateway = network.gateway or network.spec.gateway
     first = [{"Subnet": subnet, "Gateway": gateway}] if subnet else []
-    return first + [{"Subnet": each} for each in network.more_subnets]
+    return first + [{"Subnet": extra} for extra in network.more_subnets]
 
 
 def _options(network: Network) -> dict[str, str]:
-    found = dict(network.spec.options)
+    options = dict(network.spec.options)
     if network.vni is not None:
-        found[VNI_OPTION] = str(network.vni)
+        options[VNI_OPTION] = str(network.vni)
     if network.spec.is_encrypted:
-        found[ENCRYPTED_OPTION] = ""
-    return found
+        options[ENCRYPTED_OPTION] = ""
+    return options
 
 
 def _services(view: View, network: Network) -> dict[str, Any]:
-    """The services on a network, each with its virtual address and its tasks."""
-    is_own = has_own_addresses(view)
-    found = {}
+    """Return the services on a network, with their virtual IPs and tasks."""
+    routable = has_own_addresses(view)
+    services = {}
     for service in view.all(Service):
         vip = next((vip for vip in service.vips if vip.network_id == network.id), None)
         tasks = [
@@ -143,16 +152,22 @@ def _services(view: View, network: Network) -> dict[str, Any]:
                 "Info": {"Host IP": _host(view, task)},
             }
             for task in view.tasks_of_service(service.id)
-            if _is_on(task, network) and (addresses := task_addresses(task, network, is_own=is_own))
+            if _is_on(task, network)
+            and (addresses := task_addresses(task, network, is_own=routable))
         ]
         if vip is not None or tasks:
-            address = vip.address if vip is not None and is_own else ""
-            found[service.name] = {"VIP": address, "Ports": [], "LocalLBIndex": 0, "Tasks": tasks}
-    return found
+            address = vip.address if vip is not None and routable else ""
+            services[service.name] = {
+                "VIP": address,
+                "Ports": [],
+                "LocalLBIndex": 0,
+                "Tasks": tasks,
+            }
+    return services
 
 
 def _peers(view: View, network: Network) -> list[dict[str, str]]:
-    """The nodes with tasks on a network."""
+    """Return the nodes that have tasks on a network."""
     nodes = {
         task.node_id: _host(view, task)
         for task in view.all(Task)
@@ -162,7 +177,9 @@ def _peers(view: View, network: Network) -> list[dict[str, str]]:
 
 
 def _is_on(task: Task, network: Network) -> bool:
-    return holds_addresses(task) and any(each.network_id == network.id for each in task.attachments)
+    return holds_addresses(task) and any(
+        attachment.network_id == network.id for attachment in task.attachments
+    )
 
 
 def _host(view: View, task: Task) -> str:

@@ -1,5 +1,8 @@
-"""The networks that each node's engine has: Docker's clients put services on them as on others,
-where Skep has the `network_mode` of containers."""
+"""The predefined networks of every Docker engine: bridge, host and none.
+
+Docker clients attach services to them like any other network. Skep represents that as the
+container's `network_mode`.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +14,7 @@ from skep.domain.spec.service import NetworkSpec
 
 
 def _network(name: str, driver: str) -> Network:
-    """A network with an id of the form that engines choose, the same on each manager."""
+    """Create a network with an engine-style ID that is the same on every manager."""
     id_ = NetworkId(hashlib.sha256(f"skep {name}".encode()).hexdigest())
     return Network(id=id_, name=name, spec=NetworkSpec(name=name, driver=driver))
 
@@ -23,7 +26,7 @@ NODE_NETWORKS = {
 
 
 def node_network(ref: str) -> Network | None:
-    """The network of a node with this name or id, or an id that begins so."""
+    """Return the predefined network with the given name, ID or ID prefix, if any."""
     for name, row in NODE_NETWORKS.items():
         if ref == name or (ref and row.id.startswith(ref)):
             return row
@@ -31,5 +34,5 @@ def node_network(ref: str) -> Network | None:
 
 
 def is_of_nodes(row: Network) -> bool:
-    """Whether a network is one of these."""
+    """Return whether a network is one of the predefined networks."""
     return NODE_NETWORKS.get(row.name) is row

@@ -1,4 +1,4 @@
-"""Nodes as Docker shows them: one for each machine, be it a manager, a worker or both."""
+"""Nodes in Docker's format. Each machine is one node, whether manager, worker or both."""
 
 from __future__ import annotations
 
@@ -23,13 +23,13 @@ from skep.manager.dockerapi.core.facts import Facts
 from skep.manager.store.core.tables import View
 
 _PLUGINS = [{"Type": "Network", "Name": "overlay"}, {"Type": "Volume", "Name": "local"}]
-# Numbers above 2**53 are rounded by clients in JavaScript.
+# JavaScript clients round numbers above 2**53.
 _INDEX_BYTES = 6
 
 
 def node_object(view: View, node: Node, facts: Facts) -> dict[str, Any]:
-    """A node as Docker shows it. It depends on what `node_key` gives."""
-    found: dict[str, Any] = {
+    """Return a node in Docker's format. `node_key` is its cache key."""
+    result: dict[str, Any] = {
         **metadata(node, index=node_index(view, node)),
         "Spec": {
             "Labels": dict(node.labels),
@@ -40,32 +40,35 @@ def node_object(view: View, node: Node, facts: Facts) -> dict[str, Any]:
         "Status": {"State": _state(node, facts).value, "Addr": node.description.address},
     }
     if node.message:
-        found["Status"]["Message"] = node.message
+        result["Status"]["Message"] = node.message
     if node.control_address:
-        is_away = node.id in facts.unreachable
-        found["ManagerStatus"] = {
+        is_unreachable = node.id in facts.unreachable
+        result["ManagerStatus"] = {
             **({"Leader": True} if node.id == facts.leader_id else {}),
-            "Reachability": "unreachable" if is_away else "reachable",
+            "Reachability": "unreachable" if is_unreachable else "reachable",
             "Addr": node.control_address,
         }
-    return found
+    return result
 
 
 def node_key(view: View, node: Node, facts: Facts) -> Hashable:
-    """Everything that `node_object` depends on: the rows of the node and of the certificate
-    authority, whether the node leads, and whether it answers as a manager."""
+    """Return the cache key for `node_object`.
+
+    It covers the node and CA rows, whether the node is the leader, and whether it is reachable as a
+    manager.
+    """
     authority = authority_of(view)
-    serial = 0 if authority is None else authority.version
-    return node.version, serial, node.id == facts.leader_id, node.id in facts.unreachable
+    ca_version = 0 if authority is None else authority.version
+    return node.version, ca_version, node.id == facts.leader_id, node.id in facts.unreachable
 
 
 def node_index(view: View, node: Node) -> int:
-    """The `Version.Index` of a node, which clients send back with an update.
+    """Return a node's `Version.Index`, which clients send back with an update.
 
-    It stands for what an operator sets, and is the same whenever that is: a node's row also changes
-    with its state and description. So it isn't a count.
+    The index is a hash of the operator-controlled settings rather than a counter, because a node's
+    row also changes with its state and description.
     """
-    # Everything else is left out, so that new fields of a node change nothing.
+    # Omit all other fields, so that adding a field to Node does not change the index.
     spec = Node(
         id=node.id,
         name="",
@@ -79,19 +82,20 @@ def node_index(view: View, node: Node) -> int:
 
 
 def node_role(node: Node) -> NodeRole:
-    """The role that a node is to have."""
+    """Return the node's desired role."""
     return node.desired_role or node.role
 
 
 def node_availability(node: Node) -> Availability:
-    """Whether a node takes tasks. A manager without a worker never does, which Docker calls
-    drained."""
+    """Return a node's availability. A manager without a worker is reported as drained."""
     return node.availability if node.runs_tasks else Availability.DRAIN
 
 
 def removed_node(view: View, node_id: str) -> dict[str, Any] | None:
-    """A stand-in for a removed node, as long as tasks name it: clients drop tasks whose node they
-    can't read. None if no task does."""
+    """Return a placeholder for a removed node, or None if no task refers to it.
+
+    Clients drop a task if they cannot inspect its node.
+    """
     if not any(True for _ in view.tasks_of_node(node_id)):
         return None
     return {
@@ -104,12 +108,12 @@ def removed_node(view: View, node_id: str) -> dict[str, Any] | None:
 
 
 def authority_of(view: View) -> Authority | None:
-    """The cluster's certificate authority."""
+    """Return the cluster's CA, if it has one."""
     return next(iter(view.all(Authority)), None)
 
 
 def tls_info(view: View) -> dict[str, str] | None:
-    """The root certificate of the cluster, as Docker shows it; None in a cluster without one."""
+    """Return the cluster's root certificate in Docker's format, or None if it has none."""
     authority = authority_of(view)
     if authority is None or not authority.certificate:
         return None
@@ -122,34 +126,34 @@ def tls_info(view: View) -> dict[str, str] | None:
 
 
 def _state(node: Node, facts: Facts) -> NodeState:
-    """A node's state. Managers have no heartbeats of their own."""
+    """Return a node's state. Manager-only nodes send no heartbeats, so use reachability."""
     if node.runs_tasks:
         return node.state
     return NodeState.DOWN if node.id in facts.unreachable else NodeState.READY
 
 
 def _description(view: View, node: Node, release: str) -> dict[str, Any]:
-    about = node.description
-    # Managers without a worker don't report theirs, which differs during upgrades alone. Some
-    # clients warn of nodes with different ones.
-    release = lookup(about.notes, RELEASE_NOTE) or release
+    description = node.description
+    # Managers without a worker do not report a version. Fall back to ours, which only differs
+    # during upgrades, because some clients warn about mismatched versions.
+    release = lookup(description.notes, RELEASE_NOTE) or release
     engine: dict[str, Any] = {
         "EngineVersion": f"skep {release}".strip(),
         "Labels": engine_labels(node),
         "Plugins": _PLUGINS,
     }
-    found = {
+    result = {
         "Hostname": node.name,
-        "Platform": {"Architecture": about.arch, "OS": about.os},
-        "Resources": {"NanoCPUs": about.cpu_nano, "MemoryBytes": about.memory_bytes},
+        "Platform": {"Architecture": description.arch, "OS": description.os},
+        "Resources": {"NanoCPUs": description.cpu_nano, "MemoryBytes": description.memory_bytes},
         "Engine": engine,
     }
     info = tls_info(view)
-    return found if info is None else {**found, "TLSInfo": info}
+    return result if info is None else {**result, "TLSInfo": info}
 
 
 def engine_labels(node: Node) -> dict[str, str]:
-    """The labels of a node's Docker engine."""
+    """Return the labels of a node's Docker engine."""
     notes = node.description.notes
     size = len(ENGINE_LABELS)
     return {name[size:]: value for name, value in notes if name.startswith(ENGINE_LABELS)}

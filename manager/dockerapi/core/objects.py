@@ -1,8 +1,8 @@
-"""Rows of the database as Docker's objects: everything that the gateway's answers consist of.
+"""The converters from store rows to Docker objects.
 
-`msgspec.json` encodes them; some of their parts are in JSON already. Each object depends on few
-rows. What its key function gives stays equal as long as the object does, so that an encoded one can
-be kept until then.
+Objects are encoded with `msgspec.json`, and some of their parts are already encoded. Each object
+depends on only a few rows. Its key function returns the same value while the object is unchanged,
+so the encoded object can be cached.
 """
 
 from __future__ import annotations
@@ -26,8 +26,10 @@ from skep.manager.store.core.tables import View
 
 
 class Kind(NamedTuple):
-    """How rows of one kind become objects, and what an object depends on: on rows alone, or also on
-    `Facts`."""
+    """Converts rows of one kind to Docker objects and computes their cache keys.
+
+    `uses_facts` is set if the objects depend on `Facts` as well as on rows.
+    """
 
     object_of: Callable[[View, Any], dict[str, Any]]
     key: Callable[[View, Any], Hashable]
@@ -35,7 +37,7 @@ class Kind(NamedTuple):
 
 
 def kinds(facts: Callable[[], Facts]) -> Mapping[type[Object], Kind]:
-    """The kinds of objects that have lists. `facts` gives the present ones."""
+    """Return the converter for each listable kind. `facts` returns the current facts."""
     return {
         Service: Kind(service_object, service_key),
         Task: Kind(task_object, task_key),

@@ -1,6 +1,6 @@
-"""Converts requests of Docker's clients to Skep's specs and changes. What Skep can't do is refused.
+"""Converts Docker API requests to Skep specs and changes, rejecting unsupported features.
 
-Keys are found in any case, as in dockerd: clients rely on it.
+Keys are matched case-insensitively, as in dockerd, because clients rely on it.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ from skep.manager.store.core.tables import View
 E = TypeVar("E", Availability, NodeRole)
 F = TypeVar("F", ConfigSpec, SecretSpec)
 
-# Of a service's name: at most 63 letters, which are unique enough.
+# Parts of a generated service name, which must be unique and at most 63 characters long.
 _STEM_LENGTH = 40
 _RANDOM_LENGTH = 8
 _TERMINAL_LIMIT = 65_535
@@ -44,8 +44,10 @@ _TERMINAL_LIMIT = 65_535
 
 
 def own_spec(view: View, spec: ServiceSpec, service: Service | None = None) -> ServiceSpec:
-    """A spec that a client has posted, without the label of the stack, which the gateway has added
-    for clients. `service` is the one that is to be changed."""
+    """Remove the labels and defaults that were only added for or by Docker clients.
+
+    `service` is the service being updated, if any.
+    """
     labels = spec.labels
     if service is not None:
         labels = _own_labels(labels, service.spec.labels, stack_name(view, service))
@@ -53,10 +55,9 @@ def own_spec(view: View, spec: ServiceSpec, service: Service | None = None) -> S
 
 
 def new_spec(view: View, spec: ServiceSpec) -> ServiceSpec:
-    """The spec of a new service, which is for containers, or for processes in a cluster that has
-    nothing else."""
+    """Choose a new service's engine: containers, unless the cluster only runs processes."""
     workers = [node.description for node in view.all(Node) if node.runs_tasks]
-    # A node's engine that doesn't answer just now is in its notes alone.
+    # An engine that is temporarily unresponsive is listed only in the node's attributes.
     if not workers or any(
         DOCKER in worker.engines or lookup(worker.notes, DOCKER) for worker in workers
     ):
@@ -66,60 +67,69 @@ def new_spec(view: View, spec: ServiceSpec) -> ServiceSpec:
 
 
 def _without_extras(spec: ServiceSpec) -> ServiceSpec:
-    """The spec without what the `docker` command sends for containers though nobody has asked for
-    it: that they have no init process, and the label of their stack."""
+    """Remove the container settings that the Docker CLI always sends from a process spec.
+
+    These are `init: false` and the stack label.
+    """
     if spec.task.engine != PROCESS:
         return spec
     run = spec.task.run
-    labels = tuple(each for each in run.container.labels if each[0] != STACK_LABEL)
+    labels = tuple(label for label in run.container.labels if label[0] != STACK_LABEL)
     container = replace(run.container, init=run.container.init or None, labels=labels)
     return replace(spec, task=replace(spec.task, run=replace(run, container=container)))
 
 
 def new_name(spec: ServiceSpec, id_: str) -> str:
-    """A name for a service whose client leaves that to the server: of its image, and random."""
+    """Generate a name for an unnamed service from its image and a random suffix."""
     image = spec.task.run.image.partition("@")[0].rpartition("/")[2].partition(":")[0]
     stem = re.sub("[^A-Za-z0-9]+", "-", image).strip("-")[:_STEM_LENGTH]
     return f"{stem or 'service'}-{id_[:_RANDOM_LENGTH]}"
 
 
 def network_name(view: View, ref: str) -> str:
-    """The name of a network that a client names by its id, or by its name."""
+    """Return the name of a network that a client refers to by ID or name."""
     network = view.get(Network, ref) or node_network(ref)
     return ref if network is None else network.name
 
 
 def _own_labels(labels: Pairs, before: Pairs, stack: str) -> Pairs:
-    """The labels without that of the stack, if the gateway has added it."""
+    """Remove the stack label if it was only added for display to Docker clients."""
     is_added = bool(stack) and lookup(before, STACK_LABEL) is None
-    return tuple(each for each in labels if not (is_added and each == (STACK_LABEL, stack)))
+    return tuple(label for label in labels if not (is_added and label == (STACK_LABEL, stack)))
 
 
 # --------------------------------------------------------------------------------------- networks
 
 
 def network_spec(body: Mapping[str, Any]) -> NetworkSpec:
-    """The network that a client wants to create. Raises Rejected."""
+    """Parse a network create request, or raise Rejected if it is invalid or unsupported."""
     driver = text_at(body, "Driver") or DRIVER
     if driver != DRIVER:
-        why = (
-            f"'{driver[:40]}' networks are of one machine; choose '{DRIVER}' (docker: -d {DRIVER})"
+        reason = (
+            f"the '{driver[:40]}' driver is limited to a single host; use '{DRIVER}' instead "
+            f"(docker: -d {DRIVER})"
         )
-        raise refuse("Driver", why)
+        raise refuse("Driver", reason)
     if text_at(body, "Scope") not in ("", "swarm", "global"):
-        raise refuse("Scope", "networks span all nodes; leave it out, or write 'swarm'")
-    for name, why in _NOT_OF_NETWORKS.items():
+        raise refuse(
+            "Scope", "networks always span all nodes; omit this field or set it to 'swarm'"
+        )
+    for name, reason in _NOT_OF_NETWORKS.items():
         if find(body, name):
-            raise refuse(name, why)
+            raise refuse(name, reason)
     if find(body, "EnableIPv4") is False:
-        raise refuse("EnableIPv4", "networks have IPv4 addresses; leave it out")
+        raise refuse("EnableIPv4", "IPv4 cannot be disabled; omit this field")
     options = dict(texts_at(body, "Options"))
     if VNI_OPTION in options:
-        raise refuse(f"Options.{VNI_OPTION}", "the cluster chooses it; leave it out")
-    word = options.pop(ENCRYPTED_OPTION, "false")
-    is_encrypted = encryption(word)
+        raise refuse(
+            f"Options.{VNI_OPTION}", "the VXLAN ID is assigned by the cluster; omit this option"
+        )
+    value = options.pop(ENCRYPTED_OPTION, "false")
+    is_encrypted = encryption(value)
     if is_encrypted is None:
-        raise refuse(f"Options.{ENCRYPTED_OPTION}", f"'{word[:40]}' is neither true nor false")
+        raise refuse(
+            f"Options.{ENCRYPTED_OPTION}", f"invalid value '{value[:40]}': must be true or false"
+        )
     subnet, gateway = _range(body)
     return NetworkSpec(
         name=text_at(body, "Name"),
@@ -135,29 +145,34 @@ def network_spec(body: Mapping[str, Any]) -> NetworkSpec:
 
 
 _NOT_OF_NETWORKS = {
-    "EnableIPv6": "networks have IPv4 addresses only; leave it out",
-    "Ingress": "the cluster has its own network for published ports; leave it out",
-    "ConfigOnly": "networks that only hold settings for others are not supported",
-    "ConfigFrom.Network": "settings can't be taken from another network; write them here",
-    "IPAM.Options": "the cluster gives addresses itself, without options; leave them out",
+    "EnableIPv6": "only IPv4 is supported; omit this field",
+    "Ingress": "the cluster has a built-in ingress network for published ports; omit this field",
+    "ConfigOnly": "config-only networks are not supported",
+    "ConfigFrom.Network": (
+        "copying the configuration from another network is not supported; specify it directly"
+    ),
+    "IPAM.Options": "IPAM options are not supported; omit this field",
 }
 
 
 def _range(body: Mapping[str, Any]) -> tuple[str, str]:
-    """The subnet and the gateway that are asked for."""
+    """Return the requested subnet and gateway."""
     if text_at(body, "IPAM.Driver") not in ("", "default"):
-        raise refuse("IPAM.Driver", "the cluster gives addresses itself; leave it out")
+        raise refuse("IPAM.Driver", "custom IPAM drivers are not supported; omit this field")
     ranges = find(body, "IPAM.Config") or []
     if not isinstance(ranges, list):
-        raise refuse("IPAM.Config", "it must be a list")
+        raise refuse("IPAM.Config", "must be a list")
     if len(ranges) > 1:
-        raise refuse("IPAM.Config", "a network has one subnet, of IPv4 addresses")
+        raise refuse("IPAM.Config", "only one IPv4 subnet per network is supported")
     if not ranges:
         return "", ""
     for name in ("IPRange", "AuxiliaryAddresses", "AuxAddress"):
         if find(ranges[0], name):
-            why = "any address of the subnet may be given to a task; choose a smaller subnet"
-            raise refuse(f"IPAM.Config[0].{name}", why)
+            reason = (
+                "not supported, because any address in the subnet can be assigned to a task; use "
+                "a smaller subnet instead"
+            )
+            raise refuse(f"IPAM.Config[0].{name}", reason)
     return text_at(ranges[0], "Subnet"), text_at(ranges[0], "Gateway")
 
 
@@ -165,7 +180,7 @@ def _range(body: Mapping[str, Any]) -> tuple[str, str]:
 
 
 def config_spec(body: Mapping[str, Any]) -> ConfigSpec:
-    """The config that a client wants to create. Raises Rejected."""
+    """Parse a config create request, or raise Rejected if it is invalid."""
     return ConfigSpec(
         name=text_at(body, "Name"),
         data=_data(body),
@@ -175,10 +190,10 @@ def config_spec(body: Mapping[str, Any]) -> ConfigSpec:
 
 
 def secret_spec(body: Mapping[str, Any]) -> SecretSpec:
-    """The secret that a client wants to create. Raises Rejected."""
+    """Parse a secret create request, or raise Rejected if it is invalid or unsupported."""
     if find(body, "Driver.Name"):
-        why = "secrets are kept by the managers, not by plugins; leave it out and send the data"
-        raise refuse("Driver", why)
+        reason = "secret drivers are not supported; omit this field and provide the data instead"
+        raise refuse("Driver", reason)
     return SecretSpec(
         name=text_at(body, "Name"),
         data=_data(body),
@@ -188,23 +203,25 @@ def secret_spec(body: Mapping[str, Any]) -> SecretSpec:
 
 
 def named_stack(labels: Pairs) -> str:
-    """The stack that a client's labels name; "" if that can't be a stack's name."""
+    """Return the stack named by the labels, or "" if it is not a valid stack name."""
     stack = labelled_stack(labels)
     return "" if name_problem("stack", stack) else stack
 
 
 def with_stack(spec: F) -> tuple[F, str]:
-    """A new config or secret, and the stack that it is of, "" for none. Skep's own field replaces
-    the label, if its value can be a stack's name."""
+    """Move the stack label out of a new config or secret, and return the spec and the stack.
+
+    If the label is missing or is not a valid stack name, the spec is unchanged and the stack is "".
+    """
     stack = named_stack(spec.labels)
     if not stack:
         return spec, ""
-    labels = tuple(each for each in spec.labels if each[0] != STACK_LABEL)
+    labels = tuple(label for label in spec.labels if label[0] != STACK_LABEL)
     return replace(spec, labels=labels), stack
 
 
 def is_unchanged(row: Config | Secret, wanted: ConfigSpec | SecretSpec) -> bool:
-    """Whether a posted spec is that of the row. One without data leaves them as they are."""
+    """Return whether a submitted spec matches the row. Empty data means "unchanged"."""
     labels = _own_labels(wanted.labels, row.spec.labels, row.stack)
     return (
         wanted.name in ("", row.name)
@@ -215,20 +232,27 @@ def is_unchanged(row: Config | Secret, wanted: ConfigSpec | SecretSpec) -> bool:
 
 
 def _data(body: Mapping[str, Any]) -> bytes:
-    """The content, as strictly read as by dockerd: Swarmpit sends plain text first, and encodes it
-    when the answer begins with these words."""
+    """Decode the Data field as strictly as dockerd does.
+
+    Swarmpit sends plain text first, and only encodes it if the error starts with "illegal base64
+    data".
+    """
     text = text_at(body, "Data").translate(str.maketrans("", "", "\r\n"))
     try:
         return base64.b64decode(text, validate=True)
     except ValueError:
-        why = "illegal base64 data; encode Data by the alphabet with '+' and '/', with padding"
-        raise Rejected(why, field="Data") from None
+        message = (
+            "illegal base64 data; Data must be standard base64 (with '+' and '/') including padding"
+        )
+        raise Rejected(message, field="Data") from None
 
 
 def _is_template(body: Mapping[str, Any]) -> bool:
     name = text_at(body, "Templating.Name")
     if name not in ("", "golang"):
-        raise refuse("Templating.Name", f"'{name[:40]}' is not known; write 'golang'")
+        raise refuse(
+            "Templating.Name", f"unknown templating driver '{name[:40]}'; must be 'golang'"
+        )
     return bool(name)
 
 
@@ -237,7 +261,7 @@ def _is_template(body: Mapping[str, Any]) -> bool:
 
 @dataclass(frozen=True, kw_only=True)
 class NodeChange:
-    """A client's changes of a node; None or () where it is as wanted."""
+    """The requested changes to a node. None or () means no change."""
 
     role: NodeRole | None = None
     availability: Availability | None = None
@@ -246,58 +270,69 @@ class NodeChange:
 
 
 def node_change(node: Node, body: Mapping[str, Any]) -> NodeChange:
-    """The differences between a node and a posted spec, in which absent parts stay as they are.
-    Raises Rejected."""
+    """Compare a node with a submitted spec. Omitted fields stay unchanged.
+
+    Raises:
+        Rejected: A value is invalid, or the availability of a manager-only node would change.
+    """
     role = _choice(NodeRole, body, "Role", node_role(node))
     availability = _choice(Availability, body, "Availability", node_availability(node))
     if availability is not None and not node.runs_tasks:
-        why = f"node {node.name} is a manager that never runs tasks; leave it at 'drain'"
-        raise refuse("Availability", why)
+        reason = (
+            f"node {node.name} is a manager-only node and cannot run tasks; must remain 'drain'"
+        )
+        raise refuse("Availability", reason)
     has_labels = any(key.lower() == "labels" for key in body)
-    wanted, before = dict(texts_at(body, "Labels")), dict(node.labels)
+    desired, current = dict(texts_at(body, "Labels")), dict(node.labels)
     return NodeChange(
         role=role,
         availability=availability,
-        labels_set=pairs(wanted.items() - before.items()),
-        labels_removed=tuple(key for key in before if has_labels and key not in wanted),
+        labels_set=pairs(desired.items() - current.items()),
+        labels_removed=tuple(key for key in current if has_labels and key not in desired),
     )
 
 
 def _choice(kind: type[E], body: Mapping[str, Any], name: str, present: E) -> E | None:
-    """The wanted value, if it differs from the present one."""
+    """Return the requested value, or None if it equals the current one."""
     text = text_at(body, name).lower() or present.value
     try:
-        wanted = kind(text)
+        desired = kind(text)
     except ValueError:
-        known = ", ".join(each.value for each in kind)
-        raise refuse(name, f"'{text[:40]}' is not known; choose one of {known}") from None
-    return None if wanted is present else wanted
+        choices = ", ".join(member.value for member in kind)
+        raise refuse(name, f"invalid value '{text[:40]}': must be one of {choices}") from None
+    return None if desired is present else desired
 
 
 @dataclass(frozen=True, kw_only=True)
 class SwarmChange:
-    """A client's changes of the cluster. `autolock` None leaves it as it is; with a
-    `rotation_count` there is to be a new root certificate."""
+    """The requested changes to the cluster.
+
+    `autolock` is None if unchanged. A nonzero `rotation_count` requests a new root certificate.
+    """
 
     autolock: bool | None = None
     rotation_count: int = 0
 
 
 def swarm_change(view: View, body: Mapping[str, Any]) -> SwarmChange:
-    """The differences between the cluster's settings and a posted spec. What is absent or empty
-    stays as it is. Raises Rejected for settings that Skep doesn't have."""
+    """Compare the cluster's settings with a submitted spec. Omitted or empty fields are ignored.
+
+    Raises:
+        Rejected: The spec changes a setting that Skep does not support.
+    """
     name = "EncryptionConfig.AutoLockManagers"
     autolock = None if find(body, name) is None else truth_at(body, name)
-    present = cluster_spec(view)
-    _check_same(present, body, "")
-    # As in a Swarm, it is a counter, and only another value than the last one means something.
+    current = cluster_spec(view)
+    _check_same(current, body, "")
+    # As in Swarm, this is a counter, and only a value different from the last one triggers a
+    # rotation.
     name = "CAConfig.ForceRotate"
     count = find(body, name) or 0
     if not isinstance(count, int) or count < 0:
-        raise refuse(name, "it must be a whole number, and another one for each rotation")
+        raise refuse(name, "must be a non-negative integer that changes with each rotation")
     return SwarmChange(
         autolock=None if autolock is is_locked(view) else autolock,
-        rotation_count=0 if count == find(present, name) else count,
+        rotation_count=0 if count == find(current, name) else count,
     )
 
 
@@ -306,28 +341,36 @@ _CHANGEABLE = frozenset(("encryptionconfig.autolockmanagers", "caconfig.forcerot
 
 def _check_same(present: Any, wanted: Mapping[str, Any], path: str) -> None:
     for key, value in wanted.items():
-        field, known = f"{path}{key}", find(present, key)
-        # Clients write None or nothing for what they don't set, and zero where there is no value.
-        if field.lower() in _CHANGEABLE or value in (None, "", []) or not (value or known):
+        field, current_value = f"{path}{key}", find(present, key)
+        # Clients send null or an empty value for fields they do not set, and zero for fields that
+        # have no value.
+        if field.lower() in _CHANGEABLE or value in (None, "", []) or not (value or current_value):
             continue
         if isinstance(value, Mapping):
-            _check_same(known or {}, value, f"{field}.")
-        elif value != known:
-            fixed = "it can't be set" if known is None else f"it is {known} and can't be changed"
-            raise refuse(field, f"{fixed} by Docker's API; leave it out")
+            _check_same(current_value or {}, value, f"{field}.")
+        elif value != current_value:
+            reason = (
+                "cannot be set"
+                if current_value is None
+                else f"cannot be changed from {current_value}"
+            )
+            raise refuse(field, f"{reason} through the Docker API; omit this field")
 
 
-# --------------------------------------------------------------------------------------- programs
+# ------------------------------------------------------------------------------------------- exec
 
 
 def program_spec(body: Mapping[str, Any]) -> ExecSpec:
-    """The program that a client wants to run in a task. Raises Rejected."""
+    """Parse an exec create request, or raise Rejected if it is invalid or unsupported."""
     argv = list_at(body, "Cmd")
     if not argv:
         raise refuse("Cmd", "no exec command specified")
     if find(body, "Privileged"):
-        raise refuse("Privileged", "a program in a task has the rights of that task; leave it out")
-    env = (each.partition("=") for each in list_at(body, "Env"))
+        raise refuse(
+            "Privileged",
+            "not supported, because commands run with the task's privileges; omit this field",
+        )
+    env = (entry.partition("=") for entry in list_at(body, "Env"))
     return ExecSpec(
         argv=argv,
         is_tty=truth_at(body, "Tty"),
@@ -340,9 +383,11 @@ def program_spec(body: Mapping[str, Any]) -> ExecSpec:
 
 
 def terminal_size(rows: Any, columns: Any) -> TerminalSize:
-    """The size of a client's terminal. Raises Rejected."""
-    if not all(isinstance(each, int) and 0 < each <= _TERMINAL_LIMIT for each in (rows, columns)):
-        raise Rejected(f"a terminal has 1 to {_TERMINAL_LIMIT} rows and columns")
+    """Return a terminal size, or raise Rejected if it is out of range."""
+    if not all(isinstance(size, int) and 0 < size <= _TERMINAL_LIMIT for size in (rows, columns)):
+        raise Rejected(
+            f"invalid terminal size: rows and columns must be between 1 and {_TERMINAL_LIMIT}"
+        )
     return TerminalSize(rows=rows, columns=columns)
 
 
@@ -352,4 +397,4 @@ def _size(body: Mapping[str, Any]) -> TerminalSize | None:
             return None
         case [rows, columns]:
             return terminal_size(rows, columns)
-    raise refuse("ConsoleSize", "it must be a list of the numbers of rows and columns")
+    raise refuse("ConsoleSize", "must be a list of two numbers: rows and columns")

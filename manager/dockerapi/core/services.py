@@ -1,4 +1,4 @@
-"""Services as Docker shows them."""
+"""Services in Docker's format."""
 
 from __future__ import annotations
 
@@ -25,34 +25,35 @@ from skep.manager.store.core.tables import View
 
 
 def service_object(view: View, service: Service, *, has_defaults: bool = False) -> dict[str, Any]:
-    """A service as Docker shows it, with defaults if the client asks for them. It depends on what
-    `service_key` gives."""
+    """Return a service in Docker's format. `service_key` is its cache key."""
     stack = stack_name(view, service)
-    newest = present_spec(view, service)
-    found = {
+    latest = present_spec(view, service)
+    result = {
         **metadata(service, index=spec_index(view, service)),
-        "Spec": docker_spec(view, newest, stack, has_defaults=has_defaults).service,
+        "Spec": docker_spec(view, latest, stack, has_defaults=has_defaults).service,
         "Endpoint": _endpoint(view, service),
     }
-    before = _previous(view, service)
-    if before is not None:
-        found["PreviousSpec"] = docker_spec(view, before.spec, stack).service
+    previous = _previous(view, service)
+    if previous is not None:
+        result["PreviousSpec"] = docker_spec(view, previous.spec, stack).service
     if service.update is not None and not _is_past(view, service, service.update):
-        found["UpdateStatus"] = update_status(service.update)
+        result["UpdateStatus"] = update_status(service.update)
     if service.spec.mode.is_job:
-        found["JobStatus"] = job_status(service.job or JobStatus())
-    return found
+        result["JobStatus"] = job_status(service.job or JobStatus())
+    return result
 
 
 def service_key(view: View, service: Service) -> Hashable:
-    """Everything that `service_object` depends on: the row of the service, whether the spec before
-    is still kept, the networks of both specs and of its addresses, the nodes' data plane, and the
-    name of its stack."""
-    before = _previous(view, service)
+    """Return the cache key for `service_object`.
+
+    It covers the service row, whether the previous spec is retained, the networks of both specs and
+    of the virtual IPs, the data plane, and the stack name.
+    """
+    previous = _previous(view, service)
     return (
         service.version,
         network_ids(view, service.spec),
-        None if before is None else network_ids(view, before.spec),
+        None if previous is None else network_ids(view, previous.spec),
         tuple(_subnets(view, vip) for vip in service.vips),
         has_own_addresses(view),
         stack_name(view, service),
@@ -60,25 +61,27 @@ def service_key(view: View, service: Service) -> Hashable:
 
 
 def spec_index(view: View, service: Service) -> int:
-    """The `Version.Index` of a service: the commit that wrote its newest spec.
+    """Return a service's `Version.Index`: the commit that wrote its latest spec.
 
-    Clients send it back with an update. It doesn't move while tasks are being replaced, so that
-    their updates aren't refused for that.
+    Clients send it back with an update. It does not change while tasks are being replaced, so a
+    rollout does not cause version conflicts.
     """
-    newest = view.get(Revision, revision_id(service.id, service.revision))
-    return service.version if newest is None else newest.version
+    latest = view.get(Revision, revision_id(service.id, service.revision))
+    return service.version if latest is None else latest.version
 
 
 def service_status(view: View, service: Service) -> dict[str, int]:
-    """How many tasks run and should run, as `?status=true` asks for. It depends on more than the
-    row of the service, so it isn't part of the object that is kept."""
+    """Return the running and desired task counts for `?status=true`.
+
+    They depend on more than the service row, so they are not part of the cached object.
+    """
     status = service_view(view, service)
     completed = status.completed if service.spec.mode.is_job else 0
     return task_counts(running=status.running, desired=status.desired, completed=completed)
 
 
 def host_ports(service: Service) -> tuple[Port, ...]:
-    """The ports that are published on the nodes that run a task."""
+    """Return the ports that are published in host mode."""
     return tuple(port for port in service.shown_ports if port.mode is PortMode.HOST)
 
 
@@ -89,20 +92,20 @@ def _previous(view: View, service: Service) -> Revision | None:
 
 def _endpoint(view: View, service: Service) -> dict[str, Any]:
     spec = service.spec
-    asked: dict[str, Any] = {"Mode": spec.endpoint_mode.value}
+    endpoint_spec: dict[str, Any] = {"Mode": spec.endpoint_mode.value}
     if spec.ports:
-        asked["Ports"] = port_objects(spec.ports)
-    found: dict[str, Any] = {"Spec": asked}
-    # Numbers that the client has chosen are there before the allocator has confirmed them.
+        endpoint_spec["Ports"] = port_objects(spec.ports)
+    endpoint: dict[str, Any] = {"Spec": endpoint_spec}
+    # Explicitly requested ports are reported even before the allocator confirms them.
     if service.shown_ports:
-        found["Ports"] = port_objects(service.shown_ports)
-    # In the relay plane each node has an address of its own for a service.
+        endpoint["Ports"] = port_objects(service.shown_ports)
+    # In the relay data plane, each node uses a different local address for a service.
     if service.vips and spec.endpoint_mode is EndpointMode.VIP and has_own_addresses(view):
-        found["VirtualIPs"] = [
+        endpoint["VirtualIPs"] = [
             virtual_ip(vip.network_id, with_mask(vip.address, view.get(Network, vip.network_id)))
             for vip in service.vips
         ]
-    return found
+    return endpoint
 
 
 def _subnets(view: View, vip: Vip) -> tuple[str, ...]:
@@ -111,8 +114,10 @@ def _subnets(view: View, vip: Vip) -> tuple[str, ...]:
 
 
 def _is_past(view: View, service: Service, status: UpdateStatus) -> bool:
-    """Whether a successful update was followed by another change, such as of the number of
-    replicas. Clients would take its message for that change's result."""
-    newest = view.get(Revision, revision_id(service.id, service.revision))
-    is_over = status.ended_ns is not None and not status.state.is_paused
-    return is_over and newest is not None and newest.created_ns > (status.ended_ns or 0)
+    """Return whether a successful update was followed by another change, such as scaling.
+
+    Clients would mistake the update's message for the result of that change.
+    """
+    latest = view.get(Revision, revision_id(service.id, service.revision))
+    is_finished = status.ended_ns is not None and not status.state.is_paused
+    return is_finished and latest is not None and latest.created_ns > (status.ended_ns or 0)

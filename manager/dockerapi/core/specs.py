@@ -1,6 +1,6 @@
-"""Services' specs in Docker's form, each converted once.
+"""Cached conversion of service specs to Docker's format.
 
-A conversion takes longer than everything else in an answer, and thousands of tasks share a spec.
+Conversion dominates the cost of a response, and thousands of tasks can share one spec.
 """
 
 from __future__ import annotations
@@ -24,12 +24,14 @@ from skep.manager.store.core.tables import View
 F = TypeVar("F", bound=Callable[..., Any])
 
 ALGORITHM = "sha256:"
-"""The beginning of images' ids."""
+"""The prefix of image IDs."""
 
 
 class _Same:
-    """A row that is equal to itself alone: comparing the content of specs takes much longer. As it
-    holds the row, no other one can get its `id`."""
+    """A cache key that compares rows by identity, which is much faster than comparing specs.
+
+    It holds a reference to the row, so the row's `id` cannot be reused.
+    """
 
     __slots__ = ("row",)
 
@@ -44,29 +46,31 @@ class _Same:
 
 
 def kept_for_row(limit: int) -> Callable[[F], F]:
-    """Keep the last `limit` results of a function, by the row that it is given first."""
+    """Cache a function's last `limit` results, keyed by the identity of its first argument."""
 
     def decorate(make: F) -> F:
         @functools.lru_cache(limit)
-        def kept(of: _Same, *args: Any) -> Any:
+        def cached(of: _Same, *args: Any) -> Any:
             return make(of.row, *args)
 
         @functools.wraps(make)
-        def find(row: object, *args: Any) -> Any:
-            return kept(_Same(row), *args)
+        def wrapper(row: object, *args: Any) -> Any:
+            return cached(_Same(row), *args)
 
-        return cast("F", find)
+        return cast("F", wrapper)
 
     return decorate
 
 
-# Of a thousand services the present spec and the one before, twice over; some 3 KB each.
+# Twice the current and previous specs of a thousand services, at about 3 KB each.
 SPECS_LIMIT = 4096
 
 
 class DockerSpec(NamedTuple):
-    """A service's spec as Docker shows it, and the part of it that its tasks have; both in JSON. As
-    objects, thousands of them would make the garbage collector stop everything for long."""
+    """A service spec and its task template in Docker's format, encoded as JSON.
+
+    Keeping thousands of them as Python objects would cause long garbage collection pauses.
+    """
 
     service: msgspec.Raw
     task: msgspec.Raw
@@ -75,26 +79,29 @@ class DockerSpec(NamedTuple):
 def docker_spec(
     view: View, spec: ServiceSpec, stack: str = "", *, has_defaults: bool = False
 ) -> DockerSpec:
-    """A spec in Docker's form, with the ids of its networks and the label of its stack;
-    with defaults for clients that ask for them."""
+    """Convert a spec to Docker's format, adding its network IDs and stack label."""
     return _converted(spec, network_ids(view, spec), stack, has_defaults)
 
 
 def labels_of(labels: Pairs, stack: str) -> dict[str, str]:
-    """The labels of a row as Docker shows them, with that of its stack, if it is of one: Skep's own
-    stacks are rows, and what is of them has no such label."""
+    """Return the labels with Docker's stack label added if `stack` is set.
+
+    Skep stores stacks as rows, so their members do not carry the label themselves.
+    """
     return {STACK_LABEL: stack, **dict(labels)} if stack else dict(labels)
 
 
 def present_spec(view: View, service: Service) -> ServiceSpec:
-    """The newest spec of a service: that of its revision, whose row isn't written again, so that it
-    is converted once."""
+    """Return a service's latest spec.
+
+    It is read from the revision row, which is immutable, so that its conversion stays cached.
+    """
     row = view.get(Revision, revision_id(service.id, service.revision))
     return service.spec if row is None else row.spec
 
 
 def spec_of_task(view: View, task: Task) -> ServiceSpec | None:
-    """The newest spec of the task revision by which a task runs; None if it is forgotten."""
+    """Return the latest spec of the task's revision, or None if it was pruned."""
     service = view.get(Service, task.service_id)
     if service is not None and service.task_revision == task.revision:
         return present_spec(view, service)
@@ -103,35 +110,37 @@ def spec_of_task(view: View, task: Task) -> ServiceSpec | None:
 
 
 def image_id(image: str) -> str:
-    """The id of an image by its name: the digest in it, as engines have it that keep images as
-    registries do, or one that is made of the name."""
+    """Return the ID of an image: the digest in its reference, or else a hash of its name.
+
+    Engines that store images in registry format also use the digest as the ID.
+    """
     _, _, digest = image.partition("@")
     return digest or f"{ALGORITHM}{hashlib.sha256(image.encode()).hexdigest()}"
 
 
 def network_ids(view: View, spec: ServiceSpec) -> tuple[str, ...]:
-    """The ids of a spec's networks. One that is gone has its name."""
+    """Return the IDs of a spec's networks, using the name for any that no longer exist."""
     if mode := spec.task.run.container.network_mode:
         return (NODE_NETWORKS[mode].id,)
     uses = spec.task.networks
-    found = ((use.network, view.named(Network, use.network)) for use in uses)
-    return tuple(name if row is None else row.id for name, row in found)
+    networks = ((use.network, view.named(Network, use.network)) for use in uses)
+    return tuple(name if row is None else row.id for name, row in networks)
 
 
 @kept_for_row(SPECS_LIMIT)
 def _converted(
     spec: ServiceSpec, networks: tuple[str, ...], stack: str, has_defaults: bool
 ) -> DockerSpec:
-    found = service_shown(spec, has_defaults=has_defaults)
-    found["Labels"] = labels_of(spec.labels, stack)
-    task = found["TaskTemplate"]
+    service = service_shown(spec, has_defaults=has_defaults)
+    service["Labels"] = labels_of(spec.labels, stack)
+    task = service["TaskTemplate"]
     if networks:
         uses = zip(task["Networks"], networks, strict=True)
         task["Networks"] = [{**use, "Target": id_} for use, id_ in uses]
-    of_task = {name: part for name, part in task.items() if name != "Runtime"}
-    return DockerSpec(as_json(found), as_json(of_task))
+    task_spec = {name: part for name, part in task.items() if name != "Runtime"}
+    return DockerSpec(as_json(service), as_json(task_spec))
 
 
 def as_json(value: Any) -> msgspec.Raw:
-    """A value that `msgspec.json` puts into others as it is."""
+    """Encode a value so that `msgspec.json` embeds it verbatim."""
     return msgspec.Raw(msgspec.json.encode(value))

@@ -1,7 +1,7 @@
-"""The resources that tasks use, as `docker stats` and web pages read it.
+"""Task resource usage in the format that `docker stats` and web UIs read.
 
-Clients work out a container's share of the processors from two reports: by how much its own time
-has grown, and by how much that of all processors, whether busy or not.
+Clients compute CPU usage from two samples, by comparing the growth of the container's CPU time with
+that of the total time of all CPUs, busy or idle.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ NEVER = "0001-01-01T00:00:00Z"
 def stats_object(
     task: Task, now: UsageReport | None = None, before: UsageReport | None = None
 ) -> dict[str, Any]:
-    """One report, with the one before it. A container that doesn't run has none."""
+    """Return stats from the current and previous samples. A stopped container has neither."""
     usage = TaskUsage() if now is None else now.usage
     return {
         "id": container_id(task),
@@ -45,7 +45,7 @@ def stats_object(
 
 def _processor(report: UsageReport | None) -> dict[str, Any]:
     used_ns = 0 if report is None else report.usage.cpu_ns or 0
-    found: dict[str, Any] = {
+    stats: dict[str, Any] = {
         "cpu_usage": {
             "total_usage": used_ns,
             "usage_in_kernelmode": 0,
@@ -54,28 +54,28 @@ def _processor(report: UsageReport | None) -> dict[str, Any]:
         "throttling_data": {"periods": 0, "throttled_periods": 0, "throttled_time": 0},
     }
     if report is not None:
-        found["system_cpu_usage"] = report.time_ns * report.processors
-        found["online_cpus"] = report.processors
-    return found
+        stats["system_cpu_usage"] = report.time_ns * report.processors
+        stats["online_cpus"] = report.processors
+    return stats
 
 
 def _memory(usage: TaskUsage) -> dict[str, Any]:
     if usage.memory_bytes is None:
         return {}
     used = usage.memory_bytes
-    found: dict[str, Any] = {"usage": used, "stats": {}}
+    stats: dict[str, Any] = {"usage": used, "stats": {}}
     if usage.working_set_bytes is not None:
-        # Clients subtract it.
-        found["stats"]["inactive_file"] = used - usage.working_set_bytes
+        # Clients subtract this from the usage.
+        stats["stats"]["inactive_file"] = used - usage.working_set_bytes
     if usage.memory_limit_bytes is not None:
-        found["limit"] = usage.memory_limit_bytes
-    return found
+        stats["limit"] = usage.memory_limit_bytes
+    return stats
 
 
 def _networks(usage: TaskUsage) -> dict[str, Any]:
-    """All networks as one device: nodes count them together."""
+    """Report all networks as one device, because nodes only track the total."""
     if usage.received_bytes is None or usage.sent_bytes is None:
         return {}
-    others = ("rx_packets", "rx_errors", "rx_dropped", "tx_packets", "tx_errors", "tx_dropped")
+    unmeasured = ("rx_packets", "rx_errors", "rx_dropped", "tx_packets", "tx_errors", "tx_dropped")
     counts = {"rx_bytes": usage.received_bytes, "tx_bytes": usage.sent_bytes}
-    return {"eth0": {**counts, **dict.fromkeys(others, 0)}}
+    return {"eth0": {**counts, **dict.fromkeys(unmeasured, 0)}}

@@ -1,4 +1,4 @@
-"""Tasks as Docker shows them, and their containers as far as managers know them."""
+"""Tasks and their containers in Docker's format, as far as managers know about them."""
 
 from __future__ import annotations
 
@@ -27,35 +27,36 @@ _NEVER = "0001-01-01T00:00:00Z"
 
 
 def task_object(view: View, task: Task) -> dict[str, Any]:
-    """A task as Docker shows it, with the spec of the revision that it runs. It depends on what
-    `task_key` gives."""
-    found: dict[str, Any] = {
+    """Return a task in Docker's format, with its revision's spec. `task_key` is its cache key."""
+    result: dict[str, Any] = {
         **metadata(task),
         "Labels": {},
         "Spec": _spec(view, task),
         "ServiceID": task.service_id,
     }
     if task.pinned_node_id is None and task.slot:
-        found["Slot"] = task.slot
-    # Clients count the nodes of a global job by its first tasks, which may still wait.
+        result["Slot"] = task.slot
+    # Clients count a global job's nodes from its first tasks, which may still be pending.
     if node_id := task.node_id or task.pinned_node_id:
-        found["NodeID"] = node_id
-    found["Status"] = _status(view, task)
-    found["DesiredState"] = desired_state(task)
+        result["NodeID"] = node_id
+    result["Status"] = _status(view, task)
+    result["DesiredState"] = desired_state(task)
     if attachments := _attachments(view, task):
-        found["NetworksAttachments"] = attachments
+        result["NetworksAttachments"] = attachments
     if task.run:
-        found["JobIteration"] = {"Index": task.run}
-    # Of plugins that serve a whole cluster, as in all answers of a Swarm.
-    found["Volumes"] = None
-    return found
+        result["JobIteration"] = {"Index": task.run}
+    # Cluster (CSI) volumes. Swarm includes this field in every response.
+    result["Volumes"] = None
+    return result
 
 
 def task_key(view: View, task: Task) -> Hashable:
-    """Everything that `task_object` depends on: the rows of the task, its service and its networks,
-    and the data plane of its node."""
+    """Return the cache key for `task_object`.
+
+    It covers the rows of the task, its service and its networks, and its node's data plane.
+    """
     service = view.get(Service, task.service_id)
-    networks = [view.get(Network, each.network_id) for each in task.attachments]
+    networks = [view.get(Network, attachment.network_id) for attachment in task.attachments]
     return (
         task.version,
         0 if service is None else service.version,
@@ -65,8 +66,11 @@ def task_key(view: View, task: Task) -> Hashable:
 
 
 def task_state(task: Task) -> str:
-    """A task's state as Docker names it. One that isn't healthy is starting: proxies send requests
-    to every running task. One whose node is lost is orphaned until that node is back."""
+    """Return Docker's name for a task's state.
+
+    A running task that is not healthy is reported as starting, because proxies send traffic to
+    every running task. A task on a lost node is reported as orphaned until the node returns.
+    """
     state = task.status.state
     if task.lost_ns is not None and not task.is_terminal:
         return TaskState.ORPHANED.value
@@ -76,25 +80,28 @@ def task_state(task: Task) -> str:
 
 
 def desired_state(task: Task) -> str:
-    """The desired state of a task, as Docker names it: tasks of jobs are to complete."""
+    """Return Docker's name for a task's desired state, which is "complete" for jobs."""
     if task.run and task.desired_state is DesiredState.RUNNING:
         return TaskState.COMPLETE.value
     return task.desired_state.value
 
 
 def container_id(task: Task) -> str:
-    """The id that the engine has given a task's container, or else `invented_id`."""
+    """Return the engine's ID for the task's container, or else `placeholder_id`."""
     return task.status.container_id.hex() or invented_id(task)
 
 
 def invented_id(task: Task) -> str:
-    """The id of a task that has no container, or none yet. It is made of the task's: `docker
-    inspect` takes whatever has the id first, and must find a task by its own."""
+    """Return a container ID for a task that does not have a container.
+
+    It is derived from the task ID but differs from it. `docker inspect` uses the first object type
+    that matches an ID, so a task ID must resolve to the task.
+    """
     return task.id.encode().hex().ljust(_CONTAINER_DIGITS, "0")
 
 
 def container_labels(task: Task) -> dict[str, str]:
-    """The labels that Swarm gives a task's container."""
+    """Return the labels that Swarm sets on a task's container."""
     return {
         "com.docker.swarm.node.id": task.node_id or "",
         "com.docker.swarm.service.id": task.service_id,
@@ -106,7 +113,7 @@ def container_labels(task: Task) -> dict[str, str]:
 
 
 def container_object(view: View, task: Task) -> dict[str, Any]:
-    """A task in the form of a container, for clients that run programs in it or read its output."""
+    """Return a task as a Docker container, for clients that exec into it or read its logs."""
     container: dict[str, Any] = msgspec.json.decode(_spec(view, task))["ContainerSpec"]
     is_running = task.status.state is TaskState.RUNNING
     labels = {**container.get("Labels", {}), **container_labels(task)}
@@ -142,20 +149,20 @@ def container_object(view: View, task: Task) -> dict[str, Any]:
 
 
 def _endpoints(view: View, task: Task) -> dict[str, Any]:
-    """A task's networks by their names, with its address where it has one of its own there."""
-    is_own = plane_of(view, task) != RELAY_PLANE
-    found = {}
-    for each in task.attachments:
-        network = view.get(Network, each.network_id)
+    """Return a task's endpoints by network name, with an address if it is routable."""
+    routable = plane_of(view, task) != RELAY_PLANE
+    endpoints = {}
+    for attachment in task.attachments:
+        network = view.get(Network, attachment.network_id)
         if network is not None:
-            addresses = task_addresses(task, network, is_own=True) if is_own else []
+            addresses = task_addresses(task, network, is_own=True) if routable else []
             address, _, prefix = addresses[0].partition("/") if addresses else ("", "", "0")
-            found[network.name] = {
+            endpoints[network.name] = {
                 "NetworkID": network.id,
                 "IPAddress": address,
                 "IPPrefixLen": int(prefix),
             }
-    return found
+    return endpoints
 
 
 def _spec(view: View, task: Task) -> msgspec.Raw:
@@ -168,33 +175,33 @@ def _spec(view: View, task: Task) -> msgspec.Raw:
 def _status(view: View, task: Task) -> dict[str, Any]:
     status = task.status
     is_lost = task.lost_ns is not None and not task.is_terminal
-    found: dict[str, Any] = {
+    result: dict[str, Any] = {
         "Timestamp": timestamp(task.lost_ns or status.since_ns or task.updated_ns),
         "State": task_state(task),
-        "Message": "the node doesn't answer" if is_lost else status.message,
+        "Message": "node is not responding" if is_lost else status.message,
     }
     if status.error:
-        found["Err"] = status.error
+        result["Err"] = status.error
     if task.node_id is not None and order(status.state) >= _STARTED:
-        found["ContainerStatus"] = {
+        result["ContainerStatus"] = {
             "ContainerID": container_id(task),
             "PID": status.pid or 0,
             "ExitCode": status.exit_code or 0,
         }
     service = view.get(Service, task.service_id)
     ports = () if service is None or status.state is not TaskState.RUNNING else host_ports(service)
-    found["PortStatus"] = {"Ports": port_objects(ports)} if ports else {}
-    return found
+    result["PortStatus"] = {"Ports": port_objects(ports)} if ports else {}
+    return result
 
 
 def _attachments(view: View, task: Task) -> list[dict[str, Any]]:
     if not task.attachments:
         return []
-    is_own = plane_of(view, task) != RELAY_PLANE
-    found = []
-    for each in task.attachments:
-        network = view.get(Network, each.network_id)
+    routable = plane_of(view, task) != RELAY_PLANE
+    attachments = []
+    for attachment in task.attachments:
+        network = view.get(Network, attachment.network_id)
         if network is not None:
-            addresses = task_addresses(task, network, is_own=is_own)
-            found.append({"Network": attached_network(network), "Addresses": addresses})
-    return found
+            addresses = task_addresses(task, network, is_own=routable)
+            attachments.append({"Network": attached_network(network), "Addresses": addresses})
+    return attachments

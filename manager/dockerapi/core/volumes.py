@@ -1,4 +1,4 @@
-"""Volumes as Docker shows them, and as its clients ask for them."""
+"""Conversion of volumes to and from Docker's format."""
 
 from __future__ import annotations
 
@@ -17,12 +17,14 @@ from skep.manager.resources.core.volume_users import VolumeUsers
 from skep.manager.store.core.tables import View
 
 ANONYMOUS = "com.docker.volume.anonymous"
-"""Docker's label of volumes that were created without a name."""
+"""Docker's label for volumes that were created without a name."""
 
 
 def volume_object(row: Volume) -> dict[str, Any]:
-    """A named volume, whose place is a node that Docker's API has no field for. It depends on
-    nothing but its row."""
+    """Return a named volume in Docker's format. The result depends only on the row.
+
+    The Docker API has no field for the node that holds the volume.
+    """
     return {
         "CreatedAt": timestamp(row.created_ns),
         "Driver": driver_of(row),
@@ -35,34 +37,37 @@ def volume_object(row: Volume) -> dict[str, Any]:
 
 
 def driver_of(row: Volume) -> str:
-    """The name of a volume's driver."""
+    """Return the name of a volume's driver."""
     return row.driver or LOCAL
 
 
 def labels_of_volume(row: Volume) -> dict[str, str]:
-    """A volume's labels, with that of the stack whose service used it first."""
+    """Return a volume's labels, including the label of the stack that first used it."""
     return {**dict(row.labels), **({STACK_LABEL: row.stack} if row.stack else {})}
 
 
 def is_unused(view: View, users: VolumeUsers, row: Volume) -> bool:
-    """Whether no service uses a volume."""
+    """Return whether no service uses a volume."""
     owners = () if row.anonymous is None else row.anonymous.services
     return not users.find(row.name) and not any(view.named(Service, name) for name in owners)
 
 
 def volume_request(body: Mapping[str, Any], new_id: str) -> CreateVolumeRequest:
-    """The volume that a client wants to create. One without a name is called by its id. Raises
-    Rejected."""
+    """Parse a volume create request. An unnamed volume is named `new_id`.
+
+    Raises:
+        Rejected: The request is invalid or unsupported.
+    """
     if find(body, "ClusterVolumeSpec"):
-        why = "plugins that serve a whole cluster are not supported; choose the driver 'shared'"
-        raise refuse("ClusterVolumeSpec", why)
-    wanted = CreateVolumeRequest(
+        reason = "cluster volume plugins are not supported; use the 'shared' driver instead"
+        raise refuse("ClusterVolumeSpec", reason)
+    request = CreateVolumeRequest(
         request_id=new_id,
         name=text_at(body, "Name"),
         driver=text_at(body, "Driver"),
         driver_options=texts_at(body, "DriverOpts"),
         labels=texts_at(body, "Labels"),
     )
-    if wanted.name:
-        return wanted
-    return replace(wanted, name=new_id, labels=(*wanted.labels, (ANONYMOUS, "")))
+    if request.name:
+        return request
+    return replace(request, name=new_id, labels=(*request.labels, (ANONYMOUS, "")))

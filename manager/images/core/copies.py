@@ -1,7 +1,7 @@
-"""Which nodes have copies of an image, and which images are kept.
+"""Replica placement and retention for images.
 
-Images of one stack are on the same nodes, as far as possible, and so are those of its copies, such
-as "shop-pr-7": they share layers, which are then stored and sent once.
+Images of the same stack, and of its previews such as "shop-pr-7", are placed on the same nodes
+where possible, so that shared layers are stored and transferred only once.
 """
 
 from __future__ import annotations
@@ -17,25 +17,25 @@ from skep.domain.rows.nodes import Availability, Node, NodeState
 Nodes = Mapping[NodeId, Node]
 
 COPIES = 2
-# Long enough for a machine that starts again.
+# Long enough for a machine to reboot.
 REPLACE_AFTER_NS = 300 * SECOND_NS
-# A service that uses a new image follows within this time.
+# How long a newly pushed image is retained before a service must reference it.
 UNUSED_NS = 3600 * SECOND_NS
 
 
 def stack_of(name: str) -> str:
-    """The stack whose image has this name; "" if it is of none."""
+    """Return the stack that an image name belongs to, or "" if none."""
     stack, slash, _ = name.partition("/")
     return stack if slash else ""
 
 
 def _family(name: str) -> str:
-    """The first word of the name of an image's stack."""
+    """Return the first word of the image's stack name."""
     return re.split("[-_.]", stack_of(name), maxsplit=1)[0]
 
 
 def can_keep(node: Node | None) -> bool:
-    """Whether a node can get an image now, and is to stay."""
+    """Return whether a node can receive images and is not being drained."""
     return (
         node is not None
         and node.state is NodeState.READY
@@ -45,9 +45,12 @@ def can_keep(node: Node | None) -> bool:
 
 
 def in_order(name: str, images: Iterable[Image], nodes: Iterable[Node]) -> list[Node]:
-    """The nodes that can keep an image of this name, the best ones first: those that have the
-    newest one, then those with most images of such stacks, then always the same ones."""
-    family, bytes_on, newest = _family(name), dict[NodeId, int](), dict[NodeId, int]()
+    """Return the nodes that can store an image with this name, best first.
+
+    Nodes that have its latest version come first, then nodes with the most image data from related
+    stacks. A stable hash breaks ties.
+    """
+    family, bytes_on, latest_push = _family(name), dict[NodeId, int](), dict[NodeId, int]()
     for image in images:
         if _family(image.name) != family:
             continue
@@ -56,42 +59,50 @@ def in_order(name: str, images: Iterable[Image], nodes: Iterable[Node]) -> list[
                 size = bytes_on.get(copy.node_id, 0) + image.size_bytes
                 bytes_on[copy.node_id] = size
                 if image.name == name:
-                    newest[copy.node_id] = max(newest.get(copy.node_id, 0), image.pushed_ns)
+                    latest_push[copy.node_id] = max(
+                        latest_push.get(copy.node_id, 0), image.pushed_ns
+                    )
 
     def rank(node: Node) -> tuple[int, int, bytes]:
-        chance = hashlib.sha256(f"{family}/{node.id}".encode()).digest()
-        return -newest.get(node.id, 0), -bytes_on.get(node.id, 0), chance
+        tie_breaker = hashlib.sha256(f"{family}/{node.id}".encode()).digest()
+        return -latest_push.get(node.id, 0), -bytes_on.get(node.id, 0), tie_breaker
 
     return sorted((node for node in nodes if can_keep(node)), key=rank)
 
 
 def with_copies(image: Image, candidates: Iterable[Node], nodes: Nodes, now_ns: int) -> Image:
-    """The image with the nodes that should have it: another one for each that is lost or drained.
-    Those that have it keep it until there are enough others."""
+    """Return the image with a new replica assigned for each lost or drained node.
+
+    Existing replicas are retained until there are enough complete replacements.
+    """
     copies = [copy for copy in image.copies if copy.node_id in nodes]
-    staying = [copy for copy in copies if not copy.problem and _stays(nodes[copy.node_id], now_ns)]
-    known = {copy.node_id for copy in copies}
+    durable = [copy for copy in copies if not copy.problem and _stays(nodes[copy.node_id], now_ns)]
+    holders = {copy.node_id for copy in copies}
     for node in candidates:
-        if len(staying) >= COPIES:
+        if len(durable) >= COPIES:
             break
-        if node.id not in known:
-            staying.append(ImageCopy(node_id=node.id))
-            copies.append(staying[-1])
-    complete = [copy for copy in staying if copy.is_complete]
+        if node.id not in holders:
+            durable.append(ImageCopy(node_id=node.id))
+            copies.append(durable[-1])
+    complete = [copy for copy in durable if copy.is_complete]
     if len(complete) >= COPIES:
         copies = complete[:COPIES]
     return image if tuple(copies) == image.copies else replace(image, copies=tuple(copies))
 
 
 def due_ns(image: Image, nodes: Nodes) -> int | None:
-    """When a lost node of this image counts as gone, if it doesn't yet."""
-    lost = (nodes.get(copy.node_id) for copy in image.copies)
-    times = (n.updated_ns + REPLACE_AFTER_NS for n in lost if n and n.state is NodeState.DOWN)
+    """Return the earliest time at which a replica on a down node is replaced, if any."""
+    holders = (nodes.get(copy.node_id) for copy in image.copies)
+    times = (
+        node.updated_ns + REPLACE_AFTER_NS
+        for node in holders
+        if node and node.state is NodeState.DOWN
+    )
     return min(times, default=None)
 
 
 def unneeded(images: Iterable[Image], used: Container[str], now_ns: int) -> list[Image]:
-    """The images that no service needs, the oldest first. New ones may be about to be used."""
+    """Return the unused images, oldest first. Recently pushed images are exempt."""
     oldest_first = sorted(images, key=lambda image: (image.pushed_ns, image.id))
     return [
         image
@@ -101,7 +112,7 @@ def unneeded(images: Iterable[Image], used: Container[str], now_ns: int) -> list
 
 
 def _stays(node: Node, now_ns: int) -> bool:
-    """Whether to count on a node's copy. One that has just gone may come back."""
+    """Return whether a node's replica still counts. A node that just went down may return."""
     if node.availability is Availability.DRAIN:
         return False
     return node.state is not NodeState.DOWN or now_ns - node.updated_ns < REPLACE_AFTER_NS

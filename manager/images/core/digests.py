@@ -1,9 +1,10 @@
-"""Digests for the images of services, written into specs before a service is created or updated: so
-all tasks of a revision run the same content, whatever becomes of the tag.
+"""Pins service images to digests when a service is created or updated.
 
-The rules are those of Docker's clients (docker/cli, `service` and `stack`): a problem is no reason
-to refuse a service. Beyond them, an image that a service has already keeps its digest when no
-registry answers, so that a redeploy replaces no task.
+This makes all tasks of a revision run the same content, even if the tag moves.
+
+As in the Docker CLI's `service` and `stack` commands, failing to resolve a digest does not reject
+the service. In addition, an unchanged image keeps its digest if the registry is unreachable, so
+that a redeploy does not replace any tasks.
 """
 
 from __future__ import annotations
@@ -36,8 +37,10 @@ A = TypeVar("A", bound=Struct)
 
 @dataclass(frozen=True)
 class Pin:
-    """An image's digest, and the problem if no registry gave one. Both are set where an earlier
-    digest is kept, neither where no registry was asked."""
+    """An image's digest, and the error if the registry did not return one.
+
+    Both are set if a previous digest is reused. Both are empty if no registry was queried.
+    """
 
     digest: str = ""
     problem: str = ""
@@ -45,30 +48,33 @@ class Pin:
 
 @dataclass(frozen=True)
 class ImageLookup:
-    """One service of a request, and what is known of its `image` ("" if it needs no digest). The
-    login of its `stack` is used."""
+    """The digest lookup for one service in a request."""
 
     spec: ServiceSpec
     image: str
+    """The image to resolve, or "" if it does not need a digest."""
     known: Pin
+    """The pin that the service already has for this image."""
     is_asked: bool
+    """Whether the registry must be queried."""
     stack: str
+    """The stack that provides the registry credentials."""
 
     def pin(self, answers: Mapping[tuple[str, str], Pin]) -> Pin:
-        """The digest and problem to write, given the registries' answers by image and stack."""
+        """Return the pin to store, given the registry results keyed by image and stack."""
         if not self.is_asked:
             return self.known
-        found = answers[self.image, self.stack]
-        return Pin(found.digest or self.known.digest, found.problem)
+        result = answers[self.image, self.stack]
+        return Pin(result.digest or self.known.digest, result.problem)
 
 
 def has_specs(kind: type[Struct]) -> bool:
-    """Whether requests of this type have services."""
+    """Return whether requests of this type contain service specs."""
     return kind in (CreateServiceRequest, UpdateServiceRequest, DeployStackRequest)
 
 
 def specs_of(request: Struct) -> tuple[ServiceSpec, ...]:
-    """The specs of the services in a request."""
+    """Return the service specs in a request."""
     match request:
         case CreateServiceRequest() | UpdateServiceRequest():
             return (request.spec,)
@@ -79,8 +85,11 @@ def specs_of(request: Struct) -> tuple[ServiceSpec, ...]:
 
 
 def image_of(spec: ServiceSpec) -> str:
-    """The image whose digest a registry can give; "" if its name has a digest, if no registry may
-    be asked, or if the service runs no container."""
+    """Return the image to resolve in a registry, or "" if there is none.
+
+    There is none if the reference already has a digest, the image is in the built-in registry,
+    pulling is disabled, or the service does not run a container.
+    """
     run = spec.task.run
     is_local = run.container.pull_policy is PullPolicy.NEVER
     is_known = is_local or "@" in run.image or own_image(run.image) is not None
@@ -90,41 +99,46 @@ def image_of(spec: ServiceSpec) -> str:
 
 
 def image_lookups(view: View, request: Any) -> tuple[ImageLookup, ...]:
-    """The images that a request needs digests for."""
-    found = []
+    """Return a digest lookup for each service in a request."""
+    lookups = []
     for spec in specs_of(request):
-        image, before = image_of(spec), view.named(Service, spec.name)
-        is_same = before is not None and image_of(before.spec) == image != ""
-        known = Pin()
-        if before is not None and is_same:
-            known = Pin(before.spec.task.run.image_digest, before.image_problem)
-        how = request.resolve_image
-        is_wanted = how is ResolveImage.ALWAYS or (how is ResolveImage.CHANGED and not is_same)
-        stack = stack_name(view, before) or labelled_stack(spec.labels)
+        image, existing = image_of(spec), view.named(Service, spec.name)
+        is_same = existing is not None and image_of(existing.spec) == image != ""
+        current = Pin()
+        if existing is not None and is_same:
+            current = Pin(existing.spec.task.run.image_digest, existing.image_problem)
+        policy = request.resolve_image
+        should_resolve = policy is ResolveImage.ALWAYS or (
+            policy is ResolveImage.CHANGED and not is_same
+        )
+        stack = stack_name(view, existing) or labelled_stack(spec.labels)
         if isinstance(request, DeployStackRequest):
             stack = request.spec.name
-        found.append(ImageLookup(spec, image, known, is_wanted and image != "", stack))
-    return tuple(found)
+        lookups.append(ImageLookup(spec, image, current, should_resolve and image != "", stack))
+    return tuple(lookups)
 
 
 def pinned(view: View, request: Q, pins: Mapping[str, Pin]) -> Q:
-    """The request with digests in its specs, by the services' names. Digests that the client sent
-    are replaced: they may be those of another image. Raises CallError for an image that the cluster
-    itself should have, and doesn't."""
+    """Return the request with the digests from `pins`, keyed by service name, in its specs.
+
+    Digests sent by the client are overwritten, because they may belong to a different image.
+
+    Raises:
+        CallError: An image is missing from the built-in registry.
+    """
     if not pins:
         return request
     specs = tuple(_with_digest(spec, pins[spec.name].digest) for spec in specs_of(request))
     if isinstance(request, DeployStackRequest):
-        found = tuple(
-            with_digest(view, spec, f"spec.services[{place}]") for place, spec in enumerate(specs)
+        resolved = tuple(
+            with_digest(view, spec, f"spec.services[{index}]") for index, spec in enumerate(specs)
         )
-        return replace(request, spec=replace(request.spec, services=found))
+        return replace(request, spec=replace(request.spec, services=resolved))
     return replace(request, spec=with_digest(view, specs[0], "spec"))
 
 
 def noted(tx: Transaction, answer: A, pins: Mapping[str, Pin]) -> A:
-    """The answer to a request with the problems of its images, which are also written to the
-    services."""
+    """Store digest resolution errors on the services, and add them to the response."""
     if not pins:
         return answer
     for name, pin in pins.items():

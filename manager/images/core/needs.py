@@ -19,8 +19,10 @@ from skep.manager.store.core.tables import View
 
 
 def image_needs(view: View, references: Collection[str]) -> ImageNeeds:
-    """The images among `references` that a service or a retained revision of a service or a stack
-    names, and where each can be fetched again."""
+    """Return the images among `references` that are still needed, and where to fetch them.
+
+    An image is needed if a service, or a retained service or stack revision, refers to it.
+    """
     specs = (
         *(service.spec for service in view.all(Service)),
         *(revision.spec for revision in view.all(Revision)),
@@ -53,7 +55,7 @@ def image_needs(view: View, references: Collection[str]) -> ImageNeeds:
 
 
 def _is_stored(view: View, name: ImageName) -> bool:
-    """Whether a reachable node has a complete copy in the cluster's image store."""
+    """Return whether a reachable node has a complete copy in the cluster's image store."""
     image = view.get(Image, image_id(name.repository, name.digest))
     copies = () if image is None else image.copies
     nodes = (view.get(Node, copy.node_id) for copy in copies if copy.is_complete)

@@ -14,7 +14,7 @@ from skep.domain.rows.images import Blob
 from skep.errors import Rejected
 from skep.manager.images.core.registry import BLOBS_LIMIT
 
-# The references that are kept for one push. An index with 30 platforms has about 1,000.
+# Maximum number of references tracked per push. An index with 30 platforms has about 1,000.
 REFERENCES_LIMIT = 20 * BLOBS_LIMIT
 
 
@@ -33,7 +33,7 @@ class PushedManifests:
         """
         manifest = Blob(digest=compute_digest(data), size_bytes=len(data))
         if manifest not in self._references:
-            # The node reports an invalid one to the client.
+            # The node reports an invalid manifest to the client.
             with contextlib.suppress(Rejected):
                 parts = self._references[manifest] = references(data)
                 self._count += len(parts.blobs) + len(parts.manifests)

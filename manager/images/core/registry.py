@@ -1,7 +1,7 @@
-"""The cluster's own images: who may push and use them, and which nodes may read them.
+"""Rules of the built-in registry: who may push and use images, and which nodes may read them.
 
-Names begin with a stack's, as in "shop/web", and images belong to that stack. Others, as in
-"tools", are of no stack, and for everyone.
+An image with a name such as "shop/web" belongs to the stack named by its prefix. An image without a
+prefix, such as "tools", belongs to no stack and is available to everyone.
 """
 
 from __future__ import annotations
@@ -37,73 +37,88 @@ from skep.manager.services import revisions
 from skep.manager.store.core.tables import View
 from skep.manager.store.core.transaction import Transaction
 
-# Layers of an image; engines take 127 of them.
+# Maximum number of blobs per image. Engines accept up to 127 layers.
 BLOBS_LIMIT = 1000
-# The newest images whose layers a push may use.
+# A push may reuse layers from this many of the most recent images.
 READABLE_LIMIT = 500
 TEXT_LIMIT = 500
 
 
 def check_push(user: User | None, name: str) -> None:
-    """Refuse a name that is none, or that the user (None: no limits) may not push. Raises Rejected,
-    and CallError."""
+    """Validate an image name and check that the user may push it.
+
+    A `user` of None is unrestricted.
+
+    Raises:
+        Rejected: The name is invalid.
+        CallError: The user may not push this image.
+    """
     parsed = own_image(f"{OWN_SERVER}/{name}")
     if parsed is None or parsed.repository != name:
-        raise refuse("push.name", f"{name!r} is not a name such as 'shop/web', without a tag")
+        raise refuse(
+            "push.name",
+            f"invalid image name {name!r}: expected a name such as 'shop/web', without a tag",
+        )
     if user is not None and not user.covers(stack_of(name)):
         limits = ", ".join(user.stacks)
         raise CallError(
             Code.PERMISSION_DENIED,
             f"{user.role.value} {user.id} is limited to the stacks {limits}, and may not push "
-            f"{name!r}: names of images begin with that of their stack, as in 'shop/web'",
+            f"{name!r}: an image name must start with its stack's name, as in 'shop/web'",
         )
     if user is not None and not user.pushes(name):
         raise CallError(
             Code.PERMISSION_DENIED,
-            f"{user.role.value} {user.id} may push only {', '.join(user.images)}, and not {name!r}",
+            f"{user.role.value} {user.id} may only push {', '.join(user.images)}, not {name!r}",
         )
 
 
 def may_use(user: User | None, image: Image) -> bool:
-    """Whether a user may run an image, and so read it."""
+    """Return whether a user may run an image, which implies reading it."""
     stack = stack_of(image.name)
     return user is None or not stack or user.covers(stack)
 
 
 def nodes_for(view: View, request: PushRequest) -> list[Node]:
-    """The nodes that can receive a push, the best one first. Raises CallError if there is none."""
-    found = in_order(request.name, view.all(Image), view.all(Node))
-    if able := [node for node in found if node.id not in request.full]:
-        return sorted(able, key=lambda node: node.id != request.node)
-    if found:
-        names = ", ".join(sorted(node.name for node in found)[:NAMES_LIMIT])
+    """Return the nodes that can receive a push, best first, or raise CallError if none can."""
+    ranked = in_order(request.name, view.all(Image), view.all(Node))
+    if with_space := [node for node in ranked if node.id not in request.full]:
+        return sorted(with_space, key=lambda node: node.id != request.node)
+    if ranked:
+        names = ", ".join(sorted(node.name for node in ranked)[:NAMES_LIMIT])
         raise failed_precondition(
-            f"no node has space left for images: make room on one of {names}, or add a node"
+            f"no node has space left for images; free up disk space on one of {names}, or add a "
+            "node"
         )
     raise failed_precondition(
-        "no node is ready that keeps images: one with a Docker engine is needed, and not drained"
+        "no node can store images: at least one node must be ready, not drained, and have a "
+        "Docker engine"
     )
 
 
 def readable(view: View, user: User | None, node_id: NodeId) -> tuple[str, ...]:
-    """The digests of the images on a node whose layers a user's push may use."""
-    found = [
+    """Return the digests of a node's images from which a user's push may reuse layers."""
+    images = [
         image
         for image in view.all(Image)
         if may_use(user, image)
         and any(copy.node_id == node_id and copy.is_complete for copy in image.copies)
     ]
-    found.sort(key=lambda image: image.pushed_ns, reverse=True)
-    return tuple(image.digest for image in found[:READABLE_LIMIT])
+    images.sort(key=lambda image: image.pushed_ns, reverse=True)
+    return tuple(image.digest for image in images[:READABLE_LIMIT])
 
 
 def record_push(tx: Transaction, user: User | None, image: Image, node_id: NodeId) -> None:
-    """Write the row of an image that a node has received. Raises CallError."""
+    """Store the row for an image that a node has received.
+
+    Raises:
+        CallError: The user may not push the image, or a limit is exceeded.
+    """
     check_push(user, image.name)
     if len(image.blobs) > BLOBS_LIMIT:
-        raise failed_precondition(f"an image has at most {BLOBS_LIMIT} blobs")
-    known = tx.get(Image, image_id(image.name, image.digest))
-    copies = {copy.node_id: copy for copy in (() if known is None else known.copies)}
+        raise failed_precondition(f"an image may have at most {BLOBS_LIMIT} blobs")
+    existing = tx.get(Image, image_id(image.name, image.digest))
+    copies = {copy.node_id: copy for copy in (() if existing is None else existing.copies)}
     copies[node_id] = ImageCopy(node_id=node_id, is_complete=True)
     owner = "" if user is None else user.id
     image = replace(
@@ -113,11 +128,11 @@ def record_push(tx: Transaction, user: User | None, image: Image, node_id: NodeI
         pushed_ns=tx.now_ns,
         owner=owner,
     )
-    if known is not None:
+    if existing is not None:
         tx.update(image)
         return
     if user is not None:
-        count = sum(each.owner == owner for each in tx.all(Image))
+        count = sum(row.owner == owner for row in tx.all(Image))
         if count >= user.quota.objects:
             raise CallError(
                 Code.RESOURCE_EXHAUSTED,
@@ -129,8 +144,10 @@ def record_push(tx: Transaction, user: User | None, image: Image, node_id: NodeI
 
 
 def remove_image(tx: Transaction, request: RemoveRequest) -> RemoveResponse:
-    """Remove an image, by its name and digest, that no service needs to run or to go back to. Its
-    nodes then delete it."""
+    """Remove an image by name and digest, unless it is needed to run or roll back a service.
+
+    The nodes that store the image then delete it.
+    """
     image = find(tx, Image, request.ref)
     services = {row.service_id for row in tx.all(Revision) if image.id in images_of(row)}
     stacks = {row.stack_id for row in tx.all(StackRevision) if image.id in images_of(row)}
@@ -139,8 +156,8 @@ def remove_image(tx: Transaction, request: RemoveRequest) -> RemoveResponse:
     if names:
         users = ", ".join(sorted(names)[:NAMES_LIMIT])
         raise failed_precondition(
-            f"image {image.id} is needed by {users} to run, or for a rollback; it can be removed "
-            "after some more deploys, or with what needs it"
+            f"image {image.id} is in use by {users}, either now or for a rollback; remove them "
+            "first, or wait until later deploys prune those revisions"
         )
     tx.remove(Image, image.id)
     return RemoveResponse(id=image.id, name=image.name)
@@ -150,15 +167,20 @@ def remove_image(tx: Transaction, request: RemoveRequest) -> RemoveResponse:
 
 
 def with_digest(view: View, spec: ServiceSpec, field: str) -> ServiceSpec:
-    """A new spec whose images have their digests, if they are the cluster's own. Raises CallError
-    if the cluster doesn't have such an image."""
-    before = view.named(Service, spec.name)
-    known = set() if before is None else {name.text for name in own_images(before.spec)}
+    """Return the spec with its images from the built-in registry pinned to digests.
+
+    Raises:
+        CallError: An image is not in the built-in registry.
+    """
+    existing = view.named(Service, spec.name)
+    current_images = (
+        set() if existing is None else {name.text for name in own_images(existing.spec)}
+    )
     for name in own_images(spec):
-        if name.text not in known and _find(view, name) is None:
+        if name.text not in current_images and _find(view, name) is None:
             raise failed_precondition(
-                f"{field}.task.run.image: image {name.text} isn't in the cluster; push it again, "
-                "as 'skep deploy' does with images that it builds",
+                f"{field}.task.run.image: image {name.text} not found in the cluster; push it "
+                "again ('skep deploy' pushes the images that it builds)",
                 f"{field}.task.run.image",
             )
     run = spec.task.run
@@ -173,69 +195,68 @@ def with_digest(view: View, spec: ServiceSpec, field: str) -> ServiceSpec:
 
 
 def _referenced(view: View, text: str, digest: str = "") -> str:
-    """The name of an image, with its digest if it is one of the cluster's own."""
-    own = own_image(text, digest)
-    image = None if own is None or own.digest else _find(view, own)
+    """Return an image reference, with its digest added if it is in the built-in registry."""
+    name = own_image(text, digest)
+    image = None if name is None or name.digest else _find(view, name)
     return text if image is None else image.reference
 
 
 def _find(view: View, name: ImageName) -> Image | None:
-    """The image with this digest, or the last one that was pushed with this tag."""
+    """Return the image with this digest, or else the latest image pushed with this tag."""
     if name.digest:
         return view.get(Image, image_id(name.repository, name.digest))
-    found = (
+    tagged = (
         image for image in view.all(Image) if (image.name, image.tag) == (name.repository, name.tag)
     )
-    return max(found, key=lambda image: image.pushed_ns, default=None)
+    return max(tagged, key=lambda image: image.pushed_ns, default=None)
 
 
 def images_at_risk(view: View, service: Service) -> tuple[Problem, ...]:
-    """Images of a service that only a node has which is lost, or is to go."""
-    found = []
+    """Report a service's images that are missing, invalid, or only on a lost or drained node."""
+    problems = []
     for name in own_images(service.spec):
         image = view.get(Image, image_id(name.repository, name.digest))
         if image is None:
-            text = f"image {name.familiar} isn't in the cluster any more: build and push it again"
-            found.append(Problem(text=text))
+            text = f"image {name.familiar} is no longer in the cluster: build and push it again"
+            problems.append(Problem(text=text))
         elif not all(blob.is_valid for blob in image.blobs):
             text = f"a node reported invalid blobs for image {name.familiar}: push it again"
-            found.append(Problem(text=text))
-        elif (why := _why_at_risk(view, image)) is not None:
-            found.append(Problem(text=f"the last copy of image {name.familiar} is on {why}"))
-    return tuple(found)
+            problems.append(Problem(text=text))
+        elif (reason := _why_at_risk(view, image)) is not None:
+            problems.append(Problem(text=f"the last copy of image {name.familiar} is on {reason}"))
+    return tuple(problems)
 
 
 def why_needed_for_images(view: View, node: Node) -> str:
-    """Why a node can't be removed because of the images that it alone has; empty if it can."""
+    """Return an error message if the node has the last copy of an image, or else ""."""
     for image in view.all(Image):
         complete = [copy.node_id for copy in image.copies if copy.is_complete]
         if complete == [node.id]:
             return (
-                f"node {node.name!r} has the last copy of image {image.reference}; drain it and "
-                "wait until another node has one, or use --force, after which it has to be built "
-                "again"
+                f"node {node.name!r} has the last copy of image {image.reference}; drain the node "
+                "and wait for the image to be replicated, or use --force and rebuild the image"
             )
     return ""
 
 
 def _why_at_risk(view: View, image: Image) -> str | None:
-    """The node with the only copy, and why it may go; None if the image is safe."""
+    """Describe the endangered node that has the only copy, or return None if the image is safe."""
     complete = [copy.node_id for copy in image.copies if copy.is_complete]
-    nodes = [node for node in (view.get(Node, each) for each in complete) if node is not None]
+    nodes = [node for node in (view.get(Node, node_id) for node_id in complete) if node is not None]
     if any(can_keep(node) for node in nodes):
         return None
     if not nodes:
-        return "no node any more: build and push it again"
+        return "a node that was removed: build and push it again"
     state = "drained" if nodes[0].state is NodeState.READY else "lost"
-    others = [copy.problem for copy in image.copies if copy.problem]
-    return f"{nodes[0].name}, which is {state}" + (f" ({others[0]})" if others else "")
+    problems = [copy.problem for copy in image.copies if copy.problem]
+    return f"{nodes[0].name}, which is {state}" + (f" ({problems[0]})" if problems else "")
 
 
 # ----------------------------------------------------------------------------------------- nodes
 
 
 def may_read(view: View, node_id: str, digest: str) -> bool:
-    """Whether a node needs an image: for one of its tasks, or to keep it."""
+    """Return whether a node needs an image, either for a task or as a replica."""
     for image in view.all(Image):
         if image.digest == digest and any(copy.node_id == node_id for copy in image.copies):
             return True
@@ -248,8 +269,11 @@ def may_read(view: View, node_id: str, digest: str) -> bool:
 
 
 def sources_of(view: View, digest: str, reader: str) -> ImageSources:
-    """An image's blobs, and the nodes that have it, but for the one that asks. Raises CallError if
-    the cluster doesn't have it."""
+    """Return an image's blobs and the addresses of nodes, other than `reader`, that have it.
+
+    Raises:
+        CallError: The image is not in the cluster.
+    """
     blobs: tuple[Blob, ...] = ()
     addresses: dict[str, None] = {}
     for image in view.all(Image):
@@ -257,7 +281,7 @@ def sources_of(view: View, digest: str, reader: str) -> ImageSources:
             blobs = tuple(blob for blob in image.blobs if blob.is_valid) or blobs
             addresses.update(dict.fromkeys(_addresses(view, image, reader)))
     if not blobs:
-        raise CallError(Code.NOT_FOUND, f"image {digest} isn't in the cluster")
+        raise CallError(Code.NOT_FOUND, f"image {digest} not found in the cluster")
     return ImageSources(blobs=blobs, addresses=tuple(addresses))
 
 
@@ -269,7 +293,7 @@ def _addresses(view: View, image: Image, reader: str) -> Iterator[str]:
 
 
 def address_of(node: Node) -> str:
-    """Where other nodes get images from a node; "" if they can't."""
+    """Return the address at which a node serves images to peers, or "" if it is unavailable."""
     host, port = node.description.ip_address, image_port(node.description.notes)
     if node.state is not NodeState.READY or not host or port is None:
         return ""
@@ -277,29 +301,29 @@ def address_of(node: Node) -> str:
 
 
 def take_report(tx: Transaction, node_id: NodeId, report: ImageReport) -> None:
-    """Write what a node reports about its copies."""
+    """Store a node's report about its image replicas."""
     if report.needs_room:
         _make_room(tx, node_id)
     for image in list(tx.all(Image)):
         if image.digest == report.digest:
-            new = ImageCopy(
+            reported = ImageCopy(
                 node_id=node_id,
                 is_complete=not report.problem,
                 problem=report.problem[:TEXT_LIMIT],
             )
-            copies = tuple(new if copy.node_id == node_id else copy for copy in image.copies)
+            copies = tuple(reported if copy.node_id == node_id else copy for copy in image.copies)
             if copies != image.copies:
                 tx.update(replace(image, copies=copies))
 
 
 def _make_room(tx: Transaction, node_id: NodeId) -> None:
-    """Give up the oldest image of a node that no service needs."""
+    """Remove the oldest unused image stored on a node."""
     used = UsedImages()
     for kind in used.kinds:
         for row in tx.all(kind):
             used.change(tx, None, row)
-    there = (
+    on_node = (
         image for image in tx.all(Image) if any(copy.node_id == node_id for copy in image.copies)
     )
-    for image in unneeded(there, used, tx.now_ns)[:1]:
+    for image in unneeded(on_node, used, tx.now_ns)[:1]:
         tx.remove(Image, image.id)

@@ -16,7 +16,7 @@ from skep.manager.store.core.tables import View
 
 
 def images_of(row: Object | None) -> Iterator[str]:
-    """The ids of the images that a revision of a service or a stack names."""
+    """Yield the IDs of the images that a service or stack revision refers to."""
     specs: Iterable[ServiceSpec] = ()
     if isinstance(row, Revision):
         specs = (row.spec,)
@@ -28,7 +28,7 @@ def images_of(row: Object | None) -> Iterator[str]:
 
 
 class UsedImages:
-    """How many revisions name each image."""
+    """The number of revisions that refer to each image."""
 
     kinds: tuple[type[Object], ...] = (Revision, StackRevision)
 
@@ -52,8 +52,8 @@ class UsedImages:
         return True
 
     def check(self, view: View) -> None:
-        other = UsedImages()
+        expected = UsedImages()
         for kind in self.kinds:
             for row in view.all(kind):
-                other.change(view, None, row)
-        assert self._counts == other._counts, f"{self._counts} is {other._counts}"
+                expected.change(view, None, row)
+        assert self._counts == expected._counts, f"{self._counts} != {expected._counts}"

@@ -1,1 +1,1 @@
-"""The decisions about readers of logs."""
+"""Log selection and subscription logic, without I/O."""

@@ -1,4 +1,4 @@
-"""The tasks that a request for logs names, and whether their output can be had."""
+"""Selects the tasks for a log request and determines whether their logs are available."""
 
 from __future__ import annotations
 
@@ -16,40 +16,49 @@ from skep.errors import Rejected
 from skep.manager.resources.core.find import find
 from skep.manager.store.core.tables import View
 
-# A command line has room for some thousands.
+# A command line could otherwise pass thousands.
 REFS_LIMIT = 100
-# Lines are counted backwards by the worker before the first is sent.
+# The worker must count lines backward before it can send the first one.
 TAIL_LIMIT = 1_000_000
 
 
 @dataclass(frozen=True, slots=True)
 class Selection:
-    """The services and tasks of a request, by id: while it is followed, a name may get another
-    meaning."""
+    """The services, tasks and stacks of a request.
+
+    They are stored by ID, because a name can be reused while logs are being followed.
+    """
 
     services: tuple[ServiceId, ...]
     tasks: tuple[TaskId, ...]
     stacks: tuple[StackId, ...] = ()
 
     def rows(self, view: View) -> list[Stack | Service]:
-        """The selected stacks and services that exist now, including the stacks' services."""
+        """Return the selected stacks and services that still exist, and the stacks' services."""
         stacks = (view.get(Stack, stack_id) for stack_id in self.stacks)
         services = [view.get(Service, service_id) for service_id in self.services]
         if self.stacks:
-            services += [each for each in view.all(Service) if each.stack_id in self.stacks]
+            services += [
+                service for service in view.all(Service) if service.stack_id in self.stacks
+            ]
         return [row for row in (*stacks, *services) if row is not None]
 
 
 def select(view: View, request: LogsRequest) -> Selection:
-    """The tasks that the request names. Raises CallError NOT_FOUND, Rejected."""
-    named = len(request.services) + len(request.tasks) + len(request.stacks)
-    if not named:
-        raise Rejected("services: name a service, a task or a stack", field="services")
-    if named > REFS_LIMIT:
-        text = f"services: at most {REFS_LIMIT} services, tasks and stacks"
-        raise Rejected(text, field="services")
+    """Resolve the references in a log request.
+
+    Raises:
+        Rejected: The request is invalid.
+        CallError: A service, task or stack was not found.
+    """
+    ref_count = len(request.services) + len(request.tasks) + len(request.stacks)
+    if not ref_count:
+        raise Rejected("services: specify at least one service, task or stack", field="services")
+    if ref_count > REFS_LIMIT:
+        message = f"services: at most {REFS_LIMIT} services, tasks and stacks are allowed"
+        raise Rejected(message, field="services")
     if request.tail is not None and not 0 <= request.tail <= TAIL_LIMIT:
-        raise Rejected(f"tail: at most {TAIL_LIMIT} lines, and no less than 0", field="tail")
+        raise Rejected(f"tail: must be between 0 and {TAIL_LIMIT}", field="tail")
     return Selection(
         tuple(find(view, Service, ref).id for ref in request.services),
         tuple(find(view, Task, ref).id for ref in request.tasks),
@@ -58,50 +67,54 @@ def select(view: View, request: LogsRequest) -> Selection:
 
 
 def tasks_of(view: View, of: Selection) -> list[Task]:
-    """The selected tasks that exist now, ended ones too, by service, slot and age."""
+    """Return the selected tasks, including terminated ones, sorted by service, slot and age."""
     services = {*of.services, *(row.id for row in of.rows(view) if isinstance(row, Service))}
-    found = {task.id: task for each in services for task in view.tasks_of_service(each)}
+    by_id = {task.id: task for service_id in services for task in view.tasks_of_service(service_id)}
     for task_id in of.tasks:
         task = view.get(Task, task_id)
         if task is not None:
-            found[task_id] = task
+            by_id[task_id] = task
     return sorted(
-        found.values(), key=lambda task: (task.service_name, task.slot, task.created_ns, task.id)
+        by_id.values(), key=lambda task: (task.service_name, task.slot, task.created_ns, task.id)
     )
 
 
 def replaced(tasks: Iterable[Task]) -> frozenset[TaskId]:
-    """The ended tasks of services that don't belong to what is there now. In a slot that is still
-    wanted, that is the last task that had started, since its successor may wait; and so in all
-    slots where nothing of the service runs."""
-    last: dict[tuple[ServiceId, str], Task] = {}
-    kept: set[tuple[ServiceId, str]] = set()
-    alive: set[ServiceId] = set()
+    """Return the IDs of terminated tasks that are no longer part of their service's current state.
+
+    The last task that started in a slot is still current if the slot is still desired, because its
+    replacement may be pending, or if the service has no live tasks.
+    """
+    last_started: dict[tuple[ServiceId, str], Task] = {}
+    desired_slots: set[tuple[ServiceId, str]] = set()
+    live_services: set[ServiceId] = set()
     tasks = sorted(tasks, key=lambda task: (task.created_ns, task.id))
     for task in tasks:
-        place = task.service_id, task.slot_name
+        slot = task.service_id, task.slot_name
         if order(task.status.state) >= order(TaskState.STARTING):
-            last[place] = task
+            last_started[slot] = task
         if task.is_wanted:
-            kept.add(place)
+            desired_slots.add(slot)
         if not task.is_terminal:
-            alive.add(task.service_id)
-    shown = {
-        task.id for place, task in last.items() if place in kept or task.service_id not in alive
+            live_services.add(task.service_id)
+    retained = {
+        task.id
+        for slot, task in last_started.items()
+        if slot in desired_slots or task.service_id not in live_services
     }
-    return frozenset(task.id for task in tasks if task.is_terminal and task.id not in shown)
+    return frozenset(task.id for task in tasks if task.is_terminal and task.id not in retained)
 
 
 def is_over(view: View, of: Selection) -> bool:
-    """Whether nothing that was meant exists any more, or will write anything."""
+    """Return whether everything selected has been removed or has terminated."""
     tasks = (view.get(Task, task_id) for task_id in of.tasks)
     return not of.rows(view) and all(task is None or task.is_terminal for task in tasks)
 
 
 class Standing(enum.Enum):
-    """Whether a task's output can be had."""
+    """Whether a task's logs can be retrieved."""
 
-    NOTHING = "nothing"  # it never wrote anything, and won't
+    NOTHING = "nothing"  # The task never produced logs and never will.
     NOT_YET = "not yet"
     AT_NODE = "at its node"
     NODE_DOWN = "its node is down"
@@ -109,7 +122,7 @@ class Standing(enum.Enum):
 
 
 def standing(view: View, task: Task) -> Standing:
-    """Where a task's output is."""
+    """Return whether a task's logs can be retrieved, and if not, why."""
     state = task.status.state
     if state is TaskState.REJECTED:
         return Standing.NOTHING

@@ -1,1 +1,1 @@
-"""The history on disk."""
+"""On-disk storage for time series."""

@@ -1,10 +1,11 @@
-"""The history on disk, in SQLite.
+"""The time-series database, stored in SQLite.
 
-series      one thing on one node
-points      the last hour
-minutes     the same on average, and the sums of each service's tasks
-quarters    the last 14 days: averages of 15 minutes
-marks       releases, crashes and the like
+Tables:
+    series: One row per measured object and node.
+    points: Raw samples of the last hour.
+    minutes: Their per-minute averages, plus totals over each service's tasks.
+    quarters: 15-minute averages of the last 14 days.
+    marks: Annotations such as releases and crashes.
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-# Some 2,000 tasks for 14 days. With more, the oldest days go earlier.
+# Enough for about 2,000 tasks for 14 days. Beyond that, the oldest data is dropped early.
 SIZE_LIMIT_BYTES = 512 * 1024 * 1024
 _CACHE_KIB = 1024
 _WIDTH = max(map(len, MEASURES.values()))
@@ -60,8 +61,10 @@ CREATE TABLE IF NOT EXISTS marks (at INTEGER, what TEXT, text TEXT, service TEXT
 CREATE INDEX IF NOT EXISTS marks_at ON marks (at);
 """
 _ALL_TASKS = "service"
-"""The subject of the sums of a service's tasks. To add up all of them takes 100 ms and more."""
-# What the things are called that a curve may be about.
+"""The subject of the precomputed totals of a service's tasks. Summing them per query takes 100 ms
+or more.
+"""
+# The SQL expression for a series' name, by query scope.
 _NAMES = {
     HistoryOf.SERVICES: "service",
     HistoryOf.TASKS: "service || '.' || name",
@@ -72,8 +75,10 @@ _NAMES = {
 
 
 class _Row(NamedTuple):
-    """A minute as it is written: with the series' id and the time, and with its averages, also
-    those that it had `before`, if a part of it has been written."""
+    """A minute ready to be written, keyed by series ID and time.
+
+    If part of the minute was already written, `previous_averages` holds the averages stored then.
+    """
 
     key: tuple[int, int]
     minute: Minute
@@ -83,7 +88,7 @@ class _Row(NamedTuple):
 
 
 class HistoryFile:
-    """The database in a thread of its own; see `HistoryDisk`."""
+    """A `TimeSeriesStorage` that runs the SQLite database in a dedicated thread."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -113,7 +118,7 @@ class HistoryFile:
     @property
     def _opened(self) -> Database:
         if self._database is None:
-            raise OSError(f"{self._path} isn't open")
+            raise OSError(f"{self._path} is not open")
         return self._database
 
     async def _do(self, work: Callable[[], T]) -> T:
@@ -124,14 +129,17 @@ class HistoryFile:
 
 
 class Database:
-    """See the module. Its functions block, and are called in one thread at a time. A damaged file
-    is set aside."""
+    """The SQLite time-series database.
+
+    All methods block and must be called from one thread at a time. A corrupt file is renamed and
+    replaced with an empty database.
+    """
 
     def __init__(self, path: Path) -> None:
         try:
             self._open(path)
         except sqlite3.DatabaseError as error:
-            log.warning("file=%s set aside why=%s", path, error)
+            log.warning("file=%s quarantined why=%s", path, error)
             for suffix in ("-wal", "-shm"):
                 Path(f"{path}{suffix}").unlink(missing_ok=True)
             path.replace(f"{path}.damaged")
@@ -145,60 +153,60 @@ class Database:
         self._db.execute("SELECT count(*) FROM series").fetchone()
 
     def close(self) -> None:
-        """Close the file."""
+        """Close the database."""
         self._db.close()
 
     # --------------------------------------------------------------------------------- writing
 
     def write(self, minutes: Iterable[Minute], marks: Iterable[Mark] = ()) -> None:
-        """Add minutes and marks."""
+        """Write minutes and annotations."""
         with self._transaction():
             rows = [self._row(minute) for minute in minutes]
             self._db.executemany(
                 "INSERT OR REPLACE INTO points VALUES (?, ?, ?)",
                 [(*row.key, row.points.tobytes()) for row in rows],
             )
-            places = ", ".join("?" * (_WIDTH + 2))
+            placeholders = ", ".join("?" * (_WIDTH + 2))
             self._db.executemany(
-                f"INSERT OR REPLACE INTO minutes VALUES ({places})",
+                f"INSERT OR REPLACE INTO minutes VALUES ({placeholders})",
                 [(*row.key, *_padded(row.averages)) for row in rows],
             )
             sums = ", ".join(f"v{number} = v{number} + excluded.v{number}" for number in _COLUMNS)
             self._db.executemany(
-                f"INSERT INTO minutes VALUES ({places}) "
+                f"INSERT INTO minutes VALUES ({placeholders}) "
                 f"ON CONFLICT (series, at) DO UPDATE SET {sums}",
                 [(*key, *_padded(added)) for key, added in self._services(rows).items()],
             )
             self._db.executemany(
                 "INSERT INTO marks VALUES (?, ?, ?, ?, ?)",
-                [(each.at_s, each.what, each.text, each.service, each.node) for each in marks],
+                [(mark.at_s, mark.what, mark.text, mark.service, mark.node) for mark in marks],
             )
         self._written_until = max((self._written_until, *(row.key[1] for row in rows)))
 
     def _row(self, minute: Minute) -> _Row:
         id_ = self._id(minute.series)
-        before: list[float] = []
+        previous_averages: list[float] = []
         if minute.at_s <= self._written_until or not self._written_until:
             old = self._db.execute(
                 "SELECT points FROM points WHERE series = ? AND at = ?", (id_, minute.at_s)
             ).fetchone()
             if old is not None:
-                before = minute._replace(points=_points(old[0])).averages()
+                previous_averages = minute._replace(points=_points(old[0])).averages()
                 minute = minute._replace(points=merged(_points(old[0]), minute.points))
-        return _Row((id_, minute.at_s), minute, minute.points, minute.averages(), before)
+        return _Row((id_, minute.at_s), minute, minute.points, minute.averages(), previous_averages)
 
     def _services(self, rows: Iterable[_Row]) -> dict[tuple[int, int], list[float]]:
-        """How much these rows add to the sums of their services."""
-        found: dict[tuple[int, int], list[float]] = {}
+        """Return the amounts that these rows add to their services' totals."""
+        deltas: dict[tuple[int, int], list[float]] = {}
         for row in rows:
             series, at_s, _ = row.minute
             if series.subject is not Subject.TASK:
                 continue
             key = self._id(Series(_ALL_TASKS, "", series.service)), at_s
             new = [now - was for now, was in zip(row.averages, row.before or _ZEROS, strict=False)]
-            old = found.get(key)
-            found[key] = new if old is None else [a + b for a, b in zip(old, new, strict=True)]
-        return found
+            old = deltas.get(key)
+            deltas[key] = new if old is None else [a + b for a, b in zip(old, new, strict=True)]
+        return deltas
 
     def _id(self, series: Series) -> int:
         if series not in self._ids:
@@ -208,15 +216,15 @@ class Database:
                 "INSERT OR IGNORE INTO series (subject, node, service, name) VALUES (?, ?, ?, ?)",
                 key,
             )
-            found = self._db.execute(
+            cursor = self._db.execute(
                 "SELECT id FROM series WHERE subject = ? AND node = ? AND service = ? AND name = ?",
                 key,
             )
-            self._ids[series] = found.fetchone()[0]
+            self._ids[series] = cursor.fetchone()[0]
         return self._ids[series]
 
     def sum_up(self, now_s: int) -> None:
-        """Write the last quarters of an hour, and delete what is too old."""
+        """Write the last hour's 15-minute averages and delete expired data."""
         end = now_s // QUARTER_S * QUARTER_S
         averages = ", ".join(f"sum(v{number}) * {MINUTE_S} / {QUARTER_S}.0" for number in _COLUMNS)
         with self._transaction():
@@ -226,14 +234,14 @@ class Database:
                 (end - HOUR_S, end),
             )
             for table in ("points", "minutes"):
-                old_s = now_s - HOUR_S - QUARTER_S
-                self._db.execute(f"DELETE FROM {table} WHERE at < ?", (old_s,))
+                cutoff_s = now_s - HOUR_S - QUARTER_S
+                self._db.execute(f"DELETE FROM {table} WHERE at < ?", (cutoff_s,))
             self._db.execute("DELETE FROM quarters WHERE at < ?", (now_s - KEPT_S,))
             self._db.execute("DELETE FROM marks WHERE at < ?", (now_s - KEPT_S,))
             if self._size() > SIZE_LIMIT_BYTES:
                 oldest = self._db.execute("SELECT min(at) FROM quarters").fetchone()[0] or now_s
-                older = oldest + (now_s - oldest) // 10
-                self._db.execute("DELETE FROM quarters WHERE at < ?", (older,))
+                size_cutoff_s = oldest + (now_s - oldest) // 10
+                self._db.execute("DELETE FROM quarters WHERE at < ?", (size_cutoff_s,))
             self._db.execute(
                 "DELETE FROM series WHERE NOT EXISTS (SELECT 1 FROM quarters WHERE series = id) "
                 "AND NOT EXISTS (SELECT 1 FROM minutes WHERE series = id)"
@@ -241,7 +249,7 @@ class Database:
         self._ids.clear()
 
     def _size(self) -> int:
-        """The bytes in use."""
+        """Return the number of bytes in use."""
         pages, free, size = (
             int(self._db.execute(f"PRAGMA {name}").fetchone()[0])
             for name in ("page_count", "freelist_count", "page_size")
@@ -261,39 +269,40 @@ class Database:
     # --------------------------------------------------------------------------------- reading
 
     def read(self, question: Question, recent: Iterable[Minute] = ()) -> Table:
-        """The answer, with `recent` minutes that aren't on disk."""
-        of, names, first_s, count, step_s = question
-        table = _Table(len(MEASURES[SUBJECTS[of]]), first_s, count, step_s)
-        where, values = f"subject = '{SUBJECTS[of].value}'", list[str]()
+        """Run a range query, including the `recent` minutes that are not on disk yet."""
+        scope, names, first_s, count, step_s = question
+        table = _Table(len(MEASURES[SUBJECTS[scope]]), first_s, count, step_s)
+        where, values = f"subject = '{SUBJECTS[scope].value}'", list[str]()
         if names:
-            places = ", ".join("?" * len(names))
-            where += f" AND ({_NAMES[of]} IN ({places})"
+            placeholders = ", ".join("?" * len(names))
+            where += f" AND ({_NAMES[scope]} IN ({placeholders})"
             values += names
-            if of in (HistoryOf.PORTS, HistoryOf.HOSTS):
-                where += f" OR service IN ({places})"
+            if scope in (HistoryOf.PORTS, HistoryOf.HOSTS):
+                where += f" OR service IN ({placeholders})"
                 values += names
             where += ")"
         span = (first_s, first_s + count * step_s)
         if step_s < MINUTE_S:
             rows = self._db.execute(
-                f"SELECT {_NAMES[of]}, at, points FROM series JOIN points ON series = id "
+                f"SELECT {_NAMES[scope]}, at, points FROM series JOIN points ON series = id "
                 f"WHERE {where} AND at >= ? AND at < ?",
                 (*values, span[0] - MINUTE_S + STEP_S, span[1]),
             )
             for name, at_s, points in rows:
                 table.add_points(name, at_s, _points(points))
         else:
-            if of is HistoryOf.SERVICES:
+            if scope is HistoryOf.SERVICES:
                 where = where.replace(f"'{Subject.TASK.value}'", f"'{_ALL_TASKS}'", 1)
             tier = "minutes" if step_s < QUARTER_S else "quarters"
-            own_s = MINUTE_S if step_s < QUARTER_S else QUARTER_S
-            # To group takes SQLite longer than all the rest, and rows of own steps need none.
-            value, grouping = f"sum(v{{}}) * {own_s} / {step_s}.0", "GROUP BY 1, 2"
-            if step_s == own_s:
+            tier_step_s = MINUTE_S if step_s < QUARTER_S else QUARTER_S
+            # Grouping dominates the query time, and is unnecessary when the step equals the tier's
+            # resolution.
+            value, grouping = f"sum(v{{}}) * {tier_step_s} / {step_s}.0", "GROUP BY 1, 2"
+            if step_s == tier_step_s:
                 value, grouping = "v{}", ""
             sums = ", ".join(map(value.format, range(table.width)))
             rows = self._db.execute(
-                f"SELECT {_NAMES[of]}, (at - {first_s}) / {step_s}, {sums} "
+                f"SELECT {_NAMES[scope]}, (at - {first_s}) / {step_s}, {sums} "
                 f"FROM series JOIN {tier} ON series = id "
                 f"WHERE {where} AND at >= ? AND at < ? {grouping}",
                 (*values, *span),
@@ -303,18 +312,20 @@ class Database:
         for minute in recent:
             if minute.at_s >= span[1]:
                 continue
-            name = name_of(of, minute.series)
+            name = name_of(scope, minute.series)
             is_named = not names or name in names or minute.series.service in names
-            if minute.series.subject is SUBJECTS[of] and is_named:
+            if minute.series.subject is SUBJECTS[scope] and is_named:
                 if step_s < MINUTE_S:
                     table.add_points(name, minute.at_s, minute.points)
                 else:
-                    place = (minute.at_s - first_s) // step_s
-                    table.add(name, place, [each * MINUTE_S / step_s for each in minute.averages()])
+                    index = (minute.at_s - first_s) // step_s
+                    table.add(
+                        name, index, [average * MINUTE_S / step_s for average in minute.averages()]
+                    )
         return table.columns()
 
     def marks(self, since_s: int) -> tuple[Mark, ...]:
-        """The marks since this time, the oldest first."""
+        """Return the annotations since the given time, oldest first."""
         rows = self._db.execute(
             "SELECT at, what, text, service, node FROM marks WHERE at >= ? ORDER BY at", (since_s,)
         )
@@ -325,7 +336,7 @@ class Database:
 
 
 class _Table:
-    """Adds up points of the same thing and time."""
+    """Accumulates a result table, summing points with the same name and time."""
 
     def __init__(self, width: int, first_s: int, count: int, step_s: int) -> None:
         self.width = width
@@ -334,7 +345,7 @@ class _Table:
         self._first_s, self._count, self._step_s = first_s, count, step_s
 
     def add(self, name: str, place: int, values: Sequence[float | None]) -> None:
-        """Add the values of one step. Unknown ones are None or not a number."""
+        """Add the values for one step. Missing values are None or NaN."""
         if not 0 <= place < self._count:
             return
         steps = self._steps.get(name)
@@ -345,7 +356,7 @@ class _Table:
         steps[place] = values
 
     def columns(self) -> Table:
-        """The points of each measure."""
+        """Return the points of each measure, keyed by name."""
         return {
             name: [
                 [math.nan if value is None else value for value in column]
@@ -356,16 +367,16 @@ class _Table:
 
     def add_points(self, name: str, at_s: int, points: Sequence[float]) -> None:
         """Add all points of a minute."""
-        share = STEP_S / self._step_s
+        weight = STEP_S / self._step_s
         for number in range(POINTS):
             values = points[number * self.width : (number + 1) * self.width]
             if values[0] == values[0]:
-                place = (at_s + number * STEP_S - self._first_s) // self._step_s
-                self.add(name, place, [each * share for each in values])
+                index = (at_s + number * STEP_S - self._first_s) // self._step_s
+                self.add(name, index, [value * weight for value in values])
 
 
 def _sum(one: float | None, other: float | None) -> float | None:
-    """The sum of those that are known."""
+    """Add two values, ignoring None and NaN."""
     if one is None or math.isnan(one):
         return other
     return one if other is None or math.isnan(other) else one + other
@@ -376,6 +387,6 @@ def _padded(values: Sequence[float]) -> list[float | None]:
 
 
 def _points(data: bytes) -> array[float]:
-    found = array("f")
-    found.frombytes(data)
-    return found
+    points = array("f")
+    points.frombytes(data)
+    return points

@@ -1,1 +1,1 @@
-"""Rules of the history."""
+"""Time-series logic, without I/O."""

@@ -1,7 +1,8 @@
-"""The recent reports of nodes, kept for managers that don't have them yet.
+"""A buffer of recent node reports, used to replicate them to the other managers.
 
-A report has the source and the number that the first manager gave it. Each manager asks all others
-for what follows its own positions, so it gets a report once, also when the leader changes.
+The manager that first receives a report assigns its source and sequence number. Each manager polls
+all others for the reports after its own positions, so it receives each report once, even across
+leader changes.
 """
 
 from __future__ import annotations
@@ -19,57 +20,62 @@ from skep.domain.messages.history import (
     PackedReport,
 )
 
-# Managers that were away for longer miss the time between.
+# A manager that is offline for longer has a gap in its data.
 KEPT_S = 600.0
-# A reading takes some 50 bytes: these are ten minutes of 2,500 tasks, or 15 s of 100,000.
+# At about 50 bytes per sample, this holds ten minutes of 2,500 tasks, or 15 s of 100,000.
 KEPT_BYTES = 16 * 1024 * 1024
-# Some thousand readings. A manager does nothing else while it applies an answer.
+# A few thousand samples. A manager is blocked while it applies a response.
 ANSWER_BYTES = 128 * 1024
-# Repetitive reports compress so well that their packed size says little about that work.
+# Repetitive reports compress so well that their compressed size understates that cost.
 COMPRESSION_LIMIT = 4
-# Each start of a leader makes one. Far more than can have reports that are still kept.
+# Every leader start creates a source. This is far more than can still have retained reports.
 SOURCES_LIMIT = 100
 
 _decode = decoder(HistoryReport)
 
 
 class Backlog:
-    """See the module. `source` is unique to this process. Times are seconds that never jump."""
+    """Recent reports, by source.
+
+    `source` must be unique to this process. Times are monotonic, in seconds.
+    """
 
     def __init__(self, source: str) -> None:
         self._source = source
         self._positions: dict[str, int] = {}
         self._reports: dict[str, deque[PackedReport]] = {}
-        # When each report was added, and its source; the oldest first.
+        # The time at which each report was added, and its source, oldest first.
         self._added: deque[tuple[float, str]] = deque()
         self.size_bytes = 0
 
     def add(self, node: str, report: HistoryReport, now: float) -> None:
-        """Keep a report that came from its node."""
+        """Add a report received directly from its node."""
         number = self._positions.get(self._source, 0) + 1
         data = zlib.compress(encode(report), 1)
         self._keep(PackedReport(source=self._source, number=number, node=node, data=data), now)
 
     def request(self) -> FollowHistoryRequest:
-        """The request for what this manager lacks."""
+        """Return a request for the reports that this manager is missing."""
         positions = self._positions.items()
         return FollowHistoryRequest(
             positions=tuple(HistoryPosition(source=source, number=n) for source, n in positions)
         )
 
     def answer(self, request: FollowHistoryRequest) -> FollowHistoryResponse:
-        """The first `ANSWER_BYTES` of what another manager lacks."""
-        found, size_bytes = list[PackedReport](), 0
-        for report in self._after({each.source: each.number for each in request.positions}):
+        """Return the reports that another manager is missing, up to about `RESPONSE_BYTES`."""
+        reports, size_bytes = list[PackedReport](), 0
+        for report in self._after(
+            {position.source: position.number for position in request.positions}
+        ):
             if size_bytes >= ANSWER_BYTES:
-                return FollowHistoryResponse(reports=tuple(found), has_more=True)
-            found.append(report)
+                return FollowHistoryResponse(reports=tuple(reports), has_more=True)
+            reports.append(report)
             unpacked_bytes = len(zlib.decompress(report.data))
             size_bytes += max(len(report.data), unpacked_bytes // COMPRESSION_LIMIT)
-        return FollowHistoryResponse(reports=tuple(found))
+        return FollowHistoryResponse(reports=tuple(reports))
 
     def copy(self, answer: FollowHistoryResponse, now: float) -> list[tuple[str, HistoryReport]]:
-        """Keep the reports of another manager. Returns those that are new, with their nodes."""
+        """Add another manager's reports, and return the new ones with their nodes."""
         new = []
         for packed in answer.reports:
             if packed.number > self._positions.get(packed.source, 0):
@@ -87,11 +93,13 @@ class Backlog:
             yield from reversed(newer)
 
     def _keep(self, report: PackedReport, now: float) -> None:
-        # The source goes to the end: the one that has been silent longest is forgotten first.
+        # Move the source to the end, so that the least recently active source is evicted first.
         self._positions.pop(report.source, None)
         self._positions[report.source] = report.number
         if len(self._positions) > SOURCES_LIMIT:
-            del self._positions[next(each for each in self._positions if each != self._source)]
+            del self._positions[
+                next(candidate for candidate in self._positions if candidate != self._source)
+            ]
         self._reports.setdefault(report.source, deque()).append(report)
         self._added.append((now, report.source))
         self.size_bytes += len(report.data)

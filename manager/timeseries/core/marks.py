@@ -1,4 +1,4 @@
-"""Marks on curves: changes that may explain them."""
+"""Chart annotations: cluster changes that may explain a change in the metrics."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ TEXT_LIMIT = 200
 def mark_of(
     old: Object | None, new: Object, at_s: int, node_name: Callable[[str], str]
 ) -> Mark | None:
-    """The mark for a change of a row; None if it explains nothing."""
+    """Return the annotation for a row change, or None if the change is not relevant."""
     match old, new:
         case Service() | None, Service():
             return _of_service(old, new, at_s)

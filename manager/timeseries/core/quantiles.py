@@ -1,4 +1,4 @@
-"""Quantiles of durations that were only counted by steps."""
+"""Quantile estimation from histogram buckets."""
 
 from __future__ import annotations
 
@@ -7,15 +7,24 @@ from collections.abc import Sequence
 
 
 def quantile(counts: Sequence[float], bounds: Sequence[float], share: float) -> float:
-    """The duration within which this `share` of all was over: with `counts` for each of the rising
-    `bounds`, and one for longer ones. Within a step, durations count as evenly spread; for longer
-    ones it is the last bound, as in Prometheus. Not a number if there are none."""
+    """Estimate a quantile from a histogram, as Prometheus does.
+
+    Values are assumed to be evenly distributed within a bucket.
+
+    Args:
+        counts: Count for each bucket, followed by the count of values above the last bound.
+        bounds: Upper bounds of the buckets, in ascending order.
+        fraction: Quantile to compute, between 0 and 1.
+
+    Returns:
+        The estimate, capped at the last bound, or NaN if the histogram is empty.
+    """
     total = sum(counts)
     if not total > 0:
         return math.nan
-    wanted, seen, below = share * total, 0.0, 0.0
+    rank, seen, lower_bound = share * total, 0.0, 0.0
     for count, bound in zip(counts, bounds, strict=False):
-        if count and seen + count >= wanted:
-            return below + (bound - below) * (wanted - seen) / count
-        seen, below = seen + count, bound
+        if count and seen + count >= rank:
+            return lower_bound + (bound - lower_bound) * (rank - seen) / count
+        seen, lower_bound = seen + count, bound
     return bounds[-1]

@@ -1,4 +1,4 @@
-"""How the history is kept and asked for: for how long, in which steps, and by which names."""
+"""Retention periods, resolutions, queries and the storage interface for time series."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from skep.manager.timeseries.core.minutes import Minute, Series
 HOUR_S = 3600
 QUARTER_S = 900
 KEPT_S = 14 * 24 * HOUR_S
-"""Steps of a quarter of an hour are kept for so long, and shorter ones for an hour."""
+"""Retention of the 15-minute averages. Finer resolutions are retained for an hour."""
 SUBJECTS: Mapping[HistoryOf, Subject] = {
     HistoryOf.STACKS: Subject.TASK,
     HistoryOf.SERVICES: Subject.TASK,
@@ -22,11 +22,11 @@ SUBJECTS: Mapping[HistoryOf, Subject] = {
 }
 
 Table = dict[str, list[list[float]]]
-"""By the things' names: for each measure, its points."""
+"""The points of each measure, keyed by object name."""
 
 
 def name_of(of: HistoryOf, series: Series) -> str:
-    """The name of what a series belongs to."""
+    """Return the name under which a series is reported in the given scope."""
     match of:
         case HistoryOf.SERVICES:
             return series.service
@@ -40,8 +40,10 @@ def name_of(of: HistoryOf, series: Series) -> str:
 
 
 class Question(NamedTuple):
-    """Asks for a table: `steps` points from `first_s` on, each of `step_s`, of all things or of
-    those with these `names`."""
+    """A query for `steps` points, `step_s` apart, starting at `first_s`.
+
+    It covers the objects in `names`, or all objects in the scope if `names` is empty.
+    """
 
     of: HistoryOf
     names: tuple[str, ...]
@@ -51,22 +53,22 @@ class Question(NamedTuple):
 
 
 class HistoryDisk(Protocol):
-    """Where the history is kept. Methods raise OSError."""
+    """Persistent storage for time series. Methods raise OSError on failure."""
 
     async def open(self) -> None:
-        """Open it, or begin a new one."""
+        """Open the storage, creating it if necessary."""
 
     async def write(self, minutes: Sequence[Minute], marks: Sequence[Mark]) -> None:
-        """Add minutes and marks."""
+        """Write minutes and annotations."""
 
     async def sum_up(self, now_s: int) -> None:
-        """Write the last quarters of an hour, and delete what is too old."""
+        """Write the last hour's 15-minute averages and delete expired data."""
 
     async def read(self, question: Question, recent: Sequence[Minute]) -> Table:
-        """The answer, with `recent` minutes that aren't written yet."""
+        """Run a range query, including the `recent` minutes that are not written yet."""
 
     async def marks(self, since_s: int) -> tuple[Mark, ...]:
-        """The marks since this time, the oldest first."""
+        """Return the annotations since the given time, oldest first."""
 
     async def close(self) -> None:
-        """Close it."""
+        """Close the storage."""

@@ -1,1 +1,1 @@
-"""Sockets, TLS and HTTP."""
+"""Socket, TLS and HTTP adapters for the web UI."""

@@ -1,5 +1,7 @@
-"""Listens for browsers. The page takes memory and a moment to load: a manager does that when the
-first browser connects."""
+"""The web UI's listener.
+
+Loading the web UI costs time and memory, so it is deferred until the first browser connects.
+"""
 
 from __future__ import annotations
 
@@ -26,8 +28,7 @@ BACKLOG = 128
 
 
 class PageListener:
-    """Listens from `listen` on, and serves from the first connection on. With its `credentials`,
-    the manager reads the metrics of nodes."""
+    """Binds the web UI's socket eagerly and starts the server on the first connection."""
 
     def __init__(self, context: PageContext, credentials: Credentials) -> None:
         self._context = context
@@ -36,7 +37,11 @@ class PageListener:
         self._served: Any = None
 
     def listen(self, address: tuple[str, int], tls: ssl.SSLContext | None) -> int:
-        """Listen, by TLS if there is a context for it; returns the port. Raises OSError."""
+        """Listen on `address`, with TLS if a context is given, and return the bound port.
+
+        Raises:
+            OSError: The address cannot be bound.
+        """
         sock = socket.socket(socket.AF_INET6 if ":" in address[0] else socket.AF_INET)
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
@@ -48,12 +53,12 @@ class PageListener:
         sock.setblocking(False)
         loop = asyncio.get_running_loop()
 
-        def connected() -> None:
+        def on_connection() -> None:
             loop.remove_reader(sock)
             self._waiting = None
             self._context.env.spawn("page", self._serve(sock, tls))
 
-        loop.add_reader(sock, connected)
+        loop.add_reader(sock, on_connection)
         self._waiting = sock
         return int(sock.getsockname()[1])
 
@@ -64,7 +69,7 @@ class PageListener:
         await self._served.start(sock, tls)
 
     async def close(self) -> None:
-        """Stop listening, and break open connections."""
+        """Stop listening and close all open connections."""
         if self._waiting is not None:
             asyncio.get_running_loop().remove_reader(self._waiting)
             self._waiting.close()
@@ -73,8 +78,11 @@ class PageListener:
 
 
 class OwnCertificates:
-    """Certificates by host name, in secrets that belong to no stack: deployers may be limited to
-    some stacks, and must not speak for managers."""
+    """User-provided certificates for the web UI, looked up by hostname.
+
+    Only secrets that belong to no stack are used, so that a stack-scoped deployer cannot
+    impersonate a manager.
+    """
 
     def __init__(self, store: Store, credentials: Credentials) -> None:
         self._store = store
@@ -83,14 +91,14 @@ class OwnCertificates:
         self._context: ssl.SSLContext | None = None
 
     def find(self, host: str) -> ssl.SSLContext | None:
-        """For a connection to this host; None if there is no certificate for it."""
+        """Return the TLS context for a host, or None if it has no certificate."""
         names = (host.lower(), f"*.{host.lower().partition('.')[2]}")
-        found = {
+        secrets_by_host = {
             name: secret
             for secret in self._store.tables.all(Secret)
             if not secret.stack and (name := lookup(secret.spec.labels, ingress.HOST)) in names
         }
-        secret = next((found[name] for name in names if name in found), None)
+        secret = next((secrets_by_host[name] for name in names if name in secrets_by_host), None)
         if secret is None:
             return None
         if self._used != (secret.id, secret.version):
@@ -106,5 +114,5 @@ class OwnCertificates:
         try:
             return browser_context(Presented(key.encode(), chain.encode(), roots))
         except ssl.SSLError as error:
-            log.warning("page certificate=%s not used why=%s", secret.name, error)
+            log.warning("web UI certificate=%s ignored why=%s", secret.name, error)
             return None

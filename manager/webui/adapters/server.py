@@ -1,4 +1,4 @@
-"""The page, from the first connection on."""
+"""The web UI server, created on the first connection."""
 
 from __future__ import annotations
 
@@ -12,18 +12,18 @@ from skep.ui.adapters.server import Server
 
 
 class ServedPage:
-    """The page's server, and the followers that feed it."""
+    """The web UI's HTTP server, and the followers that feed it cluster state."""
 
     def __init__(self, context: PageContext) -> None:
-        door = PageDoor(context)
-        self._followers = Followers(context, door.own)
-        self._server = Server(context.env, self._followers.use, door)
+        authenticator = PageDoor(context)
+        self._followers = Followers(context, authenticator.own)
+        self._server = Server(context.env, self._followers.use, authenticator)
 
     async def start(self, sock: socket.socket, tls: ssl.SSLContext | None) -> None:
-        """Serve on a bound socket, by whatever name users call this host."""
+        """Serve on a bound socket, accepting any hostname."""
         await self._server.start(sock, None, tls)
 
     async def close(self) -> None:
-        """Break open connections."""
+        """Close all open connections and stop the followers."""
         await self._server.close()
         await self._followers.close()
