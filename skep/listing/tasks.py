@@ -241,7 +241,7 @@ def _loss(task: Task, spec: ServiceSpec | None) -> str:
     if task.lost_ns is None or task.is_terminal:
         return ""
     if spec is not None and spec.task.is_exclusive:
-        return "node lost: will be replaced once its lease expires"
+        return "node lost: will be replaced once it is guaranteed to have stopped"
     return "node lost: may still be running until it is replaced"
 
 

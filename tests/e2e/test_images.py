@@ -135,7 +135,7 @@ def test_an_unknown_image_is_refused_and_never_looked_for_elsewhere(shop: Shop) 
     shop.file.write_text("name: shop\nservices: {new: {image: 'skep.internal/shop/nginx'}}\n")
     done = shop.cluster.run("stack", "deploy", "-c", str(shop.file))
     assert done.returncode != 0
-    assert "image skep.internal/shop/nginx:latest isn't in the cluster" in done.stderr
+    assert "image skep.internal/shop/nginx:latest not found in the cluster" in done.stderr
 
 
 def test_a_push_goes_on_by_itself_when_another_manager_leads(shop: Shop) -> None:

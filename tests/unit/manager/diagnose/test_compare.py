@@ -49,8 +49,8 @@ def test_what_differs_is_said_node_by_node() -> None:
     behind = said(1, 5)
     torn = said(2, 9, 8, problems=("web: port 80: taken",), differences=("a bridge is missing",))
     assert compared(answer(torn, behind), NODES, 9).differences == (
-        "n1: has received version 5, but endpoints have changed at 9",
-        "n2: has received version 9, but applied 8",
+        "n1: received version 5, but the endpoints changed at version 9",
+        "n2: received version 9, but applied version 8",
     )
     [mixed] = compared(answer(said(1), said(2, plane="relay")), NODES, 9).differences
     assert "different data planes (kernel, relay)" in mixed
@@ -58,10 +58,10 @@ def test_what_differs_is_said_node_by_node() -> None:
 
 def test_silent_nodes_are_named_with_the_reason() -> None:
     down = {**NODES, NodeId("n3"): with_netproxy(3, NodeState.DOWN), NodeId("n4"): node("n4")}
-    whole = compared(answer(said(1), n2="gave no answer in 4 s"), down, 9)
-    assert whole.silent == (("n2", "gave no answer in 4 s"), ("n3", "the node is down"))
+    whole = compared(answer(said(1), n2="did not respond within 4 s"), down, 9)
+    assert whole.silent == (("n2", "did not respond within 4 s"), ("n3", "the node is down"))
     [(_, why)] = compared(answer(said(1)), NODES, 9).silent
-    assert why == "no manager has a netproxy of it at the other end"
+    assert why == "its netproxy is not connected to any manager"
 
 
 def test_answers_of_several_managers_are_merged() -> None:

@@ -42,7 +42,7 @@ LOGIN = {"username": "anna", "password": "pw", "serveraddress": "registry.exampl
 def test_server_of_a_login(address: str, server: str | None) -> None:
     body = {**LOGIN, "serveraddress": address}
     if server is None:
-        with pytest.raises(Rejected, match="is no registry"):
+        with pytest.raises(Rejected, match="invalid registry address"):
             login_of(body)
     else:
         assert login_of(body) == Login(server, "anna", "pw")

@@ -137,7 +137,7 @@ def test_streams_of_events_are_few(monkeypatch: pytest.MonkeyPatch) -> None:
         await bench.env.clock.sleep(0.1)
         status, refusal = await bench.ask("GET", "/events")
         assert status != 200
-        assert "all 1 streams of events are already in use" in refusal["message"]
+        assert "all 1 event streams are already in use" in refusal["message"]
         reading.cancel()
 
     on_bench(body)
@@ -452,7 +452,7 @@ def test_a_manager_that_has_yet_to_hear_from_a_leader_shows_nothing() -> None:
         for _ in range(2):
             status, refused = await bench.ask("GET", "/services")
             assert status == 503
-            assert "doesn't know the cluster's state yet" in refused["message"]
+            assert "has not synced the cluster state yet" in refused["message"]
 
     on_bench(body)
 

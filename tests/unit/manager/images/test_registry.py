@@ -45,10 +45,10 @@ def test_names_begin_with_a_stack_that_the_user_has() -> None:
             registry.check_push(DORA, name)
     limited = replace(DORA, images=("shop/web", "shop2/*"))
     registry.check_push(limited, "shop2/web")
-    with pytest.raises(CallError, match="may push only shop/web, shop2"):
+    with pytest.raises(CallError, match="may only push shop/web, shop2"):
         registry.check_push(limited, "shop/db")
     for name in ("", "shop/web:1", f"shop/web@{DIGEST}", "Shop/web", "shop//web", "../web"):
-        with pytest.raises(Rejected, match="is not a name such as 'shop/web'"):
+        with pytest.raises(Rejected, match="expected a name such as 'shop/web'"):
             registry.check_push(None, name)
 
 
@@ -74,10 +74,12 @@ def test_a_push_goes_to_the_node_where_it_began_or_that_has_the_stacks_images() 
     assert found() == found(node="n3") == ["n2", "n1"]
     assert found(node="n1") == ["n1", "n2"]
     assert found(node="n2", full=("n2",)) == ["n1"]
-    with pytest.raises(CallError, match="space left for images: make room on one of n1, n2"):
+    with pytest.raises(
+        CallError, match="space left for images; free up disk space on one of n1, n2"
+    ):
         found(full=("n1", "n2"))
     store = MemoryStore(node("n3"))
-    with pytest.raises(CallError, match="no node is ready that keeps images"):
+    with pytest.raises(CallError, match="no node can store images"):
         found()
 
 
@@ -111,7 +113,7 @@ def test_nodes_find_others_that_have_an_image() -> None:
     store = MemoryStore(*nodes, image("shop/web", "n1", "n2"), image("shop/same", "n3"))
     found = registry.sources_of(store.tables, DIGEST, "n2")
     assert set(found.addresses) == {"10.0.0.1:7418", "10.0.0.3:7418"}
-    with pytest.raises(CallError, match="isn't in the cluster"):
+    with pytest.raises(CallError, match="not found in the cluster"):
         registry.sources_of(store.tables, "sha256:0", "n2")
 
 
@@ -143,7 +145,7 @@ def test_an_image_is_removed_when_no_service_runs_it_or_could_go_back_to_it() ->
         request = RemoveRequest(request_id="r", ref=f"{name}@{DIGEST}")
         store.do(lambda tx: registry.remove_image(tx, request))
 
-    with pytest.raises(CallError, match="needed by shop_web to run, or for a rollback"):
+    with pytest.raises(CallError, match="in use by shop_web, either now or for a rollback"):
         remove("shop/web")
     remove("shop/db")
     assert [each.name for each in store.tables.all(Image)] == ["shop/web"]
@@ -181,7 +183,7 @@ def test_a_service_gets_the_digest_of_the_last_push_and_nothing_from_elsewhere()
         "skep.internal/shop/web:2",
         f"skep.internal/nginx@{DIGEST}",
     ):
-        with pytest.raises(CallError, match="isn't in the cluster") as error:
+        with pytest.raises(CallError, match="not found in the cluster") as error:
             found(text)
         assert error.value.details["field"] == "spec.task.run.image"
 
@@ -193,7 +195,7 @@ def test_a_service_keeps_an_image_that_is_lost() -> None:
     service = store.create(using(text))
     assert registry.with_digest(store.tables, using(text), "spec") == using(text)
     (problem,) = registry.images_at_risk(store.tables, service)
-    assert "isn't in the cluster any more: build and push it again" in problem.text
+    assert "is no longer in the cluster: build and push it again" in problem.text
 
 
 def test_users_are_warned_before_the_last_copy_goes() -> None:

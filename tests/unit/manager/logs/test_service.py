@@ -264,7 +264,7 @@ def test_a_node_that_is_lost_meanwhile_is_reported_and_others_are_read() -> None
         seen: list[str] = []
         await asyncio.wait_for(stage.read(seen), 60)
         assert seen == [
-            "[node w2 broke off: the output of web.2.t-w2 can't be had]",
+            "[node w2 broke off: the output of web.2.t-w2 are unavailable]",
             "first of w1",
         ]
 
@@ -356,7 +356,7 @@ def test_readers_are_few(monkeypatch: pytest.MonkeyPatch) -> None:
     async def body(stage: Stage) -> None:
         reading = [stage.follow([]) for _ in range(2)]
         await stage.until("two", lambda: stage.readers[0]._readers.taken == 2)
-        with pytest.raises(Unavailable, match="all 2 readers of logs are already in use"):
+        with pytest.raises(Unavailable, match="all 2 log readers are already in use"):
             await stage.read([])
         for each in reading:
             each.cancel()
@@ -370,7 +370,7 @@ def test_streams_of_one_node_are_few(monkeypatch: pytest.MonkeyPatch) -> None:
     async def body(stage: Stage) -> None:
         reading = stage.follow([])
         await stage.until("one each", lambda: len(stage.readers[0]._opened) == 2)
-        with pytest.raises(Unavailable, match="come from node w1 already"):
+        with pytest.raises(Unavailable, match="too many log streams from node w1"):
             await stage.read([])
         reading.cancel()
 

@@ -24,7 +24,7 @@ def test_the_best_node_has_a_moment_to_connect(late_s: float, chosen: str) -> No
 
 def test_without_a_connected_node_clients_try_again() -> None:
     async def scenario(world: World) -> None:
-        with pytest.raises(CallError, match="isn't connected") as error:
+        with pytest.raises(CallError, match="is not connected") as error:
             await first_connected(world.node("m1").boot(), NODES, lambda _: False)
         assert error.value.code is Code.UNAVAILABLE
 

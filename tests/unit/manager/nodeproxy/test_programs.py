@@ -291,7 +291,7 @@ def test_a_node_that_doesn_t_answer_is_an_error_and_runs_nothing_later() -> None
     async def body(stage: Stage) -> None:
         stage.is_deaf = True
         async with connect([M1], env=stage.env, deadline_s=3.0) as cluster:
-            with pytest.raises(Unavailable, match="does not answer"):
+            with pytest.raises(Unavailable, match="is not responding"):
                 await cluster.tasks.exec("t1", ExecSpec(argv=("echo",)))
         for request in stage.requests:
             stage.runner.begin(M1, request)
@@ -395,9 +395,9 @@ def test_work_on_a_volume_goes_to_a_node_that_has_its_files(address: str) -> Non
         async with connect([address], env=stage.env) as cluster:
             await cluster.volumes.restore("media", [b"a", b"b"])
             await cluster.volumes.restore("data", (), node="w1")
-            with pytest.raises(Refused, match=r"each of w1, w2 has files of its own.*--node"):
+            with pytest.raises(Refused, match=r"nodes w1, w2 each have separate data.*--node"):
                 await cluster.volumes.measure("data")
-            with pytest.raises(Refused, match="node w2 is not ready that has the files"):
+            with pytest.raises(Refused, match="node w2 is not ready or does not have the files"):
                 await cluster.volumes.measure("media", node="w2")
         assert stage.jobs == [
             VolumeJob(action=VolumeAction.RESTORE, name="media", driver="shared"),
@@ -443,7 +443,7 @@ def test_the_leader_deletes_shared_files_by_itself() -> None:
         assert volume is not None
         await leader.delete(volume)
         assert stage.jobs == [VolumeJob(action=VolumeAction.DELETE, name="media", driver="shared")]
-        with pytest.raises(CallError, match="does not lead"):
+        with pytest.raises(CallError, match="is not the leader"):
             await other.delete(volume)
         with pytest.raises(CallError, match="'data' is not shared"):
             await leader.delete(replace(volume, name="data", driver=""))

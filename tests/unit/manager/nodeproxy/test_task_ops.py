@@ -50,9 +50,9 @@ def test_a_job_reaches_the_node_of_its_task(address: str) -> None:
 @pytest.mark.parametrize(
     ("method", "task", "action", "expected"),
     [
-        (task_ops.OBSERVE, "t1", TaskAction.READ, "read is work of skep.v1.Execution/Copy"),
-        (task_ops.COPY, "t1", TaskAction.USAGE, "usage is work of skep.v1.Execution/Observe"),
-        (task_ops.COPY, "t1", TaskAction.READ, "path: which file is missing"),
+        (task_ops.OBSERVE, "t1", TaskAction.READ, "read must be sent to skep.v1.Execution/Copy"),
+        (task_ops.COPY, "t1", TaskAction.USAGE, "usage must be sent to skep.v1.Execution/Observe"),
+        (task_ops.COPY, "t1", TaskAction.READ, "path: a path is required"),
         (task_ops.OBSERVE, "t2", TaskAction.USAGE, "is complete; it must be running"),
         (task_ops.OBSERVE, "t9", TaskAction.USAGE, "no task 't9'"),
     ],
@@ -76,7 +76,7 @@ def test_observers_take_no_places_of_programs(monkeypatch: pytest.MonkeyPatch) -
 
     async def body(stage: Stage) -> None:
         job = TaskJob(task="t1", action=TaskAction.USAGE)
-        with pytest.raises(CallError, match="all 0 observers of tasks are already in use"):
+        with pytest.raises(CallError, match="all 0 task stats streams are already in use"):
             await work(stage, M1, task_ops.OBSERVE, job)
         job = TaskJob(task="t1", action=TaskAction.READ, path="/")
         assert await work(stage, M1, task_ops.COPY, job)

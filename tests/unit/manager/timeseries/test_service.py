@@ -179,7 +179,7 @@ def test_a_question_that_has_no_answer_says_why(tmp_path: Path) -> None:
                 await manager.ask(HistoryOf.SERVICES, **wrong)
         without = Manager(manager.env, None)
         await without.report("n1", used("web", "1", 1.0))
-        with pytest.raises(CallError, match="keeps no history"):
+        with pytest.raises(CallError, match="history is not available"):
             await without.ask(HistoryOf.SERVICES)
 
     run(tmp_path, body)

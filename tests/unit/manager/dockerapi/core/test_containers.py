@@ -85,7 +85,7 @@ def test_a_container_is_found_by_its_hostname() -> None:
 
 
 def test_an_unknown_filter_isn_t_ignored() -> None:
-    with pytest.raises(Rejected, match="invalid filter 'volume'; known are ancestor, id,"):
+    with pytest.raises(Rejected, match="invalid filter 'volume'; supported filters: ancestor, id,"):
         names(SmallCluster(), volume=("data",))
     with pytest.raises(Rejected, match="invalid filter 'status=gone'"):
         names(SmallCluster(), status=("gone",))

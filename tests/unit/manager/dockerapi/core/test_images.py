@@ -66,7 +66,9 @@ def test_other_objects_arent_taken_for_images() -> None:
     for ref in ("web", "nginx", "nginx:1.2", short, ""):
         with pytest.raises(CallError, match="No such image"):
             image_object(of.tables, ref)
-    with pytest.raises(Rejected, match="invalid filter 'since'; known are dangling, reference"):
+    with pytest.raises(
+        Rejected, match="invalid filter 'since'; supported filters: dangling, reference"
+    ):
         image_list(of.tables, {"since": ("x",)})
 
 

@@ -171,9 +171,9 @@ def test_node() -> None:
 def test_manager_without_tasks_stays_drained() -> None:
     body = {"Labels": {"a": "b"}, "Role": "manager", "Availability": "drain"}
     assert node_change("m1", **body) == NodeChange(labels_set=pairs({"a": "b"}))
-    with pytest.raises(Rejected, match="never runs tasks"):
+    with pytest.raises(Rejected, match="cannot run tasks"):
         node_change("m1", Availability="active")
-    with pytest.raises(Rejected, match="choose one of manager, worker"):
+    with pytest.raises(Rejected, match="must be one of manager, worker"):
         node_change("n1", Role="boss")
 
 
@@ -192,7 +192,7 @@ def test_cluster() -> None:
     cluster.do(lambda tx: tx.create(UnlockKey(id="unlock-key", key="k")))
     assert change(EncryptionConfig=locked) == SwarmChange()
     assert change(EncryptionConfig={"AutoLockManagers": False}).autolock is False
-    with pytest.raises(Rejected, match="AutoLockManagers: it must be true or false"):
+    with pytest.raises(Rejected, match="AutoLockManagers: must be true or false"):
         change(EncryptionConfig={"AutoLockManagers": "false"})
     assert change(CAConfig={"ForceRotate": 1}).rotation_count == 1
     with pytest.raises(Rejected, match=r"CAConfig\.ForceRotate: it must be a whole number"):
