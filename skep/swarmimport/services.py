@@ -208,7 +208,7 @@ def read_leniently(read: Callable[[Any], T], data: Any) -> tuple[T | None, list[
         except BadValue as error:
             path, why = "", str(error)
         # Nobody has to do it: it is left out here.
-        why = why.removesuffix("; leave it out")
+        why = why.removesuffix("; leave it out").removesuffix("; omit this field")
         problems.append(f"{path}: {why}" if path else why)
         if not _remove(data, path):
             break

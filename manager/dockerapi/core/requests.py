@@ -122,7 +122,7 @@ def network_spec(body: Mapping[str, Any]) -> NetworkSpec:
     options = dict(texts_at(body, "Options"))
     if VNI_OPTION in options:
         raise refuse(
-            f"Options.{VNI_OPTION}", "the VXLAN ID is assigned by the cluster; omit this option"
+            f"Options.{VNI_OPTION}", "the VXLAN ID is assigned by the cluster; omit this field"
         )
     value = options.pop(ENCRYPTED_OPTION, "false")
     is_encrypted = encryption(value)
