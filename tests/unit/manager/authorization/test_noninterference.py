@@ -164,7 +164,7 @@ class Manager:
             Request(method, path, query if body is None else {}, data)
         )
         assert isinstance(answer, Answer)
-        assert b"its log says why" not in answer.body, (method, path)
+        assert b"internal error; see the manager" not in answer.body, (method, path)
         parts = [answer.body]
         if answer.chunks is not None:
             with contextlib.suppress(TimeoutError):

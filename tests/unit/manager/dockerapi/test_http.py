@@ -101,7 +101,7 @@ def test_bodies_may_be_as_large_as_the_limit(tmp_path: Path) -> None:
         chunk = f"{size + 1:x}\r\n".encode() + bytes(size + 1)
         head = await client.ask("POST /b HTTP/1.1", "Transfer-Encoding: chunked", body=chunk)
         assert head.startswith(b"HTTP/1.1 413 ")
-        assert b"larger than" in await client.reader.readuntil(b"}")
+        assert b"exceeds the limit" in await client.reader.readuntil(b"}")
 
     served(tmp_path, handler, visit)
     assert sizes == [BODY_LIMIT_BYTES]

@@ -264,7 +264,7 @@ def test_a_node_that_is_lost_meanwhile_is_reported_and_others_are_read() -> None
         seen: list[str] = []
         await asyncio.wait_for(stage.read(seen), 60)
         assert seen == [
-            "[node w2 broke off: the output of web.2.t-w2 are unavailable]",
+            "[node w2 closed the log stream: the logs of web.2.t-w2 are unavailable]",
             "first of w1",
         ]
 

@@ -125,7 +125,7 @@ def test_a_node_that_is_down_is_reported_and_does_not_hold_up_others() -> None:
     del case.sessions[NodeId("n2")]
     [one] = case.look()
     case.page(one, "a", 1, is_last=True)
-    assert case.taken() == ["node n2 is down: the output of web.1.b are unavailable", "a 1"]
+    assert case.taken() == ["node n2 is down: the logs of web.1.b are unavailable", "a 1"]
     assert case.is_over
 
 
@@ -138,7 +138,7 @@ def test_a_node_without_a_session_is_waited_for_but_not_for_ever() -> None:
     assert case.look(PATIENCE_S - 0.1) == []
     assert case.taken() == []
     case.look(0.1)
-    assert case.taken() == ["node n2 does not answer: the output of web.1.b are unavailable"]
+    assert case.taken() == ["node n2 is not responding: the logs of web.1.b are unavailable"]
     assert case.is_over
 
 
@@ -150,8 +150,8 @@ def test_a_node_that_stays_silent_is_given_up(is_opened: bool) -> None:
     if is_opened:
         case.subscription.opened(case.now, two)
     case.look(PATIENCE_S)
-    did = "closed the log stream" if is_opened else "does not answer"
-    assert case.taken() == [f"node n2 {did}: the output of web.1.b are unavailable", "a 1"]
+    did = "closed the log stream" if is_opened else "is not responding"
+    assert case.taken() == [f"node n2 {did}: the logs of web.1.b are unavailable", "a 1"]
     assert case.is_over
     assert two.is_closed
 
@@ -196,7 +196,7 @@ def test_a_follower_is_told_once_and_told_nothing_when_it_is_short() -> None:
     session = case.sessions.pop(NodeId("n2"))
     case.look(1)
     case.look(PATIENCE_S)
-    words = "node n2 does not answer: the remaining logs of web.1.b are unavailable"
+    words = "node n2 is not responding: the remaining logs of web.1.b are unavailable"
     assert case.taken() == [words]
     case.put(Node, node("n2", state=NodeState.DOWN))
     case.look(PATIENCE_S)
@@ -327,7 +327,7 @@ def test_output_that_a_node_has_lost_is_a_problem_if_there_was_any() -> None:
     [request] = case.look()
     case.page(request, "a", problem="no such task", is_last=True)
     assert case.taken() == [
-        "node gone was removed: the output of web.1.b are unavailable",
+        "node gone was removed: the logs of web.1.b are unavailable",
         "node n1: web.1.a: no such task",
     ]
 

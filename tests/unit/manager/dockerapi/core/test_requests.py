@@ -195,10 +195,10 @@ def test_cluster() -> None:
     with pytest.raises(Rejected, match="AutoLockManagers: must be true or false"):
         change(EncryptionConfig={"AutoLockManagers": "false"})
     assert change(CAConfig={"ForceRotate": 1}).rotation_count == 1
-    with pytest.raises(Rejected, match=r"CAConfig\.ForceRotate: it must be a whole number"):
+    with pytest.raises(Rejected, match=r"CAConfig\.ForceRotate: must be a non-negative integer"):
         change(CAConfig={"ForceRotate": "yes"})
     for history in (0, 9):
-        with pytest.raises(Rejected, match=r"Orchestration\.TaskHistoryRetentionLimit: it is 5"):
+        with pytest.raises(Rejected, match=r"Orchestration\.TaskHistoryRetentionLimit: .* from 5"):
             change(Orchestration={"TaskHistoryRetentionLimit": history})
     with pytest.raises(Rejected, match=r"TaskDefaults\.LogDriver"):
         change(TaskDefaults={"LogDriver": {"Name": "syslog"}})
