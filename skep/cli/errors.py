@@ -1,4 +1,4 @@
-"""Errors of the command: a line that says what to do next, and an exit code."""
+"""CLI errors and exit codes."""
 
 from __future__ import annotations
 
@@ -33,9 +33,13 @@ _EXIT_CODES = {
 
 
 class Failure(Exception):
-    """The command has failed. The message is one line; `others` are further ones.
+    """A command failure, with a one-line message and an exit code.
 
-    `evidence` are lines that show why, and `steps` commands to run next, each with what it does.
+    Attributes:
+        code: The exit code.
+        others: Additional error messages.
+        evidence: Lines that show the cause, such as task logs.
+        steps: Suggested next commands, each with a description.
     """
 
     def __init__(
@@ -48,14 +52,14 @@ class Failure(Exception):
         self.steps: tuple[tuple[str, str], ...] = ()
 
     def after(self) -> list[str]:
-        """The lines after the messages."""
-        room = max((len(command) for command, _ in self.steps), default=0)
-        steps = [f"  {command.ljust(room)}   {what}" for command, what in self.steps]
-        return [*self.evidence, *(["what next:"] if steps else []), *steps]
+        """Return the evidence and next steps to print after the error messages."""
+        width = max((len(command) for command, _ in self.steps), default=0)
+        steps = [f"  {command.ljust(width)}   {description}" for command, description in self.steps]
+        return [*self.evidence, *(["next steps:"] if steps else []), *steps]
 
 
 def as_failure(error: BaseException) -> Failure | None:
-    """The failure for an error; None for a bug in Skep."""
+    """Convert an error to a `Failure`, or return None if it indicates a bug in Skep."""
     if isinstance(error, Failure):
         return error
     if isinstance(error, OperationError):
@@ -63,8 +67,8 @@ def as_failure(error: BaseException) -> Failure | None:
     if isinstance(error, Rejected):
         return Failure(str(error), Exit.REFUSED if isinstance(error, Locked) else Exit.USAGE)
     if isinstance(error, OSError):
-        where = f"{error.filename}: " if error.filename else ""
-        return Failure(f"{where}{error.strerror or error}")
+        prefix = f"{error.filename}: " if error.filename else ""
+        return Failure(f"{prefix}{error.strerror or error}")
     # Only commands that call a cluster import the client.
     from skep.client import errors
 
@@ -91,19 +95,21 @@ def as_failure(error: BaseException) -> Failure | None:
 def _advised(text: str, error: BaseException) -> str:
     from skep.client import errors
 
-    # Paths in the request mean nothing to users.
+    # Request field paths are not meaningful to users.
     text = re.sub(r"^spec\.(?:name: )?", "", text)
 
     advice: dict[type[BaseException], str] = {
         errors.Unavailable: (
-            "see whether its managers run: skep local ls, or on their machines "
-            "systemctl status skep-manager"
+            "check that the managers are running with 'skep local ls', or with 'systemctl status "
+            "skep-manager' on their machines"
         ),
-        errors.OutcomeUnknown: "look before you repeat it: skep service ls, skep node ls",
-        errors.Conflict: "look at it again, and repeat the command",
+        errors.OutcomeUnknown: (
+            "check the current state before retrying: skep service ls, skep node ls"
+        ),
+        errors.Conflict: "review the current state and try again",
     }
     hint = advice.get(type(error))
     if isinstance(error, errors.Unavailable) and error.answered and not error.unreachable:
-        # All managers run, for instance with full disks.
-        hint = "see the state of its managers: skep cluster status"
+        # All managers are running but cannot serve requests, for example because of full disks.
+        hint = "check the managers with 'skep cluster status'"
     return f"{text}; {hint}" if hint else text

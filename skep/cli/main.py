@@ -1,6 +1,6 @@
-"""The entry point of `skep`: parses and runs a command, and reports errors in one line.
+"""The `skep` entry point: parses and runs a command, and reports errors.
 
-Nothing slow is imported here: each command imports what it needs when it is called.
+This module avoids slow imports. Each command imports its dependencies when it runs.
 """
 
 from __future__ import annotations
@@ -15,8 +15,8 @@ from skep.cli.parser import command_line
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Run one command; returns its exit code."""
-    # gRPC's own log lines mean nothing to users.
+    """Run one command and return its exit code."""
+    # gRPC's internal logs are not useful to users.
     os.environ.setdefault("GRPC_VERBOSITY", "NONE")
     _write_anything()
     try:
@@ -24,11 +24,11 @@ def main(arguments: Sequence[str] | None = None) -> int:
         handler(options)
         sys.stdout.flush()
     except KeyboardInterrupt:
-        words = "interrupted; the cluster continues with the request"
-        return _end(Failure(words, Exit.INTERRUPTED))
+        message = "interrupted; the cluster will continue to process the request"
+        return _end(Failure(message, Exit.INTERRUPTED))
     except BrokenPipeError:
-        # The reader of the output, such as head, has ended. Python flushes stdout once more at its
-        # end, and must find it open.
+        # The reader of the pipe, such as head, has exited. Python flushes stdout again on exit, so
+        # it must remain writable.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         return Exit.OK
     except Exception as error:
@@ -37,16 +37,15 @@ def main(arguments: Sequence[str] | None = None) -> int:
             if os.environ.get("SKEP_DEBUG"):
                 raise
             failure = Failure(
-                f"a fault of skep's own: {type(error).__name__}: {error}; set SKEP_DEBUG=1 to see "
-                "where, and report it"
+                f"internal error: {type(error).__name__}: {error}; set SKEP_DEBUG=1 for a "
+                "traceback, and please report this bug"
             )
         return _end(failure)
     return Exit.OK
 
 
 def _write_anything() -> None:
-    """Print characters that the terminal doesn't have as numbers, instead of failing; and nothing
-    where stdout is closed."""
+    """Escape characters that the terminal cannot encode, and discard output if stdout is closed."""
     if not sys.stdout:
         sys.stdout = open(os.devnull, "w")  # noqa: SIM115 - until the process ends
     for stream in (sys.stdout, sys.stderr):
@@ -55,8 +54,8 @@ def _write_anything() -> None:
 
 
 def _end(failure: Failure) -> Exit:
-    for each in (str(failure), *failure.others):
-        line = " ".join(each.split())
+    for message in (str(failure), *failure.others):
+        line = " ".join(message.split())
         print(f"skep: error: {line}", file=sys.stderr)
     for line in failure.after():
         print(line, file=sys.stderr)

@@ -1,1 +1,1 @@
-"""Calls to the cluster that a command means, and waiting for their results."""
+"""Cluster connections for commands, and waits for their results."""

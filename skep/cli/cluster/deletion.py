@@ -1,4 +1,4 @@
-"""Removing volumes with their files, on whatever nodes these are."""
+"""Removal of volumes and their data across nodes."""
 
 from __future__ import annotations
 
@@ -19,39 +19,50 @@ from skep.domain.spec.storage import LOCAL, SHARED
 
 
 def confirm(question: str, declined: str = "nothing was deleted") -> None:
-    """Ask at the terminal. Raises Failure, with the message `declined`, unless the reply is
-    yes."""
+    """Prompt the user for confirmation.
+
+    Raises:
+        Failure: Stdin is not a terminal, or the user declined. In the latter case the message is
+            `declined`.
+    """
     if not sys.stdin.isatty():
-        raise Failure(f"{question} No terminal to ask at; give --force", Exit.USAGE)
+        raise Failure(f"{question} Cannot prompt without a terminal; use --force", Exit.USAGE)
     output.note(f"{question} [y/N]")
     if sys.stdin.readline().strip().lower() not in ("y", "yes"):
         raise Failure(declined, Exit.REFUSED)
 
 
 async def files_of(cluster: Cluster, views: Sequence[VolumeView]) -> list[str]:
-    """The volumes with files that would be deleted, and their nodes: "data on w1, w2"."""
+    """Describe the volumes that have data to delete, such as "data on w1, w2"."""
     names = {node.id: node.name for node in await cluster.nodes.list()}
-    found = []
+    descriptions = []
     for volume in (view.volume for view in views):
-        places = {each.node_id for each in (*volume.places, *volume.former_places)}
-        nodes = sorted(names[node_id] for node_id in places if node_id in names)
+        node_ids = {location.node_id for location in (*volume.places, *volume.former_places)}
+        nodes = sorted(names[node_id] for node_id in node_ids if node_id in names)
         if nodes and not volume.is_bind:
-            found.append(f"{volume.name} on {', '.join(nodes)}")
+            descriptions.append(f"{volume.name} on {', '.join(nodes)}")
         elif volume.driver == SHARED:
-            found.append(f"{volume.name}, which all nodes share")
-    return found
+            descriptions.append(f"{volume.name} (shared by all nodes)")
+    return descriptions
 
 
 async def remove_volume(cluster: Cluster, volume: Volume, timeout_s: float | None) -> None:
-    """Remove a volume, and print its name once all nodes that are there have deleted its files, or
-    without `timeout_s` at once. Raises Failure if that takes longer."""
+    """Remove a volume and print its name.
+
+    If `timeout_s` is set, first wait until all reachable nodes have deleted its data.
+
+    Raises:
+        Failure: The data was not deleted within `timeout_s`.
+    """
     removed = await cluster.volumes.remove(volume.id)
     if timeout_s is not None and removed.nodes:
         await _until_deleted(cluster, volume, removed.nodes, timeout_s)
     if volume.is_bind:
-        output.note(f"{volume.name}: its files stay on the node, and no longer pin new services")
+        output.note(
+            f"{volume.name}: its files remain on the node, and no longer pin new services to it"
+        )
     elif volume.driver not in ("", LOCAL, SHARED):
-        output.note(f"{volume.name}: its files stay where the driver '{volume.driver}' has them")
+        output.note(f"{volume.name}: its files remain in the storage of driver '{volume.driver}'")
     print(removed.name, flush=True)
 
 
@@ -62,36 +73,40 @@ async def _until_deleted(
     try:
         async with asyncio.timeout(timeout_s):
             while True:
-                there = [node for node in await cluster.nodes.list() if node.id in nodes]
-                left = [node for node in there if _lacks_deletion(node, volume)]
-                away = [node.name for node in left if node.state is NodeState.DOWN]
-                if len(left) == len(away):
+                members = [node for node in await cluster.nodes.list() if node.id in nodes]
+                pending = [node for node in members if _lacks_deletion(node, volume)]
+                down = [node.name for node in pending if node.state is NodeState.DOWN]
+                if len(pending) == len(down):
                     break
-                why = _problems(left, volume)
-                progress.say(f"deleting the files of volume {volume.name}: {why}")
+                problems = _problems(pending, volume)
+                progress.say(f"deleting data of volume {volume.name}: {problems}")
                 await asyncio.sleep(LOOK_PERIOD_S)
     except TimeoutError:
         raise Failure(
-            f"volume {volume.name} is removed, but after {timeout_s:g} s not all of its files are: "
-            f"{_problems(left, volume)}; the nodes go on trying",
+            f"volume {volume.name} was removed, but its data was not fully deleted within "
+            f"{timeout_s:g} s: {_problems(pending, volume)}; the nodes will keep retrying",
             Exit.TIMED_OUT,
         ) from None
     finally:
         progress.done()
-    if done := sorted(node.name for node in there if node not in left):
-        output.note(f"{volume.name}: files deleted on {', '.join(done)}")
-    for name in sorted(away):
-        output.note(f"{volume.name}: node {name} is down, and deletes its files when it is back")
+    if finished := sorted(node.name for node in members if node not in pending):
+        output.note(f"{volume.name}: files deleted on {', '.join(finished)}")
+    for name in sorted(down):
+        output.note(
+            f"{volume.name}: node {name} is down; it will delete its files when it reconnects"
+        )
 
 
 def _lacks_deletion(node: Node, volume: Volume) -> bool:
-    return any(each.id == volume.id for each in node.removed_volumes)
+    return any(removal.id == volume.id for removal in node.removed_volumes)
 
 
 def _problems(nodes: Sequence[Node], volume: Volume) -> str:
-    """Such as "w1: task db.1 has yet to end; w2"."""
-    found = []
+    """Describe what blocks the deletion on each node, as "NODE: PROBLEM; NODE"."""
+    problems = []
     for node in nodes:
-        problem = next(each.problem for each in node.removed_volumes if each.id == volume.id)
-        found.append(f"{node.name}: {problem}" if problem else node.name)
-    return "; ".join(sorted(found))
+        problem = next(
+            removal.problem for removal in node.removed_volumes if removal.id == volume.id
+        )
+        problems.append(f"{node.name}: {problem}" if problem else node.name)
+    return "; ".join(sorted(problems))

@@ -1,8 +1,8 @@
-"""Reading commands in a third of the time: a manager makes what they show, in one call by libcurl.
+"""Fast path for read-only commands: a manager renders the output, fetched in one libcurl request.
 
-The client, gRPC and the classes of the domain take ten times as long to import as Python takes to
-start. What isn't plain is left to them: the first command on a cluster, any error, long lists. They
-make the call again.
+This takes a third of the usual time, because importing the client, gRPC and the domain classes
+takes ten times as long as starting Python. The first command against a cluster, errors and long
+lists fall back to the full client, which repeats the request.
 """
 
 from __future__ import annotations
@@ -23,15 +23,15 @@ if TYPE_CHECKING:
 
 FILE = "clusters.json"
 URL = "/skep.v1.Control/Show"
-# A manager answers within milliseconds. During an election, the client's patience is needed.
+# A manager responds within milliseconds. During an election, fall back to the client's retries.
 CONNECT_LIMIT_MS = 500
 CALL_LIMIT_MS = 2_000
-# How gRPC frames a message: whether it is compressed, and its length.
+# gRPC message header: compression flag and length.
 _FRAME = struct.Struct(">BI")
 
 
-def answered(command: str, options: ClusterOptions) -> bool:
-    """Whether a command was carried out."""
+def try_run(command: str, options: ClusterOptions) -> bool:
+    """Try to run a command on the fast path, and return whether it was handled."""
     if isinstance(options, InspectOptions) and options.pretty:
         return False
     if isinstance(options, StaleOptions) and options.stale:
@@ -39,31 +39,31 @@ def answered(command: str, options: ClusterOptions) -> bool:
     from skep.cli.views import shown
     from skep.listing.rows import Listing
 
-    found = ask(shown.request(command, options), options)
-    if found is None:
+    result = ask(shown.request(command, options), options)
+    if result is None:
         return False
     is_list = "inspect" not in command
-    shown.write(Listing(*found) if is_list else found, options)
+    shown.write(Listing(*result) if is_list else result, options)
     return True
 
 
 def ask(request: dict[str, Any], options: ClusterOptions, limit_ms: int = CALL_LIMIT_MS) -> Any:
-    """A manager's answer to a `ShowRequest`; None if there is no plain one."""
-    way = connection_cache.read(FILE).get(connection_cache.which(options))
-    if way is None or way["until_ns"] < time.time_ns():
+    """Send a `ShowRequest` and return the response, or None if the fast path cannot serve it."""
+    connection = connection_cache.read(FILE).get(connection_cache.which(options))
+    if connection is None or connection["until_ns"] < time.time_ns():
         return None
-    if connection_cache.stamps(way["stamps"]) != way["stamps"]:
+    if connection_cache.stamps(connection["stamps"]) != connection["stamps"]:
         return None
     body = json.dumps(request).encode()
-    for address in way["managers"]:
-        answer = _call(address, way, body, limit_ms)
-        if answer is not None:
-            return json.loads(json.loads(answer)["json"]) if answer else None
+    for address in connection["managers"]:
+        response = _call(address, connection, body, limit_ms)
+        if response is not None:
+            return json.loads(json.loads(response)["json"]) if response else None
     return None
 
 
 def _call(address: str, way: dict[str, Any], body: bytes, limit_ms: int) -> bytes | None:
-    """The message with which a manager answers; empty for an error, None if it isn't reached."""
+    """Return a manager's response message: empty on error, or None if it is unreachable."""
     try:
         import pycurl
     except ImportError:
@@ -73,7 +73,7 @@ def _call(address: str, way: dict[str, Any], body: bytes, limit_ms: int) -> byte
     curl = pycurl.Curl()
     port = address.rpartition(":")[2]
     for option, value in (
-        # The certificate has this name, whatever the address is.
+        # The certificate is issued for this name, regardless of the address.
         (pycurl.URL, f"https://{way['host']}:{port}{URL}"),
         (pycurl.CONNECT_TO, [f"::{address}"]),
         (pycurl.PROXY, ""),
@@ -96,18 +96,21 @@ def _call(address: str, way: dict[str, Any], body: bytes, limit_ms: int) -> byte
     try:
         curl.perform()
     except pycurl.error as error:
-        is_unreached = error.args[0] in (pycurl.E_COULDNT_CONNECT, pycurl.E_COULDNT_RESOLVE_HOST)
-        return None if is_unreached else b""
+        is_unreachable = error.args[0] in (pycurl.E_COULDNT_CONNECT, pycurl.E_COULDNT_RESOLVE_HOST)
+        return None if is_unreachable else b""
     frame = b"".join(received)
-    is_well = any(line.strip().lower() == b"grpc-status: 0" for line in lines)
-    if not is_well or len(frame) < _FRAME.size or frame[0]:
+    is_ok = any(line.strip().lower() == b"grpc-status: 0" for line in lines)
+    if not is_ok or len(frame) < _FRAME.size or frame[0]:
         return b""
     return frame[_FRAME.size :]
 
 
 def remember(options: ClusterOptions, access: Access) -> None:
-    """Keep how a cluster was reached. That isn't possible if its identity has an encrypted key, or
-    ends soon, of which the client warns."""
+    """Cache a cluster's connection details for the fast path.
+
+    The fast path is not used if the identity's key is encrypted, or if its certificate expires
+    soon, because the full client warns about that.
+    """
     from pathlib import Path
 
     from skep.cli.context import expiry
@@ -120,10 +123,10 @@ def remember(options: ClusterOptions, access: Access) -> None:
 
     if not access.identity:
         return
-    folder = os.path.abspath(access.identity)
+    directory = os.path.abspath(access.identity)
     try:
-        note = read_note(Path(folder))
-        with open(os.path.join(folder, "key.pem"), "rb") as file:
+        note = read_note(Path(directory))
+        with open(os.path.join(directory, "key.pem"), "rb") as file:
             if is_encrypted_key(file.read()):
                 return
     except (OSError, Rejected):
@@ -132,17 +135,17 @@ def remember(options: ClusterOptions, access: Access) -> None:
     paths = (
         context_store.path(),
         home.root() / "default/cluster.json",
-        Path(folder).parent / "cluster.json",
+        Path(directory).parent / "cluster.json",
         *(machine.file(unit) for unit in (layout.MANAGER, layout.AGENT)),
-        *(Path(folder) / name for name in ("identity.json", "cert.pem", "ca.pem")),
+        *(Path(directory) / name for name in ("identity.json", "cert.pem", "ca.pem")),
     )
-    way = {
+    connection = {
         "managers": access.managers,
-        "identity": folder,
+        "identity": directory,
         "host": manager_host(note.identity.cluster_id),
         "until_ns": note.expires_ns - expiry.WARNING_NS,
         "stamps": connection_cache.stamps([str(path) for path in paths]),
     }
     entry = connection_cache.which(options)
-    if connection_cache.read(FILE).get(entry) != {**way, "managers": [*access.managers]}:
-        connection_cache.write(FILE, entry, way)
+    if connection_cache.read(FILE).get(entry) != {**connection, "managers": [*access.managers]}:
+        connection_cache.write(FILE, entry, connection)

@@ -59,7 +59,9 @@ async def prepare_images(
 async def build_only(cluster: Cluster, stack: ReadStack, *, quiet: bool) -> None:
     """Build and push the stack's images, and print their references."""
     if not stack.builds:
-        raise Failure("no service of the stack has 'build'; leave out --build-only", Exit.USAGE)
+        raise Failure(
+            "no service in the stack has a 'build' section; omit --build-only", Exit.USAGE
+        )
     names = {build.service for build in stack.builds}
     for service in (await prepare_images(cluster, stack, quiet=quiet)).spec.services:
         if service.name in names:

@@ -1,4 +1,4 @@
-"""Waiting until the cluster is as asked, with progress on the terminal."""
+"""Waits for services to converge, and displays the progress."""
 
 from __future__ import annotations
 
@@ -23,17 +23,18 @@ from skep.domain.rows.objects import Task
 from skep.domain.spec.service import ServiceMode, ServiceSpec, UpdatePolicy
 from skep.explain import interruptions, remedies
 
-# Where a node's agent and manager write what goes wrong.
-AGENT_LOGS = "'journalctl -u skep-agent -u skep-manager' there"
+# Where to find the logs of a node's agent and manager.
+AGENT_LOGS = "'journalctl -u skep-agent -u skep-manager' on that node"
 
 
 @dataclass(frozen=True)
 class Limits:
-    """How long to wait for convergence, and for what is left once the updates are over. The time
-    that an update may take can be hours."""
+    """Timeouts for a convergence wait."""
 
     total_s: float
+    """Timeout for the whole wait. An update can take hours."""
     leftover_s: float | None = None
+    """Timeout for tasks that have still not converged after all updates have finished."""
 
 
 _Ending = (
@@ -44,7 +45,7 @@ _Ending = (
     | client.NotConverged
 )
 _ENDINGS: tuple[Any, ...] = get_args(_Ending)
-"""How a wait for convergence fails."""
+"""Errors that end a convergence wait."""
 
 
 async def converge(
@@ -55,8 +56,12 @@ async def converge(
     stable_s: float = 0.0,
     is_quiet: bool = False,
 ) -> tuple[ServiceView, ...]:
-    """Wait for convergence with a line of progress for each service; see `wait_converged`. Raises
-    Failure, with the last output of failing tasks and what to do next."""
+    """Wait for services to converge, showing a progress line for each. See `wait_converged`.
+
+    Raises:
+        Failure: The services did not converge. Includes recent logs of failing tasks and next
+            steps.
+    """
     progress = Progress(is_quiet=is_quiet)
     leftovers = (
         None if limits.leftover_s is None else LeftoverWait(limits.leftover_s, cluster.clock)
@@ -88,7 +93,7 @@ async def converge(
 async def progress_lines(
     cluster: Cluster, views: Iterable[ServiceView], stable_s: float = 0.0
 ) -> list[str]:
-    """A line for each service, about how far it is."""
+    """Return a progress line for each service."""
     lines = []
     for view in views:
         tasks = await _tasks(cluster, view) if convergence.is_changing(view) else ()
@@ -100,7 +105,7 @@ async def _tasks(cluster: Cluster, view: ServiceView) -> tuple[Task, ...]:
     try:
         return await cluster.tasks.list(service=view.service.id)
     except client.ClientError:
-        # They are only for the progress line; the wait itself goes on.
+        # The tasks are only needed for the progress line, so keep waiting.
         return ()
 
 
@@ -110,8 +115,11 @@ async def limits(
     specs: Sequence[ServiceSpec],
     policy: UpdatePolicy | None = None,
 ) -> Limits:
-    """How long to wait for updates to these specs: `given_s`, or as long as the slowest may take by
-    its own policy, or by `policy`."""
+    """Return the timeouts for updating services to `specs`.
+
+    Without an explicit `timeout_s`, allow as long as the slowest update can take under `policy`, or
+    under its own policy if that is None.
+    """
     if given_s is not None:
         return Limits(given_s)
     has_global = any(spec.mode is ServiceMode.GLOBAL for spec in specs)
@@ -123,7 +131,7 @@ async def limits(
 async def explained(
     cluster: Cluster, error: client.WaitError, *, restart: bool = True, rollback: bool = True
 ) -> Failure:
-    """Return the failure with the last output of failing tasks and the next steps.
+    """Convert a wait error to a failure with recent logs of failing tasks and next steps.
 
     `restart` and `rollback` allow suggesting these commands for a single service.
     """
@@ -134,7 +142,7 @@ async def explained(
     for view in error.failed[: convergence.TASKS_SHOWN]:
         steps += convergence.next_steps(error, view, restart=restart, rollback=rollback)
         if not isinstance(error, client.Superseded):
-            # The failure is known without it.
+            # The failure can be reported without the logs.
             with contextlib.suppress(client.ClientError):
                 evidence += await _evidence(cluster, view, str(failure))
         evidence += remedies.not_an_image(view)
@@ -155,8 +163,10 @@ async def _evidence(cluster: Cluster, view: ServiceView, reported: str) -> list[
 async def warn_of_interruptions(
     cluster: Cluster, specs: Iterable[ServiceSpec], created: Collection[str] = ()
 ) -> None:
-    """Name, in one line, the services among these that updates interrupt by default: those that
-    are `created`, and those whose update has begun."""
+    """Print a one-line note about services that are interrupted by updates by default.
+
+    Only services that are in `created` or have an active update are considered.
+    """
     views: list[ServiceView] = []
     tasks: list[Task] = []
     for spec in specs:
@@ -171,12 +181,12 @@ async def warn_of_interruptions(
 
 
 def counts(views: Sequence[ServiceView]) -> str:
-    """How many of each service's tasks run, and its problems."""
+    """Summarize the running task counts and problems of each service."""
     return ", ".join(map(counts_text, views)) or "no services"
 
 
 async def until_removed(cluster: Cluster, services: Mapping[str, str], timeout_s: float) -> None:
-    """Wait, with a line of progress, until services (ids to names) are gone."""
+    """Wait until services are removed, showing progress. `services` maps IDs to names."""
     progress = Progress()
     progress.say(f"removing {', '.join(services.values())}")
     try:
@@ -188,20 +198,31 @@ async def until_removed(cluster: Cluster, services: Mapping[str, str], timeout_s
 async def until_networks_removed(
     cluster: Cluster, networks: Mapping[str, str], timeout_s: float
 ) -> None:
-    """Wait, with a line of progress, until networks (ids to names) are gone. Raises Failure."""
+    """Wait until networks are removed, showing progress. `networks` maps IDs to names.
+
+    Raises:
+        Failure: The networks were not removed within `timeout_s`.
+    """
     progress = Progress()
-    left = dict(networks)
+    remaining = dict(networks)
     try:
         async with asyncio.timeout(timeout_s):
-            while left:
-                there = {view.network.id for view in await cluster.networks.list()}
-                left = {each: name for each, name in left.items() if each in there}
-                if left:
-                    progress.say(f"removing {', '.join(left.values())}")
+            while remaining:
+                existing = {view.network.id for view in await cluster.networks.list()}
+                remaining = {
+                    network_id: name
+                    for network_id, name in remaining.items()
+                    if network_id in existing
+                }
+                if remaining:
+                    progress.say(f"removing {', '.join(remaining.values())}")
                     await asyncio.sleep(LOOK_PERIOD_S)
     except TimeoutError:
-        names = ", ".join(left.values())
-        text = f"not removed after {timeout_s:g} s: {names}; tasks on it have yet to end"
+        names = ", ".join(remaining.values())
+        text = (
+            f"timed out after {timeout_s:g} s waiting for removal of {names}: attached tasks are "
+            "still stopping"
+        )
         raise Failure(text, Exit.TIMED_OUT) from None
     finally:
         progress.done()
@@ -210,21 +231,27 @@ async def until_networks_removed(
 async def until_voter(
     cluster: Cluster, node_id: str, name: str, timeout_s: float, logs: str
 ) -> None:
-    """Wait, with a line of progress, until a node's manager votes. Raises Failure."""
+    """Wait until a node's manager becomes a voter, showing progress.
+
+    Raises:
+        Failure: The manager did not become a voter within `timeout_s`.
+    """
     clock, progress = cluster.clock, Progress()
-    ends = clock.now() + timeout_s
+    deadline = clock.now() + timeout_s
     try:
-        while clock.now() < ends:
-            found = {str(view.node_id): view for view in await cluster.managers.list()}
-            manager = found.get(node_id)
+        while clock.now() < deadline:
+            managers = {str(view.node_id): view for view in await cluster.managers.list()}
+            manager = managers.get(node_id)
             if manager is not None and manager.role is not ManagerRole.LEARNER:
                 return
-            progress.say(f"{name} {'gets the database' if manager else 'starts its manager'}")
+            progress.say(
+                f"{name} {'is syncing the database' if manager else 'is starting its manager'}"
+            )
             await clock.sleep(LOOK_PERIOD_S)
     finally:
         progress.done()
     raise Failure(
-        f"{name} has no vote after {timeout_s:g} s; it gets one once its manager has the database: "
-        f"see {logs}",
+        f"{name} is not a voter after {timeout_s:g} s; it becomes one once its manager has synced "
+        f"the database: see {logs}",
         Exit.TIMED_OUT,
     )

@@ -1,4 +1,4 @@
-"""Running a command against the cluster that its options mean."""
+"""Runs a command against the cluster selected by its options."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from skep.discovery.resolve import Access, resolve_access
 from skep.domain.base import NodeId
 from skep.domain.messages.managers import ManagerView
 
-# A person waits for this; an election takes about a second.
+# Short, because a user is waiting. An election takes about a second.
 CALL_DEADLINE_S = 10.0
 LOOK_PERIOD_S = 0.2
 
@@ -27,50 +27,54 @@ OptionsT = TypeVar("OptionsT", bound=ClusterOptions)
 
 
 def access(options: ClusterOptions) -> Access:
-    """How to reach the cluster that the options mean. Raises OperationError."""
+    """Return the connection details of the selected cluster. Raises OperationError."""
     target = contextfile.target(options)
     return resolve_access(target)
 
 
 def run(options: ClusterOptions, script: Script) -> None:
-    """Run a script against the cluster."""
+    """Connect to the selected cluster and run `script` against it."""
     target = contextfile.target(options)
-    where, identity = resolve_access(target)
+    addresses, identity = resolve_access(target)
     stale = isinstance(options, StaleOptions) and options.stale
     user = expiry.read(identity)
     if user is not None:
         expiry.check(user, identity)
 
-    async def go() -> None:
-        async with client.connect(where, identity=identity, deadline_s=CALL_DEADLINE_S) as cluster:
+    async def run_script() -> None:
+        async with client.connect(
+            addresses, identity=identity, deadline_s=CALL_DEADLINE_S
+        ) as cluster:
             await script(cluster)
 
     try:
-        asyncio.run(go())
+        asyncio.run(run_script())
     except Failure as failure:
-        at = contextfile.suffix(options)
-        failure.steps = tuple((command + at, what) for command, what in failure.steps)
+        flags = contextfile.suffix(options)
+        failure.steps = tuple(
+            (command + flags, description) for command, description in failure.steps
+        )
         raise
     except client.Unavailable as error:
         if not error.answered or stale or not isinstance(options, StaleOptions):
             if not target.context:
                 raise
-            hint = "'skep context show' prints its addresses"
+            hint = "run 'skep context show' to see its addresses"
             message = f"context '{target.context}': {error}; {hint}"
             raise Failure(message, Exit.UNREACHABLE) from None
-        hint = "--stale shows what it has"
+        hint = "use --stale to read possibly outdated data"
         raise Failure(f"{error}; {hint}", Exit.UNREACHABLE) from None
-    fastpath.remember(options, Access(where, identity))
+    fastpath.remember(options, Access(addresses, identity))
     if user is not None:
         expiry.warn(user)
     if stale:
-        note("skep: note: this is what one manager has; it may be outdated")
+        note("skep: note: this data comes from a single manager and may be outdated")
 
 
 def on_cluster(
     script: Callable[[Cluster, OptionsT], Coroutine[Any, Any, None]],
 ) -> Callable[[OptionsT], None]:
-    """A command that consists of calls to the cluster."""
+    """Wrap a coroutine as a command handler that runs against the selected cluster."""
 
     @functools.wraps(script)
     def command(options: OptionsT) -> None:
@@ -82,5 +86,10 @@ def on_cluster(
 async def managers_without(
     cluster: Cluster, removed: Collection[NodeId]
 ) -> tuple[ManagerView, ...]:
-    """The managers after some were removed. One of those may answer, which still counts itself."""
-    return tuple(each for each in await cluster.managers.list() if each.node_id not in removed)
+    """List the managers, excluding `removed`.
+
+    The response may come from a removed manager, which still lists itself.
+    """
+    return tuple(
+        manager for manager in await cluster.managers.list() if manager.node_id not in removed
+    )

@@ -123,12 +123,12 @@ async def _explain(
     if partial is not None:
         step = (
             f"skep stack rollback {stack.name} --to {partial.rollback_to}",
-            f"rolls back {', '.join(partial.services)}, if the earlier version can read the data",
+            f"roll back {', '.join(partial.services)}, if the earlier version can read the data",
         )
         failure.steps = (step, *failure.steps) if partial.failed else (*failure.steps, step)
     elif not is_rollback and (target := _rollback_target(stack, deploy)):
         command = f"skep stack rollback {stack.name} --to {target}"
-        failure.steps += ((command, "takes back this deploy, all services together"),)
+        failure.steps += ((command, "roll back all services of this deploy"),)
     return failure
 
 
@@ -143,24 +143,26 @@ def _rollback_target(stack: Stack, deploy: DeployStackResponse | None) -> int:
 
 
 async def _done(cluster: Cluster, stack: Stack) -> tuple[str, ...]:
-    """The jobs that an update has completed, which no rollback can take back, in words."""
-    found, began_ns = [], 0 if stack.update is None else stack.update.started_ns
+    """Return a note for each job that completed during the update, which a rollback cannot undo."""
+    notes, started_at_ns = [], 0 if stack.update is None else stack.update.started_ns
     for name in (spec.name for spec in stack.spec.services if spec.mode.is_job):
         with contextlib.suppress(NotFound):
             job = (await cluster.services.get(name)).service.job
             runs = () if job is None else job.runs
-            if any(run.state is RunState.COMPLETE and run.started_ns >= began_ns for run in runs):
-                found.append(f"{name} was completed; what it has done stays done")
-    return tuple(found)
+            if any(
+                run.state is RunState.COMPLETE and run.started_ns >= started_at_ns for run in runs
+            ):
+                notes.append(f"job {name} already completed; its effects are not rolled back")
+    return tuple(notes)
 
 
 async def ends(cluster: Cluster, answer: DeployStackResponse) -> dict[str, str]:
-    """When the jobs that a deploy hasn't changed were completed, in words to follow their names."""
-    found = {}
+    """Return, for each completed job that a deploy left unchanged, text to append to its name."""
+    suffixes = {}
     for spec in answer.stack.spec.services:
         if spec.mode.is_job and spec.name in answer.unchanged:
             run = (await cluster.services.get(spec.name)).service.newest_run
             if run is not None and run.state is RunState.COMPLETE and run.ended_ns is not None:
                 when = ago(run.ended_ns / SECOND_NS)
-                found[spec.name] = f", which was completed {when}, and isn't run again"
-    return found
+                suffixes[spec.name] = f" (completed {when}, not run again)"
+    return suffixes

@@ -1,1 +1,1 @@
-"""The functions of all subcommands. Modules are loaded when their command is called."""
+"""Subcommand handlers. Each module is imported only when one of its commands runs."""

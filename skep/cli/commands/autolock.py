@@ -1,5 +1,4 @@
-"""`skep cluster autolock` and `unlock-key`, and `skep unlock`, which unlocks managers after a
-restart."""
+"""`skep cluster autolock`, `skep cluster unlock-key` and `skep unlock`."""
 
 from __future__ import annotations
 
@@ -21,7 +20,7 @@ from skep.manager.adapters import unlocking
 
 @session.on_cluster
 async def switch(cluster: Cluster, options: AutolockOptions) -> None:
-    """Turn autolock on, and show the unlock key; or off."""
+    """Enable autolock and print the unlock key, or disable it."""
     if options.state == "off":
         await cluster.autolock.turn_off()
         print("autolock is off: managers restart without a key")
@@ -31,23 +30,22 @@ async def switch(cluster: Cluster, options: AutolockOptions) -> None:
 
 @session.on_cluster
 async def show(cluster: Cluster, options: UnlockKeyOptions) -> None:
-    """Show the unlock key, or a new one."""
+    """Print the unlock key, optionally rotating it first."""
     key = await cluster.autolock.unlock_key()
     if not key:
-        raise Failure("autolock is off; turn it on: skep cluster autolock on", Exit.REFUSED)
+        raise Failure("autolock is off; enable it with 'skep cluster autolock on'", Exit.REFUSED)
     if options.rotate:
         key = await cluster.autolock.rotate()
     print(key if options.quiet else explained(key))
     if options.rotate and not options.quiet:
-        print("Keep the old key, too, until managers that are stopped now have been started.")
+        print("Keep the old key until all managers that are currently stopped have been started.")
 
 
 def explained(key: str) -> str:
-    """The unlock key with an explanation."""
+    """Return the unlock key with instructions for using it."""
     return (
-        "autolock is on: managers that restart wait for 'skep unlock' with this key:\n\n"
-        f"    {key}\n\n"
-        "Keep it outside of the cluster. Without it, no manager can restart."
+        "autolock is on: after a manager restarts, run 'skep unlock' and provide this key:\n\n    "
+        f"{key}\n\nStore this key outside the cluster. Without it, managers cannot restart."
     )
 
 
@@ -55,15 +53,15 @@ INSTALLED = Path("/etc/skep/manager.json")
 
 
 def unlock(options: UnlockOptions) -> None:
-    """Give the key to all managers that wait for it."""
+    """Send the unlock key to all locked managers on this machine."""
     locked = _waiting(_managers(options))
     if not locked:
-        raise Failure("no manager here waits for the unlock key", Exit.REFUSED)
+        raise Failure("no locked manager found on this machine", Exit.REFUSED)
     key = passphrase.unlock_key(options.unlock_key_file)
     failures = []
-    for name, folder in locked:
+    for name, data_dir in locked:
         try:
-            unlocking.unlock(folder, key)
+            unlocking.unlock(data_dir, key)
         except (Rejected, OSError) as error:
             failures.append(f"{name}: {error}")
         else:
@@ -73,26 +71,26 @@ def unlock(options: UnlockOptions) -> None:
 
 
 def _managers(options: UnlockOptions) -> list[tuple[str, Path]]:
-    """Names and data folders. Raises Failure, OSError."""
+    """Return the name and data directory of each manager. Raises Failure or OSError."""
     if options.config is not None:
         return [_installed(Path(options.config))]
-    of = Home(options.cluster)
-    plan = of.load()
+    home = Home(options.cluster)
+    plan = home.load()
     if plan is not None:
-        return _local(of, plan)
+        return _local(home, plan)
     if INSTALLED.exists():
         return [_installed(INSTALLED)]
-    of.require()
+    home.require()
     return []
 
 
 def waiting(of: Home, plan: core.LocalCluster) -> list[tuple[str, Path]]:
-    """Names and data folders of a local cluster's managers that wait for the unlock key."""
+    """Return the name and data directory of each locked manager of a local cluster."""
     return _waiting(_local(of, plan))
 
 
 def _waiting(managers: list[tuple[str, Path]]) -> list[tuple[str, Path]]:
-    return [(name, folder) for name, folder in managers if unlocking.is_waiting(folder)]
+    return [(name, data_dir) for name, data_dir in managers if unlocking.is_waiting(data_dir)]
 
 
 def _local(of: Home, plan: core.LocalCluster) -> list[tuple[str, Path]]:
@@ -108,4 +106,4 @@ def _installed(path: Path) -> tuple[str, Path]:
         config = msgspec.json.decode(path.read_bytes(), type=dict[str, Any])
         return config["name"], Path(config["data_dir"])
     except (msgspec.DecodeError, KeyError) as error:
-        raise Failure(f"{path}: not a manager.json: {error}", Exit.USAGE) from None
+        raise Failure(f"{path}: invalid manager.json: {error}", Exit.USAGE) from None

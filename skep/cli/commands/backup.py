@@ -26,44 +26,44 @@ from skep.manager.store.core.snapshot import Loader
 from skep.manager.store.core.tables import TABLES
 
 STDOUT = "-"
-# An election may interrupt a backup; several of them mean that something is wrong.
+# An election can interrupt a backup, but repeated elections indicate a problem.
 ATTEMPTS = 3
-# Tables that mean nothing to users.
+# Internal tables that are not shown to users.
 INTERNAL = ("cluster", "unlock_key", "request", "storage_pool")
 
 
 def create(options: ClusterBackupOptions) -> None:
     """Save the cluster's database to a file."""
     if options.unencrypted and options.passphrase_file is not None:
-        raise Failure("give --passphrase-file or --unencrypted, not both", Exit.USAGE)
-    word = "" if options.unencrypted else _new_passphrase(options.passphrase_file)
+        raise Failure("--passphrase-file and --unencrypted cannot be used together", Exit.USAGE)
+    secret = "" if options.unencrypted else _new_passphrase(options.passphrase_file)
     if options.file != STDOUT and os.path.lexists(options.file) and not options.overwrite:
         raise Failure(
-            f"{options.file} exists; name another file, or give --overwrite", Exit.REFUSED
+            f"{options.file} already exists; choose another file or use --overwrite", Exit.REFUSED
         )
 
     async def script(cluster: Cluster) -> None:
         for attempt in range(1, ATTEMPTS + 1):
             try:
                 with written(options.file) as file:
-                    async for data in cluster.backup(passphrase=word):
+                    async for data in cluster.backup(passphrase=secret):
                         file.write(data)
                 return
             except client.Unavailable:
-                # What was written to stdout can't be repeated.
+                # Data that was already written to stdout cannot be rewritten.
                 if attempt == ATTEMPTS or options.file == STDOUT:
                     raise
 
     session.run(options, script)
     if options.unencrypted:
-        output.note("skep: note: the file contains all secrets of the cluster")
+        output.note("skep: note: the file contains all of the cluster's secrets")
 
 
 def _new_passphrase(path: str | None) -> str:
     if path is None and not sys.stdin.isatty():
         raise Failure(
-            "a backup holds all secrets, so it is encrypted with a passphrase, and there is no "
-            "terminal to ask for one: give --passphrase-file, or --unencrypted",
+            "cannot prompt for a passphrase without a terminal; backups contain all secrets and "
+            "are encrypted by default: use --passphrase-file or --unencrypted",
             Exit.USAGE,
         )
     return passphrase.new(path)
@@ -71,13 +71,13 @@ def _new_passphrase(path: str | None) -> str:
 
 @contextlib.contextmanager
 def written(path: str) -> Iterator[BinaryIO]:
-    """A file that only its owner can read, and that appears when it is complete. Raises OSError."""
+    """Open a file with mode 0600 that is moved into place only once complete. Raises OSError."""
     if path == STDOUT:
         yield sys.stdout.buffer
         return
     target = Path(path)
     temporary = target.with_name(f".{target.name}.{os.getpid()}.new")
-    # Other users may write to the folder, such as /tmp: an existing file isn't used.
+    # The directory may be writable by other users, as /tmp is, so never reuse an existing file.
     fd = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
     try:
         with open(fd, "wb") as file:
@@ -87,33 +87,33 @@ def written(path: str) -> Iterator[BinaryIO]:
         temporary.replace(target)
     finally:
         temporary.unlink(missing_ok=True)
-    folder = os.open(target.parent, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+    directory_fd = os.open(target.parent, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
-        os.fsync(folder)
+        os.fsync(directory_fd)
     finally:
-        os.close(folder)
+        os.close(directory_fd)
 
 
 def verify(options: ClusterVerifyOptions) -> None:
-    """Verify a backup, and print what it contains."""
+    """Verify a backup and summarize its contents."""
     head, database = load(options.file, options.passphrase_file)
     taken = datetime.fromtimestamp(head.wall_ns / SECOND_NS).astimezone()
-    print(f"{options.file}: whole and sound")
+    print(f"{options.file}: backup is valid")
     print(f"  cluster  {head.cluster_id}")
-    print(f"  taken    {taken:%Y-%m-%d %H:%M:%S %z}, at version {head.version}")
-    print(f"  by       release {head.release}")
-    print(f"  holds    {content(database)}")
+    print(f"  created  {taken:%Y-%m-%d %H:%M:%S %z}, at version {head.version}")
+    print(f"  release  {head.release}")
+    print(f"  objects  {content(database)}")
 
 
 def content(database: Database) -> str:
-    """How many objects of each kind it contains."""
+    """Describe how many objects of each kind the database contains."""
     counts = {name: database.tables.count(kind) for name, kind in TABLES.items()}
-    found = [counted(n, name) for name, n in counts.items() if n and name not in INTERNAL]
-    return ", ".join(found) or "nothing"
+    parts = [counted(n, name) for name, n in counts.items() if n and name not in INTERNAL]
+    return ", ".join(parts) or "nothing"
 
 
 def load(path: str, passphrase_file: str | None) -> tuple[BackupHead, Database]:
-    """The head and the database of a backup, which is verified as a whole. Raises Failure."""
+    """Read and verify a whole backup, and return its header and database. Raises Failure."""
     loader = Loader()
     head = None
     with open(path, "rb") as file:

@@ -1,4 +1,4 @@
-"""`skep completion`, and `skep __complete`, which its scripts call."""
+"""`skep completion`, and the hidden `skep __complete` command that the scripts call."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ from skep.cli.cluster import fastpath
 from skep.cli.context import connection_cache
 from skep.cli.options import NameQueryOptions
 from skep.cli.parser.command_line import CompleteOptions
-from skep.cli.parser.people import CompletionOptions
+from skep.cli.parser.users import CompletionOptions
 from skep.errors import ErrorKind, OperationError
 
-# Names that were found before are offered after this time, and others are waited for.
+# How long to wait for a manager when cached names are available, and when they are not.
 PATIENCE_S = 0.7
 FIRST_PATIENCE_S = 5.0
-# Until then, names that were found before are good enough where no manager answers at once: a word
-# is often completed in several steps.
+# For this long, cached names are used if the fast path fails, because a word is often completed in
+# several steps.
 FRESH_S = 5.0
 NAMES_LIMIT = 1000
 FILE = "names.json"
@@ -36,12 +36,14 @@ def script(options: CompletionOptions) -> None:
 
 
 def complete(options: CompleteOptions) -> None:
-    """Print what may follow the words of a command line, or, for scripts of earlier releases, names
-    of a kind. Prints nothing where that fails."""
-    # Messages of libraries would appear in the line that is being typed.
+    """Print the completions for a command line, or nothing on error.
+
+    Scripts from earlier releases pass an object kind instead, and get the names of that kind.
+    """
+    # Library messages would otherwise appear in the line being typed.
     with (
-        open(os.devnull, "w") as nowhere,
-        contextlib.redirect_stderr(nowhere),
+        open(os.devnull, "w") as devnull,
+        contextlib.redirect_stderr(devnull),
         contextlib.suppress(Exception, SystemExit),
     ):
         first, *words = options.words
@@ -49,18 +51,18 @@ def complete(options: CompleteOptions) -> None:
             from skep.cli.completion.candidates import candidates
             from skep.cli.parser import command_line
 
-            found = candidates(command_line.top(), words, names)
+            completions = candidates(command_line.top(), words, names)
         else:
             parser = argparse.ArgumentParser(add_help=False)
             for flag in ("--cluster", "--context", "--managers-address"):
                 parser.add_argument(flag)
             parser.add_argument("of", nargs="?")
-            found = names(first, NameQueryOptions(**vars(parser.parse_args(words))))
-        print("".join(f"{each}\n" for each in found), end="")
+            completions = names(first, NameQueryOptions(**vars(parser.parse_args(words))))
+        print("".join(f"{completion}\n" for completion in completions), end="")
 
 
 def names(kind: str, options: NameQueryOptions) -> list[str]:
-    """The names of a kind, but for those that a shell would read as something else."""
+    """Return the names of a kind, omitting names with shell metacharacters."""
     return [name for name in _KINDS[kind](options)[:NAMES_LIMIT] if _PLAIN.fullmatch(name)]
 
 
@@ -80,50 +82,52 @@ def _processes(options: NameQueryOptions) -> list[str]:
     from skep.discovery.local import core, processes
 
     _, plan = processes.find(options.cluster or "default")
-    found: dict[str, None] = {}
+    unique_names: dict[str, None] = {}
     for process in core.processes(plan):
-        found[process.node.name] = found[process.name] = None
-    return list(found)
+        unique_names[process.node.name] = unique_names[process.name] = None
+    return list(unique_names)
 
 
 def _objects(kind: str) -> Callable[[NameQueryOptions], list[str]]:
-    def found(options: NameQueryOptions) -> list[str]:
-        """The names in the cluster. Where no manager answers in time, those that it had before."""
-        of = options.of or ""
-        entry = f"{kind} {of} {connection_cache.which(options)}"
-        at_s, kept = connection_cache.read(FILE).get(entry, (0.0, None))
-        patience_s = FIRST_PATIENCE_S if kept is None else PATIENCE_S
-        refs = (kind, of) if of else (kind,)
+    def list_names(options: NameQueryOptions) -> list[str]:
+        """Return the names from the cluster, or cached names if no manager responds in time."""
+        parent = options.of or ""
+        entry = f"{kind} {parent} {connection_cache.which(options)}"
+        cached_at_s, cached = connection_cache.read(FILE).get(entry, (0.0, None))
+        timeout_s = FIRST_PATIENCE_S if cached is None else PATIENCE_S
+        refs = (kind, parent) if parent else (kind,)
         request = {"command": "names", "refs": refs}
-        names = fastpath.ask(request, options, limit_ms=int(patience_s * 1000))
-        is_fresh = time.time() - at_s < FRESH_S
+        names = fastpath.ask(request, options, limit_ms=int(timeout_s * 1000))
+        is_fresh = time.time() - cached_at_s < FRESH_S
         if names is None and not is_fresh:
-            names = _in_time(lambda: _ask(options, kind, of), patience_s)
+            names = _in_time(lambda: _ask(options, kind, parent), timeout_s)
         if names is None:
-            return kept or []
+            return cached or []
         names = [str(name) for name in names[:NAMES_LIMIT]]
-        if names != kept or not is_fresh:
+        if names != cached or not is_fresh:
             connection_cache.write(FILE, entry, (time.time(), names))
         return names
 
-    return found
+    return list_names
 
 
 def _in_time(find: Callable[[], list[str]], patience_s: float) -> list[str] | None:
-    """The names that `find` returns; None if it fails or takes too long, and then it goes on until
-    the process ends."""
+    """Return the result of `find`, or None if it fails or times out.
+
+    After a timeout, `find` keeps running until the process exits.
+    """
     import threading
 
-    found: list[list[str]] = []
+    results: list[list[str]] = []
 
     def run() -> None:
         with contextlib.suppress(Exception):
-            found.append(find())
+            results.append(find())
 
     thread = threading.Thread(target=run, daemon=True)
     thread.start()
     thread.join(patience_s)
-    return found[0] if found else None
+    return results[0] if results else None
 
 
 def _ask(options: NameQueryOptions, kind: str, of: str) -> list[str]:
@@ -138,16 +142,18 @@ def _ask(options: NameQueryOptions, kind: str, of: str) -> list[str]:
     except OperationError as error:
         if error.kind is ErrorKind.UNREACHABLE:
             raise
-        return []  # There is no such cluster any more.
+        return []  # The cluster no longer exists.
 
-    async def ask() -> list[str]:
-        reach = client.connect(where.managers, identity=where.identity, deadline_s=FIRST_PATIENCE_S)
-        async with reach as cluster:
+    async def query() -> list[str]:
+        connection = client.connect(
+            where.managers, identity=where.identity, deadline_s=FIRST_PATIENCE_S
+        )
+        async with connection as cluster:
             return await names(cluster, kind, of)
 
-    found = asyncio.run(ask())
+    result = asyncio.run(query())
     fastpath.remember(options, where)
-    return found
+    return result
 
 
 _KINDS: dict[str, Callable[[NameQueryOptions], list[str]]] = {

@@ -13,7 +13,7 @@ import msgspec
 from skep.cli.cluster import session
 from skep.cli.context import contextfile, expiry, userfile
 from skep.cli.errors import Exit, Failure
-from skep.cli.parser.people import (
+from skep.cli.parser.users import (
     ContextCreateOptions,
     ContextDockerHostOptions,
     ContextExportOptions,
@@ -44,21 +44,23 @@ from skep.runtime.unixsocket import short_path
 
 CONNECT_S = 2.0
 
-# A context with its name and its managers, which a local cluster's doesn't need.
+# A context's name and manager addresses. The local context has no addresses.
 _Named = tuple[str, tuple[str, ...]]
 
 
 def ls(options: ContextListOptions) -> None:
-    """List contexts, the local cluster's first."""
+    """List contexts, starting with the local one."""
     config = context_store.load()
     current = config.current or contexts.LOCAL
     fields: Fields[_Named] = (
-        Field("", "NAME", lambda of: f"{of[0]} *" if of[0] == current else of[0]),
-        Field("name", "", lambda of: of[0]),
-        Field("current", "", lambda of: of[0] == current),
-        Field("managers", "MANAGERS", lambda of: list(of[1]), _managers_text),
+        Field(
+            "", "NAME", lambda context: f"{context[0]} *" if context[0] == current else context[0]
+        ),
+        Field("name", "", lambda context: context[0]),
+        Field("current", "", lambda context: context[0] == current),
+        Field("managers", "MANAGERS", lambda context: list(context[1]), _managers_text),
     )
-    named = [(name, of.managers) for name, of in sorted(config.contexts.items())]
+    named = [(name, context.managers) for name, context in sorted(config.contexts.items())]
     show_list([(contexts.LOCAL, ()), *named], fields, options, key="name")
 
 
@@ -73,42 +75,45 @@ def create(options: ContextCreateOptions) -> None:
     print(options.name)
 
 
-def bring(options: ContextImportOptions) -> None:
-    """Create a context from a user's file."""
+def import_context(options: ContextImportOptions) -> None:
+    """Create a context from a user file."""
     source = Path(options.file)
-    of = userfile.read(source)
-    expiry.check(of)
+    user = userfile.read(source)
+    expiry.check(user)
     name = options.name or source.name.removesuffix(userfile.SUFFIX)
-    folder = context_store.identity(name)
-    is_known = _identity_in(folder) == of.identity
+    directory = context_store.identity(name)
+    is_known = _identity_in(directory) == user.identity
 
     def edit(config: contexts.Config) -> contexts.Config:
-        changed = contexts.imported(config, name, of.managers, str(folder), is_known=is_known)
+        changed = contexts.imported(config, name, user.managers, str(directory), is_known=is_known)
         # The identity must exist before the context that refers to it.
-        userfile.put(folder, of)
+        userfile.put(directory, user)
         return changed
 
     context_store.change(edit)
     print(name)
     if context_store.load().current == name:
-        output.note(f"skep: note: commands mean this cluster now, as {of.who}")
+        output.note(f"skep: note: this is now the current context, authenticated as {user.who}")
     else:
-        output.note(f"skep: note: as {of.who}; to use it: skep context use {name}")
+        output.note(
+            f"skep: note: imported credentials of {user.who}; to switch to them, run: skep "
+            f"context use {name}"
+        )
 
 
-def give(options: ContextExportOptions) -> None:
-    """Write a file with which another machine gets the same context."""
+def export_context(options: ContextExportOptions) -> None:
+    """Export a context to a file that can be imported on another machine."""
     config = context_store.load()
-    of = contexts.find(config, options.name)
-    if not of.identity:
+    context = contexts.find(config, options.name)
+    if not context.identity:
         raise Failure(
-            f"context '{options.name}' has no identity of its own; make a user for the other "
-            "machine: skep user create",
+            f"context '{options.name}' has no credentials to export; create a user for the other "
+            "machine with 'skep user create'",
             Exit.REFUSED,
         )
     path = Path(options.file or f"{options.name}{userfile.SUFFIX}")
     userfile.check_free(path)
-    userfile.write(path, userfile.of_folder(of.managers, Path(of.identity)))
+    userfile.write(path, userfile.of_folder(context.managers, Path(context.identity)))
     print(path)
 
 
@@ -125,7 +130,7 @@ def use(options: ContextUseOptions) -> None:
     print(options.name)
     for name in ("SKEP_ADDRESS", "SKEP_CONTEXT"):
         if os.environ.get(name):
-            output.note(f"skep: note: ${name} is set, and takes precedence")
+            output.note(f"skep: note: ${name} is set and overrides the current context")
 
 
 def show(options: ContextShowOptions) -> None:
@@ -134,53 +139,57 @@ def show(options: ContextShowOptions) -> None:
     if options.format != "table":
         output.write(msgspec.to_builtins(target), shape=options.format)
         return
-    named = f"context {target.context}" if target.context else f"local cluster {target.cluster}"
+    description = (
+        f"context {target.context}" if target.context else f"local cluster {target.cluster}"
+    )
     if target.managers is not None and not target.context:
-        named = "no context"
-    print(f"{named} (from {target.why})")
+        description = "no context"
+    print(f"{description} (from {target.why})")
     if target.managers is not None:
         print("\n".join(f"  {address}" for address in target.managers))
 
 
 def docker_host(options: ContextDockerHostOptions) -> None:
-    """Print the address at which a manager answers Docker's clients."""
+    """Print the address of a manager's Docker Engine API."""
     target = contextfile.target(options)
     if sockets := _docker_sockets(target):
         path = next(filter(_answers, sockets), None)
         if path is None:
-            raise Failure(f"no manager of the cluster answers at {sockets[0]}", Exit.UNREACHABLE)
+            raise Failure(f"cannot connect to a manager at {sockets[0]}", Exit.UNREACHABLE)
         print(f"unix://{path}")
         return
-    hosts = [(parse_address(each)[0], DOCKER_PORT) for each in target.managers or ()]
+    hosts = [(parse_address(address)[0], DOCKER_PORT) for address in target.managers or ()]
     host = next(filter(_answers, hosts), None)
     if host is None:
-        asked = ", ".join(map(show_address, hosts))
-        raise Failure(f"no manager answers Docker's clients at {asked}", Exit.UNREACHABLE)
+        tried = ", ".join(map(show_address, hosts))
+        raise Failure(f"cannot connect to a manager's Docker API at {tried}", Exit.UNREACHABLE)
     identity = session.access(options).identity
     if (user := expiry.read(identity)) is not None:
         expiry.check(user, identity)
     print(f"tcp://{show_address(host)}")
     output.note(
-        "skep: note: Docker's tools need the identity, too: export DOCKER_TLS_VERIFY=1 "
-        f"DOCKER_CERT_PATH={shlex.quote(identity or 'FOLDER')}"
+        "skep: note: Docker clients also need TLS credentials: export DOCKER_TLS_VERIFY=1 "
+        f"DOCKER_CERT_PATH={shlex.quote(identity or 'DIR')}"
     )
 
 
 def _docker_sockets(target: contexts.Target) -> list[Path]:
-    """The sockets of the managers on this machine, if the cluster has some here."""
+    """Return the Docker API sockets of the cluster's managers on this machine, if any."""
     if target.managers is None:
         home = Home(target.cluster)
         cluster = home.require()
-        managers = [each for each in core.processes(cluster) if each.kind is core.Kind.MANAGER]
-        folders = [home.config(cluster, each)["data_dir"] for each in managers]
-        return [Path(folder) / DOCKER_SOCKET for folder in folders]
-    of = this_machine()
-    is_here = target.identity == str(of.manager_identity)
-    return [of.manager_state / DOCKER_SOCKET] if is_here else []
+        managers = [
+            process for process in core.processes(cluster) if process.kind is core.Kind.MANAGER
+        ]
+        data_dirs = [home.config(cluster, process)["data_dir"] for process in managers]
+        return [Path(data_dir) / DOCKER_SOCKET for data_dir in data_dirs]
+    machine = this_machine()
+    is_local = target.identity == str(machine.manager_identity)
+    return [machine.manager_state / DOCKER_SOCKET] if is_local else []
 
 
 def _answers(address: Path | Address) -> bool:
-    """Whether something listens there."""
+    """Return whether the address accepts connections."""
     try:
         if not isinstance(address, Path):
             socket.create_connection(address, CONNECT_S).close()
@@ -194,7 +203,7 @@ def _answers(address: Path | Address) -> bool:
 
 
 def rm(options: ContextRemoveOptions) -> None:
-    """Remove contexts, all or none."""
+    """Remove contexts atomically."""
 
     context_store.change(lambda config: contexts.remove(config, options.names))
     for name in options.names:

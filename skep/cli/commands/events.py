@@ -1,6 +1,6 @@
-"""`skep events`: changes in words, or as objects.
+"""`skep events`: streams changes as readable text or as objects.
 
-Users end it by Ctrl-C, which is no failure.
+Ctrl-C is the normal way to stop the command, and is not treated as a failure.
 """
 
 from __future__ import annotations
@@ -43,22 +43,24 @@ def events(options: EventsOptions) -> None:
 
     _run(options, script)
     if options.format == "table" and seen.version is not None:
-        output.note(f"skep: note: the last version is {seen.version}; continue with --since")
+        output.note(f"skep: note: the last version is {seen.version}; resume with --since")
 
 
 def _objects(options: EventsOptions) -> None:
     """Print each changed object as a line of JSON.
 
-    A line with only a version means that all changes up to it have been printed. A line with
-    "resync" names versions whose changes were lost.
+    A line with only a version means that all changes up to that version have been printed. A line
+    with "resync" gives the range of versions that were missed.
     """
     if options.filter.keys() - {"kind"}:
-        raise Failure("--format objects has only the filter kind=", Exit.USAGE)
+        raise Failure("--format objects only supports the kind= filter", Exit.USAGE)
     kinds = tuple(options.filter.get("kind", ()))
     unknown = [kind for kind in kinds if kind not in KINDS.values()]
     if unknown:
-        known = ", ".join(dict.fromkeys(KINDS.values()))
-        raise Failure(f"--filter kind: '{unknown[0]}' is not one of {known}", Exit.USAGE)
+        supported = ", ".join(dict.fromkeys(KINDS.values()))
+        raise Failure(
+            f"invalid --filter kind '{unknown[0]}': must be one of {supported}", Exit.USAGE
+        )
     seen = Seen(options.since)
 
     async def script(cluster: Cluster) -> None:
@@ -87,7 +89,7 @@ def _object(event: WatchEvent) -> dict[str, object]:
 
 
 class Seen:
-    """The version up to which all changes were received; None before the first."""
+    """The version up to which all changes have been received, or None initially."""
 
     def __init__(self, version: int | None) -> None:
         self.version = version
@@ -96,7 +98,7 @@ class Seen:
 async def follow(
     cluster: Cluster, seen: Seen, kinds: tuple[str, ...], options: EventsOptions
 ) -> AsyncGenerator[WatchEvent, None]:
-    """Yields changes after `seen`, which is updated, until the end that the options set."""
+    """Yield the changes after `cursor` and advance it, until the limit set by the options."""
     until: int | None = options.until
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(options.span_s):
@@ -108,7 +110,7 @@ async def follow(
                 if event.action is None:
                     seen.version = event.version
                 elif seen.version is None or event.version - 1 > seen.version:
-                    # A commit may have several changes, so only earlier ones are complete.
+                    # A commit can contain several changes, so only earlier commits are complete.
                     seen.version = event.version - 1
                 if until is not None and event.action is None and event.version >= until:
                     return
@@ -123,7 +125,7 @@ def _run(options: EventsOptions, script: session.Script) -> None:
 
 
 def line(change: Change) -> str:
-    """A change as one line."""
+    """Format a change as one line."""
     when = text.clock(round(change.time * SECOND_NS)) if change.time else " " * 19
     subject = f"{change.subject}: " if change.kind != "resync" else ""
     return text.printable(f"{when}  {subject}{change.what}")

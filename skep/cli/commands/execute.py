@@ -1,4 +1,4 @@
-"""`skep exec`: runs a program inside a task, with this terminal if requested."""
+"""`skep exec`: runs a command in a task, optionally attached to the terminal."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ INPUT_BYTES = 32768
 
 
 def execute(options: ExecOptions) -> None:
-    """Run the program, and exit with its code."""
+    """Run the command and exit with its exit code."""
     spec = _spec(options)
     code: int | None = None
 
@@ -49,31 +49,31 @@ def execute(options: ExecOptions) -> None:
 
 def _spec(options: ExecOptions) -> ExecSpec:
     if options.tty and not (sys.stdin.isatty() and sys.stdout.isatty()):
-        raise Failure("-t needs a terminal; leave it out", Exit.USAGE)
-    given = {}
-    for each in options.env:
-        name, sign, value = each.partition("=")
+        raise Failure("the input device is not a TTY; omit -t", Exit.USAGE)
+    env = {}
+    for entry in options.env:
+        name, separator, value = entry.partition("=")
         if not name:
-            raise Failure(f"--env: '{each}' names no variable", Exit.USAGE)
-        if sign:
-            given[name] = value
+            raise Failure(f"invalid --env '{entry}': variable name is empty", Exit.USAGE)
+        if separator:
+            env[name] = value
         elif name in os.environ:
-            given[name] = os.environ[name]
+            env[name] = os.environ[name]
     if options.tty and "TERM" in os.environ:
-        given.setdefault("TERM", os.environ["TERM"])
+        env.setdefault("TERM", os.environ["TERM"])
     return ExecSpec(
         argv=tuple(options.command),
         is_tty=options.tty,
         has_input=options.interactive,
         user=options.user,
         working_dir=options.workdir,
-        env=pairs(given),
+        env=pairs(env),
         size=_size() if options.tty else None,
     )
 
 
 async def _find(cluster: Cluster, ref: str) -> Task:
-    """The task, or the first running one of a service."""
+    """Return the task named by `ref`, or the first running task of the service with that name."""
     try:
         return await cluster.tasks.get(ref)
     except client.NotFound as error:
@@ -85,7 +85,7 @@ async def _find(cluster: Cluster, ref: str) -> Task:
     if not running:
         raise Failure(f"service {ref} has no running task", Exit.REFUSED)
     if len(running) > 1:
-        note(f"skep: note: {ref} has {len(running)} tasks; this is {running[0].name}")
+        note(f"skep: note: {ref} has {len(running)} tasks; using {running[0].name}")
     return running[0]
 
 
@@ -104,7 +104,7 @@ async def _talk(execution: Execution, spec: ExecSpec) -> None:
 
 
 async def _send(execution: Execution) -> None:
-    """Send stdin, which may be a terminal, a pipe or a file."""
+    """Forward stdin, which may be a terminal, a pipe or a file."""
     fd = sys.stdin.fileno()
     while True:
         await _readable(fd)
@@ -130,29 +130,29 @@ async def _readable(fd: int) -> None:
 
 @contextlib.contextmanager
 def _raw_terminal() -> Iterator[None]:
-    """Pass all keys to the program, including Ctrl-C."""
+    """Put the terminal in raw mode, so that the command receives all keys, including Ctrl-C."""
     fd = sys.stdin.fileno()
-    before = termios.tcgetattr(fd)
+    saved_attributes = termios.tcgetattr(fd)
     tty.setraw(fd, termios.TCSADRAIN)
     try:
         yield
     finally:
-        termios.tcsetattr(fd, termios.TCSADRAIN, before)
+        termios.tcsetattr(fd, termios.TCSADRAIN, saved_attributes)
 
 
 @contextlib.contextmanager
 def _resizing(execution: Execution) -> Iterator[None]:
-    """Report changes of the terminal's size to the program."""
+    """Forward terminal size changes to the command."""
     loop = asyncio.get_running_loop()
     pending: set[asyncio.Future[None]] = set()
 
-    def changed() -> None:
+    def on_resize() -> None:
         size = _size()
         work = asyncio.ensure_future(execution.resize(size.rows, size.columns))
         pending.add(work)
         work.add_done_callback(pending.discard)
 
-    loop.add_signal_handler(signal.SIGWINCH, changed)
+    loop.add_signal_handler(signal.SIGWINCH, on_resize)
     try:
         yield
     finally:
@@ -160,5 +160,5 @@ def _resizing(execution: Execution) -> Iterator[None]:
 
 
 def _size() -> TerminalSize:
-    found = os.get_terminal_size(sys.stdout.fileno())
-    return TerminalSize(rows=found.lines, columns=found.columns)
+    size = os.get_terminal_size(sys.stdout.fileno())
+    return TerminalSize(rows=size.lines, columns=size.columns)

@@ -28,7 +28,7 @@ STDIN = "-"
 
 
 def create_config(options: FileCreateOptions) -> None:
-    """Create a config, and print its id."""
+    """Create a config and print its ID."""
     data, labels = _data(options.file, CONFIG_LIMIT_BYTES), _labels(options)
     is_template = options.template_driver is not None
     spec = ConfigSpec(name=options.name, data=data, labels=labels, is_template=is_template)
@@ -40,7 +40,7 @@ def create_config(options: FileCreateOptions) -> None:
 
 
 def create_secret(options: FileCreateOptions) -> None:
-    """Create a secret, and print its id."""
+    """Create a secret and print its ID."""
     data, labels = _data(options.file, SECRET_LIMIT_BYTES), _labels(options)
     is_template = options.template_driver is not None
     spec = SecretSpec(name=options.name, data=data, labels=labels, is_template=is_template)
@@ -52,21 +52,23 @@ def create_secret(options: FileCreateOptions) -> None:
 
 
 def _data(path: str, limit: int) -> bytes:
-    """The content of a file or of stdin, and one byte more than allowed, so that managers refuse
-    it."""
+    """Read a file or stdin.
+
+    From stdin, read at most one byte over the limit, so that the manager rejects oversized data.
+    """
     if path == STDIN:
         if sys.stdin.isatty():
-            output.note("reading from the terminal; end with Ctrl-D")
+            output.note("reading from the terminal; press Ctrl-D to finish")
         return sys.stdin.buffer.read(limit + 1)
     try:
         with open(path, "rb") as file:
             data = file.read(limit + 1)
     except (OSError, ValueError) as error:
-        why = getattr(error, "strerror", None) or error
-        raise Failure(f"{path}: {why}", Exit.USAGE) from None
+        reason = getattr(error, "strerror", None) or error
+        raise Failure(f"{path}: {reason}", Exit.USAGE) from None
     if len(data) > limit:
         raise Failure(
-            f"{path}: more than {limit} bytes ({limit // 1024} KiB), which is the limit", Exit.USAGE
+            f"{path}: file exceeds the limit of {limit} bytes ({limit // 1024} KiB)", Exit.USAGE
         )
     return data
 
@@ -96,7 +98,7 @@ async def ls_secrets(cluster: Cluster, options: FileListOptions) -> None:
 
 
 def inspect_configs(options: FileInspectOptions) -> None:
-    """Show configs with their data, or single fields."""
+    """Display configs with their data, or selected fields."""
 
     async def pretty(_: Cluster, views: Sequence[ConfigView]) -> Iterable[str]:
         return [
@@ -108,7 +110,7 @@ def inspect_configs(options: FileInspectOptions) -> None:
 
 
 def inspect_secrets(options: FileInspectOptions) -> None:
-    """Show secrets without their content, or single fields."""
+    """Display secrets without their data, or selected fields."""
 
     async def pretty(_: Cluster, views: Sequence[SecretView]) -> Iterable[str]:
         return map(_text, views)
@@ -130,11 +132,11 @@ def _text(view: SecretView) -> str:
 
 
 def _content(data: bytes) -> str:
-    """Text as it is, but for control characters."""
+    """Decode data as text, escaping control characters."""
     try:
         text = data.decode()
     except UnicodeDecodeError:
-        return f"({len(data)} bytes that are no text; --format json has them in base64)"
+        return f"({len(data)} bytes of binary data; use --format json to get them as base64)"
     lines = text.removesuffix("\n").split("\n")
     return "\n".join("\t".join(map(printable, line.split("\t"))) for line in lines)
 

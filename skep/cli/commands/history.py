@@ -1,4 +1,4 @@
-"""`skep service history` and `skep service diff`: the specs that a service has had."""
+"""`skep service history` and `skep service diff`: a service's revisions."""
 
 from __future__ import annotations
 
@@ -25,77 +25,83 @@ from skep.listing.fields import Field, Fields
 
 @session.on_cluster
 async def history(cluster: Cluster, options: ServiceHistoryOptions) -> None:
-    """List the specs, the newest first."""
+    """List a service's revisions, latest first."""
     service = (await cluster.services.get(options.ref, is_stale=options.stale)).service
-    kept = await cluster.services.history(service.id, is_stale=options.stale)
+    revisions = await cluster.services.history(service.id, is_stale=options.stale)
     tasks = await cluster.tasks.list(service=service.id, is_stale=options.stale)
-    show(kept, fields(service, kept, tasks), options, key="revision")
+    show(revisions, fields(service, revisions, tasks), options, key="revision")
 
 
 def fields(service: Service, kept: Sequence[Revision], tasks: Sequence[Task]) -> Fields[Revision]:
-    """The fields of a service's revisions, the newest first."""
+    """Return the table fields for a service's revisions, which are ordered latest first."""
     running = Counter(t.revision for t in tasks if t.status.state is TaskState.RUNNING)
-    # Specs that say the same about tasks share them; they are counted with the newest.
-    newest = {of.task_revision or of.number: of.number for of in reversed(kept)}
-    older = dict(zip((of.number for of in kept), kept[1:], strict=False))
+    # Revisions with the same task spec share their tasks, which are counted under the latest.
+    latest = {
+        revision.task_revision or revision.number: revision.number for revision in reversed(kept)
+    }
+    older = dict(zip((revision.number for revision in kept), kept[1:], strict=False))
 
-    def is_present(of: Revision) -> bool:
+    def is_current(of: Revision) -> bool:
         return of.number == service.revision
 
     def tasks_of(of: Revision) -> int:
         shared = of.task_revision or of.number
-        return running[shared] if newest[shared] == of.number else 0
+        return running[shared] if latest[shared] == of.number else 0
 
     def changes(of: Revision) -> str:
         before = older.get(of.number)
         return differ.summary(differ.changes(before.spec, of.spec)) if before else ""
 
-    def what(of: Revision) -> str:
+    def description(of: Revision) -> str:
         return of.note if of.note not in ("", "updated") else changes(of) or of.note
 
     return (
-        Field("", "REVISION", lambda of: f"{of.number}{' *' if is_present(of) else ''}"),
-        Field("revision", "", lambda of: of.number),
-        Field("created", "CREATED", lambda of: seconds(of.created_ns), ago),
-        Field("image", "IMAGE", lambda of: of.spec.task.run.image),
+        Field(
+            "",
+            "REVISION",
+            lambda revision: f"{revision.number}{' *' if is_current(revision) else ''}",
+        ),
+        Field("revision", "", lambda revision: revision.number),
+        Field("created", "CREATED", lambda revision: seconds(revision.created_ns), ago),
+        Field("image", "IMAGE", lambda revision: revision.spec.task.run.image),
         Field("running", "TASKS", tasks_of),
-        Field("", "CHANGES", what),
+        Field("", "CHANGES", description),
         Field("changes", "", changes),
-        Field("note", "", lambda of: of.note),
-        Field("is_present", "", is_present),
+        Field("note", "", lambda revision: revision.note),
+        Field("is_present", "", is_current),
     )
 
 
 @session.on_cluster
 async def diff(cluster: Cluster, options: ServiceDiffOptions) -> None:
-    """Show what changed between two specs."""
+    """Show the differences between two revisions."""
     service = (await cluster.services.get(options.ref)).service
-    kept = await cluster.services.history(service.id)
-    old, new = _pair(service, kept, options)
-    found = differ.changes(old.spec, new.spec)
+    revisions = await cluster.services.history(service.id)
+    old, new = _pair(service, revisions, options)
+    differences = differ.changes(old.spec, new.spec)
     if options.format != "text":
-        whole = {"service": service.name, "from": old.number, "to": new.number}
-        changes = {"changes": msgspec.to_builtins(found)}
-        output.write(whole | changes, shape=options.format)
+        header = {"service": service.name, "from": old.number, "to": new.number}
+        changes = {"changes": msgspec.to_builtins(differences)}
+        output.write(header | changes, shape=options.format)
         return
     print(f"{service.name}: revision {old.number} to {new.number}")
-    for line in differ.lines(found) if found else ["no difference"]:
+    for line in differ.lines(differences) if differences else ["no differences"]:
         print(coloured(text.printable(line)))
 
 
 def coloured(line: str) -> str:
-    """A line of a comparison as the terminal shows it."""
+    """Color a diff line if the terminal supports it."""
     is_plain = os.environ.get("NO_COLOR") or os.environ.get("TERM") == "dumb"
-    colour = {"-": "\x1b[31m", "+": "\x1b[32m"}.get(line[0])
-    if colour is None or is_plain or not sys.stdout.isatty():
+    color = {"-": "\x1b[31m", "+": "\x1b[32m"}.get(line[0])
+    if color is None or is_plain or not sys.stdout.isatty():
         return line
-    return f"{colour}{line}\x1b[0m"
+    return f"{color}{line}\x1b[0m"
 
 
 def _pair(
     service: Service, kept: Sequence[Revision], options: ServiceDiffOptions
 ) -> tuple[Revision, Revision]:
-    """The revisions to compare. Raises Failure."""
+    """Return the two revisions to compare. Raises Failure."""
     by_number = {revision.number: revision for revision in kept}
     new = _found(service, by_number, service.revision if options.new is None else options.new)
     if options.old is not None:
@@ -103,7 +109,7 @@ def _pair(
     earlier = [number for number in by_number if number < new.number]
     if not earlier:
         raise Failure(
-            f"{service.name} has no revision before {new.number} to compare it with; see 'skep "
+            f"{service.name} has no revision before {new.number} to compare with; see 'skep "
             f"service history {service.name}'"
         )
     return by_number[max(earlier)], new
@@ -111,6 +117,6 @@ def _pair(
 
 def _found(service: Service, by_number: dict[int, Revision], number: int) -> Revision:
     if number not in by_number:
-        there = ", ".join(map(str, sorted(by_number))) or "none"
-        raise Failure(f"{service.name} has no revision {number}; kept are {there}")
+        available = ", ".join(map(str, sorted(by_number))) or "none"
+        raise Failure(f"{service.name} has no revision {number}; available revisions: {available}")
     return by_number[number]

@@ -1,4 +1,4 @@
-"""`skep image ...`: the images that the cluster keeps itself."""
+"""`skep image ...`: images in the cluster's built-in registry."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ RECENT_NS = 3600 * SECOND_NS
 
 
 class _Row(NamedTuple):
-    """An image with the names of the nodes that have it, and of the services that run it."""
+    """An image, the nodes that store it and the services that use it."""
 
     image: Image
     nodes: tuple[str, ...]
@@ -52,12 +52,12 @@ _FIELDS: Fields[_Row] = (
 
 @session.on_cluster
 async def ls(cluster: Cluster, options: ImageListOptions) -> None:
-    """List the cluster's own images."""
+    """List the images in the built-in registry."""
     images = await cluster.images.list(is_stale=options.stale)
     nodes = {node.id: node.name for node in await cluster.nodes.list(is_stale=options.stale)}
     services = await cluster.services.list(is_stale=options.stale)
     users = image_users(view.service.spec for view in services)
-    found = [
+    rows = [
         _Row(
             image,
             tuple(nodes.get(copy.node_id, "") for copy in image.copies if copy.is_complete),
@@ -65,42 +65,49 @@ async def ls(cluster: Cluster, options: ImageListOptions) -> None:
         )
         for image in images
     ]
-    show(found, _FIELDS, options, key="image")
+    show(rows, _FIELDS, options, key="image")
 
 
 @session.on_cluster
 async def push(cluster: Cluster, options: ImagePushOptions) -> None:
-    """Send an image of this machine's engine to the cluster."""
-    given = parse_image(options.name or options.image)
-    if options.name and given.digest:
-        raise Failure(f"{options.name}: the image's content decides its digest", Exit.USAGE)
-    # Names of Docker Hub's own images are written without their folder there.
-    name = f"{given.repository.removeprefix('library/')}:{given.tag or DEFAULT_TAG}"
+    """Push an image from the local container engine to the cluster."""
+    reference = parse_image(options.name or options.image)
+    if options.name and reference.digest:
+        raise Failure(
+            f"{options.name}: cannot specify a digest; it is computed from the image's content",
+            Exit.USAGE,
+        )
+    # Official Docker Hub images are named without the "library/" namespace.
+    name = f"{reference.repository.removeprefix('library/')}:{reference.tag or DEFAULT_TAG}"
     with reporting() as reporter:
-        own = await engine.find(reporter)
+        local_engine = await engine.find(reporter)
         try:
-            image = await own.image(options.image)
+            image = await local_engine.image(options.image)
         except engine.CommandError as error:
-            raise Failure(f"{own.program} has no image {options.image}: {error}") from None
-        sent = await sent_with_progress(cluster.images, own, image, ImageName(name, name), reporter)
+            raise Failure(
+                f"image {options.image} not found in {local_engine.program}: {error}"
+            ) from None
+        sent = await sent_with_progress(
+            cluster.images, local_engine, image, ImageName(name, name), reporter
+        )
     print(sent.image)
 
 
 @session.on_cluster
 async def rm(cluster: Cluster, options: ImageRemoveOptions) -> None:
-    """Remove images that no service needs."""
+    """Remove images that are not used by any service."""
     images = await cluster.images.list()
     for ref in options.refs:
-        found = [image for image in images if _is_meant(ref, image)]
-        if not found:
-            raise Failure(f"there is no image {ref}; 'skep image ls' lists them", Exit.USAGE)
-        for image in found:
+        matches = [image for image in images if _is_meant(ref, image)]
+        if not matches:
+            raise Failure(f"image {ref} not found; run 'skep image ls' to list images", Exit.USAGE)
+        for image in matches:
             await cluster.images.remove(image.id)
             print(image.id)
 
 
 def _is_meant(ref: str, image: Image) -> bool:
-    """Whether a user's text means an image: its name, with or without tag and digest."""
+    """Return whether `ref` refers to the image, by name with optional tag and digest."""
     name, _, digest = ref.removeprefix("skep.internal/").partition("@")
     if digest:
         return digest == image.digest and name.partition(":")[0] in ("", image.name)
@@ -109,7 +116,7 @@ def _is_meant(ref: str, image: Image) -> bool:
 
 @session.on_cluster
 async def prune(cluster: Cluster, options: ImagePruneOptions) -> None:
-    """Remove all images that no service needs. New ones may be about to be used."""
+    """Remove all unused images, except recently pushed images that may be about to be used."""
     before_ns, removed_bytes = time.time_ns() - RECENT_NS, 0
     for image in await cluster.images.list():
         if image.pushed_ns < before_ns:

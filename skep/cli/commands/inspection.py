@@ -1,4 +1,4 @@
-"""Shows objects for all `inspect` commands: as JSON, YAML or text, or single fields of them."""
+"""Shared output of the `inspect` commands: JSON, YAML, text or selected fields."""
 
 from __future__ import annotations
 
@@ -21,18 +21,24 @@ def inspect(
     pretty: Callable[[Cluster, Sequence[V]], Awaitable[Iterable[str]]],
     docker: Callable[[V], dict[str, Any]] = plain,
 ) -> None:
-    """Write the objects that the options name, which `get` reads. `pretty` returns the text of
-    each for --pretty, and `docker` its fields by Docker's names."""
+    """Print the objects named in the options.
+
+    Args:
+        options: Object references and output format.
+        get: Fetches one object.
+        pretty: Returns the text of each object, for --pretty.
+        docker: Returns an object's fields under Docker's names, for templates.
+    """
     template = gotemplate.asked(options)
 
     async def script(cluster: Cluster) -> None:
-        found = [await get(cluster, ref) for ref in options.refs]
+        views = [await get(cluster, ref) for ref in options.refs]
         if options.pretty:
-            print("\n\n".join(await pretty(cluster, found)))
+            print("\n\n".join(await pretty(cluster, views)))
         elif template is not None:
-            for view in found:
+            for view in views:
                 print(gotemplate.fill(template, docker(view), plain(view)))
         else:
-            output.write([plain(view) for view in found], shape=options.format)
+            output.write([plain(view) for view in views], shape=options.format)
 
     session.run(options, script)

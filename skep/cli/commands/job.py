@@ -30,9 +30,9 @@ from skep.listing import filters
 from skep.listing.fields import Field, Fields
 
 LOOK_PERIOD_S = 0.2
-# After the end of a run, its last lines may take this long to arrive.
+# How long to wait for the last log lines after a run has finished.
 OUTPUT_DEADLINE_S = 10.0
-# Streams of output at a time; further tasks have their turn when others have ended.
+# Maximum number of concurrent log streams. Additional tasks wait for a free stream.
 READERS_LIMIT = 50
 
 
@@ -57,7 +57,7 @@ def _next_run(view: ServiceView) -> str:
     return "paused" if job.is_paused else "-" if job.next_ns is None else clock(job.next_ns)
 
 
-# `next` is null where nothing is planned.
+# `next` is null if no run is scheduled.
 _JOBS: Fields[ServiceView] = (
     Field("id", "ID", lambda view: view.service.id),
     Field("name", "NAME", lambda view: view.service.name),
@@ -82,9 +82,9 @@ _JOBS: Fields[ServiceView] = (
 
 @session.on_cluster
 async def ls(cluster: Cluster, options: JobListOptions) -> None:
-    """List jobs with their newest run and the next planned time."""
-    found = await cluster.jobs.list(is_stale=options.stale)
-    show(filters.services(found, options.filter), _JOBS, options)
+    """List jobs with their latest run and next scheduled time."""
+    jobs = await cluster.jobs.list(is_stale=options.stale)
+    show(filters.services(jobs, options.filter), _JOBS, options)
 
 
 def _took(of: Run | Gap) -> str:
@@ -99,75 +99,93 @@ def _exit_code(of: Run | Gap) -> int | None:
     return 0 if isinstance(of, Run) else None
 
 
-# Runs, and planned times without one, whose `run` is null: from `planned` to `planned_until`.
+# Rows are runs and skipped schedule times. For skipped times, `run` is null and the range is
+# `planned` to `planned_until`.
 _RUNS: Fields[Run | Gap] = (
-    Field("run", "RUN", lambda of: getattr(of, "number", None), lambda number: str(number or "-")),
+    Field(
+        "run",
+        "RUN",
+        lambda entry: getattr(entry, "number", None),
+        lambda number: str(number or "-"),
+    ),
     Field("", "PLANNED", planned_text),
-    Field("state", "STATE", lambda of: of.status if isinstance(of, Run) else of.reason.value),
-    Field("", "COMPLETED", lambda of: f"{of.completed}/{of.wanted}" if isinstance(of, Run) else ""),
+    Field(
+        "state",
+        "STATE",
+        lambda entry: entry.status if isinstance(entry, Run) else entry.reason.value,
+    ),
+    Field(
+        "",
+        "COMPLETED",
+        lambda entry: f"{entry.completed}/{entry.wanted}" if isinstance(entry, Run) else "",
+    ),
     Field("", "TOOK", _took),
     Field("exit_code", "EXIT", _exit_code),
-    Field("message", "WHY", lambda of: of.message),
-    Field("planned", "", lambda of: seconds(of.planned_ns if isinstance(of, Run) else of.first_ns)),
+    Field("message", "WHY", lambda entry: entry.message),
+    Field(
+        "planned",
+        "",
+        lambda entry: seconds(entry.planned_ns if isinstance(entry, Run) else entry.first_ns),
+    ),
     Field(
         "planned_until",
         "",
-        lambda of: seconds(of.planned_ns if isinstance(of, Run) else of.last_ns),
+        lambda entry: seconds(entry.planned_ns if isinstance(entry, Run) else entry.last_ns),
     ),
-    Field("started", "", lambda of: seconds(getattr(of, "started_ns", None))),
-    Field("ended", "", lambda of: seconds(getattr(of, "ended_ns", None))),
-    Field("completed", "", lambda of: getattr(of, "completed", 0)),
-    Field("wanted", "", lambda of: getattr(of, "wanted", 0)),
+    Field("started", "", lambda entry: seconds(getattr(entry, "started_ns", None))),
+    Field("ended", "", lambda entry: seconds(getattr(entry, "ended_ns", None))),
+    Field("completed", "", lambda entry: getattr(entry, "completed", 0)),
+    Field("wanted", "", lambda entry: getattr(entry, "wanted", 0)),
 )
 
 
 @session.on_cluster
 async def history(cluster: Cluster, options: JobHistoryOptions) -> None:
-    """List a job's runs, the newest first, and the planned times that had none."""
+    """List a job's runs and skipped schedule times, latest first."""
     service = (await cluster.services.get(options.ref, is_stale=options.stale)).service
     if not service.spec.mode.is_job:
-        raise Failure(f"{service.name} is no job: it is in mode '{service.spec.mode.value}'")
+        raise Failure(f"{service.name} is not a job: its mode is '{service.spec.mode.value}'")
     job = service.job or JobStatus()
     ordered: list[tuple[int, int, Run | Gap]] = [
         *((run.planned_ns or run.started_ns, run.number, run) for run in job.runs),
         *((gap.first_ns, gap.after_run, gap) for gap in job.gaps),
     ]
-    ordered.sort(key=lambda each: each[:2], reverse=True)
-    show([each for _, _, each in ordered], _RUNS, options, key="run")
+    ordered.sort(key=lambda entry: entry[:2], reverse=True)
+    show([entry for _, _, entry in ordered], _RUNS, options, key="run")
 
 
 def run(options: JobRunOptions) -> None:
-    """Run a job now. With --wait, its output and its exit code are this command's."""
-    ended: list[Run] = []
+    """Run a job now. With --wait, stream its logs and exit with its exit code."""
+    finished: list[Run] = []
 
     async def script(cluster: Cluster) -> None:
-        began = await cluster.jobs.start(options.ref)
+        started = await cluster.jobs.start(options.ref)
         if not options.wait:
-            print(began.run, flush=True)
-        await _note_earlier(cluster, began)
+            print(started.run, flush=True)
+        await _note_earlier(cluster, started)
         if not options.wait:
             return
-        output.note(f"{began.name}: run {began.run}")
-        ended.append(await _follow(cluster, began, options.timeout))
+        output.note(f"{started.name}: run {started.run}")
+        finished.append(await _follow(cluster, started, options.timeout))
 
     session.run(options, script)
-    if ended:
-        _end(ended[0])
+    if finished:
+        _end(finished[0])
 
 
 async def _note_earlier(cluster: Cluster, began: RunJobResponse) -> None:
-    """Say for which runs this one waits, if any."""
+    """Print the earlier runs that this run is waiting for, if any."""
     job = (await cluster.services.get(began.service_id)).service.job or JobStatus()
     if job.waiting is not None and job.waiting.number == began.run:
-        for before in job.active[: job.active.index(job.waiting)]:
+        for earlier in job.active[: job.active.index(job.waiting)]:
             output.note(
-                f"run {began.run} begins when run {before.number} has ended, since this job must "
-                f"never run twice at a time; see: skep service why {began.name}"
+                f"run {began.run} will start after run {earlier.number} finishes, because this "
+                f"job does not allow concurrent runs; see: skep service why {began.name}"
             )
 
 
 def _end(run: Run) -> None:
-    """Raises Failure or SystemExit for a run that has not completed."""
+    """Raise Failure or SystemExit if the run did not complete."""
     if run.state is RunState.REPLACED:
         raise Failure(f"run {run.number}: {run.message}", Exit.REFUSED)
     if run.state is RunState.FAILED:
@@ -178,35 +196,35 @@ def _end(run: Run) -> None:
 
 
 async def _follow(cluster: Cluster, began: RunJobResponse, timeout_s: float | None) -> Run:
-    """Print the output of a run's tasks until it has ended."""
+    """Stream the logs of a run's tasks until it finishes, and return the run."""
     printer = Printer(Looks(is_raw=True, is_timed=False, is_whole=False), is_follow=True)
-    room = asyncio.Semaphore(READERS_LIMIT)
+    semaphore = asyncio.Semaphore(READERS_LIMIT)
     readers: dict[str, asyncio.Task[None]] = {}
 
     async def read(task: Task) -> None:
-        async with room, aclosing(cluster.logs(tasks=[task.id], is_follow=True)) as events:
+        async with semaphore, aclosing(cluster.logs(tasks=[task.id], is_follow=True)) as events:
             async for event in events:
                 printer.take(event)
 
-    async def look() -> None:
+    async def start_readers() -> None:
         for task in await cluster.tasks.list(service=began.service_id, is_all=True):
             if task.run == began.run and task.node_id is not None and task.id not in readers:
                 readers[task.id] = asyncio.create_task(read(task))
 
-    async def keep_looking() -> None:
+    async def poll_tasks() -> None:
         while True:
-            await look()
+            await start_readers()
             await asyncio.sleep(LOOK_PERIOD_S)
 
-    looking = asyncio.create_task(keep_looking())
+    poller = asyncio.create_task(poll_tasks())
     try:
         run = await cluster.jobs.wait(began.service_id, began.run, timeout_s=timeout_s)
-        looking.cancel()
-        await look()
+        poller.cancel()
+        await start_readers()
         if readers:
             await asyncio.wait(readers.values(), timeout=OUTPUT_DEADLINE_S)
     finally:
-        tasks = (looking, *readers.values())
+        tasks = (poller, *readers.values())
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
@@ -215,13 +233,13 @@ async def _follow(cluster: Cluster, began: RunJobResponse, timeout_s: float | No
 
 @session.on_cluster
 async def pause(cluster: Cluster, options: JobPauseOptions) -> None:
-    """Pause jobs' schedules; current runs continue."""
+    """Pause job schedules. Active runs continue."""
     for ref in options.refs:
         print((await cluster.jobs.pause(ref)).name)
 
 
 @session.on_cluster
 async def resume(cluster: Cluster, options: JobResumeOptions) -> None:
-    """Resume jobs' schedules."""
+    """Resume job schedules."""
     for ref in options.refs:
         print((await cluster.jobs.resume(ref)).name)

@@ -1,4 +1,4 @@
-"""`skep local ...`: the processes of a local cluster, one by one."""
+"""`skep local ...`: manages the individual processes of a local cluster."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from skep.localcluster import cluster as local
 
 
 def ls(options: LocalListOptions) -> None:
-    """List processes; `pid` and the like are null for those that don't run."""
-    of, cluster = processes.find(options.cluster)
+    """List processes. Fields such as `pid` are null for stopped processes."""
+    home, cluster = processes.find(options.cluster)
 
     def state(each: processes.State) -> str:
         if each.found is None:
@@ -22,23 +22,23 @@ def ls(options: LocalListOptions) -> None:
         return "paused" if each.found.state in "Tt" else "running"
 
     fields: Fields[processes.State] = (
-        Field("name", "NAME", lambda each: each.process.name),
-        Field("pid", "PID", lambda each: each.found and each.found.pid),
+        Field("name", "NAME", lambda entry: entry.process.name),
+        Field("pid", "PID", lambda entry: entry.found and entry.found.pid),
         Field("state", "STATE", state),
         Field("uptime_s", "UPTIME", _uptime_s, lambda x: "" if x is None else text.age(x)),
-        Field("address", "ADDRESS", lambda each: core.address_of(cluster, each.process)),
-        Field("metrics", "METRICS", lambda each: core.metrics_of(cluster, each.process)),
+        Field("address", "ADDRESS", lambda entry: core.address_of(cluster, entry.process)),
+        Field("metrics", "METRICS", lambda entry: core.metrics_of(cluster, entry.process)),
         Field(
             "memory_bytes",
             "MEMORY",
-            lambda each: each.found and each.found.rss_bytes,
+            lambda entry: entry.found and entry.found.rss_bytes,
             lambda size: "" if size is None else text.megabytes(size),
         ),
-        Field("node", "", lambda each: each.process.node.name),
-        Field("kind", "", lambda each: each.process.kind.name.lower()),
-        Field("log", "", lambda each: str(of.log(each.process))),
+        Field("node", "", lambda entry: entry.process.node.name),
+        Field("kind", "", lambda entry: entry.process.kind.name.lower()),
+        Field("log", "", lambda entry: str(home.log(entry.process))),
     )
-    show(processes.states(of, cluster), fields, options, key="name")
+    show(processes.states(home, cluster), fields, options, key="name")
 
 
 def _uptime_s(each: processes.State) -> float | None:
@@ -46,30 +46,30 @@ def _uptime_s(each: processes.State) -> float | None:
 
 
 def start(options: LocalProcessOptions) -> None:
-    """Start processes that don't run."""
-    of, cluster = processes.find(options.cluster)
-    chosen = processes.choose(cluster, options.names)
-    with of.locked():
-        started = local.start(of, cluster, chosen, output.warn)
-    for process in chosen:
-        print(process.name if process in started else f"{process.name} is running already")
+    """Start processes that are not running."""
+    home, cluster = processes.find(options.cluster)
+    selected = processes.choose(cluster, options.names)
+    with home.locked():
+        started = local.start(home, cluster, selected, output.warn)
+    for process in selected:
+        print(process.name if process in started else f"{process.name} is already running")
 
 
 def stop(options: LocalProcessOptions) -> None:
-    """Stop processes by SIGTERM."""
+    """Stop processes with SIGTERM."""
     for state in _running(options):
         assert state.found is not None
         killed = local.stop([state.found])
         print(state.process.name)
         if killed:
             output.note(
-                f"skep: warning: {state.process.name} did not end within "
-                f"{local.STOP_GRACE_S:g} s and was killed"
+                f"skep: warning: {state.process.name} did not exit within {local.STOP_GRACE_S:g} "
+                "s and was killed"
             )
 
 
 def kill(options: LocalProcessOptions) -> None:
-    """Kill processes, all at once."""
+    """Kill processes simultaneously."""
     running = _running(options)
     local.kill([state.found for state in running if state.found])
     for state in running:
@@ -77,11 +77,11 @@ def kill(options: LocalProcessOptions) -> None:
 
 
 def _running(options: LocalProcessOptions) -> list[processes.State]:
-    of, cluster = processes.find(options.cluster)
-    chosen = processes.choose(cluster, options.names)
-    found = [state for state in processes.states(of, cluster) if state.process in chosen]
-    running = [state for state in found if state.found]
+    home, cluster = processes.find(options.cluster)
+    selected = processes.choose(cluster, options.names)
+    states = [state for state in processes.states(home, cluster) if state.process in selected]
+    running = [state for state in states if state.found]
     if not running:
-        names = ", ".join(state.process.name for state in found)
-        raise Failure(f"{names}: not running; 'skep local start' starts it")
+        names = ", ".join(state.process.name for state in states)
+        raise Failure(f"{names}: not running; start it with 'skep local start'")
     return running

@@ -32,46 +32,46 @@ from skep.domain.rows.stacks import Stack
 
 @dataclass
 class Sources:
-    """The origins of the output to print: ids of services and stacks, and single tasks."""
+    """The services, stacks and individual tasks to print logs for."""
 
     services: list[str] = field(default_factory=list)
     stacks: list[str] = field(default_factory=list)
     tasks: list[Task] = field(default_factory=list)
 
     async def all_tasks(self, cluster: Cluster) -> list[Task]:
-        """Its tasks, also those that have ended."""
-        found = list(self.tasks)
-        # They may have been removed meanwhile.
+        """Return the tasks of all sources, including terminated tasks."""
+        tasks = list(self.tasks)
+        # A service or stack may have been removed concurrently.
         for service in self.services:
             with contextlib.suppress(client.NotFound):
-                found += await cluster.tasks.list(service=service, is_all=True)
+                tasks += await cluster.tasks.list(service=service, is_all=True)
         for stack in self.stacks:
             with contextlib.suppress(client.NotFound):
-                found += await cluster.tasks.list(stack=stack, is_all=True)
-        return found
+                tasks += await cluster.tasks.list(stack=stack, is_all=True)
+        return tasks
 
 
 def logs(options: ServiceLogsOptions) -> None:
-    """Print the output of services, stacks and single tasks."""
+    """Print the logs of services, stacks and individual tasks."""
     _print(options, lambda cluster: _find(cluster, options.refs))
 
 
 def of_stack(options: StackLogsOptions) -> None:
-    """Print the output of a stack, or of some of its services."""
+    """Print the logs of a stack, or of some of its services."""
     _print(options, lambda cluster: _find_in_stack(cluster, options.name, options.refs))
 
 
 def _print(options: LogOptions, find: Callable[[Cluster], Awaitable[Sources]]) -> None:
     tail, since_ns = read_tail(options.tail), read_since(options.since, time.time_ns())
-    looks = Looks(is_raw=options.raw, is_timed=options.timestamps, is_whole=options.no_trunc)
-    printer = Printer(looks, is_follow=options.follow)
-    is_missed = False
+    formatter = Looks(is_raw=options.raw, is_timed=options.timestamps, is_whole=options.no_trunc)
+    printer = Printer(formatter, is_follow=options.follow)
+    has_missing_logs = False
 
     async def script(cluster: Cluster) -> None:
-        nonlocal is_missed
+        nonlocal has_missing_logs
         sources = await find(cluster)
         if not options.raw:
-            await _entitle(cluster, looks, sources, options)
+            await _entitle(cluster, formatter, sources, options)
         events = cluster.logs(
             sources.services,
             [task.id for task in sources.tasks],
@@ -84,24 +84,24 @@ def _print(options: LogOptions, find: Callable[[Cluster], Awaitable[Sources]]) -
         async with aclosing(events):
             async for event in events:
                 if options.no_resolve and not options.raw:
-                    await _entitle_late(cluster, looks, event)
+                    await _entitle_late(cluster, formatter, event)
                 printer.take(event)
         printer.end()
-        is_missed = await _is_missed(cluster, sources, printer.missing.task_ids)
+        has_missing_logs = await _is_missed(cluster, sources, printer.missing.task_ids)
 
     try:
         session.run(options, script)
     except KeyboardInterrupt:
         if not options.follow:
             raise
-        # This is how users stop following.
+        # Ctrl-C is the normal way to stop following.
         return
-    if is_missed:
-        raise Failure("some output is missing: see the warnings")
+    if has_missing_logs:
+        raise Failure("some logs could not be retrieved; see the warnings above")
 
 
 async def _find(cluster: Cluster, refs: Iterable[str]) -> Sources:
-    found = Sources()
+    sources = Sources()
     for ref in refs:
         stack: Stack | None = None
         with contextlib.suppress(client.NotFound):
@@ -110,41 +110,51 @@ async def _find(cluster: Cluster, refs: Iterable[str]) -> Sources:
             service = (await cluster.services.get(ref)).service
         except (client.NotFound, client.InvalidArgument) as error:
             if stack is not None:
-                found.stacks.append(stack.id)
+                sources.stacks.append(stack.id)
             elif isinstance(error, client.InvalidArgument):
                 raise
             else:
-                found.tasks.append(await _task(cluster, ref))
+                sources.tasks.append(await _task(cluster, ref))
             continue
-        # A stack's own name means more than the end of a service's, such as "shop" of "old_shop".
+        # An exact stack name takes precedence over a service name suffix, such as "shop" in
+        # "old_shop".
         if stack is not None and stack.name == ref != service.name:
-            found.stacks.append(stack.id)
+            sources.stacks.append(stack.id)
         else:
-            found.services.append(service.id)
-    return found
+            sources.services.append(service.id)
+    return sources
 
 
 async def _task(cluster: Cluster, ref: str) -> Task:
     try:
         return await cluster.tasks.get(ref)
     except client.NotFound:
-        raise Failure(f"there is no service, stack or task '{ref[:80]}'") from None
+        raise Failure(f"service, stack or task '{ref[:80]}' not found") from None
 
 
 async def _find_in_stack(cluster: Cluster, name: str, refs: Collection[str]) -> Sources:
-    """The stack, or these of its services, whose names may lack that of the stack."""
+    """Resolve a stack, or the given services in it. Names may omit the stack prefix."""
     stack = await cluster.stacks.get(name)
     if not refs:
         return Sources(stacks=[stack.id])
-    known = {view.service.name: view.service.id for view in await cluster.services.list(stack=name)}
-    found = Sources()
+    service_ids = {
+        view.service.name: view.service.id for view in await cluster.services.list(stack=name)
+    }
+    sources = Sources()
     for ref in refs:
-        service_id = known.get(f"{stack.name}_{ref}") or known.get(ref)
+        service_id = service_ids.get(f"{stack.name}_{ref}") or service_ids.get(ref)
         if service_id is None:
-            names = ", ".join(each.removeprefix(f"{stack.name}_") for each in known) or "none"
-            raise Failure(f"stack {stack.name} has no service '{ref[:80]}'; it has {names}")
-        found.services.append(service_id)
-    return found
+            names = (
+                ", ".join(
+                    service_name.removeprefix(f"{stack.name}_") for service_name in service_ids
+                )
+                or "none"
+            )
+            raise Failure(
+                f"service '{ref[:80]}' not found in stack {stack.name}; available services: {names}"
+            )
+        sources.services.append(service_id)
+    return sources
 
 
 def _warn(problem: str) -> None:
@@ -154,8 +164,10 @@ def _warn(problem: str) -> None:
 async def _is_missed(
     cluster: Cluster, sources: Sources, missing: Collection[TaskId | None]
 ) -> bool:
-    """Whether the missing output is a failure: that of named tasks and of tasks that should still
-    run, but not that of old ones."""
+    """Return whether missing logs should fail the command.
+
+    They do for explicitly named tasks and tasks that should be running, but not for old tasks.
+    """
     if not missing:
         return False
     if None in missing or any(task.id in missing for task in sources.tasks):
@@ -165,7 +177,7 @@ async def _is_missed(
 
 
 async def _entitle(cluster: Cluster, looks: Looks, sources: Sources, options: LogOptions) -> None:
-    """Set the prefixes of the current tasks, so that all lines have the same indentation."""
+    """Register the prefixes of current tasks up front, so that all lines are aligned."""
     names = {node.id: node.name for node in await cluster.nodes.list()}
     for task in await sources.all_tasks(cluster):
         node_id = task.node_id
@@ -176,7 +188,7 @@ async def _entitle(cluster: Cluster, looks: Looks, sources: Sources, options: Lo
 
 
 async def _entitle_late(cluster: Cluster, looks: Looks, event: LogEvent) -> None:
-    """Set the prefix of a task that was created later."""
+    """Register the prefix of a task that was created after the command started."""
     if event.task_id is None or not event.lines:
         return
     if looks.titles.get(event.task_id, "@").endswith("@"):
@@ -188,8 +200,10 @@ async def _entitle_late(cluster: Cluster, looks: Looks, event: LogEvent) -> None
 
 
 class Printer:
-    """Prints lines of stdout to stdout, and of stderr to stderr: with `is_follow` as they come, and
-    otherwise in the order of their times."""
+    """Printer that writes log lines to stdout or stderr, matching their original stream.
+
+    With `follow`, lines are printed as they arrive. Otherwise they are sorted by timestamp.
+    """
 
     def __init__(self, looks: Looks, *, is_follow: bool) -> None:
         self._looks = looks
@@ -202,7 +216,7 @@ class Printer:
         self._is_coloured = {out: out.isatty() and not is_plain for out in self._is_safe}
 
     def take(self, event: LogEvent) -> None:
-        """Print the lines that are complete with this event."""
+        """Process a log event and print the lines that are ready."""
         if not self._is_follow:
             self._show(self._merge.add(event))
             if event.problem:
@@ -213,7 +227,7 @@ class Printer:
             _warn(problem)
 
     def end(self) -> None:
-        """Print the remaining lines, and what is missing."""
+        """Print the remaining lines, and warnings about missing logs."""
         self._show(self._merge.rest())
         if not self._is_follow:
             for problem in self.missing.lines():
@@ -238,16 +252,19 @@ class Printer:
 
 
 def read_tail(text: str) -> int | None:
-    """The number of lines; None for all. Raises Failure."""
+    """Parse --tail into a line count, or None for "all". Raises Failure."""
     if text == "all":
         return None
     if not re.fullmatch("[0-9]{1,9}", text):
-        raise Failure(f"--tail: '{text}' is not a number of lines, and not 'all'", Exit.USAGE)
+        raise Failure(f"invalid --tail '{text}': must be a number of lines or 'all'", Exit.USAGE)
     return int(text)
 
 
 def read_since(text: str | None, now_ns: int) -> int | None:
-    """A wall time from a duration before now, Unix seconds, or a date. Raises Failure."""
+    """Parse --since into a wall-clock time in nanoseconds.
+
+    Accepts a duration before now, a Unix timestamp or an ISO 8601 date. Raises Failure.
+    """
     if text is None:
         return None
     if re.fullmatch(r"[0-9]+(\.[0-9]+)?", text) and float(text) >= SECOND_NS:
@@ -257,11 +274,11 @@ def read_since(text: str | None, now_ns: int) -> int | None:
     except (argparse.ArgumentTypeError, OverflowError):
         pass
     try:
-        # Without a zone it is local time.
+        # A timestamp without a time zone is in local time.
         return int(datetime.fromisoformat(text).astimezone(UTC).timestamp() * SECOND_NS)
     except (ValueError, OverflowError):
         raise Failure(
-            f"--since: '{text}' is neither a duration like 10s or 2h nor a time like "
-            "2026-01-31T12:00:00Z",
+            f"invalid --since '{text}': must be a duration such as 10s or 2h, or a timestamp such "
+            "as 2026-01-31T12:00:00Z",
             Exit.USAGE,
         ) from None

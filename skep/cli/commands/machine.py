@@ -40,118 +40,131 @@ from skep.manager.store.core.command import Database
 from skep.nodesetup import host
 from skep.nodesetup.manager import become_manager
 
-# Any address outside of this machine: its route shows which interface leads to other nodes.
+# An arbitrary external address. The route to it identifies the interface that reaches other nodes.
 ELSEWHERE = "192.0.2.1"
 CALL_DEADLINE_S = 30.0
-# As Docker Swarm has it.
+# The same minimum as in Docker Swarm.
 LEAST_LIFE_S = 3600.0
 
 
 def init(options: InitOptions) -> None:
-    """Create a cluster, or continue an interrupted `skep init`."""
-    of = this_machine()
-    host.require_root(of, "init")
-    if of.is_real and options.cert_expiry is not None and options.cert_expiry < LEAST_LIFE_S:
-        raise Failure("--cert-expiry: at least 1h", Exit.USAGE)
+    """Create a cluster, or resume an interrupted `skep init`."""
+    machine = this_machine()
+    host.require_root(machine, "init")
+    if machine.is_real and options.cert_expiry is not None and options.cert_expiry < LEAST_LIFE_S:
+        raise Failure("invalid --cert-expiry: must be at least 1h", Exit.USAGE)
     pools = tuple(options.default_addr_pool)
     if pools:
         check_address_pools(pools, options.default_addr_pool_mask_length or 24)
-    old = _backup(options)
-    with host.locked(of):
-        _check_free(of, "init")
-        if not of.file(MANAGER).exists():
-            output.note("founding a cluster")
-            if not pools and old is None and of.is_real:
+    restored = _backup(options)
+    with host.locked(machine):
+        _check_free(machine, "init")
+        if not machine.file(MANAGER).exists():
+            output.note("initializing a new cluster")
+            if not pools and restored is None and machine.is_real:
                 pools = _free_pools(options.default_addr_pool_mask_length)
-            places = (options.advertise_addr, options.listen_addr, options.data_path_addr)
+            address_flags = (options.advertise_addr, options.listen_addr, options.data_path_addr)
             membership.found(
-                of,
+                machine,
                 options.name or _own_name(),
-                host.addresses(*places, ELSEWHERE),
+                host.addresses(*address_flags, ELSEWHERE),
                 membership.Founding(
                     pools,
                     options.default_addr_pool_mask_length,
                     options.cert_expiry,
-                    old,
+                    restored,
                     Availability(options.availability),
                 ),
             )
-        if old is not None:
-            print("The new cluster begins with what the backup holds.")
-            restore.print_places(old)
-        if not host.start(of, MANAGER, NETPROXY, AGENT):
-            print_programs(of, MANAGER, NETPROXY, AGENT)
-            print_settings(of, options)
+        if restored is not None:
+            print("The new cluster was initialized from the backup.")
+            restore.print_places(restored)
+        if not host.start(machine, MANAGER, NETPROXY, AGENT):
+            print_programs(machine, MANAGER, NETPROXY, AGENT)
+            print_settings(machine, options)
             return
-        output.note("waiting until this machine takes tasks")
-        node = membership.until_ready(of, is_manager=True)
+        output.note("waiting for this node to become ready")
+        node = membership.until_ready(machine, is_manager=True)
 
     async def script(cluster: Cluster) -> None:
         if options.availability != Availability.ACTIVE.value:
-            wanted = Availability(options.availability)
-            await cluster.nodes.update(node.id, availability=wanted)
+            availability = Availability(options.availability)
+            await cluster.nodes.update(node.id, availability=availability)
         token = await cluster.membership.join_token(NodeRole.WORKER)
-        print(f"{node.name} ({_ip(node)}) is a manager of the new cluster, and runs tasks as well.")
-        print("\nTo add a worker, install Skep there as here, and run:\n")
+        print(
+            f"Cluster initialized: {node.name} ({_ip(node)}) is now a manager, and also runs tasks."
+        )
+        print("\nTo add a worker, install Skep on it and run:\n")
         print(f"    skep join {token.token} {_ip(node)}\n")
-        print("To add a manager, run 'skep join-token manager' here, and what it prints there.")
+        print("To add a manager, run 'skep join-token manager' and follow the instructions.")
         if options.storage:
             output.note(SHARED_TRUST)
             await cluster.volumes.enable_shared()
         if options.autolock:
             print(f"\n{explained(await cluster.autolock.turn_on())}")
 
-    _as_manager(of, script)
+    _as_manager(machine, script)
 
 
 def _free_pools(subnet_prefix: int | None) -> tuple[str, ...]:
-    """Address pools that this machine's network leaves free; empty for the default ones."""
+    """Return address pools that do not overlap this machine's networks.
+
+    The result is empty if the default pools can be used.
+    """
     pools = free_pools(used_networks(), subnet_prefix or DEFAULT_SUBNET_PREFIX)
     if pools:
-        default, others = ", ".join(DEFAULT_ADDRESS_POOLS), ", ".join(pools)
-        output.note(f"this machine's network uses {default}; services get addresses of {others}")
+        default, alternatives = ", ".join(DEFAULT_ADDRESS_POOLS), ", ".join(pools)
+        output.note(
+            f"default address pool {default} overlaps this machine's network; using "
+            f"{alternatives} instead"
+        )
     return pools
 
 
 def _backup(options: InitOptions) -> Database | None:
-    """The database to restore. Raises Failure."""
+    """Return the database to restore, or None without --restore. Raises Failure."""
     if options.restore is None:
         return None
     if options.default_addr_pool or options.default_addr_pool_mask_length:
-        raise Failure("--default-addr-pool: a restored cluster keeps the pools it had", Exit.USAGE)
+        raise Failure(
+            "--default-addr-pool cannot be used with --restore: a restored cluster keeps its "
+            "address pools",
+            Exit.USAGE,
+        )
     if this_machine().file(MANAGER).exists():
         raise Failure(
-            "this machine is a manager already, and a backup begins a new cluster: restore it on "
-            "another machine, or take this one out before: skep leave. If an earlier restore was "
-            "interrupted, continue it without --restore: skep init",
+            "this machine is already a manager, and restoring a backup creates a new cluster: "
+            "restore on another machine, or run 'skep leave' first. To resume an interrupted "
+            "restore, run 'skep init' without --restore",
             Exit.REFUSED,
         )
     return backup.load(options.restore, options.passphrase_file)[1]
 
 
 def _check_free(of: Layout, command: str) -> None:
-    """Raise Failure if the machine is a node already, unless `command` was interrupted."""
+    """Raise Failure if the machine is already a node, unless `command` was interrupted."""
     manager, agent = layout.read(of.file(MANAGER)), layout.read(of.file(AGENT))
-    is_founder = manager is not None and not manager.get("joins")
+    is_first_manager = manager is not None and not manager.get("joins")
     if manager is None and agent is None:
         _check_no_former_node(of)
         return
-    # manager.json is written last, so that without it nothing has ever run.
-    if command == "init" and (is_founder or (manager is None and not of.has_tasks)):
+    # manager.json is written last, so if it is missing, nothing has been started yet.
+    if command == "init" and (is_first_manager or (manager is None and not of.has_tasks)):
         return
     name = (agent or manager or {}).get("name", "")
     raise Failure(
-        f"this machine is node '{name}' of a cluster already; to take it out: skep leave",
+        f"this machine is already part of a cluster as node '{name}'; run 'skep leave' to leave it",
         Exit.REFUSED,
     )
 
 
 def _check_no_former_node(of: Layout) -> None:
-    """Raise Failure if there is a former node's data, which a new node would take for its own."""
+    """Raise Failure if data from a former node remains, because a new node would reuse it."""
     if of.has_database or of.has_tasks:
         raise Failure(
-            f"{of.agent_state.parent} has the data of a node whose configuration in {of.config} is "
-            "gone; put that back to continue as this node, or delete the data: skep leave",
+            f"{of.agent_state.parent} contains node data, but the node's configuration in "
+            f"{of.config} is missing; restore the configuration to keep this node, or run 'skep "
+            "leave' to delete the data",
             Exit.REFUSED,
         )
 
@@ -165,11 +178,11 @@ def _ip(node: Node) -> str:
 
 
 def _as_manager(of: Layout, script: session.Script) -> None:
-    """Run a script as this machine's manager."""
+    """Run a script with the identity of this machine's manager."""
     config = layout.read(of.file(MANAGER))
     assert config is not None
 
-    async def go() -> None:
+    async def run_script() -> None:
         async with client.connect(
             tuple(dict.fromkeys((config["control"], *layout.managers(of)))),
             identity=str(of.manager_identity),
@@ -177,59 +190,59 @@ def _as_manager(of: Layout, script: session.Script) -> None:
         ) as cluster:
             await script(cluster)
 
-    asyncio.run(go())
+    asyncio.run(run_script())
 
 
 # -------------------------------------------------------------------------------------- joining
 
 
 def join(options: JoinOptions) -> None:
-    """Join a cluster, or continue an interrupted `skep join`."""
-    of = this_machine()
-    host.require_root(of, "join")
+    """Join a cluster, or resume an interrupted `skep join`."""
+    machine = this_machine()
+    host.require_root(machine, "join")
     token = parse_token(sys.stdin.readline() if options.token == "-" else options.token)
-    where, port = _host_and_port(options.address)
-    with host.locked(of):
-        agent = layout.read(of.file(AGENT))
+    manager_host, port = _host_and_port(options.address)
+    with host.locked(machine):
+        agent = layout.read(machine.file(AGENT))
         if agent is not None:
-            _check_same(of, agent, token.root)
-            is_manager = of.file(MANAGER).exists()
+            _check_same(machine, agent, token.root)
+            is_manager = machine.file(MANAGER).exists()
         else:
-            _check_no_former_node(of)
-            places = (options.advertise_addr, options.listen_addr, options.data_path_addr)
-            addresses = host.addresses(*places, _resolved(where))
-            output.note(f"asking {where} to let this machine in")
+            _check_no_former_node(machine)
+            address_flags = (options.advertise_addr, options.listen_addr, options.data_path_addr)
+            addresses = host.addresses(*address_flags, _resolved(manager_host))
+            output.note(f"joining the cluster via {manager_host}")
             try:
                 is_manager = membership.join_cluster(
-                    of,
-                    membership.Invitation(token, where, port),
+                    machine,
+                    membership.Invitation(token, manager_host, port),
                     options.name or _own_name(),
                     addresses,
                     Availability(options.availability),
                 )
                 if is_manager:
-                    become_manager(of, addresses.advertised, addresses.listening)
+                    become_manager(machine, addresses.advertised, addresses.listening)
             except CallError as error:
                 raise _refused(error) from None
         units = (*((MANAGER,) if is_manager else ()), NETPROXY, AGENT)
-        if not host.start(of, *units):
-            print_programs(of, *units)
+        if not host.start(machine, *units):
+            print_programs(machine, *units)
             return
-        output.note("waiting until this machine takes tasks")
-        node = membership.until_ready(of, is_manager=is_manager)
-    if of.is_real:
+        output.note("waiting for this node to become ready")
+        node = membership.until_ready(machine, is_manager=is_manager)
+    if machine.is_real:
         _note_overlaps()
-    what = "a manager, and runs tasks as well" if is_manager else "a worker"
-    print(f"{node.name} ({_ip(node)}) has joined the cluster as {what}.")
+    role = "a manager, and also runs tasks" if is_manager else "a worker"
+    print(f"{node.name} ({_ip(node)}) joined the cluster as {role}.")
 
 
 def _note_overlaps() -> None:
-    """Print which addresses of this machine's network are also the cluster's."""
-    for taken, own in overlaps():
+    """Warn about cluster subnets that overlap this machine's networks."""
+    for cluster_subnet, host_subnet in overlaps():
         output.note(
-            f"warning: services have addresses of {taken}, and this machine's network uses {own}: "
-            "some of them can't be reached from here; see 'Network addresses' in "
-            "/usr/share/doc/skep/operations.md"
+            f"warning: service subnet {cluster_subnet} overlaps this machine's network "
+            f"{host_subnet}, so some addresses are unreachable from this machine; see 'Network "
+            "addresses' in /usr/share/doc/skep/operations.md"
         )
 
 
@@ -238,8 +251,8 @@ def _resolved(name: str) -> str:
         return socket.gethostbyname(name)
     except socket.gaierror as error:
         raise Failure(
-            f"no IPv4 address is known for '{name}' ({error.strerror}); give the manager's address "
-            "instead, or repair the name",
+            f"cannot resolve '{name}' to an IPv4 address ({error.strerror}); use the manager's IP "
+            "address, or fix the DNS record",
             Exit.UNREACHABLE,
         ) from None
 
@@ -251,19 +264,19 @@ def _host_and_port(text: str) -> tuple[str, int]:
     if ":" in host_part:
         return parse_address(text)
     if not host_part or not port.isdecimal():
-        raise Failure(f"'{text}' is no address; write HOST or HOST:PORT", Exit.USAGE)
+        raise Failure(f"invalid address '{text}': must be HOST or HOST:PORT", Exit.USAGE)
     return host_part, int(port)
 
 
 def _check_same(of: Layout, agent: dict[str, str], root: bytes) -> None:
-    """Raise Failure if this machine has joined another cluster than the token's."""
+    """Raise Failure if this machine belongs to a different cluster than the token."""
     from skep.identity import certificates
     from skep.identity.adapters.credentials import Credentials
 
     if certificates.digest(Credentials(of.agent_identity).present.roots) != root:
         raise Failure(
-            f"this machine is node '{agent['name']}' of another cluster; to take it out: skep "
-            "leave",
+            f"this machine is already part of another cluster as node '{agent['name']}'; run "
+            "'skep leave' to leave it",
             Exit.REFUSED,
         )
 
@@ -277,75 +290,77 @@ def _refused(error: CallError) -> Failure:
 
 
 def leave(options: LeaveOptions) -> None:
-    """Remove this machine from its cluster, and delete its data."""
-    of = this_machine()
-    host.require_root(of, "leave")
-    with host.locked(of):
-        manager, agent = layout.read(of.file(MANAGER)), layout.read(of.file(AGENT))
-        if manager is None and agent is None and not (of.has_database or of.has_tasks):
-            print("this machine is in no cluster")
+    """Remove this machine from its cluster and delete its data."""
+    machine = this_machine()
+    host.require_root(machine, "leave")
+    with host.locked(machine):
+        manager, agent = layout.read(machine.file(MANAGER)), layout.read(machine.file(AGENT))
+        if manager is None and agent is None and not (machine.has_database or machine.has_tasks):
+            print("this machine is not part of a cluster")
             return
-        if manager is None and of.has_database and not options.force:
+        if manager is None and machine.has_database and not options.force:
             raise Failure(
-                f"{of.manager_state} has a manager's database, but {of.file(MANAGER)} is gone; "
-                "--force deletes the database",
+                f"{machine.manager_state} contains a manager database, but "
+                f"{machine.file(MANAGER)} is missing; use --force to delete the database",
                 Exit.REFUSED,
             )
         if agent is not None and not options.force:
-            membership.check_leaving(of)
+            membership.check_leaving(machine)
         if manager is not None:
-            _resign(of, manager["node_id"], is_forced=options.force)
-        output.note("ending this node's tasks; each has its grace period")
-        membership.leave(of, is_forced=options.force)
-    print("this machine has left its cluster")
+            _resign(machine, manager["node_id"], is_forced=options.force)
+        output.note("stopping this node's tasks; each gets its stop grace period")
+        membership.leave(machine, is_forced=options.force)
+    print("this machine left the cluster")
 
 
 def _resign(of: Layout, node_id: str, *, is_forced: bool) -> None:
-    """Remove this manager from the cluster."""
+    """Remove this machine's manager from the cluster."""
 
     async def script(cluster: Cluster) -> None:
         await cluster.membership.set_role(node_id, NodeRole.WORKER)
 
     try:
-        # An earlier attempt may have done this.
+        # An earlier attempt may already have demoted it.
         if membership.own_node(of).control_address:
             _as_manager(of, script)
     except (client.ClientError, CallError, Rejected) as error:
         if not is_forced and not membership.is_removed(error):
             raise Failure(
-                f"this machine's manager can't go: {error}; --force leaves all the same: with the "
-                "last manager, all that the cluster knows is lost",
+                f"cannot remove this machine's manager: {error}; use --force to leave anyway. "
+                "Removing the last manager erases all cluster state",
                 Exit.REFUSED,
             ) from None
 
 
-# --------------------------------------------------------------------------------- for admins
+# -------------------------------------------------------------------------------- administration
 
 
 def join_token(options: JoinTokenOptions) -> None:
-    """Print the command by which other machines join."""
+    """Print the command that other machines run to join the cluster."""
     role = NodeRole(options.role)
 
     async def script(cluster: Cluster) -> None:
         life_s = None if options.expires is None else int(options.expires)
-        is_rotated = options.rotate or life_s is not None
-        found = await cluster.membership.join_token(role, is_rotated=is_rotated, life_s=life_s)
-        if found.expires_ns is not None:
-            end = datetime.datetime.fromtimestamp(found.expires_ns // SECOND_NS).astimezone()
-            output.note(f"this token ends at {end:%Y-%m-%d %H:%M %Z}")
+        rotate_token = options.rotate or life_s is not None
+        response = await cluster.membership.join_token(role, is_rotated=rotate_token, life_s=life_s)
+        if response.expires_ns is not None:
+            expires_at = datetime.datetime.fromtimestamp(
+                response.expires_ns // SECOND_NS
+            ).astimezone()
+            output.note(f"this token expires at {expires_at:%Y-%m-%d %H:%M %Z}")
         if options.quiet:
-            print(found.token)
+            print(response.token)
             return
-        address = found.managers[0].removesuffix(f":{layout.PORTS.control}")
-        print(f"To add a {options.role}, install Skep there, and run:\n")
-        print(f"    skep join {found.token} {address}\n")
+        address = response.managers[0].removesuffix(f":{layout.PORTS.control}")
+        print(f"To add a {options.role}, install Skep on it and run:\n")
+        print(f"    skep join {response.token} {address}\n")
 
     session.run(options, script)
 
 
 @session.on_cluster
 async def authority(cluster: Cluster, options: CAListOptions) -> None:
-    """Show the certificate authority."""
+    """Display the cluster's certificate authority."""
     view = await cluster.membership.authority()
     until = datetime.datetime.fromtimestamp(view.expires_ns / SECOND_NS, datetime.UTC)
     print(f"root certificate  SHA-256 {view.root}")
@@ -357,46 +372,50 @@ def _progress(view: AuthorityView) -> str:
     if not view.is_rotating:
         return "in use by all nodes"
     done = view.nodes - len(view.waiting)
-    return f"{done} of {view.nodes} nodes have it; waiting for {', '.join(view.waiting)}"
+    return f"{done} of {view.nodes} nodes rotated; waiting for {', '.join(view.waiting)}"
 
 
 def rotate(options: CARotateOptions) -> None:
-    """Replace the root certificate, and wait until the old one is gone."""
+    """Rotate the root certificate, and wait until the old one is no longer trusted."""
 
     if contextfile.target(options).managers is None:
         raise Failure(
-            "a local cluster keeps its root certificate, which lets in its new managers; 'skep "
-            "down' and 'skep up' make another",
+            "cannot rotate the root certificate of a local cluster, which needs it to admit new "
+            "managers; run 'skep down' and 'skep up' to create a new one",
             Exit.REFUSED,
         )
 
-    async def begin(cluster: Cluster) -> None:
+    async def start_rotation(cluster: Cluster) -> None:
         if options.force:
             await cluster.membership.rotate_root(is_forced=True)
             return
         await cluster.membership.rotate_root()
-        # Users' certificates don't renew automatically, and the old root will be refused.
+        # User certificates are not renewed automatically, and the old root will be rejected.
         await user.renew_own(cluster, options)
-        me = user.own_name(options)
-        names = ", ".join(each.id for each in (await cluster.people.list()).users if each.id != me)
+        current_user = user.own_name(options)
+        names = ", ".join(
+            account.id
+            for account in (await cluster.people.list()).users
+            if account.id != current_user
+        )
         if names:
             output.note(
-                f"skep: note: other users need new certificates ({names}): 'skep user renew', by "
-                "each of them before the old root is gone, or 'skep user rotate NAME'"
+                f"skep: note: other users need new certificates ({names}): each must run 'skep "
+                "user renew' before the rotation completes, or you can run 'skep user rotate NAME'"
             )
 
     async def script(cluster: Cluster) -> None:
         progress, clock = output.Progress(), cluster.clock
         view = await cluster.membership.authority()
-        ends = clock.now() + options.timeout
+        deadline = clock.now() + options.timeout
         try:
             while view.is_rotating and not options.detach:
                 progress.say(_progress(view))
-                if clock.now() > ends:
+                if clock.now() > deadline:
                     raise Failure(
-                        f"not done after {options.timeout:g} s: {_progress(view)}; it "
-                        "continues: see 'skep ca ls'. 'skep ca rotate --force' ends it without "
-                        "nodes that are down",
+                        f"timed out after {options.timeout:g} s: {_progress(view)}; the rotation "
+                        "continues in the background: see 'skep ca ls'. Run 'skep ca rotate "
+                        "--force' to complete it without nodes that are down",
                         Exit.TIMED_OUT,
                     )
                 await clock.sleep(session.LOOK_PERIOD_S)
@@ -404,7 +423,7 @@ def rotate(options: CARotateOptions) -> None:
         finally:
             progress.done()
         print(f"root certificate: SHA-256 {view.root}")
-        print("join tokens are new: skep join-token worker")
+        print("join tokens were rotated; to see the new one, run: skep join-token worker")
 
-    session.run(options, begin)
+    session.run(options, start_rotation)
     session.run(options, script)

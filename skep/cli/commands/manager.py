@@ -1,7 +1,8 @@
 """`skep manager ...`, `skep cluster status` and `skep cluster transfer-leader`.
 
-In local clusters, `skep manager` creates and deletes the managers' processes and data; on machines
-`skep node promote` and `demote` do."""
+`skep manager` creates and deletes manager processes and data in a local cluster. Multi-machine
+clusters use `skep node promote` and `skep node demote` instead.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +33,7 @@ from skep.localcluster import cluster as local
 
 @session.on_cluster
 async def update(cluster: Cluster, options: ClusterUpdateOptions) -> None:
-    """Change the cluster's settings."""
+    """Update the cluster's settings."""
     await cluster.update(processes=ProcessUse(options.processes))
 
 
@@ -46,8 +47,8 @@ def add(options: ManagerAddOptions) -> None:
         _add_here(options, Home(target.cluster))
     else:
         raise Failure(
-            "machines become managers by 'skep node promote NODE', or join as such by the line "
-            "that 'skep join-token manager' prints; this command is for local clusters",
+            "this command only works on local clusters; use 'skep node promote NODE', or join a "
+            "machine with the command printed by 'skep join-token manager'",
             Exit.USAGE,
         )
 
@@ -96,7 +97,7 @@ def _warn(options: ClusterOptions, removed: Collection[NodeId] = ()) -> None:
 def rm(options: ManagerRemoveOptions) -> None:
     """Remove managers permanently."""
     target = contextfile.target(options)
-    gone = set[NodeId]()
+    removed_ids = set[NodeId]()
     if target.managers is None:
         _remove_here(options, Home(target.cluster))
     else:
@@ -105,15 +106,18 @@ def rm(options: ManagerRemoveOptions) -> None:
             before = await cluster.managers.list()
             for ref in options.refs:
                 removed = await cluster.managers.remove(ref)
-                gone.add(removed.node_id)
+                removed_ids.add(removed.node_id)
                 print(removed.name, flush=True)
                 contextfile.keep_managers(
-                    target, before, await session.managers_without(cluster, gone)
+                    target, before, await session.managers_without(cluster, removed_ids)
                 )
 
         session.run(options, script)
-        output.note("their processes stop; 'skep leave' on those machines removes their data")
-    _warn(options, gone)
+        output.note(
+            "their manager processes will stop; run 'skep leave' on those machines to delete "
+            "their data"
+        )
+    _warn(options, removed_ids)
 
 
 def _remove_here(options: ManagerRemoveOptions, of: Home) -> None:
@@ -128,7 +132,7 @@ def _remove_here(options: ManagerRemoveOptions, of: Home) -> None:
                 try:
                     await cluster.managers.remove(ref)
                 except client.NotFound:
-                    # An earlier command may have been interrupted after this.
+                    # An earlier, interrupted command may already have removed it.
                     if here is None:
                         raise
 
@@ -140,22 +144,22 @@ def _remove_here(options: ManagerRemoveOptions, of: Home) -> None:
 
 @session.on_cluster
 async def show_status(cluster: Cluster, options: ClusterStatusOptions) -> None:
-    """Show the state of each manager."""
-    found = await cluster.managers.snapshot()
+    """Display the status of each manager."""
+    snapshot = await cluster.managers.snapshot()
     is_table = options.format == "table" and not options.quiet
     if is_table:
-        print(managers.summary(found), end="\n\n")
-    show(found.managers, managers.STATUS_FIELDS, options)
+        print(managers.summary(snapshot), end="\n\n")
+    show(snapshot.managers, managers.STATUS_FIELDS, options)
     if is_table:
-        for view in found.managers:
+        for view in snapshot.managers:
             if view.figures and view.figures.disk_problem:
                 output.note(f"skep: warning: {view.figures.disk_problem}")
-    if is_table and (warning := core.even_warning(managers.voters(found.managers))):
+    if is_table and (warning := core.even_warning(managers.voters(snapshot.managers))):
         output.note(warning)
 
 
 @session.on_cluster
 async def transfer(cluster: Cluster, options: ClusterTransferLeaderOptions) -> None:
-    """Let another manager lead."""
+    """Transfer leadership to another manager."""
     leader = await cluster.managers.transfer_leadership(options.manager)
     print(leader.name)

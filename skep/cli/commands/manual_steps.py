@@ -13,18 +13,21 @@ _MODULES = {MANAGER: "skep.manager.main", AGENT: "skep.worker.main"}
 
 
 def print_programs(of: Layout, *units: str) -> None:
-    """Print the commands that start these programs, with the Python that has Skep."""
-    print(f"{of.config} is written. There is no systemd here, so start:\n")
+    """Print the commands that start the given units with the current Python interpreter."""
+    print(
+        f"Configuration written to {of.config}. systemd is not available, so start these "
+        "processes manually:\n"
+    )
     for unit in units:
         module = _MODULES.get(unit, "skep.netproxy.main")
         print(f"  {sys.executable} -P -m {module} --config {of.file(unit)}")
 
 
 def print_settings(of: Layout, options: InitOptions) -> None:
-    """Print the commands for those options of `skep init` that need a running cluster."""
+    """Print the commands for the `skep init` options that require a running cluster."""
     name = (layout.read(of.file(MANAGER)) or {}).get("name", "")
     commands = []
-    # A backup's database has been written with the node's availability.
+    # A restored database already has the node's availability set.
     if options.availability != Availability.ACTIVE.value and options.restore is None:
         commands.append(f"skep node update --availability {options.availability} {name}")
     if options.storage:

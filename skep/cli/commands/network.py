@@ -33,13 +33,13 @@ from skep.explain import diagnosis, resolution, text
 from skep.listing import docker
 
 ENCRYPTED = "encrypted"
-# The time for the newest changes to reach all nodes.
+# Time allowed for the latest changes to reach all nodes.
 DOCTOR_PATIENCE_S = 2.0
 DOCTOR_PERIOD_S = 0.2
 
 
 def create(options: NetworkCreateOptions) -> None:
-    """Create a network, and print its id."""
+    """Create a network and print its ID."""
     spec = _spec(options)
 
     async def script(cluster: Cluster) -> None:
@@ -49,7 +49,7 @@ def create(options: NetworkCreateOptions) -> None:
 
 
 def update(options: NetworkUpdateOptions) -> None:
-    """Give a network further subnets, and print all that it has."""
+    """Add subnets to a network and print all of its subnets."""
 
     async def script(cluster: Cluster) -> None:
         added = tuple(options.subnet_add)
@@ -62,13 +62,15 @@ def update(options: NetworkUpdateOptions) -> None:
 def _spec(options: NetworkCreateOptions) -> NetworkSpec:
     from skep.cli.spec.lists import named_values
 
-    # As with Docker, an option may have no value.
+    # As in Docker, an option's value may be omitted.
     words = [word if "=" in word else f"{word}=" for word in options.opt]
     opts = named_values("--opt", words, least="KEY=VALUE")
     word = lookup(opts, ENCRYPTED)
     is_encrypted = False if word is None else encryption(word)
     if is_encrypted is None:
-        raise Failure(f"--opt {ENCRYPTED}: '{word}' is neither true nor false", Exit.USAGE)
+        raise Failure(
+            f"invalid --opt {ENCRYPTED} value '{word}': must be true or false", Exit.USAGE
+        )
     return NetworkSpec(
         name=options.name,
         driver=options.driver,
@@ -89,7 +91,7 @@ async def ls(cluster: Cluster, options: NetworkListOptions) -> None:
 
 
 def inspect(options: NetworkInspectOptions) -> None:
-    """Show whole networks, their most important fields, or single ones."""
+    """Display networks in full, as a summary, or as selected fields."""
     inspection.inspect(
         options, lambda cluster, ref: cluster.networks.get(ref), _pretty, docker.inspect_network
     )
@@ -110,12 +112,12 @@ async def _pretty(cluster: Cluster, views: Sequence[NetworkView]) -> Iterable[st
 
 @session.on_cluster
 async def rm(cluster: Cluster, options: NetworkRemoveOptions) -> None:
-    """Remove networks, and wait until no task is left on them."""
+    """Remove networks, and wait until no tasks are attached to them."""
     removed = {}
     for ref in options.refs:
-        answer = await cluster.networks.remove(ref)
-        removed[answer.id] = answer.name or answer.id
-        print(removed[answer.id], flush=True)
+        response = await cluster.networks.remove(ref)
+        removed[response.id] = response.name or response.id
+        print(removed[response.id], flush=True)
     if not options.detach:
         await service_wait.until_networks_removed(cluster, removed, options.timeout)
 
@@ -125,42 +127,42 @@ async def rm(cluster: Cluster, options: NetworkRemoveOptions) -> None:
 
 @session.on_cluster
 async def doctor(cluster: Cluster, options: NetworkDoctorOptions) -> None:
-    """Check that every node has applied the managers' state. Raises Failure if one hasn't."""
-    answer = await cluster.networks.diagnose()
-    version = answer.version
+    """Check that every node has applied the managers' network state. Raises Failure if not."""
+    response = await cluster.networks.diagnose()
+    version = response.version
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(DOCTOR_PATIENCE_S):
-            while diagnosis.is_behind(answer, version):
+            while diagnosis.is_behind(response, version):
                 await asyncio.sleep(DOCTOR_PERIOD_S)
-                answer = await cluster.networks.diagnose()
+                response = await cluster.networks.diagnose()
     names = {str(node.id): node.name for node in await cluster.nodes.list()}
-    found = diagnosis.report(answer, names, version)
+    report = diagnosis.report(response, names, version)
     if options.format != "table":
-        output.write(msgspec.to_builtins(found), shape=options.format)
+        output.write(msgspec.to_builtins(report), shape=options.format)
     else:
         cells = [
             (
-                each.node,
-                text.printable(each.plane) or "-",
-                diagnosis.versions(each, found.version),
-                diagnosis.status(each, version),
-                text.printable(", ".join(each.facts)),
+                entry.node,
+                text.printable(entry.plane) or "-",
+                diagnosis.versions(entry, report.version),
+                diagnosis.status(entry, version),
+                text.printable(", ".join(entry.facts)),
             )
-            for each in found.nodes
+            for entry in report.nodes
         ]
         print(output.table(("NODE", "PLANE", "VERSION", "STATUS", "FACTS"), cells))
-        for line in diagnosis.details(found):
+        for line in diagnosis.details(report):
             print(text.printable(line))
-    if not found.is_well:
-        raise Failure(diagnosis.summary(found, version))
+    if not report.is_well:
+        raise Failure(diagnosis.summary(report, version))
 
 
 @session.on_cluster
 async def why(cluster: Cluster, options: NetworkWhyOptions) -> None:
     """Explain how a name resolves for a task."""
     task = await _task(cluster, options.from_task)
-    answer = await cluster.networks.diagnose(options.name, task.id)
-    scene = await _scene(cluster, task, answer, options.name)
+    response = await cluster.networks.diagnose(options.name, task.id)
+    scene = await _scene(cluster, task, response, options.name)
     story = resolution.explain(scene)
     if options.format != "table":
         output.write(msgspec.to_builtins(story), shape=options.format)
@@ -169,17 +171,19 @@ async def why(cluster: Cluster, options: NetworkWhyOptions) -> None:
 
 
 async def _task(cluster: Cluster, ref: str) -> Task:
-    """The current task of a name, or the task of an id. Raises Failure."""
+    """Return the current task with a given name, or the task with a given ID. Raises Failure."""
     live = await cluster.tasks.list()
     named = sorted((task for task in live if task.name == ref), key=lambda task: not task.is_wanted)
     try:
         task = named[0] if named else await cluster.tasks.get(ref)
     except client.NotFound:
-        known = [task.name for task in live if task.name.startswith(f"{ref}.")]
-        hint = f"; name one of its tasks, such as {known[0]}" if known else ""
-        raise Failure(f"there is no task '{ref[:80]}'{hint}") from None
+        candidates = [task.name for task in live if task.name.startswith(f"{ref}.")]
+        hint = f"; specify one of its tasks, such as {candidates[0]}" if candidates else ""
+        raise Failure(f"task '{ref[:80]}' not found{hint}") from None
     if task.is_terminal:
-        raise Failure(f"task {task.name} ({text.short_id(task.id)}) has ended; name a live one")
+        raise Failure(
+            f"task {task.name} ({text.short_id(task.id)}) has terminated; specify a running task"
+        )
     return task
 
 
@@ -187,19 +191,23 @@ async def _scene(
     cluster: Cluster, task: Task, answer: DiagnoseNetworkResponse, name: str
 ) -> resolution.Scene:
     nodes = await cluster.nodes.list()
-    found = next((each for each in answer.diagnoses if each.answer is not None), None)
-    if found is None or found.answer is None:
-        where = next((node.name for node in nodes if node.id == task.node_id), "")
-        reason = dict(answer.silent).get(where) or "it gave no answer"
+    node_diagnosis = next(
+        (candidate for candidate in answer.diagnoses if candidate.answer is not None), None
+    )
+    if node_diagnosis is None or node_diagnosis.answer is None:
+        node_name = next((node.name for node in nodes if node.id == task.node_id), "")
+        reason = dict(answer.silent).get(node_name) or "no response"
         if task.node_id is None:
-            raise Failure(f"{task.name} is on no node yet; try later")
-        at = where or "its node"
-        raise Failure(f"the netproxy of {at} did not say where '{name}' leads: {reason}")
+            raise Failure(f"{task.name} is not assigned to a node yet; try again later")
+        location = node_name or "its node"
+        raise Failure(
+            f"cannot get the resolution of '{name}' from the netproxy on {location}: {reason}"
+        )
     return resolution.Scene(
         task=task,
         uses=await _uses(cluster, task),
-        diagnosis=found,
-        answer=found.answer,
+        diagnosis=node_diagnosis,
+        answer=node_diagnosis.answer,
         version=answer.version,
         services=await cluster.services.list(),
         tasks=await cluster.tasks.list(),
@@ -208,7 +216,7 @@ async def _scene(
 
 
 async def _uses(cluster: Cluster, task: Task) -> tuple[NetworkUse, ...]:
-    """The networks in the task's own spec, or in its service's if that isn't kept."""
+    """Return the networks in the task's revision, or in the current spec if that was pruned."""
     for revision in await cluster.services.history(task.service_id):
         if revision.number == task.revision:
             return revision.spec.task.networks

@@ -1,4 +1,4 @@
-"""`skep node ...`; what only some of the commands need is imported by those."""
+"""`skep node ...`. Handlers import their own dependencies, to keep startup fast."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ async def ls(cluster: Cluster, options: NodeListOptions) -> None:
 
 
 async def _note_jobs(cluster: Cluster, nodes: Sequence[Node]) -> None:
-    """Say which drained nodes have running jobs, until when, and how to end them."""
+    """Print the drained nodes that still run jobs, their deadline, and how to stop the jobs."""
     from skep.explain import drains
 
     for node in nodes:
@@ -48,39 +48,39 @@ async def _note_jobs(cluster: Cluster, nodes: Sequence[Node]) -> None:
 
 @session.on_cluster
 async def inspect(cluster: Cluster, options: NodeInspectOptions) -> None:
-    """Show whole nodes, or their most important fields."""
+    """Display nodes in full or as a summary."""
     if not options.pretty:
         await shown.show(cluster, "node.inspect", options)
         return
     from skep.cli.views import pretty
 
-    found = [await cluster.nodes.get(ref) for ref in options.refs]
+    nodes = [await cluster.nodes.get(ref) for ref in options.refs]
     managers = await cluster.managers.snapshot()
-    print("\n\n".join(pretty.node_text(node, managers) for node in found))
+    print("\n\n".join(pretty.node_text(node, managers) for node in nodes))
 
 
 @session.on_cluster
 async def ps(cluster: Cluster, options: NodeTasksOptions) -> None:
-    """List the tasks of nodes."""
+    """List the tasks on nodes."""
     await shown.show(cluster, "node.ps", options)
 
 
 def update(options: NodeUpdateOptions) -> None:
-    """Change nodes; with --wait, wait until no tasks are left on them."""
+    """Update nodes. With --wait, wait until they are drained."""
     from skep.cli.spec.lists import named_values
 
     labels = dict(named_values("--label-add", options.label_add, least="KEY=VALUE"))
     is_drain = options.availability == Availability.DRAIN.value
     if options.job_deadline_s is not None and not is_drain:
-        raise Failure("--job-deadline is for --availability drain; add it", Exit.USAGE)
+        raise Failure("--job-deadline requires --availability drain", Exit.USAGE)
     if not labels and not options.label_rm and options.availability is None:
         raise Failure(
-            "nothing to change; use --availability, --label-add or --label-rm", Exit.USAGE
+            "nothing to update; use --availability, --label-add or --label-rm", Exit.USAGE
         )
     _check_wait(options)
 
     async def script(cluster: Cluster) -> None:
-        # A misspelt name or a missing label changes no node.
+        # Validate first, so that a misspelled name or a missing label leaves all nodes unchanged.
         for node in [await cluster.nodes.get(ref) for ref in options.refs]:
             _check_labels(node, options.label_rm)
         changed = []
@@ -108,19 +108,21 @@ def update(options: NodeUpdateOptions) -> None:
 
 def _check_wait(options: NodeUpdateOptions) -> None:
     if options.wait and options.availability != Availability.DRAIN.value:
-        raise Failure("--wait is for --availability drain; nothing else takes time", Exit.USAGE)
+        raise Failure("--wait requires --availability drain", Exit.USAGE)
     if options.wait_s is not None and not options.wait:
-        raise Failure("--timeout is for --wait; add it, or leave this out", Exit.USAGE)
+        raise Failure("--timeout requires --wait", Exit.USAGE)
     if options.wait_s == 0:
-        raise Failure("--timeout 0 leaves no time to wait; leave --wait out", Exit.USAGE)
+        raise Failure(
+            "--timeout must be greater than 0; omit --wait to return immediately", Exit.USAGE
+        )
 
 
 def _check_labels(node: Node, removed: Sequence[str]) -> None:
-    there = [key for key, _ in node.labels]
+    keys = [key for key, _ in node.labels]
     for key in removed:
-        if key not in there:
-            shown = ", ".join(there) or "none"
-            problem = f"there is no '{key}'; {node.name} has {shown}"
+        if key not in keys:
+            existing = ", ".join(keys) or "none"
+            problem = f"label '{key}' not found on {node.name}; existing labels: {existing}"
             raise Failure(f"--label-rm: {problem}", Exit.USAGE)
 
 
@@ -130,9 +132,9 @@ async def _drained(cluster: Cluster, nodes: Sequence[Node], asked_s: float | Non
     names = [node.name for node in nodes]
     timeout_s = job_timeout_s = asked_s or DRAIN_TIMEOUT_S
     if asked_s is None:
-        # By the managers' clock, which had the time of the change at least.
-        left_ns = max((node.jobs_end_ns or 0) - node.updated_ns for node in nodes)
-        job_timeout_s += max(left_ns, 0) / SECOND_NS
+        # Use the managers' clock, which has reached at least the time of the update.
+        remaining_ns = max((node.jobs_end_ns or 0) - node.updated_ns for node in nodes)
+        job_timeout_s += max(remaining_ns, 0) / SECOND_NS
     progress = output.Progress()
 
     def report(tasks: tuple[Task, ...]) -> None:
@@ -149,8 +151,8 @@ async def _drained(cluster: Cluster, nodes: Sequence[Node], asked_s: float | Non
         failure = as_failure(error)
         assert failure is not None
         failure.steps = tuple(
-            [(f"skep node ps {name}", "lists what is left") for name in names]
-            + [("skep service ls", "shows which services have trouble elsewhere")]
+            [(f"skep node ps {name}", "list the remaining tasks") for name in names]
+            + [("skep service ls", "check for services that are failing on other nodes")]
         )
         raise failure from None
     finally:
@@ -159,12 +161,12 @@ async def _drained(cluster: Cluster, nodes: Sequence[Node], asked_s: float | Non
 
 
 def promote(options: NodeRoleOptions) -> None:
-    """Make nodes managers, and wait until they vote."""
+    """Promote nodes to managers, and wait until they are voters."""
     _set_role(options, NodeRole.MANAGER)
 
 
 def demote(options: NodeRoleOptions) -> None:
-    """Make managers workers only."""
+    """Demote managers to workers."""
     _set_role(options, NodeRole.WORKER)
 
 
@@ -174,8 +176,8 @@ def _set_role(options: NodeRoleOptions, role: NodeRole) -> None:
     target = contextfile.target(options)
     if target.managers is None:
         raise Failure(
-            "nodes of a local cluster keep their roles; see 'skep manager add' and "
-            "'skep manager rm'",
+            "cannot change node roles in a local cluster; use 'skep manager add' and 'skep "
+            "manager rm'",
             Exit.USAGE,
         )
 
@@ -198,12 +200,12 @@ def _set_role(options: NodeRoleOptions, role: NodeRole) -> None:
 
 @session.on_cluster
 async def accept_duplicate(cluster: Cluster, options: NodeAcceptDuplicateOptions) -> None:
-    """Make a duplicate the node."""
+    """Accept a duplicate as the node, replacing the current machine."""
     node = await cluster.nodes.accept_duplicate(options.ref, options.duplicate, force=options.force)
     print(node.name)
     output.note(
-        f"{node.current_machine.address} becomes {node.name} when its agent next connects, with "
-        "the data that it has (local volumes that are newer than the copy start empty); "
+        f"{node.current_machine.address} will become {node.name} when its agent next connects, "
+        "using the data on that machine (local volumes created after the copy start empty); "
         f"{node.duplicates[-1].machine.address} is locked out"
     )
 
@@ -237,7 +239,7 @@ def rm(options: NodeRemoveOptions) -> None:
 
 
 def _leave_here(of: Home, ids: Collection[str]) -> None:
-    """Stop removed workers of a local cluster; on machines, `skep leave` does."""
+    """Stop the removed workers of a local cluster, as `skep leave` does on a real machine."""
     from skep.localcluster import cluster as local
 
     with of.locked():
@@ -245,5 +247,5 @@ def _leave_here(of: Home, ids: Collection[str]) -> None:
             if node.node_id in ids:
                 local.reset_worker(of, of.require(), node, output.note)
                 output.note(
-                    f"{node.name} is stopped; 'skep local start {node.name}' lets it join again"
+                    f"{node.name} was stopped; run 'skep local start {node.name}' to rejoin it"
                 )

@@ -1,5 +1,8 @@
-"""`skep local clean`, `setup-docker` and `setup-podman`: what nodes leave on this machine, and what
-they need of its container engine."""
+"""`skep local clean`, `skep node setup-docker` and `skep node setup-podman`.
+
+These commands remove the state that nodes leave on this machine, and configure its container
+engine.
+"""
 
 from __future__ import annotations
 
@@ -20,23 +23,22 @@ from skep.worker.engine.docker.core.daemonfile import RUNTIME
 
 
 def setup(options: NodeSetupDockerOptions) -> None:
-    """Install the runtime, name it in dockerd's configuration, and have dockerd and this node's
-    agent use it."""
-    folder = Path(options.folder or docker.FOLDER).absolute()
+    """Install the runtime, register it with dockerd, and enable Docker on this node's agent."""
+    directory = Path(options.folder or docker.FOLDER).absolute()
     daemon_file = Path(options.daemon_file or docker.DAEMON_FILE).absolute()
     pid_file = Path(options.pid_file or docker.PID_FILE)
     try:
-        written = docker.install(folder)
+        written = docker.install(directory)
         for path in written:
             print(f"wrote {path}")
         if not written:
-            print(f"{folder} has the runtime already")
-        program = folder / docker.PROGRAM
+            print(f"the runtime is already installed in {directory}")
+        program = directory / docker.PROGRAM
         is_changed = docker.configure(daemon_file, program)
         if is_changed:
-            print(f'{daemon_file}: runtime "{RUNTIME}" is {program} now')
+            print(f'{daemon_file}: set runtime "{RUNTIME}" to {program}')
         else:
-            print(f'{daemon_file} has runtime "{RUNTIME}" already')
+            print(f'{daemon_file}: runtime "{RUNTIME}" is already configured')
         _reload(pid_file, is_wanted=not options.no_reload)
         _offer_containers(this_machine())
     except PermissionError as error:
@@ -44,26 +46,26 @@ def setup(options: NodeSetupDockerOptions) -> None:
 
 
 def _offer_containers(of: Layout) -> None:
-    """Have this machine's agent use Docker, if it is a node that was set up without it."""
+    """Enable Docker on this machine's agent, if the node was set up without it."""
     agent = layout.read(of.file(AGENT))
     if agent is None or agent["docker"]:
         return
     address = host.docker_address()
     if not address:
-        print("this node runs no containers yet: start Docker, and then repeat this command")
+        print("this node cannot run containers yet; start Docker and run this command again")
         return
     with host.locked(of):
         host.write(of.file(AGENT), {**agent, "docker": address})
-    print(f"{of.file(AGENT)}: this node runs containers by {address} now")
+    print(f"{of.file(AGENT)}: this node now runs containers using {address}")
     if host.has_systemd(of):
         host.run("systemctl", "try-restart", AGENT)
-        print("the agent was restarted; tasks continue")
+        print("restarted the agent; running tasks are not affected")
     else:
-        print("restart the agent, which then reads this; tasks continue")
+        print("restart the agent to apply this change; running tasks are not affected")
 
 
 def setup_podman(options: NodeSetupPodmanOptions) -> None:
-    """Write the setting, and say how it is applied."""
+    """Write the Podman configuration and print how to apply it."""
     file = Path(options.config_file or docker.PODMAN_FILE).absolute()
     try:
         is_changed = docker.configure_podman(file)
@@ -71,80 +73,85 @@ def setup_podman(options: NodeSetupPodmanOptions) -> None:
         raise _not_root(error) from None
     if is_changed:
         print(f"wrote {file}")
-        print("to have Podman's service read it: systemctl try-restart podman.service")
+        print("to apply it, run: systemctl try-restart podman.service")
     else:
-        print(f"{file} is as it should be")
+        print(f"{file} is up to date")
 
 
 def _not_root(error: PermissionError) -> Failure:
-    return Failure(f"{error.filename}: {error.strerror}; run it as root", Exit.REFUSED)
+    return Failure(f"{error.filename}: {error.strerror}; run this command as root", Exit.REFUSED)
 
 
 def _reload(pid_file: Path, *, is_wanted: bool) -> None:
-    """Also where nothing was changed: an earlier run may have ended before this."""
+    """Reload dockerd, or print how to do so.
+
+    This is needed even if nothing changed, because an earlier run may have been interrupted.
+    """
     pid = docker.running_dockerd(pid_file)
     if pid is None:
-        print("dockerd doesn't run here; it finds the runtime when it starts")
+        print("dockerd is not running; it will load the runtime when it starts")
     elif is_wanted:
         docker.reload_dockerd(pid)
-        print(f"dockerd (pid {pid}) reads its configuration again; containers go on")
+        print(f"reloading the configuration of dockerd (pid {pid}); containers keep running")
     else:
-        print(f"to have dockerd read it: kill -HUP {pid}")
+        print(f"to reload dockerd, run: kill -HUP {pid}")
 
 
 def clean(options: LocalCleanOptions) -> None:
-    """Clean up nodes; without --yes, only list what would be removed."""
-    of, cluster = processes.find(options.cluster)
+    """Clean up nodes. Without --yes, only list what would be removed."""
+    home, cluster = processes.find(options.cluster)
     nodes = _chosen(cluster, options.refs, is_all=options.all)
-    with of.locked():
+    with home.locked():
         running = [
             state.process.name
-            for state in processes.states(of, cluster)
+            for state in processes.states(home, cluster)
             if state.found and state.process.node in nodes
             if state.process.kind is core.Kind.NETPROXY
         ]
         if running:
             names = " ".join(running)
             raise Failure(
-                f"{names} {'runs' if len(running) == 1 else 'run'}; stop what is to be cleaned up "
-                f"first: skep local stop {names} --cluster {cluster.name}",
+                f"{names} {'is' if len(running) == 1 else 'are'} still running; before cleaning "
+                f"up, run: skep local stop {names} --cluster {cluster.name}",
                 Exit.REFUSED,
             )
         flags = () if options.yes else ("--dry-run",)
-        failed = _print(local.clean_nodes(of, cluster, nodes, *flags))
+        failed = _print(local.clean_nodes(home, cluster, nodes, *flags))
     if failed:
         raise Failure("; ".join(failed), Exit.REFUSED)
     if not options.yes:
-        print("nothing was removed; --yes removes it")
+        print("nothing was removed; use --yes to remove these items")
 
 
 def _print(
     results: Sequence[tuple[core.LocalNode, subprocess.CompletedProcess[str]]],
 ) -> list[str]:
-    """Print the results; returns the errors, by node."""
+    """Print the results, and return an error message for each node that failed."""
     failed = []
-    for node, done in results:
-        lines = done.stdout.splitlines()
+    for node, result in results:
+        lines = result.stdout.splitlines()
         for line in lines:
             print(f"{node.name}: {line}")
-        if done.returncode:
-            failed.append(f"{node.name}: {local.reason(done)}")
+        if result.returncode:
+            failed.append(f"{node.name}: {local.reason(result)}")
         elif not lines:
-            print(f"{node.name}: nothing is left")
+            print(f"{node.name}: nothing to clean up")
     return failed
 
 
 def _chosen(
     cluster: core.LocalCluster, names: Sequence[str], *, is_all: bool
 ) -> tuple[core.LocalNode, ...]:
-    there = {node.name: node for node in cluster.workers()}
+    workers = {node.name: node for node in cluster.workers()}
     if is_all == bool(names):
-        raise Failure("name the nodes to clean up, or give --all instead", Exit.USAGE)
+        raise Failure("specify either the nodes to clean up or --all", Exit.USAGE)
     for name in names:
-        if name not in there:
+        if name not in workers:
             raise Failure(
-                f"'{name}' has no netproxy in local cluster '{cluster.name}'; there are "
-                f"{', '.join(there) or 'none'}",
+                f"'{name}' has no netproxy in local cluster '{cluster.name}'; available nodes: "
+                f"{', '.join(workers) or 'none'}",
                 Exit.USAGE,
             )
-    return tuple(there.values()) if is_all else tuple(there[name] for name in dict.fromkeys(names))
+    return (
+        tuple(workers.values()) if is_all else tuple(workers[name] for name in dict.fromkeys(names))
+    )

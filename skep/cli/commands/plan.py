@@ -1,4 +1,4 @@
-"""`skep stack plan`: what a deploy would do."""
+"""`skep stack plan`: previews the changes that a deploy would make."""
 
 from __future__ import annotations
 
@@ -22,27 +22,29 @@ from skep.listing.fields import Field, Fields
 
 
 def plan(options: StackPlanOptions) -> None:
-    """Show what a deploy would do. Exits with `Exit.CHANGES` if that is anything."""
+    """Show what a deploy would change. Exits with `Exit.CHANGES` if there are any changes."""
     read = planner(options)
 
     async def script(cluster: Cluster) -> None:
-        found = await read(cluster)
-        show(found.services, _FIELDS, options, key="name")
-        for line in _others(found):
+        response = await read(cluster)
+        show(response.services, _FIELDS, options, key="name")
+        for line in _others(response):
             output.note(line)
-        specs = [service.new for service in found.services if service.new is not None]
-        unchanged = {s.name for s in found.services if s.change is PlannedChange.NONE}
+        specs = [service.new for service in response.services if service.new is not None]
+        unchanged = {s.name for s in response.services if s.change is PlannedChange.NONE}
         changed = [spec for spec in specs if spec.name not in unchanged]
         await storage_notes.print_placement(cluster, changed, specs)
-        if found.is_changed:
+        if response.is_changed:
             raise SystemExit(Exit.CHANGES)
 
     session.run(options, script)
 
 
 def planner(options: StackChangeOptions) -> Callable[[Cluster], Awaitable[PlanStackResponse]]:
-    """Read the stack files that the options name. The function that this returns asks a cluster
-    what a deploy of them would do. Both raise Failure."""
+    """Read the stack files, and return a function that requests a deploy plan from a cluster.
+
+    Both this function and the returned one raise Failure.
+    """
     preview.check_options(options)
     sources = sources_of(options)
     read = stack_reader(sources)
@@ -55,7 +57,7 @@ def planner(options: StackChangeOptions) -> Callable[[Cluster], Awaitable[PlanSt
         if stack.builds:
             from skep.cli.cluster.images import prepare_images
 
-            # Nothing is built for a plan.
+            # Planning never builds images.
             stack = await prepare_images(cluster, stack, no_build=True)
         try:
             return await cluster.stacks.plan(
@@ -87,11 +89,11 @@ def _notes(of: PlannedService) -> Iterator[str]:
     if of.is_interrupted:
         yield "interrupted"
     if of.was_retained:
-        yield "the last rollback left it on its new version"
+        yield "kept on its new version by the last rollback"
     if of.is_retained_on_failure:
         yield "not rolled back once started (writable storage)"
     if of.unplaced:
-        yield f"{of.unplaced} of {of.tasks} tasks don't fit: {of.problem}"
+        yield f"{of.unplaced} of {of.tasks} tasks cannot be scheduled: {of.problem}"
 
 
 def _others(found: PlanStackResponse) -> Iterator[str]:
@@ -100,14 +102,14 @@ def _others(found: PlanStackResponse) -> Iterator[str]:
     for new, old in found.renamed:
         yield f"would replace {old} with {new}, which takes over its data"
     for name in found.kept:
-        yield f"would keep {name}, which the stack no longer names; --prune removes it"
+        yield f"would keep {name}, which is no longer in the stack; use --prune to remove it"
     if not found.is_changed:
         yield "nothing would change"
 
 
 _FIELDS: Fields[PlannedService] = (
-    Field("name", "SERVICE", lambda of: of.name),
-    Field("change", "CHANGE", lambda of: of.change.value),
+    Field("name", "SERVICE", lambda service: service.name),
+    Field("change", "CHANGE", lambda service: service.change.value),
     Field("fields", "FIELDS", _why),
-    Field("notes", "NOTES", lambda of: "; ".join(_notes(of))),
+    Field("notes", "NOTES", lambda service: "; ".join(_notes(service))),
 )

@@ -1,4 +1,4 @@
-"""The options and the report of `skep deploy --preview`."""
+"""Option handling and output for `skep deploy --preview`."""
 
 from __future__ import annotations
 
@@ -20,12 +20,12 @@ from skep.explain.text import clock
 
 
 def lifetime_s(options: StackChangeOptions) -> float | None:
-    """How long a deployed preview lives; None for other stacks. Raises Failure."""
+    """Return the preview's lifetime in seconds, or None for a regular deploy. Raises Failure."""
     expires = options.expires if isinstance(options, StackDeployOptions) else None
     if options.preview:
         return PREVIEW_S if expires is None else expires
     if expires is not None:
-        raise Failure("--expires is for previews: give --preview NAME as well", Exit.USAGE)
+        raise Failure("--expires requires --preview NAME", Exit.USAGE)
     return None
 
 
@@ -34,7 +34,7 @@ def check_options(options: StackChangeOptions) -> None:
     lifetime_s(options)
     for allowance in options.allow:
         if not options.preview:
-            raise Failure("--allow is for previews: give --preview NAME as well", Exit.USAGE)
+            raise Failure("--allow requires --preview NAME", Exit.USAGE)
         if problem := allowance_problem(allowance):
             raise Failure(f"--allow: {problem}", Exit.USAGE)
 
@@ -44,10 +44,10 @@ def read_variables(options: StackChangeOptions) -> dict[str, str]:
     variables = {}
     for entry in options.preview_env:
         if not options.preview:
-            raise Failure("--env is for previews: give --preview NAME as well", Exit.USAGE)
+            raise Failure("--env requires --preview NAME", Exit.USAGE)
         name, has_value, value = entry.partition("=")
         if not has_value and name not in os.environ:
-            raise Failure(f"--env: {name!r} is not set; set it, or write NAME=VALUE", Exit.USAGE)
+            raise Failure(f"--env: {name!r} is not set; export it, or use NAME=VALUE", Exit.USAGE)
         variables[name] = value if has_value else os.environ[name]
     return variables
 
@@ -60,7 +60,7 @@ def identify(stack: str, options: StackChangeOptions) -> PreviewSpec | None:
 
 
 async def check_name(cluster: Cluster, stack: str, options: StackChangeOptions) -> None:
-    """Fail if a preview has the name of another stack, before it pushes images under that name."""
+    """Fail early if the preview's name belongs to another stack, before any image is pushed."""
     try:
         existing = await cluster.stacks.get(stack)
     except NotFound:
@@ -71,7 +71,7 @@ async def check_name(cluster: Cluster, stack: str, options: StackChangeOptions) 
 
 
 async def report(cluster: Cluster, stack: Stack) -> None:
-    """Print the addresses of a preview, and when it ends."""
+    """Print a preview's URLs and expiration time."""
     nodes = [node for node in await cluster.nodes.list() if node.state is NodeState.READY]
     host = next((_address(node) for node in nodes if node.runs_tasks), "")
     for view in await cluster.services.list(stack=stack.id):
@@ -79,8 +79,8 @@ async def report(cluster: Cluster, stack: Stack) -> None:
             print(f"{url}  ({view.service.name})")
     if stack.expires_ns is not None:
         output.note(
-            f"{stack.name} is removed with its volumes at {clock(stack.expires_ns)}, unless it is "
-            "deployed again"
+            f"{stack.name} and its volumes will be removed at {clock(stack.expires_ns)} unless it "
+            "is redeployed"
         )
 
 
@@ -89,11 +89,11 @@ def _urls(service: Service, host: str) -> Iterator[str]:
     for name in routing.hosts:
         yield f"{'https' if name in routing.secured else 'http'}://{name}/"
     for port in service.shown_ports:
-        # One in host mode is open only where a task runs.
+        # A host-mode port is open only on nodes that run a task.
         is_everywhere = port.mode is PortMode.INGRESS and port.protocol is Protocol.TCP
         if port.published is not None and is_everywhere and host:
-            at = port.host_ip or host
-            yield f"http://{f'[{at}]' if ':' in at else at}:{port.published}/"
+            address = port.host_ip or host
+            yield f"http://{f'[{address}]' if ':' in address else address}:{port.published}/"
 
 
 def _address(node: Node) -> str:

@@ -1,4 +1,4 @@
-"""`skep cluster recover`: continues with one manager after a majority is lost."""
+"""`skep cluster recover`: recovers from lost quorum using a single manager."""
 
 from __future__ import annotations
 
@@ -38,17 +38,19 @@ from skep.runtime.env import real_env
 
 
 def recover(options: ClusterRecoverOptions) -> None:
-    """Show what a manager has and may lack, ask, and continue with it alone."""
+    """Show a manager's state, ask for confirmation, and make it the only manager."""
     if options.config is None:
         _here(options, Home(options.cluster))
         return
     if options.manager is not None:
-        raise Failure("name a manager of the local cluster, or a --config, not both", Exit.USAGE)
+        raise Failure(
+            "specify either a manager of the local cluster or --config, not both", Exit.USAGE
+        )
     config = _read(Path(options.config).read_bytes(), options.config)
     others = _go_on_alone(config, options, "")
-    print(f"{config.name} goes on alone; next:")
+    print(f"{config.name} is now the only manager. Next steps:")
     print("  start it: systemctl start skep-manager")
-    print(f"  never start {others} with their old disks again")
+    print(f"  never restart {others} with their old data")
     print("  add two new managers: skep join-token manager, or skep node promote")
 
 
@@ -62,22 +64,24 @@ def _here(options: ClusterRecoverOptions, of: Home) -> None:
         )
         config = _read(msgspec.json.encode(of.config(plan, process)), survivor.name)
         try:
-            _go_on_alone(config, options, "; their data here is removed")
+            _go_on_alone(config, options, " and delete their local data")
             for node in plan.managers():
                 if node != survivor:
                     local.remove_node(of, of.require(), node)
         finally:
             plan = of.require()
             local.start(of, plan, core.named(plan, (survivor.name,)), output.warn)
-    print(f"{survivor.name} goes on alone; add others: skep manager add{of.option}")
+    print(f"{survivor.name} is now the only manager; to add more, run: skep manager add{of.option}")
 
 
 def _survivor(of: Home, plan: core.LocalCluster, name: str | None) -> core.LocalNode:
-    """The manager to continue with. Raises Failure while others run."""
+    """Return the manager to recover from. Raises Failure if other managers are running."""
     names = [node.name for node in plan.managers()]
     if name is None or name not in names:
-        problem = "say which manager is to go on" if name is None else f"there is no manager {name}"
-        raise Failure(f"{problem}: {', '.join(names)}", Exit.USAGE)
+        problem = (
+            "specify the manager to recover from" if name is None else f"manager {name} not found"
+        )
+        raise Failure(f"{problem}; available managers: {', '.join(names)}", Exit.USAGE)
     running = [
         state.process.node.name
         for state in processes.states(of, plan)
@@ -89,12 +93,12 @@ def _survivor(of: Home, plan: core.LocalCluster, name: str | None) -> core.Local
 
 
 def _others_run(names: Sequence[str], remove: str) -> str:
-    """Why a manager can't continue alone while others run, and what to do."""
+    """Return the error message for a recovery attempted while other managers are running."""
     return (
-        f"{' and '.join(names)} still {'runs' if len(names) == 1 else 'run'}. If the managers that "
-        f"are left are a majority, remove the lost ones instead: {remove}. Otherwise stop all of "
-        "them, and recover the one whose last entry has the highest term, and of those the highest "
-        "number"
+        f"{' and '.join(names)} {'is' if len(names) == 1 else 'are'} still running. If the "
+        f"remaining managers form a majority, remove the lost ones instead: {remove}. Otherwise, "
+        "stop all managers and recover the one with the most recent last entry (highest term, "
+        "then highest index)"
     )
 
 
@@ -106,9 +110,9 @@ def _read(data: bytes, where: str) -> ConfigFile:
 
 
 def _go_on_alone(config: ConfigFile, options: ClusterRecoverOptions, also: str) -> str:
-    """Continue with one manager; returns the names of the others. Raises Failure."""
+    """Make one manager the only member, and return the removed managers' names. Raises Failure."""
 
-    async def go() -> str:
+    async def run_recovery() -> str:
         with manager_disk(Path(config.data_dir)) as disk:
             env = real_env(config.name, GrpcTransport(), disk)
             store = Store(env)
@@ -121,21 +125,23 @@ def _go_on_alone(config: ConfigFile, options: ClusterRecoverOptions, also: str) 
             with closing(survivor):
                 await survivor.open()
                 members = survivor.members.members
-                names = sorted(each.name for each in members if each.raft_id != config.raft_id)
+                names = sorted(
+                    member.name for member in members if member.raft_id != config.raft_id
+                )
                 others = ", ".join(names)
                 if not others:
-                    raise Rejected(f"{config.name} is alone already; it only has to be started")
+                    raise Rejected(f"{config.name} is already the only manager; start it normally")
                 _show(config.name, others, survivor.last_entry, store)
-                # With a majority they continue, too: there would be two clusters, and nodes would
-                # follow this one, whose term is higher.
+                # If they form a majority they keep running, which would split the cluster in two.
+                # Nodes would then follow this manager, because its term is higher.
                 if running := await running_managers(members, config.cluster_id, config.raft_id):
                     raise Rejected(_others_run(running, "skep node demote NAME"))
-                _ask(options, f"Have {config.name} go on without {others}{also}?")
+                _ask(options, f"Recover from {config.name}, remove {others}{also}?")
                 await survivor.go_on_alone()
                 return others
 
     try:
-        return asyncio.run(go())
+        return asyncio.run(run_recovery())
     except (OSError, Fatal, Rejected) as error:
         raise Failure(f"nothing was changed: {error}", Exit.REFUSED) from None
 
@@ -143,11 +149,11 @@ def _go_on_alone(config: ConfigFile, options: ClusterRecoverOptions, also: str) 
 def _show(name: str, others: str, last_entry: tuple[int, int], store: Store) -> None:
     database = _as_written(store)
     last = datetime.fromtimestamp(database.wall_ns / SECOND_NS).astimezone()
-    print(f"{name} keeps everything up to version {database.version}:")
+    print(f"{name} has all data up to version {database.version}:")
     print(f"  last write  {last:%Y-%m-%d %H:%M:%S %z}")
-    print("  last entry  term {}, number {}".format(*last_entry))
-    print(f"  holds       {backup.content(database)}")
-    print(f"It may lack what was written after that, while only {others} took part.")
+    print("  last entry  term {}, index {}".format(*last_entry))
+    print(f"  objects     {backup.content(database)}")
+    print(f"Later writes that reached only {others} will be lost.")
 
 
 def _as_written(store: Store) -> Database:
@@ -161,29 +167,31 @@ def _ask(options: ClusterRecoverOptions, question: str) -> None:
     if options.yes:
         return
     if not sys.stdin.isatty():
-        raise Rejected("no terminal to ask at; give --yes")
+        raise Rejected("cannot prompt for confirmation without a terminal; use --yes")
     output.note(f"{question} [y/N]")
     if sys.stdin.readline().strip().lower() not in ("y", "yes"):
-        raise Rejected("as you wish")
+        raise Rejected("canceled by user")
 
 
-# Other managers' certificates show whether they run, without a certificate of one's own: its key
-# may be locked.
+# Running managers are detected by their server certificates. No client certificate is used, because
+# this manager's key may be locked.
 async def running_managers(members: Iterable[Member], cluster_id: str, me: int) -> list[str]:
-    """The names of the members, without the one with the Raft id `me`, whose manager answers."""
-    others = sorted((each for each in members if each.raft_id != me), key=lambda each: each.name)
-    # An address without a machine answers only after the deadline, so they are asked together.
-    answers = await asyncio.gather(
-        *(asyncio.to_thread(_is_running, each.control_address, cluster_id) for each in others)
+    """Return the names of the other members that have a running manager."""
+    others = sorted(
+        (member for member in members if member.raft_id != me), key=lambda member: member.name
     )
-    return [each.name for each, is_running in zip(others, answers, strict=True) if is_running]
+    # Probe concurrently, because an unreachable address only fails after the timeout.
+    results = await asyncio.gather(
+        *(asyncio.to_thread(_is_running, member.control_address, cluster_id) for member in others)
+    )
+    return [member.name for member, is_running in zip(others, results, strict=True) if is_running]
 
 
 def _is_running(address: str, cluster_id: str) -> bool:
-    """Whether a manager of this cluster answers there; another program may have the address now."""
+    """Return whether a manager of this cluster, rather than another process, is at `address`."""
     try:
-        own, *_ = shown_chain(*parse_address(address))
-        shown = read_caller(ssl.DER_cert_to_PEM_cert(own).encode()).identity
+        leaf, *_ = shown_chain(*parse_address(address))
+        identity = read_caller(ssl.DER_cert_to_PEM_cert(leaf).encode()).identity
     except (OSError, Rejected):
         return False
-    return shown.role is Role.MANAGER and shown.cluster_id == cluster_id
+    return identity.role is Role.MANAGER and identity.cluster_id == cluster_id

@@ -16,11 +16,11 @@ from skep.listing.fields import Field, Fields
 
 
 def login(options: RegistryLoginOptions) -> None:
-    """Log nodes in to a registry."""
+    """Store registry credentials for the nodes to use."""
     if options.password is not None and options.password_stdin:
-        raise Failure("--password and --password-stdin exclude each other", Exit.USAGE)
+        raise Failure("--password and --password-stdin are mutually exclusive", Exit.USAGE)
     if options.password_stdin and not options.username:
-        raise Failure("--password-stdin needs --username", Exit.USAGE)
+        raise Failure("--password-stdin requires --username", Exit.USAGE)
     username = options.username or _asked("Username: ", "--username")
     password = _password(options)
 
@@ -28,8 +28,8 @@ def login(options: RegistryLoginOptions) -> None:
         view = await cluster.registries.login(options.server, username, password)
         print(view.name)
         output.note(
-            f"nodes log in to {view.name} as {view.username} from now on; whether it lets them "
-            "shows when they ask for an image"
+            f"nodes will log in to {view.name} as {view.username}; the credentials are not "
+            "verified until a node requests an image"
         )
 
     session.run(options, script)
@@ -37,7 +37,7 @@ def login(options: RegistryLoginOptions) -> None:
 
 def _asked(question: str, option: str) -> str:
     if not sys.stdin.isatty():
-        raise Failure(f"no terminal to ask at; give {option}", Exit.USAGE)
+        raise Failure(f"cannot prompt without a terminal; use {option}", Exit.USAGE)
     print(question, end="", file=sys.stderr, flush=True)
     return sys.stdin.readline().rstrip("\r\n")
 
@@ -45,15 +45,15 @@ def _asked(question: str, option: str) -> str:
 def _password(options: RegistryLoginOptions) -> str:
     if options.password is not None:
         output.note(
-            "skep: warning: others on this machine can see --password in the list of processes, "
-            "and the shell remembers it; use --password-stdin"
+            "skep: warning: using --password is insecure: it is visible in the process list and "
+            "the shell history; use --password-stdin"
         )
         return str(options.password)
     if options.password_stdin:
-        # As with Docker, a newline at the end isn't part of it.
+        # Strip the trailing newline, as Docker does.
         return sys.stdin.read().removesuffix("\n").removesuffix("\r")
     if not sys.stdin.isatty():
-        raise Failure("no terminal to ask at; give --password-stdin", Exit.USAGE)
+        raise Failure("cannot prompt without a terminal; use --password-stdin", Exit.USAGE)
     import getpass
 
     return getpass.getpass("Password: ", stream=sys.stderr)
@@ -69,11 +69,11 @@ _FIELDS: Fields[RegistryView] = (
 
 @session.on_cluster
 async def ls(cluster: Cluster, options: RegistryListOptions) -> None:
-    """List the registries that nodes log in to."""
+    """List the registries that have stored credentials."""
     show(await cluster.registries.list(is_stale=options.stale), _FIELDS, options, key="name")
 
 
 @session.on_cluster
 async def logout(cluster: Cluster, options: RegistryLogoutOptions) -> None:
-    """Remove the login to a registry."""
+    """Remove a registry's stored credentials."""
     print((await cluster.registries.logout(options.server)).name)

@@ -1,4 +1,4 @@
-"""`skep stack history`, `diff`, `show` and `rollback`: what a stack was, as a whole."""
+"""`skep stack history`, `diff`, `show` and `rollback`: a stack's revisions."""
 
 from __future__ import annotations
 
@@ -32,52 +32,52 @@ from skep.listing.fields import Field, Fields
 
 @session.on_cluster
 async def history(cluster: Cluster, options: StackHistoryOptions) -> None:
-    """List the revisions of a stack, the newest first."""
-    kept = await cluster.stacks.history(options.ref, is_stale=options.stale)
-    older = dict(zip((of.number for of in kept), kept[1:], strict=False))
+    """List a stack's revisions, latest first."""
+    revisions = await cluster.stacks.history(options.ref, is_stale=options.stale)
+    older = dict(zip((revision.number for revision in revisions), revisions[1:], strict=False))
 
-    def what(of: StackRevision) -> str:
+    def describe_changes(of: StackRevision) -> str:
         before = older.get(of.number)
         changes = "" if before is None else differ.stack_summary(before.spec, of.spec)
         return "; ".join(filter(None, (partial_note(of), changes)))
 
     fields: Fields[StackRevision] = (
-        Field("revision", "REVISION", lambda of: of.number),
-        Field("created", "CREATED", lambda of: seconds(of.created_ns), ago),
-        Field("services", "SERVICES", lambda of: len(of.spec.services)),
-        Field("changes", "CHANGES", what),
+        Field("revision", "REVISION", lambda revision: revision.number),
+        Field("created", "CREATED", lambda revision: seconds(revision.created_ns), ago),
+        Field("services", "SERVICES", lambda revision: len(revision.spec.services)),
+        Field("changes", "CHANGES", describe_changes),
     )
-    show(kept, fields, options, key="revision")
+    show(revisions, fields, options, key="revision")
 
 
 def diff(options: StackDiffOptions) -> None:
-    """Show what changed between two revisions, or what differs from the services that there are."""
+    """Compare two revisions, or compare the live services with a revision or with files."""
     if options.files:
         options.name = options.ref
         read = planner(options)
 
-        async def of_files(cluster: Cluster) -> None:
-            found = await read(cluster)
-            old = [each.old for each in found.services if each.old is not None]
-            new = [each.new for each in found.services if each.new is not None]
-            _show_changes(options, ("what there is", "the files"), old, new)
+        async def diff_files(cluster: Cluster) -> None:
+            response = await read(cluster)
+            old = [service.old for service in response.services if service.old is not None]
+            new = [service.new for service in response.services if service.new is not None]
+            _show_changes(options, ("live services", "local files"), old, new)
 
-        session.run(options, of_files)
+        session.run(options, diff_files)
         return
 
-    async def of_revisions(cluster: Cluster) -> None:
-        kept = await cluster.stacks.history(options.ref)
-        new = _found(options.ref, kept, options.new)
+    async def diff_revisions(cluster: Cluster) -> None:
+        revisions = await cluster.stacks.history(options.ref)
+        new = _found(options.ref, revisions, options.new)
         if options.live:
             views = await cluster.services.list(stack=options.ref)
             live = [view.service.spec for view in views]
-            _show_changes(options, (new.number, "what there is"), new.spec.services, live)
+            _show_changes(options, (new.number, "live services"), new.spec.services, live)
             return
-        old = _found(options.ref, kept, new.number - 1 if options.old is None else options.old)
+        old = _found(options.ref, revisions, new.number - 1 if options.old is None else options.old)
         numbers = (old.number, new.number)
         _show_changes(options, numbers, old.spec.services, new.spec.services)
 
-    session.run(options, of_revisions)
+    session.run(options, diff_revisions)
 
 
 def _show_changes(
@@ -86,60 +86,63 @@ def _show_changes(
     old: Sequence[ServiceSpec],
     new: Sequence[ServiceSpec],
 ) -> None:
-    """Print what differs between two sets of services, `of` these revisions or with these names."""
+    """Print the differences between two sets of services.
+
+    `labels` identifies the two sides, each by revision number or by description.
+    """
     name = options.ref
-    found = differ.stack_changes(
+    differences = differ.stack_changes(
         StackSpec(name=name, services=tuple(old)), StackSpec(name=name, services=tuple(new))
     )
     if options.format != "text":
-        whole = {"stack": name, "from": of[0], "to": of[1]}
-        output.write(whole | {"services": msgspec.to_builtins(found)}, shape=options.format)
+        header = {"stack": name, "from": of[0], "to": of[1]}
+        output.write(header | {"services": msgspec.to_builtins(differences)}, shape=options.format)
         return
-    before, after = (f"revision {each}" if isinstance(each, int) else each for each in of)
+    before, after = (f"revision {label}" if isinstance(label, int) else label for label in of)
     print(f"{name}: {before} to {after}")
-    for service, changes in found.items():
+    for service, changes in differences.items():
         if isinstance(changes, str):
             print(coloured(f"{'+' if changes == 'added' else '-'} {service} {changes}"))
             continue
         print(f"{service}:")
         for line in differ.lines(changes):
             print(coloured(text.printable(line)))
-    if not found:
-        print("no difference")
+    if not differences:
+        print("no differences")
 
 
 @session.on_cluster
 async def show_file(cluster: Cluster, options: StackShowOptions) -> None:
     """Print a revision as a stack file."""
-    kept = await cluster.stacks.history(options.ref)
-    spec = _found(options.ref, kept, options.revision).spec
+    revisions = await cluster.stacks.history(options.ref)
+    spec = _found(options.ref, revisions, options.revision).spec
     output.write(stackfile.stack_values(spec), shape=options.format)
 
 
 @session.on_cluster
 async def rollback(cluster: Cluster, options: StackRollbackOptions) -> None:
-    """Return all services of a stack to an earlier revision, and wait until that runs."""
+    """Roll back all services of a stack to an earlier revision, and wait for the rollout."""
     try:
-        answer = await cluster.stacks.rollback(options.ref, options.to, force=options.force)
+        response = await cluster.stacks.rollback(options.ref, options.to, force=options.force)
     except Refused as error:
         if "downgrades" not in error.details:
             raise
-        # Another deploy while the user decides must not change the target.
+        # Pin the target, so that a deploy during the prompt cannot change it.
         current = (await cluster.stacks.history(options.ref))[0]
         revision = default_rollback_target(current) if options.to is None else options.to
         warning = downgrade_warning(error.details["downgrades"].split(","))
         output.note(f"skep: warning: {warning}")
         question = f"Roll back {options.ref} to revision {revision} anyway?"
         deletion.confirm(question, "nothing was rolled back")
-        answer = await cluster.stacks.rollback(options.ref, revision, force=True)
-    output.note(f"rollback of {answer.stack.name}: this is revision {answer.stack.revision}")
-    await report_and_wait(cluster, answer, options)
+        response = await cluster.stacks.rollback(options.ref, revision, force=True)
+    output.note(f"rolling back {response.stack.name} as revision {response.stack.revision}")
+    await report_and_wait(cluster, response, options)
 
 
 def _found(ref: str, kept: Sequence[StackRevision], number: int | None) -> StackRevision:
-    """The revision of this number, or the newest. Raises Failure."""
+    """Return the given revision, or the latest if `number` is None. Raises Failure."""
     for row in kept:
         if number in (None, row.number):
             return row
     numbers = ", ".join(str(row.number) for row in kept) or "none"
-    raise Failure(f"stack {ref} has no revision {number}; kept are {numbers}")
+    raise Failure(f"stack {ref} has no revision {number}; available revisions: {numbers}")

@@ -23,7 +23,7 @@ READY_DEADLINE_S = 30.0
 
 
 def add(options: MachineAddOptions) -> None:
-    """Join a machine. Repeated, it does what is missing."""
+    """Add a machine to the cluster over SSH. Rerunning it performs only the missing steps."""
     from skep.machine.remote import ssh
 
     address = ssh.parse_address(options.machine, options.port, options.identity_file)
@@ -36,13 +36,13 @@ def add(options: MachineAddOptions) -> None:
     async def script(cluster: Cluster) -> None:
         invitation = await cluster.membership.join_token(role)
         async with ssh.log_in(address, accept, _ask_password) as host:
-            found = await setup.look(host, invitation.managers)
-            output.note(f"{host.name}: {facts.describe(found)}")
-            setup.check(host, found, package, invitation.managers)
-            await host.become_root(found.uid)
-            if found.is_node:
+            machine_facts = await setup.look(host, invitation.managers)
+            output.note(f"{host.name}: {facts.describe(machine_facts)}")
+            setup.check(host, machine_facts, package, invitation.managers)
+            await host.become_root(machine_facts.uid)
+            if machine_facts.is_node:
                 await _check_ours(cluster, host)
-            await _set_up(host, found, package, invitation, options.name)
+            await _set_up(host, machine_facts, package, invitation, options.name)
             _, node_id = await setup.own_id(host)
         node = await _until_ready(cluster, node_id)
         if role is NodeRole.MANAGER:
@@ -50,8 +50,8 @@ def add(options: MachineAddOptions) -> None:
                 await cluster.membership.set_role(node.id, role)
             await until_voter(cluster, node.id, node.name, VOTER_DEADLINE_S, AGENT_LOGS)
         is_manager = NodeRole.MANAGER in (role, node.role)
-        what = "a manager, and takes tasks as well" if is_manager else "a worker, and takes tasks"
-        print(f"{node.name} ({node.description.address}) is {what}.")
+        description = "a manager, and also runs tasks" if is_manager else "a worker"
+        print(f"{node.name} ({node.description.address}) is ready as {description}.")
 
     session.run(options, script)
 
@@ -62,23 +62,24 @@ def _accepted(question: str, *, is_assumed: bool) -> bool:
         return True
     if not sys.stdin.isatty():
         raise Failure(
-            "this key isn't known here; compare it with what 'ssh-keygen -lf "
-            "/etc/ssh/ssh_host_ed25519_key.pub' says there, then repeat this with --yes",
+            "unknown host key; compare it with the output of 'ssh-keygen -lf "
+            "/etc/ssh/ssh_host_ed25519_key.pub' on that machine, then run this command again with "
+            "--yes",
             Exit.REFUSED,
         )
-    print("Is it right? [y/N] ", end="", file=sys.stderr, flush=True)
+    print("Trust this host key? [y/N] ", end="", file=sys.stderr, flush=True)
     return sys.stdin.readline().strip().lower() in ("y", "yes")
 
 
 async def _check_ours(cluster: Cluster, host: setup.Host) -> None:
-    """Raise Failure for a node that isn't of this cluster."""
+    """Raise Failure if the host is a node that does not belong to this cluster."""
     name, node_id = await setup.own_id(host)
     try:
         await cluster.nodes.get(node_id)
     except client.NotFound:
         raise Failure(
             f"{host.name} is node '{name}' of another cluster, or was removed from this one; to "
-            "take it out, run there: sudo skep leave --force",
+            "reset it, run on that machine: sudo skep leave --force",
             Exit.REFUSED,
         ) from None
 
@@ -90,7 +91,7 @@ async def _set_up(
     invitation: GetJoinTokenResponse,
     name: str | None,
 ) -> None:
-    """Install Skep if it is missing, and join, with a line for each step."""
+    """Install Skep if needed and join the cluster, showing progress."""
     progress = output.Progress()
     try:
         if package is not None and facts.needs(found, package):
@@ -99,33 +100,33 @@ async def _set_up(
             await setup.install(host, package)
         elif package is not None and package.release != found.release:
             output.note(
-                f"{host.name} keeps Skep {found.release}, since it is a node already; 'skep "
-                "upgrade' gives it another"
+                f"{host.name} is already a node and stays on Skep {found.release}; use 'skep "
+                "upgrade' to change its version"
             )
-        progress.say(f"{host.name}: joining by {found.manager}")
+        progress.say(f"{host.name}: joining via {found.manager}")
         await setup.join(host, invitation.token, found.manager, name)
     finally:
         progress.done()
 
 
 async def _until_ready(cluster: Cluster, node_id: str) -> Node:
-    """The node, once it is ready for tasks. Raises Failure."""
-    ends = cluster.clock.now() + READY_DEADLINE_S
+    """Wait until the node is ready, and return it. Raises Failure on timeout."""
+    deadline = cluster.clock.now() + READY_DEADLINE_S
     while True:
         node = await cluster.nodes.get(node_id)
         if node.state is NodeState.READY:
             return node
-        if cluster.clock.now() > ends:
+        if cluster.clock.now() > deadline:
             raise Failure(
-                f"{node.name} has joined, but is {node.state.value}; there, see 'journalctl -u "
-                "skep-agent'",
+                f"{node.name} joined, but is {node.state.value}; see 'journalctl -u skep-agent' "
+                "on that node",
                 Exit.TIMED_OUT,
             )
         await cluster.clock.sleep(session.LOOK_PERIOD_S)
 
 
 def cloud_init(options: MachineCloudInitOptions) -> None:
-    """Print cloud-init's user data."""
+    """Print cloud-init user data that joins a machine to the cluster."""
     source = cloudinit.parse_source(options.package_url) if options.package_url else None
 
     async def script(cluster: Cluster) -> None:

@@ -27,59 +27,60 @@ from skep.manager.store.core.command import Database
 
 
 def restore(options: ClusterRestoreOptions) -> None:
-    """Restore to a cluster on this machine, or to the first manager of one on several."""
-    head, old = backup.load(options.file, options.passphrase_file)
+    """Restore a backup to a local cluster, or to the first manager of a multi-machine cluster."""
+    head, database = backup.load(options.file, options.passphrase_file)
     if options.config is not None:
-        _first_manager(options.config, head.cluster_id, old)
+        _first_manager(options.config, head.cluster_id, database)
     else:
-        _local(options, old)
+        _local(options, database)
 
 
-# --------------------------------------------------------------------------- on this machine
+# ----------------------------------------------------------------------------- local cluster
 
 
 def _local(options: ClusterRestoreOptions, old: Database) -> None:
-    of = Home(options.cluster)
-    if of.load() is not None:
+    home = Home(options.cluster)
+    if home.load() is not None:
         raise Failure(
-            f"there is a cluster '{of.name}' already, and a backup begins a new one: name another "
-            f"by --name, or stop and remove this one with 'skep down --name {of.name}'",
+            f"cluster '{home.name}' already exists, and restoring a backup creates a new cluster; "
+            f"choose another name with --name, or remove it with 'skep down --name {home.name}'",
             Exit.REFUSED,
         )
     if options.engine is None:
         options.engine = next(iter(old.tables.all(objects.Cluster))).default_engine
 
-    def begin(plan: core.LocalCluster) -> None:
+    def write_databases(plan: core.LocalCluster) -> None:
         try:
             for process in core.processes(plan):
                 if process.kind is core.Kind.MANAGER:
-                    folder = of.config(plan, process)["data_dir"]
+                    data_dir = home.config(plan, process)["data_dir"]
                     cluster_id = ClusterId(plan.cluster_id)
                     plant_database(
-                        Path(folder), restore_database(old, cluster_id, plan.block, time.time_ns())
+                        Path(data_dir),
+                        restore_database(old, cluster_id, plan.block, time.time_ns()),
                     )
         except BaseException:
-            of.remove()
+            home.remove()
             raise
 
-    async def bring_back(cluster: Cluster, left_s: float) -> None:
+    async def finish_restore(cluster: Cluster, left_s: float) -> None:
         await _mark(cluster, old.tables.all(Node))
         lost = [view for view in await cluster.volumes.list() if view.volume.lost]
         _print_lost(view.volume for view in lost)
-        held = {name for view in lost for name in view.services}
-        held.update(place.service_name for view in lost for place in view.volume.lost)
+        blocked = {name for view in lost for name in view.services}
+        blocked.update(place.service_name for view in lost for place in view.volume.lost)
         services = [view.service for view in await cluster.services.list()]
-        # Other services may not become healthy without those that wait for their data.
-        is_held = any(service.name in held for service in services)
-        wanted = {} if is_held else {service.id: service.revision for service in services}
-        if wanted and not options.detach:
-            await service_wait.converge(cluster, wanted, service_wait.Limits(left_s))
+        # Other services may depend on the services that are waiting for their data.
+        is_blocked = any(service.name in blocked for service in services)
+        revisions = {} if is_blocked else {service.id: service.revision for service in services}
+        if revisions and not options.detach:
+            await service_wait.converge(cluster, revisions, service_wait.Limits(left_s))
 
-    up.bring_up(of, options, up.Plans(before_start=begin, when_ready=bring_back))
+    up.bring_up(home, options, up.Plans(before_start=write_databases, when_ready=finish_restore))
 
 
 async def _mark(cluster: Cluster, old: Iterable[Node]) -> None:
-    """Give nodes the labels and the availability that nodes of their names had."""
+    """Restore the labels and availability of nodes, matching them by name."""
     new = {node.name: node for node in (await cluster.nodes.snapshot()).nodes}
     for node in old:
         if node.name in new and _is_marked(node):
@@ -92,7 +93,7 @@ def _is_marked(node: Node) -> bool:
     return bool(node.labels) or node.availability is not Availability.ACTIVE
 
 
-# --------------------------------------------------------------------------- on many machines
+# ----------------------------------------------------------------------- multi-machine cluster
 
 
 def _first_manager(path: str, old_id: ClusterId, old: Database) -> None:
@@ -105,24 +106,27 @@ def _first_manager(path: str, old_id: ClusterId, old: Database) -> None:
     if config.peers or config.joins:
         # Two managers with empty disks could outvote the restored one.
         raise Failure(
-            f"{path}: a backup is restored to one manager alone: have it without 'peers' and "
-            "'joins', and let the others join once it runs: skep join-token manager",
+            f"{path}: a backup must be restored to a single manager; remove 'peers' and 'joins', "
+            "and add the other managers once it is running: skep join-token manager",
             Exit.REFUSED,
         )
     if config.cluster_id == old_id:
-        # Managers and workers of the old cluster would take the new one for theirs.
+        # Managers and workers of the old cluster would mistake the new cluster for their own.
         raise Failure(
-            f"{path}: 'cluster_id' is that of the old cluster, and a backup begins a new one: give "
-            "it another, and the workers the same in their agent.json, with empty data folders",
+            f"{path}: 'cluster_id' matches the old cluster, but restoring a backup creates a new "
+            "one; set a new ID here and in each worker's agent.json, and empty the workers' data "
+            "directories",
             Exit.REFUSED,
         )
     cluster_id = ClusterId(config.cluster_id)
     plant_database(
         Path(config.data_dir), restore_database(old, cluster_id, config.block, time.time_ns())
     )
-    print(f"{config.data_dir} holds what was restored; next:")
-    by_hand = f"{sys.executable} -P -m skep.manager.main --config {shlex.quote(path)}"
-    print(f"  start this manager (systemctl start skep-manager, or: {by_hand}), and the workers")
+    print(f"Restored the backup to {config.data_dir}. Next steps:")
+    start_command = f"{sys.executable} -P -m skep.manager.main --config {shlex.quote(path)}"
+    print(
+        f"  start this manager (systemctl start skep-manager, or: {start_command}), and the workers"
+    )
     print("  add the other managers: skep join-token manager")
     print_places(old)
 
@@ -138,7 +142,7 @@ def _print_lost(volumes: Iterable[Volume]) -> None:
         tasks = f"the tasks of {', '.join(services)}" if services else "its tasks"
         print(
             f"  {'bind mount' if volume.is_bind else 'volume'} {volume.name} {where}; {tasks} "
-            "wait for one of:"
+            "will not start until you run one of:"
         )
         if not volume.is_bind:
             print(f"    {command} FILE.tar")
@@ -147,11 +151,11 @@ def _print_lost(volumes: Iterable[Volume]) -> None:
 
 
 def print_places(old: Database) -> None:
-    """Print what to restore by hand: the data of volumes, and nodes' labels."""
+    """Print the commands for restoring volume data and node settings manually."""
     restored = restore_database(old, ClusterId(""), 0, time.time_ns())
     _print_lost(restored.tables.all(Volume))
     for node in old.tables.all(Node):
         if _is_marked(node):
             labels = "".join(f" --label-add {shlex.quote(f'{k}={v}')}" for k, v in node.labels)
             state = f" --availability {node.availability.value}"
-            print(f"  mark a node as it was: skep node update{state}{labels} {node.name}")
+            print(f"  restore node settings: skep node update{state}{labels} {node.name}")

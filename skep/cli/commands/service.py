@@ -1,6 +1,6 @@
 """`skep service ...`.
 
-What only some of the commands need is imported by those, so that lists appear at once.
+Handlers import their own dependencies, so that list commands start quickly.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ async def ls(cluster: Cluster, options: ServiceListOptions) -> None:
 
 @session.on_cluster
 async def ps(cluster: Cluster, options: ServiceTasksOptions) -> None:
-    """List the tasks of services, including ended ones."""
+    """List the tasks of services, including terminated tasks."""
     try:
         await shown.show(cluster, "service.ps", options)
     except NotFound:
@@ -68,12 +68,12 @@ async def ps(cluster: Cluster, options: ServiceTasksOptions) -> None:
 
 @session.on_cluster
 async def ps_anywhere(cluster: Cluster, options: TaskListOptions) -> None:
-    """List the tasks of the whole cluster, or of services and stacks."""
+    """List all tasks in the cluster, or the tasks of the given services and stacks."""
     await shown.show(cluster, "service.ps_anywhere", options)
 
 
 def inspect(options: ServiceInspectOptions) -> None:
-    """Show whole services, their most important fields, or single ones."""
+    """Display services in full, as a summary, or as selected fields."""
     from skep.cli.commands import inspection
     from skep.listing import docker
 
@@ -87,7 +87,7 @@ async def _pretty(cluster: Cluster, views: Sequence[ServiceView]) -> Iterable[st
 
     tasks = [task for view in views for task in await cluster.tasks.list(service=view.service.id)]
     scene = network_text.Scene(tasks=tasks)
-    # An older cluster has no networks.
+    # Older clusters do not support networks.
     with contextlib.suppress(Unsupported):
         scene = network_text.Scene(
             nodes=await cluster.nodes.list(),
@@ -99,22 +99,22 @@ async def _pretty(cluster: Cluster, views: Sequence[ServiceView]) -> Iterable[st
 
 
 def create(options: ServiceCreateOptions) -> None:
-    """Create a service, and wait until it has run for as long as an update is monitored."""
+    """Create a service, and wait until it has run for the update monitor period."""
     from skep.cli.cluster import service_wait
     from skep.cli.files.stacks import variables_of
     from skep.cli.spec import flags
 
-    # Options take precedence over files.
-    in_files = variables_of(options.env_file)
-    options.env = [*(f"{name}={value}" for name, value in in_files.items()), *options.env]
+    # --env takes precedence over --env-file.
+    file_variables = variables_of(options.env_file)
+    options.env = [*(f"{name}={value}" for name, value in file_variables.items()), *options.env]
 
     async def script(cluster: Cluster) -> None:
         engine = options.engine or (await cluster.info()).cluster.default_engine
         if options.image is not None and not options.engine and engine == PROCESS:
             raise Failure(
-                f"--image {options.image}: this cluster's services run on the nodes themselves "
-                "unless they ask for a container. Add --engine docker for a container of the "
-                "image, or --engine process for the command without one",
+                f"--image {options.image}: this cluster runs services as host processes by "
+                "default. Add --engine docker to run the image in a container, or --engine "
+                "process to run the command without one",
                 Exit.USAGE,
             )
         spec = flags.created(options, engine)
@@ -125,7 +125,7 @@ def create(options: ServiceCreateOptions) -> None:
         print(service.id, flush=True)
         async with _storage_notes(cluster, [service], options):
             if not options.detach:
-                # A service that crashes at once also runs for a moment.
+                # Wait for stability, because even a service that crashes on startup runs briefly.
                 await service_wait.converge(
                     cluster,
                     {service.id: service.revision},
@@ -138,7 +138,10 @@ def create(options: ServiceCreateOptions) -> None:
 
 
 def _resolving(options: ServiceSpecOptions) -> ResolveImage:
-    """As Docker does, ask the registry when an image is named, even if it is the same."""
+    """Return when to resolve the image digest.
+
+    As in Docker, specifying an image always queries the registry, even if it is unchanged.
+    """
     if options.no_resolve_image:
         return ResolveImage.NEVER
     return ResolveImage.CHANGED if options.image is None else ResolveImage.ALWAYS
@@ -160,37 +163,37 @@ async def _warn_of_conflicts(cluster: Cluster, service: Service) -> None:
 
 @contextlib.contextmanager
 def _by_option(*, is_new: bool) -> Iterator[None]:
-    """Have errors of managers name the options that a part of the spec came from."""
+    """Rewrite manager errors to name the flag that set the offending spec field."""
     from skep.cli.spec import flags
 
     try:
         yield
     except (AlreadyExists, InvalidArgument, Refused) as error:
-        found = as_failure(error)
-        assert found is not None
-        raise Failure(flags.by_option(str(found), is_new=is_new), found.code) from None
+        failure = as_failure(error)
+        assert failure is not None
+        raise Failure(flags.by_option(str(failure), is_new=is_new), failure.code) from None
 
 
 def scale(options: ServiceScaleOptions) -> None:
-    """Set the replicas of all services, then wait for them."""
+    """Scale services, then wait for all of them to converge."""
     targets = [_target(text) for text in options.targets]
 
     async def script(cluster: Cluster) -> None:
-        # All names are looked up first, so that a misspelt one changes nothing.
-        found = [(await cluster.services.get(name)).service for name, _ in targets]
-        for service in found:
+        # Resolve all names first, so that a misspelled name changes nothing.
+        services = [(await cluster.services.get(name)).service for name, _ in targets]
+        for service in services:
             if error := scaling_error(service.spec):
                 raise Failure(error, Exit.USAGE)
-        ids = [service.id for service in found]
+        ids = [service.id for service in services]
         for service_id, text in zip(ids, options.targets, strict=True):
             if ids.count(service_id) > 1:
-                raise Failure(f"'{text}': this service is named twice; name it once", Exit.USAGE)
-        written = []
+                raise Failure(f"'{text}': service is specified more than once", Exit.USAGE)
+        updated = []
         for service_id, (name, replicas) in zip(ids, targets, strict=True):
-            written.append(await cluster.services.scale(service_id, replicas))
+            updated.append(await cluster.services.scale(service_id, replicas))
             print(f"{name} scaled to {replicas}", flush=True)
-        async with _storage_notes(cluster, written, options):
-            await _wait(cluster, written, options)
+        async with _storage_notes(cluster, updated, options):
+            await _wait(cluster, updated, options)
 
     session.run(options, script)
 
@@ -199,8 +202,10 @@ def scale(options: ServiceScaleOptions) -> None:
 async def _storage_notes(
     cluster: Cluster, written: Sequence[Service], options: RolloutOptions
 ) -> AsyncIterator[None]:
-    """Print what a change means for data, around the wait for it: an image's volumes are known
-    only afterwards."""
+    """Print storage notes before and after the wait for a change.
+
+    An image's volumes are only known once the wait is over.
+    """
     from skep.cli.cluster import storage_notes
 
     specs = [service.spec for service in written if service.spec.replicas]
@@ -225,35 +230,42 @@ async def _wait(
     options: RolloutOptions,
     policy: UpdatePolicy | None = None,
 ) -> None:
-    """Wait for these revisions of services, by --timeout or by `policy`, unless --detach."""
+    """Wait for these service revisions, unless --detach is set.
+
+    The timeout comes from --timeout, or otherwise from `policy`.
+    """
     if options.detach:
         return
     from skep.cli.cluster import service_wait
 
     specs = [service.spec for service in written]
     limits = await service_wait.limits(cluster, options.timeout, specs, policy)
-    wanted = {service.id: service.revision for service in written}
-    await service_wait.converge(cluster, wanted, limits, is_quiet=options.quiet)
+    revisions = {service.id: service.revision for service in written}
+    await service_wait.converge(cluster, revisions, limits, is_quiet=options.quiet)
 
 
 def _target(text: str) -> tuple[str, int]:
-    name, sign, number = text.partition("=")
-    if not sign or not name or not (number.isascii() and number.isdigit()):
-        raise Failure(f"'{text}' is not a target; write SERVICE=REPLICAS, as in web=5", Exit.USAGE)
+    name, separator, number = text.partition("=")
+    if not separator or not name or not (number.isascii() and number.isdigit()):
+        raise Failure(
+            f"invalid scale specifier '{text}': must be SERVICE=REPLICAS, such as web=5", Exit.USAGE
+        )
     if len(number) > COUNT_DIGITS:
-        raise Failure(f"'{text}': {number} replicas are too many", Exit.USAGE)
+        raise Failure(
+            f"invalid scale specifier '{text}': replica count {number} is too large", Exit.USAGE
+        )
     return name, int(number)
 
 
 def update(options: ServiceUpdateOptions) -> None:
-    """Change a service, and wait until it is as asked."""
+    """Update a service and wait for it to converge."""
     from skep.cli.spec import flags
 
     if options.rollback:
         if not flags.is_empty(options):
             raise Failure(
-                "--rollback goes back to a spec as it was, and takes no changes to it; update "
-                "again after it",
+                "other flags cannot be combined with --rollback; roll back first, then update the "
+                "service",
                 Exit.USAGE,
             )
         session.run(options, lambda cluster: _roll_back(cluster, options.ref, None, options))
@@ -266,14 +278,14 @@ def update(options: ServiceUpdateOptions) -> None:
             output.note(line)
         if await _released_with_steps(cluster, before, edit(before.spec), options):
             return
-        how = _resolving(options)
+        resolve_image = _resolving(options)
         with _by_option(is_new=False):
-            service = await cluster.services.change(before.id, edit, resolve_image=how)
-        if how is ResolveImage.ALWAYS:
+            service = await cluster.services.change(before.id, edit, resolve_image=resolve_image)
+        if resolve_image is ResolveImage.ALWAYS:
             _warn(service)
         if service.spec == before.spec:
-            word = "its update goes on" if is_paused(before) else "nothing was changed"
-            output.note(f"{service.name} is so already; {word}")
+            outcome = "resuming its update" if is_paused(before) else "nothing was changed"
+            output.note(f"{service.name} is already up to date; {outcome}")
         _warn_of_steps(before, service)
         await _warn_of_conflicts(cluster, service)
         print(service.name, flush=True)
@@ -287,95 +299,102 @@ def update(options: ServiceUpdateOptions) -> None:
 async def _released_with_steps(
     cluster: Cluster, before: Service, spec: ServiceSpec, options: ServiceUpdateOptions
 ) -> bool:
-    """Deploy a change through the service's stack if it needs steps first, such as a migration.
-    Returns whether it does."""
+    """Deploy a change through the service's stack if it has pre-start steps, such as a migration.
+
+    Returns whether the change was deployed this way.
+    """
     from skep.domain.releases import needs_steps
 
     if before.stack_id is None or not needs_steps(before.spec, spec):
         return False
     from skep.cli.commands.stack import report_and_wait
 
-    how = ResolveImage.NEVER if options.no_resolve_image else ResolveImage.CHANGED
-    answer = await cluster.stacks.release(before.stack_id, spec, how)
+    resolve_image = ResolveImage.NEVER if options.no_resolve_image else ResolveImage.CHANGED
+    response = await cluster.stacks.release(before.stack_id, spec, resolve_image)
     print(before.name, flush=True)
-    await report_and_wait(cluster, answer, options)
+    await report_and_wait(cluster, response, options)
     return True
 
 
 def _warn_of_steps(before: Service, after: Service) -> None:
-    """Name a release without its steps: one that only the registry knew of, by the same tag."""
+    """Warn if an update skips its pre-start steps.
+
+    This happens when the tag is unchanged and only the registry knew of the new image.
+    """
     from skep.domain.releases import needs_steps
 
     if needs_steps(before.spec, after.spec):
         output.note(
-            f"{after.name}: the steps of its pre_start don't run now, but when its stack is "
-            "deployed: skep deploy"
+            f"{after.name}: its pre_start steps were skipped; they will run on the next 'skep "
+            "deploy' of its stack"
         )
 
 
 @session.on_cluster
 async def restart(cluster: Cluster, options: ServiceRestartOptions) -> None:
-    """Replace the tasks of services, as an update does, or single tasks; then wait."""
-    # All names are looked up first, so that a misspelt one changes nothing.
-    found = [await _service_or_task(cluster, ref) for ref in options.refs]
-    written: dict[str, Service] = {}
+    """Restart services with a rolling update, or replace individual tasks, and wait."""
+    # Resolve all names first, so that a misspelled name changes nothing.
+    targets = [await _service_or_task(cluster, ref) for ref in options.refs]
+    services: dict[str, Service] = {}
     successors: dict[TaskId, TaskId] = {}
-    for each in found:
-        if isinstance(each, Service):
-            written[each.id] = await cluster.services.restart(each.id)
+    for target in targets:
+        if isinstance(target, Service):
+            services[target.id] = await cluster.services.restart(target.id)
         else:
-            successors[each.id] = (await cluster.tasks.restart(each.id)).id
-            service = (await cluster.services.get(each.service_id)).service
-            written.setdefault(service.id, service)
-        print(each.name, flush=True)
-    await _warn_of_interruptions(cluster, list(written.values()), options)
-    await _wait(cluster, list(written.values()), options)
+            successors[target.id] = (await cluster.tasks.restart(target.id)).id
+            service = (await cluster.services.get(target.service_id)).service
+            services.setdefault(service.id, service)
+        print(target.name, flush=True)
+    await _warn_of_interruptions(cluster, list(services.values()), options)
+    await _wait(cluster, list(services.values()), options)
     if not options.detach:
         await _check_replaced(cluster, successors)
 
 
 @session.on_cluster
 async def wait(cluster: Cluster, options: ServiceWaitOptions) -> None:
-    """Wait until services run as they were last asked to."""
+    """Wait until services have converged on their last requested spec."""
     from skep.cli.cluster import service_wait
 
-    found = [(await cluster.services.get(ref)).service for ref in options.refs]
-    limits = await service_wait.limits(cluster, options.timeout, [each.spec for each in found])
-    revisions = {each.id: each.asked_revision for each in found}
+    services = [(await cluster.services.get(ref)).service for ref in options.refs]
+    limits = await service_wait.limits(
+        cluster, options.timeout, [service.spec for service in services]
+    )
+    revisions = {service.id: service.asked_revision for service in services}
     await service_wait.converge(cluster, revisions, limits, is_quiet=options.quiet)
 
 
 async def _check_replaced(cluster: Cluster, successors: Mapping[TaskId, TaskId]) -> None:
-    """Raises Failure if tasks continue, since their successors couldn't get ready."""
+    """Raise Failure if a task is still running because its replacement did not become ready."""
     problems = []
     for old, new in successors.items():
-        # Tasks that ended long ago are forgotten.
+        # Old terminated tasks may have been pruned.
         with contextlib.suppress(NotFound):
             task = await cluster.tasks.get(old)
             if task.is_wanted and old != new:
                 status = (await cluster.tasks.get(new)).status
-                why = status.error or status.message or status.state.value
+                reason = status.error or status.message or status.state.value
                 problems.append(
-                    f"{task.name} was not replaced, and continues: its new task could not get "
-                    f"ready: {why}"
+                    f"{task.name} was not replaced and is still running: its replacement did not "
+                    f"become ready: {reason}"
                 )
     if problems:
         raise Failure("; ".join(problems))
 
 
 async def _service_or_task(cluster: Cluster, ref: str) -> Service | Task:
-    """Finds a service or task. Raises Failure for an ended task, which has nothing to replace."""
+    """Return the service or task named by `ref`. Raises Failure for a terminated task."""
     with contextlib.suppress(NotFound):
         return (await cluster.services.get(ref)).service
     try:
         task = await cluster.tasks.get(ref)
     except NotFound:
-        raise Failure(f"there is no service or task '{ref[:80]}'; see `skep service ls`") from None
+        raise Failure(f"service or task '{ref[:80]}' not found; see 'skep service ls'") from None
     if task.is_terminal or not task.is_wanted:
         service = (await cluster.services.get(task.service_id)).service.name
         raise Failure(
-            f"task '{ref[:80]}' has ended or is stopping; to replace all tasks of its service: "
-            f"skep service restart {service}",
+            f"task '{ref[:80]}' has terminated or is stopping; to replace all tasks of its "
+            f"service, run: skep service restart {service}",
             Exit.REFUSED,
         )
     return task
@@ -383,7 +402,7 @@ async def _service_or_task(cluster: Cluster, ref: str) -> Service | Task:
 
 @session.on_cluster
 async def rollback(cluster: Cluster, options: ServiceRollbackOptions) -> None:
-    """Return a service to an earlier spec, and wait until that runs."""
+    """Roll a service back to an earlier spec, and wait for it to converge."""
     await _roll_back(cluster, options.ref, options.to, options)
 
 
@@ -398,18 +417,18 @@ async def _roll_back(
         output.note(f"rollback: {message or 'manually requested rollback'}")
         if service.spec.replicas < before.spec.replicas:
             numbers = f"from {before.spec.replicas} to {service.spec.replicas}"
-            output.note(f"scaled {service.name} down {numbers}, as the earlier spec says")
+            output.note(f"scaled {service.name} down {numbers} to match the earlier spec")
     await _wait(cluster, [service], options, before.spec.rollback)
 
 
 @session.on_cluster
 async def rm(cluster: Cluster, options: ServiceRemoveOptions) -> None:
-    """Remove services, and wait until their tasks have ended."""
+    """Remove services, and wait until their tasks have stopped."""
     removed = {}
     for ref in options.refs:
-        answer = await cluster.services.remove(ref)
-        removed[answer.id] = answer.name or answer.id
-        print(removed[answer.id])
+        response = await cluster.services.remove(ref)
+        removed[response.id] = response.name or response.id
+        print(removed[response.id])
     if not options.detach:
         from skep.cli.cluster import service_wait
 

@@ -38,21 +38,21 @@ from skep.explain import images
 from skep.explain.stackerrors import placed
 from skep.stackfile import ReadStack
 
-# New services must run for so long. Most programs that can't work at all end sooner.
+# How long new services must keep running. Most processes that cannot start exit sooner.
 NEW_SERVICE_S = 1.0
 
 
 def deploy(options: StackDeployOptions) -> None:
-    """Create or update a stack, and wait until it runs."""
-    # Wrong options and a missing file are reported before an unreachable cluster.
+    """Create or update a stack, and wait for it to converge."""
+    # Report invalid options and missing files before connecting to the cluster.
     preview.check_options(options)
     if options.build_only and options.no_build:
-        raise Failure("--build-only and --no-build exclude each other", Exit.USAGE)
+        raise Failure("--build-only and --no-build are mutually exclusive", Exit.USAGE)
     sources = sources_of(options)
     read = stack_reader(sources)
 
     async def script(cluster: Cluster) -> None:
-        # The meaning of the files may depend on the engine.
+        # How the files are interpreted may depend on the engine.
         engine = (await cluster.info()).cluster.default_engine
         stack = read(engine, engine == DOCKER or DOCKER in await cluster.nodes.engines())
         if not options.preview:
@@ -64,20 +64,20 @@ def deploy(options: StackDeployOptions) -> None:
 
             await build_only(cluster, stack, quiet=options.quiet)
             return
-        answer = await deploy_and_wait(cluster, stack, options)
-        if answer.stack.expires_ns is not None:
-            await preview.report(cluster, answer.stack)
+        response = await deploy_and_wait(cluster, stack, options)
+        if response.stack.expires_ns is not None:
+            await preview.report(cluster, response.stack)
 
     session.run(options, script)
 
 
 def config(options: StackConfigOptions) -> None:
-    """Print stack files merged and normalized."""
+    """Print the merged and normalized stack files."""
     sources = sources_of(options)
     if options.no_interpolate:
         values = raw_stack(sources)
     else:
-        # --quiet only checks the files, as a deployment would.
+        # --quiet only validates the files, as strictly as a deploy.
         is_strict = options.strict or options.quiet
         stack = shown_stack(sources, options.engine or "", is_strict=is_strict)
         values = stackfile.stack_values(stack.spec, stack.origins, stack.undefined)
@@ -87,7 +87,7 @@ def config(options: StackConfigOptions) -> None:
 
 
 def sources_of(options: StackFileOptions) -> Sources:
-    """The stack files that a command is about."""
+    """Return the stack files and variables selected by the options."""
     name, variables = "", {}
     if isinstance(options, StackChangeOptions):
         name, variables = options.preview, preview.read_variables(options)
@@ -98,97 +98,97 @@ def sources_of(options: StackFileOptions) -> Sources:
 async def deploy_and_wait(
     cluster: Cluster, stack: ReadStack, options: StackDeployOptions
 ) -> DeployStackResponse:
-    """Deploy, print what changed, and wait."""
+    """Deploy a stack, print the changes, and wait for it to converge."""
     if stack.builds:
         from skep.cli.cluster.images import prepare_images
 
         stack = await prepare_images(cluster, stack, no_build=options.no_build, quiet=options.quiet)
     spec = stack.spec
-    how = ResolveImage(options.resolve_image)
+    resolve_image = ResolveImage(options.resolve_image)
     before = await _files(cluster, stack)
     _note(await conflicts.shared_volumes(cluster, stack))
     try:
-        answer = await cluster.stacks.deploy(
+        response = await cluster.stacks.deploy(
             spec,
             configs=stack.configs,
             secrets=stack.secrets,
             is_prune=options.prune,
-            resolve_image=how,
+            resolve_image=resolve_image,
             is_kept=options.keep,
             lifetime_s=preview.lifetime_s(options),
             preview=preview.identify(spec.name, options),
         )
     except client.ClientError as error:
-        found = as_failure(error)
-        assert found is not None
-        raise Failure(placed(str(found), stack), found.code) from None
-    _note(f"preview: {note}" for note in answer.preview_notes)
+        failure = as_failure(error)
+        assert failure is not None
+        raise Failure(placed(str(failure), stack), failure.code) from None
+    _note(f"preview: {note}" for note in response.preview_notes)
     after = await _files(cluster, stack)
     _note(f"created {name}" for name in sorted(after - before))
     _note(f"removed {name}" for name in sorted(before - after))
-    if how is ResolveImage.NEVER:
-        answer = replace(answer, image_problems=())
-    await report_and_wait(cluster, answer, options)
-    return answer
+    if resolve_image is ResolveImage.NEVER:
+        response = replace(response, image_problems=())
+    await report_and_wait(cluster, response, options)
+    return response
 
 
 async def report_and_wait(
     cluster: Cluster, answer: DeployStackResponse, options: RolloutOptions
 ) -> None:
-    """Print what a deploy has changed, and wait until it runs."""
+    """Print the changes made by a deploy, and wait for the stack to converge."""
     for name in answer.networks_created:
         output.note(f"created network {name}")
-    ends = await stack_wait.ends(cluster, answer)
-    for what, names in (
+    suffixes = await stack_wait.ends(cluster, answer)
+    for action, names in (
         ("created", answer.created),
         ("updated", answer.updated),
         ("unchanged", answer.unchanged),
         ("removed", answer.removed),
     ):
         for name in names:
-            output.note(f"{what} {name}{ends.get(name, '')}")
+            output.note(f"{action} {name}{suffixes.get(name, '')}")
     for new, old in answer.renamed:
         output.note(
             f"{new} replaces {old} and takes over its data; it starts once {old} has stopped"
         )
     for scaled in answer.scaled_down:
         output.note(
-            f"scaled {scaled.name} down from {scaled.before} to {scaled.after}, as the stack file "
-            "says; without 'replicas' there it keeps its number"
+            f"scaled {scaled.name} down from {scaled.before} to {scaled.after} to match the stack "
+            "file; omit 'replicas' to keep the current count"
         )
     _note(images.warnings(answer.stack.spec.services, dict(answer.image_problems)))
     _note(await conflicts.warnings(cluster, answer.stack.spec.services))
     _note([f"skep: warning: {node}: {alert}" for node, alert in answer.disk_alerts])
     services = answer.stack.spec.services
     changes = () if answer.stack.update is None else answer.stack.update.services
-    later = {change.name for change in changes if change.is_waiting}
+    deferred = {change.name for change in changes if change.is_waiting}
     changed = [
-        each
-        for each in services
-        if each.name in (*answer.created, *answer.updated) and each.name not in later
+        service
+        for service in services
+        if service.name in (*answer.created, *answer.updated) and service.name not in deferred
     ]
-    written = [spec for spec in services if spec.name in (*answer.created, *answer.updated)]
-    await storage_notes.print_placement(cluster, written, services)
+    modified = [spec for spec in services if spec.name in (*answer.created, *answer.updated)]
+    await storage_notes.print_placement(cluster, modified, services)
     await service_wait.warn_of_interruptions(cluster, changed, answer.created)
     for name in answer.kept:
-        output.note(f"kept {name}, which the stack no longer names; --prune removes it")
+        output.note(f"kept {name}, which is no longer in the stack; use --prune to remove it")
     for name in answer.jobs_kept:
-        output.note(f"{name} isn't run by a rollback; what it has done stays done")
+        output.note(f"job {name} is not run by a rollback; its effects are not undone")
     if not options.detach:
-        # A new service has nothing to replace, but the rest of the stack may.
-        changed = [each for each in services if each.name in answer.updated]
+        # Only updated services extend the timeout, because new services have no tasks to replace.
+        changed = [service for service in services if service.name in answer.updated]
         limits = await service_wait.limits(cluster, options.timeout, changed)
-        # Managers of earlier releases don't watch new services.
+        # Managers from earlier releases do not monitor new services.
         is_watched = answer.stack.update is not None or not answer.created
         stable_s = 0.0 if is_watched else NEW_SERVICE_S
         await stack_wait.wait(
             cluster, answer.stack, limits, stable_s=stable_s, quiet=options.quiet, deploy=answer
         )
         if answer.removed:
-            gone = {name: name for name in answer.removed}
-            await service_wait.until_removed(cluster, gone, limits.total_s)
+            removed = {name: name for name in answer.removed}
+            await service_wait.until_removed(cluster, removed, limits.total_s)
         await storage_notes.print_unmounted(cluster, answer.stack.spec)
-    await storage_notes.print_anonymous(cluster, written)
+    await storage_notes.print_anonymous(cluster, modified)
 
 
 def _note(lines: Iterable[str]) -> None:
@@ -197,20 +197,20 @@ def _note(lines: Iterable[str]) -> None:
 
 
 async def _files(cluster: Cluster, stack: ReadStack) -> set[str]:
-    """The stack's configs and secrets, if it has any of its own to write."""
-    found: set[str] = set()
+    """Return the stack's existing configs and secrets, if the stack files define any."""
+    names: set[str] = set()
     if stack.configs or stack.secrets:
         name = stack.spec.name
         with contextlib.suppress(client.NotFound):
-            found |= {f"config {v.config.name}" for v in await cluster.configs.list(stack=name)}
+            names |= {f"config {v.config.name}" for v in await cluster.configs.list(stack=name)}
         with contextlib.suppress(client.NotFound):
-            found |= {f"secret {view.name}" for view in await cluster.secrets.list(stack=name)}
-    return found
+            names |= {f"secret {view.name}" for view in await cluster.secrets.list(stack=name)}
+    return names
 
 
 @session.on_cluster
 async def ps(cluster: Cluster, options: StackTasksOptions) -> None:
-    """List a stack's tasks, including ended ones."""
+    """List a stack's tasks, including terminated tasks."""
     await shown.show(cluster, "stack.ps", options)
 
 
@@ -222,49 +222,58 @@ async def services(cluster: Cluster, options: StackServicesOptions) -> None:
 
 @session.on_cluster
 async def rm(cluster: Cluster, options: StackRemoveOptions) -> None:
-    """Remove stacks, and wait until their services and networks are gone."""
-    held: dict[str, str] = {}
+    """Remove stacks, and wait until their services and networks have been removed."""
+    stack_services: dict[str, str] = {}
     networks: dict[str, str] = {}
     volumes = await _own_volumes(cluster, options) if options.volumes else ()
     for name in options.names:
         views = await cluster.services.list(stack=name)
-        held |= {view.service.id: view.service.name for view in views}
+        stack_services |= {view.service.id: view.service.name for view in views}
         with contextlib.suppress(client.Unsupported):
             owned = await cluster.networks.list(stack=name)
             networks |= {view.network.id: view.network.name for view in owned}
-        answer = await cluster.stacks.remove(name)
-        print(answer.name or answer.id)
-    if held and not options.detach:
-        await service_wait.until_removed(cluster, held, options.timeout)
+        response = await cluster.stacks.remove(name)
+        print(response.name or response.id)
+    if stack_services and not options.detach:
+        await service_wait.until_removed(cluster, stack_services, options.timeout)
     if networks and not options.detach:
-        # A deployment right after this must not find networks that are being removed.
+        # A deploy that follows immediately must not find networks that are still being removed.
         await service_wait.until_networks_removed(cluster, networks, options.timeout)
     for view in volumes:
         await deletion.remove_volume(cluster, view.volume, options.timeout)
 
 
 async def _own_volumes(cluster: Cluster, options: StackRemoveOptions) -> tuple[VolumeView, ...]:
-    """The volumes that are to be removed with stacks: those that are named like them. Others may
-    have been there before. Raises Failure unless the user agrees."""
+    """Return the volumes to remove with the stacks, after asking for confirmation.
+
+    Only volumes named after their stack are included, because other volumes may predate it. Raises
+    Failure if the user declines.
+    """
     if options.detach:
-        raise Failure("--volumes has to wait for the stack's tasks: leave out --detach", Exit.USAGE)
-    own = {
+        raise Failure(
+            "--volumes cannot be used with --detach, because it must wait for the stack's tasks "
+            "to stop",
+            Exit.USAGE,
+        )
+    stack_services = {
         view.service.name
         for name in options.names
         for view in await cluster.services.list(stack=name)
     }
-    found = []
+    volumes = []
     for view in await cluster.volumes.list():
         stack, name = view.volume.stack, view.volume.name
         if stack not in options.names or view.volume.is_bind:
             continue
-        if others := set(view.services) - own:
-            output.note(f"kept volume {name}, which {', '.join(sorted(others))} uses as well")
+        if other_services := set(view.services) - stack_services:
+            output.note(
+                f"kept volume {name}, which is also used by {', '.join(sorted(other_services))}"
+            )
         elif not view.volume.is_of_its_stack:
-            output.note(f"kept volume {name}, which isn't named like its stack")
+            output.note(f"kept volume {name}, which is not named after its stack")
         else:
-            found.append(view)
-    files = await deletion.files_of(cluster, found)
+            volumes.append(view)
+    files = await deletion.files_of(cluster, volumes)
     if files and not options.force:
-        deletion.confirm(f"Delete all files of the volumes {'; '.join(files)}?")
-    return tuple(found)
+        deletion.confirm(f"Delete all data in volumes {'; '.join(files)}?")
+    return tuple(volumes)

@@ -1,4 +1,4 @@
-"""`skep service stats`: what services use, now and in the time before."""
+"""`skep service stats`: current and historical resource usage of services."""
 
 from __future__ import annotations
 
@@ -20,14 +20,14 @@ from skep.explain.text import printable
 from skep.listing.fields import Field, Fields
 
 HOUR_S, QUARTER_S, MINUTE_S = 3600, 900, 60
-# The steps of the newest points, and the time for which they are shown of a new service.
+# The finest resolution, and the time range shown for a new service.
 FINEST_S, NEW_S = 5, 300
-# As wide as a curve may be, beside numbers and names.
+# Maximum chart widths, which leave space for names and values.
 WIDTH, SHORT_WIDTH = 60, 20
 
 
 class _Row(NamedTuple):
-    """A service, what it uses at present, and its processors before."""
+    """A service, its current resource usage and its CPU history."""
 
     name: str
     measures: dict[str, Sequence[float]]
@@ -36,49 +36,49 @@ class _Row(NamedTuple):
 
 @session.on_cluster
 async def stats(cluster: Cluster, options: ServiceStatsOptions) -> None:
-    """Show one service in detail, or a line for each."""
+    """Display one service in detail, or a summary line for each service."""
     since_s = int(options.since_s)
     step_s = _step(since_s)
     names = []
     if options.refs:
-        found = [await cluster.services.get(ref, is_stale=options.stale) for ref in options.refs]
-        names = [view.service.name for view in found]
+        named = [await cluster.services.get(ref, is_stale=options.stale) for ref in options.refs]
+        names = [view.service.name for view in named]
     elif options.stack:
         views = await cluster.services.list(stack=options.stack, is_stale=options.stale)
         names = [view.service.name for view in views]
     if len(names) == 1 and options.format == "table" and not options.quiet:
         await _detail(cluster, names[0], since_s, step_s, is_stale=options.stale)
         return
-    answer = await cluster.history.get(
+    response = await cluster.history.get(
         HistoryOf.SERVICES, *names, since_s=since_s, step_s=step_s, is_stale=options.stale
     )
     if options.format in ("json", "yaml"):
-        shown = msgspec.to_builtins(answer)
-        shown["curves"] = [_without_gaps(each) for each in shown["curves"]]
-        output.write(shown, shape=options.format)
+        document = msgspec.to_builtins(response)
+        document["curves"] = [_without_gaps(series) for series in document["curves"]]
+        output.write(document, shape=options.format)
         return
-    now = await cluster.history.get(
+    current = await cluster.history.get(
         HistoryOf.SERVICES, *names, since_s=15, step_s=5, is_stale=options.stale
     )
-    before = curves.by_name(answer.curves)
+    history = curves.by_name(response.curves)
     rows = [
-        _Row(name, measures, before.get(name, {}).get("cpu", ()))
-        for name, measures in curves.by_name(now.curves).items()
+        _Row(name, measures, history.get(name, {}).get("cpu", ()))
+        for name, measures in curves.by_name(current.curves).items()
     ]
     rows.sort(key=lambda row: _rank(row, options.sort))
     show(rows, _fields(), options, key="name")
 
 
 def _without_gaps(curve: dict[str, object]) -> dict[str, object]:
-    """JSON has no numbers that are none."""
+    """Replace NaN points with None, because JSON cannot represent NaN."""
     points = curve["points"]
     assert isinstance(points, list | tuple)
-    return curve | {"points": [None if each != each else each for each in points]}
+    return curve | {"points": [None if point != point else point for point in points]}
 
 
 def _step(since_s: int) -> int:
     if since_s <= 0 or since_s > 14 * 24 * HOUR_S:
-        raise Failure("--since: there is a history of 14 days", Exit.USAGE)
+        raise Failure("invalid --since: must be greater than 0 and at most 14 days", Exit.USAGE)
     if since_s > HOUR_S:
         return max(1, since_s // WIDTH // QUARTER_S) * QUARTER_S
     return MINUTE_S if since_s >= MINUTE_S * WIDTH // 2 else FINEST_S
@@ -90,7 +90,7 @@ def _rank(row: _Row, by: str) -> tuple[float, str]:
 
 
 def _fields() -> Fields[_Row]:
-    def now(measure: str, title: str) -> Field[_Row]:
+    def current(measure: str, title: str) -> Field[_Row]:
         return Field(
             measure,
             title,
@@ -100,13 +100,13 @@ def _fields() -> Fields[_Row]:
 
     return (
         Field("name", "NAME", lambda row: row.name),
-        now("cpu", "CPU"),
+        current("cpu", "CPU"),
         Field("curve", "CPU BEFORE", lambda row: curves.bars(row.before, SHORT_WIDTH)),
-        now("memory", "MEMORY"),
-        now("received", "RECEIVED"),
-        now("sent", "SENT"),
-        now("read", "READ"),
-        now("written", "WRITTEN"),
+        current("memory", "MEMORY"),
+        current("received", "RECEIVED"),
+        current("sent", "SENT"),
+        current("read", "READ"),
+        current("written", "WRITTEN"),
     )
 
 
@@ -115,39 +115,43 @@ async def _detail(
 ) -> None:
     async def read() -> list[GetHistoryResponse]:
         return [
-            await cluster.history.get(of, name, since_s=since_s, step_s=step_s, is_stale=is_stale)
-            for of in (HistoryOf.SERVICES, HistoryOf.PORTS, HistoryOf.HOSTS)
+            await cluster.history.get(kind, name, since_s=since_s, step_s=step_s, is_stale=is_stale)
+            for kind in (HistoryOf.SERVICES, HistoryOf.PORTS, HistoryOf.HOSTS)
         ]
 
-    own, *others = await read()
-    if not own.curves and step_s > FINEST_S:
-        # Of a new service, no whole step is known yet.
+    usage, *traffic = await read()
+    if not usage.curves and step_s > FINEST_S:
+        # A new service does not have a complete interval yet.
         since_s, step_s = NEW_S, FINEST_S
-        own, *others = await read()
+        usage, *traffic = await read()
     first, last = (
-        own.first_s,
-        own.first_s
-        + step_s * max((len(curve.points) for curve in own.curves), default=since_s // step_s),
+        usage.first_s,
+        usage.first_s
+        + step_s * max((len(curve.points) for curve in usage.curves), default=since_s // step_s),
     )
     print(f"{name}, {_clock(first)} to {_clock(last)}")
-    if not own.curves:
-        print("nothing was measured; figures begin some 10 seconds after the start of a task")
+    if not usage.curves:
+        print("no metrics yet; they are available about 10 seconds after a task starts")
     for title, measures in (
-        ("", curves.by_name(own.curves).get(name, {})),
-        *((of, each) for answer in others for of, each in curves.by_name(answer.curves).items()),
+        ("", curves.by_name(usage.curves).get(name, {})),
+        *(
+            (label, values)
+            for response in traffic
+            for label, values in curves.by_name(response.curves).items()
+        ),
     ):
         if title:
             print(printable(title))
         for measure, points in measures.items():
             value = curves.amount(measure, curves.present(points))
-            known = [each for each in points if each == each]
-            top = curves.amount(measure, max(known, default=None))
-            if any(known) or measure in ("cpu", "memory"):
+            samples = [values for values in points if values == values]
+            peak = curves.amount(measure, max(samples, default=None))
+            if any(samples) or measure in ("cpu", "memory"):
                 line = curves.bars(points, WIDTH)
-                print(f"  {curves.NAMES[measure]:<12} {value:>12}  {line}  up to {top}")
-    for mark in own.marks:
-        where = f" on {mark.node}" if mark.node else ""
-        print(printable(f"  {_clock(mark.at_s)} {mark.what}{where}: {mark.text}"))
+                print(f"  {curves.NAMES[measure]:<12} {value:>12}  {line}  max {peak}")
+    for mark in usage.marks:
+        location = f" on {mark.node}" if mark.node else ""
+        print(printable(f"  {_clock(mark.at_s)} {mark.what}{location}: {mark.text}"))
 
 
 def _clock(at_s: int) -> str:

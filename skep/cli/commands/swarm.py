@@ -18,42 +18,44 @@ from skep.swarmimport.inventory import survey
 from skep.swarmimport.secrets import bring_secrets
 
 
-def bring(options: ImportSwarmOptions) -> None:
-    """Show what a Swarm has, or write stack files for it."""
+def import_swarm(options: ImportSwarmOptions) -> None:
+    """Preview the import of a Swarm cluster, or write its stack files."""
     if options.secrets and options.folder is None:
-        raise Failure("--secrets: name a folder for them", Exit.USAGE)
+        raise Failure("--secrets requires an output directory", Exit.USAGE)
     with contextlib.closing(Engine(options.host)) as engine:
         _bring(engine, options)
 
 
 def _bring(engine: Engine, options: ImportSwarmOptions) -> None:
     swarm = survey(engine)
-    found = convert(swarm)
+    converted = convert(swarm)
     if not swarm.services:
         print("this Swarm has no services")
         return
-    texts = {f"{stack.spec.name}.yaml": render.stack_text(found, stack) for stack in found.stacks}
-    script = render.script_text(found)
-    _show(found, texts, has_script=bool(script))
+    texts = {
+        f"{stack.spec.name}.yaml": render.stack_text(converted, stack) for stack in converted.stacks
+    }
+    script = render.script_text(converted)
+    _show(converted, texts, has_script=bool(script))
     if options.folder is None:
-        note("nothing is written; to write these files: skep import swarm FOLDER")
+        note("nothing was written; to write these files, run: skep import swarm DIR")
         return
-    folder = Folder(options.folder, overwrites=options.overwrite)
+    directory = Folder(options.folder, overwrites=options.overwrite)
     for name, text in texts.items():
-        folder.write(name, text.encode())
-    for name, config in found.configs.items():
-        folder.write(render.path_of("config", name), config.data)
+        directory.write(name, text.encode())
+    for name, config in converted.configs.items():
+        directory.write(render.path_of("config", name), config.data)
     if script:
-        folder.write(render.SCRIPT, script.encode(), is_program=True)
-    missing = bring_secrets(engine, swarm, found, folder, is_wanted=options.secrets)
-    _report(folder, missing, has_script=bool(script))
+        directory.write(render.SCRIPT, script.encode(), is_program=True)
+    missing = bring_secrets(engine, swarm, converted, directory, is_wanted=options.secrets)
+    _report(directory, missing, has_script=bool(script))
 
 
-# ----------------------------------------------------------------------------------- what there is
+# ------------------------------------------------------------------------------------------ output
 
 
 def _show(found: Found, texts: Mapping[str, str], *, has_script: bool) -> None:
-    """Print the files with their content, and what is different in Skep."""
+    """Print the files to be written, and what behaves differently in Skep."""
     rows = [
         (name, ", ".join(service.source for service in stack.services))
         for name, stack in zip(texts, found.stacks, strict=True)
@@ -66,65 +68,70 @@ def _show(found: Found, texts: Mapping[str, str], *, has_script: bool) -> None:
         for stack in found.stacks
         for service in stack.services
     }
-    wrong = [
+    rejected = [
         line
         for name, stack in zip(texts, found.stacks, strict=True)
         for line in render.read_back(found, stack, texts[name])
     ]
     _section(
-        "not supported by Skep, and left out:",
+        "not supported by Skep, and omitted:",
         (*found.left_out, *(line for stack in found.stacks for line in render.problems(stack))),
     )
-    _section("refused by 'skep stack deploy' until you correct it:", wrong)
+    _section("must be fixed before 'skep stack deploy' accepts the files:", rejected)
     _section("note:", (line for stack in found.stacks for line in render.hints(stack)))
     _section(
-        "networks of several stacks, which reach each other only if you move them together:",
+        "networks shared by several stacks, which must be migrated together to stay connected:",
         _connected(found),
     )
-    _section("used by no service, and left out:", found.unused)
+    _section("not used by any service, and omitted:", found.unused)
     _section(
-        "registries, whose logins Docker doesn't show; if they need one:",
+        "registries that may need credentials, which Docker does not expose:",
         (f"skep registry login {name}" for name in sorted(registries - {DOCKER_HUB, ""})),
     )
 
 
 def _shared(found: Found) -> str:
-    """The objects that the script creates."""
+    """List the objects that the script creates."""
     shared = [f"network {spec.name}" for spec in render.shared(found)]
     for kind, names in (("config", found.configs), ("secret", found.secrets)):
         shared += [f"{kind} {name}" for name in names if (kind, name) not in found.owners]
-    return ", ".join((*shared, *(("labels of nodes",) if found.labels else ())))
+    return ", ".join((*shared, *(("node labels",) if found.labels else ())))
 
 
 def _report(folder: Folder, missing: Iterable[str], *, has_script: bool) -> None:
-    """Print what was written, and what to do next."""
+    """Print the files that were written, and the next steps."""
     _section(
-        "secrets to bring, which Docker doesn't show; --secrets copies those that containers of "
-        "this engine have:",
+        "secrets to copy manually, because Docker does not expose them; --secrets copies the "
+        "secrets mounted in this engine's containers:",
         missing,
     )
     print()
     for name in folder.written:
         print(f"wrote {folder.path / name}")
     for name in folder.kept:
-        print(f"kept {folder.path / name}, which differs from the Swarm; --overwrite replaces it")
+        print(
+            f"kept {folder.path / name}, which differs from the Swarm; use --overwrite to replace "
+            "it"
+        )
     if not folder.written:
         print("nothing was written")
         return
-    note("what next:")
+    note("next steps:")
     if has_script:
         note(f"  sh {shlex.quote(str(folder.path / render.SCRIPT))}")
-    note("  the commands that move a stack are at the top of its file")
+    note("  follow the migration commands at the top of each stack file")
 
 
 def _connected(found: Found) -> Iterator[str]:
-    """The networks that connect stacks, with these."""
+    """Yield each network that several stacks share, with the names of those stacks."""
     for name in found.networks:
         stacks = [
             stack.spec.name
             for stack in found.stacks
             if any(
-                name == use.network for each in stack.services for use in each.spec.task.networks
+                name == use.network
+                for service in stack.services
+                for use in service.spec.task.networks
             )
         ]
         if len(stacks) > 1:
@@ -132,5 +139,5 @@ def _connected(found: Found) -> Iterator[str]:
 
 
 def _section(title: str, lines: Iterable[str]) -> None:
-    if found := list(lines):
-        print("\n".join(("", title, *(f"  {' '.join(line.split())}" for line in found))))
+    if items := list(lines):
+        print("\n".join(("", title, *(f"  {' '.join(line.split())}" for line in items))))

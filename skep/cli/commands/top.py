@@ -1,4 +1,4 @@
-"""`skep top`: a board with the state of the cluster, which follows its changes."""
+"""`skep top`: a live dashboard of the cluster's state."""
 
 from __future__ import annotations
 
@@ -27,20 +27,20 @@ from skep.domain.rows.objects import Task
 from skep.explain.changes import Change, Sight
 from skep.explain.curves import PRESENT, by_name, present
 
-# As fast as people can follow, and cheap for managers.
+# Fast enough to look live, and cheap for the managers.
 DRAW_PERIOD_S = 0.25
-# Durations on the board grow without any change.
+# Redraw even without changes, because the displayed ages keep increasing.
 QUIET_PERIOD_S = 1.0
 LOOK_DEADLINE_S = 1.5
 RETRY_DELAY_S = 1.0
-# The lines of a tall terminal; they include changes from before the board was started.
+# Enough to fill a tall terminal. Includes changes from before the dashboard started.
 CHANGES_SHOWN = 100
 
 _UNREACHABLE = (client.Unavailable, client.OutcomeUnknown)
 
 
 class Chosen(NamedTuple):
-    """The order of services, and the stack whose services are shown, None for all."""
+    """The sort order of services, and the stack to show (None for all stacks)."""
 
     sort: str = "name"
     stack: str | None = None
@@ -50,79 +50,82 @@ ALL = Chosen()
 
 
 def top(options: TopOptions) -> None:
-    """Show the board until the user ends it; without a terminal, print it once."""
+    """Run the dashboard until the user quits. Without a terminal, print it once."""
     target = contextfile.target(options)
     title = target.context or (target.cluster if target.managers is None else "cluster")
 
     async def script(cluster: Cluster) -> None:
-        chosen = Chosen(options.sort, options.stack)
+        view_options = Chosen(options.sort, options.stack)
         if options.once or not can_be_live():
-            await once(cluster, title, chosen)
+            await once(cluster, title, view_options)
         else:
-            await live(cluster, title, "q ends this", chosen)
+            await live(cluster, title, "press q to quit", view_options)
 
     session.run(options, script)
 
 
 def can_be_live() -> bool:
-    """Whether stdout is a terminal that can show the board."""
+    """Return whether stdout is a terminal that supports the live dashboard."""
     return sys.stdout.isatty() and os.environ.get("TERM", "dumb") != "dumb"
 
 
 async def once(cluster: Cluster, title: str, chosen: Chosen = ALL) -> None:
-    """Print the board as plain text."""
-    look = _Look(cluster, title, "", chosen)
-    look.sight = Sight((await read_all(cluster))[1])
-    await look.refresh()
-    print("\n".join(render(look.state())))
+    """Print the dashboard once, as plain text."""
+    model = _Look(cluster, title, "", chosen)
+    model.sight = Sight((await read_all(cluster))[1])
+    await model.refresh()
+    print("\n".join(render(model.state())))
 
 
 async def live(cluster: Cluster, title: str, hint: str, chosen: Chosen = ALL) -> None:
-    """Show the board until the user ends it. Signals take effect after the terminal is restored."""
-    look = _Look(cluster, title, hint, chosen)
+    """Run the dashboard until the user quits.
+
+    Termination signals are re-raised after the terminal has been restored.
+    """
+    model = _Look(cluster, title, hint, chosen)
     stop = asyncio.Event()
-    ended_by: list[signal.Signals] = []
-    is_coloured = not os.environ.get("NO_COLOR")
+    received_signals: list[signal.Signals] = []
+    use_color = not os.environ.get("NO_COLOR")
 
     with Screen() as screen:
 
         def draw() -> None:
             columns, lines = screen.size()
-            screen.draw(render(look.state(), columns, lines, is_coloured=is_coloured))
+            screen.draw(render(model.state(), columns, lines, is_coloured=use_color))
 
-        def end(by: signal.Signals) -> None:
-            ended_by.append(by)
+        def on_signal(by: signal.Signals) -> None:
+            received_signals.append(by)
             stop.set()
 
         def suspend() -> None:
             screen.leave()
             os.kill(os.getpid(), signal.SIGSTOP)
-            # The process continues here once it is in the foreground again.
+            # Execution resumes here when the process returns to the foreground.
             screen.enter()
             draw()
 
-        def typed() -> None:
+        def on_input() -> None:
             keys = screen.keys()
             if not keys or set(keys) & set(b"qQ\x03\x04"):
                 stop.set()
 
         handlers: dict[signal.Signals, Callable[[], None]] = {
             signal.SIGINT: stop.set,
-            signal.SIGTERM: lambda: end(signal.SIGTERM),
-            signal.SIGHUP: lambda: end(signal.SIGHUP),
+            signal.SIGTERM: lambda: on_signal(signal.SIGTERM),
+            signal.SIGHUP: lambda: on_signal(signal.SIGHUP),
             signal.SIGTSTP: suspend,
             signal.SIGWINCH: draw,
         }
-        with _handling(handlers), _reading(screen, typed):
-            await _until(stop, look.follow(), look.paint(draw))
-    for by in ended_by:
-        signal.signal(by, signal.SIG_DFL)
-        os.kill(os.getpid(), by)
+        with _handling(handlers), _reading(screen, on_input):
+            await _until(stop, model.follow(), model.paint(draw))
+    for signum in received_signals:
+        signal.signal(signum, signal.SIG_DFL)
+        os.kill(os.getpid(), signum)
 
 
 async def _until(stop: asyncio.Event, *work: Coroutine[None, None, None]) -> None:
-    """Run this work until the user stops it. Raises its errors."""
-    tasks = [asyncio.create_task(each) for each in (*work, stop.wait())]
+    """Run coroutines until `stop` is set, propagating their errors."""
+    tasks = [asyncio.create_task(coroutine) for coroutine in (*work, stop.wait())]
     try:
         done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
     finally:
@@ -159,7 +162,7 @@ def _reading(screen: Screen, typed: Callable[[], None]) -> Iterator[None]:
 
 
 class _Look:
-    """The state of the cluster, kept up to date."""
+    """The cluster state behind the dashboard, updated continuously."""
 
     def __init__(self, cluster: Cluster, title: str, hint: str, chosen: Chosen = ALL) -> None:
         self._cluster = cluster
@@ -172,11 +175,11 @@ class _Look:
         self._leader = ""
         self._changes: deque[Change] = deque(maxlen=CHANGES_SHOWN)
         self._changed = asyncio.Event()
-        self._trouble = "asking the managers"
+        self._trouble = "connecting to managers"
         self.sight = Sight()
 
     def state(self) -> State:
-        """The state to show."""
+        """Return the state to display."""
         return State(
             title=self._title,
             now_ns=time.time_ns(),
@@ -193,20 +196,22 @@ class _Look:
         )
 
     async def follow(self) -> None:
-        """Receive all changes, and reconnect when the cluster can't be reached."""
-        seen: int | None = None
+        """Watch for changes, reconnecting whenever the cluster is unreachable."""
+        last_version: int | None = None
         while True:
             try:
                 version, rows = await read_all(self._cluster)
                 self.sight.read(rows)
                 self._changed.set()
-                begin = max(0, version - CHANGES_SHOWN) if seen is None else seen
-                async for event in self._cluster.watch(from_version=begin):
+                start_version = (
+                    max(0, version - CHANGES_SHOWN) if last_version is None else last_version
+                )
+                async for event in self._cluster.watch(from_version=start_version):
                     if event.is_resync:
                         self.sight.read((await read_all(self._cluster))[1])
                     elif (change := self.sight.take(event, has_steps=False)) is not None:
                         self._changes.append(change)
-                    seen = event.version
+                    last_version = event.version
                     if event.action is not None or event.is_resync:
                         self._changed.set()
             except _UNREACHABLE as error:
@@ -214,31 +219,31 @@ class _Look:
                 await asyncio.sleep(RETRY_DELAY_S)
 
     async def paint(self, draw: Callable[[], None]) -> None:
-        """Draw after changes, but not faster than people can follow."""
+        """Redraw after changes, at most once per `DRAW_PERIOD_S`."""
         loop = asyncio.get_running_loop()
         draw()
         while True:
             self._changed.clear()
-            began = loop.time()
+            started_at = loop.time()
             await self._refresh_in_sight(draw)
             draw()
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(self._changed.wait(), QUIET_PERIOD_S)
-            await asyncio.sleep(max(0.0, began + DRAW_PERIOD_S - loop.time()))
+            await asyncio.sleep(max(0.0, started_at + DRAW_PERIOD_S - loop.time()))
 
     async def _refresh_in_sight(self, draw: Callable[[], None]) -> None:
-        """Refresh, and mark the board as outdated while there is no answer."""
+        """Refresh, marking the dashboard as outdated while the managers do not respond."""
         refreshing = asyncio.create_task(self.refresh())
         try:
             while not (await asyncio.wait([refreshing], timeout=QUIET_PERIOD_S))[0]:
-                self._trouble = self._trouble or "outdated: the managers don't answer"
+                self._trouble = self._trouble or "outdated: the managers are not responding"
                 draw()
         finally:
             refreshing.cancel()
         refreshing.result()
 
     async def refresh(self) -> None:
-        """Read what isn't part of changes: the progress of services, and the leader."""
+        """Read the state that the watch does not deliver: service progress and the leader."""
         try:
             await self._read(is_stale=False)
             self._trouble = ""
@@ -248,25 +253,25 @@ class _Look:
                 await self._read(is_stale=True)
 
     async def _read(self, *, is_stale: bool) -> None:
-        of = self._cluster
-        found = await of.nodes.snapshot(is_stale=is_stale, deadline_s=LOOK_DEADLINE_S)
-        self._leader = next((n.name for n in found.nodes if n.id == found.leader_id), "")
-        self._views = await of.services.list(
+        cluster = self._cluster
+        snapshot = await cluster.nodes.snapshot(is_stale=is_stale, deadline_s=LOOK_DEADLINE_S)
+        self._leader = next((n.name for n in snapshot.nodes if n.id == snapshot.leader_id), "")
+        self._views = await cluster.services.list(
             stack=self._chosen.stack, is_stale=is_stale, deadline_s=LOOK_DEADLINE_S
         )
         if time.monotonic() >= self._used_at + STEP_S:
             self._used_at = time.monotonic()
-            # Managers of an earlier release don't know it.
+            # Managers from earlier releases do not support this request.
             with contextlib.suppress(client.ClientError):
                 for kind in (HistoryOf.SERVICES, HistoryOf.NODES):
                     self._used[kind] = await self._usage(kind, is_stale=is_stale)
 
     async def _usage(self, of: HistoryOf, *, is_stale: bool) -> dict[str, Usage]:
-        """The present use of all services or nodes."""
-        answer = await self._cluster.history.get(
+        """Return the current resource usage of all services or all nodes."""
+        response = await self._cluster.history.get(
             of, since_s=PRESENT * STEP_S, step_s=STEP_S, is_stale=is_stale
         )
         return {
             name: Usage(present(measures["cpu"]), present(measures["memory"]))
-            for name, measures in by_name(answer.curves).items()
+            for name, measures in by_name(response.curves).items()
         }

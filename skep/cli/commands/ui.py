@@ -1,5 +1,4 @@
-"""`skep ui`: the cluster's web page, served on this machine for its user, or a link to the page
-that managers serve."""
+"""`skep ui`: serves the web UI locally, or prints a login link for the managers' web UI."""
 
 from __future__ import annotations
 
@@ -35,15 +34,15 @@ from skep.identity.adapters.credentials import read_note
 from skep.ui.accounts import Account
 from skep.ui.users import User
 
-# With the same port after a restart, bookmarks go on.
+# A fixed address keeps bookmarks working across restarts.
 HOST = "127.0.0.1"
 
 
 class _Links(NamedTuple):
-    """The tokens of two links: the printed one, and the one that the browser is started with.
+    """Login tokens for the printed link and for the link that opens the browser.
 
-    All users of this machine can read the arguments of a process. The browser's link is therefore
-    good once, and only for programs of this process's user.
+    Any user on this machine can read a process's arguments. The browser token is therefore
+    single-use, and only valid for processes that run as the current user.
     """
 
     printed: str
@@ -51,14 +50,14 @@ class _Links(NamedTuple):
 
 
 class _About(NamedTuple):
-    """The cluster's name on the page, and the options by which commands reach it."""
+    """The cluster's title in the web UI, and the CLI flags that select the cluster."""
 
     title: str
     at: str
 
 
 class _OwnDoor:
-    """Lets in the user of this process, who listens at `port`."""
+    """Authenticator that admits only the user running this process, which listens on `port`."""
 
     command = "skep ui"
 
@@ -78,7 +77,7 @@ class _OwnDoor:
             return self._key
         if self._is_opened or not _is_same(token, self._links.browser):
             return None
-        # Root could read the key in this process anyway.
+        # Root could read the key from this process anyway.
         if _owner(port, self._port) not in (0, os.geteuid()):
             return None
         self._is_opened = True
@@ -98,136 +97,144 @@ class _OwnDoor:
 
 
 def ui(options: UIOptions) -> None:
-    """Serve the page until the user ends it."""
-    where, identity = session.access(options)
+    """Serve the web UI until interrupted."""
+    addresses, identity = session.access(options)
     if options.link:
-        session.run(options, lambda cluster: print_link(cluster, where, identity))
+        session.run(options, lambda cluster: print_link(cluster, addresses, identity))
         return
-    found = expiry.read(identity)
-    if found is not None:
-        expiry.check(found, identity)
-        expiry.warn(found)
+    credentials = expiry.read(identity)
+    if credentials is not None:
+        expiry.check(credentials, identity)
+        expiry.warn(credentials)
     target = contextfile.target(options)
     title = target.context or (target.cluster if target.managers is None else "cluster")
     sock, links = _bound(options.port), _Links(secrets.token_hex(16), secrets.token_hex(16))
-    # What follows "#" stays in the browser: it isn't part of requests.
+    # The URL fragment stays in the browser and is not sent with requests.
     address = f"http://{HOST}:{sock.getsockname()[1]}/#login="
-    about = _About(title, contextfile.suffix(options))
-    # Ctrl-C is how it ends, and no failure.
+    info = _About(title, contextfile.suffix(options))
+    # Ctrl-C is the normal way to stop the server.
     with contextlib.suppress(KeyboardInterrupt):
         print(address + links.printed, flush=True)
-        note("this page is for you alone; Ctrl-C ends it")
+        note("do not share this link; press Ctrl-C to stop")
         if not options.no_browser:
-            # Its start takes as long as loading what follows.
+            # Start the browser concurrently, because it takes as long as loading the server.
             threading.Thread(
                 target=webbrowser.open, args=(address + links.browser,), daemon=True
             ).start()
-        asyncio.run(_serve(where, identity, about, sock, links))
+        asyncio.run(_serve(addresses, identity, info, sock, links))
 
 
 def _is_same(given: str, wanted: str) -> bool:
-    """Compares in a time that says nothing about where they differ."""
+    """Compare two tokens in constant time."""
     return hmac.compare_digest(given.encode(), wanted.encode())
 
 
 def _owner(port: int, server_port: int) -> int | None:
-    """The id of the user whose program has connected from this port, by proc(5)."""
+    """Return the UID of the process that connected from `port`. See proc(5)."""
     host = f"{int.from_bytes(socket.inet_aton(HOST), sys.byteorder):08X}"
-    ends = [f"{host}:{port:04X}", f"{host}:{server_port:04X}"]
+    endpoints = [f"{host}:{port:04X}", f"{host}:{server_port:04X}"]
     lines = map(str.split, Path("/proc/net/tcp").read_text().splitlines())
-    return next((int(line[7]) for line in lines if line[1:3] == ends), None)
+    return next((int(line[7]) for line in lines if line[1:3] == endpoints), None)
 
 
 def _bound(port: int | None) -> socket.socket:
-    """A socket on loopback. Raises Failure if the port that the user wants is taken."""
-    for each in (PAGE_PORT, 0) if port is None else (port,):
+    """Return a listening loopback socket. Raises Failure if the requested port is in use."""
+    for candidate in (PAGE_PORT, 0) if port is None else (port,):
         sock = socket.socket()
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
-            sock.bind((HOST, each))
+            sock.bind((HOST, candidate))
         except OSError as error:
             sock.close()
             if port is not None:
-                raise Failure(f"port {port}: {error.strerror}; choose another by --port") from None
+                raise Failure(
+                    f"cannot listen on port {port}: {error.strerror}; choose another with --port"
+                ) from None
         else:
-            # Browsers wait until it is served.
+            # Connections queue up until the server starts.
             sock.listen()
             return sock
-    raise Failure(f"{HOST} has no free port")
+    raise Failure(f"no free port on {HOST}")
 
 
 def _user(identity: str) -> User:
-    """The user whose certificate this process uses."""
-    of = read_note(Path(identity)).identity if identity else None
-    if of is None or not of.role.is_person:
-        # People who are root on a manager's machine use its identity.
+    """Return the user identified by this process's certificate."""
+    subject = read_note(Path(identity)).identity if identity else None
+    if subject is None or not subject.role.is_person:
+        # Root on a manager's machine uses the manager's identity.
         return User(name=FIRST_ADMIN, role=UserRole.ADMIN)
-    return User(name=of.name, role=UserRole(of.role.value))
+    return User(name=subject.name, role=UserRole(subject.role.value))
 
 
 async def _serve(
     where: tuple[str, ...], identity: str, about: _About, sock: socket.socket, links: _Links
 ) -> None:
-    # The module remembers the process that has loaded it, and commands may run in a fork.
+    # Import late: the module records the process that loaded it, and commands may run in a fork.
     from skep.client.adapters.grpc import client_env
     from skep.ui.follower import Follower
 
     env = client_env(identity)
-    ended = asyncio.Event()
+    stop = asyncio.Event()
     for number in (signal.SIGINT, signal.SIGTERM):
-        asyncio.get_running_loop().add_signal_handler(number, ended.set)
+        asyncio.get_running_loop().add_signal_handler(number, stop.set)
     async with client.connect(where, env=env, deadline_s=session.CALL_DEADLINE_S) as cluster:
         follower = Follower(cluster, env, about.title)
-        # The cluster is read while the server is loaded.
+        # Read the cluster state while the server module loads.
         follower.leave(follower.join())
         module = await asyncio.to_thread(importlib.import_module, "skep.ui.adapters.server")
         port = sock.getsockname()[1]
-        door = _OwnDoor(links, port, _user(identity), cluster, about.at)
-        server = module.Server(env, lambda _: contextlib.nullcontext(follower), door)
+        authenticator = _OwnDoor(links, port, _user(identity), cluster, about.at)
+        server = module.Server(env, lambda _: contextlib.nullcontext(follower), authenticator)
         await server.start(sock, frozenset(f"http://{host}:{port}" for host in (HOST, "localhost")))
-        await ended.wait()
+        await stop.wait()
         await server.close()
         await follower.close()
 
 
 CONNECT_DEADLINE_S = 2.0
-# A manager loads the page when it is first needed.
+# A manager loads the web UI on first use.
 HANDSHAKE_DEADLINE_S = 10.0
 
 
 async def print_link(cluster: Cluster, managers: tuple[str, ...], identity: str) -> None:
-    """Print a link to the first manager whose page can be reached from here. Raises Failure."""
+    """Print a login link for the first manager with a reachable web UI. Raises Failure."""
     rows = (await cluster.managers.snapshot()).managers
     leaders = {row.control_address for row in rows if row.role is ManagerRole.LEADER}
-    # The leader has enough to do.
+    # Prefer followers, to reduce the load on the leader.
     addresses = sorted(
         (*managers, *(row.control_address for row in rows)), key=leaders.__contains__
     )
-    hosts = dict.fromkeys(parse_address(each)[0] for each in addresses)
+    hosts = dict.fromkeys(parse_address(address)[0] for address in addresses)
     for host in hosts:
         fingerprint = await _reach(host, identity)
         if fingerprint is not None:
             break
     else:
         raise Failure(
-            f"no manager answers at TCP port {PAGE_PORT} of {', '.join(hosts)}; open it for this "
-            "machine, or use 'skep ui', which needs no other port than this command",
+            f"cannot connect to TCP port {PAGE_PORT} on {', '.join(hosts)}; open that port to "
+            "this machine, or run 'skep ui', which needs no additional port",
             Exit.UNREACHABLE,
         )
     link = await cluster.people.page_link()
     print(f"{page_url(host)}/#login={link.token}", flush=True)
     minutes = counted(link.life_s // 60, "minute")
-    note(f"valid for {minutes} and one login, which can do what you can: keep it to yourself")
+    note(
+        f"this link is valid for {minutes} and a single login with your permissions; do not share "
+        "it"
+    )
     if fingerprint:
         note(
-            "the browser will warn, since it doesn't know this cluster's certificates; go on only "
-            f"if the one that it shows has this SHA-256 fingerprint:\n{fingerprint}"
+            "the browser will show a warning, because it does not trust this cluster's CA; "
+            f"continue only if the certificate has this SHA-256 fingerprint:\n{fingerprint}"
         )
 
 
 async def _reach(host: str, identity: str) -> str | None:
-    """The fingerprint of the certificate that a manager's page has, "" if it has none, and None if
-    the page can't be reached. Raises Failure for what is no manager of this cluster."""
+    """Return the certificate fingerprint of a manager's web UI.
+
+    The result is "" if it does not use TLS, and None if it is unreachable. Raises Failure if the
+    server is not a manager of this cluster.
+    """
     try:
         async with asyncio.timeout(CONNECT_DEADLINE_S):
             _, writer = await asyncio.open_connection(host, PAGE_PORT)
@@ -237,11 +244,15 @@ async def _reach(host: str, identity: str) -> str | None:
                 await writer.start_tls(context, server_hostname=host)
     except ssl.SSLError as error:
         raise Failure(
-            f"{host}:{PAGE_PORT}: this isn't a manager of the cluster: {error.reason or error}"
+            f"{host}:{PAGE_PORT} is not a manager of this cluster: {error.reason or error}"
         ) from None
     except (OSError, TimeoutError):
         return None
-    found = writer.get_extra_info("ssl_object")
-    digest = "" if found is None else hashlib.sha256(found.getpeercert(True)).hexdigest().upper()
+    ssl_object = writer.get_extra_info("ssl_object")
+    digest = (
+        ""
+        if ssl_object is None
+        else hashlib.sha256(ssl_object.getpeercert(True)).hexdigest().upper()
+    )
     writer.transport.abort()
-    return ":".join(digest[at : at + 2] for at in range(0, len(digest), 2))
+    return ":".join(digest[index : index + 2] for index in range(0, len(digest), 2))

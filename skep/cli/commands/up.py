@@ -1,4 +1,4 @@
-"""`skep up` and `skep down`: a cluster on this machine."""
+"""`skep up` and `skep down`: start and remove a local cluster."""
 
 from __future__ import annotations
 
@@ -34,32 +34,33 @@ if TYPE_CHECKING:
 # Checking processes and managers takes milliseconds.
 LOOK_PERIOD_S = 0.2
 LOOK_DEADLINE_S = 1.0
-# Published ports open within milliseconds of convergence; this is for a busy machine.
+# Published ports normally open within milliseconds of convergence. This allows for a busy machine.
 PORTS_DEADLINE_S = 5.0
 
 
 @dataclass(frozen=True)
 class Plans:
-    """Steps while a cluster starts: `before_start` of its processes, and `when_ready`, which gets
-    the seconds that are left."""
+    """Callbacks that run while a local cluster starts."""
 
     before_start: Callable[[core.LocalCluster], None] | None = None
+    """Called before the processes are started."""
     when_ready: Callable[[client.Cluster, float], Awaitable[None]] | None = None
+    """Called once the cluster is ready, with the remaining timeout in seconds."""
 
 
 def up(options: UpOptions) -> None:
-    """Start what is missing, deploy the stack, and print the cluster's addresses."""
-    plans = Plans()
-    of = Home(options.cluster)
+    """Start any missing processes, deploy the stack, and print the cluster's addresses."""
+    hooks = Plans()
+    home = Home(options.cluster)
     if options.file is not None:
-        # A wrong file must not start anything.
+        # Read the file first, so that an invalid file starts nothing.
         from skep.cli.files.stacks import Sources, read_stack
 
-        there = of.load()
-        engine = options.engine or (PROCESS if there is None else there.engine)
+        existing = home.load()
+        engine = options.engine or (PROCESS if existing is None else existing.engine)
         stack = read_stack(Sources([options.file]), engine)
-        plans = Plans(when_ready=partial(_deploy, stack, options))
-    bring_up(of, options, plans)
+        hooks = Plans(when_ready=partial(_deploy, stack, options))
+    bring_up(home, options, hooks)
 
 
 async def _deploy(
@@ -72,19 +73,19 @@ async def _deploy(
 
 
 def bring_up(of: Home, options: LocalStartOptions, plans: Plans) -> None:
-    """Start a cluster as the options of `skep up` say. Raises Failure."""
+    """Start a local cluster with the options of `skep up`. Raises Failure."""
     try:
         _up(of, options, plans)
     except KeyboardInterrupt:
         raise Failure(
-            f"interrupted, but cluster '{of.name}' keeps running: 'skep up{of.option}' continues, "
-            f"'skep down{of.option}' stops it",
+            f"interrupted, but cluster '{of.name}' is still running; run 'skep up{of.option}' to "
+            f"resume, or 'skep down{of.option}' to stop it",
             Exit.INTERRUPTED,
         ) from None
 
 
 def _up(of: Home, options: LocalStartOptions, plans: Plans) -> None:
-    ends = time.monotonic() + options.timeout
+    deadline = time.monotonic() + options.timeout
     with of.locked(), local.opened(of, _wanted(options)) as cluster:
         if cluster.docker:
             dockerhost.look(
@@ -96,12 +97,12 @@ def _up(of: Home, options: LocalStartOptions, plans: Plans) -> None:
         if started:
             names = ", ".join(process.name for process in started)
             output.note(f"started {names}")
-        # The block is reserved until the managers listen there.
-        _drive(of, cluster, options, plans, ends)
+        # The address block stays reserved until the managers listen on it.
+        _drive(of, cluster, options, plans, deadline)
     if warning := core.even_warning(len(cluster.managers())):
         output.note(warning)
     if options.watch:
-        # Other commands may change the cluster meanwhile, so the lock is free.
+        # Watch without the lock, so that other commands can change the cluster.
         _watch(of, cluster)
 
 
@@ -120,23 +121,23 @@ def _wanted(options: LocalStartOptions) -> core.Wanted:
 
 
 def _watch(of: Home, plan: core.LocalCluster) -> None:
-    """Show the board until the user ends it."""
+    """Run the dashboard until the user quits."""
     from skep import client
     from skep.cli.cluster import session
     from skep.cli.commands import top
 
-    async def go() -> None:
-        where = plan.control_addresses()
+    async def run_dashboard() -> None:
+        addresses = plan.control_addresses()
         async with client.connect(
-            where, identity=str(of.identity), deadline_s=session.CALL_DEADLINE_S
+            addresses, identity=str(of.identity), deadline_s=session.CALL_DEADLINE_S
         ) as cluster:
             if top.can_be_live():
-                await top.live(cluster, of.name, "q ends this; the cluster goes on running")
+                await top.live(cluster, of.name, "press q to quit; the cluster keeps running")
             else:
                 await top.once(cluster, of.name)
 
-    asyncio.run(go())
-    output.note(f"cluster '{of.name}' keeps running; 'skep down{of.option}' stops it")
+    asyncio.run(run_dashboard())
+    output.note(f"cluster '{of.name}' is still running; run 'skep down{of.option}' to stop it")
 
 
 def _drive(
@@ -150,7 +151,7 @@ def _drive(
     from skep.cli.cluster import session
     from skep.cli.commands import autolock
 
-    async def go() -> None:
+    async def finish() -> None:
         addresses = plan.control_addresses()
         if (expired := expiry.read(str(of.identity))) is not None and expiry.is_over(expired):
             await _renew_admin(of, plan, expired.identity.name, ends)
@@ -163,54 +164,60 @@ def _drive(
             views = await cluster.services.list()
             hosts = [plan.host(node) for node in plan.workers()]
             published = [
-                (view.service.name, places)
+                (view.service.name, endpoints)
                 for view in views
                 for port in view.service.shown_ports
-                if (places := places_of(port, hosts))
+                if (endpoints := places_of(port, hosts))
             ]
             if not options.detach:
-                await _until_open({place for _, places in published for place in places})
+                await _until_open(
+                    {endpoint for _, endpoints in published for endpoint in endpoints}
+                )
             _use(of)
             _say_where(of, plan, leader, published, service_wait.counts(views))
             if options.autolock:
                 print(f"\n{autolock.explained(await cluster.autolock.turn_on())}")
 
-    asyncio.run(go())
+    asyncio.run(finish())
 
 
 async def _renew_admin(of: Home, plan: core.LocalCluster, name: str, ends: float) -> None:
-    """Have a manager issue a new certificate to the cluster's admin, whose last one has expired.
-    The folder has the managers' keys as well. Raises Failure."""
+    """Renew the expired certificate of the cluster's admin. Raises Failure.
+
+    This authenticates as a manager, using the manager keys in the cluster's directory.
+    """
     from skep import client
     from skep.cli.cluster import session
     from skep.identity import certificates
     from skep.identity.adapters.credentials import read_note, write_identity
 
-    folder = of.node(plan.managers()[0]) / "identity"
-    while read_note(folder).expires_ns <= time.time_ns() and time.monotonic() < ends:
-        # Managers renew theirs first, from what they have on disk.
+    identity_dir = of.node(plan.managers()[0]) / "identity"
+    while read_note(identity_dir).expires_ns <= time.time_ns() and time.monotonic() < ends:
+        # Managers first renew their own certificates, using the state on disk.
         processes.check_alive(of, plan)
         await asyncio.sleep(LOOK_PERIOD_S)
     async with client.connect(
-        plan.control_addresses(), identity=str(folder), deadline_s=session.CALL_DEADLINE_S
+        plan.control_addresses(), identity=str(identity_dir), deadline_s=session.CALL_DEADLINE_S
     ) as cluster:
         await _until_ready(of, plan, cluster, ends)
         key = certificates.new_key()
-        made = await cluster.people.rotate(name, certificates.public_key(key))
-    write_identity(of.identity, made.issued(), key)
-    output.note(f"the certificate of admin {name} had expired, and is renewed")
+        response = await cluster.people.rotate(name, certificates.public_key(key))
+    write_identity(of.identity, response.issued(), key)
+    output.note(f"renewed the expired certificate of admin {name}")
 
 
 async def _until_ready(
     of: Home, plan: core.LocalCluster, cluster: client.Cluster, ends: float
 ) -> str:
-    """Wait for a leader and for all workers; returns the leader's name. Raises Failure, also when a
-    process ends."""
+    """Wait for a leader and all workers, and return the leader's name.
+
+    Raises Failure on timeout or if a process exits.
+    """
     from skep import client
     from skep.domain.rows.nodes import NodeState
 
     progress = Progress()
-    missing, why = "no leader yet", ""
+    status, reason = "no leader yet", ""
     try:
         while True:
             processes.check_alive(of, plan)
@@ -218,22 +225,25 @@ async def _until_ready(
                 nodes = await cluster.nodes.snapshot(deadline_s=LOOK_DEADLINE_S)
             except (client.Unavailable, client.OutcomeUnknown) as error:
                 _check_unlocked(of, plan)
-                is_there = isinstance(error, client.Unavailable) and error.answered
-                missing = "the managers have not elected a leader yet"
-                missing, why = missing if is_there else "no manager takes calls yet", f": {error}"
+                has_responded = isinstance(error, client.Unavailable) and error.answered
+                status = "the managers have not elected a leader yet"
+                status, reason = (
+                    status if has_responded else "no manager is accepting requests yet",
+                    f": {error}",
+                )
             else:
-                why = ""
+                reason = ""
                 ready = {n.name for n in nodes.nodes if n.state is NodeState.READY}
-                late = [node.name for node in plan.workers() if node.name not in ready]
+                pending = [node.name for node in plan.workers() if node.name not in ready]
                 leaders = [node.name for node in nodes.nodes if node.id == nodes.leader_id]
-                if leaders and not late:
+                if leaders and not pending:
                     return leaders[0]
-                missing = f"waiting for {', '.join(late) or 'a leader'}"
-            progress.say(missing)
+                status = f"waiting for {', '.join(pending) or 'a leader'}"
+            progress.say(status)
             if time.monotonic() > ends:
                 raise Failure(
-                    f"cluster '{of.name}' is not ready in time: {missing}{why}; its processes go "
-                    f"on: see 'skep local ls' and {of.logs}",
+                    f"timed out waiting for cluster '{of.name}': {status}{reason}; its processes "
+                    f"are still running: see 'skep local ls' and {of.logs}",
                     Exit.TIMED_OUT,
                 )
             await asyncio.sleep(LOOK_PERIOD_S)
@@ -242,21 +252,23 @@ async def _until_ready(
 
 
 def _check_unlocked(of: Home, plan: core.LocalCluster) -> None:
-    """Raise Failure if managers wait for the unlock key."""
+    """Raise Failure if any manager is waiting for the unlock key."""
     from skep.cli.commands.autolock import waiting
 
     names = [name for name, _ in waiting(of, plan)]
     if names:
         raise Failure(
-            f"cluster '{of.name}' is locked: {', '.join(names)} wait for the unlock key; "
-            f"give it to 'skep unlock{of.option}', then repeat this",
+            f"cluster '{of.name}' is locked: the unlock key is required by {', '.join(names)}; "
+            f"run 'skep unlock{of.option}' and try again",
             Exit.REFUSED,
         )
 
 
 def places_of(port: Port, hosts: list[str]) -> list[tuple[str, int]]:
-    """The addresses where a published port accepts connections: its own, or those of all workers;
-    none for UDP."""
+    """Return the addresses on which a published port accepts connections.
+
+    That is the port's host IP if it has one, and otherwise all workers. UDP ports have none.
+    """
     if port.published is None or port.protocol is not Protocol.TCP:
         return []
     return [(host, port.published) for host in ([port.host_ip] if port.host_ip else hosts)]
@@ -264,25 +276,26 @@ def places_of(port: Port, hosts: list[str]) -> list[tuple[str, int]]:
 
 async def _until_open(closed: set[tuple[str, int]]) -> None:
     """Wait until all of these addresses accept connections."""
-    ends = time.monotonic() + PORTS_DEADLINE_S
-    while closed and time.monotonic() < ends:
-        closed = {place for place in closed if not accepts(*place)}
+    deadline = time.monotonic() + PORTS_DEADLINE_S
+    while closed and time.monotonic() < deadline:
+        closed = {address for address in closed if not accepts(*address)}
         if closed:
             await asyncio.sleep(LOOK_PERIOD_S)
     if closed:
         listed = ", ".join(f"{host}:{port}" for host, port in sorted(closed))
         output.note(
-            f"skep: warning: nothing answers at {listed} yet; another program may hold the port"
+            f"skep: warning: cannot connect to {listed} yet; the port may be in use by another "
+            "process"
         )
 
 
 def _use(of: Home) -> None:
-    """Have later commands use this cluster."""
+    """Make this cluster the current context."""
     before = contextfile.follow(lambda config: contexts.started(config, of.name))
     if before.current not in (None, of.name) and _is_meant(of):
         output.note(
-            f"skep: note: commands mean this cluster now; back to the former one: skep context use "
-            f"{before.current}"
+            "skep: note: this cluster is now the current context; to switch back, run: skep "
+            f"context use {before.current}"
         )
 
 
@@ -299,24 +312,24 @@ def _say_where(
         f"(leader {leader}), {counted(len(plan.workers()), 'worker')}",
         f"services  {counts}",
     ]
-    for service, places in published:
-        shown = ((f"[{host}]" if ":" in host else host, port) for host, port in places)
-        urls = "  ".join(f"http://{host}:{port}/" for host, port in shown)
+    for service, addresses in published:
+        endpoints = ((f"[{host}]" if ":" in host else host, port) for host, port in addresses)
+        urls = "  ".join(f"http://{host}:{port}/" for host, port in endpoints)
         lines.append(f"open      {urls}  ({service})")
     lines += [
-        f"page      {page_url(plan.host(plan.managers()[0]))}/ (skep ui --link{name} logs in)",
+        f"web UI    {page_url(plan.host(plan.managers()[0]))}/ (log in with: skep ui --link{name})",
         f"control   {' '.join(plan.control_addresses())}",
         f"identity  {of.identity}",
         *metrics_lines(plan),
         f"logs      {of.logs}",
-        f"look      skep node ls{name}; skep service ls{name}; skep local ls{of.option}",
+        f"status    skep node ls{name}; skep service ls{name}; skep local ls{of.option}",
         f"stop      skep down{of.option}",
     ]
     print("\n".join(lines))
 
 
 def _is_meant(of: Home) -> bool:
-    """Whether commands use this cluster by default."""
+    """Return whether commands use this cluster by default."""
     try:
         target = contextfile.target(ClusterOptions())
     except OperationError:
@@ -325,7 +338,7 @@ def _is_meant(of: Home) -> bool:
 
 
 def metrics_lines(plan: core.LocalCluster) -> list[str]:
-    """Where the processes of a cluster serve their metrics, by kind."""
+    """Return the metrics URLs of the cluster's processes, one line per kind."""
     lines = []
     for kind in core.Kind:
         urls = [
@@ -339,19 +352,19 @@ def metrics_lines(plan: core.LocalCluster) -> list[str]:
 
 
 def down(options: DownOptions) -> None:
-    """Stop a local cluster and remove its folder."""
-    of = Home(options.cluster)
-    if of.load() is None:
-        contextfile.follow(lambda config: contexts.ended(config, of.name))
-        if orphans.end(of.folder, local.STOP_GRACE_S):
-            print(f"cluster '{of.name}' is down; its folder {of.folder} was gone already")
+    """Stop a local cluster and remove its directory."""
+    home = Home(options.cluster)
+    if home.load() is None:
+        contextfile.follow(lambda config: contexts.ended(config, home.name))
+        if orphans.end(home.folder, local.STOP_GRACE_S):
+            print(f"cluster '{home.name}' is down; its directory {home.folder} was already removed")
             return
-        others = "".join(f"; for '{name}': skep down --cluster {name}" for name in names())
-        print(f"there is no cluster '{of.name}' in {root()}; nothing to stop{others}")
+        hints = "".join(f"; for '{name}': skep down --cluster {name}" for name in names())
+        print(f"cluster '{home.name}' not found in {root()}; nothing to stop{hints}")
         return
-    with of.locked():
-        cluster = of.load()
+    with home.locked():
+        cluster = home.load()
         if cluster is not None:
-            local.take_down(of, cluster, output.note)
-    contextfile.follow(lambda config: contexts.ended(config, of.name))
-    print(f"cluster '{of.name}' is down; its folder {of.folder} is removed")
+            local.take_down(home, cluster, output.note)
+    contextfile.follow(lambda config: contexts.ended(config, home.name))
+    print(f"cluster '{home.name}' is down; removed {home.folder}")

@@ -1,8 +1,8 @@
-"""`skep upgrade`: installs a release of Skep, node by node.
+"""`skep upgrade`: installs a Skep release one node at a time.
 
-Workers come first, then managers, and the leader last, so that every node can read the format of
-the new release before it is written, and leadership changes once. A node is done when its agent and
-its manager report the new release. Repeated, the command continues where it stopped.
+Workers are upgraded first, then managers, and the leader last. Every node can therefore read the
+new release's format before it is written, and leadership changes only once. A node is done when its
+agent and its manager report the new release. Rerunning the command resumes the upgrade.
 """
 
 from __future__ import annotations
@@ -25,9 +25,9 @@ from skep.domain.messages.managers import ManagerRole, ManagerView
 from skep.domain.rows.nodes import RELEASE_NOTE, Node, NodeState
 from skep.machine.packages import PackageFile, read_package
 
-# Architectures by uname(1), and their names in Debian.
+# Maps uname(1) architectures to their Debian names.
 ARCHS = {"x86_64": "amd64", "aarch64": "arm64"}
-_SEE_LOGS = "there, see 'journalctl -u skep-upgrade -u skep-agent -u skep-manager'"
+_SEE_LOGS = "see 'journalctl -u skep-upgrade -u skep-agent -u skep-manager' on that node"
 
 
 class Target(NamedTuple):
@@ -37,7 +37,7 @@ class Target(NamedTuple):
     manager: ManagerView | None
 
     def has(self, release: str) -> bool:
-        """Whether all of the node runs this release."""
+        """Return whether the node's agent and manager both run this release."""
         manager = self.manager
         is_manager_done = manager is None or (
             manager.is_reachable
@@ -53,57 +53,64 @@ class Target(NamedTuple):
 
     @property
     def order(self) -> tuple[int, str]:
-        """Workers, managers, the leader."""
+        """The sort key: workers first, then managers, then the leader."""
         if self.manager is None:
             return 0, self.node.name
         return 2 if self.manager.role is ManagerRole.LEADER else 1, self.node.name
 
     @property
     def problem(self) -> str:
-        """Why the cluster can't upgrade it; "" if it can."""
+        """The reason why the node cannot be upgraded remotely, or "" if it can."""
         if not self.node.runs_tasks:
-            return "it has no agent; install the package there by hand"
+            return "it has no agent; install the package on it manually"
         if self.node.state is not NodeState.READY:
-            return f"it is {self.node.state.value}; repeat this when it is back"
+            return f"it is {self.node.state.value}; try again when it is ready"
         return ""
 
 
 def targets(nodes: Iterable[Node], managers: Iterable[ManagerView]) -> list[Target]:
-    """All nodes, in the order in which they are upgraded."""
+    """Return all nodes in upgrade order."""
     by_id = {manager.node_id: manager for manager in managers}
-    return sorted((Target(node, by_id.get(node.id)) for node in nodes), key=lambda one: one.order)
+    return sorted(
+        (Target(node, by_id.get(node.id)) for node in nodes), key=lambda target: target.order
+    )
 
 
 def quorum_problem(managers: Iterable[ManagerView], restarted: ManagerView) -> str:
-    """Why this manager can't be restarted now; "" if it can. With one or two managers, a restart
-    interrupts the cluster for a few seconds, which is accepted."""
-    voters = [each for each in managers if each.role is not ManagerRole.LEARNER]
-    others = [each for each in voters if each.raft_id != restarted.raft_id]
-    silent = [each.name for each in others if not each.is_reachable]
+    """Return why the manager cannot be restarted now, or "" if it can.
+
+    With one or two managers, a restart interrupts the cluster for a few seconds, which is accepted.
+    """
+    voters = [manager for manager in managers if manager.role is not ManagerRole.LEARNER]
+    others = [manager for manager in voters if manager.raft_id != restarted.raft_id]
+    unreachable = [manager.name for manager in others if not manager.is_reachable]
     needed = min(len(voters) // 2 + 1, len(others))
-    if len(others) - len(silent) >= needed:
+    if len(others) - len(unreachable) >= needed:
         return ""
-    return f"without it too few managers would be left: {', '.join(silent)} can't be reached"
+    return f"restarting it would lose quorum, because {', '.join(unreachable)} cannot be reached"
 
 
 def upgrade(options: UpgradeOptions) -> None:
-    """Upgrade the nodes, one after the other."""
+    """Upgrade the nodes one at a time."""
     if options.all == bool(options.nodes):
-        raise Failure("name the nodes to upgrade by --node, or give --all instead", Exit.USAGE)
+        raise Failure("specify the nodes to upgrade with either --node or --all", Exit.USAGE)
     packages = {package.arch: package for package in map(read_package, map(Path, options.files))}
     releases = sorted({package.release for package in packages.values()})
     if len(releases) > 1:
-        raise Failure(f"these are packages of several releases: {', '.join(releases)}", Exit.USAGE)
+        raise Failure(
+            f"all packages must be from the same release, but found: {', '.join(releases)}",
+            Exit.USAGE,
+        )
 
     async def script(cluster: Cluster) -> None:
-        left = await _chosen(cluster, options.nodes, packages)
-        while left:
-            # The leader may be another one by now.
-            found = [one for one in await _targets(cluster) if one.node.id in left]
-            if not found:
+        remaining = await _chosen(cluster, options.nodes, packages)
+        while remaining:
+            # Recompute the order, because the leader may have changed.
+            ordered = [target for target in await _targets(cluster) if target.node.id in remaining]
+            if not ordered:
                 break
-            del left[found[0].node.id]
-            await upgrade_node(cluster, found[0], packages, options.timeout)
+            del remaining[ordered[0].node.id]
+            await upgrade_node(cluster, ordered[0], packages, options.timeout)
 
     session.run(options, script)
 
@@ -115,56 +122,62 @@ async def _targets(cluster: Cluster) -> list[Target]:
 async def _chosen(
     cluster: Cluster, refs: list[str], packages: Mapping[str, PackageFile]
 ) -> dict[str, Target]:
-    """The nodes that have another release, by their ids. Raises Failure if one of them can't be
-    upgraded."""
+    """Return the nodes that run a different release, by ID.
+
+    Raises Failure if any of them cannot be upgraded.
+    """
     ids = {(await cluster.nodes.get(ref)).id for ref in refs}
     release = next(iter(packages.values())).release
-    chosen: dict[str, Target] = {}
+    selected: dict[str, Target] = {}
     problems = []
-    for one in await _targets(cluster):
-        if refs and one.node.id not in ids:
+    for target in await _targets(cluster):
+        if refs and target.node.id not in ids:
             continue
-        if one.has(release):
-            print(f"{one.node.name}: has {release} already", flush=True)
+        if target.has(release):
+            print(f"{target.node.name}: already running {release}", flush=True)
             continue
-        chosen[one.node.id] = one
-        arch = ARCHS.get(one.node.description.arch, one.node.description.arch)
-        problem = one.problem or (
-            "" if arch in packages else f"it is {arch}; give that package as well"
+        selected[target.node.id] = target
+        arch = ARCHS.get(target.node.description.arch, target.node.description.arch)
+        problem = target.problem or (
+            "" if arch in packages else f"its architecture is {arch}; also provide that package"
         )
         if problem:
-            problems.append(f"{one.node.name}: {problem}")
+            problems.append(f"{target.node.name}: {problem}")
     if problems:
         text = "; ".join(problems)
-        raise Failure(f"nothing was upgraded: {text}; --node upgrades single nodes", Exit.REFUSED)
-    return chosen
+        raise Failure(
+            f"nothing was upgraded: {text}; use --node to upgrade individual nodes", Exit.REFUSED
+        )
+    return selected
 
 
 async def upgrade_node(
     cluster: Cluster, one: Target, packages: Mapping[str, PackageFile], timeout_s: float
 ) -> None:
-    """Upgrade one node, and wait until it is back. Raises Failure."""
+    """Upgrade one node and wait until it reports the new release. Raises Failure."""
     name = one.node.name
     if one.manager is not None:
         problem = quorum_problem(await cluster.managers.list(), one.manager)
         if problem:
-            raise Failure(f"{name} is not upgraded: {problem}", Exit.REFUSED)
+            raise Failure(f"cannot upgrade {name}: {problem}", Exit.REFUSED)
     package = packages[ARCHS.get(one.node.description.arch, one.node.description.arch)]
     has_autolock = one.manager is not None and bool(await cluster.autolock.unlock_key())
     progress = output.Progress()
     progress.say(f"{name}: installing {package.release}")
-    ends = time.monotonic() + timeout_s
+    deadline = time.monotonic() + timeout_s
     try:
-        await _send_package(cluster, one, package, ends)
-        while not ((now := await _present(cluster, one)) and now.has(package.release)):
+        await _send_package(cluster, one, package, deadline)
+        while not ((current := await _present(cluster, one)) and current.has(package.release)):
             advice = _SEE_LOGS
-            if has_autolock and not (now and now.manager and now.manager.is_reachable):
-                advice = "its manager has to be unlocked after the restart: run 'skep unlock' there"
+            if has_autolock and not (current and current.manager and current.manager.is_reachable):
+                advice = (
+                    "its manager must be unlocked after the restart: run 'skep unlock' on that node"
+                )
                 progress.say(f"{name}: {advice}")
-            if time.monotonic() > ends:
+            if time.monotonic() > deadline:
                 raise Failure(
-                    f"{name} does not report {package.release} after {timeout_s:g} s; {advice}, "
-                    "then repeat this",
+                    f"{name} did not report {package.release} within {timeout_s:g} s; {advice}, "
+                    "then try again",
                     Exit.TIMED_OUT,
                 )
             await asyncio.sleep(session.LOOK_PERIOD_S)
@@ -190,15 +203,22 @@ async def _send_package(
                 if current is None or not current.problem:
                     await asyncio.sleep(session.LOOK_PERIOD_S)
                     continue
-            raise Failure(f"{target.node.name} is not upgraded: {error}", Exit.REFUSED) from None
+            raise Failure(f"cannot upgrade {target.node.name}: {error}", Exit.REFUSED) from None
         except (client.OutcomeUnknown, client.Unavailable):
-            pass  # Its agent, or the leader between, restarts.
+            pass  # The node's agent or the leader is restarting.
         return
 
 
 async def _present(cluster: Cluster, one: Target) -> Target | None:
-    """The node and its manager as they are now; None while no manager answers."""
+    """Return the current state of a node and its manager, or None if no manager responds."""
     try:
-        return next((each for each in await _targets(cluster) if each.node.id == one.node.id), None)
+        return next(
+            (
+                candidate
+                for candidate in await _targets(cluster)
+                if candidate.node.id == one.node.id
+            ),
+            None,
+        )
     except (client.OutcomeUnknown, client.Unavailable):
         return None

@@ -1,4 +1,4 @@
-"""`skep user ...`, and `skep audit`, which lists what users have done."""
+"""`skep user ...` and `skep audit`."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from skep.cli.cluster import session
 from skep.cli.context import expiry, userfile
 from skep.cli.errors import Exit, Failure
 from skep.cli.options import ClusterOptions
-from skep.cli.parser.people import (
+from skep.cli.parser.users import (
     AuditOptions,
     UserCreateOptions,
     UserLimitOptions,
@@ -40,114 +40,118 @@ from skep.listing.fields import Field, Fields, listing, rows
 
 
 def create(options: UserCreateOptions) -> None:
-    """Create a user, and write the file that gives access."""
+    """Create a user and write their credentials file."""
     path = _name_file(options)
     userfile.check_free(path)
     key = certificates.new_key()
 
     async def script(cluster: Cluster) -> None:
-        made = await cluster.people.create(
+        response = await cluster.people.create(
             options.name,
             UserRole(options.role),
             certificates.public_key(key),
             stacks=tuple(options.stacks),
             images=tuple(options.images),
         )
-        _write((await cluster.info()).managers, path, made.issued(), key)
+        _write((await cluster.info()).managers, path, response.issued(), key)
 
     session.run(options, script)
 
 
 def rotate(options: UserRotateOptions) -> None:
-    """Write a new file for a user, and revoke earlier certificates. It replaces an earlier file of
-    the same user, which gives no access any more."""
+    """Write a new credentials file for a user, and revoke their earlier certificates.
+
+    An existing file for the same user is overwritten, because it is no longer valid.
+    """
     path = _name_file(options)
     key = certificates.new_key()
 
     async def script(cluster: Cluster) -> None:
-        is_earlier = await _is_earlier(cluster, path, options.name)
-        if not is_earlier:
+        is_same_user = await _is_earlier(cluster, path, options.name)
+        if not is_same_user:
             userfile.check_free(path)
-        made = await cluster.people.rotate(options.name, certificates.public_key(key))
-        if is_earlier:
+        response = await cluster.people.rotate(options.name, certificates.public_key(key))
+        if is_same_user:
             path.unlink()
-        _write((await cluster.info()).managers, path, made.issued(), key)
+        _write((await cluster.info()).managers, path, response.issued(), key)
 
     session.run(options, script)
 
 
 @session.on_cluster
 async def renew(cluster: Cluster, options: UserRenewOptions) -> None:
-    """Renew your own certificate."""
-    made = await renew_own(cluster, options)
-    if made is None:
-        raise Failure("no user's identity is in use here; see 'skep context show'", Exit.USAGE)
-    print(f"{made.id}: valid until {_day(made.expires_ns / SECOND_NS)}")
+    """Renew the current user's certificate."""
+    user = await renew_own(cluster, options)
+    if user is None:
+        raise Failure("not authenticated as a user; see 'skep context show'", Exit.USAGE)
+    print(f"{user.id}: valid until {_day(user.expires_ns / SECOND_NS)}")
 
 
 def own_name(options: ClusterOptions) -> str:
-    """The name of the user who runs the command; "" for none."""
-    found = expiry.read(session.access(options).identity)
-    return "" if found is None else found.identity.name
+    """Return the name of the current user, or "" if the identity is not a user's."""
+    credentials = expiry.read(session.access(options).identity)
+    return "" if credentials is None else credentials.identity.name
 
 
 async def renew_own(cluster: Cluster, options: ClusterOptions) -> User | None:
-    """Renew the certificate in use, if it is a user's."""
-    folder = session.access(options).identity
-    if expiry.read(folder) is None:
+    """Renew the current certificate if it belongs to a user, and return that user."""
+    identity_dir = session.access(options).identity
+    if expiry.read(identity_dir) is None:
         return None
-    key = (Path(folder) / "key.pem").read_bytes()
-    made = await cluster.people.renew(certificates.public_key(key))
-    write_identity(Path(folder), made.issued())
-    return made.user
+    key = (Path(identity_dir) / "key.pem").read_bytes()
+    response = await cluster.people.renew(certificates.public_key(key))
+    write_identity(Path(identity_dir), response.issued())
+    return response.user
 
 
 def _expiry(at_s: float | None) -> str:
     if at_s is None:
         return "-"
-    left_s = at_s - time.time()
-    return f"{_day(at_s)} (in {age(left_s)})" if left_s > 0 else f"expired {ago(at_s)}"
+    remaining_s = at_s - time.time()
+    return f"{_day(at_s)} (in {age(remaining_s)})" if remaining_s > 0 else f"expired {ago(at_s)}"
 
 
 def _quota(user: User, usages: Mapping[str, Usage]) -> dict[str, Any]:
-    """A user's quota and its use, by name; empty for admins."""
+    """Return a user's limits and usage by resource name. Empty for admins."""
     if user.role is UserRole.ADMIN:
         return {}
-    has = usages.get(user.id, Usage(user=user.id))
+    usage = usages.get(user.id, Usage(user=user.id))
     return {
-        name: {"limit": getattr(user.quota, attribute), "used": getattr(has, attribute, None)}
+        name: {"limit": getattr(user.quota, attribute), "used": getattr(usage, attribute, None)}
         for attribute, name in get_wire_fields(user.quota)
     }
 
 
 def _by_user(found: ListUsersResponse) -> dict[str, Usage]:
-    return {each.user: each for each in found.usages}
+    return {usage.user: usage for usage in found.usages}
 
 
 def _quota_text(quota: dict[str, Any]) -> str:
-    """Such as "12/5000 tasks, 3/1000 objects, 1.2M/64M data, 100 streams, 10G log"."""
-    shown = []
+    """Format a quota, such as "12/5000 tasks, 3/1000 objects, 1.2M/64M data, 100 streams"."""
+    parts = []
     for name, values in quota.items():
         is_size = name.endswith("_bytes")
         numbers = [values["used"], values["limit"]]
-        texts = [_size(each) if is_size else str(each) for each in numbers if each is not None]
-        shown.append(f"{'/'.join(texts)} {name.removesuffix('_bytes')}")
-    return ", ".join(shown) or "-"
+        texts = [
+            _size(number) if is_size else str(number) for number in numbers if number is not None
+        ]
+        parts.append(f"{'/'.join(texts)} {name.removesuffix('_bytes')}")
+    return ", ".join(parts) or "-"
 
 
 def _size(size: int) -> str:
-    """A size, rounded to KiB where it is larger."""
+    """Format a size, rounded down to whole KiB if it is at least 1 KiB."""
     return size_text(size if size < 1024 else size // 1024 * 1024)
 
 
 def _list_ports(user: User) -> list[str]:
-    """The ranges of ports that a user may publish unless they are reserved."""
+    """Return the port ranges that a user may publish, apart from reserved ports."""
     if user.role is UserRole.ADMIN:
         return ["1-65535"]
     return user.ports.split(",") if user.role is UserRole.DEPLOYER and user.ports else []
 
 
-# `expires` is null where the end isn't known.
+# `expires` is null if the expiration time is unknown.
 _FIELDS: Fields[User] = (
     Field("name", "NAME", lambda user: user.id),
     Field("role", "ROLE", lambda user: user.role.value),
@@ -161,23 +165,23 @@ _PORTS_FIELD: Field[User] = Field("ports", "PORTS", _list_ports, lambda x: ",".j
 @session.on_cluster
 async def ls(cluster: Cluster, options: UserListOptions) -> None:
     """List users."""
-    found = await cluster.people.list(is_stale=options.stale)
-    usages = _by_user(found)
+    response = await cluster.people.list(is_stale=options.stale)
+    usages = _by_user(response)
     quota: Field[User] = Field("quota", "QUOTA", lambda user: _quota(user, usages), _quota_text)
-    show(found.users, (*_FIELDS, _PORTS_FIELD, quota), options, key="name")
+    show(response.users, (*_FIELDS, _PORTS_FIELD, quota), options, key="name")
 
 
 @session.on_cluster
 async def limit(cluster: Cluster, options: UserLimitOptions) -> None:
-    """Change a user's quota and allowed ports."""
-    found = await cluster.people.list()
-    # Managers refuse a name that doesn't exist.
-    quota = next((each.quota for each in found.users if each.id == options.name), Quota())
-    given = {name: getattr(options, name) for name in Quota.__struct_fields__}
-    changes = {name: value for name, value in given.items() if value is not None}
+    """Update a user's quota and allowed ports."""
+    response = await cluster.people.list()
+    # The manager rejects unknown user names.
+    quota = next((user.quota for user in response.users if user.id == options.name), Quota())
+    requested = {name: getattr(options, name) for name in Quota.__struct_fields__}
+    changes = {name: value for name, value in requested.items() if value is not None}
     added, removed = options.ports_add or "", options.ports_rm or ""
     if not (changes or added or removed):
-        raise Failure("nothing to change; add an option such as --tasks 100", Exit.USAGE)
+        raise Failure("nothing to update; specify a limit, such as --tasks 100", Exit.USAGE)
     changed = await cluster.people.set_quota(
         options.name, replace(quota, **changes), ports_added=added, ports_removed=removed
     )
@@ -188,7 +192,7 @@ async def limit(cluster: Cluster, options: UserLimitOptions) -> None:
             "finish the upgrade first",
             Exit.ERROR,
         )
-    print(f"{changed.id}: {_quota_text(_quota(changed, _by_user(found)))}")
+    print(f"{changed.id}: {_quota_text(_quota(changed, _by_user(response)))}")
     if added or removed:
         print(f"{changed.id}: may publish ports {changed.ports or 'none'}")
 
@@ -201,25 +205,25 @@ async def rm(cluster: Cluster, options: UserRemoveOptions) -> None:
 
 
 def _name_file(options: UserCreateOptions | UserRotateOptions) -> Path:
-    # Managers refuse names with slashes; the file must not go elsewhere either.
+    # Managers reject names with slashes, but also keep the file in the current directory.
     return Path(options.file or f"{Path(options.name).name}{userfile.SUFFIX}")
 
 
 async def _is_earlier(cluster: Cluster, path: Path, name: str) -> bool:
-    """Whether this is a file of the same user in the same cluster."""
+    """Return whether `path` is a credentials file for the same user and cluster."""
     try:
-        of = userfile.read(path).identity
+        identity = userfile.read(path).identity
     except (Failure, OSError):
         return False
-    return of.name == name and of.cluster_id == (await cluster.info()).cluster.id
+    return identity.name == name and identity.cluster_id == (await cluster.info()).cluster.id
 
 
 def _write(managers: tuple[str, ...], path: Path, issued: IssuedIdentity, key: bytes) -> None:
     userfile.write(path, userfile.of_issued(managers, issued, key))
     print(path)
     output.note(
-        f"this file gives the access of {issued.identity.name}; transfer it safely, and run there: "
-        f"skep context import {path.name}"
+        f"this file contains the credentials of {issued.identity.name}; transfer it securely, "
+        f"then run on the target machine: skep context import {path.name}"
     )
 
 
@@ -234,39 +238,46 @@ def _call(entry: AuditEntry) -> str:
     return entry.call.rpartition("/")[2]
 
 
-# `refusal` is empty for a call that succeeded; `count` says how many equal ones there were within
-# some seconds.
+# `refusal` is empty for a successful call. `count` is the number of identical calls within a few
+# seconds.
 _ENTRY_FIELDS: Fields[AuditEntry] = (
     Field(
-        "time", "TIME", lambda of: seconds(of.created_ns), lambda at: clock(round(at * SECOND_NS))
+        "time",
+        "TIME",
+        lambda entry: seconds(entry.created_ns),
+        lambda at: clock(round(at * SECOND_NS)),
     ),
-    Field("caller", "CALLER", lambda of: of.caller),
-    Field("", "CALL", lambda of: _call(of) + (f" (x{of.count})" if of.count > 1 else "")),
-    Field("subject", "SUBJECT", lambda of: of.subject),
-    Field("address", "FROM", lambda of: of.address),
-    Field("refusal", "RESULT", lambda of: of.refusal, lambda x: f"refused: {x}" if x else "done"),
+    Field("caller", "CALLER", lambda entry: entry.caller),
+    Field(
+        "", "CALL", lambda entry: _call(entry) + (f" (x{entry.count})" if entry.count > 1 else "")
+    ),
+    Field("subject", "SUBJECT", lambda entry: entry.subject),
+    Field("address", "FROM", lambda entry: entry.address),
+    Field(
+        "refusal", "RESULT", lambda entry: entry.refusal, lambda x: f"refused: {x}" if x else "done"
+    ),
     Field("call", "", _call),
-    Field("count", "", lambda of: of.count),
+    Field("count", "", lambda entry: entry.count),
 )
 
 
 def audit(options: AuditOptions) -> None:
-    """Print the log of calls."""
+    """Print the audit log."""
 
     async def script(cluster: Cluster) -> None:
-        found = await cluster.people.audit(is_stale=options.stale)
-        # --tail counts what the filter leaves.
-        shown = _matching(found.entries, options)
+        response = await cluster.people.audit(is_stale=options.stale)
+        # --tail applies after filtering.
+        entries = _matching(response.entries, options)
         if options.tail is not None:
-            shown = shown[max(0, len(shown) - options.tail) :]
+            entries = entries[max(0, len(entries) - options.tail) :]
         if not options.follow:
-            table.show(shown, _ENTRY_FIELDS, options, key="call")
+            table.show(entries, _ENTRY_FIELDS, options, key="call")
             return
-        _print(shown, options)
+        _print(entries, options)
         while True:
             await asyncio.sleep(LOOK_PERIOD_S)
-            found = await cluster.people.audit(after=found.version)
-            _print(_matching(found.entries, options), options)
+            response = await cluster.people.audit(after=response.version)
+            _print(_matching(response.entries, options), options)
 
     try:
         session.run(options, script)
@@ -278,16 +289,16 @@ def audit(options: AuditOptions) -> None:
 
 
 def _print(shown: Iterable[AuditEntry], options: AuditOptions) -> None:
-    """Print a line for each call, without a table's widths, which later calls could exceed."""
-    for each in shown:
+    """Print one line per entry, without column alignment, because later entries may be wider."""
+    for entry in shown:
         if options.format == "table":
-            cells = (field.text(field.value(each)) for field in _ENTRY_FIELDS if field.title)
+            cells = (field.text(field.value(entry)) for field in _ENTRY_FIELDS if field.title)
             print(printable("  ".join(cells)), flush=True)
         elif "{{" in options.format:
-            table.write_text(listing([each], _ENTRY_FIELDS), options)
+            table.write_text(listing([entry], _ENTRY_FIELDS), options)
             sys.stdout.flush()
         else:
-            (row,) = rows([each], _ENTRY_FIELDS)
+            (row,) = rows([entry], _ENTRY_FIELDS)
             print(msgspec.json.encode(row).decode(), flush=True)
 
 
@@ -299,6 +310,6 @@ def _matching(entries: Iterable[AuditEntry], options: AuditOptions) -> list[Audi
             "subject": of.subject,
             "refused": str(bool(of.refusal)).lower(),
         }
-        return all(values[key] in wanted for key, wanted in options.filter.items())
+        return all(values[key] in accepted for key, accepted in options.filter.items())
 
     return list(filter(matches, entries))

@@ -7,5 +7,5 @@ from skep.cli.options import Options
 
 
 def show(options: Options) -> None:
-    """Print the release of this command."""
+    """Print the CLI version."""
     print(f"skep {__version__}")

@@ -39,21 +39,21 @@ from skep.listing.objects import labels_text, plain
 STDIO = "-"
 READ_BYTES = 256 * 1024
 SHARED_TRUST = (
-    "note: root on any node can read, change and delete all shared volumes, and take over nodes "
-    "that run release 0.2.0 or an unconfined GlusterFS; see docs/storage.md"
+    "note: root on any node can read, modify and delete all shared volumes, and can take over "
+    "nodes that run release 0.2.0 or an unconfined GlusterFS; see docs/storage.md"
 )
 
 
 def create(options: VolumeCreateOptions) -> None:
-    """Create a volume, and print its name."""
+    """Create a volume and print its name."""
     from skep.cli.spec.lists import named_values
 
-    given = dict(named_values("--opt", options.opt, least="KEY=VALUE"))
+    driver_options = dict(named_values("--opt", options.opt, least="KEY=VALUE"))
     labels = dict(named_values("--label", options.label, least="KEY=VALUE"))
 
     async def script(cluster: Cluster) -> None:
         view = await cluster.volumes.create(
-            options.name, driver=options.driver, options=given, labels=labels
+            options.name, driver=options.driver, options=driver_options, labels=labels
         )
         print(view.volume.name)
 
@@ -62,30 +62,34 @@ def create(options: VolumeCreateOptions) -> None:
 
 @session.on_cluster
 async def ls(cluster: Cluster, options: VolumeListOptions) -> None:
-    """List volumes with the nodes that have them."""
+    """List volumes and the nodes that store them."""
     nodes = await cluster.nodes.list(is_stale=options.stale)
     names = {str(node.id): node.name for node in nodes}
     views = await cluster.volumes.list(is_stale=options.stale, bind_mounts=options.bind_mounts)
     services = [view.service for view in await cluster.services.list(is_stale=options.stale)]
     existing = {service.name for service in services}
-    on_each_node = {each.name for each in services if not each.spec.mode.is_counted}
-    found = filters.volumes(views, options.filter, names)
+    on_each_node = {service.name for service in services if not service.spec.mode.is_counted}
+    matching = filters.volumes(views, options.filter, names)
 
     def places(view: VolumeView) -> list[dict[str, Any]]:
-        """Nodes with the slots that it was created for, such as "db.1" or "agent.w1"."""
-        found = []
-        for at in view.volume.places:
-            node, service = names.get(at.node_id, at.node_id), at.service_name
-            name = f"{service}.{node if service in on_each_node else at.slot}"
-            found.append({"node": node, "service": service, "slot": at.slot, "name": name})
-        for gone in view.volume.lost:
-            node, service = gone.node_name, gone.service_name
-            name = f"{service}.{gone.slot}"
-            of = {"node": node, "service": service, "slot": gone.slot, "name": name}
-            found.append({**of, "is_lost": True})
-        # A renamed service keeps its entry for a rollback, but its successor has the files.
-        taken = {at["node"] for at in found if at["service"] in existing}
-        return [at for at in found if at["service"] in existing or at["node"] not in taken]
+        """Return the volume's nodes, each with its slot, such as "db.1" or "agent.w1"."""
+        entries = []
+        for location in view.volume.places:
+            node, service = names.get(location.node_id, location.node_id), location.service_name
+            name = f"{service}.{node if service in on_each_node else location.slot}"
+            entries.append({"node": node, "service": service, "slot": location.slot, "name": name})
+        for lost in view.volume.lost:
+            node, service = lost.node_name, lost.service_name
+            name = f"{service}.{lost.slot}"
+            entry = {"node": node, "service": service, "slot": lost.slot, "name": name}
+            entries.append({**entry, "is_lost": True})
+        # A renamed service keeps its entry for rollbacks, but its successor owns the data.
+        active_nodes = {location["node"] for location in entries if location["service"] in existing}
+        return [
+            location
+            for location in entries
+            if location["service"] in existing or location["node"] not in active_nodes
+        ]
 
     def scope(view: VolumeView) -> str:
         return "global" if view.volume.driver == SHARED else "local"
@@ -101,57 +105,57 @@ async def ls(cluster: Cluster, options: VolumeListOptions) -> None:
         Field("driver", "DRIVER", lambda view: view.volume.driver or LOCAL),
         Field("places", "NODES", places, _text),
         Field("services", "SERVICES", lambda view: len(view.services)),
-        Field("state", "STATE", state, is_hidden=not any(map(state, found))),
+        Field("state", "STATE", state, is_hidden=not any(map(state, matching))),
         Field("", "SCOPE", scope, is_hidden=True),
         Field("", "LABELS", lambda view: labels_text(view.volume.labels), is_hidden=True),
         Field("id", "", lambda view: view.volume.id),
     )
     if options.size:
-        sizes = {view.volume.id: await _size(cluster, view) for view in found}
+        sizes = {view.volume.id: await _size(cluster, view) for view in matching}
         size: Field[VolumeView] = Field(
             "size", "SIZE", lambda view: sizes[view.volume.id], lambda n: megabytes(n) if n else ""
         )
         fields = (*fields[:-1], size, fields[-1])
-    show(found, fields, options, key="name")
+    show(matching, fields, options, key="name")
 
 
 def _text(places: list[dict[str, Any]]) -> str:
     return ", ".join(
-        f"{'lost with ' if 'is_lost' in at else ''}{at['node']} ({at['name']})"
-        if at["service"]
-        else "awaits a restore"
-        for at in places
+        f"{'lost with ' if 'is_lost' in location else ''}{location['node']} ({location['name']})"
+        if location["service"]
+        else "waiting for restore"
+        for location in places
     )
 
 
 async def _size(cluster: Cluster, view: VolumeView) -> int | None:
-    """The size of a volume's files on all nodes; None where it can't be measured now."""
+    """Return a volume's total size across nodes, or None if it cannot be measured now."""
     if view.volume.is_bind:
         return None
-    nodes = dict.fromkeys(str(at.node_id) for at in view.volume.places) or {"": None}
+    nodes = dict.fromkeys(str(location.node_id) for location in view.volume.places) or {"": None}
     try:
         return sum([await cluster.volumes.measure(view.volume.id, node=node) for node in nodes])
     except (client.Refused, client.NotFound) as error:
-        output.note(f"skep: note: {view.volume.name} can't be measured: {error}")
+        output.note(f"skep: note: cannot measure {view.volume.name}: {error}")
         return None
 
 
 @session.on_cluster
 async def inspect(cluster: Cluster, options: VolumeInspectOptions) -> None:
-    """Show whole volumes."""
+    """Display volumes in full."""
     views = [await cluster.volumes.get(ref) for ref in options.refs]
     output.write([plain(view) for view in views], shape=options.format)
 
 
 @session.on_cluster
 async def rm(cluster: Cluster, options: VolumeRemoveOptions) -> None:
-    """Remove volumes with their files."""
+    """Remove volumes and their data."""
     for ref in options.refs:
         view = await cluster.volumes.get(ref)
         # Managers reject a named volume that a service uses, even one that is scaled to zero.
         if not options.force and (not view.services or view.volume.anonymous is not None):
-            for where in await deletion.files_of(cluster, [view]):
-                deletion.confirm(f"Delete all files of volume {where}?")
+            for description in await deletion.files_of(cluster, [view]):
+                deletion.confirm(f"Delete all data in volume {description}?")
         timeout_s = None if options.detach else options.timeout
         await deletion.remove_volume(cluster, view.volume, timeout_s)
 
@@ -165,7 +169,7 @@ def backup(options: VolumeBackupOptions) -> None:
 
     if options.file != STDIO and os.path.lexists(options.file) and not options.overwrite:
         raise Failure(
-            f"{options.file} exists; name another file, or give --overwrite", Exit.REFUSED
+            f"{options.file} already exists; choose another file or use --overwrite", Exit.REFUSED
         )
 
     async def script(cluster: Cluster) -> None:
@@ -179,20 +183,27 @@ def backup(options: VolumeBackupOptions) -> None:
 
 
 def restore(options: VolumeRestoreOptions) -> None:
-    """Replace a volume's files by those of a tar archive, or begin again without them."""
+    """Restore a volume from a tar archive, or resume using it without a backup."""
     if sum(map(bool, (options.file, options.empty, options.existing))) != 1:
         raise Failure(
-            "give either FILE, or --empty to begin without a backup, or --existing to continue "
-            "with the files that are there",
+            "specify exactly one of FILE, --empty (start without data) or --existing (keep the "
+            "files on the node)",
             Exit.USAGE,
         )
 
     async def without_backup(cluster: Cluster) -> None:
         volume = (await cluster.volumes.get(options.name)).volume
-        if options.existing and not options.node and any(at.service_name for at in volume.lost):
-            raise Failure(f"--existing needs --node: which node has {volume.name}?", Exit.USAGE)
+        if (
+            options.existing
+            and not options.node
+            and any(location.service_name for location in volume.lost)
+        ):
+            raise Failure(
+                f"--existing requires --node, to identify the node that has {volume.name}",
+                Exit.USAGE,
+            )
         if options.existing and volume.lost and not volume.is_bind:
-            # This fails if there are no files to continue with.
+            # This fails if the node has no files for the volume.
             await cluster.volumes.measure(volume.id, node=options.node or "")
         accepts_partial = options.existing and bool(volume.partly_restored_on)
         view = await cluster.volumes.renew(
@@ -218,8 +229,8 @@ def restore(options: VolumeRestoreOptions) -> None:
 def _note_lost(view: VolumeView) -> None:
     for place in view.volume.lost:
         output.note(
-            f"{place.service_name}.{place.slot} still waits for its copy of {view.volume.name} "
-            f"from {place.node_name}; restore that one as well"
+            f"{place.service_name}.{place.slot} is still waiting for its copy of "
+            f"{view.volume.name} from {place.node_name}; restore that copy too"
         )
 
 
@@ -234,21 +245,24 @@ def _opened(path: str) -> Iterator[BinaryIO]:
 
 @contextlib.asynccontextmanager
 async def _prepared(cluster: Cluster, view: VolumeView) -> AsyncIterator[None]:
-    """While a volume is saved: services that use it have run their `before` command in one task
-    each, and run their `after` command at the end, also after an error."""
-    begun: list[tuple[Task, ExecSpec]] = []
+    """Run the backup hooks of the services that use a volume.
+
+    Each service's `before` command runs in one of its tasks on entry. Its `after` command runs on
+    exit, even after an error.
+    """
+    pending_after: list[tuple[Task, ExecSpec]] = []
     try:
         for name in view.services:
-            if (chosen := await _choose_task(cluster, name)) is None:
+            if (selected := await _choose_task(cluster, name)) is None:
                 continue
-            task, revision = chosen
+            task, revision = selected
             if after := _read_command(revision, "after"):
-                begun.append((task, after))
+                pending_after.append((task, after))
             if before := _read_command(revision, "before"):
                 await _run(cluster, task, before)
         yield
     finally:
-        for task, command in reversed(begun):
+        for task, command in reversed(pending_after):
             await _run(cluster, task, command)
 
 
@@ -270,8 +284,8 @@ async def _choose_task(cluster: Cluster, name: str) -> tuple[Task, Revision] | N
         if task := running.get(revision.task_revision or revision.number):
             if _has_commands(revisions[0]) and not _has_commands(revision):
                 raise Failure(
-                    f"{name} has x-backup commands, but no running task of a revision that has "
-                    "them; wait for its update, or roll it back",
+                    f"{name} has x-backup commands, but no running task is on a revision that "
+                    "defines them; wait for its update to finish, or roll it back",
                     Exit.REFUSED,
                 )
             return task, revision
@@ -289,18 +303,19 @@ def _read_command(revision: Revision, when: str) -> ExecSpec | None:
 
 
 async def _run(cluster: Cluster, task: Task, command: ExecSpec) -> None:
-    done = await cluster.tasks.exec(task.id, command)
-    if done.exit_code:
-        errors = done.stderr.decode(errors="replace").strip().splitlines()[-1:]
-        why = f": {errors[0]}" if errors else ""
+    result = await cluster.tasks.exec(task.id, command)
+    if result.exit_code:
+        errors = result.stderr.decode(errors="replace").strip().splitlines()[-1:]
+        detail = f": {errors[0]}" if errors else ""
         raise Failure(
-            f"'{command.argv[-1]}' in {task.name}: exit code {done.exit_code}{why}", Exit.REFUSED
+            f"'{command.argv[-1]}' failed in {task.name} with exit code {result.exit_code}{detail}",
+            Exit.REFUSED,
         )
 
 
 @session.on_cluster
 async def enable(cluster: Cluster, options: StorageEnableOptions) -> None:
-    """Have the cluster store shared volumes."""
+    """Enable shared volumes in the cluster."""
     output.note(SHARED_TRUST)
     await _show(
         cluster,
@@ -310,7 +325,7 @@ async def enable(cluster: Cluster, options: StorageEnableOptions) -> None:
 
 @session.on_cluster
 async def status(cluster: Cluster, options: StorageStatusOptions) -> None:
-    """Show which nodes store, and how they are."""
+    """Display the storage nodes and their health."""
     await _show(cluster, await cluster.volumes.shared())
 
 

@@ -1,4 +1,4 @@
-"""`skep stack ls` and `skep stack wait`: how stacks are, as a whole."""
+"""`skep stack ls` and `skep stack wait`."""
 
 from __future__ import annotations
 
@@ -16,11 +16,13 @@ async def ls(cluster: Cluster, options: StackListOptions) -> None:
 
 @session.on_cluster
 async def wait(cluster: Cluster, options: StackWaitOptions) -> None:
-    """Wait until a stack runs as it was last deployed."""
+    """Wait until a stack has converged on its latest deploy."""
     from skep.cli.cluster import service_wait, stack_wait
     from skep.cli.commands.stack import NEW_SERVICE_S
 
-    whole = await cluster.stacks.whole(options.ref)
-    specs = [view.service.spec for view in whole.services]
+    status = await cluster.stacks.whole(options.ref)
+    specs = [view.service.spec for view in status.services]
     limits = await service_wait.limits(cluster, options.timeout, specs)
-    await stack_wait.wait(cluster, whole.stack, limits, stable_s=NEW_SERVICE_S, quiet=options.quiet)
+    await stack_wait.wait(
+        cluster, status.stack, limits, stable_s=NEW_SERVICE_S, quiet=options.quiet
+    )

@@ -17,18 +17,18 @@ from skep.explain.stack_diagnosis import StackStory, lines_of_stack
 
 @session.on_cluster
 async def why(cluster: Cluster, options: ServiceWhyOptions) -> None:
-    """Say why services are as they are."""
-    at = contextfile.suffix(options)
-    stories = [await cluster.services.why(ref, at=at) for ref in options.refs]
-    _show([(story, lines(story)) for story in stories], options)
+    """Explain the current state of services."""
+    flags = contextfile.suffix(options)
+    diagnoses = [await cluster.services.why(ref, at=flags) for ref in options.refs]
+    _show([(diagnosis, lines(diagnosis)) for diagnosis in diagnoses], options)
 
 
 @session.on_cluster
 async def of_stack(cluster: Cluster, options: StackWhyOptions) -> None:
-    """Say why stacks are as they are."""
-    at = contextfile.suffix(options)
-    stories = [await cluster.stacks.why(ref, at=at) for ref in options.refs]
-    _show([(story, lines_of_stack(story)) for story in stories], options)
+    """Explain the current state of stacks."""
+    flags = contextfile.suffix(options)
+    diagnoses = [await cluster.stacks.why(ref, at=flags) for ref in options.refs]
+    _show([(diagnosis, lines_of_stack(diagnosis)) for diagnosis in diagnoses], options)
 
 
 def _show(
@@ -36,7 +36,9 @@ def _show(
     options: ServiceWhyOptions | StackWhyOptions,
 ) -> None:
     if options.format != "table":
-        output.write(msgspec.to_builtins([story for story, _ in stories]), shape=options.format)
+        output.write(
+            msgspec.to_builtins([diagnosis for diagnosis, _ in stories]), shape=options.format
+        )
         return
-    for _, shown in stories:
-        print("\n".join(text.printable(line) for line in shown))
+    for _, text_lines in stories:
+        print("\n".join(text.printable(line) for line in text_lines))

@@ -1,1 +1,1 @@
-"""Shell completion: the command line as a table, and the scripts made of it."""
+"""Shell completion: candidate lookup and the scripts for each shell."""

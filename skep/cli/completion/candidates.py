@@ -1,4 +1,4 @@
-"""Lists the words that may follow on an unfinished command line, by the parser itself."""
+"""Computes completions for a partial command line from the argument parser."""
 
 from __future__ import annotations
 
@@ -10,13 +10,15 @@ from skep.cli.options import ClusterOptions, NameQueryOptions
 from skep.cli.parser.parser import Parser
 
 FILES = ":files"
-"""Stands for the names of files, which the shell completes."""
+"""Marker that tells the shell to complete file names."""
 
 Names = Callable[[str, NameQueryOptions], Iterable[str]]
-"""Finds names of a kind, such as "services", in the cluster that options mean. The first argument
-of the line is their `of`."""
+"""Looks up the names of a kind, such as "services", in the cluster selected by the options.
 
-# Kinds of names, by what help texts call a value.
+The options' `of` field holds the command's first argument.
+"""
+
+# The kind of name to complete for each metavar.
 _BY_METAVAR = {
     "SERVICE": "services",
     "JOB": "jobs",
@@ -32,7 +34,7 @@ _BY_METAVAR = {
     "CONTEXT": "contexts",
     "REVISION": "revisions",
     "FILE": FILES,
-    "FOLDER": FILES,
+    "DIR": FILES,
 }
 _BY_GROUP = {
     ("service", "REF"): "services",
@@ -50,28 +52,28 @@ _BY_DEST = {"cluster": "clusters", "context": "contexts", "files": FILES, "file"
 
 
 class _Line:
-    """A command line up to the word at the cursor."""
+    """A command line, parsed up to the word at the cursor."""
 
     def __init__(self, top: Parser) -> None:
         self.parser = top.complete()
         self.arguments: list[str] = []
-        # The option that waits for its value.
+        # The option that expects a value next.
         self.pending: argparse.Action | None = None
         self.options = NameQueryOptions()
 
     def read(self, word: str) -> None:
-        """Take in the next word."""
+        """Consume the next word."""
         if self.pending is not None:
-            # bash makes a word of the sign in --name=value.
+            # bash passes the "=" in --name=value as a separate word.
             if word != "=":
                 self._set(self.pending, word)
                 self.pending = None
         elif word.startswith("-") and word != "-":
-            name, sign, value = word.partition("=")
+            name, separator, value = word.partition("=")
             option = self.parser._option_string_actions.get(name)
             if option is not None and option.nargs != 0:
-                self.pending = None if sign else option
-                if sign:
+                self.pending = None if separator else option
+                if separator:
                     self._set(option, value)
         elif word in self.commands():
             self.parser = self.commands()[word].complete()
@@ -83,19 +85,19 @@ class _Line:
             setattr(self.options, option.dest, value)
 
     def commands(self) -> dict[str, Parser]:
-        """The commands that may follow, with their aliases."""
+        """Return the subcommands that may follow, including aliases."""
         for action in self.parser._actions:
             if isinstance(action, argparse._SubParsersAction):
                 return dict(action.choices)
         return {}
 
     def values(self, action: argparse.Action, names: Names) -> list[str]:
-        """The possible values of an option or an argument."""
+        """Return the possible values of an option or argument."""
         if action.choices is not None:
             return [str(choice) for choice in action.choices]
         metavar = action.metavar if isinstance(action.metavar, str) else ""
         if re.fullmatch(r"[a-z-]+(?:\|[a-z-]+)+", metavar):
-            # Words in small letters are typed as they are.
+            # Lowercase words are literal values.
             return metavar.split("|")
         if metavar.startswith("SERVICE="):
             kinds: list[str | None] = ["scale"]
@@ -110,42 +112,41 @@ class _Line:
         if FILES in kinds:
             return [FILES]
         self.options.of = self.arguments[0] if self.arguments else None
-        found = (names(kind, self.options) for kind in dict.fromkeys(kinds) if kind)
-        return [name for each in found for name in each]
+        groups = (names(kind, self.options) for kind in dict.fromkeys(kinds) if kind)
+        return [name for group_names in groups for name in group_names]
 
 
 def candidates(top: Parser, words: Sequence[str], names: Names) -> list[str]:
-    """Candidates for the last word, whatever it begins with; commands and options with their help
-    after a tab."""
+    """Return the candidates for the last word, without filtering by its prefix.
+
+    Commands and options are followed by a tab and their help text.
+    """
     *before, word = words
     line = _Line(top)
-    for each in before:
-        if each == "--":
-            # What follows is a command to run.
+    for item in before:
+        if item == "--":
+            # The remaining words are a command to run.
             return [FILES]
-        line.read(each)
+        line.read(item)
     if line.pending is not None:
         return line.values(line.pending, names)
     if word.startswith("--") and "=" in word:
         name = word.partition("=")[0]
         option = line.parser._option_string_actions.get(name)
-        return [f"{name}={each}" for each in line.values(option, names)] if option else []
+        return [f"{name}={item}" for item in line.values(option, names)] if option else []
     if word.startswith("-"):
         options = line.parser._option_string_actions.items()
         return [_with_help(name, option) for name, option in options]
     if line.commands():
         (commands,) = (a for a in line.parser._actions if isinstance(a, argparse._SubParsersAction))
-        return [_with_help(each.dest, each) for each in commands._choices_actions]
+        return [_with_help(item.dest, item) for item in commands._choices_actions]
     arguments = line.parser._get_positional_actions()
-    place = len(line.arguments)
-    if place >= len(arguments) and arguments and arguments[-1].nargs in ("*", "+"):
-        place = len(arguments) - 1
-    return line.values(arguments[place], names) if place < len(arguments) else []
+    position = len(line.arguments)
+    if position >= len(arguments) and arguments and arguments[-1].nargs in ("*", "+"):
+        position = len(arguments) - 1
+    return line.values(arguments[position], names) if position < len(arguments) else []
 
 
 def _with_help(name: str, action: argparse.Action) -> str:
     text = "" if action.help in (None, argparse.SUPPRESS) else str(action.help)
-    if text.startswith("or "):
-        # In the list of options, this continues the line with the values.
-        text = f"{action.metavar} {text}"
     return f"{name}\t{' '.join((text % {'prog': 'skep'}).split())}"

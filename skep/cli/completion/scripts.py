@@ -1,4 +1,4 @@
-"""Completion scripts, which ask `skep __complete` what may follow."""
+"""Shell completion scripts, which get their candidates from `skep __complete`."""
 
 _BASH = r"""# Completion of skep for bash.
 

@@ -1,1 +1,1 @@
-"""Contexts: which cluster a command is about, and the user's identity there."""
+"""Contexts, which select a command's cluster and the user's credentials for it."""

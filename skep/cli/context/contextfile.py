@@ -14,14 +14,16 @@ from skep.errors import OperationError
 
 
 def follow(edit: Callable[[contexts.Config], contexts.Config]) -> contexts.Config:
-    """Edit the file after a local cluster was started or removed, and return what it was before.
-    Neither a damaged file nor one that can't be written is an obstacle."""
+    """Update the context file after a local cluster was started or removed.
+
+    Returns the previous configuration. A corrupt or read-only file only causes a warning.
+    """
     try:
         before = load()
         if edit(before) != before:
             change(edit)
     except (OperationError, OSError) as error:
-        note(f"skep: warning: the cluster in use is as before: {error}")
+        note(f"skep: warning: failed to update the current context: {error}")
         return contexts.Config()
     return before
 
@@ -29,22 +31,28 @@ def follow(edit: Callable[[contexts.Config], contexts.Config]) -> contexts.Confi
 def keep_managers(
     target: contexts.Target, before: Iterable[ManagerView], after: Iterable[ManagerView]
 ) -> None:
-    """Update the managers' addresses in the context, unless it has others than the managers report,
-    such as those of a tunnel."""
-    known = {view.control_address for view in before}
-    if target.context is None or target.managers is None or not known.issuperset(target.managers):
+    """Update the manager addresses in the context.
+
+    A context with addresses that the managers do not report, such as a tunnel's, is left unchanged.
+    """
+    reported = {view.control_address for view in before}
+    if (
+        target.context is None
+        or target.managers is None
+        or not reported.issuperset(target.managers)
+    ):
         return
     name, managers = target.context, tuple(view.control_address for view in after)
     change(lambda config: contexts.moved(config, name, managers))
 
 
 def target(options: ClusterOptions) -> contexts.Target:
-    """The cluster that options and environment select. Raises OperationError."""
+    """Return the cluster selected by the options and environment. Raises OperationError."""
     return select_target(options.managers_address, options.context, options.cluster)
 
 
 def suffix(options: ClusterOptions) -> str:
-    """The options with which a suggested command acts on the same cluster as this one."""
+    """Return the flags that point a suggested command at the same cluster."""
     if options.managers_address:
         return f" --managers-address {options.managers_address}"
     if options.context:

@@ -19,27 +19,29 @@ WARNING_NS = 30 * 86_400 * SECOND_NS
 
 
 def read(folder: str) -> IdentityNote | None:
-    """The identity in use, if it is a user's."""
+    """Return the identity in `directory` if it belongs to a user."""
     try:
-        found = read_note(Path(folder)) if folder else None
+        credentials = read_note(Path(folder)) if folder else None
     except Rejected:
-        # The connection reports the problem.
+        # The error is reported when connecting.
         return None
-    return found if found is not None and found.identity.role.is_person else None
+    return credentials if credentials is not None and credentials.identity.role.is_person else None
 
 
 def is_over(of: IdentityNote | UserFile) -> bool:
-    """Whether a certificate has expired, by this machine's clock."""
+    """Return whether a certificate has expired, according to this machine's clock."""
     return of.expires_ns <= time.time_ns()
 
 
 def check(of: IdentityNote | UserFile, folder: str = "") -> None:
-    """Raise Failure for an expired certificate, which managers would refuse without a reason. It is
-    in a `folder` if it is in use."""
+    """Raise Failure if a certificate has expired, because managers reject it without a reason.
+
+    `directory` is the identity directory, if the certificate is in use.
+    """
     if is_over(of):
-        who = f"{of.identity.role.value} {of.identity.name}"
+        subject = f"{of.identity.role.value} {of.identity.name}"
         raise Failure(
-            f"the certificate of {who} expired on {_day(of)}; {_way_out(of.identity, folder)}",
+            f"the certificate of {subject} expired on {_day(of)}; {_way_out(of.identity, folder)}",
             Exit.REFUSED,
         )
 
@@ -48,18 +50,20 @@ def _way_out(of: Identity, folder: str) -> str:
     for name in home.names():
         local = home.Home(name)
         if folder and Path(folder) == local.identity:
-            return f"this renews it: skep up{local.option}"
-    whom = "another admin, or root on a manager," if of.role is Role.ADMIN else "an admin"
+            return f"to renew it, run: skep up{local.option}"
+    issuer = "another admin, or root on a manager," if of.role is Role.ADMIN else "an admin"
     return (
-        f"ask {whom} for a new one ('skep user rotate {of.name}'), and import it: skep context "
+        f"ask {issuer} for a new one ('skep user rotate {of.name}'), then run: skep context "
         "import FILE"
     )
 
 
 def warn(of: IdentityNote) -> None:
-    """Remind the user to renew the certificate."""
+    """Remind the user to renew a certificate that expires soon."""
     if of.expires_ns - time.time_ns() < WARNING_NS:
-        note(f"skep: note: your certificate expires on {_day(of)}; renew it: skep user renew")
+        note(
+            f"skep: note: your certificate expires on {_day(of)}; to renew it, run: skep user renew"
+        )
 
 
 def _day(of: IdentityNote | UserFile) -> str:

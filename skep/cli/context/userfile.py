@@ -1,4 +1,4 @@
-"""The file that gives a user access to a cluster: managers, and a certificate with its key.
+"""The user credentials file: manager addresses, a certificate and its private key.
 
 `skep user create` writes it, and `skep context import` creates a context from it.
 """
@@ -22,7 +22,7 @@ _LIMIT_BYTES = 1 << 18
 
 
 class UserFile(msgspec.Struct, frozen=True, kw_only=True):
-    """The content; `begins_ns` and `expires_ns` are wall times."""
+    """The contents of a credentials file. `begins_ns` and `expires_ns` are wall-clock times."""
 
     format: int = FORMAT
     managers: tuple[str, ...]
@@ -35,12 +35,12 @@ class UserFile(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def who(self) -> str:
-        """Such as "deployer anna"."""
+        """The user's role and name, such as "deployer anna"."""
         return f"{self.identity.role.value} {self.identity.name}"
 
 
 def of_issued(managers: tuple[str, ...], issued: IssuedIdentity, key: bytes) -> UserFile:
-    """The file for a newly issued identity."""
+    """Build the credentials file for a newly issued identity."""
     return UserFile(
         managers=managers,
         identity=issued.identity,
@@ -53,7 +53,7 @@ def of_issued(managers: tuple[str, ...], issued: IssuedIdentity, key: bytes) -> 
 
 
 def of_folder(managers: tuple[str, ...], folder: Path) -> UserFile:
-    """The file for an identity in a folder. Raises Rejected, OSError."""
+    """Build the credentials file from an identity directory. Raises Rejected or OSError."""
     note = read_note(folder)
     return UserFile(
         managers=managers,
@@ -67,7 +67,7 @@ def of_folder(managers: tuple[str, ...], folder: Path) -> UserFile:
 
 
 def put(folder: Path, of: UserFile) -> None:
-    """Write the identity to a folder. Raises OSError."""
+    """Write the identity to a directory. Raises OSError."""
     issued = IssuedIdentity(
         uri=of.identity.uri,
         begins_ns=of.begins_ns,
@@ -79,11 +79,11 @@ def put(folder: Path, of: UserFile) -> None:
 
 
 def check_free(path: Path) -> None:
-    """Raise Failure if a new file can't be written."""
+    """Raise Failure if a new file cannot be created at `path`."""
     if path.exists():
-        raise Failure(f"{path} exists; name another file with --file", Exit.USAGE)
+        raise Failure(f"{path} already exists; choose another file with --file", Exit.USAGE)
     if not os.access(path.absolute().parent, os.W_OK):
-        raise Failure(f"{path}: its folder can't be written to; name a file with --file")
+        raise Failure(f"{path}: directory is not writable; choose another location with --file")
 
 
 def write(path: Path, of: UserFile) -> None:
@@ -94,13 +94,15 @@ def write(path: Path, of: UserFile) -> None:
 
 
 def read(path: Path) -> UserFile:
-    """A file's content. Raises Failure, OSError."""
+    """Read and validate a credentials file. Raises Failure or OSError."""
     with open(path, "rb") as file:
         data = file.read(_LIMIT_BYTES)
     try:
-        of = msgspec.json.decode(data, type=UserFile)
+        credentials = msgspec.json.decode(data, type=UserFile)
     except msgspec.DecodeError as error:
-        raise Failure(f"{path} is no file of 'skep user create': {error}", Exit.USAGE) from None
-    if of.format > FORMAT:
-        raise Failure(f"{path} was written by a newer skep; use that one, or a later one")
-    return of
+        raise Failure(
+            f"{path} is not a credentials file from 'skep user create': {error}", Exit.USAGE
+        ) from None
+    if credentials.format > FORMAT:
+        raise Failure(f"{path} was written by a newer version of skep; upgrade skep to read it")
+    return credentials

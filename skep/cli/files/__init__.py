@@ -1,1 +1,1 @@
-"""Files that commands read: stack files and Debian packages."""
+"""Input files that commands read."""

@@ -1,4 +1,4 @@
-"""Finds the stack files that a command means, and reads them with their warnings and errors."""
+"""Finds and reads a command's stack files, and reports their warnings and errors."""
 
 from __future__ import annotations
 
@@ -35,30 +35,33 @@ OVERRIDES = (
 
 
 def stack_paths(given: Sequence[str], *, is_preview: bool = False) -> Sequence[str]:
-    """The given files. Without any, those that Compose takes: the ones in COMPOSE_FILE, or
-    `compose.yaml` and its override in this directory or a parent. For a preview, the project's own
-    files cannot lead the search out of the project. Raises Failure."""
+    """Return the stack files to read. Raises Failure.
+
+    Without explicit paths, follow Compose: use COMPOSE_FILE, or else `compose.yaml` and its
+    override file in the current directory or a parent. For a preview, files in the project cannot
+    redirect the search outside of it.
+    """
     if given:
         return given
-    here = Path.cwd()
+    cwd = Path.cwd()
     try:
-        if paths := _read_compose_file_variable(here, is_preview=is_preview):
+        if paths := _read_compose_file_variable(cwd, is_preview=is_preview):
             return paths
     except Rejected as error:
         raise _failure(error) from None
-    for folder in (here, *here.parents):
-        found = [
-            next((folder / name for name in names if (folder / name).is_file()), None)
+    for directory in (cwd, *cwd.parents):
+        candidates = [
+            next((directory / name for name in names if (directory / name).is_file()), None)
             for names in (NAMES, OVERRIDES)
         ]
-        if found[0] is not None:
-            paths = [os.path.relpath(path) for path in found if path is not None]
+        if candidates[0] is not None:
+            paths = [os.path.relpath(path) for path in candidates if path is not None]
             note(f"reading {' and '.join(paths)}")
             return paths
-        if is_preview and (folder / GIT).exists():
+        if is_preview and (directory / GIT).exists():
             break
     raise Failure(
-        f"there is no {NAMES[0]} in this folder or one above; name the stack's file by -c FILE",
+        f"no {NAMES[0]} found in this directory or any parent; specify a stack file with -c FILE",
         Exit.USAGE,
     )
 
@@ -68,7 +71,7 @@ def _read_compose_file_variable(directory: Path, *, is_preview: bool) -> list[st
     project, dotenv = Project(directory), directory / ".env"
     if is_preview:
         project.check(dotenv)
-    # Its odd lines are reported when it is read for the files' variables.
+    # Malformed lines are reported later, when the file is read for interpolation.
     variables = {**beside(dotenv, {} if is_preview else os.environ, lambda _: None), **os.environ}
     value = variables.get("COMPOSE_FILE")
     paths = value.split(variables.get("COMPOSE_PATH_SEPARATOR") or os.pathsep) if value else []
@@ -81,77 +84,85 @@ def _read_compose_file_variable(directory: Path, *, is_preview: bool) -> list[st
 
 
 def read_stack(sources: Sources, engine: str = PROCESS) -> ReadStack:
-    """The stack in these files. `engine` runs services that name none; with `process`, the cluster
-    has no containers. Raises Failure."""
+    """Read a stack from its files. Raises Failure.
+
+    `engine` is the default for services that specify none. `process` implies that the cluster
+    cannot run containers.
+    """
     return stack_reader(sources)(engine, engine == DOCKER)
 
 
 def stack_reader(sources: Sources) -> Callable[[str, bool], ReadStack]:
-    """`read_stack` in two steps: the function that it returns needs the cluster's default engine,
-    and whether any node runs containers. Both raise Failure."""
-    odd: list[str] = []
+    """Load the stack files, and return a function that finishes reading them.
+
+    The returned function takes the cluster's default engine and whether any node runs containers.
+    Both functions raise Failure.
+    """
+    warnings: list[str] = []
     try:
-        files, reading = load(sources, odd.append)
+        files, reading = load(sources, warnings.append)
     except Rejected as error:
-        raise _failure(error, odd) from None
+        raise _failure(error, warnings) from None
 
     def read(engine: str, has_containers: bool) -> ReadStack:
         try:
-            how = replace(reading, default_engine=engine, has_containers=has_containers)
-            stack = read_loaded(files, replace(how, can_build=True), sources)
+            settings = replace(reading, default_engine=engine, has_containers=has_containers)
+            stack = read_loaded(files, replace(settings, can_build=True), sources)
         except Rejected as error:
-            raise _failure(error, odd) from None
-        warn_of_new(reading.folder, stack.spec.name, odd)
+            raise _failure(error, warnings) from None
+        warn_of_new(reading.folder, stack.spec.name, warnings)
         return stack
 
     return read
 
 
 def shown_stack(sources: Sources, engine: str, *, is_strict: bool) -> ReadStack:
-    """The stack in files that are only shown: errors of a deployment are warnings unless
-    `is_strict`. Without `engine`, services that name none are processes, or containers if only
-    those fit. Raises Failure."""
+    """Read a stack for display only. Raises Failure.
+
+    Errors that would prevent a deploy are reported as warnings unless `strict` is set. Without
+    `engine`, services default to processes, or to containers if the files are only valid that way.
+    """
     try:
         files, reading = load(sources, warn)
     except Rejected as error:
         raise _failure(error) from None
     reading = replace(reading, for_deploy=is_strict, can_build=True)
-    found: list[tuple[ReadStack, list[str]]] = []
+    results: list[tuple[ReadStack, list[str]]] = []
     errors: list[StackFileError] = []
-    for each in (engine,) if engine else (PROCESS, DOCKER):
+    for candidate in (engine,) if engine else (PROCESS, DOCKER):
         try:
-            found.append(_read(files, replace(reading, default_engine=each)))
+            results.append(_read(files, replace(reading, default_engine=candidate)))
         except StackFileError as error:
             errors.append(error)
         else:
-            if not found[-1][0].deploy_errors:
+            if not results[-1][0].deploy_errors:
                 break
-    if not found:
-        # Report the errors for the engine with the fewest.
+    if not results:
+        # Report the errors of the engine that has the fewest.
         raise _failure(min(errors, key=_wrongness))
-    # With the same number of errors, containers keep more of the files.
-    stack, odd = min(reversed(found), key=lambda each: len(each[0].deploy_errors))
+    # On a tie, prefer containers, which preserve more of the files' settings.
+    stack, warnings = min(reversed(results), key=lambda candidate: len(candidate[0].deploy_errors))
     for line in (
-        *odd,
-        *(f"{error} ('skep stack deploy' refuses this)" for error in stack.deploy_errors),
+        *warnings,
+        *(f"{error} ('skep stack deploy' rejects this)" for error in stack.deploy_errors),
     ):
         warn(line)
     return stack
 
 
 def _read(files: Sequence[StackText], reading: Reading) -> tuple[ReadStack, list[str]]:
-    """The stack in the files, and warnings about it. Raises StackFileError."""
-    odd: list[str] = []
-    return stackfile.read(files, replace(reading, warn=odd.append)), odd
+    """Return the stack in the files and its warnings. Raises StackFileError."""
+    warnings: list[str] = []
+    return stackfile.read(files, replace(reading, warn=warnings.append)), warnings
 
 
 def _wrongness(error: StackFileError) -> tuple[int, bool]:
-    """Orders errors of the same files for different engines, the fewest first."""
+    """Return a sort key that puts the engine with the fewest errors first."""
     return len(error.others), isinstance(error, NeedsContainerError)
 
 
 def raw_stack(sources: Sources) -> dict[str, Any]:
-    """The merged files without replaced variables. Raises Failure."""
+    """Return the merged files without interpolating variables. Raises Failure."""
     try:
         files, reading = load(sources, warn)
         values = stackfile.raw_values(files, replace(reading, environ={}))
@@ -161,7 +172,7 @@ def raw_stack(sources: Sources) -> dict[str, Any]:
 
 
 def _failure(error: Rejected, odd: Sequence[str] = ()) -> Failure:
-    # Warnings come first: a variable that isn't set may be the reason for an error.
+    # Print warnings first, because an unset variable may be the cause of an error.
     for line in odd:
         warn(line)
     others = error.others if isinstance(error, StackFileError) else ()
@@ -169,26 +180,25 @@ def _failure(error: Rejected, odd: Sequence[str] = ()) -> Failure:
 
 
 def check_name(stack: ReadStack, paths: Sequence[str]) -> None:
-    """Raise Failure if the stack has no name, and the first file's name isn't a valid one."""
+    """Raise Failure if the stack has no name and the first file's name is not a valid one."""
     if stack.is_named or is_by_folder(paths[0]) or stack.spec.name == Path(paths[0]).stem:
         return
     first = "stdin" if paths[0] == STDIN else paths[0]
     files = " ".join(f"-c {shlex.quote(path)}" for path in paths)
     raise Failure(
-        f"{first}: the stack has no name; write 'name:' in the file, or give one: "
-        f"skep stack deploy {files} {stack.spec.name}",
+        f"{first}: the stack has no name; add 'name:' to the file, or pass a name: skep stack "
+        f"deploy {files} {stack.spec.name}",
         Exit.USAGE,
     )
 
 
 def variables_of(paths: Sequence[str]) -> Mapping[str, str]:
-    """The variables of files for Docker's `--env-file`; later ones take precedence. Raises
-    Failure."""
-    found: dict[str, str] = {}
+    """Read variables from `--env-file` files. Later files take precedence. Raises Failure."""
+    variables: dict[str, str] = {}
     for path in paths:
         try:
             text = stackfile.decode(content(path), file=path)
         except Rejected as error:
             raise _failure(error) from None
-        found |= stackfile.read_raw(text, os.environ)
-    return found
+        variables |= stackfile.read_raw(text, os.environ)
+    return variables

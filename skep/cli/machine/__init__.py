@@ -1,1 +1,1 @@
-"""The entry point that agents of Skep 0.2.0 run."""
+"""Compatibility entry point for Skep 0.2.0 agents."""

@@ -1,1 +1,1 @@
-"""Which commands there are and what they take: a module for each first word, or a few of them."""
+"""Command and flag definitions, grouped into modules by top-level command."""

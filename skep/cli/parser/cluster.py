@@ -1,5 +1,4 @@
-"""Clusters and their managers: `skep up`, `down`, `local`, `cluster`, `manager`, `autolock`,
-`unlock` and `upgrade`."""
+"""Flags for `skep up`, `down`, `local`, `cluster`, `manager`, `unlock` and `upgrade`."""
 
 from __future__ import annotations
 
@@ -49,9 +48,9 @@ def up(up: Parser) -> None:
     """Add the options of `skep up`."""
     up.options_type = UpOptions
     waiting(up)
-    up.argument("file", "FILE", "a stack file to deploy", nargs="?")
+    up.argument("file", "FILE", "stack file to deploy", nargs="?")
     shapes(up)
-    up.switch("--watch", "keep running, and show the board of 'skep top'")
+    up.switch("--watch", "stay in the foreground and show the 'skep top' dashboard")
 
 
 class DownOptions(LocalClusterOptions):
@@ -84,40 +83,52 @@ class LocalCleanOptions(LocalClusterOptions):
 
 def local(local: Subparsers) -> None:
     """Add the commands of `skep local`."""
-    command(local, "ls", "local.ls", LocalListOptions, "list its processes", listing, local_name)
+    command(
+        local,
+        "ls",
+        "local.ls",
+        LocalListOptions,
+        "list the processes of a local cluster",
+        listing,
+        local_name,
+    )
     for name, text in (
-        ("start", "start processes that don't run"),
-        ("stop", "stop processes by SIGTERM; their tasks keep running"),
-        ("kill", "kill processes by SIGKILL; their tasks keep running"),
+        ("start", "start stopped processes"),
+        ("stop", "stop processes with SIGTERM; their tasks keep running"),
+        ("kill", "kill processes with SIGKILL; their tasks keep running"),
     ):
-        acts = command(local, name, f"local.{name}", LocalProcessOptions, text, local_name)
-        acts.refs("NAME", "m1, w1.agent, w1.netproxy; w1 means both", "names")
-    text = "remove what a stopped local node left in the kernel"
+        parser = command(local, name, f"local.{name}", LocalProcessOptions, text, local_name)
+        parser.refs(
+            "NAME",
+            "process name, such as m1, w1.agent or w1.netproxy; w1 selects both of its processes",
+            "names",
+        )
+    text = "remove the kernel state left by a stopped local node"
     clean = command(local, "clean", "nodesetup.clean", LocalCleanOptions, text, local_name)
-    clean.argument("refs", "NODE", "a node of the local cluster, such as w1", nargs="*")
-    clean.switch("--all", "all nodes of the local cluster")
-    clean.switch("-y --yes", "do it (default: only list what would be removed)")
+    clean.argument("refs", "NODE", "node of the local cluster, such as w1", nargs="*")
+    clean.switch("--all", "clean up all nodes of the local cluster")
+    clean.switch("-y --yes", "remove the state (default: only list what would be removed)")
 
 
 def shapes(command: Parser) -> None:
-    """Options of commands that start a cluster on this machine."""
-    command.value("--managers", "N", "default: 3", type=count)
-    command.value("--workers", "N", "default: 3", type=count)
-    command.choice("--plane", "relay|kernel", "the data plane (default: relay)")
+    """Add the flags of commands that start a local cluster."""
+    command.value("--managers", "N", "number of managers (default: 3)", type=count)
+    command.value("--workers", "N", "number of workers (default: 3)", type=count)
+    command.choice("--plane", "relay|kernel", "data plane to use (default: relay)")
     command.choice(
         "--engine",
         "process|docker",
-        "the engine of services whose stack file names none; with docker, nodes can run containers "
-        "as well (default: process)",
+        "default engine for services that do not specify one; with docker, nodes can also run "
+        "containers (default: process)",
     )
     command.value(
         "--docker-host",
         "unix://SOCKET",
-        "the Docker or Podman engine that the nodes share (default: $DOCKER_HOST, then "
+        "Docker or Podman engine shared by the nodes (default: $DOCKER_HOST, then "
         "unix:///var/run/docker.sock, then unix:///run/podman/podman.sock)",
     )
     command.switch("--autolock", "require an unlock key when managers restart")
-    # For tests of the fallback on machines that have BPF.
+    # Hidden flags for testing the nftables fallback on machines that support BPF.
     command.choice("--vip", "auto|bpf|nft", argparse.SUPPRESS, default="auto")
     command.choice("--ports", "auto|bpf|nft", argparse.SUPPRESS, default="auto")
     local_name(command)
@@ -168,7 +179,7 @@ def cluster(cluster: Subparsers) -> None:
         "status",
         "manager.show_status",
         ClusterStatusOptions,
-        "show the state of each manager",
+        "show the status of each manager",
         listing,
         target,
     )
@@ -177,31 +188,35 @@ def cluster(cluster: Subparsers) -> None:
         "update",
         "manager.update",
         ClusterUpdateOptions,
-        "change the cluster's settings",
+        "update cluster settings",
         target,
     )
-    text = "who may run programs of the nodes, without a container"
+    text = "who can run services as host processes, without a container"
     update.choice("--processes", "deployers|admins|off", text, required=True)
     text = "transfer leadership to another manager"
     transfer = command(
         cluster, "transfer-leader", "manager.transfer", ClusterTransferLeaderOptions, text, target
     )
-    text = "default: the one with the most recent database"
+    text = "manager to become the leader (default: the most up-to-date manager)"
     transfer.argument("manager", "MANAGER", text, nargs="?")
-    text = "require an unlock key when managers restart, or stop requiring it"
+    text = "enable or disable requiring an unlock key when managers restart"
     lock = command(cluster, "autolock", "autolock.switch", AutolockOptions, text, target)
     lock.add_argument("state", choices=("on", "off"))
     key = command(
         cluster, "unlock-key", "autolock.show", UnlockKeyOptions, "print the unlock key", target
     )
-    key.switch("--rotate", "replace the key first")
-    key.switch("-q --quiet", "print only the key")
+    key.switch("--rotate", "rotate the unlock key")
+    key.switch("-q --quiet", "only print the key")
     _add_backups(cluster)
-    text = "continue with a single manager after a majority is lost"
+    text = "recover from lost quorum using a single manager"
     recover = command(cluster, "recover", "recover.recover", ClusterRecoverOptions, text)
-    recover.argument("manager", "MANAGER", "a manager of the local cluster", nargs="?")
-    recover.value("--config", "manager.json", "the configuration of a stopped manager")
-    recover.switch("-y --yes", "don't ask for confirmation")
+    recover.argument(
+        "manager", "MANAGER", "manager of the local cluster to recover from", nargs="?"
+    )
+    recover.value(
+        "--config", "manager.json", "configuration file of the stopped manager to recover from"
+    )
+    recover.switch("-y --yes", "do not prompt for confirmation")
     takes_key(recover)
     local_name(recover)
 
@@ -237,24 +252,27 @@ def _add_backups(cluster: Subparsers) -> None:
         "backup",
         "backup.create",
         ClusterBackupOptions,
-        "save the cluster's database to a file",
+        "back up the cluster's database to a file",
         target,
     )
-    backup.argument("file", "FILE", "the file to write; '-' is stdout")
-    backup.switch("--unencrypted", "don't encrypt it, although it contains all secrets")
-    # The default, for scripts from before it was.
+    backup.argument("file", "FILE", "file to write, or '-' for stdout")
+    backup.switch("--unencrypted", "do not encrypt the backup, which contains all secrets")
+    # Encryption is now the default. The flag remains for older scripts.
     backup.switch("--encrypt", argparse.SUPPRESS)
-    backup.switch("--overwrite", "replace an existing file")
-    text = "the passphrase to encrypt it; '-' is stdin (default: ask)"
+    backup.switch("--overwrite", "overwrite the file if it exists")
+    text = "read the encryption passphrase from a file, or '-' for stdin (default: prompt)"
     backup.value("--passphrase-file", "FILE", text)
     verify = command(cluster, "verify", "backup.verify", ClusterVerifyOptions, "verify a backup")
     text = "create a new cluster from a backup"
     restore = command(cluster, "restore", "restore.restore", ClusterRestoreOptions, text, waiting)
-    for reads in (verify, restore):
-        reads.argument("file", "FILE")
-        text = "the backup's passphrase; '-' is stdin (default: ask)"
-        reads.value("--passphrase-file", "FILE", text)
-    text = "restore to this manager, which has never run, instead of a cluster on this machine"
+    for parser in (verify, restore):
+        parser.argument("file", "FILE")
+        text = "read the backup's passphrase from a file, or '-' for stdin (default: prompt)"
+        parser.value("--passphrase-file", "FILE", text)
+    text = (
+        "restore to the manager with this configuration, which must never have run, instead of to "
+        "a local cluster"
+    )
     restore.value("--config", "manager.json", text)
     shapes(restore)
     restore.set_defaults(watch=False)
@@ -276,11 +294,16 @@ def manager(manager: Subparsers) -> None:
     """Add the commands of `skep manager`."""
     text = "add a manager to a local cluster"
     add = command(manager, "add", "manager.add", ManagerAddOptions, text, target, waiting)
-    add.argument("name", "NAME", "default: the next of m1, m2, ...", nargs="?")
+    add.argument("name", "NAME", "manager name (default: the next of m1, m2, ...)", nargs="?")
     rm = command(
-        manager, "rm", "manager.rm", ManagerRemoveOptions, "remove managers permanently", target
+        manager,
+        "rm",
+        "manager.rm",
+        ManagerRemoveOptions,
+        "permanently remove one or more managers",
+        target,
     )
-    rm.refs("MANAGER", "a name, or a node's id")
+    rm.refs("MANAGER", "manager name or node ID")
 
 
 class UnlockOptions(LocalClusterOptions):
@@ -296,7 +319,7 @@ def unlock(unlock: Parser) -> None:
     unlock.value(
         "--config",
         "manager.json",
-        "the configuration of the manager to unlock (default: all managers of the local cluster, "
+        "configuration file of the manager to unlock (default: all managers of the local cluster, "
         "then /etc/skep/manager.json)",
     )
     takes_key(unlock)
@@ -304,12 +327,12 @@ def unlock(unlock: Parser) -> None:
 
 
 def takes_key(command: Parser) -> None:
-    """The option of commands that may need the unlock key."""
-    text = "a file with the unlock key; '-' is stdin (default: ask)"
+    """Add --unlock-key-file to a command that may need the unlock key."""
+    text = "read the unlock key from a file, or '-' for stdin (default: prompt)"
     command.value("--unlock-key-file", "FILE", text)
 
 
-# An installation takes half a minute on a small machine.
+# An installation takes about 30 seconds on a small machine.
 INSTALLATION_TIMEOUT_S = 300.0
 
 
@@ -325,8 +348,8 @@ class UpgradeOptions(ClusterOptions):
 def upgrade(upgrade: Parser) -> None:
     """Add the options of `skep upgrade`."""
     upgrade.options_type = UpgradeOptions
-    target(upgrade).refs("FILE", "Debian packages of Skep, one per architecture", "files")
-    upgrade.switch("--all", "upgrade all nodes, one after the other")
-    upgrade.values("--node", "NODE", "upgrade this node", dest="nodes")
+    target(upgrade).refs("FILE", "Skep Debian packages, one per architecture", "files")
+    upgrade.switch("--all", "upgrade all nodes, one at a time")
+    upgrade.values("--node", "NODE", "node to upgrade; can be repeated", dest="nodes")
     text = f"how long to wait for each node (default: {INSTALLATION_TIMEOUT_S:g}s)"
     upgrade.value("--timeout", "DURATION", text, type=seconds, default=INSTALLATION_TIMEOUT_S)

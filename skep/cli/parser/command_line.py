@@ -1,4 +1,4 @@
-"""All commands: the first words of the command line, and where the rest of it is defined."""
+"""The table of top-level commands, and the command-line parsing entry point."""
 
 from __future__ import annotations
 
@@ -10,80 +10,90 @@ from collections.abc import Callable, Sequence
 from skep.cli.options import Options
 from skep.cli.parser.options import Parser, add_parser, loader
 
-# The name; what it runs ("" for a group of commands); the function of this package that adds its
-# options, or its commands; and what it does.
+# Each entry has the command's name, its handler ("" for a command group), the function in this
+# package that adds its flags or subcommands, and its help text.
 _FIRST_WORDS = (
-    ("up", "up.up", "cluster.up", "start a cluster on this machine, and deploy a stack"),
-    ("down", "up.down", "cluster.down", "stop a local cluster and remove everything it left"),
+    ("up", "up.up", "cluster.up", "start a local cluster, and optionally deploy a stack"),
+    ("down", "up.down", "cluster.down", "stop a local cluster and delete all of its data"),
     ("local", "", "cluster.local", "manage the processes of a local cluster"),
-    ("init", "machine.init", "machine.init", "create a cluster with this machine as its manager"),
-    ("join", "machine.join", "machine.join", "join this machine to a cluster"),
-    ("leave", "machine.leave", "machine.leave", "remove this machine from its cluster"),
+    (
+        "init",
+        "machine.init",
+        "machine.init",
+        "initialize a cluster with this machine as its first manager",
+    ),
+    ("join", "machine.join", "machine.join", "join a cluster as a worker or manager"),
+    (
+        "leave",
+        "machine.leave",
+        "machine.leave",
+        "leave the cluster and delete node data, to uninstall or reset Skep",
+    ),
     (
         "join-token",
         "machine.join_token",
         "machine.join_token",
-        "print the command by which other machines join",
+        "print the command for joining the cluster",
     ),
     ("ca", "", "machine.authority", "manage the cluster's certificate authority"),
-    ("machine", "", "machine.machine", "join other machines to the cluster"),
-    ("cluster", "", "cluster.cluster", "manage the database, its backups and its unlock key"),
+    ("machine", "", "machine.machine", "add machines to the cluster"),
+    ("cluster", "", "cluster.cluster", "manage cluster settings, backups and autolock"),
     ("unlock", "autolock.unlock", "cluster.unlock", "unlock the managers on this machine"),
-    ("manager", "", "cluster.manager", "manage managers, which hold the cluster's database"),
+    ("manager", "", "cluster.manager", "add and remove managers"),
     ("node", "", "machine.node", "manage nodes"),
     ("service", "", "service.add", "manage services"),
-    ("job", "", "service.job", "manage jobs: services whose tasks run to completion"),
-    ("deploy", "stack.deploy", "stack.deploy", "create or update the stack of compose.yaml"),
-    ("stack", "", "stack.stack", "manage stacks: sets of services that are deployed together"),
+    ("job", "", "service.job", "manage jobs (services that run to completion)"),
+    ("deploy", "stack.deploy", "stack.deploy", "deploy or update a stack from a Compose file"),
+    ("stack", "", "stack.stack", "manage stacks (groups of services deployed together)"),
     ("network", "", "network.network", "manage networks"),
-    ("ingress", "", "network.ingress", "route requests to services by host name, with HTTPS"),
-    ("config", "", "storage.config", "manage configs: files for tasks"),
-    ("secret", "", "storage.secret", "manage secrets: files for tasks that users can't read back"),
-    ("image", "", "storage.image", "manage the images that the cluster keeps itself"),
-    ("registry", "", "storage.registry", "manage the nodes' logins to image registries"),
-    ("volume", "", "storage.volume", "manage named volumes"),
-    ("storage", "", "storage.storage", "store shared volumes on the cluster's own nodes"),
-    ("ps", "service.ps_anywhere", "service.ps", "list the tasks that should run, and where"),
-    ("scale", "service.scale", "service.scale", "set the replicas of services"),
-    ("logs", "logs.logs", "service.logs", "print the output of services, stacks or tasks"),
-    ("exec", "execute.execute", "service.execute", "run a program inside a running task"),
-    ("events", "events.events", "events.events", "print what happens in the cluster"),
-    ("top", "top.top", "events.top", "show the cluster's state, live"),
-    ("ui", "ui.ui", "events.ui", "open a web page that shows the cluster, live"),
-    ("import", "", "stack.bring", "take over the services of another orchestrator"),
-    ("user", "", "people.user", "manage users"),
-    ("audit", "user.audit", "people.audit", "list who changed what, and when"),
-    ("context", "", "people.context", "manage contexts: names for clusters"),
+    ("ingress", "", "network.ingress", "manage HTTP and HTTPS routing to services"),
+    ("config", "", "storage.config", "manage configs"),
+    ("secret", "", "storage.secret", "manage secrets"),
+    ("image", "", "storage.image", "manage images in the built-in registry"),
+    ("registry", "", "storage.registry", "manage registry credentials"),
+    ("volume", "", "storage.volume", "manage volumes"),
+    ("storage", "", "storage.storage", "manage the built-in storage for shared volumes"),
+    ("ps", "service.ps_anywhere", "service.ps", "list tasks"),
+    ("scale", "service.scale", "service.scale", "scale one or more services"),
+    ("logs", "logs.logs", "service.logs", "fetch the logs of services, stacks or tasks"),
+    ("exec", "execute.execute", "service.execute", "execute a command in a running task"),
+    ("events", "events.events", "events.events", "stream real-time events from the cluster"),
+    ("top", "top.top", "events.top", "display a live dashboard of the cluster"),
+    ("ui", "ui.ui", "events.ui", "open the web UI"),
+    ("import", "", "stack.importers", "import services from another orchestrator"),
+    ("user", "", "users.user", "manage users"),
+    ("audit", "user.audit", "users.audit", "show the audit log"),
+    ("context", "", "users.context", "manage contexts (named cluster connections)"),
     (
         "completion",
         "completion.script",
-        "people.completion",
-        "print the completion script of a shell",
+        "users.completion",
+        "generate a shell completion script",
     ),
-    ("upgrade", "upgrade.upgrade", "cluster.upgrade", "install another release on the nodes"),
-    ("version", "version.show", "", "print the version"),
+    ("upgrade", "upgrade.upgrade", "cluster.upgrade", "upgrade Skep on the cluster's nodes"),
+    ("version", "version.show", "", "show the Skep version"),
 )
 
 
 class _Top(Parser):
-    """The parser of the whole command line, whose help lists commands by groups."""
+    """The root parser. Its help lists commands by group."""
 
     def format_help(self) -> str:
-        """The commands that people begin with come first."""
+        """Return the help text, with the most common commands first."""
         from skep.cli.parser.examples import GROUPS, examples
 
         (commands,) = (a for a in self._actions if isinstance(a, argparse._SubParsersAction))
-        texts = {each.dest: each.help for each in commands._choices_actions}
+        texts = {action.dest: action.help for action in commands._choices_actions}
         lines = ["usage: skep COMMAND ...", "", str(self.description)]
-        for title, words in (*GROUPS, ("more", " ".join(texts))):
-            found = [name for name in words.split() if name in texts]
-            lines += ["", f"{title}:"] if found else []
-            lines += [f"  {name:<11} {texts.pop(name)}" for name in found]
+        for title, words in (*GROUPS, ("other commands", " ".join(texts))):
+            group_commands = [name for name in words.split() if name in texts]
+            lines += ["", f"{title}:"] if group_commands else []
+            lines += [f"  {name:<11} {texts.pop(name)}" for name in group_commands]
         return "\n".join(lines) + "\n" + examples(self.prog)
 
 
 class _Version(argparse.Action):
-    """Does what the version command does."""
+    """Action for --version, equivalent to `skep version`."""
 
     def __call__(
         self, parser: argparse.ArgumentParser, namespace: argparse.Namespace, *_: object
@@ -94,16 +104,18 @@ class _Version(argparse.Action):
 
 @functools.cache
 def top() -> Parser:
-    """The parser of the whole command line, which creates those of commands when it needs them."""
-    parser = _Top(prog="skep", description="Run services across machines, and keep them running.")
-    parser.add_argument("--version", action=_Version, nargs=0, help="print the version")
+    """Return the root parser. Subcommand parsers are built on first use."""
+    parser = _Top(
+        prog="skep", description="Deploy and run self-healing services across multiple machines."
+    )
+    parser.add_argument("--version", action=_Version, nargs=0, help="show the Skep version")
     commands = parser.add_commands(Parser)
     for name, target, options, text in _FIRST_WORDS:
-        word = add_parser(commands, name, text)
+        subparser = add_parser(commands, name, text)
         if target:
-            word.set_defaults(run=loader(target))
+            subparser.set_defaults(run=loader(target))
         if options:
-            word.delay(functools.partial(_fill, options, is_group=not target))
+            subparser.delay(functools.partial(_fill, options, is_group=not target))
     return parser
 
 
@@ -115,7 +127,7 @@ def _fill(options: str, parser: Parser, *, is_group: bool) -> None:
 
 @functools.cache
 def build() -> Parser:
-    """The same, with all of them created."""
+    """Return the root parser with all subcommand parsers built."""
     _complete(top())
     return top()
 
@@ -123,19 +135,19 @@ def build() -> Parser:
 def _complete(parser: Parser) -> None:
     for action in parser.complete()._actions:
         if isinstance(action, argparse._SubParsersAction):
-            for each in action.choices.values():
-                _complete(each)
+            for subparser in action.choices.values():
+                _complete(subparser)
 
 
 def names(parser: Parser | None = None, group: str = "") -> dict[str, list[str]]:
-    """The names of all commands by group, without their aliases."""
-    found: dict[str, list[str]] = {}
+    """Return the names of all commands by group, without aliases."""
+    by_group: dict[str, list[str]] = {}
     for action in (parser or build())._actions:
         if isinstance(action, argparse._SubParsersAction):
-            found[group] = [each.dest for each in action._choices_actions]
-            for name in found[group]:
-                found |= names(action.choices[name], f"{group} {name}".strip())
-    return found
+            by_group[group] = [choice.dest for choice in action._choices_actions]
+            for name in by_group[group]:
+                by_group |= names(action.choices[name], f"{group} {name}".strip())
+    return by_group
 
 
 class CompleteOptions(Options):
@@ -147,12 +159,12 @@ class CompleteOptions(Options):
 def parse(arguments: Sequence[str]) -> tuple[Callable[[Options], None], Options]:
     """Parse a command line into its handler and options. Exits with 2 on a usage error.
 
-    What follows "--" is a command to run, word by word, and so is what follows the first argument
-    of commands that end with one: nothing in it is an option of ours.
+    Everything after "--" is a command to run, and is not parsed as flags. For commands such as
+    `skep exec`, so is everything after the first positional argument.
     """
     words = list(arguments)
     if words[:1] == ["__complete"]:
-        # For completion scripts.
+        # Hidden command used by the completion scripts.
         return loader("completion.complete"), CompleteOptions(words=words[1:])
     if words[:1] == ["help"]:
         words = [*words[1:], "--help"]
@@ -165,14 +177,14 @@ def parse(arguments: Sequence[str]) -> tuple[Callable[[Options], None], Options]
     tail = words[cut + 1 :]
     timeout_s = values.get("timeout")
     if timeout_s is not None and timeout_s <= 0 and not values.get("detach"):
-        parser.error("--timeout 0 leaves no time to wait; use --detach, which doesn't wait")
+        parser.error("--timeout must be greater than 0; use --detach to return immediately")
     if "command" in values:
         if rest:
-            # This command has begun before the "--", which is a word of it.
+            # The command started before the "--", so the "--" is one of its arguments.
             tail = [*rest, *words[cut:]]
         values["command"] = [*values["command"], *tail]
         if needs_command and not values["command"]:
-            parser.error("what to run is missing; add it at the end, as in: -- sleep 3600")
+            parser.error("a command is required; add it at the end, for example: -- sleep 3600")
     elif tail:
-        parser.error(f"this takes no command: -- {' '.join(tail)}")
+        parser.error(f"unexpected command: -- {' '.join(tail)}")
     return handler, options_type(**values)

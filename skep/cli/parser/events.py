@@ -1,4 +1,4 @@
-"""`skep events`, `skep top` and `skep ui`."""
+"""Flags for `skep events`, `skep top` and `skep ui`."""
 
 from __future__ import annotations
 
@@ -19,10 +19,10 @@ def events(events: Parser) -> None:
     """Add the options of `skep events`."""
     events.options_type = EventsOptions
     target(events)
-    text = "start after this version; the last 10,000 changes are kept (default: now)"
+    text = "show events after this version; the last 10,000 changes are retained (default: now)"
     events.value("--since", "VERSION", text, type=count)
     filtered(events, "service= node= stack= kind=", names="--filter")
-    text = "lines of text, the same as JSON, or each changed object as a line of JSON"
+    text = "output format: text, the same events as JSON, or each changed object as a line of JSON"
     events.choice("--format", "table|json|objects", text, default="table")
     _ends(events)
 
@@ -38,9 +38,9 @@ class TopOptions(ClusterOptions):
 def top(top: Parser) -> None:
     """Add the options of `skep top`."""
     top.options_type = TopOptions
-    target(top).switch("--once", "print it once as plain text")
-    top.value("--stack", "STACK", "only the services of this stack")
-    text = "the order of services (default: those with problems, then by name)"
+    target(top).switch("--once", "print the dashboard once as plain text, and exit")
+    top.value("--stack", "STACK", "only show the services of this stack")
+    text = "sort order of services (default: services with problems first, then by name)"
     top.choice("--sort", "cpu|memory|name", text, default="name")
 
 
@@ -56,17 +56,18 @@ def ui(ui: Parser) -> None:
     """Add the options of `skep ui`."""
     ui.options_type = UIOptions
     target(ui)
-    ui.switch("--no-browser", "only print the address")
-    ui.switch(
-        "--link", "print a link to the managers' own page: good for one login, in any browser"
-    )
+    ui.switch("--no-browser", "print the URL without opening a browser")
+    ui.switch("--link", "print a single-use login link for the web UI that the managers serve")
     ui.value(
-        "--port", "N", "listen on this port of 127.0.0.1 (default: 7417, or a free one)", type=count
+        "--port",
+        "N",
+        "port to listen on at 127.0.0.1 (default: 7417, or any free port)",
+        type=count,
     )
 
 
 def _ends(command: Parser) -> None:
-    """When to stop, other than by Ctrl-C."""
-    text = "stop when all changes up to this version have been printed"
+    """Add the flags that stop the event stream."""
+    text = "stop after printing all changes up to this version"
     command.value("--until --until-version", "VERSION", text, type=count)
-    command.value("--for", "DURATION", "stop after this time", dest="span_s", type=seconds)
+    command.value("--for", "DURATION", "stop after this duration", dest="span_s", type=seconds)

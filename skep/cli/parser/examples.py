@@ -1,62 +1,68 @@
-"""The end of help texts: examples of the commands that people begin with."""
+"""Command groups and usage examples for the help text."""
 
 from __future__ import annotations
 
 GROUPS = (
-    ("everyday", "up down deploy ps logs scale exec top ui"),
-    ("what runs", "stack service job image network ingress config secret volume registry storage"),
+    ("common commands", "up down deploy ps logs scale exec top ui"),
     (
-        "the cluster",
+        "workload commands",
+        "stack service job image network ingress config secret volume registry storage",
+    ),
+    (
+        "cluster commands",
         "cluster manager node events machine init join leave join-token ca unlock upgrade import",
     ),
-    ("access", "user audit context"),
-    ("this machine", "local completion version"),
+    ("access commands", "user audit context"),
+    ("local commands", "local completion version"),
 )
-"""The groups in which `skep --help` lists commands; others come last."""
+"""The groups in which `skep --help` lists commands. Ungrouped commands come last."""
 
 _EXAMPLES = {
     "skep": (
-        ("skep up compose.yaml", "start a cluster here, and run a stack on it"),
-        ("skep deploy", "apply what has changed in compose.yaml"),
-        ("skep ps", "see what runs, and where"),
-        ("skep logs -f shop", "follow the output of a stack"),
-        ("skep help service create", "explain a command"),
+        ("skep up compose.yaml", "start a local cluster and deploy a stack"),
+        ("skep deploy", "apply the changes in compose.yaml"),
+        ("skep ps", "list tasks and their nodes"),
+        ("skep logs -f shop", "follow the logs of a stack"),
+        ("skep help service create", "show help for a command"),
     ),
     "skep up": (
-        ("skep up", "an empty cluster: three managers and three workers"),
-        ("skep up compose.yaml --workers 1", "with a stack, on fewer nodes"),
+        ("skep up", "start an empty cluster with three managers and three workers"),
+        ("skep up compose.yaml --workers 1", "start a cluster with one worker, and deploy a stack"),
     ),
     "skep deploy": (
-        ("skep deploy", "the stack of compose.yaml"),
-        ("skep deploy -c shop.yaml", "that of another file"),
+        ("skep deploy", "deploy the stack in compose.yaml"),
+        ("skep deploy -c shop.yaml", "deploy the stack in another file"),
     ),
     "skep ps": (
-        ("skep ps", "all tasks that should run"),
-        ("skep ps shop_web", "those of a service, also ended ones"),
+        ("skep ps", "list all tasks that should be running"),
+        ("skep ps shop_web", "list a service's tasks, including terminated tasks"),
     ),
-    "skep scale": (("skep scale shop_web=5 shop_api=2", "two services at once"),),
+    "skep scale": (("skep scale shop_web=5 shop_api=2", "scale two services at once"),),
     "skep logs": (
-        ("skep logs -f shop_web", "follow a service"),
-        ("skep logs --since 10m shop", "the last ten minutes of a stack"),
+        ("skep logs -f shop_web", "follow the logs of a service"),
+        ("skep logs --since 10m shop", "show the last ten minutes of a stack's logs"),
     ),
-    "skep exec": (("skep exec -it shop_web.1 sh", "a shell inside a task"),),
+    "skep exec": (("skep exec -it shop_web.1 sh", "open a shell in a task"),),
     "skep service create": (
-        ("skep service create --name web -p 8080:80 nginx", "a container with a published port"),
-        ("skep service create --name tick --replicas 2 -- ./tick", "a program of the nodes"),
+        (
+            "skep service create --name web -p 8080:80 nginx",
+            "run a container with a published port",
+        ),
+        ("skep service create --name tick --replicas 2 -- ./tick", "run a host process"),
     ),
     "skep service update": (
-        ("skep service update --image nginx:1.29 web", "another image, task by task"),
-        ("skep service update --env-add LEVEL=debug web", "a variable"),
+        ("skep service update --image nginx:1.29 web", "roll out a new image"),
+        ("skep service update --env-add LEVEL=debug web", "add an environment variable"),
     ),
     "skep node update": (
-        ("skep node update --availability drain --wait w1", "empty a node, as before a repair"),
+        ("skep node update --availability drain --wait w1", "drain a node for maintenance"),
     ),
 }
 
 
 def examples(prog: str) -> str:
-    """The lines for a command; "" if it has none."""
-    found = _EXAMPLES.get(prog, ())
-    room = max((len(line) for line, _ in found), default=0)
-    lines = [f"  {line.ljust(room)}   {what}\n" for line, what in found]
+    """Return the examples section of a command's help, or "" if it has none."""
+    entries = _EXAMPLES.get(prog, ())
+    width = max((len(line) for line, _ in entries), default=0)
+    lines = [f"  {line.ljust(width)}   {description}\n" for line, description in entries]
     return "\nexamples:\n" + "".join(lines) if lines else ""

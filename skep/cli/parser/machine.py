@@ -1,5 +1,4 @@
-"""Machines as nodes of a cluster: `skep init`, `join`, `leave`, `join-token`, `ca`, `machine` and
-`node`."""
+"""Flags for `skep init`, `join`, `leave`, `join-token`, `ca`, `machine` and `node`."""
 
 from __future__ import annotations
 
@@ -56,15 +55,28 @@ def init(init: Parser) -> None:
     """Add the options of `skep init`."""
     init.options_type = InitOptions
     _describes_node(init)
-    text = "where networks without a subnet get theirs from (default: 10.0.0.0/8)"
+    text = "address pool for networks that do not specify a subnet (default: 10.0.0.0/8)"
     init.values("--default-addr-pool", "CIDR", text)
-    init.value("--default-addr-pool-mask-length", "BITS", "of each (default: 24)", type=count)
-    text = "lifetime of nodes' certificates, which renew automatically (default: 2160h)"
+    init.value(
+        "--default-addr-pool-mask-length",
+        "BITS",
+        "prefix length of the subnets allocated from the pool (default: 24)",
+        type=count,
+    )
+    text = "validity period of node certificates, which are renewed automatically (default: 2160h)"
     init.value("--cert-expiry", "DURATION", text, type=seconds)
-    init.switch("--storage", "store shared volumes on this machine, and on others that join")
-    init.switch("--autolock", "require an unlock key when managers restart; prints the key")
-    init.value("--restore", "FILE", "start with the database of a backup: 'skep cluster backup'")
-    init.value("--passphrase-file", "FILE", "the backup's passphrase; '-' is stdin (default: ask)")
+    init.switch(
+        "--storage", "enable shared volumes, stored on this machine and on machines that join"
+    )
+    init.switch("--autolock", "require an unlock key when managers restart, and print the key")
+    init.value(
+        "--restore", "FILE", "initialize the cluster from a backup created by 'skep cluster backup'"
+    )
+    init.value(
+        "--passphrase-file",
+        "FILE",
+        "read the backup's passphrase from a file, or '-' for stdin (default: prompt)",
+    )
 
 
 class JoinOptions(NodeSetupOptions):
@@ -77,9 +89,9 @@ class JoinOptions(NodeSetupOptions):
 def join(join: Parser) -> None:
     """Add the options of `skep join`."""
     join.options_type = JoinOptions
-    text = "from 'skep join-token worker' on a manager; '-' reads it from stdin"
+    text = "join token from 'skep join-token worker' on a manager, or '-' to read it from stdin"
     join.argument("token", "TOKEN", text)
-    join.argument("address", "HOST[:PORT]", "the address of any manager")
+    join.argument("address", "HOST[:PORT]", "address of any manager")
     _describes_node(join)
 
 
@@ -92,7 +104,13 @@ class LeaveOptions(Options):
 def leave(leave: Parser) -> None:
     """Add the options of `skep leave`."""
     leave.options_type = LeaveOptions
-    text = "even if it is the last manager, runs a job, or reaches no manager"
+    leave.epilog = (
+        "To uninstall Skep, run this command and then remove the package: 'apt-get purge skep', "
+        "or '/opt/skep/install purge' on systems without APT."
+    )
+    text = (
+        "leave even if this node is the last manager, is running a job, or cannot reach a manager"
+    )
     leave.switch("-f --force", text)
 
 
@@ -111,10 +129,11 @@ def join_token(token: Parser) -> None:
     target(token).add_argument("role", choices=("worker", "manager"))
     token.switch("--rotate", "create a new token and revoke the old one")
     text = (
-        "the same, for a token that ends after this time, such as 24h, as later ones do; 0: never"
+        "rotate the token, and make it and later tokens expire after this duration, such as 24h; "
+        "0 disables expiration"
     )
     token.value("--expires", "DURATION", text, type=seconds)
-    token.switch("-q --quiet", "print only the token")
+    token.switch("-q --quiet", "only print the token")
 
 
 class CAListOptions(ClusterOptions):
@@ -129,23 +148,23 @@ class CARotateOptions(ClusterOptions, TimedWaitOptions):
 
 def authority(ca: Subparsers) -> None:
     """Add the commands of `skep ca`."""
-    command(ca, "ls", "machine.authority", CAListOptions, "show the root certificate", target)
-    text = "replace the root certificate without downtime"
+    command(ca, "ls", "machine.authority", CAListOptions, "display the root CA certificate", target)
+    text = "rotate the root CA certificate without downtime"
     rotate = command(ca, "rotate", "machine.rotate", CARotateOptions, text, target, waiting)
-    rotate.switch("-f --force", "wait no longer for nodes that are down: they must join again")
+    rotate.switch("-f --force", "do not wait for nodes that are down; they will have to rejoin")
     rotate.set_defaults(timeout=300.0)
 
 
 def _describes_node(command: Parser) -> None:
-    """The node's name, its addresses, and whether it takes tasks."""
-    command.value("--name", "NAME", "the node's name (default: the hostname)")
+    """Add the flags for the node's name, addresses and availability."""
+    command.value("--name", "NAME", "node name (default: the hostname)")
     for name, text in (
-        ("advertise", "by which other nodes reach this one (default: by the routes to them)"),
-        ("listen", "that a manager binds (default: --advertise-addr)"),
+        ("advertise", "advertised to other nodes (default: detected from the routing table)"),
+        ("listen", "that a manager listens on (default: --advertise-addr)"),
         ("data-path", "for traffic between tasks (default: --advertise-addr)"),
     ):
-        command.value(f"--{name}-addr", "IP|INTERFACE", f"the address {text}", default="")
-    text = "whether the node takes tasks (default: active)"
+        command.value(f"--{name}-addr", "IP|INTERFACE", f"address {text}", default="")
+    text = "availability of the node for tasks (default: active)"
     command.choice("--availability", "active|pause|drain", text, default="active")
     command.set_defaults(managers_address=None, context=None, cluster=None)
 
@@ -170,18 +189,25 @@ class MachineCloudInitOptions(ClusterOptions):
 
 
 def machine(machine: Subparsers) -> None:
-    """Add the commands of `skep remote`."""
+    """Add the commands of `skep machine`."""
     add = command(
-        machine, "add", "remote.add", MachineAddOptions, "join a machine over SSH", target
+        machine,
+        "add",
+        "remote.add",
+        MachineAddOptions,
+        "add a machine to the cluster over SSH",
+        target,
     )
-    add.argument("machine", "USER@HOST", "root, or a user who may use sudo")
+    add.argument(
+        "machine", "USER@HOST", "SSH destination; the user must be root or have sudo access"
+    )
     _role(add)
-    add.value("--package", "FILE", "Skep's Debian package, which is installed if it is missing")
-    add.value("--name", "NAME", "the node's name (default: the hostname)")
-    add.value("-p --port", "N", "the port of SSH (default: 22)", type=count)
-    add.value("-i --identity-file", "KEY", "the key to log in with (default: as ssh does)")
+    add.value("--package", "FILE", "Skep Debian package to install if Skep is missing")
+    add.value("--name", "NAME", "node name (default: the hostname)")
+    add.value("-p --port", "N", "SSH port (default: 22)", type=count)
+    add.value("-i --identity-file", "KEY", "SSH private key (default: the same keys as ssh)")
     add.switch("-y --yes", "accept an unknown host key")
-    text = "print user data with which new virtual machines join when they first boot"
+    text = "print cloud-init user data that joins new virtual machines on first boot"
     cloud = command(
         machine, "cloud-init", "remote.cloud_init", MachineCloudInitOptions, text, target
     )
@@ -189,16 +215,19 @@ def machine(machine: Subparsers) -> None:
     cloud.value(
         "--package-url",
         "URL",
-        "where to download Skep's Debian package; #sha256=DIGEST at its end is verified (default: "
-        "the image has Skep)",
+        "URL of the Skep Debian package; append #sha256=DIGEST to verify it (default: assume that "
+        "the image includes Skep)",
     )
 
 
 def _role(command: Parser) -> None:
-    command.choice("--role", "worker|manager", "default: worker", default="worker")
+    command.choice(
+        "--role", "worker|manager", "role of the new node (default: worker)", default="worker"
+    )
 
 
-# Each service moves its tasks by its update policy; this is for several of them with a minute each.
+# Each service moves its tasks according to its update policy. This allows for several services that
+# take a minute each.
 DRAIN_TIMEOUT_S = 300.0
 
 
@@ -247,7 +276,13 @@ def node(node: Subparsers) -> None:
     ls = command(node, "ls", "node.ls", NodeListOptions, "list nodes", listing, target, stale)
     filtered(ls, "name= id= label= role=manager|worker", ANY_BUT_LABELS)
     inspect = command(
-        node, "inspect", "node.inspect", NodeInspectOptions, "show whole nodes", target, details
+        node,
+        "inspect",
+        "node.inspect",
+        NodeInspectOptions,
+        "display detailed information on one or more nodes",
+        target,
+        details,
     )
     inspect.switch("--pretty", PRETTY)
     ps = command(
@@ -255,31 +290,36 @@ def node(node: Subparsers) -> None:
         "ps",
         "node.ps",
         NodeTasksOptions,
-        "list the tasks of nodes",
+        "list the tasks running on one or more nodes",
         listing,
         target,
         of_tasks,
     )
     ps.refs("NODE")
-    ps.switch("-a --all", "include ended tasks")
-    update = command(node, "update", "node.update", NodeUpdateOptions, "change nodes", target)
+    ps.switch("-a --all", "include terminated tasks")
+    update = command(
+        node, "update", "node.update", NodeUpdateOptions, "update one or more nodes", target
+    )
     update.refs("NODE")
-    update.choice("--availability", "active|pause|drain")
-    update.values("--label-add", "KEY=VALUE")
-    update.values("--label-rm", "KEY")
-    text = "with drain: how long running jobs may take to end (default: 1h; 0: stop them now)"
+    update.choice("--availability", "active|pause|drain", "availability of the node for tasks")
+    update.values("--label-add", "KEY=VALUE", "add or update a node label")
+    update.values("--label-rm", "KEY", "remove a node label")
+    text = (
+        "when draining, how long running jobs have to finish (default: 1h; 0 stops them "
+        "immediately)"
+    )
     update.value("--job-deadline", "DURATION", text, dest="job_deadline_s", type=seconds)
-    update.switch("--wait", "with drain: wait until no tasks are left on them")
-    text = f"how long --wait waits (default: {DRAIN_TIMEOUT_S:g}s, and for jobs their deadline)"
+    update.switch("--wait", "when draining, wait until no tasks remain on the nodes")
+    text = f"timeout for --wait (default: {DRAIN_TIMEOUT_S:g}s, plus the deadline of running jobs)"
     update.value("--timeout", "DURATION", text, dest="wait_s", type=seconds)
     rm = command(
-        node, "rm", "node.rm", NodeRemoveOptions, "remove nodes that are down permanently", target
+        node, "rm", "node.rm", NodeRemoveOptions, "permanently remove nodes that are down", target
     )
     rm.refs("NODE")
-    rm.switch("-f --force", "also nodes that aren't down")
+    rm.switch("-f --force", "remove nodes even if they are not down")
     for name, text in (
-        ("promote", "make nodes managers as well; their tasks keep running"),
-        ("demote", "make managers workers only; their tasks keep running"),
+        ("promote", "promote nodes to managers; their tasks keep running"),
+        ("demote", "demote managers to workers; their tasks keep running"),
     ):
         command(node, name, f"node.{name}", NodeRoleOptions, text, target, waiting).refs("NODE")
     _add_duplicates(node)
@@ -302,11 +342,11 @@ class NodeDismissDuplicateOptions(ClusterOptions):
 
 
 def _add_duplicates(node: Subparsers) -> None:
-    text = "make a copy of a node the node, and lock out the original"
+    text = "replace a node with its duplicate, and lock out the original"
     accept = command(
         node, "accept-duplicate", "node.accept_duplicate", NodeAcceptDuplicateOptions, text, target
     )
-    text = "delete the record of a copy of a node"
+    text = "delete the record of a duplicate node"
     dismiss = command(
         node,
         "dismiss-duplicate",
@@ -317,9 +357,9 @@ def _add_duplicates(node: Subparsers) -> None:
     )
     for parser in (accept, dismiss):
         parser.argument("ref", "NODE")
-        text = "its address or ID; optional if there is only one"
+        text = "address or ID of the duplicate; optional if there is only one"
         parser.argument("duplicate", "DUPLICATE", text, nargs="?", default="")
-    accept.switch("-f --force", "even if the node stores shared volumes")
+    accept.switch("-f --force", "accept the duplicate even if the node stores shared volumes")
 
 
 class NodeSetupDockerOptions(Options):
@@ -338,15 +378,15 @@ class NodeSetupPodmanOptions(Options):
 
 
 def _add_setup(node: Subparsers) -> None:
-    text = "configure this machine's Docker to run Skep's containers"
+    text = "configure Docker on this machine to run Skep's containers"
     docker = command(node, "setup-docker", "nodesetup.setup", NodeSetupDockerOptions, text)
-    text = "where to install the runtime (default: /usr/local/lib/skep)"
-    docker.value("--folder", "FOLDER", text)
-    text = "dockerd's configuration (default: /etc/docker/daemon.json)"
+    text = "directory to install the runtime in (default: /usr/local/lib/skep)"
+    docker.value("--folder", "DIR", text)
+    text = "dockerd configuration file (default: /etc/docker/daemon.json)"
     docker.value("--daemon-file", "FILE", text)
-    docker.value("--pid-file", "FILE", "dockerd's pid (default: /var/run/docker.pid)")
-    docker.switch("--no-reload", "don't reload a running dockerd")
-    text = "configure this machine's Podman to run Skep's containers"
+    docker.value("--pid-file", "FILE", "dockerd PID file (default: /var/run/docker.pid)")
+    docker.switch("--no-reload", "do not reload a running dockerd")
+    text = "configure Podman on this machine to run Skep's containers"
     podman = command(node, "setup-podman", "nodesetup.setup_podman", NodeSetupPodmanOptions, text)
-    text = "the configuration to write (default: /etc/containers/containers.conf.d/skep.conf)"
+    text = "configuration file to write (default: /etc/containers/containers.conf.d/skep.conf)"
     podman.value("--config-file", "FILE", text)

@@ -1,4 +1,4 @@
-"""How tasks are reached: `skep network` and `skep ingress`."""
+"""Flags for `skep network` and `skep ingress`."""
 
 from __future__ import annotations
 
@@ -63,29 +63,34 @@ class NetworkWhyOptions(ClusterOptions):
 def network(network: Subparsers) -> None:
     """Add the commands of `skep network`."""
     _add_create(network)
-    text = "give a network more addresses"
+    text = "add subnets to a network"
     update = command(network, "update", "network.update", NetworkUpdateOptions, text, target)
     update.argument("name", "NETWORK")
-    text = "a further subnet, such as 10.1.3.0/24; running tasks reach it"
+    text = "subnet to add, such as 10.1.3.0/24; it is reachable from running tasks"
     update.values("--subnet-add", "CIDR", text, required=True)
     ls = command(
         network, "ls", "network.ls", NetworkListOptions, "list networks", listing, target, stale
     )
     filtered(ls, "name= id= label= driver= stack=", ANY_BUT_LABELS)
     inspect = command(
-        network, "inspect", "network.inspect", NetworkInspectOptions, "show whole networks", target
+        network,
+        "inspect",
+        "network.inspect",
+        NetworkInspectOptions,
+        "display detailed information on one or more networks",
+        target,
     )
     docker_details(inspect, "{{.IPAM.Config}}")
-    text = "remove networks that nothing uses"
+    text = "remove one or more unused networks"
     command(network, "rm", "network.rm", NetworkRemoveOptions, text, target, waiting).refs(
         "NETWORK"
     )
     text = "check that every node's networks match the managers' state"
     command(network, "doctor", "network.doctor", NetworkDoctorOptions, text, target, report)
-    text = "show how a name resolves for a task, and whether it can be reached"
+    text = "explain how a name resolves for a task, and whether it is reachable"
     why = command(network, "why", "network.why", NetworkWhyOptions, text, target, report)
-    why.argument("name", "SERVICE|NAME", "the name, as the task would look it up")
-    text = "the task that looks it up: a name such as web.1, or an id"
+    why.argument("name", "SERVICE|NAME", "name to resolve, as the task would look it up")
+    text = "task that performs the lookup: a name such as web.1, or an ID"
     why.value("--from", "TASK", text, dest="from_task", required=True)
 
 
@@ -108,15 +113,28 @@ def _add_create(network: Subparsers) -> None:
         network, "create", "network.create", NetworkCreateOptions, "create a network", target
     )
     create.argument("name", "NAME")
-    create.add_argument("-d", "--driver", default="overlay", help="default: overlay")
-    create.value("--subnet", "CIDR", "such as 10.1.2.0/24 (default: a free one)", default="")
-    text = "an address that no task gets (default: the first)"
+    create.add_argument(
+        "-d", "--driver", default="overlay", help="network driver (default: overlay)"
+    )
+    create.value(
+        "--subnet",
+        "CIDR",
+        "subnet in CIDR format, such as 10.1.2.0/24 (default: an unused subnet)",
+        default="",
+    )
+    text = "gateway address, which is not assigned to tasks (default: the first address)"
     create.value("--gateway", "IP", text, default="")
-    create.switch("--internal", "no access to anything outside of the network")
-    create.switch("--attachable", "only stored and shown, as Docker's clients expect it")
+    create.switch("--internal", "restrict external access to the network")
+    create.switch(
+        "--attachable", "accepted for compatibility with Docker clients; stored, but has no effect"
+    )
     create.switch("--encrypted", "encrypt traffic between nodes")
-    create.values("--label", "KEY=VALUE")
-    create.values("-o --opt", "KEY=VALUE", "a driver option: 'encrypted'; others are only stored")
+    create.values("--label", "KEY=VALUE", "set a label on the network")
+    create.values(
+        "-o --opt",
+        "KEY=VALUE",
+        "set a driver option; options other than 'encrypted' are stored but have no effect",
+    )
 
 
 class IngressEnableOptions(ClusterOptions, TimedWaitOptions, RolloutOptions):
@@ -145,32 +163,38 @@ class IngressListOptions(ClusterOptions, ListOptions, StaleOptions):
 
 def ingress(ingress: Subparsers) -> None:
     """Add the commands of `skep ingress`."""
-    text = "run the router on every node, or change how it runs"
+    text = "run the ingress router on every node, or update its settings"
     enable = command(
         ingress, "enable", "ingress.enable", IngressEnableOptions, text, target, waiting
     )
-    enable.values("--node", "NODE", "run it only on these nodes")
-    enable.values("--constraint", "EXPRESSION", "run it only there, such as node.role==worker")
-    text = "run Traefik as a process (default), or in a container"
+    enable.values("--node", "NODE", "run the router only on this node; can be repeated")
+    enable.values(
+        "--constraint",
+        "EXPRESSION",
+        "placement constraint for the router, such as node.role==worker",
+    )
+    text = "run Traefik as a process (default) or in a container"
     enable.choice("--engine", "process|docker", text)
-    text = "Traefik's path on the nodes (default: traefik in PATH)"
+    text = "path of the Traefik binary on the nodes (default: traefik in PATH)"
     enable.value("--program", "PATH", text)
-    enable.value("--image", "NAME", "Traefik's image (default: traefik:v3.7)")
-    enable.value("--http-port", "PORT", "default: 80", type=int, default=80)
-    enable.value("--https-port", "PORT", "default: 443", type=int, default=443)
+    enable.value("--image", "NAME", "Traefik image (default: traefik:v3.7)")
+    enable.value("--http-port", "PORT", "port for HTTP traffic (default: 80)", type=int, default=80)
+    enable.value(
+        "--https-port", "PORT", "port for HTTPS traffic (default: 443)", type=int, default=443
+    )
     text = (
-        "order certificates there, and accept its terms: 'letsencrypt', 'letsencrypt-staging', or "
-        "the URL of an ACME directory"
+        "request certificates from this CA and accept its terms of service: 'letsencrypt', "
+        "'letsencrypt-staging', or an ACME directory URL"
     )
     enable.value("--certificates", "AUTHORITY", text)
-    enable.value("--email", "ADDRESS", "where the authority may send warnings", default="")
-    enable.value("--ca-file", "FILE", "the root certificate of a private authority")
-    text = "a setting of Traefik's static configuration, such as accessLog=true"
+    enable.value("--email", "ADDRESS", "contact address for notices from the CA", default="")
+    enable.value("--ca-file", "FILE", "root certificate of a private CA")
+    text = "set a Traefik static configuration option, such as accessLog=true"
     enable.values("--set", "NAME=VALUE", text)
-    enable.switch("-q --quiet", "print no progress")
-    text = "stop the router"
+    enable.switch("-q --quiet", "suppress progress output")
+    text = "remove the ingress router"
     command(ingress, "disable", "ingress.disable", IngressDisableOptions, text, target, waiting)
-    text = "list the hosts that the router serves, and what is wrong"
+    text = "list the hosts that the router serves, and any problems"
     command(
         ingress,
         "ls",

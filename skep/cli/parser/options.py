@@ -1,8 +1,8 @@
-"""Parts of the command line: commands, and the options that several of them share.
+"""Helpers for declaring commands, and the flags that several commands share.
 
-What a command runs is named as "module.function" of `skep.cli.commands`, and imported when it is
-called. A command's flags and options class are defined in this package rather than next to its
-handler, so that help, completion and the fast path do not have to import the client.
+A command's handler is named as "module.function" in `skep.cli.commands`, and is imported when the
+command runs. A command's flags and options class are defined in this package rather than next to
+its handler, so that help, completion and the fast path do not have to import the client.
 """
 
 from __future__ import annotations
@@ -25,12 +25,12 @@ else:
 Option = Callable[[Parser], object]
 
 TIMEOUT_S = 60.0
-PRETTY = "print the most important fields as text"
-# Docker's other names.
+PRETTY = "print the information in a human-friendly format"
+# The same aliases as in Docker.
 ALIASES = {"ls": ("list",), "rm": ("remove",)}
-# Larger numbers are typing errors.
+# Longer numbers are assumed to be typos.
 COUNT_DIGITS = 9
-# The commands for which a manager makes what they show: see `skep.cli.cluster.fastpath`.
+# Commands with output that a manager can render. See `skep.cli.cluster.fastpath`.
 _QUICK = (
     *("service.ls", "service.ps", "service.ps_anywhere", "service.inspect"),
     *("node.ls", "node.ps", "node.inspect"),
@@ -49,7 +49,7 @@ def command(  # noqa: PLR0913 - one call declares a whole command
     *options: Option,
     aliases: tuple[str, ...] = (),
 ) -> Parser:
-    """One command, which runs `function`, with options that it shares with others."""
+    """Declare a command that runs the handler `function`, and add the given shared flags."""
     command = add_parser(parent, name, text, (*ALIASES.get(name, ()), *aliases))
     command.options_type = options_type
     command.set_defaults(run=loader(function))
@@ -59,12 +59,12 @@ def command(  # noqa: PLR0913 - one call declares a whole command
 
 
 def loader(path: str) -> Callable[[Options], None]:
-    """A function that imports a command and runs it."""
+    """Return a function that imports a command's handler and runs it."""
 
     def run(options: Options) -> None:
         if path in _QUICK and isinstance(options, ClusterOptions):
-            quick = importlib.import_module("skep.cli.cluster.fastpath")
-            if quick.answered(path, options):
+            fastpath = importlib.import_module("skep.cli.cluster.fastpath")
+            if fastpath.try_run(path, options):
                 return
         module, _, function = path.partition(".")
         getattr(importlib.import_module(f"skep.cli.commands.{module}"), function)(options)
@@ -73,8 +73,8 @@ def loader(path: str) -> Callable[[Options], None]:
 
 
 def add_parser(parent: Subparsers, name: str, text: str, aliases: tuple[str, ...] = ()) -> Parser:
-    """The parser of one word, which is a command or a group of them."""
-    # Scripts outlive releases: an abbreviation that is unique today may not be tomorrow.
+    """Add the parser for a command or a command group."""
+    # Disable abbreviations: a prefix that is unique today may be ambiguous in a later release.
     return parent.add_parser(
         name,
         aliases=aliases,
@@ -88,23 +88,23 @@ def add_parser(parent: Subparsers, name: str, text: str, aliases: tuple[str, ...
 
 
 def target(command: Parser) -> Parser:
-    """Options that name the cluster."""
-    command.value("--cluster", "NAME", "a local cluster (default: default)")
-    command.value("--context", "CONTEXT", "a cluster by its context; see 'skep context ls'")
+    """Add the flags that select the cluster."""
+    command.value("--cluster", "NAME", "name of a local cluster (default: default)")
+    command.value("--context", "CONTEXT", "name of the context to use; see 'skep context ls'")
     text = (
-        "managers of any cluster (default: $SKEP_ADDRESS, $SKEP_CONTEXT, the context in use, the "
-        "local cluster)"
+        "addresses of the managers to connect to (default: $SKEP_ADDRESS, then $SKEP_CONTEXT, the "
+        "current context, or the local cluster)"
     )
     command.value("--managers-address", "HOST:PORT,...", text)
     return command
 
 
 def listing(command: Parser) -> Parser:
-    """Options of commands that list objects."""
-    text = "or fields of each row, such as '{{.Name}}'"
+    """Add the flags of commands that list objects."""
+    text = "output format, or a template such as '{{.Name}}'"
     command.value("--format", "table|json|yaml", text, type=_list_format, default="table")
-    command.switch("-q --quiet", "print only ids")
-    command.switch("--no-trunc", "don't shorten ids and errors in tables")
+    command.switch("-q --quiet", "only display IDs")
+    command.switch("--no-trunc", "do not truncate IDs and errors in tables")
     return command
 
 
@@ -120,137 +120,147 @@ def _list_format(text: str) -> str:
     return text
 
 
-ANY = "several of a key: any of them"
-ANY_BUT_LABELS = "several of a key: any, but all labels"
+ANY = "repeat a key to match any of its values"
+ANY_BUT_LABELS = "repeat a key to match any of its values, except that all labels must match"
 
 
 def filtered(command: Parser, keys: str, how: str = ANY, names: str = "-f --filter") -> Parser:
-    """The option that filters a list by keys such as "name= dangling=true|false"."""
+    """Add --filter with the given keys, such as "name= dangling=true|false"."""
     *first, last = keys.split()
-    text = f"{', '.join(first)} or {last}; {how}"
+    text = f"filter output by {', '.join(first)} or {last}; {how}"
     command.value(names, "KEY=VALUE", text, action=_Filter, default={}, const=keys.split())
     return command
 
 
 class _Filter(argparse.Action):
-    """Collects the values of each key in a dict."""
+    """Action that collects the values of each filter key in a dict."""
 
     def __call__(
         self, parser: argparse.ArgumentParser, namespace: argparse.Namespace, text: Any, *_: object
     ) -> None:
-        known = dict(each.split("=") for each in self.const)
+        allowed = dict(entry.split("=") for entry in self.const)
         key, _, value = text.partition("=")
-        if key not in known or not value:
-            keys = ", ".join(f"{key}=" for key in known)
-            parser.error(f"--filter '{text}' is not known; write one of {keys}")
-        if known[key] and value not in known[key].split("|"):
-            values = known[key].replace("|", ", ")
-            parser.error(f"--filter {key}: '{value}' is not one of {values}")
-        found = getattr(namespace, self.dest)
-        setattr(namespace, self.dest, {**found, key: [*found.get(key, ()), value]})
+        if key not in allowed or not value:
+            keys = ", ".join(f"{key}=" for key in allowed)
+            parser.error(f"invalid filter '{text}': must be one of {keys}")
+        if allowed[key] and value not in allowed[key].split("|"):
+            values = allowed[key].replace("|", ", ")
+            parser.error(f"invalid --filter {key} '{value}': must be one of {values}")
+        filters = getattr(namespace, self.dest)
+        setattr(namespace, self.dest, {**filters, key: [*filters.get(key, ()), value]})
 
 
 def of_services(command: Parser) -> Parser:
-    """The filter of lists of services."""
+    """Add --filter for service lists."""
     return filtered(command, "name= id= label=", ANY_BUT_LABELS)
 
 
 def of_tasks(command: Parser) -> Parser:
-    """The filter of lists of tasks."""
+    """Add --filter for task lists."""
     return filtered(command, "name= id= node= desired-state=ready|running|shutdown|remove")
 
 
 def of_output(logs: Parser) -> None:
-    """The options of commands that print tasks' output."""
-    logs.switch("-f --follow", "keep printing new output")
-    logs.value("--since", "10s|TIME", "print only newer output; TIME is in RFC 3339 format")
-    text = "print only the last lines of each task that is there now"
+    """Add the flags of commands that print logs."""
+    logs.switch("-f --follow", "follow log output")
+    logs.value(
+        "--since", "10s|TIME", "show logs since a relative duration or an RFC 3339 timestamp"
+    )
+    text = "number of lines to show from the end of each current task's log"
     logs.value("-n --tail", "N|all", text, default="all")
-    logs.switch("-a --all", "with --tail, also of ended tasks that were replaced")
-    logs.switch("-t --timestamps", "print the time of each line")
-    logs.switch("--raw", "print nothing before the lines")
-    logs.switch("--no-trunc", "don't shorten ids")
-    logs.switch("--no-resolve", "print ids instead of names")
+    logs.switch("-a --all", "with --tail, also include terminated tasks that have been replaced")
+    logs.switch("-t --timestamps", "show timestamps")
+    logs.switch("--raw", "do not prefix lines with the task name")
+    logs.switch("--no-trunc", "do not truncate IDs")
+    logs.switch("--no-resolve", "do not map IDs to names")
 
 
 def stale(command: Parser) -> Parser:
-    """For reads that are useful without a quorum."""
-    command.switch("--stale", "read from any manager that answers; may be outdated")
+    """Add --stale, for reads that are useful without a quorum."""
+    command.switch("--stale", "read from any reachable manager; the data may be outdated")
     return command
 
 
 def waiting(command: Parser, *, for_updates: bool = False) -> Parser:
-    """Options of commands that wait for the result. Updates take as long as their policies say, so
-    that the default timeout of those that wait `for_updates` is None."""
-    command.switch("-d --detach", "don't wait")
-    limit = "as long as updates may take by their policies" if for_updates else f"{TIMEOUT_S:g}s"
+    """Add --detach and --timeout to a command that waits for its result.
+
+    With `for_updates`, the default timeout is None, and the update policies determine the limit.
+    """
+    command.switch("-d --detach", "exit immediately instead of waiting")
+    limit = "based on the update policies" if for_updates else f"{TIMEOUT_S:g}s"
     text, default = f"how long to wait (default: {limit})", None if for_updates else TIMEOUT_S
     command.value("--timeout", "DURATION", text, type=seconds, default=default)
     return command
 
 
 def awaiting(command: Parser) -> Parser:
-    """Options of commands that only wait."""
-    text = "how long to wait (default: as long as updates may take by their policies)"
+    """Add the flags of commands that only wait."""
+    text = "how long to wait (default: based on the update policies)"
     command.value("--timeout", "DURATION", text, type=seconds)
-    command.switch("-q --quiet", "don't show progress")
+    command.switch("-q --quiet", "suppress progress output")
     command.set_defaults(detach=False)
     return command
 
 
 def details(command: Parser) -> None:
-    """Options of commands that show whole objects."""
-    command.refs("REF", "a name, an id, or the beginning of an id")
-    command.choice("--format", "json|yaml", default="json")
+    """Add the arguments and flags of `inspect` commands."""
+    command.refs("REF", "name, ID or ID prefix")
+    command.choice("--format", "json|yaml", "output format (default: json)", default="json")
 
 
 def docker_details(command: Parser, example: str) -> None:
-    """The same for objects that have fields by Docker's names, such as the `example`."""
-    command.refs("REF", "a name, an id, or the beginning of an id")
+    """Add the arguments and flags of `inspect` commands that support Docker-style templates."""
+    command.refs("REF", "name, ID or ID prefix")
     command.switch("--pretty", PRETTY)
-    text = f"json, yaml, or fields such as '{example}'"
+    text = f"output format: json, yaml, or a template such as '{example}'"
     command.value("-f --format", "FORMAT", text, default="json")
 
 
 def report(command: Parser) -> None:
-    """The option of commands that print a report."""
-    command.choice("--format", "table|json|yaml", default="table")
+    """Add --format to a command that prints a report."""
+    command.choice("--format", "table|json|yaml", "output format (default: table)", default="table")
 
 
 def local_name(command: Parser) -> None:
-    """The option of commands that act on one local cluster."""
+    """Add --name to a command that acts on one local cluster."""
     command.add_argument(
-        "--name", "--cluster", dest="cluster", default="default", help="default: default"
+        "--name",
+        "--cluster",
+        dest="cluster",
+        default="default",
+        help="name of the local cluster (default: default)",
     )
 
 
-# -------------------------------------------------------------------------------- types of values
+# ------------------------------------------------------------------------------------ value types
 
 
 def seconds(text: str) -> float:
-    """Seconds in "90", "90s", "1.5m", "1m30s" or "3d"."""
+    """Parse a duration such as "90", "90s", "1.5m", "1m30s" or "3d" into seconds."""
     total, position = 0.0, 0
-    for found in re.finditer(r"([0-9]+(?:\.[0-9]+)?)(ms|s|m|h|d|$)", text):
-        if found.start() != position:
+    for match in re.finditer(r"([0-9]+(?:\.[0-9]+)?)(ms|s|m|h|d|$)", text):
+        if match.start() != position:
             break
-        total += float(found.group(1)) * _UNITS_S[found.group(2)]
-        position = found.end()
+        total += float(match.group(1)) * _UNITS_S[match.group(2)]
+        position = match.end()
     if not text or position != len(text):
-        raise argparse.ArgumentTypeError(f"'{text}' is not a duration; write one like 90s or 2m")
+        raise argparse.ArgumentTypeError(
+            f"invalid duration '{text}': use a value such as 90s or 2m"
+        )
     return total
 
 
 def count(text: str) -> int:
-    """A number of things."""
+    """Parse a non-negative integer."""
     if not re.fullmatch("[0-9]+", text):
-        raise argparse.ArgumentTypeError(f"'{text}' is not a whole number")
+        raise argparse.ArgumentTypeError(f"invalid value '{text}': must be a non-negative integer")
     if len(text) > COUNT_DIGITS:
         raise argparse.ArgumentTypeError(f"'{text}' is too large")
     return int(text)
 
 
 def size(text: str) -> int:
-    """A size in bytes, such as "100M"."""
+    """Parse a size such as "100M" into bytes."""
     from skep.domain.options.values import BadValue, size_bytes
 
     try:

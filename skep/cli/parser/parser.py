@@ -1,5 +1,7 @@
-"""The parser of a command, which notes its options and creates them when it is first used: a call
-needs those of one command, and there are hundreds."""
+"""A lazy argument parser, which records its options and creates them on first use.
+
+There are hundreds of options, and an invocation needs only those of one command.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +22,7 @@ _SWITCHES = {"true": True, "1": True, "false": False, "0": False}
 
 
 class Parser(argparse.ArgumentParser):
-    """Reports an error as one line, and a misspelt option before anything else."""
+    """Argument parser that reports errors in one line, and misspelled options first."""
 
     options_type: type[Options] = Options
     """The class that holds the command's parsed flags and arguments."""
@@ -31,11 +33,11 @@ class Parser(argparse.ArgumentParser):
         self._is_complete = False
 
     def delay(self, add: Callable[[Parser], object]) -> None:
-        """Call this when the parser is first used."""
+        """Register a callback to run when the parser is first used."""
         self._delayed.append(add)
 
     def complete(self) -> Parser:
-        """Create what was noted."""
+        """Initialize the parser and create the recorded options, if not done yet."""
         if not self._is_complete:
             self._is_complete = True
             epilog = vars(self).get("epilog")
@@ -45,33 +47,35 @@ class Parser(argparse.ArgumentParser):
         return self
 
     def _check_help(self, action: argparse.Action) -> None:
-        """Python 3.14 and later check help texts here, which needs a complete parser. Printing the
-        help finds the same mistakes."""
+        """Skip the help text validation that Python 3.14 added.
+
+        It requires an initialized parser, and printing the help detects the same errors.
+        """
 
     def add_argument(self, *names: str, **settings: Any) -> None:  # type: ignore[override]
-        """Add an option or an argument, by argparse's own settings."""
+        """Add an option or argument, using argparse's keyword arguments."""
         if self._is_complete:
             super().add_argument(*names, **settings)
         else:
             self.delay(lambda parser: parser.add_argument(*names, **settings))
 
     def set_defaults(self, **values: Any) -> None:
-        """Set values that no option of the command sets."""
+        """Set default values that none of the command's options set."""
         if self._is_complete:
             super().set_defaults(**values)
         else:
             self.delay(lambda parser: parser.set_defaults(**values))
 
     def add_commands(self, kind: type[Parser] | None = None) -> argparse._SubParsersAction[Parser]:
-        """Have commands below this one, with parsers of this `kind`."""
-        # Without `prog`, argparse formats a usage line to find it.
+        """Add subcommands, using `kind` as their parser class."""
+        # Without `prog`, argparse would format a usage line to derive it.
         self.complete()
         return self.add_subparsers(
             metavar="COMMAND", required=True, prog=self.prog, parser_class=kind or type(self)
         )
 
     def format_help(self) -> str:
-        """As argparse writes it, with examples."""
+        """Return argparse's help text, followed by examples."""
         from skep.cli.parser.examples import examples
 
         return super().format_help() + examples(self.prog)
@@ -79,27 +83,27 @@ class Parser(argparse.ArgumentParser):
     # ------------------------------------------------------------------------------- options
 
     def value(self, names: str, metavar: str, text: str | None = None, **settings: Any) -> None:
-        """Add an option with a value; `names` such as "-p --port"."""
+        """Add an option that takes a value. `names` is space-separated, such as "-p --port"."""
         self.add_argument(*names.split(), metavar=metavar, help=text, **settings)
 
     def values(self, names: str, metavar: str, text: str | None = None, **settings: Any) -> None:
-        """Add an option that may be given several times."""
+        """Add an option that can be repeated."""
         self.value(names, metavar, text, action="append", default=[], **settings)
 
     def switch(self, names: str, text: str) -> None:
-        """Add an option without a value."""
+        """Add a boolean flag."""
         self.add_argument(*names.split(), action="store_true", help=text)
 
     def choice(self, names: str, choices: str, text: str | None = None, **settings: Any) -> None:
-        """Add an option with one of a few values, such as "on|off"."""
+        """Add an option with a fixed set of values, such as "on|off"."""
         self.add_argument(*names.split(), choices=choices.split("|"), help=text, **settings)
 
     def argument(self, name: str, metavar: str, text: str | None = None, **settings: Any) -> None:
-        """Add an argument."""
+        """Add a positional argument."""
         self.add_argument(name, metavar=metavar, help=text, **settings)
 
     def refs(self, metavar: str, text: str | None = None, name: str = "refs") -> None:
-        """Add an argument for names or ids of objects, at least one."""
+        """Add a positional argument that takes one or more object names or IDs."""
         self.argument(name, metavar, text, nargs="+")
 
     # ------------------------------------------------------------------------------- parsing
@@ -107,93 +111,101 @@ class Parser(argparse.ArgumentParser):
     def parse_known_args(  # type: ignore[override]
         self, args: Sequence[str] | None = None, namespace: argparse.Namespace | None = None
     ) -> tuple[argparse.Namespace, list[str]]:
-        """Like argparse, but an unknown option is reported before a required one that it was meant
-        to be, and by the command that doesn't know it."""
+        """Parse arguments as argparse does, but report unknown options first.
+
+        A misspelled option is reported instead of the required option that it was meant to be, and
+        by the subcommand that received it.
+        """
         self.complete()
         if self.get_default("run") is None:
             if not args:
-                # As with Docker.
+                # Print the help when no command is given, as Docker does.
                 self.print_help()
                 self.exit()
             self._check_first(args or ())
             return super().parse_known_args(args, namespace)
-        known = [name for action in self._actions for name in action.option_strings]
+        option_names = [name for action in self._actions for name in action.option_strings]
         args = args or ()
         end = self._own(args) if self.get_default("is_rest_command") else len(args)
         args, command = args[:end], args[end:]
         for word in args:
             name = word.partition("=")[0]
-            if re.fullmatch("--[a-z0-9-]+|-[A-Za-z]", name) and name not in known:
-                self._unknown(name, known)
+            if re.fullmatch("--[a-z0-9-]+|-[A-Za-z]", name) and name not in option_names:
+                self._unknown(name, option_names)
         self._check_order(args, command)
         words, switches = self._split_switches(args)
-        found, rest = super().parse_known_args(words, namespace)
-        found.options_type = self.options_type
+        parsed, rest = super().parse_known_args(words, namespace)
+        parsed.options_type = self.options_type
         if command:
-            found.rest = command
+            parsed.rest = command
         for name, is_on in switches.items():
-            setattr(found, name, is_on)
+            setattr(parsed, name, is_on)
         if rest:
             self.error(f"unrecognized arguments: {' '.join(rest)}")
-        return found, rest
+        return parsed, rest
 
     def _check_first(self, words: Sequence[str]) -> None:
-        """Refuse an option before the command, where Docker and kubectl have some. argparse would
-        take its value for the command."""
+        """Reject an option that precedes the command, as global options do in Docker and kubectl.
+
+        argparse would otherwise treat the option's value as the command.
+        """
         name = words[0].partition("=")[0] if words else ""
         if re.fullmatch("--[a-z0-9-]+|-[A-Za-z]", name) and name not in self._option_string_actions:
-            self.error(
-                f"'{name}' stands before the command; options follow it, as in: skep node ls -q"
-            )
+            self.error(f"'{name}' must come after the command, for example: skep node ls -q")
 
     def _own(self, words: Sequence[str]) -> int:
-        """How many of the words are the command's own: its options and its first argument."""
-        valued = {
+        """Return how many words belong to this command: its options and first argument."""
+        value_options = {
             name for action in self._actions if action.nargs != 0 for name in action.option_strings
         }
-        number = 0
-        while number < len(words):
-            word = words[number]
-            number += 1
+        index = 0
+        while index < len(words):
+            word = words[index]
+            index += 1
             if not word.startswith("-") or word == "-":
                 break
-            # Letters may stand together; the first that takes a value takes the letters after it.
+            # Short flags can be combined. The first one that takes a value consumes the rest.
             letters = [f"-{letter}" for letter in word[1:]]
-            place = next((i for i, each in enumerate(letters) if each in valued), None)
-            if word in valued or (word[1] != "-" and place == len(letters) - 1):
-                number += 1
-        return number
+            position = next((i for i, flag in enumerate(letters) if flag in value_options), None)
+            if word in value_options or (word[1] != "-" and position == len(letters) - 1):
+                index += 1
+        return index
 
     def _check_order(self, own: Sequence[str], rest: Sequence[str]) -> None:
-        """Refuse a required option that stands behind the command to run, and so belongs to it."""
-        given = [word.partition("=")[0] for word in own]
+        """Reject a required option that was placed in the command to run."""
+        present = [word.partition("=")[0] for word in own]
         for action in self._actions:
             names = action.option_strings
-            late = [name for name in names if name in rest]
-            if action.required and late and not any(name in given for name in names):
-                self.error(f"{late[0]} stands in the command to run; give it before '{own[-1]}'")
+            misplaced = [name for name in names if name in rest]
+            if action.required and misplaced and not any(name in present for name in names):
+                self.error(
+                    f"{misplaced[0]} was parsed as part of the command to run; move it before "
+                    f"'{own[-1]}'"
+                )
 
     def _split_switches(self, words: Sequence[str]) -> tuple[list[str], dict[str, bool]]:
-        """The words with --detach for --detach=false, which Docker accepts as well, and the value
-        of each switch: the last one counts."""
+        """Strip the values from boolean flags such as --detach=false, which Docker also accepts.
+
+        Returns the remaining words and the value of each flag. The last occurrence wins.
+        """
         flags = {
             name: action.dest
             for action in self._actions
             if isinstance(action, argparse._StoreTrueAction)
             for name in action.option_strings
         }
-        found: list[str] = []
+        normalized: list[str] = []
         switches: dict[str, bool] = {}
         for word in words:
-            name, sign, value = word.partition("=")
+            name, separator, value = word.partition("=")
             if name not in flags:
-                found.append(word)
+                normalized.append(word)
                 continue
-            if sign and value.lower() not in _SWITCHES:
-                self.error(f"{name}: '{value}' is neither true nor false")
-            switches[flags[name]] = _SWITCHES[value.lower()] if sign else True
-            found.append(name)
-        return found, switches
+            if separator and value.lower() not in _SWITCHES:
+                self.error(f"invalid {name} value '{value}': must be true or false")
+            switches[flags[name]] = _SWITCHES[value.lower()] if separator else True
+            normalized.append(name)
+        return normalized, switches
 
     def _unknown(self, name: str, known: Sequence[str]) -> NoReturn:
         from skep.explain import typos
@@ -212,14 +224,16 @@ class Parser(argparse.ArgumentParser):
         super()._check_value(action, value)
 
     def error(self, message: str) -> NoReturn:
-        """Exit with the code for wrong usage."""
+        """Print a usage error and exit with `Exit.USAGE`."""
         print(f"skep: error: {message}; see '{self.prog} --help'", file=sys.stderr)
         raise SystemExit(int(Exit.USAGE))
 
 
 def _formatter(prog: str) -> argparse.HelpFormatter:
-    """As wide as the terminal. argparse would ask `shutil`, which takes longer to load than all
-    else here."""
+    """Return a help formatter that is as wide as the terminal.
+
+    argparse would import `shutil` for the width, which takes longer than everything else here.
+    """
     try:
         columns = int(os.environ.get("COLUMNS", 0)) or os.get_terminal_size(1).columns
     except (ValueError, OSError):

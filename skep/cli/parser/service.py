@@ -1,4 +1,4 @@
-"""Services and their tasks: `skep service`, `job`, `logs` and `exec`."""
+"""Flags for `skep service`, `job`, `logs` and `exec`."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ from skep.cli.parser.options import (
     waiting,
 )
 
-QUIET = "don't show progress"
+QUIET = "suppress progress output"
 
 
 class ServiceListOptions(ClusterOptions, ListOptions, FilterOptions, StaleOptions):
@@ -102,39 +102,47 @@ def add(service: Subparsers) -> None:
         "inspect",
         "service.inspect",
         ServiceInspectOptions,
-        "show services in detail",
+        "display detailed information on one or more services",
         target,
     )
     docker_details(inspect, "{{.Spec.Name}}")
-    text = "list tasks of services, also those that have ended"
+    text = "list the tasks of one or more services, including terminated tasks"
     command(
         service, "ps", "service.ps", ServiceTasksOptions, text, listing, target, of_tasks, stale
     ).refs("SERVICE")
-    text = "explain why services are not running as specified"
+    text = "diagnose services that are not in their desired state"
     command(service, "why", "why.why", ServiceWhyOptions, text, target, report).refs("SERVICE|TASK")
-    text = "print the output of services or tasks"
-    printed = command(service, "logs", "logs.logs", ServiceLogsOptions, text, target)
-    printed.refs("SERVICE|TASK")
-    of_output(printed)
+    text = "fetch the logs of services or tasks"
+    logs_parser = command(service, "logs", "logs.logs", ServiceLogsOptions, text, target)
+    logs_parser.refs("SERVICE|TASK")
+    of_output(logs_parser)
     # The options classes of create and update are loaded with their flags, on first use.
     create = command(
         service, "create", "service.create", Options, "create a service", target, waiting
     )
     create.delay(_create)
-    command(service, "scale", "service.scale", ServiceScaleOptions, "set replicas", scale)
-    command(service, "update", "service.update", Options, "change a service", target).delay(_update)
-    text = "replace the tasks of services, or single tasks"
+    command(
+        service, "scale", "service.scale", ServiceScaleOptions, "scale one or more services", scale
+    )
+    command(service, "update", "service.update", Options, "update a service", target).delay(_update)
+    text = "restart services or individual tasks"
     restart = command(service, "restart", "service.restart", ServiceRestartOptions, text, target)
     restart.refs("SERVICE|TASK")
     waiting(restart, for_updates=True)
     restart.switch("-q --quiet", QUIET)
-    text = "wait until services run as they were last asked to"
+    text = "wait for services to converge"
     command(service, "wait", "service.wait", ServiceWaitOptions, text, target, awaiting).refs(
         "SERVICE"
     )
     _past(service)
     command(
-        service, "rm", "service.rm", ServiceRemoveOptions, "remove services", target, waiting
+        service,
+        "rm",
+        "service.rm",
+        ServiceRemoveOptions,
+        "remove one or more services",
+        target,
+        waiting,
     ).refs("SERVICE")
 
 
@@ -149,8 +157,13 @@ def ps(ps: Parser) -> None:
     """Add the options of `skep ps`."""
     ps.options_type = TaskListOptions
     of_tasks(stale(target(listing(ps))))
-    ps.switch("-a --all", "include ended tasks")
-    ps.argument("refs", "SERVICE|STACK", "only their tasks, also ended ones", nargs="*")
+    ps.switch("-a --all", "include terminated tasks")
+    ps.argument(
+        "refs",
+        "SERVICE|STACK",
+        "only list the tasks of these services or stacks, including terminated tasks",
+        nargs="*",
+    )
 
 
 def scale(scale: Parser) -> None:
@@ -172,15 +185,19 @@ def _create(create: Parser) -> None:
     from skep.domain.spec.service import ENGINES
 
     create.options_type = service_options.ServiceCreateOptions
-    create.value("--name", "NAME", "the service's name", required=True)
-    create.choice("--engine", "|".join(ENGINES), "what runs it (default: the cluster's own)")
-    text = "a file of variables, one NAME=VALUE a line; --env takes precedence"
+    create.value("--name", "NAME", "service name", required=True)
+    create.choice(
+        "--engine",
+        "|".join(ENGINES),
+        "engine that runs the service (default: the cluster's default engine)",
+    )
+    text = "read environment variables from a file, one NAME=VALUE per line; --env takes precedence"
     create.values("--env-file", "FILE", text)
     service_options.add_to(create, is_new=True)
-    text = "the command to run; for containers, IMAGE and its arguments"
+    text = "command to run; for containers, the image followed by its arguments"
     create.argument("command", "COMMAND", text, nargs="*")
     create.set_defaults(needs_command=False, is_rest_command=True)
-    create.switch("-q --quiet", "print only the id")
+    create.switch("-q --quiet", "only print the service ID")
 
 
 def _update(update: Parser) -> None:
@@ -191,11 +208,14 @@ def _update(update: Parser) -> None:
     update.switch("-q --quiet", QUIET)
     update.argument("ref", "SERVICE")
     service_options.add_to(update, is_new=False)
-    update.value("--args", "WORDS", "new arguments; the entrypoint stays")
+    update.value("--args", "WORDS", "replace the command's arguments, keeping the entrypoint")
     text = "replace the tasks even if nothing has changed"
     update.add_argument("--force", action="store_true", default=None, help=text)
-    update.switch("--rollback", "go back to the spec before the last update")
-    update.epilog = "A new command comes after '--'. Without any change, a paused update goes on."
+    update.switch("--rollback", "roll back to the previous spec")
+    update.epilog = (
+        "To replace the command, specify it after '--'. Run without changes to resume a paused "
+        "update."
+    )
     update.set_defaults(command=[], needs_command=False, is_rest_command=False)
 
 
@@ -236,40 +256,47 @@ def _past(service: Subparsers) -> None:
         "rollback",
         "service.rollback",
         ServiceRollbackOptions,
-        "go back to an earlier spec",
+        "roll back a service to an earlier revision",
         target,
     )
     waiting(rollback, for_updates=True)
     rollback.switch("-q --quiet", QUIET)
     rollback.argument("ref", "SERVICE")
-    text = "which spec (default: the one before the last update)"
+    text = "revision to roll back to (default: the revision before the last update)"
     rollback.value("--to", "REVISION", text, type=count)
-    text = "list the specs that a service has had"
+    text = "list the revisions of a service"
     history = command(
         service, "history", "history.history", ServiceHistoryOptions, text, listing, target, stale
     )
     history.argument("ref", "SERVICE")
-    text = "show what services use, now and in the time before"
+    text = "display current and historical resource usage of services"
     stats = command(
         service, "stats", "stats.stats", ServiceStatsOptions, text, listing, target, stale
     )
     stats.argument("refs", "SERVICE", nargs="*")
-    stats.value("--stack", "STACK", "only the services of this stack")
-    text = "from how long ago on, up to 14 days (default: 1h)"
+    stats.value("--stack", "STACK", "only show the services of this stack")
+    text = "time range to show, up to 14 days (default: 1h)"
     stats.value("--since", "DURATION", text, type=seconds, dest="since_s", default=3600.0)
-    stats.choice("--sort", "cpu|memory|received|sent|read|written|name", default="cpu")
+    stats.choice(
+        "--sort",
+        "cpu|memory|received|sent|read|written|name",
+        "sort order (default: cpu)",
+        default="cpu",
+    )
     diff = command(
         service,
         "diff",
         "history.diff",
         ServiceDiffOptions,
-        "compare two specs of a service",
+        "compare two revisions of a service",
         target,
     )
     diff.argument("ref", "SERVICE")
-    diff.argument("old", "A", "a revision (default: the one before B)", nargs="?", type=count)
-    diff.argument("new", "B", "a revision (default: the current one)", nargs="?", type=count)
-    diff.choice("--format", "text|json|yaml", default="text")
+    diff.argument(
+        "old", "A", "old revision (default: the revision before B)", nargs="?", type=count
+    )
+    diff.argument("new", "B", "new revision (default: the current revision)", nargs="?", type=count)
+    diff.choice("--format", "text|json|yaml", "output format (default: text)", default="text")
 
 
 class JobListOptions(ClusterOptions, ListOptions, FilterOptions, StaleOptions):
@@ -304,7 +331,7 @@ class JobResumeOptions(ClusterOptions):
 def job(job: Subparsers) -> None:
     """Add the commands of `skep job`."""
     command(job, "ls", "job.ls", JobListOptions, "list jobs", listing, of_services, target, stale)
-    text = "list a job's runs, and planned times that were missed"
+    text = "list a job's runs and missed schedule times"
     history = command(
         job, "history", "job.history", JobHistoryOptions, text, listing, target, stale
     )
@@ -313,13 +340,13 @@ def job(job: Subparsers) -> None:
         job, "run", "job.run", JobRunOptions, "run a job now, regardless of its schedule", target
     )
     run.argument("ref", "JOB")
-    run.switch("--wait", "print its output, and exit with its exit code")
-    text = "with --wait: give up after this time (default: never)"
+    run.switch("--wait", "stream the job's logs and exit with its exit code")
+    text = "timeout for --wait (default: none)"
     run.value("--timeout", "DURATION", text, type=seconds)
     run.set_defaults(detach=False)
-    text = "pause jobs' schedules; current runs continue"
+    text = "pause job schedules; active runs continue"
     command(job, "pause", "job.pause", JobPauseOptions, text, target).refs("JOB")
-    command(job, "resume", "job.resume", JobResumeOptions, "resume jobs' schedules", target).refs(
+    command(job, "resume", "job.resume", JobResumeOptions, "resume job schedules", target).refs(
         "JOB"
     )
 
@@ -340,11 +367,15 @@ def execute(run: Parser) -> None:
     """Add the options of `skep exec`."""
     run.options_type = ExecOptions
     target(run)
-    run.switch("-i --interactive", "pass stdin to the program")
-    run.switch("-t --tty", "allocate a terminal")
-    run.value("-u --user", "USER[:GROUP]", "run it as this user", default="")
-    run.value("-w --workdir", "FOLDER", "run it in this folder", default="")
-    run.values("-e --env", "NAME=VALUE", "set a variable; without a value, copy it from here")
-    run.argument("task", "TASK", "a name such as web.1, an id, or the beginning of an id")
-    run.argument("command", "COMMAND", "the program to run", nargs="*")
+    run.switch("-i --interactive", "pass stdin to the command")
+    run.switch("-t --tty", "allocate a pseudo-TTY")
+    run.value("-u --user", "USER[:GROUP]", "user to run the command as", default="")
+    run.value("-w --workdir", "DIR", "working directory for the command", default="")
+    run.values(
+        "-e --env",
+        "NAME=VALUE",
+        "set an environment variable; without a value, copy it from the current environment",
+    )
+    run.argument("task", "TASK", "task name such as web.1, task ID or ID prefix")
+    run.argument("command", "COMMAND", "command to run", nargs="*")
     run.set_defaults(needs_command=True, is_rest_command=True)

@@ -1,4 +1,4 @@
-"""The options of `service create` and `service update` that set fields of a service's spec."""
+"""Flags of `service create` and `service update` that set fields of the service spec."""
 
 from __future__ import annotations
 
@@ -152,42 +152,45 @@ class ServiceUpdateOptions(ServiceSpecOptions):
 
 
 def add_to(command: Parser, *, is_new: bool) -> None:
-    """Add the options. Only the help of `service create` (`is_new`) has defaults, since `service
-    update` keeps what isn't given."""
+    """Add the spec flags to a command.
+
+    Defaults are shown only for `service create` (`is_new`), because `service update` keeps the
+    current value of omitted flags.
+    """
     for option in SERVICE:
         if option.flag is not None and (is_new or option.field != "mode"):
             _add(command, option, is_new=is_new)
-    text = "no health check: a task is healthy while it runs"
+    text = "disable health checks; a running task is considered healthy"
     command.add_argument("--no-healthcheck", action="store_true", default=None, help=text)
-    command.switch("--no-resolve-image", "don't ask a registry for the image's digest")
+    command.switch("--no-resolve-image", "do not query the registry to resolve the image digest")
     log = LogPolicy()
     default = f" (default: max-size={log.max_bytes >> 20}M, max-file={log.max_files})"
-    text = "max-size or max-file: how much output is kept"
+    text = "log retention option: max-size or max-file"
     command.values("--log-opt", "NAME=VALUE", text + (default if is_new else ""))
 
 
 def _add(command: Parser, option: Option, *, is_new: bool) -> None:
-    flag, of = option.flag, option.type
+    flag, value_type = option.flag, option.type
     assert flag is not None
-    names, metavar = f"{flag.short} --{flag.name}", flag.metavar or of.metavar
+    names, metavar = f"{flag.short} --{flag.name}", flag.metavar or value_type.metavar
     if flag.removal and not is_new:
         command.values(f"--{flag.name}-add", metavar, flag.help)
         removed = flag.removed or metavar.partition("=")[0]
         command.values(f"--{flag.name}-rm", removed, flag.removal)
-    elif flag.removal or of.shape is Shape.LIST:
+    elif flag.removal or value_type.shape is Shape.LIST:
         command.values(names, metavar, flag.help)
-    elif of.shape is Shape.TRUTH:
-        # None means that the option wasn't given.
+    elif value_type.shape is Shape.TRUTH:
+        # None means that the flag was omitted.
         command.add_argument(*names.split(), action="store_true", default=None, help=flag.help)
     else:
         default = flag.default or _default(option)
-        shown = f" (default: {default})" if default and is_new else ""
-        command.value(names, metavar, flag.help + shown)
+        default_help = f" (default: {default})" if default and is_new else ""
+        command.value(names, metavar, flag.help + default_help)
 
 
 def _default(option: Option) -> str:
     value = value_at(PLAIN, option.field)
     if value in (None, "", ()):
         return ""
-    found = option.type.write(value)
-    return f"{found:g}" if isinstance(found, float) else str(found)
+    rendered = option.type.write(value)
+    return f"{rendered:g}" if isinstance(rendered, float) else str(rendered)

@@ -1,4 +1,4 @@
-"""Stacks, and `skep import`, which writes their files."""
+"""Flags for `skep stack`, `skep deploy` and `skep import`."""
 
 from __future__ import annotations
 
@@ -110,32 +110,34 @@ class StackRemoveOptions(ClusterOptions, TimedWaitOptions):
 
 def stack(stack: Subparsers) -> None:
     """Add the commands of `skep stack`."""
-    text = "create or update a stack"
+    text = "deploy a new stack or update an existing stack"
     command(stack, "deploy", "stack.deploy", StackDeployOptions, text, deploy, aliases=("up",))
-    text = "show what a deploy would do; exits with 8 if that is anything"
+    text = "preview the changes that a deploy would make; exits with 8 if there are any"
     plan = command(
         stack, "plan", "plan.plan", StackPlanOptions, text, listing, target, _reads_files
     )
     _add_preview_options(plan)
     _chooses(plan)
-    text = "print stack files merged and normalized"
+    text = "print the merged and normalized stack files"
     config = command(stack, "config", "stack.config", StackConfigOptions, text, _reads_files)
-    config.choice("--format", "yaml|json", default="yaml")
+    config.choice("--format", "yaml|json", "output format (default: yaml)", default="yaml")
     config.choice(
         "--engine",
         "process|docker",
-        "what runs services that name neither an engine nor an image (default: process, or docker "
-        "if only that can run them)",
+        "engine for services that specify neither an engine nor an image (default: process, or "
+        "docker if they require it)",
     )
-    config.switch("--strict", "fail where a deployment would, as for a service without an image")
-    config.switch("-q --quiet", "print nothing, only check; implies --strict")
-    config.switch("--no-interpolate", "don't replace variables, and don't check keys")
+    config.switch(
+        "--strict", "fail on errors that would prevent a deploy, such as a service without an image"
+    )
+    config.switch("-q --quiet", "only validate the files, without printing them; implies --strict")
+    config.switch("--no-interpolate", "do not interpolate variables or validate keys")
     command(stack, "ls", "wholestack.ls", StackListOptions, "list stacks", listing, target, stale)
-    text = "list a stack's tasks, including ended ones"
+    text = "list the tasks in a stack, including terminated tasks"
     command(stack, "ps", "stack.ps", StackTasksOptions, text, listing, target, of_tasks).argument(
         "name", "STACK"
     )
-    text = "list a stack's services"
+    text = "list the services in a stack"
     services = command(
         stack,
         "services",
@@ -147,22 +149,26 @@ def stack(stack: Subparsers) -> None:
         of_services,
     )
     services.argument("name", "STACK")
-    text = "print the output of a stack's tasks"
+    text = "fetch the logs of a stack"
     logs = command(stack, "logs", "logs.of_stack", StackLogsOptions, text, target)
     logs.argument("name", "STACK")
-    logs.argument("refs", "SERVICE", "only of this service, such as 'web'", nargs="*")
+    logs.argument(
+        "refs", "SERVICE", "only show the logs of these services, such as 'web'", nargs="*"
+    )
     of_output(logs)
-    text = "explain why stacks are not running as specified"
+    text = "diagnose stacks that are not in their desired state"
     command(stack, "why", "why.of_stack", StackWhyOptions, text, target, report).refs("STACK")
-    text = "wait until a stack runs as it was last deployed"
+    text = "wait for a stack's latest deploy to converge"
     command(stack, "wait", "wholestack.wait", StackWaitOptions, text, target, awaiting).argument(
         "ref", "STACK"
     )
     _past(stack)
-    rm = command(stack, "rm", "stack.rm", StackRemoveOptions, "remove stacks", target, waiting)
+    rm = command(
+        stack, "rm", "stack.rm", StackRemoveOptions, "remove one or more stacks", target, waiting
+    )
     rm.refs("STACK", name="names")
-    rm.switch("-v --volumes", "also their volumes, with all files")
-    rm.switch("-f --force -y --yes", "don't ask before files are deleted")
+    rm.switch("-v --volumes", "also remove the stacks' volumes and their data")
+    rm.switch("-f --force -y --yes", "do not prompt before deleting data")
 
 
 class StackRollbackOptions(ClusterOptions, RolloutOptions):
@@ -198,15 +204,17 @@ class StackShowOptions(ClusterOptions):
 
 
 def _past(stack: Subparsers) -> None:
-    text = "go back to an earlier revision, all services together"
+    text = "roll back all services of a stack to an earlier revision"
     rollback = command(stack, "rollback", "release.rollback", StackRollbackOptions, text, target)
     waiting(rollback, for_updates=True)
-    rollback.switch("-q --quiet", "don't show progress")
-    text = "don't ask before starting an earlier version of a service on newer data"
+    rollback.switch("-q --quiet", "suppress progress output")
+    text = "do not prompt before starting an earlier version of a service on newer data"
     rollback.switch("-f --force", text)
     rollback.argument("ref", "STACK")
-    rollback.value("--to", "REVISION", "which one (default: the one before)", type=count)
-    text = "list what was deployed as a stack"
+    rollback.value(
+        "--to", "REVISION", "revision to roll back to (default: the previous revision)", type=count
+    )
+    text = "list the revisions of a stack"
     history = command(
         stack, "history", "release.history", StackHistoryOptions, text, listing, target, stale
     )
@@ -215,18 +223,20 @@ def _past(stack: Subparsers) -> None:
         stack, "diff", "release.diff", StackDiffOptions, "compare two revisions of a stack", target
     )
     diff.argument("ref", "STACK")
-    diff.argument("old", "A", "a revision (default: the one before B)", nargs="?", type=count)
-    diff.argument("new", "B", "a revision (default: the present one)", nargs="?", type=count)
-    diff.switch("--live", "compare that revision with the services that there are")
-    text = "compare the services that there are with this stack file; may be repeated"
+    diff.argument(
+        "old", "A", "old revision (default: the revision before B)", nargs="?", type=count
+    )
+    diff.argument("new", "B", "new revision (default: the current revision)", nargs="?", type=count)
+    diff.switch("--live", "compare the revision with the live services")
+    text = "compare the live services with this stack file; can be repeated"
     diff.values("-c -f --compose-file --file", "FILE", text, dest="files")
-    diff.choice("--format", "text|json|yaml", default="text")
+    diff.choice("--format", "text|json|yaml", "output format (default: text)", default="text")
     diff.set_defaults(prune=True, resolve_image="changed")
     text = "print a revision as a stack file"
-    file = command(stack, "show", "release.show_file", StackShowOptions, text, target)
-    file.argument("ref", "STACK")
-    file.value("--revision", "N", "which one (default: the present one)", type=count)
-    file.choice("--format", "yaml|json", default="yaml")
+    show = command(stack, "show", "release.show_file", StackShowOptions, text, target)
+    show.argument("ref", "STACK")
+    show.value("--revision", "N", "revision to print (default: the current revision)", type=count)
+    show.choice("--format", "yaml|json", "output format (default: yaml)", default="yaml")
 
 
 class StackDeployOptions(RolloutOptions, StackChangeOptions):
@@ -243,11 +253,11 @@ def deploy(deploy: Parser) -> None:
     deploy.options_type = StackDeployOptions
     waiting(target(deploy), for_updates=True)
     _reads_files(deploy)
-    deploy.switch("-q --quiet", "don't show progress")
-    text = "after a failure, leave everything as it is; the default takes the whole deploy back"
+    deploy.switch("-q --quiet", "suppress progress output")
+    text = "keep the changes if the deploy fails, instead of rolling back the whole stack"
     deploy.switch("--keep", text)
     _add_preview_options(deploy)
-    text = "remove the preview so long after its last deploy, with its volumes (default: 3d)"
+    text = "remove the preview and its volumes this long after its last deploy (default: 3d)"
     deploy.value("--expires", "DURATION", text, type=seconds)
     _builds(deploy)
     _chooses(deploy)
@@ -255,42 +265,44 @@ def deploy(deploy: Parser) -> None:
 
 def _add_preview_options(command: Parser) -> None:
     text = (
-        "a copy of the stack beside it, such as 'pr-12', with its own names, volumes, ports and "
-        "host names"
+        "name of a preview, such as 'pr-12': a separate copy of the stack with its own names, "
+        "volumes, ports and hostnames"
     )
     command.value("--preview", "NAME", text, default="")
     text = (
-        "let the preview use something outside itself, such as network:proxy or bind:/srv/media:ro;"
-        " may be repeated"
+        "allow the preview to use an external resource, such as network:proxy or "
+        "bind:/srv/media:ro; can be repeated"
     )
     command.values("--allow", "KIND:VALUE", text)
-    text = "pass a variable to the preview's files, which get no others from the environment"
+    text = "pass a variable to the preview's stack files, which do not inherit the environment"
     command.values("--env", "NAME[=VALUE]", text, dest="preview_env")
 
 
 def _builds(command: Parser) -> None:
-    text = "build the images of services with 'build', and send them to the cluster; deploy nothing"
+    text = "build and push the images of services with 'build', without deploying"
     command.switch("--build-only", text)
-    text = "build nothing: deploy the newest images that the cluster has of services with 'build'"
+    text = "do not build; deploy the most recently pushed images of services with 'build'"
     command.switch("--no-build", text)
 
 
 def _chooses(command: Parser) -> None:
-    command.switch("--prune", "remove services that the file no longer names")
-    text = "when to ask registries for the digests of images (default: always)"
+    command.switch("--prune", "remove services that are no longer in the stack file")
+    text = "when to query the registry to resolve image digests (default: always)"
     command.choice("--resolve-image", "always|changed|never", text, default="always")
 
 
 def _reads_files(command: Parser) -> None:
     text = (
-        "'-' is stdin; several files are merged in this order (default: compose.yaml and its "
-        "override, in this folder or one above)"
+        "stack file, or '-' for stdin; multiple files are merged in order (default: compose.yaml "
+        "and its override file, in the current directory or a parent)"
     )
     command.values("-c -f --compose-file --file", "FILE", text, dest="files")
-    command.values("--profile", "NAME", "deploy services of this profile as well", dest="profiles")
-    text = "a file of variables (default: .env beside the first stack file)"
+    command.values("--profile", "NAME", "also deploy the services in this profile", dest="profiles")
+    text = "read variables from a file (default: .env next to the first stack file)"
     command.values("--env-file", "FILE", text, dest="env_files")
-    command.argument("name", "STACK", "default: the file's 'name'", nargs="?", default="")
+    command.argument(
+        "name", "STACK", "stack name (default: the file's 'name')", nargs="?", default=""
+    )
 
 
 class ImportSwarmOptions(Options):
@@ -302,20 +314,20 @@ class ImportSwarmOptions(Options):
     overwrite: bool
 
 
-def bring(bring: Subparsers) -> None:
+def importers(parent: Subparsers) -> None:
     """Add the commands of `skep import`."""
-    text = "write stack files for the services of a Docker Swarm, which isn't changed"
-    swarm = command(bring, "swarm", "swarm.bring", ImportSwarmOptions, text)
-    text = "where to write the files (default: only show what there is)"
-    swarm.argument("folder", "FOLDER", text, nargs="?")
+    text = "generate stack files from the services of a Docker Swarm, without modifying it"
+    swarm = command(parent, "swarm", "swarm.import_swarm", ImportSwarmOptions, text)
+    text = "output directory (default: only preview the import)"
+    swarm.argument("folder", "DIR", text, nargs="?")
     swarm.value(
         "-H --host",
         "HOST",
-        "the engine of a Swarm's manager: unix:///SOCKET, tcp://HOST:PORT or ssh://USER@HOST "
+        "Docker daemon of a Swarm manager: unix:///SOCKET, tcp://HOST:PORT or ssh://USER@HOST "
         "(default: $DOCKER_HOST, then unix:///var/run/docker.sock)",
     )
     swarm.switch(
         "--secrets",
-        "also copy secrets, by running 'cat' in containers of this engine that have them",
+        "also copy secrets, by running 'cat' in this daemon's containers that mount them",
     )
-    swarm.switch("--overwrite", "replace files that differ (default: keep them)")
+    swarm.switch("--overwrite", "overwrite existing files that differ (default: keep them)")

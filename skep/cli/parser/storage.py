@@ -1,4 +1,4 @@
-"""`skep config ...`, `skep secret ...`, `skep registry ...` and `skep volume ...`."""
+"""Flags for `skep config`, `secret`, `image`, `registry`, `volume` and `storage`."""
 
 from __future__ import annotations
 
@@ -27,12 +27,12 @@ from skep.cli.parser.options import (
 
 def config(config: Subparsers) -> None:
     """Add the commands of `skep config`."""
-    _add_files(config, "config", "configs with their content")
+    _add_files(config, "config", "one or more configs, including their data")
 
 
 def secret(secret: Subparsers) -> None:
     """Add the commands of `skep secret`."""
-    _add_files(secret, "secret", "secrets without their content")
+    _add_files(secret, "secret", "one or more secrets, without their data")
 
 
 class FileCreateOptions(ClusterOptions):
@@ -63,16 +63,21 @@ def _add_files(files: Subparsers, name: str, shown: str) -> None:
         files, "create", f"files.create_{name}", FileCreateOptions, f"create a {name}", target
     )
     create.argument("name", "NAME")
-    create.argument("file", "FILE", "the file with its content; '-' is stdin")
-    create.values("-l --label", "KEY=VALUE")
-    text = "fill in templates such as '{{.Task.Slot}}' for each task"
+    create.argument("file", "FILE", "file to read the data from, or '-' for stdin")
+    create.values("-l --label", "KEY=VALUE", f"set a label on the {name}")
+    text = "expand templates such as '{{.Task.Slot}}' for each task"
     create.choice("--template-driver", "golang", text)
     ls = command(
         files, "ls", f"files.ls_{name}s", FileListOptions, f"list {name}s", listing, target, stale
     )
     filtered(ls, "name= id= label= stack=", ANY_BUT_LABELS)
     inspect = command(
-        files, "inspect", f"files.inspect_{name}s", FileInspectOptions, f"show {shown}", target
+        files,
+        "inspect",
+        f"files.inspect_{name}s",
+        FileInspectOptions,
+        f"display detailed information on {shown}",
+        target,
     )
     docker_details(inspect, "{{.Spec.Name}}")
     rm = command(
@@ -80,7 +85,7 @@ def _add_files(files: Subparsers, name: str, shown: str) -> None:
         "rm",
         f"files.rm_{name}s",
         FileRemoveOptions,
-        f"remove {name}s that nothing uses",
+        f"remove one or more unused {name}s",
         target,
     )
     rm.refs(name.upper())
@@ -109,21 +114,25 @@ class ImagePruneOptions(ClusterOptions):
 
 def image(image: Subparsers) -> None:
     """Add the commands of `skep image`."""
-    text = "list the images that the cluster keeps itself, the newest of each first"
+    text = "list the images in the built-in registry, latest first for each name"
     command(image, "ls", "image.ls", ImageListOptions, text, listing, target, stale)
-    text = "send an image of this machine's engine to the cluster, and print its name for services"
+    text = "push a local image to the cluster, and print its reference for use in services"
     push = command(image, "push", "image.push", ImagePushOptions, text, target)
-    push.argument("image", "IMAGE", "an image that 'docker image ls' shows")
+    push.argument("image", "IMAGE", "local image, as listed by 'docker image ls'")
     text = (
-        "its name in the cluster, such as shop/web:1, which begins with its stack (default: "
-        "the image's name, without its registry)"
+        "name in the cluster, starting with the stack name, such as shop/web:1 (default: the "
+        "image name without its registry)"
     )
     push.argument("name", "NAME", text, nargs="?", default="")
     rm = command(
-        image, "rm", "image.rm", ImageRemoveOptions, "remove images that no service needs", target
+        image, "rm", "image.rm", ImageRemoveOptions, "remove one or more unused images", target
     )
-    rm.refs("IMAGE", "such as shop/web:1, shop/web@sha256:... or shop/web for all of that name")
-    text = "remove all images that no service needs, except those of the last hour"
+    rm.refs(
+        "IMAGE",
+        "image reference, such as shop/web:1 or shop/web@sha256:...; shop/web selects all images "
+        "with that name",
+    )
+    text = "remove all unused images, except images pushed in the last hour"
     command(image, "prune", "image.prune", ImagePruneOptions, text, target)
 
 
@@ -153,25 +162,25 @@ def registry(registry: Subparsers) -> None:
         "login",
         "registry.login",
         RegistryLoginOptions,
-        "log nodes in to a registry",
+        "store registry credentials for the nodes to use",
         target,
     )
-    login.value("-u --username", "NAME", default="")
+    login.value("-u --username", "NAME", "username", default="")
     login.switch("--password-stdin", "read the password from stdin")
-    text = "other users of this machine can see it: prefer --password-stdin"
+    text = "password; visible to other users of this machine, so prefer --password-stdin"
     login.value("-p --password", "PASSWORD", text)
-    text = "list the registries that nodes log in to"
+    text = "list the registries that have stored credentials"
     command(registry, "ls", "registry.ls", RegistryListOptions, text, listing, target, stale)
-    text, names = "remove the login to a registry", ("rm", "remove")
+    text, names = "remove a registry's stored credentials", ("rm", "remove")
     logout = command(
         registry, "logout", "registry.logout", RegistryLogoutOptions, text, target, aliases=names
     )
-    for each in (login, logout):
+    for parser in (login, logout):
         text = (
-            "such as registry.example.com:5000 (default: Docker Hub); 'shop*@docker.io' is a login "
-            "for stacks with such a name only"
+            "registry, such as registry.example.com:5000 (default: Docker Hub); 'shop*@docker.io' "
+            "limits the credentials to matching stacks"
         )
-        each.argument("server", "REGISTRY", text, nargs="?", default="docker.io")
+        parser.argument("server", "REGISTRY", text, nargs="?", default="docker.io")
 
 
 class VolumeCreateOptions(ClusterOptions):
@@ -229,12 +238,17 @@ def volume(volume: Subparsers) -> None:
         volume, "create", "volume.create", VolumeCreateOptions, "create a volume", target
     )
     create.argument("name", "NAME")
-    create.value("-d --driver", "DRIVER", "'shared' for files that all nodes have", default="")
-    create.values("-o --opt", "KEY=VALUE", "an option of the driver, such as type=nfs")
-    create.values("--label", "KEY=VALUE")
-    text = "list volumes and the nodes that have them"
+    create.value(
+        "-d --driver",
+        "DRIVER",
+        "volume driver; use 'shared' for a volume that all nodes can access",
+        default="",
+    )
+    create.values("-o --opt", "KEY=VALUE", "set a driver option, such as type=nfs")
+    create.values("--label", "KEY=VALUE", "set a label on the volume")
+    text = "list volumes and their nodes"
     ls = command(volume, "ls", "volume.ls", VolumeListOptions, text, listing, target, stale)
-    ls.switch("-s --size", "measure their files, which may take long")
+    ls.switch("-s --size", "display volume sizes, which can be slow")
     ls.switch("--bind-mounts", "also list the host paths that pin services to their nodes")
     filtered(ls, "name= node= dangling=true|false")
     command(
@@ -242,37 +256,42 @@ def volume(volume: Subparsers) -> None:
         "inspect",
         "volume.inspect",
         VolumeInspectOptions,
-        "show whole volumes",
+        "display detailed information on one or more volumes",
         target,
         details,
     )
-    text = "remove unused volumes with their files"
+    text = "remove unused volumes and their data"
     rm = command(volume, "rm", "volume.rm", VolumeRemoveOptions, text, target, waiting)
     rm.refs("VOLUME")
-    rm.switch("-f --force -y --yes", "don't ask before files are deleted")
+    rm.switch("-f --force -y --yes", "do not prompt before deleting data")
     backup = command(
-        volume, "backup", "volume.backup", VolumeBackupOptions, "save a volume's files", target
+        volume,
+        "backup",
+        "volume.backup",
+        VolumeBackupOptions,
+        "back up a volume to a tar archive",
+        target,
     )
     restore = command(
         volume,
         "restore",
         "volume.restore",
         VolumeRestoreOptions,
-        "replace a volume's files",
+        "restore a volume, replacing its contents",
         target,
     )
-    for each in (backup, restore):
-        each.argument("name", "VOLUME")
-        text, count = "a tar archive; '-' is stdout or stdin", "?" if each is restore else None
-        each.argument("file", "FILE", text, nargs=count)
-        each.value("--node", "NODE", "the node whose files are meant, if several have some")
-    restore.switch("--empty", "start with an empty volume in place of a lost one")
+    for parser in (backup, restore):
+        parser.argument("name", "VOLUME")
+        text, count = "tar archive, or '-' for stdout or stdin", "?" if parser is restore else None
+        parser.argument("file", "FILE", text, nargs=count)
+        parser.value("--node", "NODE", "node to use, if the volume exists on several nodes")
+    restore.switch("--empty", "replace a lost volume with an empty one")
     restore.switch(
         "--existing",
-        "continue with the files that --node or the shared storage has of a lost or partly "
-        "restored volume",
+        "keep the existing files of a lost or partly restored volume, on --node or in shared "
+        "storage",
     )
-    backup.switch("--overwrite", "replace FILE if it exists")
+    backup.switch("--overwrite", "overwrite FILE if it exists")
 
 
 class StorageEnableOptions(ClusterOptions):
@@ -288,10 +307,12 @@ class StorageStatusOptions(ClusterOptions):
 
 def storage(storage: Subparsers) -> None:
     """Add the commands of `skep storage`."""
-    text = "have nodes with GlusterFS store shared volumes"
+    text = "enable shared volumes on nodes that have GlusterFS"
     enable = command(storage, "enable", "volume.enable", StorageEnableOptions, text, target)
-    enable.values("--node", "NODE", "a node that may store (default: all)")
-    text = "how long a storing node may be lost before another takes its place (default: 15m)"
+    enable.values(
+        "--node", "NODE", "node that can store shared volumes; can be repeated (default: all)"
+    )
+    text = "how long a storage node can be down before it is replaced (default: 15m)"
     enable.value("--replace-after", "DURATION", text, type=seconds)
     text = "show where shared volumes are stored"
     command(storage, "status", "volume.status", StorageStatusOptions, text, target)

@@ -1,1 +1,1 @@
-"""A service as the command line describes, changes and compares it."""
+"""Converts command-line options to service specs."""

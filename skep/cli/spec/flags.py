@@ -1,4 +1,4 @@
-"""Conversion of the options of `service create` and `service update` to a spec. Pure."""
+"""Converts the options of `service create` and `service update` to a spec, without I/O."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ from skep.domain.spec.service import (
 )
 from skep.stackfile.logs import OWN_DRIVERS
 
-# Options of `service update` that don't describe the service.
+# Options of `service update` that do not affect the spec.
 _OF_THE_COMMAND = frozenset(
     [
         "ref",
@@ -53,7 +53,7 @@ _OF_THE_COMMAND = frozenset(
         "no_resolve_image",
     ]
 )
-# Parts of what an option says that its problem names itself.
+# Subfields that the error message already identifies.
 _OBVIOUS = ("name", "network", "published")
 _HEALTH = "task.run.health."
 _SCHEDULE = "schedule."
@@ -62,8 +62,8 @@ Edit = Callable[[ServiceSpec], ServiceSpec]
 
 
 def created(options: ServiceCreateOptions, engine: str = PROCESS) -> ServiceSpec:
-    """The spec that `service create` asks for, run by this engine. Raises Failure."""
-    # A container without a stop signal uses its image's.
+    """Build the spec for `service create` with the given engine. Raises Failure."""
+    # A container without a stop signal uses the image's default.
     bare = RunSpec(stop_signal="") if engine == DOCKER else RunSpec()
     run = replace(bare, **_new_command(options, engine))
     mode = ServiceMode.REPLICATED_JOB if options.schedule else ServiceMode.REPLICATED
@@ -72,8 +72,11 @@ def created(options: ServiceCreateOptions, engine: str = PROCESS) -> ServiceSpec
 
 
 def edited(options: ServiceUpdateOptions) -> Edit:
-    """The change that `service update` makes to a spec. Raises Failure; so does the change, if
-    it doesn't fit the spec."""
+    """Return a function that applies the options of `service update` to a spec.
+
+    Raises Failure for invalid options. The returned function raises Failure if the options conflict
+    with the spec.
+    """
     command = _command(options)
     changes = lists.changes(options, is_new=False)
     describe = _described(options)
@@ -91,15 +94,18 @@ def edited(options: ServiceUpdateOptions) -> Edit:
 
 
 def missing(options: ServiceUpdateOptions, spec: ServiceSpec) -> list[str]:
-    """A line for each item that `service update` should remove and that the spec doesn't have.
-    Raises Failure."""
+    """Return a warning for each item to remove that is not in the spec. Raises Failure."""
     spec = _with_modes_as_networks(spec)
-    return [line for each in lists.changes(options, is_new=False) for line in each.missing(spec)]
+    return [
+        line for change in lists.changes(options, is_new=False) for line in change.missing(spec)
+    ]
 
 
 def by_option(message: str, *, is_new: bool) -> str:
-    """Replace the field in a manager's message about a spec with the option that sets it: of
-    `service create` if `is_new`, else of `service update`."""
+    """Replace the field path in a manager's error message with the flag that sets the field.
+
+    Uses the flags of `service create` if `is_new`, and those of `service update` otherwise.
+    """
     path, problem = wire_text.split_subject(message)
     path = re.sub(r"\[[0-9]+\]", "", path.removeprefix("spec."))
     flags = {
@@ -108,44 +114,48 @@ def by_option(message: str, *, is_new: bool) -> str:
         if (flag := option.flag)
     }
     flags["task.run.container.network_mode"] = flags["task.networks"]
-    known = [field for field in flags if f"{path}.".startswith(f"{field}.")]
-    if not problem or not known:
+    matches = [field for field in flags if f"{path}.".startswith(f"{field}.")]
+    if not problem or not matches:
         return message
-    field = max(known, key=len)
+    field = max(matches, key=len)
     rest = path[len(field) + 1 :]
     return f"{flags[field]}{f' {rest}' if rest and rest not in _OBVIOUS else ''}: {problem}"
 
 
 def is_empty(options: ServiceUpdateOptions) -> bool:
-    """Whether `service update` was given nothing that describes a service."""
-    given = (value for name, value in vars(options).items() if name not in _OF_THE_COMMAND)
-    # A 0 is a value, and so is the "false" that switches something off.
-    return all(value is None or value == [] for value in given)
+    """Return whether `service update` was given no flags that change the spec."""
+    spec_values = (value for name, value in vars(options).items() if name not in _OF_THE_COMMAND)
+    # 0 and false count as values.
+    return all(value is None or value == [] for value in spec_values)
 
 
-# ---------------------------------------------------------------------------------- what is run
+# -------------------------------------------------------------------------------------- command
 
 
 def _new_command(options: ServiceCreateOptions, engine: str) -> dict[str, Any]:
-    """The command of a new service. For containers, the first word is the image, unless --image
-    is given."""
+    """Return the run spec fields for a new service's command.
+
+    For containers, the first word is the image unless --image is set.
+    """
     words = tuple(options.command)
     if engine != DOCKER:
         if not words:
-            raise Failure("what to run is missing; add it after the options", Exit.USAGE)
+            raise Failure("a command is required; add it after the options", Exit.USAGE)
         return {"args": words}
     if options.image is not None:
         return {"args": words}
     if not words:
-        raise Failure("the image is missing; name it after the options", Exit.USAGE)
+        raise Failure("an image is required; add it after the options", Exit.USAGE)
     return {"image": words[0], "args": words[1:]}
 
 
 def _command(options: ServiceUpdateOptions) -> dict[str, Any]:
-    """The new command. Words after "--" replace everything; --args keeps the entrypoint, as in
-    Docker."""
+    """Return the run spec fields for an updated command.
+
+    Words after "--" replace the whole command. As in Docker, --args keeps the entrypoint.
+    """
     if options.command and options.args is not None:
-        raise Failure("--args and a command after '--' exclude each other", Exit.USAGE)
+        raise Failure("--args cannot be combined with a command after '--'", Exit.USAGE)
     if options.command:
         return {"command": (), "args": tuple(options.command)}
     if options.args is not None:
@@ -163,12 +173,12 @@ def _listed(spec: ServiceSpec, changes: Iterable[lists.Change]) -> ServiceSpec:
     networks = spec.task.networks
     modes = [use.network for use in networks if use.network in NETWORK_MODES]
     if modes and len(networks) > 1:
-        raise Failure(f"--network {modes[0]} can't be had with other networks", Exit.USAGE)
+        raise Failure(f"--network {modes[0]} cannot be combined with other networks", Exit.USAGE)
     return _networked(spec, modes[0], ()) if modes else spec
 
 
 def _with_modes_as_networks(spec: ServiceSpec) -> ServiceSpec:
-    """The spec with its network mode among the networks, as options have it."""
+    """Return the spec with its network mode listed as a network, as the flags express it."""
     mode = spec.task.run.container.network_mode
     return _networked(spec, "", (NetworkUse(network=mode),)) if mode else spec
 
@@ -178,31 +188,31 @@ def _networked(spec: ServiceSpec, mode: str, networks: tuple[NetworkUse, ...]) -
     return replace(spec, task=replace(spec.task, networks=networks))
 
 
-# ---------------------------------------------------------------------- what both commands have
+# ------------------------------------------------------------------------------- shared options
 
 
 def _described(options: ServiceSpecOptions) -> Edit:
-    """The changes for options that both commands have. Other settings stay as they are."""
-    given = _given(options)
-    is_tested = any(field.startswith(_HEALTH) for field, _ in given)
-    if is_tested and options.no_healthcheck:
-        raise Failure("--no-healthcheck and --health-... exclude each other", Exit.USAGE)
+    """Return a function that applies the flags shared by both commands to a spec."""
+    specified = _given(options)
+    has_health_flags = any(field.startswith(_HEALTH) for field, _ in specified)
+    if has_health_flags and options.no_healthcheck:
+        raise Failure("--no-healthcheck conflicts with --health-* options", Exit.USAGE)
 
     def describe(spec: ServiceSpec) -> ServiceSpec:
         if options.no_healthcheck:
             spec = with_value(spec, "task.run.health", HealthCheck(test=("NONE",)))
-        elif is_tested:
-            spec = _with_health(spec, has_test=f"{_HEALTH}test" in dict(given))
-        if any(field.startswith(_SCHEDULE) for field, _ in given):
-            spec = _with_schedule(spec, dict(given).get(f"{_SCHEDULE}cron"))
-        for field, value in given:
+        elif has_health_flags:
+            spec = _with_health(spec, has_test=f"{_HEALTH}test" in dict(specified))
+        if any(field.startswith(_SCHEDULE) for field, _ in specified):
+            spec = _with_schedule(spec, dict(specified).get(f"{_SCHEDULE}cron"))
+        for field, value in specified:
             if spec.schedule is not None or not field.startswith(_SCHEDULE):
                 spec = with_value(spec, field, value)
             if field == "task.stop_after_disconnect_ns":
                 spec = replace(spec, fencing=Fencing.KEEP if value is None else None)
         run = _with_log(spec.task.run, options.log_driver, options.log_opt)
-        capable = _with_capabilities(run.container, options.cap_add, options.cap_drop)
-        spec = with_value(spec, "task.run", replace(run, container=capable))
+        container = _with_capabilities(run.container, options.cap_add, options.cap_drop)
+        spec = with_value(spec, "task.run", replace(run, container=container))
         _check_endpoint_mode(spec)
         if not spec.mode.is_counted and options.replicas is not None:
             raise Failure(f"--replicas: {NO_REPLICAS}", Exit.USAGE)
@@ -212,74 +222,85 @@ def _described(options: ServiceSpecOptions) -> Edit:
 
 
 def _given(options: ServiceSpecOptions) -> list[tuple[str, Any]]:
-    """The fields whose options were given, with their new values. Lists and the log driver are
-    handled elsewhere."""
-    found = []
+    """Return the fields set by flags, with their new values.
+
+    Lists and the log driver are handled separately.
+    """
+    fields = []
     for option in SERVICE:
-        flag, of = option.flag, option.type
-        if flag is None or flag.removal or of.shape is Shape.LIST or flag.name == "log-driver":
+        flag, value_type = option.flag, option.type
+        if (
+            flag is None
+            or flag.removal
+            or value_type.shape is Shape.LIST
+            or flag.name == "log-driver"
+        ):
             continue
         value = getattr(options, flag.name.replace("-", "_"), None)
         if value is None:
             continue
         if isinstance(value, str):
-            value = read(f"--{flag.name}", value, of.parse)
-        found.append((option.field, value_at(PLAIN, option.field) if value is None else value))
-    return found
+            value = read(f"--{flag.name}", value, value_type.parse)
+        fields.append((option.field, value_at(PLAIN, option.field) if value is None else value))
+    return fields
 
 
 def _check_endpoint_mode(spec: ServiceSpec) -> None:
-    """As in Swarm, a port that every node listens on needs a virtual address behind it."""
+    """Reject ingress ports in dnsrr mode. As in Swarm, they require a virtual IP."""
     published = [port for port in spec.ports if port.mode is PortMode.INGRESS]
     if spec.endpoint_mode is EndpointMode.DNSRR and published:
         raise Failure(
-            f"in endpoint mode dnsrr no port can be published on every node, but "
-            f"{port_text(published[0])} is; publish it with mode=host, or use --endpoint-mode vip",
+            f"port {port_text(published[0])} cannot be published in ingress mode with endpoint "
+            "mode dnsrr; publish it with mode=host, or use --endpoint-mode vip",
             Exit.USAGE,
         )
 
 
 def _with_health(spec: ServiceSpec, *, has_test: bool) -> ServiceSpec:
-    """The spec with a health check to change."""
+    """Return the spec with a health check that the flags can modify."""
     old = spec.task.run.health
     if old is not None and old.test != ("NONE",):
         return spec
     if spec.task.engine != DOCKER and not has_test:
-        raise Failure("there is no health check to change; add --health-cmd", Exit.USAGE)
-    # Without a test of its own a container has its image's.
+        raise Failure("the service has no health check to modify; add --health-cmd", Exit.USAGE)
+    # A container without a test inherits the one from its image.
     return with_value(spec, "task.run.health", replace(old or HealthCheck(), test=()))
 
 
 def _with_schedule(spec: ServiceSpec, cron: str | None) -> ServiceSpec:
-    """The spec with a schedule to change; an empty cron line removes the schedule."""
+    """Return the spec with a schedule that the flags can modify. An empty `cron` removes it."""
     if cron == "":
         return replace(spec, schedule=None)
     if spec.schedule is None and cron is None:
-        raise Failure("there is no schedule to change; add --schedule", Exit.USAGE)
+        raise Failure("the service has no schedule to modify; add --schedule", Exit.USAGE)
     return replace(spec, schedule=spec.schedule or Schedule(cron=""))
 
 
 def _with_log(run: RunSpec, driver: str | None, texts: Sequence[str]) -> RunSpec:
-    """Apply --log-driver and --log-opt. As in Docker, a new driver starts without the old one's
-    options. Raises Failure."""
-    container, given = run.container, named_values("--log-opt", texts)
+    """Apply --log-driver and --log-opt. Raises Failure.
+
+    As in Docker, changing the driver discards the previous driver's options.
+    """
+    container, log_options = run.container, named_values("--log-opt", texts)
     if driver is not None:
         driver = "" if driver in OWN_DRIVERS else driver
         container = replace(container, log_driver=driver, log_options=())
     if container.log_driver:
-        options = pairs((*container.log_options, *given))
+        options = pairs((*container.log_options, *log_options))
         return replace(run, container=replace(container, log_options=options))
-    kept = {
+    supported = {
         option.key.rpartition(".")[2]: option
         for option in SERVICE
         if option.field.startswith("task.run.log.")
     }
     log = run.log
-    for name, text in given:
-        if name not in kept:
-            raise Failure(f"--log-opt: '{name}' is not one of {', '.join(kept)}", Exit.USAGE)
-        value = read(f"--log-opt {name}", text, kept[name].type.parse)
-        log = replace(log, **{kept[name].field.rpartition(".")[2]: value})
+    for name, text in log_options:
+        if name not in supported:
+            raise Failure(
+                f"invalid --log-opt '{name}': must be one of {', '.join(supported)}", Exit.USAGE
+            )
+        value = read(f"--log-opt {name}", text, supported[name].type.parse)
+        log = replace(log, **{supported[name].field.rpartition(".")[2]: value})
     return replace(run, container=container, log=log)
 
 
@@ -289,9 +310,11 @@ def _with_log(run: RunSpec, driver: str | None, texts: Sequence[str]) -> RunSpec
 def _with_capabilities(
     of: ContainerSpec, added: Sequence[str], dropped: Sequence[str]
 ) -> ContainerSpec:
-    """Apply --cap-add and --cap-drop, by Docker's rules: adding a dropped capability, or
-    dropping an added one, restores the image's setting; adding and dropping the same one adds
-    it; RESET discards earlier settings."""
+    """Apply --cap-add and --cap-drop using Docker's rules.
+
+    Adding a dropped capability, or dropping an added one, restores the image's setting. Adding and
+    dropping the same capability adds it. RESET discards earlier settings.
+    """
     if not (added or dropped):
         return of
     new_adds, new_drops = _by_capability(added), _by_capability(dropped)
@@ -307,7 +330,7 @@ def _with_capabilities(
 
 
 def _by_capability(texts: Iterable[str]) -> dict[str, str]:
-    """The texts by capability, without regard to case and the prefix CAP_."""
+    """Index capabilities by name, ignoring case and the CAP_ prefix."""
     return {text.upper().removeprefix("CAP_"): text for text in texts}
 
 

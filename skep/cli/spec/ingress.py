@@ -1,4 +1,4 @@
-"""The spec of the ingress router's service. Pure."""
+"""Builds the spec of the ingress router service, without I/O."""
 
 from __future__ import annotations
 
@@ -26,34 +26,42 @@ from skep.domain.spec.storage import Mount, MountKind
 
 FOLDER = "{{.Node.Router}}"
 IN_CONTAINER = "/run/skep-router"
-# Requests under way when the router is replaced.
+# Time for in-flight requests to finish when the router is replaced.
 GRACE_NS = 15 * SECOND_NS
 
 
 class Router(NamedTuple):
-    """A user's choices for the router. `program` is Traefik's path, or with the engine docker its
-    image. `labels` say where certificates are ordered, and `settings` are added to Traefik's."""
+    """The user's settings for the ingress router."""
 
     engine: str
     program: str
+    """Path of the Traefik binary, or the Traefik image for the docker engine."""
     http_port: int = 80
     https_port: int = 443
     constraints: tuple[str, ...] = ()
     labels: Pairs = ()
+    """Service labels that configure the ACME certificate authority."""
     settings: Pairs = ()
+    """Additional Traefik static configuration."""
 
 
 def is_on_one_machine(nodes: Iterable[Node]) -> bool:
-    """Whether nodes share a machine and are in the relay plane. Each must listen on its own address
-    alone, since virtual addresses are loopback addresses with the services' own ports."""
+    """Return whether the nodes share one machine, in the relay data plane.
+
+    Each router must then listen only on its node's address, because virtual IPs are loopback
+    addresses that use the services' own ports.
+    """
     return any(node.description.address.startswith("127.") for node in nodes)
 
 
 def router_spec(router: Router, *, shares_machine: bool) -> ServiceSpec:
-    """The spec. The router is in its node's own network: it sees the clients' addresses, and
-    reaches tasks by the cluster's ingress network."""
+    """Return the spec of the router service.
+
+    The router uses the host network, so that it sees client addresses. It reaches tasks over the
+    cluster's ingress network.
+    """
     is_container = router.engine == DOCKER
-    folder = IN_CONTAINER if is_container else FOLDER
+    directory = IN_CONTAINER if is_container else FOLDER
     host = "{{.Node.Address}}" if shares_machine else ""
     ping = f"--entryPoints.{ingress.PING}.address={host or '127.0.0.1'}:{ingress.PING_PORT}"
     program = "traefik" if is_container else router.program
@@ -61,8 +69,8 @@ def router_spec(router: Router, *, shares_machine: bool) -> ServiceSpec:
     run = RunSpec(
         image=router.program if is_container else "",
         command=(program,),
-        args=_arguments(router, folder, host, ping),
-        working_dir=folder,
+        args=_arguments(router, directory, host, ping),
+        working_dir=directory,
         user="" if shares_machine or is_container else "root",
         stop_grace_ns=GRACE_NS,
         health=HealthCheck(
@@ -96,8 +104,14 @@ def router_spec(router: Router, *, shares_machine: bool) -> ServiceSpec:
 
 
 def _arguments(router: Router, folder: str, host: str, ping: str) -> tuple[str, ...]:
-    """Traefik's static configuration. `folder` has what netproxy writes for it, `host` is where it
-    listens, "" for all addresses, and `ping` is the option with the address of its health check."""
+    """Return Traefik's static configuration as command-line arguments.
+
+    Args:
+        router: The user's settings.
+        directory: Directory with the files that netproxy writes for Traefik.
+        host: Address to listen on, or "" for all addresses.
+        ping: Argument that sets the address of the health check.
+    """
     return (
         f"--entryPoints.{HTTP}.address={host}:{router.http_port}",
         f"--entryPoints.{HTTP}.asDefault=true",
@@ -106,9 +120,9 @@ def _arguments(router: Router, folder: str, host: str, ping: str) -> tuple[str, 
         f"--entryPoints.{HTTPS}.http.tls=true",
         ping,
         f"--ping.entryPoint={ingress.PING}",
-        # netproxy asks there what has been applied.
+        # netproxy polls this entry point for the applied configuration.
         f"--entryPoints.{ingress.PING}.observability.accessLogs=false",
-        # For the history; see `skep.netproxy.router.core.requests`.
+        # Request metrics. See `skep.netproxy.router.core.requests`.
         "--metrics.prometheus=true",
         f"--metrics.prometheus.entryPoint={ingress.PING}",
         f"--metrics.prometheus.buckets={','.join(map(str, LATENCY_BOUNDS_S))}",
@@ -116,16 +130,16 @@ def _arguments(router: Router, folder: str, host: str, ping: str) -> tuple[str, 
         "--metrics.prometheus.addEntryPointsLabels=false",
         "--metrics.prometheus.addServicesLabels=false",
         f"--providers.swarm.endpoint=unix://{folder}/{ROUTER_SOCKET}",
-        # netproxy answers when there is something new.
+        # netproxy holds the response until something changes.
         "--providers.swarm.refreshSeconds=20ms",
         f"--providers.file.filename={folder}/{ROUTER_FILE}",
         "--providers.providersThrottleDuration=10ms",
-        # Servers close idle connections, too, most after 5 s and some after 2. A request that they
-        # receive at that moment would be lost.
+        # Servers also close idle connections, most after 5 s and some after 2 s. A request sent at
+        # that moment would be lost.
         "--serversTransport.forwardingTimeouts.idleConnTimeout=1s",
-        # Then another task is tried.
+        # After this timeout, another task is tried.
         "--serversTransport.forwardingTimeouts.dialTimeout=2s",
-        # From the working folder: see `skep.netproxy.router.core.headertimeout`.
+        # Loaded from the working directory. See `skep.netproxy.router.core.headertimeout`.
         f"--experimental.localPlugins.{ROUTER_PLUGIN.rpartition('/')[2]}.moduleName={ROUTER_PLUGIN}",
         "--log.noColor=true",
         "--global.checkNewVersion=false",

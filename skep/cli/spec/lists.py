@@ -1,8 +1,8 @@
-"""Repeatable options that change a list of a spec. Pure.
+"""Repeatable flags that modify list fields of a spec.
 
-`--env` of `service create`, and `--env-add` and `--env-rm` of `service update` change the same
-list. As in Docker, items are removed first, an added item replaces the one with the same key, and
-removing a missing item isn't an error.
+`--env` of `service create`, and `--env-add` and `--env-rm` of `service update`, modify the same
+list. As in Docker, removals are applied first, an added item replaces the item with the same key,
+and removing a missing item is not an error.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from skep.domain.options.service import SERVICE
 from skep.domain.options.values import BadValue
 from skep.domain.spec.service import ExposedPort, Port, ServiceSpec
 
-# How many existing items are listed when the one to remove isn't there.
+# Maximum number of existing items to list when the item to remove is not found.
 NAMED_LIMIT = 10
 
 LISTS = tuple(option for option in SERVICE if option.flag and option.flag.removal)
@@ -37,30 +37,30 @@ def read(flag: str, text: str, parse: Callable[[str], Any]) -> Any:
 
 def named_values(flag: str, texts: Iterable[str], *, least: str = "NAME=VALUE") -> Pairs:
     """Parse pairs such as "NAME=VALUE". Raises Failure."""
-    found = {}
+    parsed = {}
     for text in texts:
-        name, sign, value = text.partition("=")
-        if not name or not sign:
-            lack = "value" if name else "name"
-            raise Failure(f"{flag}: '{text}' has no {lack}; write {least}", Exit.USAGE)
-        found[name] = value
-    return pairs(found)
+        name, separator, value = text.partition("=")
+        if not name or not separator:
+            missing_part = "value" if name else "name"
+            raise Failure(f"{flag}: '{text}' has no {missing_part}; expected {least}", Exit.USAGE)
+        parsed[name] = value
+    return pairs(parsed)
 
 
-# --------------------------------------------------------------------------------- keys of items
+# ------------------------------------------------------------------------------------- item keys
 
 
 def _squeezed(text: str) -> str:
-    """A constraint; blanks make no difference between two of them."""
+    """Remove insignificant whitespace from a constraint."""
     return re.sub(r"\s*([=!]=)\s*", r"\1", text.strip())
 
 
 def _outside(port: Port) -> Any:
-    """The key of a port: only one port of a service can have it."""
+    """Return the key that identifies a port uniquely within a service."""
     return port if port.published is None else (port.published, port.protocol)
 
 
-# The key of an item is unique in its list. By default it is the item itself.
+# An item's key is unique within its list, and defaults to the item itself.
 _KEYS: Mapping[str, Callable[[Any], Any]] = {
     "ports": _outside,
     "routes": lambda route: route.host + route.path,
@@ -82,26 +82,25 @@ def _key(of: Option, item: Any) -> Any:
 def _items(of: Option, flag: str, texts: Sequence[str]) -> tuple[Any, ...]:
     if of.type.shape is Shape.MAP:
         return named_values(flag, texts)
-    found: list[Any] = []
+    items: list[Any] = []
     for text in texts:
-        has_parts = any(each.flag for each in of.type.options)
+        has_parts = any(part.flag for part in of.type.options)
         is_long = has_parts and ("=" in text or of.type.parse is str)
         parse = functools.partial(read_parts, of.type) if is_long else of.type.parse
         item = read(flag, text, parse)
-        found += item if isinstance(item, list) else [item]
-    return tuple(found)
+        items += item if isinstance(item, list) else [item]
+    return tuple(items)
 
 
 def _removed(of: Option, flag: str, texts: Sequence[str]) -> tuple[Any, ...]:
-    """Parse what to remove: ports, preferences and constraints as they are added, otherwise
-    keys."""
+    """Parse the items to remove: ports, preferences and constraints in full, others by key."""
     if of.field in ("ports", "exposed", "task.placement.preferences"):
         return _items(of, flag, texts)
     return tuple(map(_squeezed, texts) if of.field == "task.placement.constraints" else texts)
 
 
 def _is_meant(of: Option, item: Any, removed: Any) -> bool:
-    """Whether an item is to be removed."""
+    """Return whether an item matches a removal."""
     if of.field == "ports":
         if item.protocol is not removed.protocol:
             return False
@@ -109,7 +108,7 @@ def _is_meant(of: Option, item: Any, removed: Any) -> bool:
             return removed.target in (item.published, item.target)
         return (item.published, item.target) == (removed.published, removed.target)
     if of.field == "task.run.container.extra_hosts":
-        # A name goes with all its addresses, or with the one that is named.
+        # A hostname alone removes all of its addresses; with an address, only that entry.
         return removed in (item, item.partition(":")[0])
     return bool(_key(of, item) == removed)
 
@@ -124,7 +123,7 @@ def _text(of: Option, item: Any) -> str:
 
 
 class Change(NamedTuple):
-    """The requested changes of one list."""
+    """The requested changes to one list field."""
 
     of: Option
     added: tuple[Any, ...]
@@ -132,47 +131,50 @@ class Change(NamedTuple):
 
     def apply(self, spec: ServiceSpec) -> ServiceSpec:
         """Apply the changes to a spec."""
-        of = self.of
-        found = {
-            _key(of, item): item
-            for item in value_at(spec, of.field)
-            if not any(_is_meant(of, item, removed) for removed in self.removed)
+        option = self.of
+        by_key = {
+            _key(option, item): item
+            for item in value_at(spec, option.field)
+            if not any(_is_meant(option, item, removed) for removed in self.removed)
         }
         for item in self.added:
-            # A text says nothing beyond its key, and stays as it was written.
-            if not (isinstance(item, str) and _key(of, item) in found):
-                found[_key(of, item)] = item
-        items = pairs(found.values()) if of.type.shape is Shape.MAP else tuple(found.values())
-        return with_value(spec, of.field, items)
+            # A string item is fully described by its key, so keep its original spelling.
+            if not (isinstance(item, str) and _key(option, item) in by_key):
+                by_key[_key(option, item)] = item
+        items = pairs(by_key.values()) if option.type.shape is Shape.MAP else tuple(by_key.values())
+        return with_value(spec, option.field, items)
 
     def missing(self, spec: ServiceSpec) -> list[str]:
-        """A line for each item to remove that doesn't exist, with the items that do."""
-        of, items = self.of, value_at(spec, self.of.field)
-        there = [_text(of, item) for item in items]
-        shown = ", ".join(there[:NAMED_LIMIT]) or "none"
-        if len(there) > NAMED_LIMIT:
-            shown += f" and {len(there) - NAMED_LIMIT} more"
-        assert of.flag is not None
+        """Return a warning for each item to remove that does not exist."""
+        option, items = self.of, value_at(spec, self.of.field)
+        existing = [_text(option, item) for item in items]
+        summary = ", ".join(existing[:NAMED_LIMIT]) or "none"
+        if len(existing) > NAMED_LIMIT:
+            summary += f" and {len(existing) - NAMED_LIMIT} more"
+        assert option.flag is not None
         return [
-            f"--{of.flag.name}-rm: there is no "
-            f"'{removed if isinstance(removed, str) else _text(of, removed)}'; it has {shown}"
+            f"--{option.flag.name}-rm: "
+            f"'{removed if isinstance(removed, str) else _text(option, removed)}' not found; "
+            f"current values: {summary}"
             for removed in self.removed
-            if not any(_is_meant(of, item, removed) for item in items)
+            if not any(_is_meant(option, item, removed) for item in items)
         ]
 
 
 def changes(options: ServiceSpecOptions, *, is_new: bool) -> list[Change]:
-    """The changes that the options of `service create` or `service update` make. Raises Failure."""
-    found = []
-    for of in LISTS:
-        assert of.flag is not None
+    """Parse the list flags of `service create` or `service update`. Raises Failure."""
+    result = []
+    for option in LISTS:
+        assert option.flag is not None
         add, remove = (
-            (of.flag.name, "") if is_new else (f"{of.flag.name}-add", f"{of.flag.name}-rm")
+            (option.flag.name, "")
+            if is_new
+            else (f"{option.flag.name}-add", f"{option.flag.name}-rm")
         )
         added, removed = (
             getattr(options, name.replace("-", "_")) if name else () for name in (add, remove)
         )
         if added or removed:
-            items = _items(of, f"--{add}", added), _removed(of, f"--{remove}", removed)
-            found.append(Change(of, *items))
-    return found
+            items = _items(option, f"--{add}", added), _removed(option, f"--{remove}", removed)
+            result.append(Change(option, *items))
+    return result

@@ -1,1 +1,1 @@
-"""Reading from and writing to the terminal: text, tables, progress, passphrases."""
+"""Terminal input and output: text, tables, progress and passphrase prompts."""

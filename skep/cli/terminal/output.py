@@ -1,4 +1,4 @@
-"""Writing results to stdout, and notes and progress to stderr."""
+"""Writes results to stdout, and notes and progress to stderr."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 
 def write(value: Any, *, shape: str) -> None:
-    """Print a value as JSON or YAML, with escapes if the terminal's encoding lacks characters."""
+    """Print a value as JSON or YAML, escaping non-ASCII text unless stdout uses Unicode."""
     shows_all = codecs.lookup(sys.stdout.encoding or "ascii").name.startswith("utf")
     if shape == "yaml":
         from skep.explain.yamltext import to_yaml
@@ -26,14 +26,14 @@ def write(value: Any, *, shape: str) -> None:
 
 
 def _plain(value: Any) -> Any:
-    """The value that JSON has for an enum or another type of the domain."""
+    """Convert an enum or another domain type to a JSON-compatible value."""
     import msgspec
 
     return msgspec.to_builtins(value)
 
 
 def table(headers: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
-    """Left-aligned columns, three spaces apart, as Docker has them."""
+    """Format left-aligned columns separated by three spaces, as Docker does."""
     widths = [max(map(len, column)) for column in zip(headers, *rows, strict=True)]
     lines = []
     for row in (headers, *rows):
@@ -43,7 +43,7 @@ def table(headers: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
 
 
 def note(text: str) -> None:
-    """Print a message for the user; stdout is only for results."""
+    """Print a message to stderr. Stdout is reserved for results."""
     print(text, file=sys.stderr, flush=True)
 
 
@@ -53,8 +53,11 @@ def warn(text: str) -> None:
 
 
 class Progress:
-    """Lines of progress: a terminal shows the newest ones, and elsewhere each change is a line.
-    There are colours only on a terminal without NO_COLOR."""
+    """A progress display on stderr.
+
+    On a terminal, the lines are updated in place, and colored unless NO_COLOR is set. Otherwise,
+    each change is printed as a new line.
+    """
 
     def __init__(self, *, is_quiet: bool = False) -> None:
         self._is_quiet = is_quiet
@@ -64,29 +67,29 @@ class Progress:
         self._drawn = 0
 
     def say(self, text: str) -> None:
-        """Show one line."""
+        """Display a single line."""
         self.lines([text])
 
     def lines(self, texts: Sequence[str]) -> None:
-        """Show several lines, in the same order each time."""
-        before, self._last = self._last, list(texts)
-        if self._is_quiet or before == self._last:
+        """Display several lines. Callers must keep them in the same order."""
+        previous, self._last = self._last, list(texts)
+        if self._is_quiet or previous == self._last:
             return
         if self._is_terminal:
             self._draw()
             return
-        for new, old in itertools.zip_longest(self._last, before):
+        for new, old in itertools.zip_longest(self._last, previous):
             if new is not None and new != old:
                 note(new)
 
     def keep(self) -> None:
-        """Leave the last lines on the screen."""
+        """Leave the current lines on the screen."""
         if self._drawn:
             print(file=sys.stderr, flush=True)
         self._drawn, self._last = 0, []
 
     def done(self, text: str = "") -> None:
-        """Replace the lines by a result, or remove them."""
+        """Erase the lines, and print `text` in their place if it is set."""
         if self._drawn:
             print(self._to_top(), end="", file=sys.stderr, flush=True)
         self._drawn, self._last = 0, []
@@ -96,17 +99,17 @@ class Progress:
     def _draw(self) -> None:
         size = os.get_terminal_size(sys.stderr.fileno())
         # Some terminals report a size of zero.
-        columns, room = size.columns or 80, max(1, (size.lines or 24) - 1)
-        # Lines that have scrolled away can't be rewritten.
-        shown = self._last
-        if len(shown) > room:
-            shown = [*shown[: room - 1], f"... and {len(shown) - room + 1} more"]
-        text = "\n".join(_fitted(line, columns - 1) for line in shown)
+        columns, max_lines = size.columns or 80, max(1, (size.lines or 24) - 1)
+        # Lines that have scrolled off the screen cannot be redrawn.
+        visible = self._last
+        if len(visible) > max_lines:
+            visible = [*visible[: max_lines - 1], f"... and {len(visible) - max_lines + 1} more"]
+        text = "\n".join(_fitted(line, columns - 1) for line in visible)
         print(f"{self._to_top()}{text}", end="", file=sys.stderr, flush=True)
-        self._drawn = len(shown)
+        self._drawn = len(visible)
 
     def _to_top(self) -> str:
-        """Control codes that erase the lines."""
+        """Return the control sequence that erases the drawn lines."""
         up = f"\x1b[{self._drawn - 1}A" if self._drawn > 1 else ""
         return f"\r{up}\x1b[J"
 

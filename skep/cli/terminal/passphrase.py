@@ -1,4 +1,4 @@
-"""Reads passphrases and unlock keys from files, or asks for them."""
+"""Reads passphrases and unlock keys from a file or a prompt."""
 
 from __future__ import annotations
 
@@ -10,24 +10,24 @@ STDIN = "-"
 
 
 def new(path: str | None) -> str:
-    """A new passphrase: from a file, or typed twice. Raises Failure, OSError."""
+    """Read a new passphrase from a file, or prompt for it twice. Raises Failure or OSError."""
     if path is not None:
         return _from_file(path)
     first = _asked("Passphrase: ")
-    if _asked("The same again: ") != first:
-        raise Failure("these were not the same; nothing was done", Exit.USAGE)
+    if _asked("Confirm passphrase: ") != first:
+        raise Failure("passphrases do not match", Exit.USAGE)
     return first
 
 
 def known(
     path: str | None, *, question: str = "Passphrase: ", option: str = "--passphrase-file"
 ) -> str:
-    """The passphrase of a backup, or another secret. Raises Failure, OSError."""
+    """Read an existing secret from a file, or prompt for it. Raises Failure or OSError."""
     return _asked(question, option) if path is None else _from_file(path)
 
 
 def unlock_key(key_file: str | None) -> str:
-    """The unlock key. Raises Failure, OSError."""
+    """Read the unlock key from a file, or prompt for it. Raises Failure or OSError."""
     return known(key_file, question="Unlock key: ", option="--unlock-key-file")
 
 
@@ -37,13 +37,13 @@ def _from_file(path: str) -> str:
     else:
         with open(path, encoding="utf-8") as file:
             text = file.read()
-    # `echo` and editors add a newline, which isn't part of it.
+    # Strip the trailing newline that `echo` and editors add.
     return _checked(text.removesuffix("\n").removesuffix("\r"))
 
 
 def _asked(question: str, option: str = "--passphrase-file") -> str:
     if not sys.stdin.isatty():
-        raise Failure(f"no terminal to ask at; give {option}", Exit.USAGE)
+        raise Failure(f"cannot prompt without a terminal; use {option}", Exit.USAGE)
     import getpass
 
     return _checked(getpass.getpass(question, stream=sys.stderr))
@@ -51,5 +51,5 @@ def _asked(question: str, option: str = "--passphrase-file") -> str:
 
 def _checked(passphrase: str) -> str:
     if not passphrase:
-        raise Failure("the passphrase is empty", Exit.USAGE)
+        raise Failure("passphrase must not be empty", Exit.USAGE)
     return passphrase

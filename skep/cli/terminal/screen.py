@@ -1,4 +1,4 @@
-"""Full-screen use of the terminal, which is restored at the end."""
+"""Full-screen terminal mode, with the terminal restored on exit."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ from collections.abc import Sequence
 from types import TracebackType
 from typing import Any
 
-# The alternate screen, no cursor, and no wrapping of lines that the terminal considers wider.
+# Switch to the alternate screen, hide the cursor, and disable line wrapping.
 _ENTER = "\x1b[?1049h\x1b[?25l\x1b[?7l"
 _LEAVE = "\x1b[?7h\x1b[?25h\x1b[?1049l"
 
 
 class Screen:
-    """The terminal at stdout; keys come from stdin, if that is a terminal too."""
+    """The terminal on stdout. Keys are read from stdin if it is also a terminal."""
 
     def __init__(self) -> None:
         self._settings: list[Any] | None = None
@@ -35,7 +35,7 @@ class Screen:
         self.leave()
 
     def enter(self) -> None:
-        """Switch to full screen."""
+        """Switch to full-screen mode."""
         if self.has_keys:
             self._settings = termios.tcgetattr(sys.stdin.fileno())
             tty.setcbreak(sys.stdin.fileno())
@@ -51,23 +51,23 @@ class Screen:
                 self._settings = None
 
     def size(self) -> tuple[int, int]:
-        """The current columns and lines."""
-        found = os.get_terminal_size(sys.stdout.fileno())
+        """Return the terminal's size as (columns, lines)."""
+        size = os.get_terminal_size(sys.stdout.fileno())
         # Some terminals report a size of zero.
-        return found.columns or 80, found.lines or 24
+        return size.columns or 80, size.lines or 24
 
     def draw(self, lines: Sequence[str]) -> None:
-        """Show these lines and nothing else; a single write doesn't flicker."""
-        # Lines are cleared before they are written: after a full line, the cursor is still on its
+        """Replace the screen's contents in a single write, to avoid flicker."""
+        # Clear each line before writing it, because after a full line the cursor is still on its
         # last character.
         self._write("\x1b[H" + "\r\n".join(f"\x1b[K{line}" for line in lines) + "\x1b[0m")
 
     def keys(self) -> bytes:
-        """The keys that were typed; b"" at the end."""
+        """Read pending keystrokes. Returns b"" at EOF."""
         return os.read(sys.stdin.fileno(), 64)
 
     def _write(self, text: str) -> None:
-        # Characters that the terminal can't show are replaced by one of the same width.
+        # Replace characters that the terminal cannot encode with a placeholder of the same width.
         encoding = sys.stdout.encoding or "ascii"
         sys.stdout.write(text.encode(encoding, "replace").decode(encoding))
         sys.stdout.flush()

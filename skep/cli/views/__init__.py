@@ -1,1 +1,1 @@
-"""Domain objects as rows of tables, as JSON, and as the text of `--pretty`."""
+"""Formats domain objects as tables, JSON and `--pretty` text."""

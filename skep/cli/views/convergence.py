@@ -1,4 +1,4 @@
-"""Describes how far services have converged, and why they failed to."""
+"""Describes the convergence progress of services, and explains failures."""
 
 from __future__ import annotations
 
@@ -24,134 +24,144 @@ from skep.domain.rows.updates import UpdateState, UpdateStatus
 from skep.explain import jobs, remedies, state
 from skep.explain.text import printable, short_id
 
-# Of a failed task; `skep service logs` has all of them.
+# Log lines shown for a failed task. `skep service logs` shows all of them.
 LINES_SHOWN = 10
-# Of many failed services, the output of the first ones is enough to begin with.
+# When many services fail, show the logs of only the first few.
 TASKS_SHOWN = 3
 
 Step = tuple[str, str]
-"""A command to type next, and what it does."""
+"""A suggested command and its description."""
 
 
 def progress_line(view: ServiceView, stable_s: float = 0.0, tasks: Sequence[Task] = ()) -> str:
-    """The progress of one service, which is monitored for `stable_s` once it runs. While it
-    `is_changing`, its living `tasks` are needed."""
+    """Return a service's progress line.
+
+    `stable_s` is how long the service is monitored once it is running. `tasks` are its non-terminal
+    tasks, which are needed only while `is_changing` is true.
+    """
     name, update = view.service.name, view.service.update
     if view.service.job is not None and not view.service.is_removing:
         return printable(jobs.progress_text(view))
     if update is not None and is_changing(view):
         return printable(f"{name}: {_changing(view, update, tasks)}")
     is_watched = view.is_converged and view.running and stable_s
-    watched = f", watching {stable_s:g} s (monitor)" if is_watched else ""
+    watched = f", monitoring for {stable_s:g} s" if is_watched else ""
     return printable(f"{name} {view.running}/{view.desired}: {_doing(view)}{watched}")
 
 
 def is_changing(view: ServiceView) -> bool:
-    """Whether an update or a rollback is in progress."""
+    """Return whether an update or rollback is in progress."""
     return view.phase in (Phase.UPDATING, Phase.ROLLING_BACK)
 
 
 def _doing(view: ServiceView) -> str:
-    update, why = view.service.update, "; ".join(state.problems(view))
-    problems = f" ({why})" if why else ""
+    update, details = view.service.update, "; ".join(state.problems(view))
+    problems = f" ({details})" if details else ""
     doing = state.PHASES[view.phase].doing
     if view.phase in (Phase.PAUSED, Phase.ROLLBACK_PAUSED) and update is not None:
         return update.message or doing
     if view.is_converged:
-        return f"no node runs it{problems}" if runs_nowhere(view) else doing
+        return f"not running on any node{problems}" if runs_nowhere(view) else doing
     if view.phase is Phase.REMOVING:
         return f"{doing}{problems}"
     if view.running > view.desired:
         return f"stopping {view.running - view.desired}{problems}"
-    ended = view.given_up + view.completed
+    exited = view.given_up + view.completed
     doing = "waiting for nodes" if lacks_nodes(view) else doing
-    return f"{doing}{f', {ended} ended' if ended else ''}{problems}"
+    return f"{doing}{f', {exited} exited' if exited else ''}{problems}"
 
 
 def _changing(view: ServiceView, update: UpdateStatus, tasks: Sequence[Task]) -> str:
-    up, in_flight, old = _changed(view, tasks)
+    updated, in_flight, old = _changed(view, tasks)
     failed = f", {len(update.failed_slots)} failed" if update.failed_slots else ""
     moving = f" ({in_flight} in flight)" if in_flight else ""
-    is_all = up >= view.desired and not in_flight and not old
-    is_watched = is_all or (update.is_unproven and up > 0 and not in_flight)
+    is_all = updated >= view.desired and not in_flight and not old
+    is_watched = is_all or (update.is_unproven and updated > 0 and not in_flight)
     monitor_s = update.policy.monitor_ns / SECOND_NS
-    watched = f", watching {monitor_s:g} s (monitor)" if is_watched else ""
-    # Old tasks are counted as running, since they still serve.
-    end = f"{moving}, {view.running}/{view.desired} running{watched}{failed}"
+    watched = f", monitoring for {monitor_s:g} s" if is_watched else ""
+    # Old tasks count as running, because they are still serving.
+    suffix = f"{moving}, {view.running}/{view.desired} running{watched}{failed}"
     if update.state is UpdateState.UPDATING:
-        return f"updated {up}/{view.desired}{end}"
-    back = f"rolled back {up}/{view.desired} to revision {update.base_revision}"
-    return f"{back}{end}{f': {update.reason}' if update.reason else ''}"
+        return f"updated {updated}/{view.desired}{suffix}"
+    rollback_text = f"rolled back {updated}/{view.desired} to revision {update.base_revision}"
+    return f"{rollback_text}{suffix}{f': {update.reason}' if update.reason else ''}"
 
 
 def _changed(view: ServiceView, tasks: Sequence[Task]) -> tuple[int, int, int]:
-    """How many slots run their new task, how many new tasks are starting, and how many old ones are
-    left."""
-    right = [task for task in tasks if task.revision == view.service.task_revision]
-    well = {task.slot for task in right if task.is_wanted and _runs(task)}
-    late = {task.slot for task in right if task.is_wanted and not _runs(task)} - well
-    return len(well), len(late), len(tasks) - len(right)
+    """Return the numbers of updated slots, slots with a starting task, and remaining old tasks."""
+    current = [task for task in tasks if task.revision == view.service.task_revision]
+    healthy = {task.slot for task in current if task.is_wanted and _runs(task)}
+    starting = {task.slot for task in current if task.is_wanted and not _runs(task)} - healthy
+    return len(healthy), len(starting), len(tasks) - len(current)
 
 
 def verified(views: Sequence[ServiceView]) -> str:
-    """The result for services that have converged."""
+    """Return the summary line for services that have converged."""
     if len(views) == 1:
         (view,) = views
-        end = "completed" if view.phase is Phase.COMPLETED else "converged"
-        return f"verify: service {view.service.name} {end}"
+        outcome = "completed" if view.phase is Phase.COMPLETED else "converged"
+        return f"verify: service {view.service.name} {outcome}"
     counts = ", ".join(f"{v.service.name} {v.running}/{v.desired}" for v in views)
     return f"verify: {len(views)} services converged: {counts}" if views else "no services"
 
 
 def runs_nowhere(view: ServiceView) -> bool:
-    """Whether a global service has converged only because no node suits it."""
+    """Return whether a global service has converged only because no node is eligible."""
     return view.is_converged and not view.desired and lacks_nodes(view)
 
 
 def warnings(views: Sequence[ServiceView]) -> list[str]:
-    """Facts that users should know although services have converged."""
-    found = []
+    """Return warnings about services that have converged."""
+    lines = []
     for view in views:
         name = view.service.name
         if runs_nowhere(view):
-            found += [f"warning: no node runs {name}: {why}" for why in state.problems(view)]
+            lines += [
+                f"warning: {name} is not running on any node: {reason}"
+                for reason in state.problems(view)
+            ]
         elif view.is_converged:
             missing = (problem for problem in view.problems if problem.nodes)
-            found += [f"note: {name} is {state.problem_text(problem)}" for problem in missing]
-    return [printable(f"skep: {line}") for line in found]
+            lines += [f"note: {name} is {state.problem_text(problem)}" for problem in missing]
+    return [printable(f"skep: {line}") for line in lines]
 
 
 def drain_line(node: Node, tasks: Sequence[Task]) -> str:
-    """The tasks that are left on a node that is being drained. `tasks` are all living ones."""
-    left = [task for task in tasks if task.node_id == node.id]
-    if not left:
+    """Describe the tasks that remain on a draining node. `tasks` are all non-terminal tasks."""
+    remaining = [task for task in tasks if task.node_id == node.id]
+    if not remaining:
         return f"{node.name}: no tasks left"
-    what = drain_text(node, tasks, left[:TASKS_SHOWN])
-    more = "; ..." if len(left) > TASKS_SHOWN else ""
-    head = f"{node.name}: {len(left)} task{'' if len(left) == 1 else 's'} left"
-    return printable(f"{head}: {what}{more}")
+    details = drain_text(node, tasks, remaining[:TASKS_SHOWN])
+    more = "; ..." if len(remaining) > TASKS_SHOWN else ""
+    head = f"{node.name}: {len(remaining)} task{'' if len(remaining) == 1 else 's'} left"
+    return printable(f"{head}: {details}{more}")
 
 
-# --------------------------------------------------------------------------- what went wrong
+# ---------------------------------------------------------------------------------- failures
 
 
 def failing_task(service: Service, tasks: Iterable[Task], reported: str) -> Task | None:
-    """The task that explains a failure: a failed one of the requested revision that `reported`
-    names, or the newest, or else one that has not started yet."""
+    """Return the task that best explains a failure.
+
+    Among the tasks of the requested revision, prefer a failed task that `reported` mentions, then
+    the latest failed task, then a task that has not started yet.
+    """
     update = service.update
-    asked = service.task_revision
+    revision = service.task_revision
     if update is not None and update.state in ROLLBACKS:
-        asked = update.revision
+        revision = update.revision
     if service.job is not None and service.job.runs:
-        # A stack that is taken back has an earlier spec of its job again.
-        asked = service.job.runs[-1].revision
-    found = tuple(tasks)
-    own = [task for task in found if task.revision == asked] or found
-    failed = [t for t in own if t.status.state in FAILURES]
+        # After a stack rollback, the job's spec is older than the revision of its last run.
+        revision = service.job.runs[-1].revision
+    all_tasks = tuple(tasks)
+    candidates = [task for task in all_tasks if task.revision == revision] or all_tasks
+    failed = [t for t in candidates if t.status.state in FAILURES]
     failed = [task for task in failed if short_id(task.id) in reported] or failed
-    placed = [t for t in own if t.is_wanted and t.node_id is not None and not t.is_terminal]
-    late = [task for task in placed if not _runs(task)]
-    return max(failed or late, key=lambda t: (t.status.since_ns, t.created_ns, t.id), default=None)
+    placed = [t for t in candidates if t.is_wanted and t.node_id is not None and not t.is_terminal]
+    pending = [task for task in placed if not _runs(task)]
+    return max(
+        failed or pending, key=lambda t: (t.status.since_ns, t.created_ns, t.id), default=None
+    )
 
 
 def _runs(task: Task) -> bool:
@@ -161,53 +171,62 @@ def _runs(task: Task) -> bool:
 def evidence(
     task: Task, lines: Sequence[LogLine], nodes: Mapping[str, str], reported: str, problem: str = ""
 ) -> list[str]:
-    """Why a task failed, unless that was `reported` already, and its last output, or the `problem`
-    with reading it."""
-    where = f" on {nodes.get(task.node_id, task.node_id)}" if task.node_id is not None else ""
-    found = []
+    """Return lines that explain why a task failed.
+
+    They contain the task's error, unless it was already `reported`, and its recent logs or the
+    `problem` that prevented reading them.
+    """
+    location = f" on {nodes.get(task.node_id, task.node_id)}" if task.node_id is not None else ""
+    result = []
     error = task.status.error or task.status.message
     if error and error not in reported:
-        found.append(printable(f"{task.name}{where}: {error}"))
+        result.append(printable(f"{task.name}{location}: {error}"))
     if lines:
-        found.append(f"last output of {task.name} (task {short_id(task.id)}){where}:")
-        found += [
+        result.append(f"recent logs of {task.name} (task {short_id(task.id)}){location}:")
+        result += [
             "    " + printable(line.text.decode(errors="backslashreplace").expandtabs())
             for line in lines
         ]
     elif problem:
-        found.append(printable(f"the last output of {task.name}{where} can't be read: {problem}"))
-    return found
+        result.append(printable(f"cannot read the logs of {task.name}{location}: {problem}"))
+    return result
 
 
 def next_steps(
     error: ClientError, view: ServiceView, *, restart: bool = True, rollback: bool = True
 ) -> list[Step]:
-    """Commands that help with an error, the likeliest first; no logs where there are none."""
+    """Return suggested commands for an error, most useful first.
+
+    The logs command is omitted if the tasks produced no logs.
+    """
     causes = remedies.causes(view)
     has_output = all(map(remedies.has_output, causes))
     steps = _next_steps(
         error, view.service, has_output=has_output, restart=restart, rollback=rollback
     )
-    mend = _mend(view.service, causes)
-    return [mend, *steps] if mend is not None else steps
+    fix = _mend(view.service, causes)
+    return [fix, *steps] if fix is not None else steps
 
 
 def _mend(service: Service, causes: Sequence[Cause]) -> Step | None:
-    """The change that a spec needs to run, if its problems say that."""
+    """Return the spec change that would let the service run, if its problems indicate one."""
     change, task = f"skep service update {service.name}", service.spec.task
     if (remedy := remedies.remedy(causes)) is not None:
         return f"{change} {remedy.flags}", remedy.effect
-    unplaced = [each.facts for each in causes if each.code is ProblemCode.NO_NODE]
+    unplaced = [cause.facts for cause in causes if cause.code is ProblemCode.NO_NODE]
     refusals = {name for facts in unplaced for name, _ in facts}
     if "constraints" in refusals:
         if len(task.placement.constraints) != 1:
-            return None  # 'service why' knows which one no node meets.
+            return None  # 'service why' identifies the unsatisfied constraint.
         constraint = shlex.quote(task.placement.constraints[0])
-        return f"{change} --constraint-rm {constraint}", "lets it run on other nodes, too"
+        return f"{change} --constraint-rm {constraint}", "allow it to run on other nodes"
     if "resources" in refusals:
-        return f"{change} --reserve-cpu CPUS --reserve-memory SIZE", "reserves less for each task"
+        return (
+            f"{change} --reserve-cpu CPUS --reserve-memory SIZE",
+            "reserve fewer resources per task",
+        )
     if "ready" in refusals:
-        return "skep node ls", "shows which nodes are down, drained or paused"
+        return "skep node ls", "check for nodes that are down, drained or paused"
     return None
 
 
@@ -215,20 +234,25 @@ def _next_steps(
     error: ClientError, service: Service, *, has_output: bool, restart: bool, rollback: bool
 ) -> list[Step]:
     name = service.name
-    why = (f"skep service why {name}", "explains it, slot by slot")
-    logs = [(f"skep service logs {name}", "shows what its tasks have written")] * has_output
+    why = (f"skep service why {name}", "diagnose each slot")
+    logs = [(f"skep service logs {name}", "show its logs")] * has_output
     update = service.update
     if isinstance(error, RolledBack) and update is not None:
-        steps = [(f"skep service diff {name} {update.revision}", "shows what was changed back")]
+        steps = [
+            (
+                f"skep service diff {name} {update.revision}",
+                "show the changes that were rolled back",
+            )
+        ]
         if update.state is UpdateState.ROLLBACK_PAUSED:
-            steps.insert(0, (f"skep service update {name}", "goes on with the rollback"))
+            steps.insert(0, (f"skep service update {name}", "resume the rollback"))
         return [*steps, *logs, why]
     if isinstance(error, UpdatePaused) and update is not None:
-        resume = (f"skep service update {name}", "resumes it")
-        back = (f"skep service rollback {name}", "goes back to what ran before")
-        return [*[back] * rollback, resume, *logs, why]
+        resume = (f"skep service update {name}", "resume the update")
+        roll_back = (f"skep service rollback {name}", "roll back to the previous revision")
+        return [*[roll_back] * rollback, resume, *logs, why]
     if isinstance(error, GivenUp):
-        return [*logs, why, *[(f"skep service restart {name}", "tries again")] * restart]
+        return [*logs, why, *[(f"skep service restart {name}", "retry")] * restart]
     if isinstance(error, Superseded):
-        return [(f"skep service history {name}", "lists the specs it has had")]
-    return [why, (f"skep service ps {name}", "lists its tasks"), *logs]
+        return [(f"skep service history {name}", "list its revisions")]
+    return [why, (f"skep service ps {name}", "list its tasks"), *logs]

@@ -1,6 +1,6 @@
-"""`--format '{{.Spec.Name}}'`: single fields of an object, by the names that Docker has for them.
+"""Templates such as `--format '{{.Spec.Name}}'`, which select fields by their Docker names.
 
-Only paths of fields; Go's template language has far more, and what isn't a path is refused. Pure.
+Only field paths are supported. All other Go template syntax is rejected.
 """
 
 from __future__ import annotations
@@ -18,66 +18,66 @@ _PATH = re.compile(r"(?:\.[A-Za-z_][A-Za-z0-9_]*)+")
 _ESCAPES = {"\\n": "\n", "\\t": "\t"}
 
 Template = Sequence[tuple[str, tuple[str, ...]]]
-"""Text, and the path of the field that follows it; no path at the end."""
+"""Pairs of literal text and the field path that follows it. The last path is empty."""
 
 
 def parse(text: str) -> Template:
-    """A template of paths. Raises Failure."""
-    found: list[tuple[str, tuple[str, ...]]] = []
+    """Parse a template of field paths. Raises Failure."""
+    parts: list[tuple[str, tuple[str, ...]]] = []
     end = 0
     for action in _ACTION.finditer(text):
         path = action.group(1)
         if not _PATH.fullmatch(path):
             raise Failure(
-                f"--format: '{{{{{path}}}}}' is not understood; only fields are, such as "
-                "'{{.Spec.Name}}'; --format json has everything",
+                f"--format: unsupported template action '{{{{{path}}}}}'; only field paths such "
+                "as '{{.Spec.Name}}' are supported. Use --format json for the full output",
                 Exit.USAGE,
             )
-        found.append((_unescaped(text[end : action.start()]), tuple(path[1:].split("."))))
+        parts.append((_unescaped(text[end : action.start()]), tuple(path[1:].split("."))))
         end = action.end()
-    if not found or "{{" in text[end:]:
+    if not parts or "{{" in text[end:]:
         raise Failure(
-            f"--format: '{text}' is not one of json and yaml, and names no field; write one like "
+            f"--format: invalid format '{text}': must be json, yaml, or a template such as "
             "'{{.Spec.Name}}'",
             Exit.USAGE,
         )
-    return [*found, (_unescaped(text[end:]), ())]
+    return [*parts, (_unescaped(text[end:]), ())]
 
 
 def asked(options: InspectOptions) -> Template | None:
-    """The template that --format gives, unless it gives the whole. Raises Failure."""
+    """Return the template in --format, or None for json and yaml. Raises Failure."""
     if options.format in ("json", "yaml"):
         return None
     if options.pretty:
-        raise Failure("--pretty and --format exclude each other", Exit.USAGE)
+        raise Failure("--pretty and --format are mutually exclusive", Exit.USAGE)
     return parse(options.format)
 
 
 def _unescaped(text: str) -> str:
-    return re.sub(r"\\[nt]", lambda found: _ESCAPES[found.group()], text)
+    return re.sub(r"\\[nt]", lambda match: _ESCAPES[match.group()], text)
 
 
 def fill(template: Template, *objects: Mapping[str, Any]) -> str:
-    """The text, with each field from the first of the objects that has it. Raises Failure."""
+    """Render a template, taking each field from the first object that has it. Raises Failure."""
     return "".join(text + (_text(_field(path, objects)) if path else "") for text, path in template)
 
 
 def _field(path: tuple[str, ...], objects: Sequence[Mapping[str, Any]]) -> Any:
     best: tuple[int, list[str]] = (-1, [])
-    for whole in objects:
-        value: Any = whole
+    for root in objects:
+        value: Any = root
         for depth, name in enumerate(path):
             if not isinstance(value, Mapping) or name not in value:
-                there = list(value) if isinstance(value, Mapping) else []
-                best = max(best, (depth, there), key=lambda each: each[0])
+                available = list(value) if isinstance(value, Mapping) else []
+                best = max(best, (depth, available), key=lambda candidate: candidate[0])
                 break
             value = value[name]
         else:
             return value
-    depth, there = best
-    at = "." + ".".join(path[:depth]) if depth else "it"
-    has = f"; {at} has {', '.join(there)}" if there else f"; {at} has no fields"
-    raise Failure(f"--format: there is no field .{'.'.join(path[: depth + 1])}{has}", Exit.USAGE)
+    depth, available = best
+    parent = "." + ".".join(path[:depth]) if depth else "it"
+    hint = f"; {parent} has {', '.join(available)}" if available else f"; {parent} has no fields"
+    raise Failure(f"--format: unknown field .{'.'.join(path[: depth + 1])}{hint}", Exit.USAGE)
 
 
 def _text(value: Any) -> str:

@@ -1,4 +1,4 @@
-"""The list of `skep ingress ls`: hosts, their services and their certificates. Pure."""
+"""Rows for `skep ingress ls`: hosts with their services and certificates."""
 
 from __future__ import annotations
 
@@ -15,24 +15,25 @@ from skep.domain.spec.routing import routing_of
 from skep.explain.text import seconds
 from skep.listing.fields import Field, Fields
 
-EXPIRED = "its certificate has expired, and browsers refuse it"
+EXPIRED = "its certificate has expired, and browsers will reject it"
 
 
 class HostRow(NamedTuple):
-    """A host name, the services that serve it, and its certificate. `expires_s` is None without
-    one. `problem` says why there is no valid one, and which services want the host in vain. Nothing
-    more is known of a user's `is_own`."""
+    """A hostname, the services that serve it, and its certificate."""
 
     host: str
     services: tuple[str, ...]
     is_https: bool
     expires_s: float | None
+    """Expiration time of the certificate, or None if there is no certificate."""
     problem: str
+    """Why there is no valid certificate, and which services lost a conflict over the host."""
     is_own: bool = False
+    """Whether the user provided the certificate, in which case no details are known."""
 
 
 class Hosts(NamedTuple):
-    """The rows, and notes about services that people may want to know."""
+    """The host rows, and notes about services."""
 
     rows: Sequence[HostRow]
     notes: Sequence[str]
@@ -47,7 +48,7 @@ def _certificate(row: HostRow) -> str:
 
 
 def hosts(services: Iterable[Service], secrets: Iterable[SecretView], now_s: float) -> Hosts:
-    """The hosts that the router serves."""
+    """Return the hosts that the router serves."""
     certificates = {
         host: secret for secret in secrets if (host := lookup(secret.labels, ingress.HOST))
     }
@@ -62,21 +63,21 @@ def hosts(services: Iterable[Service], secrets: Iterable[SecretView], now_s: flo
         secured.update(routing.secured)
         notes += [f"{service.name}: {note}" for note in routing.notes]
     rows = []
-    in_vain = _in_vain(services)
+    conflicts = _in_vain(services)
     for host, names in sorted(users.items()):
-        of_domain = certificates.get(f"*.{host.partition('.')[2]}")
-        secret = certificates.get(host, of_domain) if host in secured else None
+        wildcard = certificates.get(f"*.{host.partition('.')[2]}")
+        secret = certificates.get(host, wildcard) if host in secured else None
         expires = lookup(secret.labels, ingress.EXPIRES_NS) if secret else None
         expires_s = seconds(int(expires)) if expires else None
         problem = lookup(secret.labels, ingress.PROBLEM) if secret else None
-        ended = EXPIRED if expires_s is not None and expires_s <= now_s else None
+        expired = EXPIRED if expires_s is not None and expires_s <= now_s else None
         rows.append(
             HostRow(
                 host=host,
                 services=tuple(names),
                 is_https=host in secured,
                 expires_s=expires_s,
-                problem="; ".join(filter(None, (ended, problem, *in_vain.get(host, ())))),
+                problem="; ".join(filter(None, (expired, problem, *conflicts.get(host, ())))),
                 is_own=secret is not None and lookup(secret.labels, ingress.NEXT_NS) is None,
             )
         )
@@ -84,13 +85,15 @@ def hosts(services: Iterable[Service], secrets: Iterable[SecretView], now_s: flo
 
 
 def _in_vain(services: Iterable[Service]) -> dict[str, list[str]]:
-    """Which services want requests of each host that others get."""
-    found: dict[str, list[str]] = {}
-    for name, each in sorted(lost(services).items()):
-        for requests, winner in sorted(each.items()):
+    """Describe, for each host, the routes that a service claims but another service receives."""
+    conflicts: dict[str, list[str]] = {}
+    for name, lost_routes in sorted(lost(services).items()):
+        for requests, winner in sorted(lost_routes.items()):
             host = requests.partition("/")[0]
-            found.setdefault(host, []).append(f"{requests} goes to {winner}, not to {name}")
-    return found
+            conflicts.setdefault(host, []).append(
+                f"{requests} is routed to {winner} instead of {name}"
+            )
+    return conflicts
 
 
 FIELDS: Fields[HostRow] = (

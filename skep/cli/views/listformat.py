@@ -1,8 +1,9 @@
-"""Templates such as `--format '{{.Name}}'` for lists, with the fields of Docker's lists.
+"""Templates such as `--format '{{.Name}}'` for lists, with the same fields as Docker.
 
 Fields are named after columns, such as `.CurrentState` for CURRENT STATE, or as in `--format json`.
-As in Docker, `{{json .}}` is the whole row, and a template that begins with "table" has titles,
-with tabs between columns."""
+As in Docker, `{{json .}}` prints the whole row, and a template that starts with "table" prints
+headers and uses tabs to separate columns.
+"""
 
 from __future__ import annotations
 
@@ -13,32 +14,32 @@ from collections.abc import Mapping, Sequence
 from skep.cli.terminal.output import table
 from skep.cli.views.gotemplate import fill, parse
 
-# Docker's names for fields whose column has another title.
+# Docker's field names for columns that have a different header.
 _ALSO = {"CREATED": "CreatedAt", "UPDATED": "UpdatedAt"}
-# Words of titles that have more than one capital letter in a field's name.
+# Header words that keep more than one capital letter in field names.
 _WORDS = {"ID": "ID", "PID": "PID", "TLS": "TLS", "IPV4": "IPv4", "IPV6": "IPv6"}
-# The only field that isn't a text in Docker's JSON.
+# The only non-string field in Docker's JSON.
 _SELF = "Self"
 _WHOLE = re.compile(r"\{\{\s*json\s+\.\s*\}\}")
 _TABLE = "table "
 
 Cells = Sequence[tuple[str, str]]
-"""The columns of one row: title and text."""
+"""The cells of one row, as (header, text) pairs."""
 
 
 def check(text: str) -> None:
-    """Raises Failure for an invalid template."""
+    """Raise Failure if the template is invalid."""
     if not _WHOLE.fullmatch(text):
         parse(text.removeprefix(_TABLE))
 
 
 def shows(text: str, name: str) -> bool:
-    """Whether a template has this field of each row. Raises Failure."""
+    """Return whether a template includes the given field. Raises Failure."""
     return bool(_WHOLE.fullmatch(text)) or any(path == (name,) for _, path in parse(text))
 
 
 def written(text: str, rows: Sequence[tuple[Cells, Mapping[str, object]]]) -> list[str]:
-    """The lines of a list; each row is given by its columns and as JSON. Raises Failure."""
+    """Render a list with a template. Each row has its cells and its JSON form. Raises Failure."""
     if _WHOLE.fullmatch(text):
         return [json.dumps(_whole(cells)) for cells, _ in rows]
     template = parse(text.removeprefix(_TABLE))
@@ -50,21 +51,21 @@ def written(text: str, rows: Sequence[tuple[Cells, Mapping[str, object]]]) -> li
 
 
 def _whole(cells: Cells) -> dict[str, object]:
-    found = _fields(cells)
-    return {name: text == "true" if name == _SELF else text for name, text in found.items()}
+    fields = _fields(cells)
+    return {name: text == "true" if name == _SELF else text for name, text in fields.items()}
 
 
 def _fields(cells: Cells) -> dict[str, str]:
-    found: dict[str, str] = {}
+    fields: dict[str, str] = {}
     for title, text in cells:
         words = (_WORDS.get(word, word.capitalize()) for word in title.split())
-        found["".join(words)] = text
+        fields["".join(words)] = text
         if title in _ALSO:
-            found[_ALSO[title]] = text
-    return found
+            fields[_ALSO[title]] = text
+    return fields
 
 
 def _title(path: Sequence[str]) -> str:
-    """CURRENT STATE for `.CurrentState`, and TLS STATUS for `.TLSStatus`."""
+    """Return a field's column header, such as CURRENT STATE for `.CurrentState`."""
     words = "(?<=[a-z])(?=[A-Z])|(?<=[A-Z]{2})(?=[A-Z][a-z])"
     return re.sub(words, " ", path[-1]).upper() if path else ""

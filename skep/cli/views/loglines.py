@@ -1,4 +1,4 @@
-"""Orders the output of many tasks, and formats its lines."""
+"""Merges and formats the log lines of multiple tasks."""
 
 from __future__ import annotations
 
@@ -13,20 +13,23 @@ from skep.domain.messages.logs import LogEvent, LogLine
 from skep.explain.text import ID_SHOWN
 
 GAP = b"    | "
-# Without red, which means errors, and black and white, which may be the background.
+# Excludes red, which suggests errors, and black and white, which may match the background.
 _COLOURS = (36, 33, 32, 35, 34, 96, 93, 92, 95, 94)
 
 
 @dataclass
 class Merge:
-    """Orders lines by time. Events come in the order of their first lines, so that lines older than
-    an event's first one are complete, and at most one event of each node waits."""
+    """Merger that orders log lines by timestamp.
+
+    Events arrive in the order of their first lines. All lines older than an event's first line are
+    therefore final, and at most one event per node is buffered.
+    """
 
     _waiting: list[tuple[int, int, LogEvent, LogLine]] = field(default_factory=list)
     _serial: int = 0
 
     def add(self, event: LogEvent) -> Iterator[tuple[LogEvent, LogLine]]:
-        """Add an event; yields the lines that are complete."""
+        """Add an event, and yield the lines that are now final."""
         if event.lines:
             yield from self._until(event.lines[0].time_ns)
         for line in event.lines:
@@ -34,7 +37,7 @@ class Merge:
             heapq.heappush(self._waiting, (line.time_ns, self._serial, event, line))
 
     def rest(self) -> Iterator[tuple[LogEvent, LogLine]]:
-        """Yields the remaining lines."""
+        """Yield the remaining lines."""
         yield from self._until(None)
 
     def _until(self, time_ns: int | None) -> Iterator[tuple[LogEvent, LogLine]]:
@@ -45,25 +48,29 @@ class Merge:
 
 @dataclass
 class Missing:
-    """Missing output of tasks, and why. A reason that many tasks share, such as a node that is
-    down, is reported once."""
+    """The tasks with unavailable logs, and the reasons.
+
+    A reason that many tasks share, such as a node being down, is reported once.
+    """
 
     task_ids: set[TaskId | None] = field(default_factory=set)
     _by_reason: dict[str, list[LogEvent]] = field(default_factory=dict)
 
     def add(self, event: LogEvent) -> None:
-        """Add an event with a problem."""
+        """Record an event that reports a problem."""
         self.task_ids.add(event.task_id)
         self._by_reason.setdefault(_shared_reason(event) or event.problem, []).append(event)
 
     def report(self, event: LogEvent) -> str | None:
-        """The message about an event while following; None if it was reported, and there was no
-        output of the node since."""
+        """Return the warning for an event while following logs.
+
+        Returns None if the problem was already reported and the node has sent no logs since.
+        """
         reason = _shared_reason(event)
         if event.lines:
             self._by_reason = {
-                why: events
-                for why, events in self._by_reason.items()
+                key: events
+                for key, events in self._by_reason.items()
                 if events[0].node_name != event.node_name
             }
         if not event.problem:
@@ -72,15 +79,15 @@ class Missing:
         self.add(event)
         if not is_new:
             return None
-        return f"{reason}: the output of its tasks can't be had" if reason else event.problem
+        return f"{reason}: logs of its tasks are unavailable" if reason else event.problem
 
     def lines(self) -> list[str]:
-        """A line for each reason."""
+        """Return one warning per reason."""
         return [
-            f"{why}: the output of {len(events)} tasks can't be had"
+            f"{reason}: logs of {len(events)} tasks are unavailable"
             if len(events) > 1 and _shared_reason(events[0])
             else events[0].problem
-            for why, events in self._by_reason.items()
+            for reason, events in self._by_reason.items()
         ]
 
 
@@ -90,8 +97,7 @@ def _shared_reason(event: LogEvent) -> str | None:
 
 @dataclass
 class Looks:
-    """The format of lines. `titles` are the prefixes by task id, which are padded to the same
-    width."""
+    """Formatter for log lines. `prefixes` maps task IDs to prefixes, padded to the same width."""
 
     is_raw: bool = False
     is_timed: bool = False
@@ -100,13 +106,13 @@ class Looks:
     _width: int = 0
 
     def entitle(self, task_id: str, name: str, node: str) -> None:
-        """Set the prefix of a task's lines."""
-        shown = task_id if self.is_whole else task_id[:ID_SHOWN]
-        self.titles[task_id] = f"{name}.{shown}@{node}"
+        """Set the prefix for a task's lines."""
+        display_id = task_id if self.is_whole else task_id[:ID_SHOWN]
+        self.titles[task_id] = f"{name}.{display_id}@{node}"
         self._width = max(self._width, len(self.titles[task_id]))
 
     def line(self, event: LogEvent, line: LogLine, *, is_safe: bool, is_coloured: bool) -> bytes:
-        """One line with its newline. With `is_safe`, control characters are escaped."""
+        """Format a line, including its newline. With `escape`, escape control characters."""
         parts = []
         if self.is_timed:
             parts.append(f"{rfc3339(line.time_ns)} ".encode())
@@ -115,29 +121,29 @@ class Looks:
             if task_id not in self.titles:
                 self.entitle(task_id, event.task_name, event.node_name)
             title = self.titles[task_id]
-            shown = f"{title:{self._width}}"
+            prefix = f"{title:{self._width}}"
             if is_coloured:
-                colour = _COLOURS[sum(title.encode()) % len(_COLOURS)]
-                shown = f"\x1b[{colour}m{shown}\x1b[0m"
-            parts += [shown.encode(), GAP]
+                color = _COLOURS[sum(title.encode()) % len(_COLOURS)]
+                prefix = f"\x1b[{color}m{prefix}\x1b[0m"
+            parts += [prefix.encode(), GAP]
         parts += [safe(line.text) if is_safe else line.text, b"\n"]
         return b"".join(parts)
 
 
 def rfc3339(time_ns: int) -> str:
-    """A wall time in UTC, to the nanosecond."""
+    """Format a wall-clock time in UTC with nanosecond precision."""
     seconds, rest = divmod(time_ns, SECOND_NS)
     return f"{datetime.fromtimestamp(seconds, UTC):%Y-%m-%dT%H:%M:%S}.{rest:09d}Z"
 
 
 def safe(text: bytes) -> bytes:
-    """Escape what isn't printable."""
-    # Lines may end as on Windows.
+    """Escape non-printable characters."""
+    # Allow Windows line endings.
     decoded = text.removesuffix(b"\r").decode(errors="backslashreplace")
     if decoded.isprintable():
         return decoded.encode()
-    shown = (
+    escaped = (
         char if char.isprintable() or char == "\t" else char.encode("unicode_escape").decode()
         for char in decoded
     )
-    return "".join(shown).encode()
+    return "".join(escaped).encode()

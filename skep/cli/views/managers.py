@@ -1,4 +1,4 @@
-"""Managers in lists, and a summary of them."""
+"""Table fields and a summary for `skep cluster status`."""
 
 from __future__ import annotations
 
@@ -13,16 +13,16 @@ MS_NS = 1_000_000
 
 
 def _figure(name: str) -> Callable[[ManagerView], Any]:
-    """Reads what a manager reports about itself; None while it can't be reached."""
+    """Return a getter for a manager's metric, which is None while the manager is unreachable."""
     return lambda view: getattr(view.figures, name, None)
 
 
 def _sync_ms(name: str) -> Callable[[ManagerView], float | None]:
-    """A latency of the disk; None without any sync of it."""
+    """Return a getter for an fsync latency in ms, which is None before the first fsync."""
 
     def read(view: ManagerView) -> float | None:
-        of = view.figures
-        return getattr(of, name) / MS_NS if of is not None and of.syncs else None
+        metrics = view.figures
+        return getattr(metrics, name) / MS_NS if metrics is not None and metrics.syncs else None
 
     return read
 
@@ -66,23 +66,24 @@ def _snapshot(view: ManagerView) -> str:
 
 
 def _size(size_bytes: int) -> str:
-    """The logs of small clusters have some kilobytes."""
+    """Format a size, using KiB for the short logs of small clusters."""
     return megabytes(size_bytes) if size_bytes >= 1 << 20 else f"{size_bytes / 1024:.0f} KiB"
 
 
 def _syncs(view: ManagerView) -> str:
-    of = view.figures
-    if of is None or not of.syncs:
+    metrics = view.figures
+    if metrics is None or not metrics.syncs:
         return ""
     return (
         " / ".join(
-            f"{each / MS_NS:.1f}" for each in (of.sync_median_ns, of.sync_p99_ns, of.sync_max_ns)
+            f"{latency_ns / MS_NS:.1f}"
+            for latency_ns in (metrics.sync_median_ns, metrics.sync_p99_ns, metrics.sync_max_ns)
         )
         + " ms"
     )
 
 
-# What `skep cluster status` lists.
+# Columns of `skep cluster status`.
 STATUS_FIELDS: Fields[ManagerView] = (
     Field("name", "MANAGER", lambda view: view.name),
     _ROLE,
@@ -98,29 +99,33 @@ STATUS_FIELDS: Fields[ManagerView] = (
 
 
 def summary(found: ListManagersResponse) -> str:
-    """The leader, since when and why; and how many more managers may fail."""
+    """Summarize the leader, its last election, and how many more manager failures are tolerated."""
     count = voters(found.managers)
     reachable = voters(view for view in found.managers if view.is_reachable)
     needed = count // 2 + 1
     leader = next((view for view in found.managers if view.node_id == found.leader_id), None)
     if leader is None:
         return (
-            f"no leader: {reachable} of {count} voting managers can be reached, and "
-            f"{needed} are needed; services continue"
+            f"no leader: {reachable} of {count} voting managers are reachable, but quorum "
+            f"requires {needed}; services keep running"
         )
     spare = max(0, reachable - needed)
-    more = "no more manager may fail" if spare == 0 else f"{spare} more may fail"
+    tolerance = (
+        "no further failures can be tolerated"
+        if spare == 0
+        else f"{spare} more can fail without losing quorum"
+    )
     election = leader.figures and leader.figures.election
     since = ""
     if election and election.term == found.term:
-        at = clock(election.at_ns)
-        since = f" since {at} ({ago(election.at_ns / 1e9)}), because {election.why}"
+        elected_at = clock(election.at_ns)
+        since = f" since {elected_at} ({ago(election.at_ns / 1e9)}), because {election.why}"
     return (
-        f"{leader.name} leads{since}; term {found.term}\n"
-        f"{reachable} of {count} voting managers can be reached: {more}"
+        f"{leader.name} is the leader{since}; term {found.term}\n{reachable} of {count} voting "
+        f"managers are reachable: {tolerance}"
     )
 
 
 def voters(managers: Iterable[ManagerView]) -> int:
-    """How many of them have a vote."""
+    """Return the number of voting managers."""
     return sum(view.role is not ManagerRole.LEARNER for view in managers)

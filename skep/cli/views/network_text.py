@@ -1,4 +1,4 @@
-"""The text of `network inspect --pretty`, and of the addresses of services."""
+"""Text for `network inspect --pretty`, and for the addresses of services."""
 
 from __future__ import annotations
 
@@ -14,18 +14,18 @@ from skep.domain.spec.service import EndpointMode
 from skep.listing.services import ports_text
 
 Line = tuple[int, str, str | None]
-"""The indentation, a name and a value: "" for a heading, None for a line to leave out."""
+"""A line's indentation, name and value. The value is "" for a heading, or None to omit the line."""
 
 KERNEL = "kernel"
 RELAY = "relay"
-# Virtual addresses that are listed where each node has its own.
+# Maximum number of virtual IPs to list when each node has its own.
 NODES_SHOWN = 3
 NUMBER_LIMIT = 31
 
 
 @dataclass(frozen=True)
 class Scene:
-    """The objects that the text refers to. `block` is that of the cluster's loopback plan."""
+    """The objects that the text refers to. `block` is the cluster's loopback address block."""
 
     nodes: Sequence[Node] = ()
     services: Sequence[ServiceView] = ()
@@ -34,28 +34,28 @@ class Scene:
     block: int = 0
 
     def network_name(self, network_id: str) -> str:
-        """A network's name, or its id where that isn't known."""
+        """Return a network's name, or its ID if the network is unknown."""
         names = {view.network.id: view.network.name for view in self.networks}
         return names.get(network_id, network_id)  # type: ignore[call-overload, no-any-return]
 
     def tasks_of(self, service_id: ServiceId) -> list[Task]:
-        """The tasks of a service."""
+        """Return the tasks of a service."""
         return [task for task in self.tasks if task.service_id == service_id]
 
     def node(self, node_id: NodeId | None) -> Node | None:
-        """A node by its id."""
+        """Return the node with the given ID, if any."""
         return next((node for node in self.nodes if node.id == node_id), None)
 
 
 def label_lines(name: str, pairs: Pairs) -> Iterator[Line]:
-    """Pairs of strings below a heading; nothing without any."""
+    """Yield key-value pairs under a heading, or nothing if there are none."""
     if pairs:
         yield 0, name, ""
         yield from ((1, key, value or '""') for key, value in pairs)
 
 
 def vip_text(vip: Vip, scene: Scene) -> str:
-    """A virtual address as tasks see it: in the relay plane, each node has its own."""
+    """Format a virtual IP as tasks see it. In the relay data plane, each node has its own."""
     workers = [node for node in scene.nodes if node.runs_tasks]
     forms = []
     if not workers or any(node.description.plane == KERNEL for node in workers):
@@ -71,19 +71,19 @@ def vip_text(vip: Vip, scene: Scene) -> str:
             for name, number in list(numbers.items())[:NODES_SHOWN]
         ]
         if len(numbers) > NODES_SHOWN:
-            forms.append(f"and so on {len(numbers) - NODES_SHOWN} more")
+            forms.append(f"and {len(numbers) - NODES_SHOWN} more")
     return ", ".join(forms) or vip.address
 
 
 def _number(node: Node, block: int) -> int:
-    """A node's number in the loopback plan; 0 where it isn't in one."""
+    """Return a node's number in the loopback address block, or 0 if it is outside the block."""
     prefix, _, last = node.description.address.rpartition(".")
     number = int(last) if prefix == f"127.{block}.0" and last.isdigit() else 0
     return number if number <= NUMBER_LIMIT else 0
 
 
 def service_lines(view: ServiceView, scene: Scene) -> Iterator[Line]:
-    """A service's networks, with its names and virtual addresses there."""
+    """Yield a service's networks, with its aliases and virtual IPs on each."""
     service = view.service
     yield 0, "Endpoint Mode", service.spec.endpoint_mode.value
     if not service.spec.task.networks:
@@ -92,13 +92,13 @@ def service_lines(view: ServiceView, scene: Scene) -> Iterator[Line]:
     vips = {scene.network_name(vip.network_id): vip for vip in service.vips}
     for use in service.spec.task.networks:
         vip = vips.get(use.network)
-        at = [vip_text(vip, scene)] if vip else []
+        addresses = [vip_text(vip, scene)] if vip else []
         names = [f"as {', '.join(use.aliases)}"] if use.aliases else []
-        yield 1, use.network, "; ".join((*at, *names)) or "no address yet"
+        yield 1, use.network, "; ".join((*addresses, *names)) or "no address yet"
 
 
 def network_lines(view: NetworkView, scene: Scene) -> Iterator[Line]:
-    """One network with its services and tasks."""
+    """Yield the lines that describe a network, its services and its tasks."""
     network = view.network
     spec = network.spec
     yield 0, "ID", network.id
@@ -106,7 +106,7 @@ def network_lines(view: NetworkView, scene: Scene) -> Iterator[Line]:
     yield 0, "Driver", spec.driver
     yield 0, "Subnet", ", ".join(network.subnets) or "none yet"
     yield 0, "Gateway", network.gateway or None
-    yield 0, "VXLAN id", None if network.vni is None else str(network.vni)
+    yield 0, "VXLAN ID", None if network.vni is None else str(network.vni)
     yield 0, "Message", network.message or None
     marks = {
         "for published ports": network.is_ingress,
@@ -123,14 +123,14 @@ def network_lines(view: NetworkView, scene: Scene) -> Iterator[Line]:
 
 def _users(view: NetworkView, scene: Scene) -> Iterator[Line]:
     network_id = view.network.id
-    services = [each.service for each in scene.services if each.service.name in view.services]
+    services = [entry.service for entry in scene.services if entry.service.name in view.services]
     yield 0, "Services", "" if services else "none"
     for service in services:
         vips = [vip_text(vip, scene) for vip in service.vips if vip.network_id == network_id]
         if view.network.is_ingress:
             vips = [ports_text(service.shown_ports)]
         elif service.spec.endpoint_mode is EndpointMode.DNSRR:
-            vips = ["the addresses of its tasks (dnsrr)"]
+            vips = ["task addresses (dnsrr)"]
         uses = [use for use in service.spec.task.networks if use.network == view.network.name]
         names = [f"as {', '.join(use.aliases)}" for use in uses if use.aliases]
         yield 1, service.name, "; ".join((*vips, *names)) or "no address yet"
@@ -146,6 +146,6 @@ def _users(view: NetworkView, scene: Scene) -> Iterator[Line]:
         node = scene.node(task.node_id)
         where = f" on {node.name}" if node else ""
         if node and node.description.plane == RELAY and task.address:
-            # In this plane, names resolve to the task's own address.
+            # In the relay data plane, names resolve to the task's own address.
             address = task.address
         yield 1, task.name, f"{address}{where}"

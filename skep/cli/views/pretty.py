@@ -1,4 +1,4 @@
-"""The text of `service inspect --pretty` and `node inspect --pretty`."""
+"""Text for `service inspect --pretty` and `node inspect --pretty`."""
 
 from __future__ import annotations
 
@@ -25,8 +25,8 @@ from skep.explain.text import ago, printable
 from skep.listing.services import ports_text
 
 DATA_PLANES = {
-    "kernel": "kernel: networks are apart from each other",
-    "relay": "relay: names are by network, but every task can reach every other",
+    "kernel": "kernel: networks are isolated from each other",
+    "relay": "relay: name resolution is scoped by network, but all tasks can reach each other",
 }
 STATES = {
     "updating": "updating",
@@ -39,7 +39,7 @@ STATES = {
 
 
 def text_of(lines: Iterable[Line]) -> str:
-    """Lines as text; those without a value are left out."""
+    """Join lines into text, omitting lines without a value."""
     return "\n".join(_text(*line) for line in lines if line[2] is not None)
 
 
@@ -49,7 +49,7 @@ def _text(indent: int, name: str, value: str | None) -> str:
 
 
 def service_text(view: ServiceView, scene: Scene) -> str:
-    """One service."""
+    """Format a service for --pretty."""
     return text_of(_service(view, scene))
 
 
@@ -70,14 +70,14 @@ def _service(view: ServiceView, scene: Scene) -> Iterator[Line]:
         yield 0, "Problem", problem
     if service.update is not None:
         yield from _update(service.update)
-        # Slots of a global service have no names; the message names their nodes.
+        # Slots of a global service are unnamed, and the message already lists their nodes.
         if spec.mode is ServiceMode.REPLICATED:
             yield 1, "Failed slots", ", ".join(map(str, service.update.failed_slots)) or None
     if service.job is None:
-        known = (spec, scene.tasks_of(service.id), scene.nodes)
-        words = policy_words(spec.update, *known)
+        context = (spec, scene.tasks_of(service.id), scene.nodes)
+        words = policy_words(spec.update, *context)
         yield from _policy("UpdateConfig", spec.update, *words)
-        words = policy_words(spec.rollback, *known, is_rollback=True)
+        words = policy_words(spec.rollback, *context, is_rollback=True)
         yield from _policy("RollbackConfig", spec.rollback, *words)
     yield from _task(spec)
     yield from service_lines(view, scene)
@@ -88,7 +88,7 @@ def _service(view: ServiceView, scene: Scene) -> Iterator[Line]:
 
 def _job(service: Service, job: JobStatus) -> Iterator[Line]:
     spec = service.spec
-    yield 1, "At a time", None if spec.max_concurrent is None else str(spec.max_concurrent)
+    yield 1, "Max concurrent", None if spec.max_concurrent is None else str(spec.max_concurrent)
     if spec.schedule is not None:
         yield 1, "Schedule", f"{spec.schedule.cron} {spec.schedule.zone}"
         yield 1, "Overlap", spec.schedule.overlap.value
@@ -98,37 +98,40 @@ def _job(service: Service, job: JobStatus) -> Iterator[Line]:
 
 
 def node_text(node: Node, managers: ListManagersResponse) -> str:
-    """One node."""
+    """Format a node for --pretty."""
     return text_of(_node(node, managers))
 
 
 def _node(node: Node, managers: ListManagersResponse) -> Iterator[Line]:
-    of, role = node.description, node.role.value
+    description, role = node.description, node.role.value
     reachable = [view.node_id for view in managers.managers if view.is_reachable]
     if node.role is NodeRole.MANAGER and node.id == managers.leader_id:
-        role += ", leads"
+        role += ", leader"
     elif node.role is NodeRole.MANAGER and node.id not in reachable:
         role += ", unreachable"
     yield 0, "ID", node.id
     yield 0, "Name", node.name
-    yield 0, "Hostname", of.hostname
+    yield 0, "Hostname", description.hostname
     yield from label_lines("Labels", node.labels)
     yield 0, "Role", role
     yield 0, "State", node.state.value
     yield 0, "Message", node.message or None
     yield 0, "Availability", node.availability.value if node.runs_tasks else "runs no tasks"
-    yield 0, "Address", of.address or node.control_address
+    yield 0, "Address", description.address or node.control_address
     for duplicate in node.duplicates:
         yield 0, "Duplicate", f"{duplicate.label}, detected {ago(duplicate.seen_at_ns / SECOND_NS)}"
-    yield 0, "Platform", "/".join(part for part in (of.os, of.arch) if part)
-    if of.cpu_nano or of.memory_bytes:
-        amounts = f"{of.cpu_nano / 1e9:g} CPUs, {of.memory_bytes / 2**30:.1f}G of memory"
+    yield 0, "Platform", "/".join(part for part in (description.os, description.arch) if part)
+    if description.cpu_nano or description.memory_bytes:
+        amounts = (
+            f"{description.cpu_nano / 1e9:g} CPUs, {description.memory_bytes / 2**30:.1f}G of "
+            "memory"
+        )
         yield 0, "Resources", amounts
-    yield 0, "Engines", ", ".join(of.engines) or None
-    yield 0, "Data plane", DATA_PLANES.get(of.plane, of.plane) or None
+    yield 0, "Engines", ", ".join(description.engines) or None
+    yield 0, "Data plane", DATA_PLANES.get(description.plane, description.plane) or None
     yield 0, "Ingress address", node.ingress_address or None
-    yield 0, "Disk", of.disk_alert or None
-    yield from label_lines("Notes", of.notes)
+    yield 0, "Disk", description.disk_alert or None
+    yield from label_lines("Notes", description.notes)
 
 
 def _update(update: UpdateStatus) -> Iterator[Line]:
@@ -149,7 +152,7 @@ def _policy(name: str, policy: UpdatePolicy, order: str, action: str) -> Iterato
     yield 1, "Monitoring period", duration_text(policy.monitor_ns)
     yield 1, "Max failure ratio", f"{policy.max_failure_ratio:g}"
     yield 1, "Order", order
-    yield 1, "Healthy within", duration_text(policy.healthy_deadline_ns)
+    yield 1, "Healthy deadline", duration_text(policy.healthy_deadline_ns)
 
 
 def _task(spec: ServiceSpec) -> Iterator[Line]:
@@ -160,10 +163,14 @@ def _task(spec: ServiceSpec) -> Iterator[Line]:
     yield 1, "Entrypoint", shlex.join(run.command) or None
     yield 1, "Command", shlex.join(run.args) or None
     yield 1, "Env", " ".join(shlex.quote(f"{key}={value}") for key, value in run.env) or None
-    yield 1, "Folder", run.working_dir or None
+    yield 1, "Working dir", run.working_dir or None
     yield 1, "User", run.user or None
-    yield 1, "Stop", f"{run.stop_signal or IMAGES_OWN}, {duration_text(run.stop_grace_ns)} to end"
-    yield 1, "Drain", f"up to {duration_text(run.drain_ns)} for requests under way before that"
+    yield (
+        1,
+        "Stop",
+        f"{run.stop_signal or IMAGES_OWN}, {duration_text(run.stop_grace_ns)} grace period",
+    )
+    yield 1, "Drain", f"up to {duration_text(run.drain_ns)} for in-flight requests before stopping"
     if task.stop_after_disconnect_ns is not None:
         yield 1, "On disconnect", f"stop after {duration_text(task.stop_after_disconnect_ns)}"
     if run.health is not None:
@@ -178,10 +185,10 @@ def _task(spec: ServiceSpec) -> Iterator[Line]:
             name,
             ", then ".join(shlex.join(hook.command) or IMAGES_OWN for hook in hooks) or None,
         )
-    tries = f", {restart.max_attempts} attempts" if restart.max_attempts is not None else ""
+    attempts = f", {restart.max_attempts} attempts" if restart.max_attempts is not None else ""
     window = f" in {duration_text(restart.window_ns)}" if restart.window_ns is not None else ""
     when = restart.condition.value.replace("_", "-")
-    yield 1, "Restart", f"{when}, after {duration_text(restart.delay_ns)}{tries}{window}"
+    yield 1, "Restart", f"{when}, after {duration_text(restart.delay_ns)}{attempts}{window}"
     for name, amounts in (("Limits", task.limits), ("Reservations", task.reservations)):
         if amounts != Resources():
             yield 1, name, _amounts(amounts)
@@ -189,25 +196,25 @@ def _task(spec: ServiceSpec) -> Iterator[Line]:
     yield 1, "Spread over", ", ".join(placement.preferences) or None
     if placement.max_replicas_per_node is not None:
         yield 1, "Max per node", str(placement.max_replicas_per_node)
-    own = list(container_fields(spec))
-    if own:
+    container_settings = list(container_fields(spec))
+    if container_settings:
         yield 1, "Container", ""
-        yield from ((2, name, value) for name, value in own)
+        yield from ((2, name, value) for name, value in container_settings)
 
 
 def _health(health: HealthCheck) -> str:
     if health.test == ("NONE",):
         return "none"
-    pace = f"every {duration_text(health.interval_ns)}, {health.retries} failures are too many"
-    return f"{health_test(health.test)}, {pace}"
+    timing = f"every {duration_text(health.interval_ns)}, unhealthy after {health.retries} failures"
+    return f"{health_test(health.test)}, {timing}"
 
 
 def _amounts(amounts: Resources) -> str:
-    found = []
+    parts = []
     if amounts.cpu_nano is not None:
-        found.append(f"{amounts.cpu_nano / 1e9:g} CPUs")
+        parts.append(f"{amounts.cpu_nano / 1e9:g} CPUs")
     if amounts.memory_bytes is not None:
-        found.append(f"{size_text(amounts.memory_bytes)} of memory")
+        parts.append(f"{size_text(amounts.memory_bytes)} of memory")
     if amounts.pids is not None:
-        found.append(f"{amounts.pids} processes")
-    return ", ".join(found)
+        parts.append(f"{amounts.pids} processes")
+    return ", ".join(parts)

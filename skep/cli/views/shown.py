@@ -1,6 +1,7 @@
-"""Writes objects for reading commands, as their options ask for it.
+"""Prints the results of read-only commands in the requested format.
 
-`skep.listing.reads` describes them, here or in a manager; nothing slow is imported for the latter.
+`skep.listing.reads` produces the results, either locally or on a manager. This module avoids slow
+imports for the latter case.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ if TYPE_CHECKING:
 
 
 def request(command: str, options: Options) -> dict[str, Any]:
-    """The fields of the `ShowRequest` for a command, such as "service.ls"."""
+    """Return the `ShowRequest` fields for a command, such as "service.ls"."""
     filters = options.filter if isinstance(options, FilterOptions) else {}
     return {
         "command": command,
@@ -46,7 +47,7 @@ def _shows_certificates(options: Options) -> bool:
 
 
 async def show(cluster: Cluster, command: str, options: Options) -> None:
-    """Read what a command shows, and write it. Raises ClientError, Failure."""
+    """Fetch and print a command's results. Raises ClientError or Failure."""
     from skep.domain.messages.showing import ShowRequest
     from skep.listing.reads import READS
 
@@ -54,16 +55,16 @@ async def show(cluster: Cluster, command: str, options: Options) -> None:
 
 
 def write(found: Any, options: Options) -> None:
-    """Write a list, or whole objects, each by Docker's names and by its own."""
+    """Print a list, or full objects given as pairs of Docker-style and native fields."""
     if isinstance(options, ListOptions):
         table.write(found, options)
         return
     assert isinstance(options, InspectOptions)
     if options.format in ("json", "yaml"):
-        output.write([own for _, own in found], shape=options.format)
+        output.write([native for _, native in found], shape=options.format)
     else:
         from skep.cli.views import gotemplate
 
         template = gotemplate.parse(options.format)
-        for docker, own in found:
-            print(gotemplate.fill(template, docker, own))
+        for docker, native in found:
+            print(gotemplate.fill(template, docker, native))

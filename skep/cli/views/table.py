@@ -1,6 +1,6 @@
-"""Writes lists of objects as tables, JSON, YAML, or by a template.
+"""Prints lists of objects as tables, JSON or YAML, or with a template.
 
-Nothing slow is imported here: a manager may have made the rows.
+This module avoids slow imports, because the rows may have been rendered by a manager.
 """
 
 from __future__ import annotations
@@ -17,24 +17,24 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from skep.listing.fields import Fields, T
 
-# The beginning of an id, which is enough to distinguish it.
+# Length of the ID prefix to display, which is enough to be unique.
 ID_SHOWN = 12
-# Between columns, and the width below which none is cut.
+# Spacing between columns, and the minimum width of a truncated column.
 GAP = 3
 LEAST = 12
-# The colours of terminals.
+# ANSI color codes by style.
 _CODES = {"good": "32", "busy": "33", "bad": "31", "": "39"}
 
 
 def show(objects: Sequence[T], fields: Fields[T], options: ListOptions, *, key: str = "id") -> None:
-    """Write a list as the command's options ask for it; -q prints the field `key` alone."""
+    """Print a list in the requested format. With --quiet, print only the field `key`."""
     from skep.listing.fields import listing
 
     write(listing(objects, fields, key=key), options)
 
 
 def write(found: Listing, options: ListOptions) -> None:
-    """The same for objects that are rows already."""
+    """Print an already rendered list in the requested format."""
     if options.quiet:
         for row in found.as_json:
             print(row[found.key])
@@ -48,19 +48,23 @@ def write(found: Listing, options: ListOptions) -> None:
 
 
 def write_text(found: Listing, options: ListOptions) -> None:
-    """Write a list as a table, or by a template."""
+    """Print a list as a table or with a template."""
     titles = [title for title, _ in found.columns]
     cells = [
         [_shown(text, title, options) for title, text in zip(titles, row, strict=True)]
         for row in found.cells
     ]
     if options.format == "table":
-        kept = [place for place, (_, is_hidden) in enumerate(found.columns) if not is_hidden]
-        rows = [[row[place] for place in kept] for row in [titles, *cells]]
+        visible = [index for index, (_, is_hidden) in enumerate(found.columns) if not is_hidden]
+        rows = [[row[index] for index in visible] for row in [titles, *cells]]
         if sys.stdout.isatty() and os.environ.get("TERM") != "dumb":
             columns = 0 if options.no_trunc else os.get_terminal_size(sys.stdout.fileno()).columns
-            looks = {kept.index(place): of for place, of in found.looks if place in kept}
-            rows = on_terminal(rows, columns, {} if os.environ.get("NO_COLOR") else looks)
+            styles = {
+                visible.index(index): column_styles
+                for index, column_styles in found.looks
+                if index in visible
+            }
+            rows = on_terminal(rows, columns, {} if os.environ.get("NO_COLOR") else styles)
         print(output.table(rows[0], rows[1:]))
         return
     from skep.cli.views import listformat
@@ -73,21 +77,28 @@ def write_text(found: Listing, options: ListOptions) -> None:
 def on_terminal(
     rows: Sequence[Sequence[str]], columns: int, looks: Mapping[int, Sequence[str]]
 ) -> list[list[str]]:
-    """The rows of a table, the titles first, as they fit into a terminal's `columns` (0: any
-    number), with the colours of `looks`, by column. Columns without a text are left out first, then
-    ids, and then the widest ones are cut, but no names."""
+    """Fit a table to the terminal's width, and color its cells.
+
+    Empty columns are dropped first, then the ID column. After that, the widest columns other than
+    NAME are truncated.
+
+    Args:
+        rows: The header row, followed by the data rows.
+        columns: Width of the terminal, or 0 for no limit.
+        styles: The style of each cell, by column index.
+    """
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    kept = [*range(len(widths))]
+    visible = [*range(len(widths))]
 
     def excess() -> int:
-        return sum(widths[place] + GAP for place in kept) - GAP - columns if columns else 0
+        return sum(widths[index] + GAP for index in visible) - GAP - columns if columns else 0
 
-    for place in reversed(range(len(widths))):
-        if excess() > 0 and not any(row[place] for row in rows[1:]) and len(rows) > 1:
-            kept.remove(place)
+    for index in reversed(range(len(widths))):
+        if excess() > 0 and not any(row[index] for row in rows[1:]) and len(rows) > 1:
+            visible.remove(index)
     if excess() > 0 and "NAME" in rows[0] and rows[0][0] == "ID":
-        kept.remove(0)
-    wide = [place for place in kept if rows[0][place] != "NAME"]
+        visible.remove(0)
+    wide = [index for index in visible if rows[0][index] != "NAME"]
     while wide and excess() > 0:
         widest = max(wide, key=widths.__getitem__)
         if widths[widest] <= LEAST:
@@ -99,11 +110,11 @@ def on_terminal(
         text = text if len(text) <= width else f"{text[: width - 1]}…"
         if place not in looks:
             return text
-        # All cells of the column have as many control codes, and so the same width.
+        # Every cell in the column gets control codes of equal length, so widths still match.
         code = _CODES[looks[place][number - 1] if number else ""]
         return f"\x1b[{code}m{text.ljust(width)}\x1b[0m"
 
-    return [[cell(number, place) for place in kept] for number in range(len(rows))]
+    return [[cell(number, index) for index in visible] for number in range(len(rows))]
 
 
 def _shown(text: str, title: str, options: ListOptions) -> str:

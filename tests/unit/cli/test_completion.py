@@ -212,7 +212,7 @@ def test_what_is_offered(line: str, found: str) -> None:
 
 def test_a_help_text_that_continues_the_values_begins_with_them() -> None:
     found = candidates(command_line.top(), ["service", "ls", "--f"], lambda *_: ())
-    assert "--format\ttable|json|yaml or fields of each row, such as '{{.Name}}'" in found
+    assert "--format\toutput format, or a template such as '{{.Name}}'" in found
 
 
 def test_aliases_are_not_offered() -> None:

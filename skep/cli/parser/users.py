@@ -1,4 +1,4 @@
-"""Who uses clusters, and which: `skep user`, `audit`, `context` and `completion`."""
+"""Flags for `skep user`, `audit`, `context` and `completion`."""
 
 from __future__ import annotations
 
@@ -63,13 +63,13 @@ class UserRenewOptions(ClusterOptions):
 
 def user(user: Subparsers) -> None:
     """Add the commands of `skep user`."""
-    text = "create a user, and the file with which that person gets access"
+    text = "create a user and write their credentials file"
     create = command(user, "create", "user.create", UserCreateOptions, text, target)
-    text = "viewers only read, deployers change stacks, admins do everything"
+    text = "viewers have read-only access, deployers can change stacks, and admins have full access"
     create.choice("--role", "viewer|deployer|admin", text, required=True)
-    text = "limit the user to matching stacks, such as 'shop-*' (default: all)"
+    text = "restrict the user to matching stacks, such as 'shop-*' (default: all)"
     create.values("--stacks", "PATTERN", text)
-    text = "of these stacks' images, let a deployer push matching ones only, such as 'shop/*'"
+    text = "restrict which of these stacks' images a deployer can push, such as 'shop/*'"
     create.values("--images", "PATTERN", text)
     command(user, "ls", "user.ls", UserListOptions, "list users", listing, target, stale)
     rm = command(
@@ -77,33 +77,49 @@ def user(user: Subparsers) -> None:
         "rm",
         "user.rm",
         UserRemoveOptions,
-        "remove users, and close their connections",
+        "remove users and close their connections",
         target,
     )
     rm.refs("NAME", name="names")
-    text = "create a new file for a user, and revoke the earlier ones"
+    text = "issue new credentials for a user, and revoke the old ones"
     rotate = command(user, "rotate", "user.rotate", UserRotateOptions, text, target)
-    for each in (create, rotate):
-        each.argument("name", "NAME")
-        each.value("--file", "FILE", "the file to write (default: NAME.skep in this folder)")
+    for parser in (create, rotate):
+        parser.argument("name", "NAME")
+        parser.value(
+            "--file",
+            "FILE",
+            "credentials file to write (default: NAME.skep in the current directory)",
+        )
     limit = command(
         user,
         "limit",
         "user.limit",
         UserLimitOptions,
-        "change what a user may have at a time",
+        "set a user's quota and allowed ports",
         target,
     )
     limit.argument("name", "NAME")
-    limit.value("--tasks", "N", "tasks of the user's services", type=count)
-    limit.value("--objects", "N", "services, networks, volumes, configs and others", type=count)
-    text = "configs, secrets and specs in the database"
+    limit.value("--tasks", "N", "maximum number of tasks across the user's services", type=count)
+    limit.value(
+        "--objects",
+        "N",
+        "maximum number of services, networks, volumes, configs and other objects",
+        type=count,
+    )
+    text = "maximum total size of configs, secrets and specs in the database"
     limit.value("--data", "SIZE", text, type=size, dest="data_bytes")
-    limit.value("--streams", "N", "logs, watches and programs in tasks, per manager", type=count)
-    text = "the log of each task on its node"
+    limit.value(
+        "--streams",
+        "N",
+        "maximum number of log streams, watches and exec sessions per manager",
+        type=count,
+    )
+    text = "maximum log size of each task"
     limit.value("--log", "SIZE", text, type=size, dest="log_bytes")
     limit.value("--ports-add", "PORTS", "allow publishing these ports, such as 80,443 or 600-699")
-    limit.value("--ports-rm", "PORTS", "stop allowing these ports; services keep theirs")
+    limit.value(
+        "--ports-rm", "PORTS", "stop allowing these ports; existing services keep their ports"
+    )
     text = "renew your own certificate before it expires"
     command(user, "renew", "user.renew", UserRenewOptions, text, target)
 
@@ -120,8 +136,8 @@ def audit(audit: Parser) -> None:
     audit.options_type = AuditOptions
     stale(target(listing(audit)))
     filtered(audit, "user= call= subject= refused=true|false")
-    audit.switch("--follow", "keep printing new calls")
-    audit.value("-n --tail", "N", "print only the newest N", type=count)
+    audit.switch("--follow", "follow new entries")
+    audit.value("-n --tail", "N", "only show the last N entries", type=count)
 
 
 class ContextListOptions(ListOptions):
@@ -176,29 +192,29 @@ def context(context: Subparsers) -> None:
     command(context, "ls", "context.ls", ContextListOptions, "list contexts", listing)
     create = command(context, "create", "context.create", ContextCreateOptions, "create a context")
     create.argument("name", "CONTEXT")
-    create.value("--managers-address", "HOST:PORT,...", required=True)
-    bring = command(
+    create.value("--managers-address", "HOST:PORT,...", "manager addresses", required=True)
+    import_parser = command(
         context,
         "import",
-        "context.bring",
+        "context.import_context",
         ContextImportOptions,
-        "create a context from a user's file",
+        "create a context from a credentials file",
     )
-    bring.argument("file", "FILE", "a file of 'skep user create'")
-    bring.argument("name", "NAME", "default: the file's name", nargs="?")
-    text = "write a file with which another machine gets the same context"
-    give = command(context, "export", "context.give", ContextExportOptions, text)
-    give.argument("name", "CONTEXT")
-    give.value("--file", "FILE", "default: CONTEXT.skep in this folder")
-    use = command(
-        context, "use", "context.use", ContextUseOptions, "choose the cluster for later commands"
+    import_parser.argument("file", "FILE", "credentials file from 'skep user create'")
+    import_parser.argument("name", "NAME", "context name (default: the file name)", nargs="?")
+    text = "export a context to a file that another machine can import"
+    export_parser = command(context, "export", "context.export_context", ContextExportOptions, text)
+    export_parser.argument("name", "CONTEXT")
+    export_parser.value(
+        "--file", "FILE", "file to write (default: CONTEXT.skep in the current directory)"
     )
-    use.argument("name", "CONTEXT", "'default' is the local cluster")
-    text = "show which cluster commands use, and why"
+    use = command(context, "use", "context.use", ContextUseOptions, "set the current context")
+    use.argument("name", "CONTEXT", "context name; 'default' is the local cluster")
+    text = "show which cluster is in use, and how it was selected"
     command(context, "show", "context.show", ContextShowOptions, text, target, report)
-    text = "print what $DOCKER_HOST is to be, for Docker's tools to manage the cluster"
+    text = "print the $DOCKER_HOST value that points Docker clients at the cluster"
     command(context, "docker-host", "context.docker_host", ContextDockerHostOptions, text, target)
-    command(context, "rm", "context.rm", ContextRemoveOptions, "remove contexts").refs(
+    command(context, "rm", "context.rm", ContextRemoveOptions, "remove one or more contexts").refs(
         "CONTEXT", name="names"
     )
 
