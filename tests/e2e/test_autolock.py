@@ -132,7 +132,7 @@ def test_managers_that_start_again_wait_for_the_unlock_key(locked: LocalCluster)
     restart(locked, *MANAGERS)
     refused = locked.run("up")
     assert refused.returncode == 5
-    assert "is locked: m1, m2, m3 wait for the unlock key" in refused.stderr
+    assert "is locked: the unlock key is required by m1, m2, m3" in refused.stderr
     assert b"skep_manager_locked 1.0" in metrics(locked)
     wrong = unlock(locked, key[:-2] + ("AA" if key[-2:] != "AA" else "BA"))
     assert wrong.returncode == 5
@@ -247,5 +247,5 @@ def test_a_manager_with_autolock_leaves_its_cluster(tmp_path: Path) -> None:
             process.terminate()
             process.wait(STARTED_S)
         # Its manager may end before it has answered that it was removed.
-        assert "has left its cluster" in second.skep("leave")
+        assert "left the cluster" in second.skep("leave")
         eventually(lambda: len(first.rows("node", "ls")) == 1, STARTED_S, "one node is left")

@@ -97,12 +97,12 @@ def test_a_damaged_backup_is_refused_and_begins_nothing(
     file, copy = tmp_path / "skep.backup", LocalCluster(tmp_path / "copy")
     file.write_text("precious")
     refused = cluster.run("cluster", "backup", str(file))
-    assert "give --passphrase-file, or --unencrypted" in refused.stderr
+    assert "use --passphrase-file or --unencrypted" in refused.stderr
     refused = cluster.run("cluster", "backup", "--unencrypted", str(file))
-    assert "exists; name another file, or give --overwrite" in refused.stderr
+    assert "already exists; choose another file or use --overwrite" in refused.stderr
     assert file.read_text() == "precious"
     cluster.skep("cluster", "backup", "--unencrypted", "--overwrite", str(file))
-    assert "whole and sound" in cluster.skep("cluster", "verify", str(file))
+    assert "backup is valid" in cluster.skep("cluster", "verify", str(file))
     whole = file.read_bytes()
     place = len(whole) // 2
     flipped = whole[:place] + bytes([whole[place] ^ 1]) + whole[place + 1 :]

@@ -190,16 +190,16 @@ def test_machines_join_renew_and_go(tmp_path: Path) -> None:
         join(first, third, "worker")
         keep_the_only_content(first, third, f"/srv/{tmp_path.name}")
         third.stop()
-        assert "has left its cluster" in third.skep("leave", "--force")
-        assert "is in no cluster" in third.skep("leave")
+        assert "left the cluster" in third.skep("leave", "--force")
+        assert "is not part of a cluster" in third.skep("leave")
         assert third.name not in nodes(first)
         # The last manager takes the cluster with it. Without systemd, the others are ended by hand.
         for program in ("agent", "netproxy"):
             process = first.processes.pop(program)
             process.terminate()
             process.wait(SOON_S)
-        assert "--force leaves all the same" in first.run("leave").stderr
-        assert "has left its cluster" in first.skep("leave", "--force")
+        assert "use --force to leave anyway" in first.run("leave").stderr
+        assert "left the cluster" in first.skep("leave", "--force")
 
 
 def test_a_machine_begins_a_cluster_with_a_backup(tmp_path: Path) -> None:
@@ -211,7 +211,7 @@ def test_a_machine_begins_a_cluster_with_a_backup(tmp_path: Path) -> None:
         old.skep("service", "create", "--detach", "--name", "nap", "--", "sleep", "infinity")
         file = str(tmp_path / "old.skep")
         old.skep("cluster", "backup", "--unencrypted", file)
-        assert "is a manager already" in old.run("init", "--restore", file).stderr
+        assert "is already a manager" in old.run("init", "--restore", file).stderr
 
         begin = ("init", "--name", "a", "--advertise-addr", new.address, "--restore")
         assert new.run(*begin, str(tmp_path / "none.skep")).returncode != 0

@@ -123,7 +123,7 @@ def test_a_removal_that_would_cost_the_majority_is_refused(alone: LocalCluster) 
     # Without a leader, the remaining managers still report their state.
     alone.kill(first)
     status = alone.skep("cluster", "status")
-    assert "no leader: 1 of 3 voting managers can be reached, and 2 are needed" in status
+    assert "no leader: 1 of 3 voting managers are reachable, but quorum requires 2" in status
     alone.start(first)
     eventually(lambda: alone.run("manager", "rm", dead).returncode == 0, SOON_S, "removed")
     assert set(managers(alone)) == {first, other}
@@ -135,8 +135,8 @@ def test_up_renews_the_certificate_of_an_admin_that_has_expired(alone: LocalClus
     (identity / "identity.json").write_text(json.dumps({**note, "expires_ns": 10**9}))
     refused = alone.run("node", "ls").stderr
     assert (
-        "the certificate of admin admin expired on 1970-01-01; this renews it: skep up" in refused
+        "the certificate of admin admin expired on 1970-01-01; to renew it, run: skep up" in refused
     )
-    assert "had expired, and is renewed" in alone.run("up").stderr
+    assert "renewed the expired certificate" in alone.run("up").stderr
     assert json.loads((identity / "identity.json").read_text())["expires_ns"] > note["begins_ns"]
     alone.skep("node", "ls")

@@ -159,7 +159,7 @@ def a_failed_job(on: Deployer) -> None:
     )
     assert on.deploy() == Exit.ERROR
     assert "s_job has failed" in on.said
-    assert "last output of s_job.0" in on.said
+    assert "recent logs of s_job.0" in on.said
     on.sleep(600.0)
     assert on.events() == ["job.0 starts", "job.0 ends 3"]
 
@@ -235,7 +235,7 @@ def the_last_one_crashes(on: Deployer) -> None:
         "'exit", "'echo no such table; exit"
     )
     assert on.deploy() == Exit.ERROR
-    assert "last output of s_app.1" in on.said
+    assert "recent logs of s_app.1" in on.said
     on.sleep(1.0)
     assert on.deploy() == Exit.ERROR
 
@@ -249,7 +249,7 @@ def nothing_changed(on: Deployer) -> None:
     on.events()
     assert on.deploy() == Exit.OK
     assert on.events() == []
-    assert "unchanged s_job, which was completed" in on.said
+    assert "unchanged s_job (completed" in on.said
 
 
 @case("g28")

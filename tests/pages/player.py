@@ -13,7 +13,7 @@ from tests.pages.shell import CTRL_C, Done, Shell, Typed
 WITHIN_S = 420.0
 # What readers do at commands that go on, or that ask. Patterns of commands, the first that fits.
 HABITS = (
-    (r"^skep top(?!.*--once)", (Typed("as specified", "q"),)),
+    (r"^skep top(?!.*--once)", (Typed("converged", "q"),)),
     (r"^skep ui(?!.*--link)", (Typed("http", CTRL_C),)),
     (r"^skep (service |stack )?logs\b.* (-f|--follow)\b", (Typed("\n", CTRL_C),)),
     (r"^skep (events$|audit .*--follow)", (Typed("\n", CTRL_C),)),

@@ -160,7 +160,7 @@ services:
 """
     for _ in range(2):
         assert on.deploy(E="1") == Exit.ERROR
-        assert "last output of s_job.0" in on.said
+        assert "recent logs of s_job.0" in on.said
         assert on.events() == ["job.0 starts", "job.0 ends 1"]
         assert on.running() == {"app": 1}
         assert on.update.state is UpdateState.ROLLBACK_COMPLETED
@@ -181,7 +181,7 @@ def test_a_rollback_says_which_migrations_stay() -> None:
         """
     )
     assert on.deploy(V="2", E="1") == Exit.ROLLED_BACK
-    assert "s_job was completed; what it has done stays done" in on.said
+    assert "job s_job already completed; its effects are not rolled back" in on.said
 
 
 STEPS = """
@@ -196,7 +196,7 @@ def test_a_failed_step_leaves_nothing_done() -> None:
     on = deployed(STEPS)
     assert on.deploy(V="2", E="1") == Exit.ERROR
     assert "s_app-pre-start-1 has failed" in on.said
-    assert "stays done" not in on.said
+    assert "its effects are not" not in on.said
     assert on.running() == {"app": 1}
 
 

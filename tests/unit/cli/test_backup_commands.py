@@ -60,6 +60,6 @@ def test_a_command_that_needs_no_new_task_keeps_its_author_s_limits() -> None:
 
 
 def test_a_backup_does_not_silently_skip_its_commands() -> None:
-    with pytest.raises(Failure, match="no running task of a revision that has them"):
+    with pytest.raises(Failure, match="no running task is on a revision that defines them"):
         list_commands(revision(2, 2, "new"), revision(1, 1))
     assert list_commands(revision(2, 2), revision(1, 1)) == []

@@ -130,13 +130,13 @@ STATE = State(
         task("clock", 1),
     ),
     changes=(change(1), change(2, "starting -> running")),
-    hint="q ends this",
+    hint="press q to quit",
 )
 
 
 def test_the_board() -> None:
     assert render(STATE, 78, 18) == [
-        "skep: lab   leader m1   2 of 3 nodes ready   1 of 2 services as specified",
+        "skep: lab   leader m1   2 of 3 nodes ready   1 of 2 services converged",
         "",
         "SERVICE  RUNNING  TASKS                             STATUS",
         "web      2/3      1 running, 1 stopping, 1 unheal…  Updating: web.2: exit cod…",
@@ -153,13 +153,13 @@ def test_the_board() -> None:
         "11:00:02  task web.2 (abc) on w1: starting -> running",
         "",
         "",
-        "q ends this",
+        "press q to quit",
     ]
 
 
 def test_a_wide_terminal_shows_the_time_and_the_whole_problem() -> None:
     first, _, _, web, *_ = render(STATE, 100, 18)
-    assert first.endswith("as specified" + " " * 19 + "12:00:00")
+    assert first.endswith("converged" + " " * 22 + "12:00:00")
     assert len(first) == 100
     assert web.endswith("Updating: web.2: exit code 1")
 
@@ -190,7 +190,7 @@ def test_what_is_not_well_stays_when_there_is_no_room_for_all() -> None:
         "s0       1/1      -      Converged",
         "s1       1/1      -      Converged",
         "… 6 more",
-        "q ends this",
+        "press q to quit",
     ]
 
 
@@ -316,7 +316,7 @@ def test_up_stays_with_the_board_and_says_that_the_cluster_goes_on(shell: Shell)
     up._watch(Home("lab"), plan)
     out, err = shell.capsys.readouterr()
     assert out.startswith("skep: lab   leader m1")
-    assert err == "cluster 'lab' keeps running; 'skep down --cluster lab' stops it\n"
+    assert err == "cluster 'lab' is still running; run 'skep down --cluster lab' to stop it\n"
     assert shell.skep("up --watch --managers 0") == 2
 
 
@@ -346,11 +346,11 @@ def test_the_cluster_that_was_started_last_is_in_use(
     shell.skep("context create prod --managers-address h:1")
     shell.skep("context use prod")
     up._use(Home("lab"))
-    assert "back to the former one: skep context use prod" in shell.capsys.readouterr().err
+    assert "to switch back, run: skep context use prod" in shell.capsys.readouterr().err
     assert up._is_meant(Home("lab"))
     assert in_use() == "context lab"
     assert shell.skep("node ls") == 2
-    assert "there is no cluster 'lab'" in shell.err
+    assert "cluster 'lab' not found" in shell.err
     up._use(Home("default"))
     assert in_use() == "local cluster default"
     # Another cluster has the name.
@@ -427,7 +427,7 @@ def show(
 
     async def go() -> None:
         async with client.connect(ADDRESSES, env=cluster.env, deadline_s=5) as sdk:
-            board = asyncio.create_task(top.live(sdk, "lab", "q ends this"))
+            board = asyncio.create_task(top.live(sdk, "lab", "press q to quit"))
             for act in acts:
                 if isinstance(act, str):
                     await asyncio.wait_for(sight_of(terminal, act), 60)

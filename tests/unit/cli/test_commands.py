@@ -66,7 +66,7 @@ def test_nodes_are_changed(shell: Shell) -> None:
     assert shell.cluster.node("w2").labels == (("disk", "ssd"),)
     assert shell.skep("node update w1") == 2
     assert shell.skep("node update w1 --label-add disk") == 2
-    assert "write KEY=VALUE" in shell.err
+    assert "expected KEY=VALUE" in shell.err
     assert shell.skep("node inspect w1") == 0
     assert json.loads(shell.out)[0]["availability"] == "drain"
 
@@ -74,7 +74,10 @@ def test_nodes_are_changed(shell: Shell) -> None:
 def test_a_label_that_is_not_there_changes_no_node(shell: Shell) -> None:
     shell.skep("node update w1 --label-add disk=ssd")
     assert shell.skep("node update w1 w2 --label-rm disk --availability pause") == 2
-    assert shell.err == "skep: error: --label-rm: there is no 'disk'; w2 has none\n"
+    assert (
+        shell.err
+        == "skep: error: --label-rm: label 'disk' not found on w2; existing labels: none\n"
+    )
     assert shell.cluster.node("w1").labels == (("disk", "ssd"),)
     assert shell.skep("node update w1 --label-rm disk") == 0
     assert not dict(shell.cluster.node("w1").labels)
@@ -111,14 +114,14 @@ def test_draining_has_an_end_that_names_what_is_left(shell: Shell) -> None:
         "w1: 2 tasks left: web.1 has no replacement yet; web.4 has no replacement yet",
         "skep: error: not drained after 2 s: w1: web.1 has no replacement yet; w1: web.4 has no "
         "replacement yet",
-        "what next:",
-        "  skep node ps w1   lists what is left",
-        "  skep service ls   shows which services have trouble elsewhere",
+        "next steps:",
+        "  skep node ps w1   list the remaining tasks",
+        "  skep service ls   check for services that are failing on other nodes",
     ]
     for flags, says in (
-        ("--availability pause --wait", "--wait is for --availability drain"),
-        ("--availability drain --timeout 3s", "--timeout is for --wait"),
-        ("--availability drain --wait --timeout 0", "leaves no time to wait"),
+        ("--availability pause --wait", "--wait requires --availability drain"),
+        ("--availability drain --timeout 3s", "--timeout requires --wait"),
+        ("--availability drain --wait --timeout 0", "must be greater than 0"),
     ):
         assert shell.skep(f"node update w1 {flags}") == 2
         assert says in shell.err
@@ -138,9 +141,7 @@ def test_a_node_is_forgotten_only_when_it_is_down(shell: Shell) -> None:
 def test_a_service_from_birth_to_death(shell: Shell) -> None:
     assert shell.skep("service create --name web --replicas 2 -p 8080:80 -- serve -v") == 0
     assert re.fullmatch("[0-9a-z]{25}\n", shell.out)
-    assert shell.err == (
-        "web 2/2: running, watching 5 s (monitor)\nverify: service web converged\n"
-    )
+    assert shell.err == ("web 2/2: running, monitoring for 5 s\nverify: service web converged\n")
     (row,) = shell.rows("service ls")
     assert (row["name"], row["mode"], row["running"], row["desired"]) == ("web", "replicated", 2, 2)
     assert row["ports"] == [
@@ -195,18 +196,18 @@ def test_several_services_are_scaled_at_once(shell: Shell) -> None:
     assert [row["running"] for row in shell.rows("service ls")] == [3, 0]
     shell.skep("service scale a=1 -d")
     assert shell.skep("service scale a=5 b=2 a=4") == 2
-    assert "'a=5': this service is named twice" in shell.err
+    assert "'a=5': service is specified more than once" in shell.err
     assert [row["running"] for row in shell.rows("service ls")] == [1, 0]
     for wrong in ("a", "a=", "a=x", "=1", "a=-1"):
         assert shell.skep(f"service scale {wrong}") == 2
-        assert "write SERVICE=REPLICAS" in shell.err
+        assert "must be SERVICE=REPLICAS" in shell.err
 
 
 def test_services_and_single_tasks_are_restarted(shell: Shell) -> None:
     shell.skep("service create -q --name a --replicas 2 -- x")
     shell.skep("service create -q --name b -- x")
     assert shell.skep("service restart a nope") == 1
-    assert "there is no service or task 'nope'" in shell.err
+    assert "service or task 'nope' not found" in shell.err
     assert {service.revision for service in shell.cluster.all(Service)} == {1}
     task = shell.cluster.task("b.1")
     assert shell.skep("service restart a b.1") == 0
@@ -223,8 +224,8 @@ def test_a_task_whose_successor_cannot_get_ready_is_not_restarted(shell: Shell) 
         "RestartTask", lambda: shell.cluster.agents.script("web", Reject("web:1 is gone"))
     )
     assert shell.skep("service restart web.1") == 1
-    why = "its new task could not get ready: web:1 is gone"
-    assert f"skep: error: web.1 was not replaced, and continues: {why}" in shell.err
+    why = "its replacement did not become ready: web:1 is gone"
+    assert f"skep: error: web.1 was not replaced and is still running: {why}" in shell.err
 
 
 def test_history_is_shown_newest_first_with_how_it_ended(shell: Shell) -> None:
@@ -328,10 +329,10 @@ def test_waiting_has_an_end_and_detaching_has_none(shell: Shell) -> None:
     assert shell.err.splitlines() == [
         f"web 0/1: waiting for nodes ({problem})",
         f"skep: error: not converged after 3 s: web 0/1 ({problem})",
-        "what next:",
-        "  skep node ls           shows which nodes are down, drained or paused",
-        "  skep service why web   explains it, slot by slot",
-        "  skep service ps web    lists its tasks",
+        "next steps:",
+        "  skep node ls           check for nodes that are down, drained or paused",
+        "  skep service why web   diagnose each slot",
+        "  skep service ps web    list its tasks",
     ]
     assert shell.skep("service update web --replicas 2 -d") == 0
     shell.skep("node update w1 --availability active")
@@ -347,7 +348,7 @@ def test_waiting_has_an_end_and_detaching_has_none(shell: Shell) -> None:
         (
             "--constraint node.labels.disk==ssd",
             "active",
-            "skep service update web --constraint-rm node.labels.disk==ssd   lets it run",
+            "skep service update web --constraint-rm node.labels.disk==ssd   allow it to run",
         ),
         (
             "--reserve-cpu 64",
@@ -364,7 +365,7 @@ def test_what_can_not_run_is_to_be_changed(
     assert shell.skep(f"node update w1 w2 w3 --availability {availability}") == 0
     assert shell.skep(f"service create --name web --timeout 3s {flags} -- nope")
     lines = shell.err.splitlines()
-    assert lines[lines.index("what next:") + 1].startswith(f"  {step}")
+    assert lines[lines.index("next steps:") + 1].startswith(f"  {step}")
     assert "service logs" not in shell.err
 
 
@@ -391,7 +392,7 @@ def test_one_of_several_constraints_is_not_guessed(shell: Shell) -> None:
     both = "--constraint node.role==worker --constraint node.labels.disk==ssd"
     assert shell.skep(f"service create --name web --timeout 3s {both} -- nope")
     lines = shell.err.splitlines()
-    assert lines[lines.index("what next:") + 1].startswith("  skep service why web")
+    assert lines[lines.index("next steps:") + 1].startswith("  skep service why web")
 
 
 def test_what_was_given_up_is_not_waited_for(shell: Shell) -> None:
@@ -401,7 +402,7 @@ def test_what_was_given_up_is_not_waited_for(shell: Shell) -> None:
     assert (
         "skep: error: crash: failed and will not be restarted: crash.1: non-zero exit (1)\n"
     ) in shell.err
-    assert "skep service restart crash   tries again" in shell.err
+    assert "skep service restart crash   retry" in shell.err
     assert shell.cluster.now() - began < 3
     assert shell.skep("service ls") == 0
     assert shell.out.splitlines()[1].endswith("Failed: crash.1: non-zero exit (1)")
@@ -468,13 +469,13 @@ def test_an_update_without_the_steps_before_a_release_says_so(shell: Shell) -> N
     assert shell.skep("service update web --replicas 2 -d") == 0
     assert "pre_start" not in shell.err
     assert shell.skep("service update web --env-add A=1 -d") == 0
-    assert "web: the steps of its pre_start don't run now" in shell.err
+    assert "web: its pre_start steps were skipped" in shell.err
 
 
 def test_an_update_that_changes_nothing_says_so(shell: Shell) -> None:
     shell.skep("service create --name web -- serve")
     assert shell.skep("service update web --replicas 1") == 0
-    assert "web is so already; nothing was changed" in shell.err
+    assert "web is already up to date; nothing was changed" in shell.err
 
 
 # ------------------------------------------------------------------------------ stacks
@@ -498,7 +499,7 @@ def test_a_stack_from_birth_to_death(shell: Shell) -> None:
     assert [row["name"] for row in shell.rows("stack services shop")] == ["shop_clock", "shop_web"]
     path = shell.file("services: {clock: {command: tick}}")
     assert shell.skep(f"stack deploy -c {path} shop") == 0
-    assert "kept shop_web, which the stack no longer names; --prune removes it" in shell.err
+    assert "kept shop_web, which is no longer in the stack; use --prune to remove it" in shell.err
     assert shell.skep(f"stack deploy --prune -c {path} shop") == 0
     assert "removed shop_web" in shell.err
     assert [row["name"] for row in shell.rows("service ls")] == ["shop_clock"]
@@ -567,7 +568,7 @@ def test_taking_away_what_is_not_there_is_told_and_no_failure(shell: Shell) -> N
         shell.skep("service create -d --name web --update-order start-first -e A=1 -- serve") == 0
     )
     assert shell.skep("service update -d web --env-rm B --env-add C=2") == 0
-    assert shell.err == "--env-rm: there is no 'B'; it has A\n"
+    assert shell.err == "--env-rm: 'B' not found; current values: A\n"
     (service,) = shell.cluster.all(Service)
     assert service.spec.task.run.env == (("A", "1"), ("C", "2"))
 

@@ -198,7 +198,7 @@ def test_unreachable_managers_are_named_with_their_context(shell: Shell, config:
     shell.cluster.transport.down = set(ADDRESSES)
     assert shell.skep("node ls --context prod") == 4
     assert shell.err.startswith("skep: error: context 'prod': no manager at ")
-    assert "'skep context show' prints its addresses" in shell.err
+    assert "run 'skep context show' to see its addresses" in shell.err
 
 
 def test_a_broken_file_is_named(shell: Shell, config: Path) -> None:
@@ -215,7 +215,7 @@ def test_what_goes_before_the_context_in_use_is_said(
 ) -> None:
     monkeypatch.setenv("SKEP_ADDRESS", "h:1")
     assert shell.skep("context use default") == 0
-    assert "$SKEP_ADDRESS is set, and takes precedence" in shell.err
+    assert "$SKEP_ADDRESS is set and overrides the current context" in shell.err
     assert os.environ["SKEP_ADDRESS"] == "h:1"
     assert shell.skep("context show") == 0
     assert shell.out == "no context (from $SKEP_ADDRESS)\n  h:1\n"

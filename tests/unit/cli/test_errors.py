@@ -36,20 +36,20 @@ from tests.support.inprocess.shell import STACK, Shell
         ("restart web.1", 2, "'skep service restart' replaces a service's tasks or a single"),
         ("service kill web.1", 2, "'skep service restart TASK' replaces a task"),
         ("service ls --timeout 3", 2, "unrecognized arguments"),
-        ("service rm web --timeout soon", 2, "'soon' is not a duration"),
+        ("service rm web --timeout soon", 2, "invalid duration 'soon'"),
         ("service create --name web", 2, "add it after the options"),
-        ("node ls -- x", 2, "this takes no command: -- x"),
-        ("--context lab node ls", 2, "'--context' stands before the command; options follow it"),
-        ("node --context=lab ls", 2, "'--context' stands before the command; options follow it"),
+        ("node ls -- x", 2, "unexpected command: -- x"),
+        ("--context lab node ls", 2, "'--context' must come after the command"),
+        ("node --context=lab ls", 2, "'--context' must come after the command"),
         (
             "service create --nmae x -- y",
             2,
             "unrecognized arguments: --nmae; did you mean --name; see 'skep service create --help'",
         ),
         ("service create --name x --replicas 99999999999999999999 -- y", 2, "is too large"),
-        ("service scale x=99999999999999999999", 2, "replicas are too many"),
-        ("service rm x --timeout 0s", 2, "--timeout 0 leaves no time to wait; use --detach"),
-        ("up --managers x", 2, "'x' is not a whole number"),
+        ("service scale x=99999999999999999999", 2, "is too large"),
+        ("service rm x --timeout 0s", 2, "--timeout must be greater than 0; use --detach"),
+        ("up --managers x", 2, "invalid value 'x': must be a non-negative integer"),
         ("local ls", 2, "there is no cluster 'default' in"),
         ("node ls --context nope", 2, "there is no context 'nope' (from --context); there are def"),
         ("service ps nope_web.1", 1, "list the service's tasks: skep service ps nope_web"),
@@ -73,7 +73,7 @@ def test_a_manager_s_name_that_is_not_known_is_named(
     monkeypatch.setenv("SKEP_ROOT", str(shell.folder))
     token = JoinToken(root=b"r" * 32, secret=b"s" * 32).text
     assert shell.skep(f"join {token} m1.example") == 4
-    assert "'m1.example' (Name or service not known); give the manager's address" in shell.err
+    assert "'m1.example' to an IPv4 address (Name or service not known); use the manager's IP" in shell.err
 
 
 def test_a_closed_stdout_is_no_error(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -118,7 +118,7 @@ def test_the_same_name_twice_is_refused(shell: Shell) -> None:
 def test_no_manager_is_unreachable(shell: Shell) -> None:
     shell.cluster.transport.down = set(ADDRESSES)
     assert shell.skep("node ls") == 4
-    assert "see whether its managers run: skep local ls" in shell.err
+    assert "check that the managers are running with 'skep local ls'" in shell.err
     assert "systemctl status skep-manager" in shell.err
 
 
@@ -126,7 +126,7 @@ def test_managers_that_answer_need_no_start(shell: Shell) -> None:
     full = "the disk of manager m1 is nearly full"
     shell.cluster.transport.leaderless = dict.fromkeys(ADDRESSES, full)
     assert shell.skep("service rm web") == 4
-    assert f"{full}; see the state of its managers: skep cluster status" in shell.err
+    assert f"{full}; check the managers with 'skep cluster status'" in shell.err
 
 
 def test_a_stack_file_that_is_missing_is_told_before_managers_that_are(shell: Shell) -> None:
@@ -144,10 +144,12 @@ def test_without_a_quorum_what_one_manager_has_can_be_seen(shell: Shell) -> None
     for line in ("node ls", "service ls", "service ps web", "stack ls"):
         assert shell.skep(line) == 4
         assert f"{M3} is reachable, but the cluster currently has no leader; 2 of 3" in shell.err
-        assert shell.err.endswith("; --stale shows what it has\n")
+        assert shell.err.endswith("; use --stale to read possibly outdated data\n")
         assert shell.skep(f"{line} --stale") == 0
         assert len(shell.out.splitlines()) > 1
-        assert shell.err == "skep: note: this is what one manager has; it may be outdated\n"
+        assert (
+            shell.err == "skep: note: this data comes from a single manager and may be outdated\n"
+        )
     assert shell.skep("service rm web --stale") == 2
 
 
@@ -195,7 +197,7 @@ def test_a_local_cluster_without_managers_is_told_at_once(
     assert shell.skep("local ls") == 0
     assert [line.split()[1] for line in shell.out.splitlines()[1:]] == ["stopped", "stopped"]
     assert shell.skep("local kill m1") == 1
-    assert "m1: not running; 'skep local start' starts it" in shell.err
+    assert "m1: not running; start it with 'skep local start'" in shell.err
 
 
 def test_a_fault_of_our_own_is_still_one_line(
@@ -206,7 +208,7 @@ def test_a_fault_of_our_own_is_still_one_line(
 
     monkeypatch.setattr("skep.cli.commands.version.show", broken)
     assert shell.skep("version") == 1
-    assert shell.err.startswith("skep: error: a fault of skep's own: ZeroDivisionError: oops more;")
+    assert shell.err.startswith("skep: error: internal error: ZeroDivisionError: oops more;")
 
 
 def test_ctrl_c_is_no_traceback(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:

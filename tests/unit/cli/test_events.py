@@ -373,7 +373,7 @@ def test_events_end_by_themselves(shell: Shell) -> None:
         "task shop_web.2 (abcdefghijkl) on w1: running -> failed: task: non-zero exit (1)",
         "node w1: description changed",
     ]
-    assert "the last version is 12; continue with --since" in shell.err
+    assert "the last version is 12; resume with --since" in shell.err
     assert shell.skep("events --until 12 --format json --filter service=web") == 0
     (row,) = map(json.loads, shell.out.splitlines())
     assert (row["version"], row["kind"], row["name"]) == (11, "task", "shop_web.2")
@@ -421,12 +421,12 @@ def test_a_stream_that_its_user_ends_is_no_failure(
 
 def test_objects_are_filtered_by_their_kind_alone(shell: Shell) -> None:
     assert shell.skep("events --format objects --filter node=w1") == 2
-    assert "--format objects has only the filter kind=" in shell.err
+    assert "--format objects only supports the kind= filter" in shell.err
     assert shell.skep("events --format objects --filter kind=pod") == 2
-    assert "'pod' is not one of node, service, task, stack," in shell.err
+    assert "'pod': must be one of node, service, task, stack," in shell.err
 
 
 def test_unknown_filters_are_refused(shell: Shell) -> None:
     for wrong in ("web", "colour=red", "service="):
         assert shell.skep(f"events --filter {wrong}") == 2
-        assert "write one of service=, node=, stack=, kind=" in shell.err
+        assert "must be one of service=, node=, stack=, kind=" in shell.err

@@ -84,10 +84,10 @@ def test_tasks_by_what_is_wanted_of_them(lists: Shell) -> None:
 @pytest.mark.parametrize(
     ("line", "code", "says"),
     [
-        ("service ls -f web", 2, "--filter 'web' is not known; write one of name=, id=, label="),
-        ("service ps web -f label=x", 2, "write one of name=, id=, node=, desired-state="),
-        ("stack ps shop -f desired-state=up", 2, "'up' is not one of ready, running, shutdown"),
-        ("node ps w1 -f colour=red", 2, "write one of name="),
+        ("service ls -f web", 2, "invalid filter 'web': must be one of name=, id=, label="),
+        ("service ps web -f label=x", 2, "must be one of name=, id=, node=, desired-state="),
+        ("stack ps shop -f desired-state=up", 2, "'up': must be one of ready, running, shutdown"),
+        ("node ps w1 -f colour=red", 2, "must be one of name="),
         ("service ps api -f node=nope", 1, "no node 'nope'"),
     ],
 )

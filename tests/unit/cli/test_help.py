@@ -44,8 +44,8 @@ def test_defaults_are_told_where_they_apply(shell: Shell) -> None:
         "(default: start-first if both can run at once and have a health check, else stop-first)",
         "--rollback-failure-action pause|continue what to do when more tasks fail (default: pause)",
         "--health-interval DURATION the time between checks (default: 30s)",
-        "--log-opt NAME=VALUE max-size or max-file: how much output is kept "
-        "(default: max-size=10M, max-file=2)",
+        "--log-opt NAME=VALUE log retention option: max-size or max-file (default: max-size=10M, "
+        "max-file=2)",
     ):
         assert says in answer
     # What an update isn't told stays as it is.
@@ -82,7 +82,7 @@ def test_defaults_are_told_where_they_apply(shell: Shell) -> None:
             "service update x python3 -m http.server",
             "unrecognized arguments: -m; put options for the command to run after '--'",
         ),
-        ("service rm web --detach=maybe", "--detach: 'maybe' is neither true nor false"),
+        ("service rm web --detach=maybe", "invalid --detach value 'maybe': must be true or false"),
     ],
 )
 def test_an_unknown_option_is_told_with_what_is_meant(shell: Shell, line: str, says: str) -> None:
@@ -147,9 +147,9 @@ def test_a_noun_alone_and_help_explain_it(shell: Shell) -> None:
 
 def test_everyday_commands_come_first(shell: Shell) -> None:
     assert shell.skep("help") == 0
-    assert shell.out.index("\neveryday:\n  up ") < shell.out.index("\n  service ")
+    assert shell.out.index("\ncommon commands:\n  up ") < shell.out.index("\n  service ")
     # A command that no group has would be listed at the end.
-    assert "\nmore:\n" not in shell.out
+    assert "\nother commands:\n" not in shell.out
 
 
 def test_examples_are_commands() -> None:

@@ -92,7 +92,9 @@ def test_an_expired_certificate_is_a_problem() -> None:
     }
     secrets = [SecretView(id="s", name="ingress-a.org", labels=pairs(labels))]
     (row,) = hosts(services, secrets, YEAR_2027_NS / 10**9).rows
-    assert row.problem == ("its certificate has expired, and browsers refuse it; too many requests")
+    assert row.problem == (
+        "its certificate has expired, and browsers will reject it; too many requests"
+    )
 
 
 def test_a_users_own_certificate_may_be_for_a_whole_domain() -> None:
@@ -116,7 +118,10 @@ def test_a_host_that_another_service_has_is_named_everywhere(shell: Shell) -> No
     shell.skep("service why b")
     assert "shop.org  these requests are routed to a, which takes precedence" in shell.out
     shell.skep("ingress ls")
-    assert "shop.org goes to a, not to b; shop.org goes to a, not to c_web" in shell.out
+    assert (
+        "shop.org is routed to a instead of b; shop.org is routed to a instead of c_web"
+        in shell.out
+    )
     shell.skep("service update a --http-rm shop.org")
     shell.skep("service why b")
     assert "takes precedence" not in shell.out
@@ -124,7 +129,9 @@ def test_a_host_that_another_service_has_is_named_everywhere(shell: Shell) -> No
 
 def test_the_router_gets_none_of_skep_s_own_ports(shell: Shell) -> None:
     assert shell.skep("ingress enable --http-port 7410") == 2
-    assert "port 7410: Skep itself needs ports 7410 to 7419 of all nodes" in shell.err
+    assert (
+        "cannot use port 7410: ports 7410 to 7419 are reserved for Skep on all nodes" in shell.err
+    )
 
 
 def test_a_router_in_containers_needs_no_traefik_on_this_machine(

@@ -77,7 +77,7 @@ def test_a_drained_node_says_which_job_it_waits_for_and_how_to_end_it(shell: She
     assert shell.skep(end.removeprefix("skep ")) == 0
     assert (shell.cluster.node("w1").jobs_end_ns or 0) <= shell.cluster.wall_ns()
     assert shell.skep("node update w1 --availability active --job-deadline 0") == 2
-    assert shell.err.endswith("--job-deadline is for --availability drain; add it\n")
+    assert shell.err.endswith("--job-deadline requires --availability drain\n")
 
 
 def test_draining_waits_as_long_for_jobs_as_they_may_run(
@@ -106,7 +106,7 @@ def test_a_schedule_by_options(shell: Shell) -> None:
     assert shell.skep("service update backup --detach --schedule", "") == 0
     assert only(shell).spec.schedule is None
     assert shell.skep("service update backup --schedule-zone UTC") == 2
-    assert "there is no schedule to change; add --schedule" in shell.err
+    assert "the service has no schedule to modify; add --schedule" in shell.err
     assert shell.skep("service update backup --schedule-overlap skip") == 2
     assert "'skip' is not one of forbid, allow and replace" in shell.err
 
@@ -131,7 +131,7 @@ def test_a_run_that_has_to_wait_says_for_which(shell: Shell) -> None:
     shell.skep(f"service create -d --name sums {once} -- sum")
     assert shell.skep("job run sums") == 0
     assert shell.out == "2\n"
-    assert "run 2 begins when run 1 has ended, since this job must never run twice" in shell.err
+    assert "run 2 will start after run 1 finishes, because this job does not allow concurrent runs" in shell.err
 
 
 def test_a_run_that_takes_too_long_is_told(shell: Shell) -> None:
@@ -234,7 +234,7 @@ def test_why_explains_a_job(shell: Shell) -> None:
 def test_no_job(shell: Shell) -> None:
     shell.skep("service create --name web -- serve")
     assert shell.skep("job history web") == 1
-    assert "web is no job: it is in mode 'replicated'" in shell.err
+    assert "web is not a job: its mode is 'replicated'" in shell.err
 
 
 def test_docker_s_fields_of_a_job(shell: Shell) -> None:

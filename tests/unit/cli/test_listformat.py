@@ -124,9 +124,9 @@ def test_a_whole_row_is_a_line_of_json(shop: Shell) -> None:
 @pytest.mark.parametrize(
     ("template", "problem"),
     [
-        ("{{.Nmae}}", "there is no field .Nmae; it has ID, Name, Mode"),
-        ("{{range .}}", "'{{range .}}' is not understood"),
-        ("short", "'short' is not one of json and yaml"),
+        ("{{.Nmae}}", "unknown field .Nmae; it has ID, Name, Mode"),
+        ("{{range .}}", "unsupported template action '{{range .}}'"),
+        ("short", "invalid format 'short': must be json, yaml"),
     ],
 )
 def test_what_is_no_field_is_refused(shop: Shell, template: str, problem: str) -> None:

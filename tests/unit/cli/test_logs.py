@@ -219,7 +219,7 @@ def test_what_can_not_be_had_is_told_and_hides_nothing(shell: Shell, reader: Rea
     assert shell.out == "a\n"
     assert shell.err.splitlines() == [
         "skep: warning: node w2 is down",
-        "skep: error: some output is missing: see the warnings",
+        "skep: error: some logs could not be retrieved; see the warnings above",
     ]
 
 
@@ -243,7 +243,7 @@ def test_a_node_that_is_down_is_one_line_however_many_tasks_it_had(
     assert shell.skep("service logs --raw shop_web") == 0
     assert shell.out == "a\n"
     assert shell.err.splitlines() == [
-        "skep: warning: node w2 is down: the output of 4 tasks can't be had",
+        "skep: warning: node w2 is down: logs of 4 tasks are unavailable",
         f"skep: warning: node w3 is down: the output of {tasks[0].name}.{tasks[0].id} can't be had",
     ]
     # Unless it was asked for by its name, or is still wanted.
@@ -263,7 +263,7 @@ def test_who_follows_is_told_of_a_node_once_until_it_is_back(shell: Shell, reade
         *map(lost, tasks),
     ]
     assert shell.skep("service logs --raw -f shop_web") == 1
-    down = "skep: warning: node w2 is down: the output of its tasks can't be had"
+    down = "skep: warning: node w2 is down: logs of its tasks are unavailable"
     assert shell.err.splitlines()[:3] == [down, "skep: warning: strange thing", down]
     assert len(shell.err.splitlines()) == 4
 
@@ -271,11 +271,14 @@ def test_who_follows_is_told_of_a_node_once_until_it_is_back(shell: Shell, reade
 @pytest.mark.parametrize(
     ("line", "words"),
     [
-        ("service logs nope", "there is no service, stack or task 'nope'"),
+        ("service logs nope", "service, stack or task 'nope' not found"),
         ("stack logs nope", "no stack 'nope'"),
-        ("stack logs shop web db", "stack shop has no service 'db'; it has clock, web"),
-        ("service logs --tail x shop_web", "--tail: 'x' is not a number of lines"),
-        ("service logs --since x shop_web", "--since: 'x' is neither a duration"),
+        (
+            "stack logs shop web db",
+            "service 'db' not found in stack shop; available services: clock, web",
+        ),
+        ("service logs --tail x shop_web", "invalid --tail 'x': must be a number of lines"),
+        ("service logs --since x shop_web", "invalid --since 'x': must be a duration"),
         ("service logs", "SERVICE|TASK"),
     ],
 )

@@ -53,14 +53,14 @@ def test_a_lost_configuration_does_not_cost_the_database(
     label.parent.mkdir(parents=True)
     label.touch()
     assert shell.skep(line) == 5
-    assert "has the data of a node whose configuration in" in shell.err
+    assert "contains node data, but the node's configuration in" in shell.err
     assert shell.skep("leave") == 5
-    assert "--force deletes the database" in shell.err
+    assert "use --force to delete the database" in shell.err
     assert label.exists()
     assert shell.skep("leave --force") == 0, shell.err
     assert not label.exists()
     assert shell.skep("leave") == 0
-    assert "is in no cluster" in shell.out
+    assert "is not part of a cluster" in shell.out
 
 
 def test_a_node_without_its_configuration_leaves(shell: Shell, data: Path) -> None:
@@ -83,7 +83,7 @@ def test_an_interrupted_restore_can_be_repeated(shell: Shell, data: Path) -> Non
     assert not snapshot.exists()
     # From now on, it only has to be started.
     assert shell.skep("init --restore old.skep") == 5
-    assert "continue it without --restore: skep init" in shell.err
+    assert "run 'skep init' without --restore" in shell.err
     assert shell.skep("init") == 0, shell.err
 
 
@@ -115,7 +115,7 @@ def test_setup_docker_has_an_older_node_run_containers(
     before = json.loads(config.read_text())
     assert before["docker"] == ""
     assert shell.skep(f"node setup-docker {files}") == 0, shell.err
-    assert "start Docker, and then repeat this command" in shell.out
+    assert "start Docker and run this command again" in shell.out
     assert json.loads(config.read_text()) == before
     with socket.socket(socket.AF_UNIX) as listener:
         listener.bind(str(engine))

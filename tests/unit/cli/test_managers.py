@@ -90,9 +90,9 @@ def test_status_says_who_leads_and_how_each_manager_is(shell: Shell) -> None:
     set_figures(shell, replace(FIGURES, election=election), "m1")
     assert shell.skep("cluster status") == 0
     head, spare, _, names, *rows = shell.out.splitlines()
-    assert head.startswith("m1 leads since 20")
+    assert head.startswith("m1 is the leader since 20")
     assert head.endswith("because the previous leader transferred leadership; term 3")
-    assert spare == "2 of 3 voting managers can be reached: no more manager may fail"
+    assert spare == "2 of 3 voting managers are reachable: no further failures can be tolerated"
     assert columns(names)[:2] == ["MANAGER", "ROLE"]
     assert columns(rows[0]) == [
         *("m1", "Leader", "Reachable", "0", "3.0 MiB (100)"),
@@ -113,12 +113,12 @@ def test_the_status_warns_of_a_full_disk(shell: Shell) -> None:
 @pytest.mark.parametrize(
     ("managers", "says"),
     [
-        ((LEADER,), "1 of 1 voting managers can be reached: no more manager may fail"),
-        ((LEADER, manager(2), manager(3)), "3 of 3 voting managers can be reached: 1 more may"),
+        ((LEADER,), "1 of 1 voting managers are reachable: no further failures can be tolerated"),
+        ((LEADER, manager(2), manager(3)), "3 of 3 voting managers are reachable: 1 more can fail"),
         ((LEADER, manager(2, ManagerRole.LEARNER)), "1 of 1 voting managers"),
         (
             (manager(1), unreachable(manager(2)), unreachable(manager(3))),
-            "no leader: 1 of 3 voting managers can be reached, and 2 are needed",
+            "no leader: 1 of 3 voting managers are reachable, but quorum requires 2",
         ),
     ],
 )
@@ -140,7 +140,7 @@ def test_a_dead_manager_is_unreachable_though_its_node_is_ready(shell: Shell) ->
     assert [row["reachable"] for row in shell.rows("node ls")][1:4] == [False, True, None]
     assert shell.skep("node inspect --pretty m1 m2") == 0
     roles = [line.split(maxsplit=1)[1] for line in shell.out.splitlines() if "Role" in line]
-    assert roles == ["manager, leads", "manager, unreachable"]
+    assert roles == ["manager, leader", "manager, unreachable"]
 
 
 def test_leadership_is_handed_to_whom_one_says(shell: Shell) -> None:

@@ -150,7 +150,7 @@ def test_lists_are_narrowed(shell: Shell) -> None:
     assert names("-f driver=bridge") == []
     assert shell.skep("network ls --filter stack=nope") == 1
     assert shell.skep("network ls --filter scope=swarm") == 2
-    assert "write one of name=, id=, label=, driver=, stack=" in shell.err
+    assert "must be one of name=, id=, label=, driver=, stack=" in shell.err
 
 
 def test_a_network_that_waits_says_for_what(shell: Shell) -> None:
@@ -190,7 +190,10 @@ def test_removing_waits_until_it_is_gone(shell: Shell) -> None:
     assert next(steps, None) is None
     leave_task_on("y")
     assert shell.skep("network rm y --timeout 300ms") == 3
-    assert "not removed after 0.3 s: y; tasks on it have yet to end" in shell.err
+    assert (
+        "timed out after 0.3 s waiting for removal of y: attached tasks are still stopping"
+        in shell.err
+    )
     assert shell.skep("network rm -d y") == 0
 
 
@@ -226,7 +229,7 @@ def test_pretty_says_who_is_on_a_network(shell: Shell) -> None:
         ["Driver:", "overlay"],
         ["Subnet:", "10.0.0.0/24"],
         ["Gateway:", "10.0.0.1"],
-        ["VXLAN", "id:                1000002"],
+        ["VXLAN", "ID:                1000002"],
     ]
     assert lines[6:] == [
         "Is:                      internal",
@@ -309,13 +312,13 @@ def test_a_node_says_what_its_plane_is(shell: Shell) -> None:
     output = replace(row.description, plane="kernel", notes=(("network.vip", "bpf"),))
     shell.cluster.put(row, description=output, ingress_address="10.0.0.3")
     lines = out(shell, "node inspect --pretty w1 w2").splitlines()
-    assert "Data plane:              kernel: networks are apart from each other" in lines
-    assert "Data plane:              relay: names are by network, but every task can reach" in str(
+    assert "Data plane:              kernel: networks are isolated from each other" in lines
+    assert "Data plane:              relay: name resolution is scoped by network, but all tasks can reach" in str(
         lines
     )
     assert lines[lines.index("Notes:") + 1] == " network.vip:            bpf"
     assert "Ingress address:         10.0.0.3" in lines
-    assert out(shell, "node inspect --pretty m1").splitlines()[3].endswith("manager, leads")
+    assert out(shell, "node inspect --pretty m1").splitlines()[3].endswith("manager, leader")
 
 
 def test_the_network_of_published_ports_shows_them(shell: Shell) -> None:
@@ -642,14 +645,17 @@ def test_why_says_what_to_do_about_an_unknown_name(shell: Shell) -> None:
 def test_why_needs_a_task_that_lives_and_an_answer(shell: Shell) -> None:
     deploy(shell)
     assert shell.skep("network why web --from nope.1") == 1
-    assert shell.err == "skep: error: there is no task 'nope.1'\n"
+    assert shell.err == "skep: error: task 'nope.1' not found\n"
     assert shell.skep("network why web --from shop_web") == 1
-    assert "name one of its tasks, such as shop_web." in shell.err
+    assert "specify one of its tasks, such as shop_web." in shell.err
     diagnose(
         shell, c.DiagnoseNetworkResponse(version=41, silent=(("w3", "it follows no manager"),))
     )
     assert shell.skep("network why web --from shop_db.1") == 1
-    assert "the netproxy of w3 did not say where 'web' leads: it follows no manager" in shell.err
+    assert (
+        "cannot get the resolution of 'web' from the netproxy on w3: it follows no manager"
+        in shell.err
+    )
     assert shell.skep("network why web") == 2
 
 

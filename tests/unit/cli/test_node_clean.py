@@ -74,16 +74,17 @@ def test_it_says_what_there_is_and_removes_it_when_told_to(
 ) -> None:
     assert run(capsys, "w1") == (
         0,
-        "w1: would remove: interface skep-ing\nnothing was removed; --yes removes it\n",
+        "w1: would remove: interface skep-ing\nnothing was removed; use --yes to remove these "
+        "items\n",
         "",
     )
     assert machine.left["w1"]
     assert run(capsys, "--all", "--yes") == (
         0,
-        "w1: removed: interface skep-ing\nw2: nothing is left\n",
+        "w1: removed: interface skep-ing\nw2: nothing to clean up\n",
         "",
     )
-    assert run(capsys, "w1", "w1", "--yes") == (0, "w1: nothing is left\n", "")
+    assert run(capsys, "w1", "w1", "--yes") == (0, "w1: nothing to clean up\n", "")
 
 
 def test_a_netproxy_that_runs_is_told_by_name(
@@ -92,7 +93,7 @@ def test_a_netproxy_that_runs_is_told_by_name(
     machine.running = {"w1.netproxy", "w1.agent"}
     code, _, err = run(capsys, "w1", "--yes")
     assert code == Exit.REFUSED
-    assert "w1.netproxy runs" in err
+    assert "w1.netproxy is still running" in err
     assert "skep local stop w1.netproxy --cluster demo" in err
     # The other node has nothing to do with it.
     assert run(capsys, "w2", "--yes")[0] == 0
@@ -108,9 +109,9 @@ def test_tasks_that_run_are_told(machine: Machine, capsys: pytest.CaptureFixture
 @pytest.mark.parametrize(
     ("words", "output"),
     [
-        ((), "name the nodes"),
-        (("w1", "--all"), "name the nodes"),
-        (("m1",), "'m1' has no netproxy in local cluster 'demo'; there are w1, w2"),
+        ((), "specify either the nodes"),
+        (("w1", "--all"), "specify either the nodes"),
+        (("m1",), "'m1' has no netproxy in local cluster 'demo'; available nodes: w1, w2"),
     ],
 )
 def test_nodes_that_cannot_be_meant(

@@ -61,7 +61,7 @@ def test_it_is_asked_for_twice_and_not_shown() -> None:
 
 @pytest.mark.process
 def test_two_that_differ_are_refused() -> None:
-    assert "refused: these were not the same" in said_at_terminal("horse", "house")
+    assert "refused: passphrases do not match" in said_at_terminal("horse", "house")
 
 
 def test_a_file_is_taken_without_the_end_of_its_line(tmp_path: Path) -> None:

@@ -38,7 +38,7 @@ def test_a_user_gets_a_file_and_a_context_of_it(
     monkeypatch.delenv("SKEP_ADDRESS")
     monkeypatch.setenv("SKEP_CONFIG", str(desk.folder / "laptop/config.json"))
     assert desk.skep("context import anna.skep") == 0, desk.err
-    assert "commands mean this cluster now, as deployer anna" in desk.err
+    assert "now the current context, authenticated as deployer anna" in desk.err
     assert desk.skep("context show --format json") == 0
     shown = json.loads(desk.out)
     assert shown["context"] == "anna"
@@ -73,7 +73,7 @@ def test_an_admin_changes_a_quota(desk: Shell) -> None:
     assert desk.skep("user ls") == 0
     assert "0/8000 tasks, 0/1000 objects, 0/256M data, 100 streams, 10G log" in desk.out
     assert desk.skep("user limit anna") == 2
-    assert "add an option such as --tasks 100" in desk.err
+    assert "specify a limit, such as --tasks 100" in desk.err
     assert desk.skep("user limit admin --tasks 1") == 2
     assert "is an admin, and has no quota" in desk.err
     assert desk.skep("user limit bob --tasks 1") == 1
@@ -104,24 +104,24 @@ def test_a_rotation_replaces_the_user_s_file_and_no_other(desk: Shell) -> None:
     path.write_text(elsewhere)
     for line in ("user rotate anna", "user rotate anna --file bob.skep"):
         assert desk.skep(line) == 2
-        assert "exists; name another file" in desk.err
+        assert "already exists; choose another file" in desk.err
     assert path.read_text() == elsewhere
 
 
 @pytest.mark.parametrize(
     ("line", "code", "says"),
     [
-        ("user create anna --role viewer --file there", 2, "there exists; name another file"),
+        ("user create anna --role viewer --file there", 2, "there already exists; choose another file"),
         ("user create a/b --role viewer", 2, "'a/b' can't be a user's name"),
         ("user create eve --role admin --stacks x", 2, "an admin has all stacks"),
         ("user create eve --role deployer --stacks a,b", 2, "'a,b' is no pattern"),
         ("user create admin --role admin", 5, "`skep user rotate admin` makes another"),
         ("user rotate nobody", 1, "there is no user 'nobody'"),
         ("user rm admin", 5, "'admin' is the only admin"),
-        ("context import there", 2, "there is no file of 'skep user create'"),
+        ("context import there", 2, "there is not a credentials file from 'skep user create'"),
         ("context import nowhere", 1, "nowhere: No such file"),
-        ("audit --filter refused=maybe", 2, "'maybe' is not one of true, false"),
-        ("audit --filter who=anna", 2, "write one of user=, call=, subject=, refused="),
+        ("audit --filter refused=maybe", 2, "'maybe': must be one of true, false"),
+        ("audit --filter who=anna", 2, "must be one of user=, call=, subject=, refused="),
     ],
 )
 def test_what_is_refused(desk: Shell, line: str, code: int, says: str) -> None:

@@ -58,7 +58,9 @@ def test_a_bare_machine_becomes_a_node_and_nothing_is_done_twice(
 ) -> None:
     deb = package(tmp_path / "skep.deb")
     assert add(shell, machine, "--package", deb, "--name", "w1", "--yes") == 0, shell.err
-    assert shell.out == "w1 (127.32.0.4) is a worker, and takes tasks.\n"
+    assert (
+        shell.out == "w1 (127.32.0.4) is ready as a worker.\n"
+    )
     assert machine.host_key.get_fingerprint() in shell.err
     assert "no Skep yet" in shell.err
     assert (machine.root / "skep.deb").read_bytes() == Path(deb).read_bytes()
@@ -82,7 +84,10 @@ def test_a_worker_becomes_a_manager(shell: Shell, machine: Machine) -> None:
     machine.write("release", "0.9")
     assert add(shell, machine, "--yes") == 0, shell.err
     assert add(shell, machine, "--role", "manager") == 0, shell.err
-    assert shell.out == "w1 (127.32.0.4) is a manager, and takes tasks as well.\n"
+    assert shell.out == (
+        "w1 (127.32.0.4) is ready as a manager, and also runs "
+        "tasks.\n"
+    )
     assert shell.cluster.node("w1").desired_role is NodeRole.MANAGER
 
 
@@ -115,7 +120,7 @@ def test_an_unknown_key_is_asked_about_and_a_changed_one_refused(
 ) -> None:
     assert add(shell, machine) == 5
     assert machine.host_key.get_fingerprint() in shell.err
-    assert "this key isn't known here" in shell.err
+    assert "unknown host key" in shell.err
     assert not machine.commands
 
     known = tmp_path / ".ssh/known_hosts"

@@ -85,7 +85,7 @@ def test_a_first_manager_gets_the_database_and_its_operator_the_next_steps(shell
 
 def test_the_old_cluster_s_id_is_not_given_to_a_new_one(shell: Shell) -> None:
     assert shell.skep(f"cluster restore {backup(shell)} --config {config(shell, OLD_ID)}") == 5
-    assert "'cluster_id' is that of the old cluster" in shell.err
+    assert "'cluster_id' matches the old cluster" in shell.err
     assert not (shell.folder / "data").exists()
 
 
@@ -117,9 +117,9 @@ def start_once(path: Path) -> None:
 @pytest.mark.parametrize(
     ("cluster_id", "code", "says"),
     [
-        ("new-cluster", 5, "nothing was changed: m2 still runs"),
+        ("new-cluster", 5, "nothing was changed: m2 is still running"),
         # The lost manager's address belongs to a manager of another cluster now.
-        ("other-cluster", 0, "m1 goes on alone"),
+        ("other-cluster", 0, "m1 is now the only manager"),
     ],
 )
 def test_a_manager_continues_alone_only_without_the_others(

@@ -168,7 +168,7 @@ def test_a_port_is_removed_in_the_form_it_was_added_in() -> None:
     assert update(both, "--publish-rm", "8081/tcp").ports == (Port(target=80, published=8080),)
     assert update(both, "--publish-rm", "80").ports == ()
     assert update(both, "--publish-rm", "8080:81") == both
-    assert "it has 8080:80/tcp, 8081:80/tcp" in missing(both, "--publish-rm 8080:81")
+    assert "current values: 8080:80/tcp, 8081:80/tcp" in missing(both, "--publish-rm 8080:81")
 
 
 def test_ports_have_a_long_form() -> None:
@@ -242,7 +242,7 @@ def test_a_name_may_stand_for_the_tasks_themselves() -> None:
     assert update(found, "--endpoint-mode", "vip").endpoint_mode is EndpointMode.VIP
     on_nodes = "published=80,target=80,mode=host"
     assert create("--endpoint-mode", "dnsrr", "--publish", on_nodes).ports
-    with pytest.raises(Failure, match="no port can be published on every node, but 80:80/tcp is"):
+    with pytest.raises(Failure, match="port 80:80/tcp cannot be published in ingress mode"):
         create("--endpoint-mode", "dnsrr", "--publish", "80:80")
     with pytest.raises(Failure, match="publish it with mode=host, or use --endpoint-mode vip"):
         update(FULL, "--endpoint-mode", "dnsrr")
@@ -256,7 +256,7 @@ def test_a_new_command_is_all_that_runs_and_args_keep_the_entrypoint() -> None:
     assert (again.task.run.command, again.task.run.args) == (("env", "-i"), ("x",))
     again = update(changed, "--", "x")
     assert (again.task.run.command, again.task.run.args) == ((), ("x",))
-    with pytest.raises(Failure, match="exclude each other"):
+    with pytest.raises(Failure, match="cannot be combined with a command"):
         update(PLAIN, "--args", "x", "--", "y")
 
 
@@ -286,17 +286,23 @@ def test_a_constraint_is_the_same_with_other_blanks() -> None:
 @pytest.mark.parametrize(
     ("flags", "says"),
     [
-        ("--env-rm C", "--env-rm: there is no 'C'; it has A, B"),
-        ("--label-rm x", "--label-rm: there is no 'x'; it has team"),
-        ("--publish-rm 82", "--publish-rm: there is no '82/tcp'; it has 8080:80/tcp, 81/tcp"),
+        ("--env-rm C", "--env-rm: 'C' not found; current values: A, B"),
+        ("--label-rm x", "--label-rm: 'x' not found; current values: team"),
+        (
+            "--publish-rm 82",
+            "--publish-rm: '82/tcp' not found; current values: 8080:80/tcp, 81/tcp",
+        ),
         (
             "--publish-rm target=7,published=8,mode=host",
-            "there is no 'published=8,target=7,mode=host'",
+            "'published=8,target=7,mode=host' not found",
         ),
-        ("--constraint-rm node.id==x", "there is no 'node.id==x'; it has node.role==worker"),
-        ("--placement-pref-rm spread=node.labels.a", "it has node.labels.zone"),
-        ("--network-rm back", "--network-rm: there is no 'back'; it has front"),
-        ("--expose-rm 81", "--expose-rm: there is no '81/tcp'; it has 9100/tcp"),
+        (
+            "--constraint-rm node.id==x",
+            "'node.id==x' not found; current values: node.role==worker",
+        ),
+        ("--placement-pref-rm spread=node.labels.a", "current values: node.labels.zone"),
+        ("--network-rm back", "--network-rm: 'back' not found; current values: front"),
+        ("--expose-rm 81", "--expose-rm: '81/tcp' not found; current values: 9100/tcp"),
     ],
 )
 def test_removing_what_is_not_there_changes_nothing_and_names_what_is(
@@ -304,7 +310,7 @@ def test_removing_what_is_not_there_changes_nothing_and_names_what_is(
 ) -> None:
     assert update(FULL, *flags.split()) == FULL
     assert says in missing(FULL, flags)
-    assert "it has none" in missing(PLAIN, flags)
+    assert "current values: none" in missing(PLAIN, flags)
 
 
 def test_of_much_that_is_there_some_is_named() -> None:
@@ -357,10 +363,10 @@ def test_a_health_check_is_turned_off() -> None:
             "--network: 'a,b' is not a network's name; repeat the option for each network",
         ),
         ("--endpoint-mode dns", "--endpoint-mode: 'dns' is not one of vip and dnsrr"),
-        ("--env =x", "--env: '=x' has no name; write NAME=VALUE"),
-        ("--label =x", "--label: '=x' has no name; write NAME=VALUE"),
+        ("--env =x", "--env: '=x' has no name; expected NAME=VALUE"),
+        ("--label =x", "--label: '=x' has no name; expected NAME=VALUE"),
         ("--limit-pids 99999999999999999999", "is too large; the limit is 2147483647"),
-        ("--env A", "--env: 'A' has no value; write NAME=VALUE"),
+        ("--env A", "--env: 'A' has no value; expected NAME=VALUE"),
         ("--limit-memory much", "--limit-memory: 'much' is not a size"),
         ("--restart-delay 5", "--restart-delay: '5' has no unit"),
         ("--restart-condition always", "'always' is not one of none, on-failure and any"),
@@ -379,10 +385,10 @@ def test_a_health_check_is_turned_off() -> None:
         ("--publish target=80,proxy-protocol=v3", "'v3' is not one of none, v1 and v2"),
         ("--publish target=80,accept-proxy-protocol=so", "'so' is neither true nor false"),
         ("--placement-pref node.labels.x", "write spread=node.labels.NAME"),
-        ("--log-opt max-age=3", "--log-opt: 'max-age' is not one of max-size, max-file"),
+        ("--log-opt max-age=3", "invalid --log-opt 'max-age': must be one of max-size, max-file"),
         ("--log-opt max-size=x", "--log-opt max-size: 'x' is not a size"),
         ("--health-interval 1s", "add --health-cmd"),
-        ("--health-cmd x --no-healthcheck", "exclude each other"),
+        ("--health-cmd x --no-healthcheck", "conflicts with --health-"),
         ("--health-cmd x --health-retries=-1", "--health-retries: -1 is out of range"),
     ],
 )
@@ -410,7 +416,7 @@ def test_a_container_s_first_word_is_its_image() -> None:
     assert (run.image, run.args) == ("nginx:1.27", ("nginx", "-g", "daemon off;"))
     named = contained("--image", "nginx", "--", "sh")
     assert (named.image, named.args) == ("nginx", ("sh",))
-    with pytest.raises(Failure, match="the image is missing"):
+    with pytest.raises(Failure, match="an image is required"):
         contained()
 
 
@@ -435,7 +441,10 @@ def test_an_option_that_must_be_given_is_not_taken_from_the_command(
 ) -> None:
     with pytest.raises(SystemExit):
         parse_as(ServiceCreateOptions, ["service", "create", "nginx", "--name", "web"])
-    assert "--name stands in the command to run; give it before 'nginx'" in capsys.readouterr().err
+    assert (
+        "--name was parsed as part of the command to run; move it before 'nginx'"
+        in capsys.readouterr().err
+    )
     words = ["service", "create", "--name=web", "run", "--name", "x"]
     assert parse_as(ServiceCreateOptions, words).command == ["run", "--name", "x"]
 
@@ -478,7 +487,7 @@ def test_what_a_container_has() -> None:
         ("--mount target=/x,color=red", "'color=red' is not understood"),
         ("--secret target=/x", "'source' is missing"),
         ("--ulimit nofile", "as in nofile=1024:4096"),
-        ("--network host --network front", "can't be had with other networks"),
+        ("--network host --network front", "cannot be combined with other networks"),
     ],
 )
 def test_bad_words_about_containers_are_named(words: str, output: str) -> None:

@@ -61,9 +61,8 @@ def test_a_redeploy_keeps_what_was_scaled_unless_the_file_names_a_number(shell: 
     one = shell.file("services: {web: {deploy: {replicas: 1}}}", "one.yml")
     assert shell.skep(f"stack deploy -d -c {unsaid} -c {one}") == 0
     assert shell.err == (
-        "updated s_web\n"
-        "scaled s_web down from 4 to 1, as the stack file says; without 'replicas' there it keeps "
-        "its number\n"
+        "updated s_web\nscaled s_web down from 4 to 1 to match the stack file; omit 'replicas' to "
+        "keep the current count\n"
     )
 
 
@@ -352,7 +351,7 @@ def test_a_warning_is_shown_once_and_not_again_at_the_next_deploy(shell: Shell) 
     assert shell.skep(line) == 0, shell.err
     assert shell.err.count("'links' is ignored") == 1
     assert "shop.yml:2:19: 'links'" in shell.err
-    assert "(and at 1 other place)" in shell.err
+    assert "(and 1 other location)" in shell.err
     shell.file(f"# moved\n{text}  c: {{command: x, attach: true}}\n")
     assert shell.skep(line) == 0
     assert "'links' has" not in shell.err
@@ -381,14 +380,14 @@ def test_a_stack_returns_to_an_earlier_revision_as_a_whole(shell: Shell) -> None
     found = json.loads(shell.out)
     assert (found["from"], found["to"]) == (1, 2)
     assert shell.skep("stack diff shop --live") == 0
-    assert shell.out == "shop: revision 2 to what there is\nno difference\n"
+    assert shell.out == "shop: revision 2 to live services\nno differences\n"
     assert shell.skep("service update -d --label-add by=hand shop_web") == 0
     assert shell.skep("stack diff shop --live") == 0
     assert "by" in shell.out
     assert shell.skep("stack show shop --revision 1") == 0
     assert "command: [tick]" in shell.out or "- tick" in shell.out
     assert shell.skep("stack rollback shop -d") == 0, shell.err
-    assert "rollback of shop: this is revision 3" in shell.err
+    assert "rolling back shop as revision 3" in shell.err
     assert "removed shop_extra" in shell.err
     assert shell.rows("stack history shop")[0]["revision"] == 3
     assert shell.skep("stack rollback shop --to 9") == 1

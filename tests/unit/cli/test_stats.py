@@ -21,4 +21,4 @@ def test_a_new_service_is_shown_by_its_first_points(shell: Shell) -> None:
 def test_a_service_without_any_point_is_no_riddle(shell: Shell) -> None:
     assert shell.skep("service create -d --name web -- serve") == 0
     assert shell.skep("service stats web") == 0
-    assert "figures begin some 10 seconds after the start of a task" in shell.out
+    assert "they are available about 10 seconds after a task starts" in shell.out

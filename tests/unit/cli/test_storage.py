@@ -118,7 +118,7 @@ def test_what_can_not_be_is_told_as_such(shell: Shell, monkeypatch: pytest.Monke
     assert "secret 'x' is empty" in shell.err
     big = shell.file("x" * (500 * 1024 + 1), "big")
     assert shell.skep(f"secret create x {big}") == 2
-    assert "big: more than 512000 bytes (500 KiB), which is the limit" in shell.err
+    assert "big: file exceeds the limit of 512000 bytes (500 KiB)" in shell.err
     assert shell.skep(f"config create x {big}") == 0
     stdin(monkeypatch, b"x" * (1000 * 1024 + 1))
     assert shell.skep("config create y -") == 2
@@ -141,7 +141,7 @@ def test_lists_are_narrowed(shell: Shell, kind: str) -> None:
     assert shell.skep(f"{kind} ls -f stack=nosuch") == 1
     assert "there is no stack 'nosuch'" in shell.err
     assert shell.skep(f"{kind} ls -f tier=2") == 2
-    assert "write one of name=, id=, label=, stack=" in shell.err
+    assert "must be one of name=, id=, label=, stack=" in shell.err
 
 
 def test_a_config_shows_what_it_holds(shell: Shell) -> None:
@@ -168,7 +168,7 @@ def test_a_config_shows_what_it_holds(shell: Shell) -> None:
     shell.skep(f"config create bytes {shell.folder}/b")
     shell.skep("config inspect --pretty bytes")
     assert shell.out.endswith(
-        "Data:\n(3 bytes that are no text; --format json has them in base64)\n"
+        "Data:\n(3 bytes of binary data; use --format json to get them as base64)\n"
     )
 
 
@@ -194,7 +194,7 @@ def test_a_secret_never_shows_what_it_holds(shell: Shell, monkeypatch: pytest.Mo
     ):
         shell.skep(line)
         seen += shell.out + shell.err
-    assert "there is no field .Spec.Data; .Spec has Name, Labels" in seen
+    assert "unknown field .Spec.Data; .Spec has Name, Labels" in seen
     assert seen.count("key\n") >= 3
     forms = (HIDDEN, base64.b64encode(HIDDEN.encode()).decode())
     assert not [form for form in forms if form in seen]
@@ -207,7 +207,7 @@ def test_a_login_from_birth_to_death(shell: Shell, monkeypatch: pytest.MonkeyPat
     stdin(monkeypatch, f"{HIDDEN}\n".encode())
     assert shell.skep("registry login -u me --password-stdin https://index.docker.io/v1/") == 0
     assert shell.out == "docker.io\n"
-    assert "nodes log in to docker.io as me from now on" in shell.err
+    assert "nodes will log in to docker.io as me" in shell.err
     [row] = shell.cluster.all(Registry)
     assert (row.username, row.password) == ("me", HIDDEN)
     assert shell.skep("registry login -u you -p pw reg.example.com:5000") == 0
@@ -251,10 +251,10 @@ def test_a_password_is_asked_for_without_being_shown(
 @pytest.mark.parametrize(
     ("line", "says"),
     [
-        ("login", "no terminal to ask at; give --username"),
-        ("login -u me", "no terminal to ask at; give --password-stdin"),
-        ("login --password-stdin", "--password-stdin needs --username"),
-        ("login -u me -p x --password-stdin", "exclude each other"),
+        ("login", "cannot prompt without a terminal; use --username"),
+        ("login -u me", "cannot prompt without a terminal; use --password-stdin"),
+        ("login --password-stdin", "--password-stdin requires --username"),
+        ("login -u me -p x --password-stdin", "are mutually exclusive"),
         ("login -u me -p x not/a//registry:x", ""),
         ("login -u me -p x", ""),
         ("login -u me --password-stdin", "password: required"),
@@ -345,11 +345,11 @@ def test_removing_a_volume_deletes_its_files_and_says_where(shell: Shell) -> Non
     add_volume(shell, "data", ("db", 1, "w1-id"), ("db", 2, "w2-id"))
     shell.cluster.kill_node("w2")
     assert shell.skep("volume rm data") == 2
-    assert "Delete all files of volume data on w1, w2? No terminal to ask at" in shell.err
+    assert "Delete all data in volume data on w1, w2? Cannot prompt without a terminal" in shell.err
     assert shell.skep("volume rm -y data") == 0
     assert shell.out == "data\n"
     assert "data: files deleted on w1\n" in shell.err
-    assert "data: node w2 is down, and deletes its files when it is back\n" in shell.err
+    assert "data: node w2 is down; it will delete its files when it reconnects\n" in shell.err
 
 
 def test_a_stack_is_removed_with_its_own_volumes_if_asked(shell: Shell) -> None:
@@ -451,10 +451,10 @@ def test_volumes_are_created_and_shared_ones_removed_after_a_question(shell: She
     assert shell.skep("volume create -d shared --label team=a media") == 0
     assert shell.out == "media\n"
     assert shell.skep("volume rm media") == 2
-    question = "Delete all files of volume media, which all nodes share?"
-    assert f"{question} No terminal to ask at; give --force" in shell.err
+    question = "Delete all data in volume media (shared by all nodes)?"
+    assert f"{question} Cannot prompt without a terminal; use --force" in shell.err
     assert shell.skep("volume backup media " + shell.file("x")) == 5
-    assert "exists; name another file, or give --overwrite" in shell.err
+    assert "already exists; choose another file or use --overwrite" in shell.err
 
 
 def test_events_tell_of_configs_and_secrets() -> None:

@@ -129,9 +129,9 @@ shop.yaml      shop_agent, shop_db, shop_web
 cache.yaml     cache
 hostnet.yaml   hostnet
 once.yaml      once
-prepare.sh     network front, config shared.conf, secret shared-key, labels of nodes
+prepare.sh     network front, config shared.conf, secret shared-key, node labels
 
-not supported by Skep, and left out:
+not supported by Skep, and omitted:
   cache: TaskTemplate.Resources.Reservations.GenericResources: not supported; label the \
 nodes that have them, and add a constraint such as node.labels.gpu == true
 
@@ -139,14 +139,14 @@ note:
   shop_db: the data of volume shop_data is on srv2, so it runs there
   once: it is a job, and deploying it runs it again
 
-networks of several stacks, which reach each other only if you move them together:
+networks shared by several stacks, which must be migrated together to stay connected:
   front: shop, cache
 
-registries, whose logins Docker doesn't show; if they need one:
+registries that may need credentials, which Docker does not expose:
   skep registry login registry.example.com
 """
     )
-    assert shell.err == "nothing is written; to write these files: skep import swarm FOLDER\n"
+    assert shell.err == "nothing was written; to write these files, run: skep import swarm DIR\n"
     assert set(shell.folder.iterdir()) == before
     assert {line.split()[0] for line in swarm.asked} == {"GET"}
 
@@ -255,7 +255,9 @@ def test_what_nothing_creates_is_named_before_a_stack_is_deployed(
     for kind in ("configs", "secrets"):
         swarm.rows[kind] = [row for row in swarm.rows[kind] if "shared" not in row["Spec"]["Name"]]
     assert shell.skep("import swarm") == 0, shell.err
-    refused = shell.out.partition("refused by 'skep stack deploy' until you correct it:\n")[2]
+    refused = shell.out.partition("must be fixed before 'skep stack deploy' accepts the files:\n")[
+        2
+    ]
     assert "cache.yaml: nothing creates the config shared.conf; create it, or" in refused
     assert "shop.yaml: nothing creates the secret shared-key; create it, or" in refused
 
@@ -290,8 +292,9 @@ def test_a_repeated_import_keeps_files(shell: Shell, swarm: Swarm) -> None:
     # It was stopped, because Skep runs it now.
     swarm.service("shop_web")["Mode"]["Replicated"]["Replicas"] = 0
     assert shell.skep("import swarm", str(out)) == 0
-    assert f"kept {out}/shop.yaml, which differs from the Swarm; --overwrite replaces it\n" in (
-        shell.out
+    assert (
+        f"kept {out}/shop.yaml, which differs from the Swarm; use --overwrite to replace it\n"
+        in (shell.out)
     )
     assert shell.out.endswith("nothing was written\n")
     assert {path: path.read_text() for path in out.glob("*.*")} == before

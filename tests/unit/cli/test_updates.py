@@ -77,7 +77,7 @@ def test_a_service_that_no_node_runs_is_warned_of(shell: Shell) -> None:
     assert shell.skep(f"service create --name agent --mode global {typo} -- serve") == 0
     assert shell.err.splitlines()[-2:] == [
         "verify: service agent converged",
-        f"skep: warning: no node runs agent: {why}",
+        f"skep: warning: agent is not running on any node: {why}",
     ]
 
 
@@ -119,7 +119,7 @@ def test_an_update_is_shown_from_its_first_task_to_its_last_look(release: Releas
         "web: updated 1/3 (2 in flight), 2/3 running",
         "web: updated 1/3 (2 in flight), 1/3 running, 1 failed",
         "web: updated 2/3 (1 in flight), 2/3 running, 1 failed",
-        "web: updated 3/3, 3/3 running, watching 5 s (monitor), 1 failed",
+        "web: updated 3/3, 3/3 running, monitoring for 5 s, 1 failed",
         "web 3/3: running",
         "verify: service web converged",
     ]
@@ -146,8 +146,8 @@ def test_a_rollback_by_hand_is_watched_and_is_success(release: Release, line: st
         "rollback: manually requested rollback",
         "web: rolled back 0/3 to revision 1 (2 in flight), 2/3 running: manually requested "
         "rollback",
-        "web: rolled back 3/3 to revision 1, 3/3 running, watching 5 s (monitor): manually "
-        "requested rollback",
+        "web: rolled back 3/3 to revision 1, 3/3 running, monitoring for 5 s: manually requested "
+        "rollback",
         "web 3/3: running",
         "verify: service web converged",
     ]
@@ -158,7 +158,7 @@ def test_a_rollback_says_where_it_takes_replicas_away(release: Release) -> None:
     shell = release.shell
     assert shell.skep("service scale web=5 -d") == 0
     assert shell.skep("service rollback web -d") == 0
-    assert shell.err.endswith("scaled web down from 5 to 3, as the earlier spec says\n")
+    assert shell.err.endswith("scaled web down from 5 to 3 to match the earlier spec\n")
 
 
 def test_a_rollback_goes_to_the_revision_that_is_named(release: Release) -> None:
@@ -172,7 +172,7 @@ def test_a_rollback_goes_to_the_revision_that_is_named(release: Release) -> None
     assert shell.skep("service rollback web --to 9") == 1
     assert "no revision 9; kept are 1, 2, 3, 4" in shell.err
     assert shell.skep("service update web --rollback --image v4") == 2
-    assert "takes no changes" in shell.err
+    assert "cannot be combined with --rollback" in shell.err
     assert shell.skep("service rollback web --to x") == 2
 
 
@@ -181,7 +181,7 @@ def test_an_update_of_nothing_resumes_one_that_is_paused(release: Release) -> No
     assert release.shell.skep("service update web --image v2") == 7
     release.agents.reset()
     assert release.shell.skep("service update web") == 0
-    assert "web is so already; its update goes on" in release.shell.err
+    assert "web is already up to date; resuming its update" in release.shell.err
     assert release.row.revision == 2
 
 
@@ -207,23 +207,23 @@ def test_what_was_rolled_back_ends_with_6_and_the_last_words_of_the_task(release
     message = f"rollback completed (update rolled back due to {reason})"
     assert shell.err.splitlines() == [
         "web: updated 1/3 (1 in flight), 3/3 running",
-        f"web: rolled back 3/3 to revision 1, 3/3 running, watching 5 s (monitor): {reason}",
+        f"web: rolled back 3/3 to revision 1, 3/3 running, monitoring for 5 s: {reason}",
         "web 3/3: running",
         f"skep: error: web: {message}; rolled back from revision 2 to revision 1",
-        f"last output of web.2 (task {failed.id[:12]}) on w2:",
+        f"recent logs of web.2 (task {failed.id[:12]}) on w2:",
         *[f"    line {n}" for n in range(11, 20)],
         "            no [2J",
-        "what next:",
-        "  skep service diff web 2   shows what was changed back",
-        "  skep service logs web     shows what its tasks have written",
-        "  skep service why web      explains it, slot by slot",
+        "next steps:",
+        "  skep service diff web 2   show the changes that were rolled back",
+        "  skep service logs web     show its logs",
+        "  skep service why web      diagnose each slot",
     ]
 
 
 def test_output_that_can_not_be_read_is_not_passed_over(release: Release) -> None:
     task = release.cluster.task("web.1")
     said = evidence(task, (), {str(task.node_id): "w1"}, task.status.message, "no answer")
-    assert said == [f"the last output of {task.name} on w1 can't be read: no answer"]
+    assert said == [f"cannot read the logs of {task.name} on w1: no answer"]
 
 
 def test_what_is_paused_ends_with_7_and_how_to_go_on(release: Release) -> None:
@@ -237,12 +237,12 @@ def test_what_is_paused_ends_with_7_and_how_to_go_on(release: Release) -> None:
         "revisions"
     )
     # The reason has been told already.
-    assert lines[1].startswith("last output of web.1 (task ")
+    assert lines[1].startswith("recent logs of web.1 (task ")
     assert lines[2:6] == [
         "    boom",
-        "what next:",
-        "  skep service rollback web   goes back to what ran before",
-        "  skep service update web     resumes it",
+        "next steps:",
+        "  skep service rollback web   roll back to the previous revision",
+        "  skep service update web     resume the update",
     ]
     assert release.shell.skep("service ls") == 0
     assert release.shell.out.splitlines()[1].endswith(
@@ -255,7 +255,7 @@ def test_what_takes_too_long_ends_with_3_and_the_task_that_is_late(release: Rele
     assert release.shell.skep("service update web --image v2 --timeout 4s") == 3
     assert "skep: error: not converged after 4 s: web 2/3 (update in progress)" in release.shell.err
     assert "    waiting for the database\n" in release.shell.err
-    assert "  skep service why web    explains it, slot by slot\n" in release.shell.err
+    assert "  skep service why web    diagnose each slot\n" in release.shell.err
 
 
 def test_the_task_that_the_reason_names_is_the_one_that_is_shown(release: Release) -> None:
@@ -276,7 +276,7 @@ def test_a_newer_spec_of_somebody_else_ends_with_5(release: Release) -> None:
     release.after(1.0, lambda: release.cluster.call("UpdateService", request, Service))
     assert release.shell.skep("service update web --image v2") == 5
     assert "revision 2 was superseded by revision 3" in release.shell.err
-    assert "skep service history web   lists the specs it has had" in release.shell.err
+    assert "skep service history web   list its revisions" in release.shell.err
 
 
 @pytest.fixture
@@ -321,7 +321,7 @@ def test_steps_are_for_the_cluster_that_the_command_was_about(release: Release) 
     at = "127.32.0.1:4000"
     assert release.shell.skep(f"service update web --image v2 --managers-address {at}") == 7
     assert (
-        f"  skep service update web --managers-address {at}     resumes it\n" in release.shell.err
+        f"  skep service update web --managers-address {at}     resume the update\n" in release.shell.err
     )
 
 
@@ -412,7 +412,7 @@ def test_two_specs_are_compared(release: Release) -> None:
         ],
     }
     assert shell.skep("service diff web 2 2") == 0
-    assert shell.out.splitlines()[1:] == ["no difference"]
+    assert shell.out.splitlines()[1:] == ["no differences"]
     assert shell.skep("service diff web 7") == 1
     assert "web has no revision 7; kept are 1, 2, 3" in shell.err
 
@@ -437,7 +437,7 @@ def test_differences_are_coloured_on_a_terminal_alone(
 
 def test_a_service_without_a_past_has_nothing_to_compare(release: Release) -> None:
     assert release.shell.skep("service diff web") == 1
-    assert "has no revision before 1 to compare it with" in release.shell.err
+    assert "has no revision before 1 to compare with" in release.shell.err
 
 
 # -------------------------------------------------------------------------------- inspect
@@ -474,8 +474,8 @@ def test_what_a_container_has_is_shown_as_text(release: Release) -> None:
     assert shell.skep(f"service create -d --name box {line} box:1 serve") == 0, shell.err
     assert shell.skep("service inspect --pretty box") == 0
     lines = [" ".join(line.split()) for line in shell.out.splitlines()]
-    assert "Stop: image default, 10s to end" in lines
-    assert "Health check: image default, every 1s, 3 failures are too many" in lines
+    assert "Stop: image default, 10s grace period" in lines
+    assert "Health check: image default, every 1s, unhealthy after 3 failures" in lines
     shown = lines[lines.index("Container:") + 1 :]
     assert {"hostname: h", "sysctls.net.a: 1", "volumes./d: type=volume,target=/d"} <= {*shown}
 
@@ -496,9 +496,9 @@ def test_single_fields_of_a_service_are_shown(release: Release) -> None:
     shell.skep("service update web --image v2 -d")
     assert shown("{{.UpdateStatus.State}}") == "updating\n"
     for template, says in (
-        ("{{json .Spec}}", "'{{json .Spec}}' is not understood; only fields are"),
-        ("{{.Spec.Nme}}", "there is no field .Spec.Nme; .Spec has Name, Mode, TaskTemplate"),
-        ("{{.Spec.Name.x}}", "there is no field .Spec.Name.x; .Spec.Name has no fields"),
+        ("{{json .Spec}}", "unsupported template action '{{json .Spec}}'; only field paths"),
+        ("{{.Spec.Nme}}", "unknown field .Spec.Nme; .Spec has Name, Mode, TaskTemplate"),
+        ("{{.Spec.Name.x}}", "unknown field .Spec.Name.x; .Spec.Name has no fields"),
         ("table", "'table' is not one of json and yaml, and names no field"),
         ("{{.Spec.Name", "names no field"),
     ):

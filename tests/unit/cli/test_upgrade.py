@@ -91,11 +91,11 @@ def test_a_manager_goes_where_a_majority_stays(there: str, is_allowed: bool) -> 
     managers = [manager(f"m{i}", is_there=each == "1") for i, each in enumerate(there, 1)]
     problem = quorum_problem(managers, managers[0])
     assert (not problem) is is_allowed
-    assert is_allowed or f"m{len(there)} can't be reached" in problem
+    assert is_allowed or f"m{len(there)} cannot be reached" in problem
 
 
 class RestartedManager:
-    """A cluster of one node, whose manager can't be reached the first times after its upgrade."""
+    """A cluster of one node, whose manager cannot be reached the first times after its upgrade."""
 
     def __init__(self, unlock_key: str, silent: int) -> None:
         self.left = silent
@@ -121,7 +121,7 @@ def test_a_manager_that_needs_the_unlock_key_is_named(
 ) -> None:
     monkeypatch.setattr(session, "LOOK_PERIOD_S", 0.0)
     packages = {"": PackageFile("2", "", b"")}
-    advice = "run 'skep unlock' there"
+    advice = "run 'skep unlock' on that node"
 
     def upgrade(silent: int, timeout_s: float) -> None:
         cluster: Any = RestartedManager(key, silent)
@@ -132,7 +132,7 @@ def test_a_manager_that_needs_the_unlock_key_is_named(
     shown = capsys.readouterr()
     assert shown.out == "m1: 2\n"
     assert (advice in shown.err) is is_told
-    with pytest.raises(Failure, match="m1 does not report 2 after 0 s") as caught:
+    with pytest.raises(Failure, match="m1 did not report 2 within 0 s") as caught:
         upgrade(1_000_000, 0.0)
     assert (advice in str(caught.value)) is is_told
 
@@ -166,7 +166,7 @@ def test_an_upgrade_waits_for_a_ready_node_to_reconnect(
     if is_upgraded:
         asyncio.run(upgrading)
     else:
-        with pytest.raises(Failure, match=f"m1 is not upgraded: {rejection}"):
+        with pytest.raises(Failure, match=f"cannot upgrade m1: {rejection}"):
             asyncio.run(upgrading)
     assert cluster.release == ("2" if is_upgraded else "1")
 

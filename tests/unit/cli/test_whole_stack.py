@@ -398,7 +398,7 @@ def test_a_preview_runs_beside_its_stack_for_a_while(shell: Shell) -> None:
         "http://pr-1.shop.org/  (shop-pr-1_web)",
         "http://127.32.0.4:30000/  (shop-pr-1_web)",
     ]
-    assert "shop-pr-1 is removed with its volumes at " in shell.err
+    assert "shop-pr-1 and its volumes will be removed at " in shell.err
     assert {row["name"]: row["expires"] for row in shell.rows("stack ls")} == {
         "shop": None,
         "shop-pr-1": pytest.approx(shell.cluster.wall_ns() / S + 2 * 86400, abs=10),

@@ -133,16 +133,16 @@ def test_setup_docker_reports_changes_and_is_idempotent(
     args = ("node", "setup-docker", "--folder", str(directory), "--daemon-file", str(file))
     assert main((*args, "--pid-file", str(pid_file))) == 0
     assert capsys.readouterr().out == (
-        f"wrote {directory}/skep-runtime\n"
-        f"wrote {directory}/skep-runtime-create.py\n"
-        f'{file}: runtime "skep" is {directory}/skep-runtime now\n'
-        "dockerd doesn't run here; it finds the runtime when it starts\n"
+        f"wrote {directory}/skep-runtime\nwrote {directory}/skep-runtime-create.py\n{file}: set runtime "
+        f'"skep" to {directory}/skep-runtime\ndockerd is not running; it will load the runtime when '
+        "it starts\n"
     )
     assert (directory / setup.PROGRAM).stat().st_mode & stat.S_IXUSR
     before = file.stat()
     assert main((*args, "--pid-file", str(pid_file))) == 0
     assert capsys.readouterr().out.startswith(
-        f'{directory} has the runtime already\n{file} has runtime "skep" already\n'
+        f'the runtime is already installed in {directory}\n'
+        f'{file}: runtime "skep" is already configured\n'
     )
     assert file.stat().st_ino == before.st_ino
 
@@ -156,11 +156,11 @@ def test_setup_podman_is_idempotent(tmp_path: Path, capsys: pytest.CaptureFixtur
     args = ("node", "setup-podman", "--config-file", str(file))
     assert main(args) == 0
     assert capsys.readouterr().out == (
-        f"wrote {file}\nto have Podman's service read it: systemctl try-restart podman.service\n"
+        f"wrote {file}\nto apply it, run: systemctl try-restart podman.service\n"
     )
     settings = {"cgroup_manager": "cgroupfs", "exit_command_delay": 30}
     assert tomllib.loads(file.read_text()) == {"engine": settings}
     before = file.stat()
     assert main(args) == 0
-    assert capsys.readouterr().out == f"{file} is as it should be\n"
+    assert capsys.readouterr().out == f"{file} is up to date\n"
     assert file.stat().st_ino == before.st_ino
