@@ -188,7 +188,7 @@ def evidence(
             for line in lines
         ]
     elif problem:
-        result.append(printable(f"cannot read the logs of {task.name}{location}: {problem}"))
+        result.append(printable(f"cannot read the recent logs of {task.name}{location}: {problem}"))
     return result
 
 

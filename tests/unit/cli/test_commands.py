@@ -353,7 +353,7 @@ def test_waiting_has_an_end_and_detaching_has_none(shell: Shell) -> None:
         (
             "--reserve-cpu 64",
             "active",
-            "skep service update web --reserve-cpu CPUS --reserve-memory SIZE   reserves less",
+            "skep service update web --reserve-cpu CPUS --reserve-memory SIZE   reserve fewer",
         ),
         ("", "pause", "skep node ls "),
     ],

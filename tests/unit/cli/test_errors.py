@@ -73,7 +73,10 @@ def test_a_manager_s_name_that_is_not_known_is_named(
     monkeypatch.setenv("SKEP_ROOT", str(shell.folder))
     token = JoinToken(root=b"r" * 32, secret=b"s" * 32).text
     assert shell.skep(f"join {token} m1.example") == 4
-    assert "'m1.example' to an IPv4 address (Name or service not known); use the manager's IP" in shell.err
+    assert (
+        "'m1.example' to an IPv4 address (Name or service not known); use the manager's IP"
+        in shell.err
+    )
 
 
 def test_a_closed_stdout_is_no_error(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -131,7 +131,10 @@ def test_a_run_that_has_to_wait_says_for_which(shell: Shell) -> None:
     shell.skep(f"service create -d --name sums {once} -- sum")
     assert shell.skep("job run sums") == 0
     assert shell.out == "2\n"
-    assert "run 2 will start after run 1 finishes, because this job does not allow concurrent runs" in shell.err
+    assert (
+        "run 2 will start after run 1 finishes, because this job does not allow concurrent runs"
+        in shell.err
+    )
 
 
 def test_a_run_that_takes_too_long_is_told(shell: Shell) -> None:

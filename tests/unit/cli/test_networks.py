@@ -313,8 +313,9 @@ def test_a_node_says_what_its_plane_is(shell: Shell) -> None:
     shell.cluster.put(row, description=output, ingress_address="10.0.0.3")
     lines = out(shell, "node inspect --pretty w1 w2").splitlines()
     assert "Data plane:              kernel: networks are isolated from each other" in lines
-    assert "Data plane:              relay: name resolution is scoped by network, but all tasks can reach" in str(
-        lines
+    assert (
+        "Data plane:              relay: name resolution is scoped by network, but all tasks can "
+        "reach" in str(lines)
     )
     assert lines[lines.index("Notes:") + 1] == " network.vip:            bpf"
     assert "Ingress address:         10.0.0.3" in lines

@@ -111,7 +111,11 @@ def test_a_rotation_replaces_the_user_s_file_and_no_other(desk: Shell) -> None:
 @pytest.mark.parametrize(
     ("line", "code", "says"),
     [
-        ("user create anna --role viewer --file there", 2, "there already exists; choose another file"),
+        (
+            "user create anna --role viewer --file there",
+            2,
+            "there already exists; choose another file",
+        ),
         ("user create a/b --role viewer", 2, "'a/b' can't be a user's name"),
         ("user create eve --role admin --stacks x", 2, "an admin has all stacks"),
         ("user create eve --role deployer --stacks a,b", 2, "'a,b' is no pattern"),
@@ -143,7 +147,7 @@ def known_as(desk: Shell, monkeypatch: pytest.MonkeyPatch, days: float) -> Path:
 def test_a_certificate_s_end_is_told_in_time(desk: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
     folder = known_as(desk, monkeypatch, 29)
     assert desk.skep("service ls") == 0
-    assert "renew it: skep user renew" in desk.err
+    assert "to renew it, run: skep user renew" in desk.err
     assert desk.skep("user create vera --role viewer") == 0
     desk.cluster.act_as("vera")
     key = (folder / "key.pem").read_bytes()
@@ -167,7 +171,7 @@ def test_the_environment_s_identity_is_renewed_as_well(
     monkeypatch.setenv("SKEP_ADDRESS", "127.32.0.1:4000")
     monkeypatch.setenv("SKEP_IDENTITY", str(folder))
     assert desk.skep("service ls") == 0
-    assert "renew it: skep user renew" in desk.err
+    assert "to renew it, run: skep user renew" in desk.err
 
 
 def test_an_ended_certificate_says_what_to_do(desk: Shell, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -58,9 +58,7 @@ def test_a_bare_machine_becomes_a_node_and_nothing_is_done_twice(
 ) -> None:
     deb = package(tmp_path / "skep.deb")
     assert add(shell, machine, "--package", deb, "--name", "w1", "--yes") == 0, shell.err
-    assert (
-        shell.out == "w1 (127.32.0.4) is ready as a worker.\n"
-    )
+    assert shell.out == "w1 (127.32.0.4) is ready as a worker.\n"
     assert machine.host_key.get_fingerprint() in shell.err
     assert "no Skep yet" in shell.err
     assert (machine.root / "skep.deb").read_bytes() == Path(deb).read_bytes()
@@ -76,7 +74,7 @@ def test_a_bare_machine_becomes_a_node_and_nothing_is_done_twice(
     # Nodes get new releases in an order that is the cluster's.
     newer = package(tmp_path / "newer.deb", "1.0")
     assert add(shell, machine, "--package", newer) == 0, shell.err
-    assert "127.0.0.1 keeps Skep 0.9" in shell.err
+    assert "127.0.0.1 is already a node and stays on Skep 0.9" in shell.err
     assert not (machine.root / "skep.deb").exists()
 
 
@@ -84,10 +82,7 @@ def test_a_worker_becomes_a_manager(shell: Shell, machine: Machine) -> None:
     machine.write("release", "0.9")
     assert add(shell, machine, "--yes") == 0, shell.err
     assert add(shell, machine, "--role", "manager") == 0, shell.err
-    assert shell.out == (
-        "w1 (127.32.0.4) is ready as a manager, and also runs "
-        "tasks.\n"
-    )
+    assert shell.out == ("w1 (127.32.0.4) is ready as a manager, and also runs tasks.\n")
     assert shell.cluster.node("w1").desired_role is NodeRole.MANAGER
 
 

@@ -165,7 +165,7 @@ def test_config_warns_of_what_a_deployment_refuses(shell: Shell, name: str) -> N
     assert list(config(shell, f"-c {path}")["services"]) == ["b", "a"]
     (line,) = (line for line in shell.err.splitlines() if error in line)
     assert line.startswith(f"skep: warning: {path}:2:")
-    assert line.endswith("('skep stack deploy' refuses this)")
+    assert line.endswith("('skep stack deploy' rejects this)")
     for refusing in ("stack config --strict", "stack config -q", "stack deploy"):
         assert shell.skep(f"{refusing} -c {path}") == 2
         assert shell.out == ""
@@ -227,7 +227,7 @@ def test_a_deploy_guesses_no_name(shell: Shell, monkeypatch: pytest.MonkeyPatch)
     assert shell.skep(f"stack deploy -d -c {path}") == 2
     line = f"skep stack deploy -c {path} docker-compose-prod"
     assert shell.err == (
-        f"skep: error: {path}: the stack has no name; write 'name:' in the file, or give one: "
+        f"skep: error: {path}: the stack has no name; add 'name:' to the file, or pass a name: "
         f"{line}\n"
     )
     assert shell.skep(f"{line.removeprefix('skep ')} -d") == 0
@@ -327,7 +327,7 @@ def test_a_folder_s_own_files_are_found_as_by_compose(
     shell.folder = app
     monkeypatch.chdir(app / "src")
     assert shell.skep("deploy -d") == 2
-    assert "there is no compose.yaml in this folder or one above" in shell.err
+    assert "no compose.yaml found in this directory or any parent" in shell.err
     shell.file(
         "services: {web: {command: serve}, more: {command: x, profiles: [p]}}", "compose.yaml"
     )
@@ -356,7 +356,7 @@ def test_a_warning_is_shown_once_and_not_again_at_the_next_deploy(shell: Shell) 
     assert shell.skep(line) == 0
     assert "'links' has" not in shell.err
     assert "'attach' is ignored" in shell.err
-    assert "1 warning is the same as at the last deploy; 'skep stack config' shows" in shell.err
+    assert "1 warning is unchanged since the last deploy; run 'skep stack config'" in shell.err
     # Of a file that can't be deployed, all are shown.
     shell.file(f"{text}  d: {{portz: 1}}\n")
     assert shell.skep(line) == 2

@@ -211,7 +211,7 @@ def test_a_login_from_birth_to_death(shell: Shell, monkeypatch: pytest.MonkeyPat
     [row] = shell.cluster.all(Registry)
     assert (row.username, row.password) == ("me", HIDDEN)
     assert shell.skep("registry login -u you -p pw reg.example.com:5000") == 0
-    assert "skep: warning: others on this machine can see --password" in shell.err
+    assert "skep: warning: using --password is insecure" in shell.err
     assert shell.skep("registry ls") == 0
     head, first, second = shell.out.splitlines()
     assert columns(head) == ["REGISTRY", "USERNAME", "UPDATED"]

@@ -321,7 +321,8 @@ def test_steps_are_for_the_cluster_that_the_command_was_about(release: Release) 
     at = "127.32.0.1:4000"
     assert release.shell.skep(f"service update web --image v2 --managers-address {at}") == 7
     assert (
-        f"  skep service update web --managers-address {at}     resume the update\n" in release.shell.err
+        f"  skep service update web --managers-address {at}     resume the update\n"
+        in release.shell.err
     )
 
 
@@ -414,7 +415,7 @@ def test_two_specs_are_compared(release: Release) -> None:
     assert shell.skep("service diff web 2 2") == 0
     assert shell.out.splitlines()[1:] == ["no differences"]
     assert shell.skep("service diff web 7") == 1
-    assert "web has no revision 7; kept are 1, 2, 3" in shell.err
+    assert "web has no revision 7; available revisions: 1, 2, 3" in shell.err
 
 
 def test_differences_are_coloured_on_a_terminal_alone(
@@ -499,8 +500,8 @@ def test_single_fields_of_a_service_are_shown(release: Release) -> None:
         ("{{json .Spec}}", "unsupported template action '{{json .Spec}}'; only field paths"),
         ("{{.Spec.Nme}}", "unknown field .Spec.Nme; .Spec has Name, Mode, TaskTemplate"),
         ("{{.Spec.Name.x}}", "unknown field .Spec.Name.x; .Spec.Name has no fields"),
-        ("table", "'table' is not one of json and yaml, and names no field"),
-        ("{{.Spec.Name", "names no field"),
+        ("table", "invalid format 'table': must be json, yaml, or a template"),
+        ("{{.Spec.Name", "or a template"),
     ):
         assert shell.skep("service inspect web -f", template) == 2
         assert says in shell.err

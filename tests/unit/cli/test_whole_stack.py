@@ -407,8 +407,8 @@ def test_a_preview_runs_beside_its_stack_for_a_while(shell: Shell) -> None:
     assert [line.partition(" in ")[1] for line in shell.out.splitlines()] == ["", "", " in "]
     for options, words in (
         ("--preview A/B", "it is used in host names, so use up to 32 lowercase letters"),
-        ("--expires 2d", "--expires is for previews"),
-        ("--allow network:proxy", "--allow is for previews"),
+        ("--expires 2d", "--expires requires --preview"),
+        ("--allow network:proxy", "--allow requires --preview"),
         ("--preview pr-1 --allow proxy", "'proxy' is not an allowance"),
     ):
         assert shell.skep(f"deploy -c {file} {options}") == 2

@@ -133,15 +133,16 @@ def test_setup_docker_reports_changes_and_is_idempotent(
     args = ("node", "setup-docker", "--folder", str(directory), "--daemon-file", str(file))
     assert main((*args, "--pid-file", str(pid_file))) == 0
     assert capsys.readouterr().out == (
-        f"wrote {directory}/skep-runtime\nwrote {directory}/skep-runtime-create.py\n{file}: set runtime "
-        f'"skep" to {directory}/skep-runtime\ndockerd is not running; it will load the runtime when '
-        "it starts\n"
+        f"wrote {directory}/skep-runtime\n"
+        f"wrote {directory}/skep-runtime-create.py\n"
+        f'{file}: set runtime "skep" to {directory}/skep-runtime\n'
+        "dockerd is not running; it will load the runtime when it starts\n"
     )
     assert (directory / setup.PROGRAM).stat().st_mode & stat.S_IXUSR
     before = file.stat()
     assert main((*args, "--pid-file", str(pid_file))) == 0
     assert capsys.readouterr().out.startswith(
-        f'the runtime is already installed in {directory}\n'
+        f"the runtime is already installed in {directory}\n"
         f'{file}: runtime "skep" is already configured\n'
     )
     assert file.stat().st_ino == before.st_ino
