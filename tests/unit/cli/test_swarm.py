@@ -190,7 +190,7 @@ def test_settings_that_docker_words_in_its_own_way(shell: Shell, swarm: Swarm) -
     swarm.rows["networks"][0]["Options"]["encrypted"] = "yes"
     out = shell.folder / "out"
     assert shell.skep("import swarm", str(out)) == 0
-    assert "until you correct it" not in shell.out
+    assert "must be fixed before" not in shell.out
     (out / "secrets/shop_key").write_text("x")
     assert shell.skep(f"stack config --format json -c {out}/shop.yaml") == 0, shell.err
     found = json.loads(shell.out)

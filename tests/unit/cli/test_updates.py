@@ -223,7 +223,7 @@ def test_what_was_rolled_back_ends_with_6_and_the_last_words_of_the_task(release
 def test_output_that_can_not_be_read_is_not_passed_over(release: Release) -> None:
     task = release.cluster.task("web.1")
     said = evidence(task, (), {str(task.node_id): "w1"}, task.status.message, "no answer")
-    assert said == [f"cannot read the logs of {task.name} on w1: no answer"]
+    assert said == [f"cannot read the recent logs of {task.name} on w1: no answer"]
 
 
 def test_what_is_paused_ends_with_7_and_how_to_go_on(release: Release) -> None:
