@@ -57,7 +57,7 @@ def one_is_replaced_after_the_other(course: Course) -> None:
     # Without an order in the file, a service without storage is updated start-first.
     assert seen(said, API) == (1, 6)
     check = output(course, WEB, "Task")["Health check"]
-    assert check == "the image's, every 2s, unhealthy after 3 failures"
+    assert check == "image default, every 2s, unhealthy after 3 failures"
     images = [row[2] for row in course.rows("service", "ps", API)]
     assert images == ["diamol/ch08-numbers-api:v2", "diamol/ch08-numbers-api"] * 6
 

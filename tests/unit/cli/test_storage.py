@@ -518,8 +518,8 @@ def test_what_managers_say_of_a_stack_s_files_names_the_line_of_the_stack_file(
     ("data", "says"),
     [
         (None, "No such file or directory"),
-        (b"A=\xff", "not UTF-8 text"),
-        (b"A=1\n" * 300_000, "larger than 1000 KiB, which is the limit"),
+        (b"A=\xff", "not valid UTF-8"),
+        (b"A=1\n" * 300_000, "file exceeds the limit of 1000 KiB"),
     ],
     ids=["missing", "binary", "large"],
 )
