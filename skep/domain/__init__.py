@@ -1,1 +1,1 @@
-"""The vocabulary as frozen objects: what managers, workers and netproxies all understand."""
+"""Immutable domain types shared by managers, workers and netproxies."""

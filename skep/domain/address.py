@@ -1,6 +1,7 @@
-"""Addresses of machines, of managers, and of what Skep serves.
+"""Addresses and well-known ports of nodes, managers and Skep's endpoints.
 
-They are numbers: a name would make a connect wait for a resolver."""
+Addresses are always IP literals, so that connecting never waits for a DNS resolver.
+"""
 
 from __future__ import annotations
 
@@ -12,45 +13,51 @@ from skep.domain.base import ClusterId, Struct
 from skep.errors import Rejected
 
 DOCKER_PORT = 7416
-"""Where managers answer Docker's clients by TLS."""
+"""The TLS port on which managers serve the Docker API."""
 DOCKER_SOCKET = "docker.sock"
-"""The unix socket for them, in a manager's data folder."""
+"""The Unix socket for the Docker API, in a manager's data directory."""
 AGENT_METRICS_PORT, NETPROXY_METRICS_PORT = 7414, 7415
-"""Where a node's processes show their metrics."""
+"""The metrics ports of a node's agent and netproxy."""
 PAGE_PORT = 7417
-"""Where managers serve the web page, and `skep ui` on the user's own machine."""
+"""The port of the web UI, on managers and for a local `skep ui`."""
 IMAGES_PORT = 7418
-"""Where nodes give each other the cluster's own images."""
+"""The port on which nodes exchange images from the built-in registry."""
 
 VXLAN_PORT = 4789
-"""The UDP port at which nodes take packets of networks; IANA's for VXLAN."""
+"""The UDP port for overlay network traffic, as assigned to VXLAN by IANA."""
 WIREGUARD_PORT = 51820
-"""The UDP port of encrypted networks. It is the usual one; IANA has assigned none."""
+"""The UDP port for encrypted networks. This is WireGuard's conventional port; IANA assigns none."""
 GLUSTER_PORT = 24007
 """The TCP port of GlusterFS's management daemon."""
 GLUSTER_BRICK_PORTS = range(49152, 61000)
 """The TCP ports from which GlusterFS picks one for each brick."""
 OWN_PORTS = range(7410, 7420)
-"""The ports of Skep's programs. Any node may become a manager, or get an ingress router."""
+"""The ports reserved for Skep on every node, because any node may become a manager or run an
+ingress router.
+"""
 
 Address = tuple[str, int]
 """An IP address as text, and a port."""
 
 
 def parse_address(text: str) -> Address:
-    """The two parts of "127.0.0.1:7000" or "[::1]:7000". Raises Rejected."""
+    """Parse an address such as "127.0.0.1:7000" or "[::1]:7000" into host and port.
+
+    Raises:
+        Rejected: The text is not an IP address followed by a valid port.
+    """
     host, colon, port_text = text.rpartition(":")
     host = host.removeprefix("[").removesuffix("]")
     if not colon or not (port_text.isascii() and port_text.isdigit()):
-        raise Rejected(f"{text!r} is not an address such as 127.0.0.1:7000")
+        raise Rejected(f"invalid address {text!r}: must be IP:PORT, such as 127.0.0.1:7000")
     port = int(port_text)
     if port > 65535:
-        raise Rejected(f"{text!r}: a port is at most 65535")
+        raise Rejected(f"invalid address {text!r}: port must be at most 65535")
     return parse_host(host), port
 
 
 def parse_host(text: str) -> str:
-    """An IP address in its shortest form. Raises Rejected."""
+    """Return an IP address in canonical form. Raise Rejected if it is invalid."""
     try:
         return str(ipaddress.ip_address(text))
     except ValueError:
@@ -59,8 +66,11 @@ def parse_host(text: str) -> str:
 
 @lru_cache(maxsize=16_384)
 def is_plain_ip(text: str) -> bool:
-    """Whether the text is an IP address that is safe in commands, rules and URLs. An IPv6 zone
-    ("%eth0") is not: it may contain any text, and means nothing to another machine."""
+    """Return whether the text is an IP address that is safe in commands, rules and URLs.
+
+    Addresses with an IPv6 zone ("%eth0") are excluded: a zone may contain arbitrary text and is
+    meaningless on another machine.
+    """
     try:
         ipaddress.ip_address(text)
     except ValueError:
@@ -69,7 +79,7 @@ def is_plain_ip(text: str) -> bool:
 
 
 def show_address(address: Address) -> str:
-    """The text that `parse_address` reads."""
+    """Format an address as "host:port", the inverse of `parse_address`."""
     host, port = address
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
@@ -80,46 +90,50 @@ RELAY_VIPS = 255 * 256
 
 
 def subnet_of(address: str, subnets: Iterable[str]) -> str:
-    """The first of these IPv4 subnets that holds an address; "" if none does."""
-    number = ipaddress.IPv4Address(address)
-    return next((each for each in subnets if number in ipaddress.IPv4Network(each)), "")
+    """Return the first IPv4 subnet that contains the address, or "" if none does."""
+    ip = ipaddress.IPv4Address(address)
+    return next((subnet for subnet in subnets if ip in ipaddress.IPv4Network(subnet)), "")
 
 
 def is_loopback(host: str) -> bool:
-    """Whether an address is of the machine alone."""
+    """Return whether the host is a loopback address."""
     return ipaddress.ip_address(host).is_loopback
 
 
 def page_url(host: str) -> str:
-    """Where the manager at this address serves the web page."""
+    """Return the URL of the web UI on the manager at `host`."""
     return own_url((host, PAGE_PORT))
 
 
 def own_url(address: Address) -> str:
-    """Where a program of Skep serves people or other tools: by TLS, unless nothing of it leaves the
-    machine."""
+    """Return the URL of one of Skep's HTTP endpoints: plain HTTP on loopback, otherwise HTTPS."""
     scheme = "http" if is_loopback(address[0]) else "https"
     return f"{scheme}://{show_address(address)}"
 
 
 def relay_vip(block: int, node_number: int, index: int) -> str:
-    """Where node `node_number` of a relay-plane cluster listens for the virtual address with this
-    cluster-wide index (1 to 65,279): 127.(B+k).x.y."""
+    """Return the address on which a node listens for a virtual IP in the relay plane.
+
+    The address is 127.(block + node_number).x.y, where x.y encodes the cluster-wide `index` (1 to
+    65,279).
+    """
     assert 0 < index < RELAY_VIPS, index
     assert 0 < node_number < 32, node_number
     return f"127.{block + node_number}.{index >> 8}.{index & 255}"
 
 
 def relay_dns(block: int, node_number: int, index: int) -> str:
-    """Where node `node_number` of a relay-plane cluster answers names of its set of networks with
-    this number (0 to 254)."""
+    """Return the address of a node's DNS listener in the relay plane.
+
+    `index` (0 to 254) identifies the set of networks that the listener serves.
+    """
     assert 0 <= index < 255, index
     assert 0 < node_number < 32, node_number
     return f"127.{block + node_number}.255.{index}"
 
 
-# All configured managers may have been replaced by the time a node looks for one, so the addresses
-# that the cluster reported last come first. The configured ones are tried once no other answers: an
+# All configured managers may have been replaced by the time a node connects, so the addresses that
+# the cluster last reported are tried first. The configured addresses are the fallback, because an
 # operator may have corrected the configuration.
 
 MANAGERS_FORMAT = 1
@@ -128,7 +142,7 @@ MANAGERS_FILE = "managers"
 
 
 class SavedManagers(Struct, frozen=True, kw_only=True):
-    """The managers' addresses as a node saves them on disk, valid for this cluster alone."""
+    """The manager addresses that a node stores on disk. They are valid only for `cluster_id`."""
 
     format: int
     cluster_id: ClusterId
@@ -136,7 +150,7 @@ class SavedManagers(Struct, frozen=True, kw_only=True):
 
 
 class KnownManagers:
-    """The control addresses that one node knows. `reported` are the cluster's latest."""
+    """The manager addresses known to a node: configured, and last reported by the cluster."""
 
     def __init__(self, configured: tuple[str, ...], reported: tuple[str, ...] = ()) -> None:
         assert configured
@@ -144,7 +158,7 @@ class KnownManagers:
         self.reported = reported
 
     def candidates(self, failures: int) -> tuple[str, ...]:
-        """The addresses to try after so many failures in a row, without repetitions."""
+        """Return the distinct addresses to try after `failures` consecutive failures."""
         if not self.reported:
             return self._configured
         if failures < len(self.reported):
@@ -154,7 +168,7 @@ class KnownManagers:
 
 @lru_cache(maxsize=1024)
 def peer_host(address: str) -> str:
-    """The host in gRPC's name of a peer, such as "ipv4:10.0.0.7:41234" or "ipv6:[::1]:41234"."""
+    """Return the host of a gRPC peer name such as "ipv4:10.0.0.7:41234" or "ipv6:[::1]:41234"."""
     address = address.replace("%5B", "[").replace("%5D", "]")
     kind, colon, rest = address.partition(":")
     if not colon or kind not in ("ipv4", "ipv6"):

@@ -1,7 +1,7 @@
-"""What every domain object shares: immutability, and a codec for disks.
+"""The immutable base class of domain objects, and their on-disk codec.
 
-Objects hold no dict and no list, so that they are really immutable and hashable. Sets of named
-strings are `Pairs`: tuples of (key, value), sorted by key, each key once.
+Objects contain no dicts or lists, so they are deeply immutable and hashable. String maps are
+represented as `Pairs`: tuples of (key, value), sorted by key, with unique keys.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ RegistryId = NewType("RegistryId", str)
 
 SECOND_NS = 1_000_000_000
 MAX_TIME_NS = 2**63 - 1
-"""The latest time: the largest int64."""
+"""The largest representable time (the maximum int64)."""
 
 _LEARNING = threading.Lock()
 
@@ -39,27 +39,33 @@ T = TypeVar("T", bound=type)
 
 
 class Struct(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
-    """Base of all domain objects. Subclasses say `frozen=True, kw_only=True`: mypy
-    and msgspec do not inherit them.
+    """Base class of all domain objects.
 
-    What can't be changed can't be part of a cycle, so the garbage collector needn't look at any of
-    them: with 50,000 in a manager's store it would stop everything for a tenth of a second.
+    Subclasses must repeat `frozen=True, kw_only=True`, because mypy and msgspec do not inherit
+    them.
+
+    Immutable objects cannot form reference cycles, so they are excluded from garbage collection.
+    With 50,000 objects in a manager's store, a collection would pause the process for 100 ms.
     """
 
     def __init_subclass__(cls, **options: Any) -> None:
-        """Have msgspec put the type's `Pairs` in order in each new object, decoded ones included:
-        clients may send anything, and a key that is there twice would have one value for those who
-        look it up and another for those who make a dict."""
+        """Normalize the subclass's `Pairs` fields whenever an instance is created or decoded.
+
+        Clients may send duplicate keys, for which `lookup` and `dict` would return different
+        values.
+        """
         super().__init_subclass__(**options)
-        names = tuple(name for name, of in cls.__annotations__.items() if of == "Pairs")
+        names = tuple(
+            name for name, annotation in cls.__annotations__.items() if annotation == "Pairs"
+        )
         if names:
 
-            def put_in_order(self: Struct) -> None:
+            def normalize_pairs(self: Struct) -> None:
                 for name in names:
                     if len(found := getattr(self, name)) > 1:
                         msgspec.structs.force_setattr(self, name, pairs(found))
 
-            cls.__post_init__ = put_in_order  # type: ignore[attr-defined]
+            cls.__post_init__ = normalize_pairs  # type: ignore[attr-defined]
 
 
 _WIRE_NAMES: dict[type, str] = {}
@@ -90,50 +96,52 @@ def get_wire_fields(struct: msgspec.Struct | type[msgspec.Struct]) -> Iterable[t
 
 
 def pairs(items: Mapping[str, str] | Iterable[tuple[str, str]]) -> Pairs:
-    """Canonical pairs: sorted by key, a later value of one key winning."""
+    """Return canonical pairs, sorted by key. The last value of a duplicate key wins."""
     return tuple(sorted(dict(items).items()))
 
 
 def lookup(of: Pairs, key: str) -> str | None:
-    """The value of `key`, or None."""
+    """Return the value of `key`, or None if it is absent."""
     return next((value for name, value in of if name == key), None)
 
 
 if TYPE_CHECKING:
 
     def replace(of: S, **changes: Any) -> S:
-        """A copy with some fields changed."""
+        """Return a copy with the given fields changed."""
 
 else:
-    # Called for each change of a task, where a function around it would take as long again.
+    # Called on every task change, where a wrapper function would double the cost.
     replace = msgspec.structs.replace
 
 
 def shielded(of: Struct, *secret: str) -> str:
-    """The `repr` of an object with some fields hidden."""
-    shown = (
+    """Return the `repr` of an object with the named fields redacted."""
+    fields = (
         f"{name}={'...' if name in secret else repr(getattr(of, name))}"
         for name in of.__struct_fields__
     )
-    return f"{type(of).__name__}({', '.join(shown)})"
+    return f"{type(of).__name__}({', '.join(fields)})"
 
 
 def encode(of: Struct) -> bytes:
-    """One object as msgpack, as a map by field name, so that fields can be added later."""
+    """Encode an object as a msgpack map keyed by field name, so that fields can be added later."""
     return msgspec.msgpack.encode(of)
 
 
 def decoder(kind: type[S]) -> Callable[[bytes], S]:
-    """What finds the object in some data; it raises msgspec.DecodeError (also for a wrong shape),
-    and RecursionError."""
-    # msgspec learns a type when it first meets it, and two threads in which it does so at a time
-    # crash the process.
+    """Return a function that decodes msgpack data into a `kind`.
+
+    The function raises msgspec.DecodeError for malformed or mistyped data, or RecursionError.
+    """
+    # msgspec analyzes a type on first use, and crashes the process if two threads do so
+    # concurrently.
     with _LEARNING:
         return msgspec.msgpack.Decoder(kind).decode
 
 
 def bare(of: Any) -> Any:
-    """The type without NewType names and without "| None"."""
+    """Return the underlying type, without NewType wrappers and "| None"."""
     while hasattr(of, "__supertype__"):
         of = of.__supertype__
     if typing.get_origin(of) in (typing.Union, types.UnionType):

@@ -1,13 +1,14 @@
-"""Decides which service gets requests that several services want.
+"""Resolves conflicts between services that claim the same HTTP requests.
 
-Traefik chooses by chance among routers with equal rules, anew whenever any route changes. So it
-only gets the router of the service that has wanted these requests for the longest time. When that
-service gives them up, the next one gets them.
+Traefik picks arbitrarily among routers with equal rules, and picks again whenever any route
+changes. It is therefore given only the router of the service with the oldest claim. When that
+service releases its claim, the next oldest takes over.
 
-Names of Traefik's routers, services and middlewares may be the same in several stack files, too.
-Traefik would drop both routers, or mix the tasks of both services. So names carry the id of the
-service that defines them. Others refer to them only from the same stack; but middlewares of
-services that are in no stack, which only people without limits create, are for all.
+Different stack files may also use the same names for Traefik routers, services and middlewares.
+Traefik would then drop both routers or mix the tasks of both services, so each name is suffixed
+with the ID of the service that defines it. References resolve only within a stack. The exception is
+middlewares of standalone services, which only unrestricted users can create and every stack can
+use.
 """
 
 from __future__ import annotations
@@ -27,16 +28,15 @@ from skep.domain.spec.stacklabel import labelled_stack
 
 _ROUTERS, _MIDDLEWARES = "traefik.http.routers.", "traefik.http.middlewares."
 _REMEMBERED = 4096
-# Traefik resolves escapes, of which anything else may have some.
+# Matches only plain host names. Anything else may contain escapes, which Traefik would resolve.
 _HOST = re.compile(r"Host\(`([a-z0-9._-]+)`\)")
 ALL_HOSTS = "*"
-# Traefik's priorities have 64 bits, and `int` raises ValueError for thousands of digits.
+# Traefik priorities are 64-bit integers, and `int` raises ValueError for thousands of digits.
 _DIGITS_LIMIT = 20
 
 
 class Claimant(NamedTuple):
-    """A service with its labels for Traefik. `claims` are requests that it has wanted only since
-    later than its creation."""
+    """A service with its Traefik labels. `claims` lists only claims made after its creation."""
 
     id: ServiceId
     name: str
@@ -47,7 +47,7 @@ class Claimant(NamedTuple):
 
 
 class Conflict(NamedTuple):
-    """Requests that `loser` doesn't get at its router of that name, since `winner` has them."""
+    """Requests that the `router` of service `loser` does not receive because `winner` owns them."""
 
     requests: str
     winner: str
@@ -64,32 +64,36 @@ class _Router(NamedTuple):
 
 
 def claimant(service: Service) -> Claimant:
-    """A service as it wants requests. One that is being removed wants none."""
+    """Return the `Claimant` for a service. A service that is being removed claims nothing."""
     labels = () if service.is_removing else routing_of(service.spec).labels
     stack = service.stack_id or labelled_stack(service.spec.labels)
     return Claimant(service.id, service.name, stack, labels, service.created_ns, service.claims)
 
 
 def claims_after(service: Service, spec: ServiceSpec, now_ns: int) -> tuple[Claim, ...]:
-    """The claims of a service that gets a new spec now."""
+    """Return a service's claims after its spec is replaced by `spec` at `now_ns`."""
     before = _keys(routing_of(service.spec).labels)
-    known = {claim.requests: claim for claim in service.claims}
+    existing = {claim.requests: claim for claim in service.claims}
     return tuple(
-        known.get(key) or Claim(requests=key, since_ns=now_ns)
+        existing.get(key) or Claim(requests=key, since_ns=now_ns)
         for key in sorted(_keys(routing_of(spec).labels))
-        if key in known or key not in before
+        if key in existing or key not in before
     )
 
 
 def hosts_of(spec: ServiceSpec) -> frozenset[str]:
-    """The hosts whose requests or certificates a service wants; `ALL_HOSTS` if a rule doesn't name
-    them."""
+    """Return the hosts for which a service claims requests or certificates.
+
+    The result includes `ALL_HOSTS` if a rule is not limited to a host.
+    """
     return _hosts_of(routing_of(spec))
 
 
 def count_routes(spec: ServiceSpec) -> int:
-    """Count the alternatives of a service's rules, or its host names if those are more. A route
-    has one alternative, and another with TLS."""
+    """Return the number of alternatives in a service's rules, or of its hosts if that is larger.
+
+    A route has one alternative, or two with TLS.
+    """
     routing = routing_of(spec)
     return max(len(routing.hosts), sum(len(router.requests) for router in _routers(routing.labels)))
 
@@ -97,52 +101,55 @@ def count_routes(spec: ServiceSpec) -> int:
 @functools.lru_cache(_REMEMBERED)
 def _hosts_of(routing: Routing) -> frozenset[str]:
     return frozenset(routing.hosts) | {
-        next((found[1] for key in requests if (found := _HOST.fullmatch(key))), ALL_HOSTS)
+        next((match[1] for key in requests if (match := _HOST.fullmatch(key))), ALL_HOSTS)
         for router in _routers(routing.labels)
         for requests in router.requests
     }
 
 
 def conflicts(claimants: Iterable[Claimant]) -> list[Conflict]:
-    """The requests that several services want."""
-    wanted: defaultdict[str, list[tuple[Claimant, _Router]]] = defaultdict(list)
-    for each in claimants:
-        for router in _routers(each.labels):
+    """Return the conflicts over requests that several services claim."""
+    routers_by_key: defaultdict[str, list[tuple[Claimant, _Router]]] = defaultdict(list)
+    for candidate in claimants:
+        for router in _routers(candidate.labels):
             for key in dict.fromkeys(map(key_of, router.requests)):
-                wanted[key].append((each, router))
-    found = []
-    for key, routers in wanted.items():
-        if len({each.name for each, _ in routers}) == 1:
+                routers_by_key[key].append((candidate, router))
+    results = []
+    for key, routers in routers_by_key.items():
+        if len({candidate.name for candidate, _ in routers}) == 1:
             continue
-        kept: list[tuple[Claimant, _Router]] = []
-        for one in _ranked(key, routers):
-            before = next((other for other in kept if _excludes(other, one)), None)
-            if before is None:
-                kept.append(one)
+        winners: list[tuple[Claimant, _Router]] = []
+        for entry in _ranked(key, routers):
+            winner = next((earlier for earlier in winners if _excludes(earlier, entry)), None)
+            if winner is None:
+                winners.append(entry)
             else:
-                found.append(Conflict(key, before[0].name, one[0].name, one[1].name))
-    return found
+                results.append(Conflict(key, winner[0].name, entry[0].name, entry[1].name))
+    return results
 
 
 def _owner(each: Claimant) -> str:
-    """The stack, or the service that is in none: "/" is in no stack's name."""
+    """Return the name of the stack, or "/NAME" for a standalone service (stack names contain no
+    "/").
+    """
     return each.stack or f"/{each.name}"
 
 
 def _ranked(
     key: str, routers: Collection[tuple[Claimant, _Router]]
 ) -> list[tuple[Claimant, _Router]]:
-    """Who comes first has these requests: the owner who has wanted them for the longest time, and
-    of one owner's routers that with the highest priority. By default, Traefik's is the length of
-    the rule."""
-    by_age = sorted(routers, key=lambda each: (_since_ns(key, each[0]), each[0].name))
-    owners = dict.fromkeys(_owner(each) for each, _ in by_age)
-    places = {owner: place for place, owner in enumerate(owners)}
+    """Sort routers by precedence: the owner with the oldest claim, then the highest priority.
+
+    Traefik's default priority is the length of the rule.
+    """
+    by_age = sorted(routers, key=lambda entry: (_since_ns(key, entry[0]), entry[0].name))
+    owners = dict.fromkeys(_owner(entry) for entry, _ in by_age)
+    positions = {owner: position for position, owner in enumerate(owners)}
 
     def rank(of: tuple[Claimant, _Router]) -> tuple[int, int]:
         priority = of[1].priority
         number = int(priority) if priority.isdecimal() and len(priority) <= _DIGITS_LIMIT else 0
-        return places[_owner(of[0])], -(number or len(key))
+        return positions[_owner(of[0])], -(number or len(key))
 
     return sorted(by_age, key=rank)
 
@@ -152,8 +159,11 @@ def _since_ns(key: str, each: Claimant) -> int:
 
 
 def _excludes(one: tuple[Claimant, _Router], other: tuple[Claimant, _Router]) -> bool:
-    """Whether two routers for the same requests are in each other's way. A host name belongs to one
-    stack, for HTTP and HTTPS; but one service may redirect to another."""
+    """Return whether two routers for the same requests conflict.
+
+    A host name belongs to one stack for both HTTP and HTTPS, but one service may redirect to
+    another.
+    """
     (first, router), (second, later) = one, other
     if first.name == second.name:
         return False
@@ -194,60 +204,62 @@ def _routers(labels: Pairs) -> tuple[_Router, ...]:
 
 
 def without(labels: Pairs, lost: Collection[tuple[str, str]]) -> Pairs:
-    """A service's labels without requests that it has lost, each with the name of its router."""
+    """Return a service's labels without the `lost` requests, given as (router name, key)."""
     rules = {}
     for router in _routers(labels):
-        left = [r for r in router.requests if (router.name, key_of(r)) not in lost]
-        if len(left) < len(router.requests):
-            rules[router.name] = rule_of(left)
+        remaining = [r for r in router.requests if (router.name, key_of(r)) not in lost]
+        if len(remaining) < len(router.requests):
+            rules[router.name] = rule_of(remaining)
     if not rules:
         return labels
-    found = {}
+    result = {}
     for label, value in labels:
         name, _, field = label.removeprefix(_ROUTERS).partition(".")
         if not label.startswith(_ROUTERS) or name not in rules:
-            found[label] = value
+            result[label] = value
         elif rules[name]:
-            found[label] = rules[name] if field == "rule" else value
-    return pairs(found)
+            result[label] = rules[name] if field == "rule" else value
+    return pairs(result)
 
 
 def settled(claimants: Collection[Claimant]) -> Mapping[str, Pairs]:
-    """The labels that Traefik may read, by service: no two routers want the same requests, and
-    nothing has the name of another service's."""
+    """Return the labels to pass to Traefik, by service name, with all conflicts resolved.
+
+    No two routers match the same requests, and all names are unique across services.
+    """
     lost: defaultdict[str, set[tuple[str, str]]] = defaultdict(set)
-    for each in conflicts(claimants):
-        lost[each.loser].add((each.router, each.requests))
-    rows = sorted(claimants, key=lambda each: (each.created_ns, each.name))
+    for item in conflicts(claimants):
+        lost[item.loser].add((item.router, item.requests))
+    rows = sorted(claimants, key=lambda item: (item.created_ns, item.name))
     defined: dict[tuple[str, str], ServiceId] = {}
-    for one in rows:
-        for thing in _things(one.labels):
-            defined.setdefault((one.stack, thing), one.id)
-    return {one.name: _named(one, without(one.labels, lost[one.name]), defined) for one in rows}
+    for row in rows:
+        for subject in _things(row.labels):
+            defined.setdefault((row.stack, subject), row.id)
+    return {row.name: _named(row, without(row.labels, lost[row.name]), defined) for row in rows}
 
 
 def _named(one: Claimant, labels: Pairs, defined: Mapping[tuple[str, str], ServiceId]) -> Pairs:
-    """The labels with full names, also where they refer to others."""
-    own = _things(labels)
+    """Return the labels with every defined or referenced name suffixed by its owner's ID."""
+    subjects = _things(labels)
 
-    def full(kind: str, name: str) -> str:
+    def qualify(kind: str, name: str) -> str:
         thing = f"traefik.http.{kind}s.{name}"
-        owner = one.id if thing in own else defined.get((one.stack, thing))
+        owner = one.id if thing in subjects else defined.get((one.stack, thing))
         if owner is None and kind == "middleware":
             owner = defined.get(("", thing))
         return f"{name}-{owner}" if owner else name
 
-    found = {}
+    result = {}
     for label, value in labels:
         *_, kinds, name, field = label.split(".", 4)
         last = field.rpartition(".")[2]
         if last in ("middlewares", "service"):
-            used = (each.strip().removesuffix("@swarm") for each in value.split(","))
-            value = ",".join(full(last.removesuffix("s"), each) for each in used)
-        found[f"traefik.http.{kinds}.{name}-{one.id}.{field}"] = value
-    return pairs(found)
+            used = (reference.strip().removesuffix("@swarm") for reference in value.split(","))
+            value = ",".join(qualify(last.removesuffix("s"), reference) for reference in used)
+        result[f"traefik.http.{kinds}.{name}-{one.id}.{field}"] = value
+    return pairs(result)
 
 
 def _things(labels: Pairs) -> set[str]:
-    """The subjects of labels, such as "traefik.http.routers.web"."""
+    """Return the objects that the labels configure, such as "traefik.http.routers.web"."""
     return {".".join(label.split(".")[:4]) for label, _ in labels}

@@ -1,6 +1,6 @@
-"""Which services of a stack must run on one node because they mount the same local storage.
+"""Groups of services that must run on the same node because they share local storage.
 
-The scheduler places tasks by these groups, and clients use them to say what a deploy means.
+The scheduler places tasks by these groups, and clients use them to explain the effect of a deploy.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from skep.domain.storage import Storage, StorageKind, normalize_path, storage_of
 
 
 def local_storage_of(spec: ServiceSpec, nodes: Sequence[Node]) -> list[Storage]:
-    """Return the storage of a service that is on one node and has the same name in every slot."""
+    """Return a service's node-local storage, excluding names that are templated per slot."""
     return [
         storage
         for storage in storage_of(spec)
@@ -32,14 +32,16 @@ def _is_on_network(storage: Storage, nodes: Sequence[Node]) -> bool:
 
 
 def shares_files(first: Storage, second: Storage) -> bool:
-    """Whether two mounts are expected to show the same files. Host paths that are only read, such
-    as a certificate bundle, are expected to exist on every node."""
+    """Return whether two mounts are expected to show the same files.
+
+    Read-only host paths, such as a certificate bundle, are expected to exist on every node.
+    """
     is_data = first.kind is not StorageKind.BIND or first.is_writable or second.is_writable
     return is_data and first.overlaps(second)
 
 
 def must_spread(spec: ServiceSpec) -> bool:
-    """Whether a service's spec requires or prefers its tasks to run on different nodes."""
+    """Return whether a spec requires or prefers its tasks to run on different nodes."""
     if not spec.mode.is_counted:
         return True
     placement = spec.task.placement
@@ -52,9 +54,11 @@ def must_spread(spec: ServiceSpec) -> bool:
 def colocated_with(
     spec: ServiceSpec, stack: Iterable[ServiceSpec], nodes: Sequence[Node]
 ) -> list[ServiceSpec]:
-    """Return the other services of the stack that should run on the same node as this one: those
-    that share local storage with it, directly or through a third service. Services that
-    `must_spread` belong to no group."""
+    """Return the other services of the stack that should run on the same node as this one.
+
+    These share local storage with it, directly or transitively. Services that `must_spread` belong
+    to no group.
+    """
     if must_spread(spec) or not (own := local_storage_of(spec, nodes)):
         return []
     specs = tuple(stack)
@@ -78,13 +82,15 @@ def colocated_with(
 
 
 def _locate(storage: Storage) -> str:
-    """A path that ends with "/". Local storage overlaps only if one path starts with the other."""
+    """Return an index key ending in "/". Storage overlaps only if one key is a prefix of the
+    other.
+    """
     is_whole = storage.kind is StorageKind.BIND or not storage.mount.subpath
     return f"{storage.name}{'' if is_whole else normalize_path(storage.mount.subpath)}/"
 
 
 class _StorageIndex:
-    """The local storage of a stack by `_locate`, each with the position of its service."""
+    """The local storage of a stack, indexed by `_locate`, with the position of each service."""
 
     def __init__(self, stack: Sequence[ServiceSpec]) -> None:
         self._by_path: dict[str, list[tuple[int, Storage]]] = {}
@@ -106,5 +112,5 @@ class _StorageIndex:
         return sorted(users, key=lambda user: user[0])
 
 
-# Callers ask about one service of a stack after the other. Specs cache their hashes.
+# Callers query each service of a stack in turn. Specs cache their hashes.
 _index_storage = functools.lru_cache(maxsize=16)(_StorageIndex)

@@ -13,10 +13,11 @@ from skep.errors import Rejected
 
 _PREFIX = "sha256:"
 _DIGEST = re.compile(_PREFIX + "[0-9a-f]{64}")
-# Also one that was cut short, and the tag by which engines list an image: "web:sha256-0f1e...".
+# Also matches truncated digests, and the tag under which engines list an image:
+# "web:sha256-0f1e...".
 _MENTION = re.compile("[@:]?sha(?:256|384|512)[:-][0-9a-fA-F]{12,}")
 _ALGORITHM = re.compile(b"sha(?:256|384|512)[:-]")
-# Of an invalid digest in a message.
+# Maximum length of an invalid digest that is quoted in an error.
 _SHOWN_LIMIT = 80
 
 
@@ -33,7 +34,7 @@ class Digest(str):
         """Validate `text`."""
         if not is_digest(text):
             shown = text[:_SHOWN_LIMIT]
-            raise Rejected(f"{shown!r} is not a digest such as sha256:<64 hexadecimal digits>")
+            raise Rejected(f"invalid digest {shown!r}: must be sha256:<64 hexadecimal digits>")
         return super().__new__(cls, text)
 
     @property
@@ -43,7 +44,7 @@ class Digest(str):
 
 
 def is_digest(text: str) -> bool:
-    """Whether `Digest` accepts the text."""
+    """Return whether the text is a valid `Digest`."""
     return _DIGEST.fullmatch(text) is not None
 
 
@@ -53,7 +54,7 @@ def compute_digest(data: bytes) -> str:
 
 
 def mentions_digest(data: bytes) -> bool:
-    """Whether encoded data may contain text that `strip_digests` would change."""
+    """Return whether encoded data may contain text that `strip_digests` would change."""
     return _ALGORITHM.search(data) is not None
 
 

@@ -1,4 +1,4 @@
-"""Limits on what agents and managers read from servers that users choose, such as registries."""
+"""Limits on downloads from user-specified servers, such as registries."""
 
 from __future__ import annotations
 
@@ -8,37 +8,37 @@ from skep.errors import Rejected, Retryable
 
 MIB = 1 << 20
 
-# The limits of containers/image (Podman). Docker's registry has the same one for manifests.
+# The limits of containers/image (Podman). Docker's registry has the same limit for manifests.
 DOCUMENT_LIMIT_BYTES = 4 * MIB
-"""Of a manifest, an index or an image configuration."""
+"""Maximum size of a manifest, an index or an image configuration."""
 RESPONSE_LIMIT_BYTES = 1 * MIB
-"""Of any other response that is read into memory, such as a token response."""
-# Tokens take a few kilobytes, and are cached.
+"""Maximum size of any other response that is read into memory, such as a token response."""
+# Tokens are a few kilobytes long, and are cached.
 TOKEN_LIMIT = 32 * 1024
 # Docker runs images of up to 125 layers, and indexes list a few dozen platforms and attestations.
 DESCRIPTORS_LIMIT = 1000
-"""Of the layers or manifests that one manifest or index lists."""
+"""Maximum number of layers or manifests that one manifest or index may list."""
 IMAGE_BLOBS_LIMIT = 10_000
-"""Of the blobs and manifests of one image, for all platforms."""
+"""Maximum number of blobs and manifests in one image, across all platforms."""
 INDEX_DEPTH_LIMIT = 4
-"""Of indexes that are nested in one another."""
+"""Maximum nesting depth of indexes."""
 # A manifest of the maximum size at 35 KB/s.
 RESPONSE_DEADLINE_S = 120.0
-"""For a response that is read into memory, or the headers of any other, including redirects."""
+"""Deadline for an in-memory response, or for the headers of a streamed one, including redirects."""
 # About 50 kbit/s.
 PACE_BYTES, PACE_PERIOD_S = 1 * MIB, 180.0
-"""A download must bring this many bytes in each period."""
+"""A download must transfer at least this many bytes per period."""
 
 OVER_LIMIT = "exceeds Skep's limit"
 """Part of every `LimitExceeded` message, which identifies it after an engine has relayed it."""
 
 
 class LimitExceeded(Rejected):
-    """A server sent more than Skep reads. Another attempt would get the same."""
+    """A server sent more data than the limit allows. Retrying would not help."""
 
 
 class TooSlow(Retryable):
-    """A server sends too slowly."""
+    """A download is slower than the minimum rate."""
 
 
 def check_size(what: str, size_bytes: int, limit_bytes: int) -> None:
@@ -55,7 +55,7 @@ def check_count(what: str, count: int, limit: int) -> None:
 
 
 async def read_limited(what: str, chunks: AsyncIterable[bytes], limit_bytes: int) -> bytes:
-    """Join the chunks. Raises LimitExceeded at the first one beyond the limit."""
+    """Join the chunks. Raise LimitExceeded as soon as their total size exceeds the limit."""
     data = bytearray()
     async for chunk in chunks:
         check_size(what, len(data) + len(chunk), limit_bytes)
@@ -64,7 +64,7 @@ async def read_limited(what: str, chunks: AsyncIterable[bytes], limit_bytes: int
 
 
 class Pace:
-    """Detects a download that trickles. Times are monotonic seconds."""
+    """Detects a stalled or very slow download. Times are monotonic seconds."""
 
     def __init__(self, what: str, now: float) -> None:
         self._what = what
@@ -72,11 +72,11 @@ class Pace:
         self._bytes = 0
 
     def restart(self, now: float) -> None:
-        """Start a new period, for example because the download has had to wait for its turn."""
+        """Start a new period, for example after the download was queued."""
         self._since, self._bytes = now, 0
 
     def add(self, size_bytes: int, now: float) -> None:
-        """Count received bytes. Raises TooSlow if a period has passed without `PACE_BYTES`."""
+        """Count received bytes. Raise TooSlow if a period passed with fewer than `PACE_BYTES`."""
         self._bytes += size_bytes
         if self._bytes >= PACE_BYTES:
             self.restart(now)

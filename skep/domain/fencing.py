@@ -16,13 +16,16 @@ from skep.domain.spec.service import Fencing, ServiceMode, ServiceSpec, UpdateOr
 from skep.domain.storage import Storage, StorageKind, is_single_replica, writable_storage_of
 
 DEFAULT_STOP_AFTER_NS = 300 * SECOND_NS
-"""The task also stops when no manager leads for this long, so it must outlast the reboot or upgrade
-of a sole manager. Kubernetes tolerates an unreachable node for the same time."""
+"""The task also stops if the cluster has no leader for this long, so the value must outlast the
+reboot or upgrade of a single manager. Kubernetes tolerates an unreachable node for the same time.
+"""
 
 
 def storage_to_fence(spec: ServiceSpec, nodes: Iterable[Node]) -> list[Storage]:
-    """Return the storage that only one task of a service writes to, and that a replacement on
-    another node would write to as well: that of a single replica, or of one slot."""
+    """Return the single-writer storage that a replacement task on another node would also write to.
+
+    This is the shared storage of a single replica, or shared storage that is named per slot.
+    """
     if spec.mode is not ServiceMode.REPLICATED:
         return []
     exclusive = [
@@ -41,15 +44,18 @@ def storage_to_fence(spec: ServiceSpec, nodes: Iterable[Node]) -> list[Storage]:
 
 
 def with_default_fencing(spec: ServiceSpec, nodes: Iterable[Node]) -> ServiceSpec:
-    """Return the spec to store for a deploy: fenced if it has `storage_to_fence` and does not opt
-    out."""
+    """Return the spec to store for a deploy, fenced if it has `storage_to_fence` and does not opt
+    out.
+    """
     spec = without_default_fencing(spec)
     return _fence(spec) if storage_to_fence(spec, nodes) else spec
 
 
 def with_fencing_of(spec: ServiceSpec, current: ServiceSpec) -> ServiceSpec:
-    """Return the spec with the default fencing of the `current` one, unless it opts out. Scaling
-    and restarts use this, because a change of fencing replaces all tasks."""
+    """Return the spec with the same default fencing as `current`, unless it opts out.
+
+    Scaling and restarts use this, because changing the fencing replaces all tasks.
+    """
     spec = without_default_fencing(spec)
     return _fence(spec) if current.fencing is Fencing.DEFAULT else spec
 
@@ -66,7 +72,9 @@ def without_default_fencing(spec: ServiceSpec) -> ServiceSpec:
 
 
 def _may_be_shared(nodes: Iterable[Node], path: str) -> bool:
-    """An automount point counts: its task fails over if it turns out to be a network mount."""
+    """Return whether a path may be shared. Automount points count, as they may be network
+    mounts.
+    """
     return any(filesystem_of(node, path) is not Filesystem.LOCAL for node in nodes)
 
 

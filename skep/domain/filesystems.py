@@ -1,8 +1,9 @@
 """Network file systems that a node has mounted.
 
 A bind mount on such a file system has the same files on every node that mounts it, so its task can
-fail over. Nodes report their mounts in a note of their description. Paths are compared as written:
-a symbolic link into a network file system counts as local, which errs on the side of pinning.
+fail over. Nodes report their mounts in an attribute of their description. Paths are compared as
+written: a symbolic link into a network file system counts as local, which errs on the side of
+pinning.
 """
 
 from __future__ import annotations
@@ -35,10 +36,11 @@ class Filesystem(enum.Enum):
 
 
 def describe_mounts(mountinfo: str) -> str:
-    """Return the value of `MOUNTS_NOTE` for the content of /proc/self/mountinfo (proc(5)).
+    """Return the value of `MOUNTS_ATTRIBUTE` for the content of /proc/self/mountinfo (proc(5)).
 
     It lists network and automount points, and local mounts below them. It is empty if the list
-    would exceed `NOTE_LIMIT_BYTES`, because a partial list could make a local path look shared.
+    would exceed `ATTRIBUTE_LIMIT_BYTES`, because a partial list could make a local path look
+    shared.
     """
     mounts: dict[str, Filesystem] = {}
     for line in mountinfo.splitlines():
@@ -57,8 +59,11 @@ def describe_mounts(mountinfo: str) -> str:
 
 
 def filesystem_of(node: Node, path: str) -> Filesystem:
-    """Return the kind of file system that a normalized host path is on. A node that reports
-    nothing, such as one of an earlier release, has only local ones."""
+    """Return the kind of file system that a normalized host path is on.
+
+    All paths count as local on a node that reports no mounts, such as one running an earlier
+    release.
+    """
     kinds = {kind.value: kind for kind in Filesystem}
     longest, filesystem = "", Filesystem.LOCAL
     for line in (lookup(node.description.notes, MOUNTS_NOTE) or "").splitlines():
@@ -69,7 +74,7 @@ def filesystem_of(node: Node, path: str) -> Filesystem:
 
 
 def is_network_path(nodes: Iterable[Node], path: str) -> bool:
-    """Whether any of the nodes has a normalized host path on a network file system."""
+    """Return whether a normalized host path is on a network file system on any of the nodes."""
     return any(filesystem_of(node, path) is Filesystem.NETWORK for node in nodes)
 
 

@@ -1,7 +1,7 @@
-"""Who takes part in a cluster: roles, the names that certificates carry, and callers.
+"""Roles, certificate identities and callers.
 
-A certificate names one identity by a URI, `spiffe://CLUSTER/ROLE/NAME`, in the form of SPIFFE
-(https://spiffe.io). Roles limit which calls its holder may make; the table is in
+A certificate carries one identity as a SPIFFE URI (https://spiffe.io),
+`spiffe://CLUSTER/ROLE/NAME`. The role limits which calls the holder may make; see
 `skep.manager.identity.permissions`.
 """
 
@@ -20,46 +20,46 @@ _URI = re.compile(r"spiffe://([A-Za-z0-9._-]+)/([a-z-]+)/([A-Za-z0-9._@-]+)")
 
 
 class Role(enum.Enum):
-    """The purpose of an identity. A manager that runs tasks as well has one identity of each."""
+    """The role of an identity. A manager that also runs tasks has a separate worker identity."""
 
     WORKER = "worker"
     MANAGER = "manager"
-    # The key in a join token: good for joining, and for nothing else.
+    # The key in a join token, valid only for joining.
     JOIN_WORKER = "join-worker"
     JOIN_MANAGER = "join-manager"
-    # A node's second certificate, which lives as long as the root: good for renewing the first one.
+    # A node's renewal certificate, which lives as long as the root and is valid only for renewals.
     RENEW_WORKER = "renew-worker"
     RENEW_MANAGER = "renew-manager"
     VIEWER = "viewer"
     DEPLOYER = "deployer"
     ADMIN = "admin"
 
-    # Each call looks some up. An enum's own is written in Python.
+    # Roles are hashed on every call, and Enum's default hash is implemented in Python.
     __hash__ = object.__hash__
 
     @property
     def renews(self) -> Role | None:
-        """The role whose certificates this one is good for renewing, if it is for that."""
+        """The role whose certificates this role may renew, or None if it is not a renewal role."""
         return {Role.RENEW_WORKER: Role.WORKER, Role.RENEW_MANAGER: Role.MANAGER}.get(self)
 
     @property
     def is_node(self) -> bool:
-        """Whether a machine has it, and not a person or a token."""
+        """Whether this is the role of a node, as opposed to a user or a token."""
         return self in (Role.WORKER, Role.MANAGER)
 
     @property
     def is_person(self) -> bool:
-        """Whether people and their programs have it."""
+        """Whether this is the role of a user."""
         return self in (Role.VIEWER, Role.DEPLOYER, Role.ADMIN)
 
     @property
     def is_limited(self) -> bool:
-        """Whether its users have a quota, and may be limited to some stacks."""
+        """Whether users with this role have a quota and may be restricted to some stacks."""
         return self in (Role.VIEWER, Role.DEPLOYER)
 
 
 class Identity(Struct, frozen=True, kw_only=True):
-    """One name in one cluster: a node's id, a user's name, or a join token's id."""
+    """An identity within a cluster. `name` is a node ID, a user name or a join token ID."""
 
     cluster_id: ClusterId
     role: Role
@@ -67,85 +67,95 @@ class Identity(Struct, frozen=True, kw_only=True):
 
     @property
     def uri(self) -> str:
-        """The text that `parse_uri` reads."""
+        """The identity as a SPIFFE URI."""
         return f"spiffe://{self.cluster_id}/{self.role.value}/{self.name}"
 
 
 def parse_uri(text: str) -> Identity:
-    """The identity that a certificate's URI names. Raises Rejected."""
+    """Parse a certificate's URI into an identity. Raise Rejected if it is not a Skep identity."""
     match = _URI.fullmatch(text)
     if match is None or match[2] not in {role.value for role in Role}:
-        raise Rejected(f"{text!r} is not an identity of a Skep cluster")
+        raise Rejected(f"{text!r} is not a valid Skep identity")
     return Identity(cluster_id=ClusterId(match[1]), role=Role(match[2]), name=match[3])
 
 
 def manager_host(cluster_id: ClusterId) -> str:
-    """The DNS name that managers' certificates alone have. All calls to managers ask for it, so
-    that no worker can pose as a manager, whatever its address."""
+    """Return the DNS name that only manager certificates contain.
+
+    Every call to a manager verifies this name, so a worker cannot impersonate a manager, whatever
+    its address.
+    """
     return f"manager.{cluster_id}"
 
 
 class IssuedIdentity(Struct, frozen=True, kw_only=True):
-    """The certificates (PEM) that the authority issues to a node or a user.
-
-    `certificate` is valid until `expires_ns`; `begins_ns` is one hour before it was issued (wall
-    times). `renewal` is for the same key, valid as long as the root, and accepted for renewals
-    only: with it a node returns whose certificate has expired. `roots` are to be trusted.
-    `authority_serial` is `Authority.serial` at the time of issue. `storage` is the chain for
-    `RenewRequest.storage_key`, if there was one.
-    """
+    """The PEM certificates that the CA issues to a node or a user."""
 
     uri: str
     begins_ns: int
+    """Wall time at which `certificate` becomes valid: one hour before it was issued."""
     expires_ns: int
+    """Wall time at which `certificate` expires."""
     authority_serial: int = 1
+    """`Authority.serial` at the time of issue."""
     certificate: bytes
     renewal: bytes = b""
+    """A certificate for the same key that is valid as long as the root, and accepted only for
+    renewals. It lets a node rejoin after `certificate` has expired.
+    """
     roots: bytes
+    """The root certificates to trust."""
     storage: bytes = b""
+    """The certificate chain for `RenewRequest.storage_key`, if one was requested."""
 
     @property
     def identity(self) -> Identity:
-        """The identity that `uri` names. Raises Rejected."""
+        """The identity parsed from `uri`. Raises Rejected if the URI is invalid."""
         return parse_uri(self.uri)
 
 
 class Caller(Struct, frozen=True, kw_only=True):
-    """Who makes a call, by its certificate.
-
-    `serial` is the certificate's number in hexadecimal digits, `expires_ns` the wall time of its
-    end, `key` the SHA-256 of its public key where that is known, `address` where the call came
-    from. `forwarder` is the manager that passed the call on.
-    """
+    """The caller of an RPC, as identified by its certificate."""
 
     identity: Identity
     serial: str
+    """Serial number of the certificate, in hexadecimal."""
     expires_ns: int
+    """Wall time at which the certificate expires."""
     key: str = ""
+    """SHA-256 of the public key, if known."""
     address: str = ""
+    """Source address of the call."""
     forwarder: Caller | None = None
+    """The manager that forwarded the call, if any."""
 
 
 current_caller: ContextVar[Caller | None] = ContextVar("current_caller", default=None)
-"""Who made the call that is being handled, set by the transport; None for what the process does by
-itself, and for calls through unix sockets."""
+"""The caller of the current RPC, set by the transport. None for internal work and for calls over
+Unix sockets.
+"""
 
 FORWARDED = "forwarded/"
-"""The prefix of methods that managers forward for other callers."""
+"""The prefix of methods that managers forward on behalf of other callers."""
 
 _decode_caller = decoder(Caller)
 
 
 def original_caller(method: str) -> bytes:
-    """The caller for whom a manager forwards a call. Empty for other calls, and for the manager's
-    own."""
+    """Return the encoded caller on whose behalf a manager forwards a call.
+
+    The result is empty if the call is not forwarded or originates from the manager itself.
+    """
     caller = current_caller.get()
     return encode(caller) if caller is not None and method.startswith(FORWARDED) else b""
 
 
 def caller_of(method: str, sender: Caller, original: bytes) -> Caller:
-    """Who makes a call that `sender` sent: itself, unless it is a manager that forwards it for
-    `original`. Raises Rejected."""
+    """Return the effective caller: `sender`, or `original` if a manager forwarded the call.
+
+    Raises:
+        Rejected: `original` cannot be decoded.
+    """
     if not method.startswith(FORWARDED) or sender.identity.role is not Role.MANAGER:
         return sender
     if not original:
@@ -153,4 +163,4 @@ def caller_of(method: str, sender: Caller, original: bytes) -> Caller:
     try:
         return replace(_decode_caller(original), forwarder=sender)
     except msgspec.DecodeError as error:
-        raise Rejected(f"a forwarded call names no caller: {error}") from None
+        raise Rejected(f"invalid caller in forwarded call: {error}") from None

@@ -1,4 +1,4 @@
-"""Reads manifests and indexes: the blobs and manifests that they refer to."""
+"""Parsing of image manifests and indexes."""
 
 from __future__ import annotations
 
@@ -28,33 +28,35 @@ class _Manifest(msgspec.Struct, frozen=True):
 
 
 class References(msgspec.Struct, frozen=True):
-    """The `blobs` of a manifest: its configuration and layers; the `manifests` of an index."""
+    """What a manifest refers to (`blobs`: configuration and layers), or an index (`manifests`)."""
 
     blobs: tuple[Blob, ...]
     manifests: tuple[Blob, ...]
 
 
 def references(data: bytes) -> References:
-    """Read a manifest or an index. Raises Rejected."""
+    """Parse a manifest or an index. Raise Rejected if it is invalid or exceeds a limit."""
     check_size("the manifest", len(data), DOCUMENT_LIMIT_BYTES)
     try:
-        found = msgspec.json.decode(data, type=_Manifest)
+        parsed = msgspec.json.decode(data, type=_Manifest)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-        raise Rejected(f"this is no manifest of an image: {error}") from None
-    check_count("the number of layers", len(found.layers), DESCRIPTORS_LIMIT)
-    check_count("the number of manifests in the index", len(found.manifests), DESCRIPTORS_LIMIT)
-    blobs = (*((found.config,) if found.config else ()), *found.layers)
-    if not blobs and not found.manifests:
-        raise Rejected("this manifest refers to nothing; Docker's format of 2015 isn't supported")
-    for each in (*blobs, *found.manifests):
-        Digest(each.digest)
-        if not 0 <= each.size <= BLOB_LIMIT_BYTES:
-            raise Rejected(f"the manifest lists {each.digest} with an invalid size")
-    for manifest in found.manifests:
+        raise Rejected(f"invalid image manifest: {error}") from None
+    check_count("the number of layers", len(parsed.layers), DESCRIPTORS_LIMIT)
+    check_count("the number of manifests in the index", len(parsed.manifests), DESCRIPTORS_LIMIT)
+    blobs = (*((parsed.config,) if parsed.config else ()), *parsed.layers)
+    if not blobs and not parsed.manifests:
+        raise Rejected(
+            "manifest has no layers or manifests; Docker's schema 1 format is not supported"
+        )
+    for descriptor in (*blobs, *parsed.manifests):
+        Digest(descriptor.digest)
+        if not 0 <= descriptor.size <= BLOB_LIMIT_BYTES:
+            raise Rejected(f"the manifest lists {descriptor.digest} with an invalid size")
+    for manifest in parsed.manifests:
         check_size(f"manifest {manifest.digest}", manifest.size, DOCUMENT_LIMIT_BYTES)
-    if found.config is not None:
-        check_size("the image's configuration", found.config.size, DOCUMENT_LIMIT_BYTES)
-    return References(_unique(blobs), _unique(found.manifests))
+    if parsed.config is not None:
+        check_size("the image's configuration", parsed.config.size, DOCUMENT_LIMIT_BYTES)
+    return References(_unique(blobs), _unique(parsed.manifests))
 
 
 class _RootFs(msgspec.Struct, frozen=True):
@@ -66,22 +68,29 @@ class _Config(msgspec.Struct, frozen=True):
 
 
 def config_of(manifest: bytes) -> str:
-    """The digest of a manifest's configuration; "" for an index. Raises Rejected."""
+    """Return the digest of a manifest's configuration, or "" for an index.
+
+    Raises:
+        Rejected: The manifest cannot be parsed.
+    """
     try:
         config = msgspec.json.decode(manifest, type=_Manifest).config
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-        raise Rejected(f"this is no manifest of an image: {error}") from None
+        raise Rejected(f"invalid image manifest: {error}") from None
     return "" if config is None else config.digest
 
 
 def layers_of(manifest: bytes, config: bytes) -> tuple[Layer, ...]:
-    """An image's layers with the digests of their uncompressed content, which its configuration
-    has in the same order. Raises Rejected."""
+    """Return an image's layers, each paired with its diff ID from the image configuration.
+
+    Raises:
+        Rejected: The manifest or the configuration cannot be parsed.
+    """
     try:
         blobs = msgspec.json.decode(manifest, type=_Manifest).layers
         diff_ids = msgspec.json.decode(config, type=_Config).rootfs.diff_ids
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-        raise Rejected(f"this is no configuration of an image: {error}") from None
+        raise Rejected(f"invalid image configuration: {error}") from None
     if len(blobs) != len(diff_ids):
         return ()
     return tuple(
@@ -91,5 +100,5 @@ def layers_of(manifest: bytes, config: bytes) -> tuple[Layer, ...]:
 
 
 def _unique(found: tuple[_Descriptor, ...]) -> tuple[Blob, ...]:
-    sizes = {each.digest: each.size for each in found}
+    sizes = {descriptor.digest: descriptor.size for descriptor in found}
     return tuple(Blob(digest=digest, size_bytes=size) for digest, size in sizes.items())

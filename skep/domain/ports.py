@@ -1,4 +1,4 @@
-"""Which ports of nodes may be published: the table of reserved ports, and sets of port numbers."""
+"""The table of reserved node ports, and parsing of port lists."""
 
 from __future__ import annotations
 
@@ -17,18 +17,19 @@ from skep.domain.options.values import BadValue, port_range
 from skep.domain.spec.service import Protocol
 
 RANGES_LIMIT = 64
-"""The most ranges in a list of ports. It bounds the work of parsing one, and a user's row."""
+"""Maximum number of ranges in a port list. It bounds parsing time and the size of a user's row."""
 
 
 @dataclass(frozen=True)
 class Reservation:
-    """Ports that Skep or one of its components uses. `description` completes "Skep itself needs".
-    Deployers never publish them. Admins may if the feature `is_optional`."""
+    """Ports that Skep or one of its components uses. Deployers can never publish them."""
 
     numbers: range
     protocols: tuple[Protocol, ...]
     description: str
+    """A noun phrase for error messages."""
     is_optional: bool = False
+    """Whether the ports belong to an optional feature, in which case admins may publish them."""
 
 
 RESERVATIONS = (
@@ -57,7 +58,7 @@ RESERVATIONS = (
         is_optional=True,
     ),
 )
-"""All reserved ports. They are reserved on every node, also before their feature is first used."""
+"""All reserved ports. They are reserved on every node, even before their feature is first used."""
 
 
 def find_reservation(number: int, protocol: Protocol) -> Reservation | None:
@@ -79,7 +80,7 @@ def parse_ranges(text: str) -> list[range]:
 
 
 def parse_numbers(text: str) -> set[int]:
-    """Return every port in a list such as "80,8000-8099". Raises BadValue like `parse_ranges`."""
+    """Return every port in a list such as "80,8000-8099". Raise BadValue like `parse_ranges`."""
     return set[int]().union(*parse_ranges(text))
 
 

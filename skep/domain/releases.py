@@ -1,8 +1,8 @@
-"""Releases of a service: what makes a new one, and the steps that run once before it.
+"""Service releases: which changes start a new release, and the steps that run once before it.
 
-Those steps, the `pre_start` of a service that isn't for each replica, are jobs of its stack, on
-which the service depends. Each has the service's name and its number: "shop_web-pre-start-1". They
-follow from the service: stack files don't have them.
+A step is a `pre_start` hook that does not run per replica. It becomes a job in the stack, and the
+service depends on it. The job is named after the service and the step's number, such as
+"shop_web-pre-start-1". These jobs are derived from the service and do not appear in stack files.
 """
 
 from __future__ import annotations
@@ -34,17 +34,20 @@ from skep.domain.spec.service import (
 from skep.domain.spec.stopping import stop_policy, with_stop_policy
 from skep.domain.spec.storage import FileReference
 
-# More than a change of leader takes, which must not end a migration half-way.
+# Longer than a leader election, which must not interrupt a migration.
 STOP_AFTER_DISCONNECT_NS = 30 * SECOND_NS
 RELEASE = "SKEP_RELEASE"
-"""The variable by which a step is another one for each release."""
+"""The environment variable that makes a step's spec differ between releases."""
 _DIGITS = 12
 
 
 def identity(spec: ServiceSpec) -> tuple[TaskSpec, tuple[Port, ...], bool]:
-    """The part of a spec that makes running tasks outdated when it changes. Allowed nodes,
-    restarts, stopping and aliases don't need new tasks; preferences, networks and host ports do. So
-    does the first published port or route, since it puts tasks on the ingress network."""
+    """Return the part of a spec that requires new tasks when it changes.
+
+    Constraints, the restart and stop policies, and aliases do not require new tasks. Preferences,
+    networks and host ports do. So does the first published port or route, because it attaches tasks
+    to the ingress network.
+    """
     placement = Placement(
         preferences=spec.task.placement.preferences, platforms=spec.task.placement.platforms
     )
@@ -67,9 +70,11 @@ def identity(spec: ServiceSpec) -> tuple[TaskSpec, tuple[Port, ...], bool]:
 def with_kept(
     new: ServiceSpec, old: ServiceSpec, replicas_kept: Collection[str] = ()
 ) -> ServiceSpec:
-    """The new spec of a service with what it keeps of the old one: the higher count of forced
-    updates, since a lower one would replace all tasks once more, and the number of replicas if the
-    service is named in `replicas_kept` (see `StackSpec`)."""
+    """Return the new spec with the fields that carry over from the old one.
+
+    The higher forced update counter is kept, because lowering it would replace all tasks again. The
+    number of replicas is kept if the service is in `replicas_kept` (see `StackSpec`).
+    """
     count = max(new.task.force_update, old.task.force_update)
     new = replace(new, task=replace(new.task, force_update=count))
     is_kept = new.name in replicas_kept and new.mode is old.mode
@@ -77,15 +82,15 @@ def with_kept(
 
 
 def _in_order(uses: Iterable[FileReference]) -> tuple[FileReference, ...]:
-    """Files in a fixed order: a stack file may name them in any."""
+    """Sort file references, because their order in a stack file is not significant."""
     return tuple(sorted(uses, key=lambda use: (use.target, use.name, use.id)))
 
 
-# --------------------------------------------------------------------------------------- steps
+# Release steps.
 
 
 def step_jobs(spec: ServiceSpec) -> tuple[ServiceSpec, ...]:
-    """The jobs that run a service's steps for a whole release, in their order."""
+    """Return the jobs that run a service's release steps, in order."""
     steps = [step for step in spec.task.run.pre_start if not step.is_per_replica]
     spec = without_default_fencing(spec)
     release = _digest(spec) if steps else ""
@@ -93,69 +98,84 @@ def step_jobs(spec: ServiceSpec) -> tuple[ServiceSpec, ...]:
 
 
 def with_steps(stack: StackSpec) -> StackSpec:
-    """The stack with the jobs of its services' steps. The first one of a service waits for what the
-    service waits for, each other one for the one before, and the service for the last."""
+    """Return the stack with jobs added for its services' release steps.
+
+    A service's first step inherits the service's dependencies, each later step depends on the
+    previous one, and the service depends on the last.
+    """
     jobs, order = list(stack.services), list(stack.dependencies)
     for service in stack.services:
-        waits_for = [each for each in stack.dependencies if each.service == service.name]
+        waits_for = [
+            dependency for dependency in stack.dependencies if dependency.service == service.name
+        ]
         last: list[Dependency] = []
         for job in step_jobs(service):
             jobs.append(job)
-            order += (replace(each, service=job.name, is_restarted=False) for each in waits_for)
+            order += (
+                replace(dependency, service=job.name, is_restarted=False)
+                for dependency in waits_for
+            )
             last = [Dependency(service=service.name, on=job.name, condition=Condition.COMPLETED)]
             waits_for = last
         order += last
-    order.sort(key=lambda each: (each.service, each.on))
+    order.sort(key=lambda dependency: (dependency.service, dependency.on))
     return replace(stack, services=tuple(jobs), dependencies=tuple(order))
 
 
 def without_steps(stack: StackSpec) -> StackSpec:
-    """The stack as its author knows it: `with_steps` undone."""
+    """Return the stack as its author wrote it. This is the inverse of `with_steps`."""
     names = {job.name for service in stack.services for job in step_jobs(service)}
     if not names:
         return stack
     return replace(
         stack,
-        services=tuple(each for each in stack.services if each.name not in names),
+        services=tuple(item for item in stack.services if item.name not in names),
         dependencies=tuple(
-            each for each in stack.dependencies if not names.intersection((each.service, each.on))
+            item for item in stack.dependencies if not names.intersection((item.service, item.on))
         ),
     )
 
 
 def needs_steps(old: ServiceSpec, new: ServiceSpec) -> bool:
-    """Whether a change of a service is a release before which steps run. A restart is none."""
+    """Return whether a change is a new release that has steps to run. A restart is not a
+    release.
+    """
     return bool(step_jobs(new)) and identity(with_kept(old, new)) != identity(new)
 
 
 def with_release(stack: StackSpec, present: Iterable[ServiceSpec], new: ServiceSpec) -> StackSpec:
-    """The stack with a `new` release of one service and its steps. All others stay as they are at
-    `present`, also where they were changed or removed since the stack was deployed."""
-    specs = {each.name: each for each in present}
+    """Return the stack with a `new` release of one service and its steps.
+
+    All other services stay as they are in `current`, even if they were changed or removed since the
+    stack was deployed.
+    """
+    specs = {item.name: item for item in present}
     is_scaled = new.name in specs and specs[new.name].replicas != new.replicas
-    specs |= {each.name: each for each in (new, *step_jobs(new))}
-    kept = (
+    specs |= {item.name: item for item in (new, *step_jobs(new))}
+    replicas_kept = (
         name
         for name in stack.replicas_kept
         if name in specs and (name != new.name or not is_scaled)
     )
-    order = (each for each in stack.dependencies if {each.service, each.on} <= specs.keys())
-    services = (specs[each.name] for each in stack.services if each.name in specs)
+    order = (item for item in stack.dependencies if {item.service, item.on} <= specs.keys())
+    services = (specs[item.name] for item in stack.services if item.name in specs)
     omitted = {*stack.omitted, *specs} - {spec.name for spec in stack.services}
     return replace(
         stack,
         services=tuple(services),
         dependencies=tuple(order),
-        replicas_kept=tuple(kept),
+        replicas_kept=tuple(replicas_kept),
         omitted=tuple(sorted(omitted)),
     )
 
 
 def step_run(own: RunSpec, step: Hook) -> RunSpec:
-    """The program of a step before the start of a service, which has the service's `own` settings.
-    As with `docker run`, the image's entrypoint counts."""
+    """Return the run spec of a pre-start step, based on the service's settings.
+
+    As with `docker run`, the image's entrypoint applies.
+    """
     if step.image not in ("", own.image):
-        # The service's are those of its own image.
+        # These settings are specific to the service's image.
         own = replace(own, user="", working_dir="", image_digest="")
     is_privileged = step.is_privileged or own.container.is_privileged
     return replace(
@@ -171,7 +191,7 @@ def step_run(own: RunSpec, step: Hook) -> RunSpec:
 
 
 def _job(of: ServiceSpec, step: Hook, number: int, release: str) -> ServiceSpec:
-    """One step as a job with the service's image, environment, networks and mounts."""
+    """Return the job for one step, with the service's image, environment, networks and mounts."""
     task, run = of.task, step_run(_of_first_replica(of), step)
     run = replace(
         run,
@@ -197,19 +217,19 @@ def _job(of: ServiceSpec, step: Hook, number: int, release: str) -> ServiceSpec:
 
 
 def _of_first_replica(of: ServiceSpec) -> RunSpec:
-    """The program of the service's first replica, whose volumes may be named by its slot."""
-    known = (("{{.Task.Slot}}", "1"), ("{{.Service.Name}}", of.name))
+    """Return the run spec of the first replica, whose volume names may depend on its slot."""
+    substitutions = (("{{.Task.Slot}}", "1"), ("{{.Service.Name}}", of.name))
 
-    def expanded(text: str, _: str) -> str:
-        for template, value in known:
+    def substitute(text: str, _: str) -> str:
+        for template, value in substitutions:
             text = text.replace(template, value)
         return text
 
-    return with_texts(of.task.run, expanded)
+    return with_texts(of.task.run, substitute)
 
 
 def _digest(spec: ServiceSpec) -> str:
-    """A text that is another one for each release."""
+    """Return a short digest that identifies a release."""
     task, ports, is_reachable = identity(spec)
     parts: Iterator[bytes] = map(encode, (task, *ports))
     return hashlib.sha256(b"".join(parts) + bytes([is_reachable])).hexdigest()[:_DIGITS]

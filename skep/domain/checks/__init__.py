@@ -1,1 +1,1 @@
-"""Checks of what users ask for, across several of its settings."""
+"""Validation of user input across multiple fields."""

@@ -1,4 +1,4 @@
-"""Checks of a service's hooks that depend on its engine."""
+"""Engine-specific validation of a service's hooks."""
 
 from __future__ import annotations
 
@@ -7,18 +7,20 @@ from skep.domain.spec.imagename import parse_image
 from skep.domain.spec.service import PROCESS, RunSpec
 from skep.errors import Rejected, refuse
 
-# Of each kind. They run one after the other while users wait for the task.
+# Per kind of hook. Hooks run sequentially and delay the task.
 HOOKS_LIMIT = 20
 
 
 def check_hooks(run: RunSpec, field: str, engine: str) -> None:
-    """Refuse hooks that the engine can't run. Raises Rejected."""
+    """Raise Rejected if the engine cannot run one of the hooks."""
     for name in ("pre_start", "post_start", "pre_stop"):
         hooks: tuple[Hook, ...] = getattr(run, name)
         if len(hooks) > HOOKS_LIMIT:
-            raise refuse(f"{field}.{name}", f"{len(hooks)} programs, the limit is {HOOKS_LIMIT}")
-        for place, hook in enumerate(hooks):
-            where = f"{field}.{name}[{place}]"
+            raise refuse(
+                f"{field}.{name}", f"too many hooks: {len(hooks)}, the limit is {HOOKS_LIMIT}"
+            )
+        for index, hook in enumerate(hooks):
+            where = f"{field}.{name}[{index}]"
             if engine == PROCESS:
                 _check_process(hook, where)
             elif hook.image:
@@ -30,12 +32,13 @@ def check_hooks(run: RunSpec, field: str, engine: str) -> None:
 
 def _check_process(hook: Hook, field: str) -> None:
     if not hook.command or not hook.command[0]:
-        raise refuse(f"{field}.command", "'command' is missing")
+        raise refuse(f"{field}.command", "'command' is required")
     if hook.user:
         raise refuse(
             f"{field}.user",
-            "without a container, this runs as the service's own user; leave 'user' out",
+            "'user' is not supported with the 'process' engine, where hooks run as the service's "
+            "user",
         )
     for name, value in (("image", hook.image), ("privileged", hook.is_privileged)):
         if value:
-            raise refuse(field, f"'{name}' needs a container; use the engine 'docker'")
+            raise refuse(field, f"'{name}' requires a container; use the 'docker' engine")

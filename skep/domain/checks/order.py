@@ -1,4 +1,4 @@
-"""Checks of the dependencies between a stack's services."""
+"""Validation of the dependencies between a stack's services."""
 
 from __future__ import annotations
 
@@ -10,17 +10,17 @@ from skep.errors import refuse
 
 
 def check_order(order: Sequence[Dependency], names: Collection[str], field: str) -> None:
-    """Refuse dependencies on services that the stack doesn't have, and circles. Raises Rejected."""
+    """Raise Rejected if dependencies name an unknown service or form a cycle."""
     needs: dict[str, list[str]] = {}
-    for place, each in enumerate(order):
-        for name, of in ((each.service, "service"), (each.on, "on")):
-            if name not in names and (of == "service" or each.is_required):
-                where = f"{field}[{place}].{of}"
-                raise refuse(where, f"{name[:60]!r} is not a service of this stack")
-        needs.setdefault(each.service, []).append(each.on)
+    for index, dependency in enumerate(order):
+        for name, key in ((dependency.service, "service"), (dependency.on, "on")):
+            if name not in names and (key == "service" or dependency.is_required):
+                where = f"{field}[{index}].{key}"
+                raise refuse(where, f"service {name[:60]!r} not found in this stack")
+        needs.setdefault(dependency.service, []).append(dependency.on)
     try:
         graphlib.TopologicalSorter(needs).prepare()
     except graphlib.CycleError as error:
-        # Each of these is needed by the next one.
-        circle = " -> ".join(error.args[1][::-1])
-        raise refuse(field, f"services depend on each other in a circle: {circle}") from None
+        # graphlib lists each dependency before its dependent.
+        cycle = " -> ".join(error.args[1][::-1])
+        raise refuse(field, f"circular dependency: {cycle}") from None

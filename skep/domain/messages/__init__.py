@@ -1,1 +1,1 @@
-"""What travels between clients, managers, workers and netproxies."""
+"""Messages exchanged between clients, managers, workers and netproxies."""

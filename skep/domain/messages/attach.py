@@ -1,7 +1,7 @@
-"""The calls from a worker to the netproxy of its node.
+"""Calls from a worker to the netproxy on the same node.
 
-A task that is on networks is attached before it starts, and detached once it has ended. Every call
-is idempotent: an agent that died half-way asks again. An attachment outlives both processes.
+A task that uses networks is attached before it starts and detached after it exits. Every call is
+idempotent, so an agent that crashed midway can repeat it. An attachment outlives both processes.
 """
 
 from __future__ import annotations
@@ -12,124 +12,142 @@ from skep.domain.base import NodeId, Pairs, ServiceId, Struct, TaskId
 from skep.domain.messages.history import Subject
 from skep.domain.rows.objects import Attachment
 
-# In the folder that `router_folder` names: Docker's API for Traefik, its certificates, and the
-# module of its plugin, in the folder that Traefik expects.
+# Contents of `router_directory`: the Docker API socket for Traefik, its certificates, and its
+# plugin module at the path that Traefik expects.
 ROUTER_SOCKET = "services.sock"
 ROUTER_FILE = "certificates.yml"
 ROUTER_PLUGIN = "skep/headertimeout"
 
 
 def router_folder(attach: str) -> str:
-    """The folder from which a node's ingress router reads, beside netproxy's socket ("unix:/path")
-    for the node's worker; "" if there is none."""
+    """Return the directory that a node's ingress router reads its configuration from.
+
+    It is next to netproxy's `attach` socket ("unix:/path"). The result is "" if there is no socket.
+    """
     path = attach.removeprefix("unix:")
     return str(PurePosixPath(path).with_suffix(".router")) if path else ""
 
 
 class AttachRequest(Struct, frozen=True, kw_only=True):
-    """Connects one task to its networks. `names` are services whose virtual addresses its templates
-    need; the request is refused, to be repeated, until netproxy knows all of them and all networks.
-    `stack` is the name of the task's stack, whose services come first if others on the networks
-    have the same names."""
+    """Attaches a task to its networks.
+
+    The request fails, and should be retried, until netproxy knows all of the networks and `names`.
+    """
 
     task_id: TaskId
     service_id: ServiceId
     service_name: str
     attachments: tuple[Attachment, ...] = ()
     names: tuple[str, ...] = ()
+    """Services whose virtual IPs the task's templates need."""
     hostname: str = ""
     stack: str = ""
+    """Name of the task's stack. Its services take precedence over other services with the same name
+    on these networks.
+    """
 
 
 class AttachResponse(Struct, frozen=True, kw_only=True):
-    """The way in which the task's processes join its networks. They enter the network namespace at
-    the path `namespace` and the control group at `cgroup`, if these aren't empty. `resolv_conf` and
-    `hosts` are the content of its /etc/resolv.conf and /etc/hosts, if it can have its own; `dns` is
-    the address of its DNS server, "127.33.255.1:53". `vips` are the requested virtual addresses on
-    this node. `address` is where the task listens, if that isn't its address in the relay plane."""
+    """Instructions for joining a task's processes to its networks."""
 
     namespace: str = ""
+    """Path of the network namespace to enter, if any."""
     cgroup: str = ""
+    """Path of the cgroup to enter, if any."""
     resolv_conf: str = ""
+    """Content of the task's /etc/resolv.conf, if it can have its own."""
     hosts: str = ""
+    """Content of the task's /etc/hosts, if it can have its own."""
     dns: str = ""
+    """Address of the task's DNS server, such as "127.33.255.1:53"."""
     vips: Pairs = ()
+    """The requested virtual IPs on this node."""
     address: str = ""
+    """The address on which the task listens, if it differs from its relay plane address."""
 
 
 class DetachRequest(Struct, frozen=True, kw_only=True):
-    """Disconnects a task that has ended or was never started."""
+    """Detaches a task that has exited or never started."""
 
     task_id: TaskId
 
 
 class BusyRequest(Struct, frozen=True, kw_only=True):
-    """Asks whether any connection to this task is busy: its client waits for an answer, or bytes
-    have moved within the last second. Idle connections and those that the task itself opened don't
-    count. `address` is the task's in the relay plane."""
+    """Queries whether any connection to a task is busy.
+
+    A connection is busy if its client is waiting for a response or it transferred data within the
+    last second. Idle connections and the task's outgoing connections are ignored.
+    """
 
     task_id: TaskId
     address: str = ""
+    """The task's address in the relay plane."""
 
 
 class BusyResponse(Struct, frozen=True, kw_only=True):
-    """Whether any connection is busy at this moment."""
+    """Reports whether any connection is currently busy."""
 
     is_busy: bool = False
 
 
 class HoldRequest(Struct, frozen=True, kw_only=True):
-    """All tasks that the worker has. Others are disconnected."""
+    """Lists all of the worker's tasks. Netproxy detaches any task that is not listed."""
 
     task_ids: tuple[TaskId, ...] = ()
 
 
 class RouterPortsRequest(Struct, frozen=True, kw_only=True):
-    """Asks whether the node's ingress router may start to listen at these ports."""
+    """Queries whether the node's ingress router may start listening on these ports."""
 
     ports: tuple[int, ...] = ()
 
 
 class RouterPortsResponse(Struct, frozen=True, kw_only=True):
-    """The ports that belong to other programs of the node, as a sentence; "" if the router may
-    start."""
+    """The result of a `RouterPortsRequest`."""
 
     problem: str = ""
+    """Describes the ports that other processes on the node are using. Empty if the router may
+    start.
+    """
 
 
 class FactsRequest(Struct, frozen=True, kw_only=True):
-    """Asks for properties of this node's network."""
+    """Requests the network attributes of this node."""
 
 
 class FactsResponse(Struct, frozen=True, kw_only=True):
-    """Notes for the node's description, by name: see docs/data-plane.md."""
+    """Network attributes for the node's description, by name. See docs/data-plane.md."""
 
     notes: Pairs = ()
 
 
 class TrafficRequest(Struct, frozen=True, kw_only=True):
-    """Asks for the counts of connections and requests to services."""
+    """Requests the connection and request counters of services."""
 
 
 class TrafficCount(Struct, frozen=True, kw_only=True):
-    """The counts of a port or host since the start of what counts them, in the order of `MEASURES`
-    in `skep.domain.messages.history`."""
+    """The cumulative counters of a port or host."""
 
     subject: Subject
     service: str
     name: str
     values: tuple[float, ...]
+    """Totals since the counting process started, in the order of `MEASURES` in
+    `skep.domain.messages.history`.
+    """
 
 
 class TrafficResponse(Struct, frozen=True, kw_only=True):
-    """All counts of this node."""
+    """All traffic counters of this node."""
 
     counts: tuple[TrafficCount, ...] = ()
 
 
 class AttachDone(Struct, frozen=True, kw_only=True):
-    """An acknowledgement. A netproxy that could not read its saved attachments lists the held tasks
-    that it doesn't know, which have to be attached again before the list is sent once more."""
+    """Acknowledges an attach API call."""
 
     node_id: NodeId
     unknown: tuple[TaskId, ...] = ()
+    """Held tasks that netproxy does not know because it could not read its saved attachments. The
+    worker must attach them again and then resend the list.
+    """

@@ -1,5 +1,4 @@
-"""The unlock key of a cluster with autolock: 32 random bytes, as text that people keep; and the
-calls about it."""
+"""The autolock API, and the text format of unlock keys (32 random bytes)."""
 
 from __future__ import annotations
 
@@ -16,13 +15,13 @@ _FINGERPRINT_CHARACTERS = 8
 
 
 def format_unlock_key(secret: bytes) -> str:
-    """The text for these random bytes."""
+    """Format random bytes as an unlock key."""
     assert len(secret) == KEY_BYTES
     return _PREFIX + base64.urlsafe_b64encode(secret).decode().rstrip("=")
 
 
 def parse_unlock_key(text: str) -> bytes:
-    """The bytes of an unlock key. Raises Rejected, without repeating the text."""
+    """Return the bytes of an unlock key. Raise Rejected, which never includes the text."""
     text = text.strip()
     try:
         secret = base64.urlsafe_b64decode(text.removeprefix(_PREFIX) + "=")
@@ -30,14 +29,14 @@ def parse_unlock_key(text: str) -> bytes:
         secret = b""
     if not text.startswith(_PREFIX) or len(secret) != KEY_BYTES:
         raise Rejected(
-            f"this is not an unlock key: one begins with {_PREFIX}, and "
-            f"{len(format_unlock_key(bytes(KEY_BYTES))) - len(_PREFIX)} characters follow"
+            f"invalid unlock key: must be {_PREFIX} followed by "
+            f"{len(format_unlock_key(bytes(KEY_BYTES))) - len(_PREFIX)} characters"
         )
     return secret
 
 
 def fingerprint(key: str) -> str:
-    """A short name of an unlock key, to distinguish several."""
+    """Return a short fingerprint that distinguishes one unlock key from another."""
     return hashlib.sha256(parse_unlock_key(key)).hexdigest()[:_FINGERPRINT_CHARACTERS]
 
 
@@ -48,22 +47,25 @@ class GetUnlockKeyRequest(Struct, frozen=True, kw_only=True):
 
 
 class UnlockKeyView(Struct, frozen=True, kw_only=True):
-    """The unlock key; empty if autolock is off."""
+    """The unlock key, which is empty if autolock is disabled."""
 
     unlock_key: str = ""
 
     def __repr__(self) -> str:
-        """Without the key."""
+        """Return the representation with the key redacted."""
         return shielded(self, "unlock_key")
 
 
 class SetAutolockRequest(Struct, frozen=True, kw_only=True):
-    """Turns autolock on or off. With `is_rotated` the unlock key is replaced."""
+    """Enables or disables autolock."""
 
     request_id: str
     is_on: bool
     is_rotated: bool = False
+    """Replace the unlock key."""
 
 
 class AutolockSet(Struct, frozen=True, kw_only=True):
-    """An acknowledgement. It has no key, because answers are stored for a while."""
+    """Acknowledges a `SetAutolockRequest`. It omits the key because responses are stored for
+    retries.
+    """

@@ -1,7 +1,7 @@
-"""Many calls on one stream: what `Control/Calls` carries.
+"""Messages of the `Control/Calls` stream, which multiplexes many calls.
 
-Both ways, messages that come together leave together: at a high rate, a frame costs more than what
-is in it.
+Messages are batched in both directions, because at high rates the per-frame overhead exceeds the
+cost of the payload.
 """
 
 from __future__ import annotations
@@ -14,31 +14,33 @@ from skep.domain.base import Pairs, Struct
 CONTROL = "skep.v1.Control/"
 METHOD = f"{CONTROL}Calls"
 
-# Several messages of a frame together have no more than this.
+# Maximum total size of the messages that are batched into one frame.
 FRAME_BYTES = 256 * 1024
 
 
 class Call(Struct, frozen=True, kw_only=True):
-    """One of many calls on a stream. `method` is the method's name: "GetNode", or with its service
-    if that isn't the control API, "skep.v1.People/ListUsers". `data` is the encoded request. The
-    client chooses the `id`, which the answer has too. `caller` is for managers that forward calls
-    of others."""
+    """One call on a multiplexed stream."""
 
     id: int
+    """Chosen by the client and repeated in the response."""
     method: str
+    """Method name, such as "GetNode". Methods outside the control API include their service:
+    "skep.v1.People/ListUsers".
+    """
     data: bytes = b""
+    """The encoded request."""
     caller: bytes = b""
+    """The original caller, if a manager forwards the call."""
 
 
 class CallBatch(Struct, frozen=True, kw_only=True):
-    """Calls that are sent together, because a frame costs more than its content. They run at the
-    same time."""
+    """Calls that are sent in one frame to reduce overhead. They run concurrently."""
 
     calls: tuple[Call, ...] = ()
 
 
 class CallFailure(Struct, frozen=True, kw_only=True):
-    """Why a call failed. `code` is the name of gRPC's status code, such as "NOT_FOUND"."""
+    """The error of a failed call. `code` is a gRPC status code name, such as "NOT_FOUND"."""
 
     code: str
     message: str = ""
@@ -46,7 +48,7 @@ class CallFailure(Struct, frozen=True, kw_only=True):
 
 
 class CallAnswer(Struct, frozen=True, kw_only=True):
-    """The answer to the call `id`: `data`, or `failure`."""
+    """The response to the call with this `id`: either `data` or `failure`."""
 
     id: int
     data: bytes = b""
@@ -54,13 +56,13 @@ class CallAnswer(Struct, frozen=True, kw_only=True):
 
 
 class AnswerBatch(Struct, frozen=True, kw_only=True):
-    """Answers that are sent together, in any order."""
+    """Responses that are sent in one frame, in any order."""
 
     answers: tuple[CallAnswer, ...] = ()
 
 
 def full_name(method: str) -> str:
-    """A method's full name, by the name in a `Call`."""
+    """Return the fully qualified name for the method name in a `Call`."""
     return method if "/" in method else CONTROL + method
 
 
@@ -68,11 +70,13 @@ M = TypeVar("M", Call, CallAnswer)
 
 
 def take_frame(waiting: deque[M]) -> tuple[M, ...]:
-    """Take out what goes into the next frame: all that waits, or as much as it holds. What is
-    larger than a frame goes alone."""
-    taken: list[M] = []
+    """Remove and return as many queued messages as fit into one frame.
+
+    A message that is larger than a frame is returned by itself.
+    """
+    batch: list[M] = []
     size = 0
-    while waiting and (not taken or size + len(waiting[0].data) <= FRAME_BYTES):
+    while waiting and (not batch or size + len(waiting[0].data) <= FRAME_BYTES):
         size += len(waiting[0].data)
-        taken.append(waiting.popleft())
-    return tuple(taken)
+        batch.append(waiting.popleft())
+    return tuple(batch)

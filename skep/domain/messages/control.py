@@ -1,9 +1,10 @@
-"""The control API's requests and answers, as domain objects.
+"""Requests and responses of the control API.
 
-Every mutation carries the client's `request_id`: a retry with the same id gets the same answer
-and does nothing twice. An update carries the `version` the client read; a mismatch is a conflict.
-`ref` fields take an id, a unique prefix of one, or a name. Reads are linearizable unless
-`is_stale`, which asks the manager that was called for what it has.
+Every mutation carries a client-generated `request_id`. A retry with the same ID returns the same
+response and is not applied twice. An update carries the `version` that the client read, and a
+mismatch is a conflict. `ref` fields accept an ID, a unique ID prefix or a name. Reads are
+linearizable unless `allow_stale` is set, in which case the called manager responds from its local
+state.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from skep.domain.spec.order import Dependency
 from skep.domain.spec.preview import PreviewSpec
 from skep.domain.spec.service import NetworkSpec, ServiceSpec, StackSpec
 
-# Sizes are checked at the API, with the limit in the message.
+# These limits are enforced by the API, and errors state the limit.
 STACK_FILE_LIMIT_BYTES = 1024 * 1024
 SPEC_LIMIT_BYTES = 256 * 1024
 ENVIRONMENT_LIMIT_BYTES = 128 * 1024
@@ -30,14 +31,14 @@ LABEL_LIMIT = 64
 
 
 class GetRequest(Struct, frozen=True, kw_only=True):
-    """Requests one object by its id, a unique prefix of it, or its name."""
+    """Requests one object by ID, unique ID prefix or name."""
 
     ref: str
     is_stale: bool = False
 
 
 class GetClusterRequest(Struct, frozen=True, kw_only=True):
-    """Requests the cluster's own row and the leader."""
+    """Requests the cluster object and the current leader."""
 
     is_stale: bool = False
 
@@ -50,15 +51,16 @@ class UpdateClusterRequest(Struct, frozen=True, kw_only=True):
 
 
 class GetClusterResponse(Struct, frozen=True, kw_only=True):
-    """The cluster's own row and the leader. `version` is the last commit that the answer includes;
-    `managers` are the control addresses of all managers."""
+    """The cluster object and the current leader."""
 
     cluster: Cluster
     leader_id: NodeId | None = None
     term: int = 0
     version: int = 0
+    """The last commit that the response reflects."""
     release: str = ""
     managers: tuple[str, ...] = ()
+    """Control addresses of all managers."""
 
 
 class ListNodesRequest(Struct, frozen=True, kw_only=True):
@@ -68,7 +70,7 @@ class ListNodesRequest(Struct, frozen=True, kw_only=True):
 
 
 class ListNodesResponse(Struct, frozen=True, kw_only=True):
-    """Nodes by name; `leader_id` names the leading manager's node."""
+    """Nodes, sorted by name. `leader_id` is the node of the current leader."""
 
     nodes: tuple[Node, ...] = ()
     leader_id: NodeId | None = None
@@ -76,9 +78,7 @@ class ListNodesResponse(Struct, frozen=True, kw_only=True):
 
 
 class UpdateNodeRequest(Struct, frozen=True, kw_only=True):
-    """Changes the operator's settings of a node; absent fields stay unchanged. `job_deadline_ns` is
-    for a node that is or gets drained: how long tasks of jobs that have begun may take to end. 0
-    stops them; by default they have an hour since the node was drained."""
+    """Changes a node's operator-controlled settings. Absent fields are left unchanged."""
 
     request_id: str
     ref: str
@@ -87,66 +87,82 @@ class UpdateNodeRequest(Struct, frozen=True, kw_only=True):
     labels_set: Pairs = ()
     labels_removed: tuple[str, ...] = ()
     job_deadline_ns: int | None = None
+    """How long running job tasks may take to finish on a node that is or becomes drained. 0 stops
+    them. Defaults to one hour from the start of the drain.
+    """
 
 
 class AcceptDuplicateRequest(Struct, frozen=True, kw_only=True):
-    """Makes a duplicate the node `ref`, which must be down, and locks out the node's current
-    machine. `duplicate` is an address or ID prefix, and may be empty if there is only one. `force`
-    is required if the node stores shared volumes."""
+    """Accepts a duplicate machine as the node `ref` and locks out the node's current machine.
+
+    The node must be down.
+    """
 
     request_id: str
     ref: str
     duplicate: str = ""
+    """Address or ID prefix of the duplicate. May be empty if there is only one."""
     force: bool = False
+    """Required if the node stores shared volumes."""
 
 
 class DismissDuplicateRequest(Struct, frozen=True, kw_only=True):
-    """Deletes the record of a duplicate of the node `ref`. `duplicate` is an address or ID prefix,
-    and may be empty if there is only one."""
+    """Deletes the record of a duplicate of the node `ref`."""
 
     request_id: str
     ref: str
     duplicate: str = ""
+    """Address or ID prefix of the duplicate. May be empty if there is only one."""
 
 
 class RemoveRequest(Struct, frozen=True, kw_only=True):
-    """Removes one object. For a service, `stack` is as in CreateServiceRequest, and is removed with
-    its last one."""
+    """Removes one object."""
 
     request_id: str
     ref: str
     stack: str = ""
+    """For a service, its stack, as in `CreateServiceRequest`. The stack is removed along with its
+    last service.
+    """
 
 
 class RestartTaskRequest(Struct, frozen=True, kw_only=True):
-    """Replaces one task. The answer is its successor, or the task itself if it was stopped at once,
-    because it doesn't serve."""
+    """Replaces one task.
+
+    The response is the replacement, or the task itself if it was not serving and was therefore
+    stopped immediately.
+    """
 
     request_id: str
     ref: str
 
 
 class RemoveNodeRequest(Struct, frozen=True, kw_only=True):
-    """Removes a node that is down, or with `is_forced` in any state."""
+    """Removes a node that is down."""
 
     request_id: str
     ref: str
     is_forced: bool = False
+    """Remove the node whatever its state."""
 
 
 class RemoveResponse(Struct, frozen=True, kw_only=True):
-    """The removed object, or one that is removed when its tasks have ended. `nodes` are those that
-    now delete the files of a volume, or will when they return; see `Node.removed_volumes`."""
+    """Identifies an object that was removed, or will be once its tasks have exited."""
 
     id: str
     name: str = ""
     nodes: tuple[NodeId, ...] = ()
+    """For a volume, the nodes that are deleting its files, or will when they reconnect. See
+    `Node.removed_volumes`.
+    """
 
 
 class ResolveImage(enum.Enum):
-    """When an image's name is resolved at its registry: always, only for images that the service
-    didn't have before, or never. Other images keep their digest, as do those whose registry doesn't
-    answer."""
+    """When to resolve an image name to a digest at its registry.
+
+    CHANGED resolves only images that are new to the service. An image keeps its digest if it is not
+    resolved or its registry does not respond.
+    """
 
     ALWAYS = "always"
     CHANGED = "changed"
@@ -154,17 +170,21 @@ class ResolveImage(enum.Enum):
 
 
 class CreateServiceRequest(Struct, frozen=True, kw_only=True):
-    """Creates a service from a spec. Clients that deploy the services of a stack one by one, as
-    Docker's do, name it in `stack`: what they send within half a minute is one revision of it."""
+    """Creates a service from a spec."""
 
     request_id: str
     spec: ServiceSpec
     resolve_image: ResolveImage = ResolveImage.CHANGED
     stack: str = ""
+    """The stack of the service, for clients that deploy a stack one service at a time, as Docker's
+    do. Requests within 30 seconds form one stack revision.
+    """
 
 
 class UpdateServiceRequest(Struct, frozen=True, kw_only=True):
-    """Replaces a service's spec. The name can't change. `stack` is as in CreateServiceRequest."""
+    """Replaces a service's spec. The name cannot change. For `stack`, see
+    `CreateServiceRequest`.
+    """
 
     request_id: str
     ref: str
@@ -175,31 +195,34 @@ class UpdateServiceRequest(Struct, frozen=True, kw_only=True):
 
 
 class RollbackServiceRequest(Struct, frozen=True, kw_only=True):
-    """Restores the spec of an earlier revision: by number, or (absent) the one before the last
-    update. It proceeds like an update, by the current spec's rollback policy."""
+    """Restores the spec of an earlier revision.
+
+    The rollback proceeds like an update, using the rollback policy of the current spec.
+    """
 
     request_id: str
     ref: str
     revision: int | None = None
+    """Revision number. Defaults to the revision before the last update."""
     version: int | None = None
 
 
 class ListRevisionsRequest(Struct, frozen=True, kw_only=True):
-    """Requests the specs that a service has had, as far as they are kept."""
+    """Requests the retained revisions of a service."""
 
     service: str
     is_stale: bool = False
 
 
 class ListRevisionsResponse(Struct, frozen=True, kw_only=True):
-    """Revisions, the newest first."""
+    """Revisions, newest first."""
 
     revisions: tuple[Revision, ...] = ()
     version: int = 0
 
 
 class ListServicesRequest(Struct, frozen=True, kw_only=True):
-    """Requests services, of one stack if `stack` is given."""
+    """Requests all services, or only the services of `stack`."""
 
     stack: str | None = None
     is_stale: bool = False
@@ -208,22 +231,29 @@ class ListServicesRequest(Struct, frozen=True, kw_only=True):
 
 
 class ServiceView(Struct, frozen=True, kw_only=True):
-    """A service and how far reality has come. `desired` counts the slots that are to run: of a
-    global service those whose nodes can run them now. `running` counts slots with a healthy running
-    task, of whichever revision; `completed` those whose task was to run once and did; `given_up`
-    those whose last task ended otherwise and that the restart policy doesn't try again.
-    `is_converged` says that nothing else is left to do, that published ports answer on all nodes as
-    far as netproxies report, and that no update is under way or paused. `phase` puts all of it into
-    one word, and `problems` say what is missing."""
+    """A service and its current status."""
 
     service: Service
     running: int = 0
+    """Number of slots with a healthy running task of any revision."""
     desired: int = 0
+    """Number of slots that should be running. For a global service, only nodes that can currently
+    run a task count.
+    """
     is_converged: bool = False
+    """Whether no work remains: published ports are served on all nodes, as far as netproxies
+    report, and no update is in progress or paused.
+    """
     given_up: int = 0
+    """Number of slots whose last task exited without completing and is not retried under the
+    restart policy.
+    """
     completed: int = 0
+    """Number of slots whose one-time task has completed."""
     problems: tuple[Problem, ...] = ()
+    """The reasons why the service is not as specified."""
     phase: Phase = Phase.STARTING
+    """A one-word summary of the status."""
 
 
 class StackStatus(enum.Enum):
@@ -300,7 +330,7 @@ class StackView(Struct, frozen=True, kw_only=True):
 
 
 class ListServicesResponse(Struct, frozen=True, kw_only=True):
-    """Services by name."""
+    """Services, sorted by name."""
 
     services: tuple[ServiceView, ...] = ()
     version: int = 0
@@ -309,26 +339,29 @@ class ListServicesResponse(Struct, frozen=True, kw_only=True):
 
 
 class ListTasksRequest(Struct, frozen=True, kw_only=True):
-    """Requests tasks, of one service, node or stack if given; ended ones only with `is_all`. With a
-    `page_size`, requests at most so many, after those of the page with this token. Without one,
-    more than 30,000 tasks may not fit into a message."""
+    """Requests tasks, optionally filtered by service, node or stack."""
 
     service: str | None = None
     node: str | None = None
     stack: str | None = None
     is_all: bool = False
+    """Include tasks that have terminated."""
     is_stale: bool = False
     page_size: int = 0
+    """Maximum number of tasks to return. Without paging, more than 30,000 tasks may not fit into a
+    message.
+    """
     page_token: str = ""
+    """The `next_page_token` of the previous page."""
 
 
 class ListTasksResponse(Struct, frozen=True, kw_only=True):
-    """Tasks by service name, slot, and newest first. Without a `next_page_token` these were the
-    last."""
+    """Tasks, sorted by service name and slot, newest first."""
 
     tasks: tuple[Task, ...] = ()
     version: int = 0
     next_page_token: str = ""
+    """Token for the next page. Empty on the last page."""
 
 
 class CreateNetworkRequest(Struct, frozen=True, kw_only=True):
@@ -339,7 +372,7 @@ class CreateNetworkRequest(Struct, frozen=True, kw_only=True):
 
 
 class UpdateNetworkRequest(Struct, frozen=True, kw_only=True):
-    """Gives a network further subnets."""
+    """Adds subnets to a network."""
 
     request_id: str
     ref: str
@@ -347,8 +380,7 @@ class UpdateNetworkRequest(Struct, frozen=True, kw_only=True):
 
 
 class NetworkView(Struct, frozen=True, kw_only=True):
-    """A network, the names of its services, and the number of live tasks that have an address on
-    it."""
+    """A network, the names of its services, and the number of live tasks attached to it."""
 
     network: Network
     services: tuple[str, ...] = ()
@@ -356,62 +388,68 @@ class NetworkView(Struct, frozen=True, kw_only=True):
 
 
 class ListNetworksRequest(Struct, frozen=True, kw_only=True):
-    """Requests networks, of one stack if `stack` is given."""
+    """Requests all networks, or only the networks of `stack`."""
 
     stack: str | None = None
     is_stale: bool = False
 
 
 class ListNetworksResponse(Struct, frozen=True, kw_only=True):
-    """Networks by name."""
+    """Networks, sorted by name."""
 
     networks: tuple[NetworkView, ...] = ()
     version: int = 0
 
 
 class DiagnoseNetworkRequest(Struct, frozen=True, kw_only=True):
-    """Asks every node's netproxy for its view of the network, or how `name` resolves for the task
-    `from_task`."""
+    """Requests every netproxy's view of the network, or how `name` resolves for `from_task`."""
 
     name: str = ""
     from_task: str = ""
 
 
 class DiagnoseNetworkResponse(Struct, frozen=True, kw_only=True):
-    """The diagnoses of the nodes, by node name. `silent` are nodes whose netproxy didn't answer,
-    with the reason. `version` is the called manager's; `differences` are where nodes deviate from
-    the managers."""
+    """The network diagnoses of all nodes."""
 
     version: int
+    """The version on the manager that was called."""
     diagnoses: tuple[Diagnosis, ...] = ()
+    """Sorted by node name."""
     silent: Pairs = ()
+    """Nodes whose netproxy did not respond, each with the reason."""
     differences: tuple[str, ...] = ()
+    """Differences between the state on the nodes and on the managers."""
 
 
 class DeployStackRequest(Struct, frozen=True, kw_only=True):
-    """Deploys a stack: creates and updates its services, and removes others with `is_prune`.
-
-    A failure takes all services back to the last complete revision, unless `is_kept`. A rollback,
-    which `is_rollback`, waits for no dependencies and runs no jobs. A new stack with a
-    `lifetime_ns` is a preview, which is removed so long after its last such deploy, with its
-    volumes. With `preview`, managers replace what it would share with other stacks; without
-    `preview`, they reject it."""
+    """Deploys a stack by creating and updating its services."""
 
     request_id: str
     spec: StackSpec
     is_prune: bool = False
+    """Remove services that are no longer in the spec."""
     resolve_image: ResolveImage = ResolveImage.ALWAYS
     is_kept: bool = False
+    """Do not roll back on failure. By default, a failure rolls all services back to the last
+    complete revision.
+    """
     is_rollback: bool = False
+    """Deploy as a rollback, which does not wait for dependencies or run jobs."""
     lifetime_ns: int | None = None
+    """Makes a new stack a preview. It is removed, with its volumes, this long after the last deploy
+    that sets a lifetime.
+    """
     preview: PreviewSpec | None = None
+    """If set, managers replace whatever the preview would share with other stacks. Otherwise they
+    reject a preview that shares anything.
+    """
     reject_downgrade: bool = False
     """Reject a rollback that would start an earlier version of a service on data that a later
     version has written. The error lists the services in its detail "downgrades"."""
 
 
 class ListStackRevisionsRequest(Struct, frozen=True, kw_only=True):
-    """Requests the specs that are kept of a stack."""
+    """Requests the retained revisions of a stack."""
 
     stack: str
     is_stale: bool = False
@@ -420,7 +458,7 @@ class ListStackRevisionsRequest(Struct, frozen=True, kw_only=True):
 
 
 class ListStackRevisionsResponse(Struct, frozen=True, kw_only=True):
-    """The specs, the newest first."""
+    """Stack revisions, newest first."""
 
     revisions: tuple[StackRevision, ...] = ()
     version: int = 0
@@ -437,10 +475,7 @@ class ScaledDown(Struct, frozen=True, kw_only=True):
 
 
 class DeployStackResponse(Struct, frozen=True, kw_only=True):
-    """The changes of the deploy, by service name. `kept` are running services that the stack no
-    longer names; they are removed only with `is_prune`. `image_problems` are those of the services
-    that have one; see `Service`. `jobs_kept` are those that a rollback doesn't run again.
-    `preview_notes` describe how a preview differs from its spec in order to be isolated."""
+    """The changes made by a deploy, as lists of service names."""
 
     stack: Stack
     created: tuple[str, ...] = ()
@@ -448,11 +483,15 @@ class DeployStackResponse(Struct, frozen=True, kw_only=True):
     unchanged: tuple[str, ...] = ()
     removed: tuple[str, ...] = ()
     kept: tuple[str, ...] = ()
+    """Running services that are no longer in the stack's spec and were not pruned."""
     networks_created: tuple[str, ...] = ()
     image_problems: Pairs = ()
+    """The image problem of each service that has one. See `Service`."""
     scaled_down: tuple[ScaledDown, ...] = ()
     jobs_kept: tuple[str, ...] = ()
+    """Jobs that a rollback does not run again."""
     preview_notes: tuple[str, ...] = ()
+    """How a preview was changed from its spec in order to isolate it."""
     renamed: Pairs = ()
     """Services that take over the storage of a removed one, as (new name, old name)."""
     disk_alerts: Pairs = ()
@@ -466,14 +505,14 @@ class ListStacksRequest(Struct, frozen=True, kw_only=True):
 
 
 class ListStacksResponse(Struct, frozen=True, kw_only=True):
-    """Stacks by name."""
+    """Stacks, sorted by name."""
 
     stacks: tuple[Stack, ...] = ()
     version: int = 0
 
 
 class WatchAction(enum.Enum):
-    """The kind of change of an object."""
+    """The kind of change to an object."""
 
     CREATE = "create"
     UPDATE = "update"
@@ -481,21 +520,24 @@ class WatchAction(enum.Enum):
 
 
 class WatchRequest(Struct, frozen=True, kw_only=True):
-    """Requests changes after `from_version` (absent: from now). `kinds` selects "node", "service",
-    "task", "stack", "network", "config", "secret"; empty means all of these. With `is_batched`, an
-    event may carry `more`, which costs less when much changes."""
+    """Requests a stream of changes."""
 
     from_version: int | None = None
+    """Send the changes after this version. Defaults to the current version."""
     kinds: tuple[str, ...] = ()
+    """Any of "node", "service", "task", "stack", "network", "config" and "secret". Empty selects
+    all of them.
+    """
     is_batched: bool = False
+    """Allow events to carry further events in `more`, which is cheaper at high change rates."""
 
 
 class WatchEvent(Struct, frozen=True, kw_only=True):
-    """One change, in commit order, with the object as it was written (or last was); configs and
-    secrets come without their data. `is_resync` alone means that changes after `from_version` are
-    no longer known: read everything again, and continue from `version`. An event with nothing but a
-    version marks that all changes up to it have been sent. `more` are the events that follow this
-    one."""
+    """One change, in commit order, with the object as written or as it was before its removal.
+
+    Configs and secrets are sent without their data. An event with only a `version` is a bookmark:
+    all changes up to that version have been sent.
+    """
 
     version: int
     action: WatchAction | None = None
@@ -504,21 +546,25 @@ class WatchEvent(Struct, frozen=True, kw_only=True):
     task: Task | None = None
     stack: Stack | None = None
     is_resync: bool = False
+    """The changes after `from_version` are no longer available. The client must list everything
+    again and continue from `version`.
+    """
     network: Network | None = None
     config: Config | None = None
     secret: SecretView | None = None
     more: tuple[WatchEvent, ...] = ()
+    """The events that follow this one."""
 
 
 class RunJobRequest(Struct, frozen=True, kw_only=True):
-    """Runs a job now, whatever its schedule says."""
+    """Runs a job immediately, regardless of its schedule."""
 
     request_id: str
     ref: str
 
 
 class RunJobResponse(Struct, frozen=True, kw_only=True):
-    """The job, and the number of its new run."""
+    """The job and the number of its new run."""
 
     service_id: ServiceId
     name: str
@@ -526,7 +572,7 @@ class RunJobResponse(Struct, frozen=True, kw_only=True):
 
 
 class PauseJobRequest(Struct, frozen=True, kw_only=True):
-    """Pauses a job's schedule, or resumes it from the next planned time."""
+    """Pauses a job's schedule, or resumes it from the next scheduled time."""
 
     request_id: str
     ref: str

@@ -1,7 +1,7 @@
-"""Where services can be reached: a pure projection of the cluster database.
+"""Service endpoints, as a pure projection of the cluster database.
 
-Managers compute it, netproxies follow it as one versioned stream. An update carries
-`from_version`; a netproxy that isn't exactly there asks for the whole.
+Managers compute the projection, and netproxies watch it as a single versioned stream. Each update
+carries `from_version`. A netproxy at any other version requests the complete state.
 """
 
 from __future__ import annotations
@@ -27,56 +27,63 @@ from skep.domain.spec.rules import Claim
 from skep.domain.spec.service import EndpointMode, ExposedPort, Port
 
 ENDPOINT_FORMAT = 2
-# A node's label with the ports that services get there as soon as they are free, such as "80,443".
+# A node label that lists ports, such as "80,443", which services take over as soon as they are
+# free.
 SERVICE_PORTS = "skep.service-ports"
 
 
 class Endpoint(Struct, frozen=True, kw_only=True):
-    """One task, at `address` in the relay plane, at its `attachments` in the kernel plane, on the
-    target port of each of the service's ports. `name` is the task's own, `service.slot`, and
-    `hostname` that of its container, if the service sets one."""
+    """A task that receives traffic on the target port of each of its service's ports."""
 
     task_id: TaskId
     node_id: NodeId
     address: str
+    """The task's address in the relay plane."""
     attachments: tuple[Attachment, ...] = ()
+    """The task's addresses in the kernel plane."""
     name: str = ""
+    """The task's name, `service.slot`."""
     hostname: str = ""
+    """The container's hostname, if the service sets one."""
 
 
 class NetworkPlace(Struct, frozen=True, kw_only=True):
-    """A service's presence on a network, with its aliases there."""
+    """A service's attachment to a network, with its aliases on that network."""
 
     network_id: NetworkId
     aliases: tuple[str, ...] = ()
 
 
 class ServiceEndpoints(Struct, frozen=True, kw_only=True):
-    """A service's ports and addresses, and its healthy tasks (`endpoints`), by task id. `others`
-    are live tasks on its networks that don't serve, since they start or are draining: they get no
-    new connections, but can be reached by their address. `router_labels` are the labels that
-    Traefik reads, and `routed` the tasks' ports that it connects to. `stack` is the name of its
-    stack, if it belongs to one. `created_ns` and `claims` are the service's, if it has labels for
-    Traefik."""
+    """A service's ports, addresses and endpoints."""
 
     service_id: ServiceId
     name: str
     ports: tuple[Port, ...] = ()
     endpoints: tuple[Endpoint, ...] = ()
+    """The healthy tasks, sorted by task ID."""
     endpoint_mode: EndpointMode = EndpointMode.VIP
     exposed: tuple[ExposedPort, ...] = ()
     networks: tuple[NetworkPlace, ...] = ()
     vips: tuple[Vip, ...] = ()
     others: tuple[Endpoint, ...] = ()
+    """Live tasks on the service's networks that are starting or draining. They receive no new
+    connections, but are reachable at their own addresses.
+    """
     router_labels: Pairs = ()
+    """The labels that Traefik reads."""
     routed: tuple[int, ...] = ()
+    """The task ports that Traefik connects to."""
     stack: str = ""
+    """Name of the service's stack, if any."""
     created_ns: int = 0
+    """The service's creation time. Set only if it has Traefik labels."""
     claims: tuple[Claim, ...] = ()
+    """The service's route claims, if it has Traefik labels."""
 
 
 class NetworkEntry(Struct, frozen=True, kw_only=True):
-    """A network with an allocated subnet, and those that it has got since."""
+    """A network with its allocated subnet and any subnets added later."""
 
     network_id: NetworkId
     name: str
@@ -90,37 +97,43 @@ class NetworkEntry(Struct, frozen=True, kw_only=True):
 
     @property
     def subnets(self) -> tuple[str, ...]:
-        """All of its subnets, the oldest first."""
+        """All subnets of the network, oldest first."""
         return (self.subnet, *self.more_subnets)
 
 
 class NodeEntry(Struct, frozen=True, kw_only=True):
-    """A node with a netproxy: its address in the underlay, and its own on the ingress network; its
-    public WireGuard key, if it can encrypt. `service_ports` are those that an operator has given to
-    services, though other programs had them."""
+    """A node that runs a netproxy."""
 
     node_id: NodeId
     name: str = ""
     address: str = ""
+    """The node's address on the underlay network."""
     ingress_address: str = ""
+    """The node's address on the ingress network."""
     wireguard_key: str = ""
+    """The node's public WireGuard key, if it supports encryption."""
     service_ports: tuple[int, ...] = ()
+    """Ports that an operator has reassigned from other processes to services."""
 
 
 class NetworkQuestion(Struct, frozen=True, kw_only=True):
-    """Requests a node's view of the network, or how `name` resolves for its task `task_id`. The
-    answer is a `Diagnosis`, which is empty for `is_ping`: a manager only checks whether the
-    netproxy answers."""
+    """Requests a node's view of the network, or how `name` resolves for the task `task_id`.
+
+    The response is a `Diagnosis`.
+    """
 
     id: str
     name: str = ""
     task_id: TaskId | None = None
     is_ping: bool = False
+    """Only check that the netproxy responds. The diagnosis is then empty."""
 
 
 class Probe(Struct, frozen=True, kw_only=True):
-    """One endpoint and the result of connecting to it: `latency_ns` or an `error`. Both are absent
-    if the service names no port to connect to."""
+    """The result of connecting to one endpoint: either `latency_ns` or `error`.
+
+    Both are absent if the service has no port to connect to.
+    """
 
     task_id: TaskId
     node_id: NodeId
@@ -130,22 +143,22 @@ class Probe(Struct, frozen=True, kw_only=True):
 
 
 class NameAnswer(Struct, frozen=True, kw_only=True):
-    """The addresses of a name for one task: `kind` is "vip", "tasks" or "unknown". `sharing` are
-    further services that have the name, and whose addresses are among these."""
+    """The result of resolving a name for one task."""
 
     name: str
     kind: str
+    """"vip", "tasks" or "unknown"."""
     network: str = ""
     service: str = ""
     addresses: tuple[str, ...] = ()
     probes: tuple[Probe, ...] = ()
     why: str = ""
     sharing: tuple[str, ...] = ()
+    """Other services that have the same name. `addresses` includes their addresses."""
 
 
 class Diagnosis(Struct, frozen=True, kw_only=True):
-    """One node's view of the network. `problems` are settings that its netproxy couldn't apply;
-    `differences` are where the kernel or its workers deviate from what it applied."""
+    """One node's view of the network."""
 
     question_id: str
     node_id: NodeId
@@ -153,7 +166,11 @@ class Diagnosis(Struct, frozen=True, kw_only=True):
     held_version: int = 0
     applied_version: int = 0
     problems: tuple[str, ...] = ()
+    """Settings that the netproxy failed to apply."""
     differences: tuple[str, ...] = ()
+    """Differences between the applied state and the state of the kernel or the netproxy's
+    workers.
+    """
     facts: tuple[str, ...] = ()
     answer: NameAnswer | None = None
 
@@ -165,37 +182,41 @@ class RouterCertificate(Struct, frozen=True, kw_only=True):
     key: str
 
     def __repr__(self) -> str:
-        """Everything but the key: objects get into logs and errors."""
+        """Return the representation with the key redacted, so that it is safe to log."""
         return shielded(self, "key")
 
 
 class RouterFiles(Struct, frozen=True, kw_only=True):
-    """Files of a node's ingress router, besides its services. `challenges` are the answers that
-    certificate authorities expect, by token; `ports` are the router's for HTTP and HTTPS. Without
-    `is_here`, the node has no router any more."""
+    """The configuration of a node's ingress router, apart from its services."""
 
     certificates: tuple[RouterCertificate, ...] = ()
     challenges: Pairs = ()
+    """Responses to ACME challenges, by token."""
     is_here: bool = True
+    """False if the node no longer runs a router."""
     ports: tuple[int, ...] = ()
+    """The router's HTTP and HTTPS ports."""
 
 
 class LostNodes(Struct, frozen=True, kw_only=True):
-    """All nodes whose agents send no heartbeats any more. Their machines may be alive."""
+    """All nodes whose agents have stopped sending heartbeats. The machines may still be running."""
 
     node_ids: tuple[NodeId, ...] = ()
 
 
 class EndpointUpdate(Struct, frozen=True, kw_only=True):
-    """One step of the stream, or the whole state with `is_complete`. A step may come in several
-    frames, all but the last with `is_partial`. An empty update only advances the version. One with
-    a `question`, with `managers` (the control addresses of all managers), with `router` (only for
-    nodes with an ingress router) or with `lost` has no other content, and doesn't advance it."""
+    """An incremental or complete update on the endpoint stream.
+
+    An empty update only advances the version. An update with `question`, `managers`, `router` or
+    `lost` has no other content and does not advance the version.
+    """
 
     from_version: int
     version: int
     is_complete: bool = False
+    """The update holds the complete state instead of a delta."""
     is_partial: bool = False
+    """More frames of the same update follow."""
     services: tuple[ServiceEndpoints, ...] = ()
     removed_services: tuple[ServiceId, ...] = ()
     nodes: tuple[NodeEntry, ...] = ()
@@ -204,34 +225,42 @@ class EndpointUpdate(Struct, frozen=True, kw_only=True):
     removed_networks: tuple[NetworkId, ...] = ()
     question: NetworkQuestion | None = None
     managers: tuple[str, ...] = ()
+    """Control addresses of all managers."""
     router: RouterFiles | None = None
+    """Sent only to nodes that run an ingress router."""
     lost: LostNodes | None = None
 
 
 class FollowRequest(Struct, frozen=True, kw_only=True):
-    """The netproxy's first message. `applied_version` 0 requests a complete update; `instance_id`
-    is new at each start. `has_labels`: it holds labels for the ingress router, which are only for
-    nodes where one runs. `address` is its machine's IP address."""
+    """The netproxy's first message on the endpoint stream."""
 
     format: int
     cluster_id: ClusterId
     node_id: NodeId
     applied_version: int = 0
+    """0 requests a complete update."""
     instance_id: str = ""
+    """Changes every time the netproxy starts."""
     has_labels: bool = False
+    """Whether the netproxy holds ingress router labels, which are sent only to nodes that run a
+    router.
+    """
     address: str = ""
+    """The IP address of the netproxy's machine."""
 
 
 class NetproxyApplied(Struct, frozen=True, kw_only=True):
-    """Everything up to `version` is applied on this node, except for `errors`. Each begins with the
-    name of its service, or with "published ports", and a colon; others are about the node."""
+    """Reports that a node has applied everything up to `version`, except for `errors`."""
 
     version: int
     errors: tuple[str, ...] = ()
+    """Each error starts with a service name or "published ports", followed by a colon. Errors
+    without such a prefix concern the node.
+    """
 
 
 class NetproxyMessage(Struct, frozen=True, kw_only=True):
-    """A frame from the netproxy: one of these."""
+    """A frame from the netproxy. Exactly one field is set."""
 
     follow: FollowRequest | None = None
     applied: NetproxyApplied | None = None
@@ -239,7 +268,7 @@ class NetproxyMessage(Struct, frozen=True, kw_only=True):
 
 
 def is_serving(task: Task) -> bool:
-    """Whether new connections may go to this task."""
+    """Return whether the task may receive new connections."""
     return (
         task.desired_state is DesiredState.RUNNING
         and task.status.state is TaskState.RUNNING
@@ -250,7 +279,7 @@ def is_serving(task: Task) -> bool:
 
 
 def is_placed(task: Task) -> bool:
-    """Whether a task is on a node and may have a process there."""
+    """Return whether the task is assigned to a node and may have a process there."""
     return task.node_id is not None and not task.is_terminal
 
 
@@ -261,9 +290,19 @@ def project_service(
     hostname: Callable[[Task], str] = lambda task: "",
     stack: str = "",
 ) -> ServiceEndpoints | None:
-    """The endpoints of one service on these networks, with the name of its stack; `hostname` says
-    what it calls a container. None for one that has neither ports nor networks, and for one that is
-    being removed once no task of it is left."""
+    """Return the endpoints of a service on the given networks.
+
+    Args:
+        service: The service.
+        tasks: Its tasks.
+        networks: Its network attachments.
+        hostname: Returns the container hostname of a task.
+        stack: Name of the service's stack.
+
+    Returns:
+        None if the service has no ports, networks or routes, or if it is being removed and has no
+            attached tasks left.
+    """
     on_networks, routing = tuple(networks), routing_of(service.spec)
     if not (service.is_removing or service.ports or on_networks or routing.labels):
         return None
@@ -304,7 +343,7 @@ def _endpoint(task: Task, hostname: str = "") -> Endpoint:
 
 
 def project_network(network: Network) -> NetworkEntry | None:
-    """A network's entry; None for one that the allocator hasn't come to yet."""
+    """Return a network's entry, or None if the network has not been allocated yet."""
     if network.vni is None:
         return None
     return NetworkEntry(
@@ -321,7 +360,7 @@ def project_network(network: Network) -> NetworkEntry | None:
 
 
 def project_node(node: Node) -> NodeEntry | None:
-    """A node's entry; None for a node without a netproxy."""
+    """Return a node's entry, or None if the node has no netproxy."""
     description = node.description
     if not description.has_netproxy:
         return None
@@ -336,7 +375,7 @@ def project_node(node: Node) -> NodeEntry | None:
 
 
 def service_ports(node: Node) -> tuple[int, ...]:
-    """The ports that a node's operator has given to services, though other programs had them."""
+    """Return the ports that an operator has reassigned to services on a node."""
     words = (lookup(node.labels, SERVICE_PORTS) or "").replace(" ", "").split(",")
     return tuple(
         int(word) for word in words if word.isascii() and word.isdigit() and len(word) <= 5

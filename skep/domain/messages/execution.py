@@ -1,7 +1,7 @@
-"""Running a program inside a task, beside what runs there: what passes between its user and it.
+"""Messages for running a command inside a running task.
 
-A client's stream goes to the leader, which requests another one from the task's worker, and passes
-input down and output up. The program lives as long as both streams do.
+The client opens a stream to the leader. The leader requests a second stream from the task's worker
+and relays input and output between the two. The process runs as long as both streams are open.
 """
 
 from __future__ import annotations
@@ -23,33 +23,34 @@ class TerminalSize(Struct, frozen=True, kw_only=True):
 
 
 class ExecSpec(Struct, frozen=True, kw_only=True):
-    """A program to run. It runs as the task's user, in its folder and with its environment, unless
-    specified otherwise. With `has_input` it reads what the client sends; otherwise its stdin is
-    closed."""
+    """A command to run. By default it uses the task's user, working directory and environment."""
 
     argv: tuple[str, ...]
     is_tty: bool = False
     has_input: bool = False
+    """Whether the process reads input from the client. Otherwise its stdin is closed."""
     user: str = ""
     working_dir: str = ""
     env: Pairs = ()
     size: TerminalSize | None = None
     is_confined: bool = False
-    """Whether a deployer chose the program. It is then rejected in a task with a volume that only
-    admins may use, even if an admin runs it."""
+    """Whether a deployer chose the command. It is then rejected in a task with an admin-only
+    volume, even if an admin runs it.
+    """
 
 
 class ExecRequest(Struct, frozen=True, kw_only=True):
-    """The client's first message: the task and the program. `task` is an id, a unique prefix of
-    one, or a name such as "web.1"."""
+    """The client's first message, with the task and the command to run."""
 
     task: str
+    """An ID, a unique ID prefix, or a name such as "web.1"."""
     spec: ExecSpec
 
 
 class ExecInput(Struct, frozen=True, kw_only=True):
-    """Input for the program, its end, or a new size of the terminal; for a push of images, its next
-    request."""
+    """Input for the process, end of input, a terminal resize, or the next request of an image
+    push.
+    """
 
     data: bytes = b""
     is_end: bool = False
@@ -58,8 +59,9 @@ class ExecInput(Struct, frozen=True, kw_only=True):
 
 
 class ReleasePackage(Struct, frozen=True, kw_only=True):
-    """A Debian package of Skep, whose content follows as input. It must have this size and
-    digest."""
+    """A Debian package of Skep. Its content follows as input and must match this size and
+    digest.
+    """
 
     release: str
     size_bytes: int
@@ -67,17 +69,18 @@ class ReleasePackage(Struct, frozen=True, kw_only=True):
 
 
 class UpgradeRequest(Struct, frozen=True, kw_only=True):
-    """The first message of a client that upgrades a node, which it names by its name, id, or a
-    unique prefix of that."""
+    """The client's first message for upgrading a node, given by name, ID or unique ID prefix."""
 
     node: str
     package: ReleasePackage
 
 
 class VolumeAction(enum.Enum):
-    """The work of a node on a volume's files: BACKUP writes a tar archive of them, RESTORE replaces
-    them by those of an archive that follows as input, DELETE deletes those of a shared volume,
-    MEASURE writes their size in bytes."""
+    """An operation on a volume's files.
+
+    BACKUP writes them as a tar archive. RESTORE replaces them with an archive that follows as
+    input. DELETE deletes the files of a shared volume. MEASURE writes their size in bytes.
+    """
 
     BACKUP = "backup"
     RESTORE = "restore"
@@ -86,33 +89,37 @@ class VolumeAction(enum.Enum):
 
 
 class VolumeRequest(Struct, frozen=True, kw_only=True):
-    """The first message of a client that works on a volume's files. Volume and node are named by
-    their name, id, or a unique prefix of that. Without `node`, any node that has the volume does
-    the work."""
+    """The client's first message for an operation on a volume's files."""
 
     volume: str
+    """Name, ID or unique ID prefix."""
     action: VolumeAction
     node: str = ""
+    """Name, ID or unique ID prefix. Defaults to any node that has the volume."""
 
 
 class VolumeJob(Struct, frozen=True, kw_only=True):
-    """The same for the node. `driver` and its options say where the files are. With an `engine`, a
-    volume that isn't there is created first, for tasks of that engine."""
+    """A volume operation, as sent to the node. `driver` and its options locate the files."""
 
     action: VolumeAction
     name: str
     driver: str = ""
     driver_options: Pairs = ()
     engine: str = ""
+    """If set, a missing volume is created first, for tasks of this engine."""
     is_confined: bool = False
-    """Whether a deployer asks, who gets no engine volume that gives access to the node."""
+    """Whether the caller is a deployer, who may not use an engine volume that grants access to the
+    node.
+    """
 
 
 class TaskAction(enum.Enum):
-    """The work of a node for the users of a task: USAGE reports every second what it uses,
-    PROCESSES writes a list of its processes as JSON. READ writes what Docker's header says of a
-    file in its container, and then a tar archive of it. WRITE unpacks an archive, which follows as
-    input, in a folder there."""
+    """An operation that a node performs on a task.
+
+    USAGE reports the task's resource usage every second. PROCESSES writes its process list as JSON.
+    READ writes Docker's path stat header for a file in the container, followed by a tar archive of
+    the file. WRITE extracts an archive, which follows as input, into a directory in the container.
+    """
 
     USAGE = "usage"
     PROCESSES = "processes"
@@ -121,46 +128,51 @@ class TaskAction(enum.Enum):
 
 
 class TaskJob(Struct, frozen=True, kw_only=True):
-    """The first message of a client that wants such work. `task` is named as in `ExecRequest`; the
-    node gets its id. `options` are parameters of Docker's API for that work."""
+    """The client's first message for a `TaskAction`."""
 
     task: str
+    """As in `ExecRequest`. The node receives the task's ID."""
     action: TaskAction
     path: str = ""
     options: Pairs = ()
+    """Docker API parameters for the operation."""
 
 
 class TaskUsage(Struct, frozen=True, kw_only=True):
-    """A task's resource usage; None for what its node's kernel doesn't count. `throttled_ns` is the
-    time in which its processors' limit has kept it from running. `memory_bytes`
-    includes the page cache, `working_set_bytes` excludes its inactive part, as `docker stats` does.
-    Without a limit of its own, its memory limit is the machine's. Network bytes are those of its
-    own namespace without loopback."""
+    """A task's resource usage. A field is None if the node's kernel does not track it."""
 
     cpu_ns: int | None = None
     memory_bytes: int | None = None
+    """Memory usage, including the page cache."""
     working_set_bytes: int | None = None
+    """Memory usage without the inactive page cache, as in `docker stats`."""
     memory_limit_bytes: int | None = None
+    """The task's memory limit, or the machine's memory if it has none."""
     pids: int | None = None
     read_bytes: int | None = None
     written_bytes: int | None = None
     received_bytes: int | None = None
+    """Bytes received in the task's own network namespace, excluding loopback."""
     sent_bytes: int | None = None
+    """Bytes sent from the task's own network namespace, excluding loopback."""
     throttled_ns: int | None = None
+    """Time for which the task was throttled by its CPU limit."""
 
 
 class UsageReport(Struct, frozen=True, kw_only=True):
-    """The resources that a task used at a time: the node's wall time, and a monotonic one.
-    `processors` is the number that the node has."""
+    """A timestamped sample of a task's resource usage."""
 
     usage: TaskUsage
     wall_ns: int
+    """The node's wall time."""
     time_ns: int
+    """The node's monotonic time."""
     processors: int
+    """Number of CPUs on the node."""
 
 
 class ExecMessage(Struct, frozen=True, kw_only=True):
-    """A frame from the client: one of these."""
+    """A frame from the client. Exactly one field is set."""
 
     request: ExecRequest | None = None
     input: ExecInput | None = None
@@ -171,26 +183,31 @@ class ExecMessage(Struct, frozen=True, kw_only=True):
 
 
 class ExecOutput(Struct, frozen=True, kw_only=True):
-    """Output of the program; a terminal's is all on stdout. The last message has the exit code, or
-    in `problem` the reason why the program could not run. `usage` is that of a job that reports
-    it, `push` the answer to a request of a push."""
+    """Output of the process. The last message has either `exit_code` or `problem`."""
 
     stream: LogStream = LogStream.STDOUT
+    """Always stdout if the process has a terminal."""
     data: bytes = b""
     exit_code: int | None = None
     problem: str = ""
+    """The reason why the command could not run."""
     usage: UsageReport | None = None
+    """A resource usage sample, for a USAGE job."""
     push: PushOutput | None = None
+    """The response to a request of an image push."""
     is_partial: bool = False
-    """With `problem`: the work failed after it had started to change files."""
+    """With `problem`: the operation failed after it had started to change files."""
 
 
 class ExecStreamRequest(Struct, frozen=True, kw_only=True):
-    """Requests a worker to open a RunExec stream with this `stream_id` and to run a program, to
-    install a `package`, to work on a `volume`, to do a `job` for a task, or to store images of a
-    `push`. The id is random and known only to the worker that receives it."""
+    """Instructs a worker to open a RunExec stream and perform an operation.
+
+    The worker runs a command, installs a `package`, operates on a `volume`, performs a `job` on a
+    task, or stores the images of a `push`.
+    """
 
     stream_id: str
+    """A random ID that is known only to the worker that receives it."""
     task_id: TaskId
     spec: ExecSpec
     package: ReleasePackage | None = None
@@ -198,12 +215,13 @@ class ExecStreamRequest(Struct, frozen=True, kw_only=True):
     job: TaskJob | None = None
     push: PushJob | None = None
     is_confined: bool = False
-    """Whether a deployer wants to run a program or copy files, which is rejected if the task has an
-    engine volume that gives access to the node."""
+    """Whether a deployer is running a command or copying files. This is rejected if the task has an
+    engine volume that grants access to the node.
+    """
 
 
 class ExecHeader(Struct, frozen=True, kw_only=True):
-    """The first message of a RunExec stream: whose output follows, and on which request."""
+    """The first message of a RunExec stream, which identifies the node and the request."""
 
     format: int
     cluster_id: ClusterId
@@ -212,7 +230,7 @@ class ExecHeader(Struct, frozen=True, kw_only=True):
 
 
 class ExecAnswer(Struct, frozen=True, kw_only=True):
-    """A frame from the worker: one of these."""
+    """A frame from the worker. Exactly one field is set."""
 
     header: ExecHeader | None = None
     output: ExecOutput | None = None

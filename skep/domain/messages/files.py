@@ -1,7 +1,7 @@
-"""The control API's requests and answers about configs, secrets, volumes and registries.
+"""Control API messages for configs, secrets, volumes and registries.
 
-They follow the rules of `skep.domain.messages.control`. A secret's data and a registry's password
-come in and never go out: the views have no field for them.
+They follow the conventions of `skep.domain.messages.control`. Secret data and registry passwords
+are write-only: the views have no field for them.
 """
 
 from __future__ import annotations
@@ -12,40 +12,43 @@ from skep.domain.spec.storage import ConfigSpec, SecretSpec
 
 
 class CreateConfigRequest(Struct, frozen=True, kw_only=True):
-    """Creates a config. With `stack` and `is_versioned` the name may differ: if the stack has a
-    version of this config with the same content, the answer is that one, with the given labels.
-    Otherwise a new version is created: NAME, NAME-2, NAME-3 ..."""
+    """Creates a config."""
 
     request_id: str
     spec: ConfigSpec
     stack: str = ""
     is_versioned: bool = False
+    """With `stack`, create a new version named NAME, NAME-2, NAME-3 and so on. If the stack already
+    has a version with the same content, that version is returned with the given labels instead.
+    """
 
 
 class ConfigView(Struct, frozen=True, kw_only=True):
-    """A config and the services that use it, by name. Only the answer to GetConfig includes the
-    data, which may be large."""
+    """A config and the names of the services that use it.
+
+    Only GetConfig returns the data, which may be large.
+    """
 
     config: Config
     services: tuple[str, ...] = ()
 
 
 class ListConfigsRequest(Struct, frozen=True, kw_only=True):
-    """Requests configs, of one stack if `stack` is given."""
+    """Requests all configs, or only the configs of `stack`."""
 
     stack: str | None = None
     is_stale: bool = False
 
 
 class ListConfigsResponse(Struct, frozen=True, kw_only=True):
-    """Configs by name."""
+    """Configs, sorted by name."""
 
     configs: tuple[ConfigView, ...] = ()
     version: int = 0
 
 
 class CreateSecretRequest(Struct, frozen=True, kw_only=True):
-    """Creates a secret; otherwise like `CreateConfigRequest`."""
+    """Creates a secret. The fields are as in `CreateConfigRequest`."""
 
     request_id: str
     spec: SecretSpec
@@ -54,7 +57,7 @@ class CreateSecretRequest(Struct, frozen=True, kw_only=True):
 
 
 class SecretView(Struct, frozen=True, kw_only=True):
-    """A secret without its data, and the services that use it, by name."""
+    """A secret without its data, and the names of the services that use it."""
 
     id: str
     name: str
@@ -68,21 +71,21 @@ class SecretView(Struct, frozen=True, kw_only=True):
 
 
 class ListSecretsRequest(Struct, frozen=True, kw_only=True):
-    """Requests secrets, of one stack if `stack` is given."""
+    """Requests all secrets, or only the secrets of `stack`."""
 
     stack: str | None = None
     is_stale: bool = False
 
 
 class ListSecretsResponse(Struct, frozen=True, kw_only=True):
-    """Secrets by name."""
+    """Secrets, sorted by name."""
 
     secrets: tuple[SecretView, ...] = ()
     version: int = 0
 
 
 class SetRegistryRequest(Struct, frozen=True, kw_only=True):
-    """Sets the login that nodes use for a registry."""
+    """Sets the credentials that nodes use for a registry."""
 
     request_id: str
     name: str
@@ -90,12 +93,12 @@ class SetRegistryRequest(Struct, frozen=True, kw_only=True):
     password: str
 
     def __repr__(self) -> str:
-        """Everything but the password: requests get into logs and errors."""
+        """Return the representation with the password redacted, so that it is safe to log."""
         return shielded(self, "password")
 
 
 class RegistryView(Struct, frozen=True, kw_only=True):
-    """A registry's login without its password."""
+    """A registry's credentials, without the password."""
 
     id: str
     name: str
@@ -112,21 +115,21 @@ class ListRegistriesRequest(Struct, frozen=True, kw_only=True):
 
 
 class ListRegistriesResponse(Struct, frozen=True, kw_only=True):
-    """Registries by name."""
+    """Registries, sorted by name."""
 
     registries: tuple[RegistryView, ...] = ()
     version: int = 0
 
 
 class VolumeView(Struct, frozen=True, kw_only=True):
-    """A volume and the services that use it, by name."""
+    """A volume and the names of the services that use it."""
 
     volume: Volume
     services: tuple[str, ...] = ()
 
 
 class CreateVolumeRequest(Struct, frozen=True, kw_only=True):
-    """Creates a volume. Services that use its name take the driver and options from here."""
+    """Creates a volume. Services that mount it by name inherit its driver and options."""
 
     request_id: str
     name: str
@@ -136,18 +139,20 @@ class CreateVolumeRequest(Struct, frozen=True, kw_only=True):
 
 
 class RenewVolumeRequest(Struct, frozen=True, kw_only=True):
-    """Lets the slots that have lost this volume begin with the files that `node` has of it. Without
-    a node they begin with an empty one, wherever they fit. With `accepts_partial`, the files that
-    an interrupted restore has left are accepted as they are."""
+    """Allows the slots that have lost a volume to start again."""
 
     request_id: str
     ref: str
     node: str = ""
+    """The node whose copy of the files to use. By default, the slots start with an empty volume on
+    any suitable node.
+    """
     accepts_partial: bool = False
+    """Accept the files left by an interrupted restore as they are."""
 
 
 class ListVolumesRequest(Struct, frozen=True, kw_only=True):
-    """Requests all volumes, and the bind mounts that wait for a restore."""
+    """Requests all volumes, and the bind mounts that are waiting for a restore."""
 
     is_stale: bool = False
     bind_mounts: bool = False
@@ -155,7 +160,7 @@ class ListVolumesRequest(Struct, frozen=True, kw_only=True):
 
 
 class ListVolumesResponse(Struct, frozen=True, kw_only=True):
-    """Volumes by name."""
+    """Volumes, sorted by name."""
 
     volumes: tuple[VolumeView, ...] = ()
     version: int = 0

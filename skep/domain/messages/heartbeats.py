@@ -1,17 +1,17 @@
-"""Heartbeats by datagram, between a worker and the leader.
+"""UDP heartbeats between a worker and the leader.
 
-A thousand workers send 500 heartbeats a second. On their sessions' streams these would take a third
-of a core, and wait behind everything else that a busy leader has to read. A datagram costs a tenth
-of that, and waits for nothing.
+A thousand workers send 500 heartbeats per second. On the session streams, these would use a third
+of a core and queue behind a busy leader's other traffic. A datagram costs a tenth as much and is
+not queued behind anything.
 
-    1 byte     who sends it
-    25 bytes   the session's id
-    8 bytes    the heartbeat's number, the highest byte first; it grows
-    n bytes    the node's id
-    16 bytes   the BLAKE2b of all that, with the session's key
+    1 byte     sender
+    25 bytes   session ID
+    8 bytes    heartbeat sequence number, big-endian
+    n bytes    node ID
+    16 bytes   BLAKE2b MAC of the above, keyed with the session key
 
-The key is sent with the registration, on the encrypted stream. All managers can derive it, so that
-the next leader notices which workers are alive before it has registered them.
+The key is sent over the encrypted stream at registration. Every manager can derive it, so a new
+leader can tell which workers are alive before they have registered with it.
 """
 
 from __future__ import annotations
@@ -25,19 +25,19 @@ from skep.domain.base import NodeId, SessionId, Struct
 
 _HEAD = struct.Struct(">c25sQ")
 _MAC_BYTES = 16
-# Node ids have 25 characters; names of nodes, which some have as their id, up to 253.
+# Node IDs have 25 characters. Some nodes use their name as their ID, which can have up to 253.
 NODE_ID_LIMIT = 255
 
 
 class Sender(enum.Enum):
-    """Who has sent a datagram."""
+    """The sender of a datagram."""
 
     WORKER = b"w"
     LEADER = b"l"
-    # A worker whose session has ended.
+    # A worker that has lost its session and is looking for the leader.
     SEEKER = b"s"
-    # The leader answers a seeker as LEADER when it has time for its registration. Until then, it
-    # lets the worker know now and then that it will.
+    # The leader responds to a SEEKER as LEADER once it has capacity to register it. Until then, it
+    # periodically responds as BUSY_LEADER.
     BUSY_LEADER = b"b"
 
 
@@ -45,7 +45,7 @@ _SENDERS = {sender.value: sender for sender in Sender}
 
 
 class HeartbeatDatagram(Struct, frozen=True, kw_only=True):
-    """A heartbeat of a session, or a leader's answer with the same number."""
+    """A session heartbeat, or the leader's response with the same number."""
 
     sender: Sender
     session_id: SessionId
@@ -54,12 +54,12 @@ class HeartbeatDatagram(Struct, frozen=True, kw_only=True):
 
 
 def session_key(secret: bytes, session_id: SessionId, node_id: NodeId) -> bytes:
-    """The key of a session, by what only managers know."""
+    """Derive a session's key from a secret that only managers know."""
     return hmac.digest(secret, f"{session_id}/{node_id}".encode(), "sha256")
 
 
 def write_datagram(key: bytes, heartbeat: HeartbeatDatagram) -> bytes:
-    """The datagram of a heartbeat."""
+    """Encode and sign a heartbeat."""
     session = heartbeat.session_id.encode()
     head = _HEAD.pack(heartbeat.sender.value, session, heartbeat.number)
     content = head + heartbeat.node_id.encode()
@@ -67,7 +67,7 @@ def write_datagram(key: bytes, heartbeat: HeartbeatDatagram) -> bytes:
 
 
 def read_datagram(data: bytes) -> HeartbeatDatagram | None:
-    """Parses a datagram, which anyone may have sent; None if it is no heartbeat."""
+    """Parse an untrusted datagram. Return None if it is not a heartbeat."""
     if not 0 < len(data) - _HEAD.size - _MAC_BYTES <= NODE_ID_LIMIT:
         return None
     initial, session, number = _HEAD.unpack_from(data)
@@ -86,7 +86,7 @@ def read_datagram(data: bytes) -> HeartbeatDatagram | None:
 
 
 def is_genuine(key: bytes, data: bytes) -> bool:
-    """Whether a datagram was written with this key."""
+    """Return whether a datagram was signed with this key."""
     return hmac.compare_digest(data[-_MAC_BYTES:], _mac(key, data[:-_MAC_BYTES]))
 
 

@@ -1,4 +1,4 @@
-"""The history of what tasks, nodes and ports use and do, as nodes report it and clients read it."""
+"""Time series of resource usage and traffic, as reported by nodes and queried by clients."""
 
 from __future__ import annotations
 
@@ -8,17 +8,17 @@ from collections.abc import Mapping
 from skep.domain.base import Struct
 
 STEP_S = 5
-"""Nodes take their readings at multiples of this time."""
+"""Nodes take samples at multiples of this interval."""
 REPORT_READINGS_LIMIT = 10_000
-"""The most readings in all moments of one report. Managers drop the rest."""
+"""Maximum number of samples across all batches of one report. Managers drop the rest."""
 LATENCY_BOUNDS_S = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0)
-"""Answers are counted by these times. Those that take longer have a count of their own."""
+"""Upper bounds of the response latency buckets. Slower responses go into an overflow bucket."""
 VIRTUAL_IP_SERIES = "virtual address"
 """The port name under which traffic to a service's virtual IP is recorded."""
 
 
 class Subject(enum.Enum):
-    """The kinds of readings. A host is a name by which requests reach services."""
+    """The kind of object that a sample describes. A host is a host name that routes to services."""
 
     TASK = "task"
     NODE = "node"
@@ -32,33 +32,35 @@ MEASURES: Mapping[Subject, tuple[str, ...]] = {
     Subject.PORT: ("connections", "refused", "bytes"),
     Subject.HOST: ("requests", "errors", *(f"le{each:g}" for each in LATENCY_BOUNDS_S), "slower"),
 }
-"""The values of each reading. Processors in use, and the part of the time in which a task was kept
-from using more; bytes in use, of memory and of the disk with the tasks' data; all others are rates
-per second: bytes, connections, requests, and answers by their time."""
+"""The values in a sample, by subject. "cpu" is the number of CPUs in use, and "throttled" is the
+fraction of time for which a task was throttled. "memory" and "disk" (the disk with task data) are
+bytes in use. All other values are per-second rates of bytes, connections, requests, and responses
+by latency bucket.
+"""
 
 
 class Reading(Struct, frozen=True, kw_only=True):
-    """The use or traffic of one thing since the reading before. `name` is a task's slot, a port, or
-    a host."""
+    """The usage or traffic of one object since the previous sample."""
 
     subject: Subject
     values: tuple[float, ...]
     service: str = ""
     name: str = ""
+    """A task's slot, a port or a host."""
 
 
 class Moment(Struct, frozen=True, kw_only=True):
-    """The readings of one node at one time, in whole seconds of wall time."""
+    """The samples that one node took at `at_s`, in whole seconds of wall time."""
 
     at_s: int
     readings: tuple[Reading, ...] = ()
 
 
 class HistoryReport(Struct, frozen=True, kw_only=True):
-    """The moments of a node since its last report. `now_s` is its wall time, by which managers
-    correct a clock that is wrong."""
+    """The sample batches that a node has collected since its last report."""
 
     now_s: int
+    """The node's wall time, which managers use to correct for clock skew."""
     moments: tuple[Moment, ...] = ()
 
 
@@ -67,38 +69,42 @@ class HistoryReportResponse(Struct, frozen=True, kw_only=True):
 
 
 class PackedReport(Struct, frozen=True, kw_only=True):
-    """The `HistoryReport` of a node (by its id) as msgpack, compressed by zlib, with times by a
-    manager's clock. `source` identifies that manager's process, and `number` counts its reports
-    from 1."""
+    """A compressed `HistoryReport`, with times adjusted to a manager's clock."""
 
     source: str
+    """Identifies the process of that manager."""
     number: int
+    """Sequence number among the reports of `source`, starting at 1."""
     node: str
+    """ID of the reporting node."""
     data: bytes
+    """The report as zlib-compressed msgpack."""
 
 
 class HistoryPosition(Struct, frozen=True, kw_only=True):
-    """The number of the last report of a source that a manager has."""
+    """The number of the last report that a manager has received from a source."""
 
     source: str
     number: int
 
 
 class FollowHistoryRequest(Struct, frozen=True, kw_only=True):
-    """Asks another manager for the reports after these positions, and all of other sources."""
+    """Requests from another manager the reports after `positions`, and all reports of unlisted
+    sources.
+    """
 
     positions: tuple[HistoryPosition, ...] = ()
 
 
 class FollowHistoryResponse(Struct, frozen=True, kw_only=True):
-    """The next reports, those of each source in their order. With `has_more`, ask again."""
+    """The next reports, in order for each source. `has_more` means that more are available."""
 
     reports: tuple[PackedReport, ...] = ()
     has_more: bool = False
 
 
 class HistoryOf(enum.Enum):
-    """The kinds of things that have curves."""
+    """The kinds of objects that have time series."""
 
     STACKS = "stacks"
     SERVICES = "services"
@@ -109,40 +115,47 @@ class HistoryOf(enum.Enum):
 
 
 class GetHistoryRequest(Struct, frozen=True, kw_only=True):
-    """Requests curves of all stacks, services, tasks (such as "shop_web.1"), nodes, ports or hosts,
-    or of those with these `names`; of ports and hosts also by the names of their services. They
-    begin `since_s` seconds ago, and have a point for each `step_s`: a multiple of 5 in the last
-    hour, and of 900 in the last 14 days."""
+    """Requests the time series of stacks, services, tasks, nodes, ports or hosts."""
 
     of: HistoryOf
     names: tuple[str, ...] = ()
+    """Objects to include, such as the task "shop_web.1". Ports and hosts can also be selected by
+    service name. Defaults to all.
+    """
     since_s: int = 3600
+    """Start of the range, in seconds before now."""
     step_s: int = 60
+    """Interval between points: a multiple of 5 within the last hour, and of 900 within the last 14
+    days.
+    """
     is_stale: bool = False
 
 
 class Curve(Struct, frozen=True, kw_only=True):
-    """One measure of one thing; see `MEASURES`. Hosts have the measures "p50" and "p99" in seconds
-    instead of counts by time. Points without readings are not a number."""
+    """The time series of one measure of one object."""
 
     name: str
     measure: str
+    """See `MEASURES`. Hosts have "p50" and "p99", in seconds, instead of latency buckets."""
     points: tuple[float, ...]
+    """Points without samples are NaN."""
 
 
 class Mark(Struct, frozen=True, kw_only=True):
-    """Something that may explain a curve: a release, a crash, a drain ("what"). `service` and
-    `node` are names."""
+    """An event that may explain a change in a time series."""
 
     at_s: int
     what: str
+    """The kind of event, such as a release, a crash or a drain."""
     text: str
     service: str = ""
+    """Name of the affected service."""
     node: str = ""
+    """Name of the affected node."""
 
 
 class GetHistoryResponse(Struct, frozen=True, kw_only=True):
-    """Curves that begin at `first_s`, in seconds of wall time, and the marks on them."""
+    """Time series that start at `first_s`, in seconds of wall time, and their annotations."""
 
     first_s: int
     step_s: int

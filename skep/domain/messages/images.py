@@ -1,7 +1,7 @@
-"""Images that the cluster keeps itself: pushing them, and the questions of nodes that share them.
+"""Messages for pushing images to the built-in registry and sharing them between nodes.
 
-A push is a stream (Execution/Push) that the leader connects with a node, which stores the blobs.
-Each request has a number, which its answer repeats. Parts of blobs have no answer.
+A push is a stream (Execution/Push) that the leader connects to a node, which stores the blobs. Each
+request has a number that its response repeats. Blob parts get no response.
 """
 
 from __future__ import annotations
@@ -11,82 +11,93 @@ from skep.domain.rows.images import Blob, Image
 
 
 class PushRequest(Struct, frozen=True, kw_only=True):
-    """The first message of a client that pushes images with this `name`, such as "shop/web": it has
-    neither a server nor a tag, and begins with the stack's name. `full` are the ids of nodes that
-    have had no room for them. After an interruption, `node` is the one that has the first blobs."""
+    """The client's first message for pushing images."""
 
     name: str
+    """Repository name without registry or tag, such as "shop/web". It starts with the stack's
+    name.
+    """
     full: tuple[str, ...] = ()
+    """IDs of nodes that ran out of space for this push."""
     node: str = ""
+    """When resuming an interrupted push, the node that has the blobs sent so far."""
 
 
 class PushJob(Struct, frozen=True, kw_only=True):
-    """The same for the node. Blobs of the `readable` images (by their digests) may become part of
-    the new one."""
+    """A push, as sent to the node that stores it."""
 
     name: str
     readable: tuple[str, ...] = ()
+    """Digests of the images whose blobs the new image may reuse."""
 
 
 class BlobPart(Struct, frozen=True, kw_only=True):
-    """The next bytes of a blob, at most 1 MiB. The client chooses an `upload` for each blob, and
-    may send several blobs at a time."""
+    """The next chunk of a blob, at most 1 MiB."""
 
     upload: str
+    """A client-chosen ID for the blob. Several blobs may be uploaded concurrently."""
     data: bytes
 
 
 class BlobEnd(Struct, frozen=True, kw_only=True):
-    """The end of a blob, which must have this digest, "sha256:..."."""
+    """Completes the upload of a blob, which must match `digest` ("sha256:...")."""
 
     upload: str
     digest: str
 
 
 class Manifest(Struct, frozen=True, kw_only=True):
-    """A manifest or an index. The cluster must have all that it refers to. With a `tag` it becomes
-    an image of the cluster; without one it is a part of an index that follows."""
+    """A manifest or an index. Everything that it refers to must already be in the cluster."""
 
     data: bytes
     tag: str = ""
+    """If set, the manifest is stored as an image. Otherwise it is part of an index that follows."""
 
 
 class Layer(Struct, frozen=True, kw_only=True):
-    """A layer by the digest of its uncompressed content (`diff_id`), and the blob that has it."""
+    """A layer, identified by the digest of its uncompressed content (`diff_id`), and its blob."""
 
     diff_id: str
     blob: Blob
 
 
 class PushInput(Struct, frozen=True, kw_only=True):
-    """One of these. `find` asks which of these blobs (digests) needn't be sent, `layers` the same
-    for uncompressed layers: engines compress the same one differently."""
+    """One request of a push. Apart from `number`, exactly one field is set."""
 
     number: int = 0
     find: tuple[str, ...] = ()
+    """Blob digests to look up. Blobs that are found need not be uploaded."""
     part: BlobPart | None = None
     end: BlobEnd | None = None
     manifest: Manifest | None = None
     layers: tuple[str, ...] = ()
+    """Like `find`, but by uncompressed digest, because engines compress the same layer
+    differently.
+    """
 
 
 class PushOutput(Struct, frozen=True, kw_only=True):
-    """The answer to a request: the blobs or layers that were found, or that are stored now. For a
-    manifest with a tag, `blobs` are all of the image, and `image` is its name for services, such as
-    "skep.internal/shop/web:1@sha256:...". `problem` says why the request has failed, in words for
-    users; if the node's disk `is_full`, all others will fail as well. `node` is the node's id."""
+    """The response to one request of a push."""
 
     number: int = 0
     blobs: tuple[Blob, ...] = ()
+    """The blobs that were found or stored. For a tagged manifest, all blobs of the image."""
     image: str = ""
+    """For a tagged manifest, the reference to use in services, such as
+    "skep.internal/shop/web:1@sha256:...".
+    """
     problem: str = ""
+    """A user-facing error message, if the request failed."""
     is_full: bool = False
+    """The node's disk is full, so all further requests will also fail."""
     layers: tuple[Layer, ...] = ()
+    """The layers that were found."""
     node: str = ""
+    """ID of the node."""
 
 
 class LocateImageRequest(Struct, frozen=True, kw_only=True):
-    """A node asks for an image (by its digest) that it needs for a task, or should keep."""
+    """Requests the sources of an image that a node needs for a task or should replicate."""
 
     digest: str
 
@@ -99,45 +110,51 @@ class ImageSources(Struct, frozen=True, kw_only=True):
 
 
 class LocatePulledRequest(Struct, frozen=True, kw_only=True):
-    """A node asks where it gets an image of a registry, by its digest."""
+    """Requests the peers from which a node can fetch an image of an external registry."""
 
     digest: str
 
 
 class PulledSources(Struct, frozen=True, kw_only=True):
-    """The addresses of nodes that use the same image. `first` are to be asked first: they pass the
-    image on while it arrives, and only the first node of all asks the registry. `others` may have
-    all of it from earlier. The node `is_keeper` if it should keep its copy for others. Nothing is
-    shared unless there `are_others` who could need it."""
+    """The addresses of peers that use the same image."""
 
     first: tuple[str, ...] = ()
+    """Peers to try first. They relay the image as it arrives, so only the very first node pulls
+    from the registry.
+    """
     others: tuple[str, ...] = ()
+    """Peers that may already have the complete image."""
     is_keeper: bool = False
+    """Whether the calling node should retain its copy for its peers."""
     are_others: bool = False
+    """Whether any other node could need the image. If not, nothing is shared."""
 
 
 class CheckReaderRequest(Struct, frozen=True, kw_only=True):
-    """A node asks whether another one, which has shown this certificate (PEM), may read an image.
-    For one of a registry, `repository` is its name without tag and digest, and `login` the name of
-    the login with which it was read there, "" for none: the reader has a task that may use it."""
+    """Checks whether a peer is authorized to read an image from the calling node."""
 
     certificate: bytes
+    """The certificate (PEM) that the peer presented."""
     digest: str
     repository: str = ""
+    """For an image of an external registry, its name without tag and digest."""
     login: str = ""
+    """Name of the credentials that the image was pulled with, or "" for none. The peer must have a
+    task that may use them.
+    """
 
 
 class CheckReaderResponse(Struct, frozen=True, kw_only=True):
-    """It may."""
+    """Confirms that the peer may read the image."""
 
 
 class ImageReport(Struct, frozen=True, kw_only=True):
-    """A node reports that it has all of an image that it should keep, or why not; or that it
-    `needs_room`, for which the cluster may give up an image that no service uses."""
+    """A node's report on an image that it should replicate: complete, or failed with `problem`."""
 
     digest: str = ""
     problem: str = ""
     needs_room: bool = False
+    """The node is short of disk space. The cluster may delete an image that no service uses."""
 
 
 class ImageReportResponse(Struct, frozen=True, kw_only=True):
@@ -145,16 +162,18 @@ class ImageReportResponse(Struct, frozen=True, kw_only=True):
 
 
 class ImageNeedsRequest(Struct, frozen=True, kw_only=True):
-    """A node checks which images are still needed before it deletes any. Each reference is a digest
-    ("sha256:...") or a full name with a tag ("docker.io/library/nginx:1.27")."""
+    """Queries which images are still needed before a node deletes any."""
 
     references: tuple[str, ...] = ()
+    """Digests ("sha256:...") or fully qualified tags ("docker.io/library/nginx:1.27")."""
 
 
 class NeededImage(Struct, frozen=True, kw_only=True):
-    """One use of a requested `reference` by a service or a retained revision. The image can be
-    fetched again if it `is_stored` in the cluster's image store, or if its registry still serves
-    `source`. With neither, it can't."""
+    """One use of a requested `reference` by a service or a retained revision.
+
+    The image can be fetched again only if it is in the cluster's image store (`is_stored`) or its
+    registry still serves `source`.
+    """
 
     reference: str
     source: str = ""
@@ -168,9 +187,10 @@ class ImageNeeds(Struct, frozen=True, kw_only=True):
 
 
 class ReadBlobRequest(Struct, frozen=True, kw_only=True):
-    """The first message of a node that reads a blob of an image from another one, from an offset
-    on. `repository` and `login` are as in CheckReaderRequest. If it `is_complete`, the other node
-    gives only what it has, and gets nothing from elsewhere."""
+    """The first message of a node that reads a blob from a peer, starting at `offset`.
+
+    For `repository` and `login`, see `CheckReaderRequest`.
+    """
 
     image: str
     digest: str
@@ -178,22 +198,23 @@ class ReadBlobRequest(Struct, frozen=True, kw_only=True):
     repository: str = ""
     login: str = ""
     is_complete: bool = False
+    """The peer serves only what it already has and does not fetch anything."""
 
 
 class BlobData(Struct, frozen=True, kw_only=True):
-    """The next bytes of the blob."""
+    """The next chunk of the blob."""
 
     data: bytes
 
 
 class ListImagesRequest(Struct, frozen=True, kw_only=True):
-    """Requests the images that the cluster keeps itself."""
+    """Requests the images in the built-in registry."""
 
     is_stale: bool = False
 
 
 class ListImagesResponse(Struct, frozen=True, kw_only=True):
-    """Images by name, the newest of each first."""
+    """Images, sorted by name, newest first."""
 
     images: tuple[Image, ...] = ()
     version: int = 0

@@ -1,5 +1,6 @@
-"""How machines become nodes of a cluster, and renew what proves it: the calls of
-`skep.v1.Identity`, and the text of join tokens."""
+"""Messages of `skep.v1.Identity` for joining a cluster and renewing certificates, and join
+tokens.
+"""
 
 from __future__ import annotations
 
@@ -13,54 +14,59 @@ from skep.domain.rows.nodes import Availability, NodeRole
 from skep.errors import Rejected
 
 REMOVED = "removed"
-"""The detail of an error by which a node learns that it was removed for good."""
+"""The error detail that tells a node that it was permanently removed."""
 
 DUPLICATE = "duplicate"
-"""The detail of an error by which a machine learns that it is a duplicate of a node. Its value is
-`FORMER_NODE` if the machine has been the node."""
+"""The error detail that tells a machine that it is a duplicate of a node. Its value is
+`FORMER_NODE` if the machine used to be that node.
+"""
 
 FORMER_NODE = "former-node"
 
 _PREFIX = "SKEP-1-"
 _DIGEST_BYTES = 32
-# 64 bytes in base64, without its padding.
+# 64 bytes in unpadded base64.
 _TOKEN = re.compile(_PREFIX + r"[A-Za-z0-9_-]{86}")
 
 
 class JoinToken(Struct, frozen=True, kw_only=True):
-    """The content of a token: the SHA-256 of the cluster's root certificate, and the 32 bytes that
-    make the key to join with."""
+    """A parsed join token."""
 
     root: bytes
+    """SHA-256 of the cluster's root certificate."""
     secret: bytes
+    """The 32 bytes from which the join key is derived."""
 
     def __repr__(self) -> str:
-        """Everything but the secret."""
+        """Return the representation with the secret redacted."""
         return shielded(self, "secret")
 
     @property
     def text(self) -> str:
-        """The text for `parse_token`."""
+        """The token in the text format that `parse_token` accepts."""
         data = base64.urlsafe_b64encode(self.root + self.secret).rstrip(b"=")
         return _PREFIX + data.decode()
 
 
 def parse_token(text: str) -> JoinToken:
-    """Parses a token's text. Raises Rejected."""
+    """Parse a join token. Raise Rejected if it is malformed."""
     text = text.strip()
     if not _TOKEN.fullmatch(text):
         raise Rejected(
-            f"this is no join token: it begins with {_PREFIX}, and has 86 characters after that; "
-            "on a manager, 'skep join-token worker' prints it"
+            f"invalid join token: must be {_PREFIX} followed by 86 characters; run 'skep "
+            "join-token worker' on a manager to print it"
         )
     data = base64.urlsafe_b64decode(text.removeprefix(_PREFIX) + "==")
     return JoinToken(root=data[:_DIGEST_BYTES], secret=data[_DIGEST_BYTES:])
 
 
 class JoinRequest(Struct, frozen=True, kw_only=True):
-    """Joins the cluster as a node. The node's id is derived from its key (PEM), so that no machine
-    can request another's, and a repeated call changes nothing. The caller's token decides whether
-    it becomes a manager as well."""
+    """Joins the cluster as a node.
+
+    The node's ID is derived from its public key (PEM), so a machine cannot claim another node's ID
+    and the call is idempotent. The caller's token determines whether the node also becomes a
+    manager.
+    """
 
     public_key: bytes
     name: str
@@ -69,18 +75,22 @@ class JoinRequest(Struct, frozen=True, kw_only=True):
 
 
 class JoinResponse(Struct, frozen=True, kw_only=True):
-    """The new node's identity as a worker, the control addresses of the managers, and whether it
-    becomes a manager as well."""
+    """The result of joining a cluster."""
 
     cluster_id: ClusterId
     node_id: NodeId
     identity: IssuedIdentity
+    """The new node's worker identity."""
     managers: tuple[str, ...]
+    """Control addresses of the managers."""
     is_manager: bool = False
+    """Whether the node also becomes a manager."""
 
 
 class BecomeManagerRequest(Struct, frozen=True, kw_only=True):
-    """From a node that becomes a manager: the manager's own key (PEM) and address."""
+    """Sent by a node that is becoming a manager, with the manager's public key (PEM) and
+    addresses.
+    """
 
     public_key: bytes
     control_address: str
@@ -99,51 +109,60 @@ class BecomeManagerResponse(Struct, frozen=True, kw_only=True):
 
 
 class RenewRequest(Struct, frozen=True, kw_only=True):
-    """Requests another certificate for the caller's own key (PEM). With `storage_key`, a node
-    requests one for that public key of its GlusterFS, and keeps its own certificate."""
+    """Requests a new certificate for the caller's public key (PEM)."""
 
     public_key: bytes
     storage_key: bytes = b""
+    """If set, a certificate is issued for this GlusterFS public key instead, and the node keeps its
+    current certificate.
+    """
 
 
 class GetOwnNodeRequest(Struct, frozen=True, kw_only=True):
-    """From a node: requests its own row."""
+    """Requests the calling node's own object."""
 
 
 class LeaveRequest(Struct, frozen=True, kw_only=True):
-    """From a node whose tasks have all ended: removes it from the cluster. Refused if content of
-    volumes would be lost with the node, unless it `is_forced`. CheckLeave, which comes
-    before the tasks end, only says whether Leave would be refused, or a running job interrupted.
-    Both are rejected if `machine` is a duplicate of the node."""
+    """Removes the calling node from the cluster after all of its tasks have exited.
+
+    CheckLeave takes the same request before the tasks are stopped. It only reports whether Leave
+    would be rejected or would interrupt a running job.
+    """
 
     is_forced: bool = False
+    """Leave even if volume data would be lost with the node."""
     machine: MachineClaim | None = None
+    """The calling machine. Both calls are rejected if it is a duplicate of the node."""
 
 
 class LeaveResponse(Struct, frozen=True, kw_only=True):
-    """An acknowledgement; the node's identity is now invalid."""
+    """Acknowledges a `LeaveRequest`. The node's identity is now invalid."""
 
 
 class GetJoinTokenRequest(Struct, frozen=True, kw_only=True):
-    """Requests the join token for `role`. With `is_rotated` the token is replaced, and the previous
-    one becomes invalid. The new one is valid for `life_s` seconds (0: without an end; absent: as
-    long as the previous one was), and one that has ended is replaced when it is requested."""
+    """Requests the join token for `role`. An expired token is replaced automatically."""
 
     role: NodeRole
     is_rotated: bool = False
+    """Replace the token and invalidate the previous one."""
     life_s: int | None = None
+    """Lifetime of a new token in seconds, or 0 for unlimited. Defaults to the previous token's
+    lifetime.
+    """
 
 
 class GetJoinTokenResponse(Struct, frozen=True, kw_only=True):
-    """The token, the control addresses of the managers, and the wall time at which the token ends
-    (absent: not before the root certificate)."""
+    """A join token and the control addresses of the managers."""
 
     token: str
     managers: tuple[str, ...]
     expires_ns: int | None = None
+    """Wall time at which the token expires. If absent, it is valid as long as the root
+    certificate.
+    """
 
     def __repr__(self) -> str:
-        """Everything but the token."""
+        """Return the representation with the token redacted."""
         return shielded(self, "token")
 
 
@@ -159,22 +178,24 @@ class GetAuthorityRequest(Struct, frozen=True, kw_only=True):
 
 
 class RotateRootRequest(Struct, frozen=True, kw_only=True):
-    """Starts the replacement of the root certificate. It has no effect while one is in progress,
-    nor with the same `count` as the last time, which Docker's clients send. If it `is_forced`, it
-    starts none: the one in progress ends without the nodes that are down, which must join again."""
+    """Starts rotating the root certificate. It has no effect while a rotation is in progress."""
 
     count: int = 0
+    """The rotation counter that Docker clients send. Repeating the previous value has no effect."""
     is_forced: bool = False
+    """Instead of starting a rotation, finish the current one without the nodes that are down. Those
+    nodes must join again.
+    """
 
 
 class AuthorityView(Struct, frozen=True, kw_only=True):
-    """The state of the certificate authority. `root` is the SHA-256 of the root certificate in
-    hexadecimal digits. While the root is being replaced, `waiting` are the names of the nodes
-    without a certificate of the new one."""
+    """The state of the certificate authority."""
 
     serial: int
     root: str
+    """SHA-256 of the root certificate, in hexadecimal."""
     expires_ns: int
     is_rotating: bool = False
     nodes: int = 0
     waiting: tuple[str, ...] = ()
+    """During a rotation, the names of the nodes that have no certificate from the new root yet."""

@@ -1,4 +1,4 @@
-"""Reading what tasks have written: requests and events of the control API."""
+"""Control API messages for reading task logs."""
 
 from __future__ import annotations
 
@@ -15,43 +15,53 @@ class LogStream(enum.Enum):
 
 
 class LogsRequest(Struct, frozen=True, kw_only=True):
-    """Requests the output of tasks: of all kept tasks of `services`, of those of all services of
-    `stacks`, and of `tasks`. `tail` is the number of each task's newest lines (absent: all). It
-    leaves out tasks of services that have ended and are replaced, unless the request
-    `has_replaced`. `since_ns` is the wall time of the oldest line. With `is_follow` the stream
-    continues with new lines, also of tasks that the services get meanwhile, and of services that
-    the stacks get. `positions` are those of the last received events, by task id: these tasks
-    continue from there, whatever `tail` and `since_ns` say."""
+    """Requests task logs."""
 
     services: tuple[str, ...] = ()
+    """Include all retained tasks of these services."""
     tasks: tuple[str, ...] = ()
+    """Include these tasks."""
     tail: int | None = None
+    """Number of most recent lines per task. Defaults to all. Setting it excludes tasks that have
+    exited and been replaced, unless `has_replaced` is set.
+    """
     since_ns: int | None = None
+    """Wall time of the oldest line to return."""
     is_follow: bool = False
+    """Keep streaming new lines, including those of tasks and services that are created later."""
     positions: Pairs = ()
+    """The position of the last received event, by task ID. These tasks resume from there,
+    regardless of `tail` and `since_ns`.
+    """
     has_replaced: bool = False
     stacks: tuple[str, ...] = ()
+    """Include all retained tasks of all services in these stacks."""
 
 
 class LogLine(Struct, frozen=True, kw_only=True):
-    """One line without its end. `time_ns` is when its node read it, to a fraction of a second."""
+    """One log line, without the line terminator."""
 
     time_ns: int
+    """When the node read the line, accurate to a fraction of a second."""
     stream: LogStream
     text: bytes
 
 
 class LogEvent(Struct, frozen=True, kw_only=True):
-    """Some lines of one task, in the order in which it wrote them as far as that is known; or, in
-    `problem`, why lines of a task or node can't be read. `position` is where the lines end, for a
-    request that resumes a broken stream. An event with only a position marks where lines begin.
-    Without `is_follow`, events come in the order of their first lines' times."""
+    """A batch of log lines from one task, or an error.
+
+    An event with only a position marks where the lines start. Unless the request follows the logs,
+    events are ordered by the time of their first line.
+    """
 
     task_id: TaskId | None = None
     task_name: str = ""
     node_name: str = ""
     lines: tuple[LogLine, ...] = ()
+    """The lines in the order in which they were written, as far as it is known."""
     problem: str = ""
+    """Why the logs of a task or node cannot be read."""
     position: str = ""
+    """The position after these lines, for resuming an interrupted stream."""
     reason: str = ""
     """The cause of a `problem` with one task, which other tasks may share: "node n1 is down"."""

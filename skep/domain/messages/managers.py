@@ -1,4 +1,4 @@
-"""Managers in the control API, the calls that change them, and followers' reports."""
+"""Messages for listing and changing managers, and for followers' reports to the leader."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from skep.domain.base import ClusterId, NodeId, Struct
 
 
 class ManagerRole(enum.Enum):
-    """A manager's role in the database. A learner gets all entries and has no vote yet."""
+    """A manager's Raft role. A learner receives all entries but cannot vote yet."""
 
     LEADER = "leader"
     VOTER = "voter"
@@ -24,29 +24,31 @@ class ManagerElection(Struct, frozen=True, kw_only=True):
 
 
 class ManagerFigures(Struct, frozen=True, kw_only=True):
-    """A manager's own report. `log_bytes` and `snapshot_bytes` are on its disk; the
-    latencies are those of its last `syncs` syncs of the log. `election` is the last one in which it
-    stood since its start. `release` is the one that runs; "" for releases that don't report it.
-    With a `disk_problem` it accepts no changes."""
+    """Raft and disk metrics that a manager reports about itself."""
 
     term: int
     last_index: int
     commit_index: int
     log_entries: int
     log_bytes: int
+    """Size of the log on disk."""
     snapshot_bytes: int
+    """Size of the snapshot on disk."""
     syncs: int
+    """Number of recent log syncs that the latency fields cover."""
     sync_median_ns: int
     sync_p99_ns: int
     sync_max_ns: int
     election: ManagerElection | None = None
+    """The last election in which it was a candidate since it started."""
     release: str = ""
+    """The running release, or "" for releases that do not report it."""
     disk_problem: str = ""
+    """If set, the manager accepts no changes."""
 
 
 class ManagerView(Struct, frozen=True, kw_only=True):
-    """One manager. `lag` is the number of the leader's log entries that it lacks, as far as that is
-    known. Without `figures` it can't be reached."""
+    """A manager and its status."""
 
     node_id: NodeId
     name: str
@@ -56,57 +58,59 @@ class ManagerView(Struct, frozen=True, kw_only=True):
     raft_address: str
     is_reachable: bool = False
     lag: int | None = None
+    """Number of log entries by which it is behind the leader, if known."""
     figures: ManagerFigures | None = None
+    """Absent if the manager is unreachable."""
 
 
 class FiguresRequest(Struct, frozen=True, kw_only=True):
-    """Asks another manager for its figures."""
+    """Requests another manager's metrics."""
 
 
 class ListManagersRequest(Struct, frozen=True, kw_only=True):
-    """Requests all managers. Any manager answers from its own knowledge, even without a leader."""
+    """Requests all managers. Any manager responds from its local state, even without a leader."""
 
 
 class ListManagersResponse(Struct, frozen=True, kw_only=True):
-    """Managers by name. Without a `leader_id` there is no leader, or the manager that answers can't
-    reach it."""
+    """Managers, sorted by name."""
 
     managers: tuple[ManagerView, ...]
     leader_id: NodeId | None = None
+    """Absent if there is no leader or the responding manager cannot reach it."""
     term: int = 0
 
 
 class AddManagerRequest(Struct, frozen=True, kw_only=True):
-    """Adds a manager, which may be started before or afterwards. Repeating the call changes
-    nothing. The caller chooses a `raft_id` that no manager has had."""
+    """Adds a manager, which may be started before or after the call. The call is idempotent."""
 
     name: str
     node_id: NodeId
     raft_id: int
+    """Chosen by the caller. It must never have been used by another manager."""
     control_address: str
     raft_address: str
 
 
 class RemoveManagerRequest(Struct, frozen=True, kw_only=True):
-    """Removes a manager for good. Repeating the call changes nothing."""
+    """Permanently removes a manager. The call is idempotent."""
 
     raft_id: int
 
 
 class TransferLeadershipRequest(Struct, frozen=True, kw_only=True):
-    """Transfers leadership to the manager `raft_id`, by default to the one with the most complete
-    log."""
+    """Transfers leadership to the manager `raft_id`, or by default to the most up-to-date
+    manager.
+    """
 
     raft_id: int | None = None
 
 
 class ManagersChanged(Struct, frozen=True, kw_only=True):
-    """An acknowledgement."""
+    """Acknowledges a change to the managers."""
 
 
 class NetproxyProgress(Struct, frozen=True, kw_only=True):
-    """The version that a node's netproxy has applied, and its errors, as known to the manager that
-    it follows. `is_at_node_address` is set if it runs at the address that the node has."""
+    """A netproxy's applied version and errors, as known to the manager that it is connected to."""
 
     node_id: NodeId
     version: int
@@ -114,18 +118,22 @@ class NetproxyProgress(Struct, frozen=True, kw_only=True):
     errors: tuple[str, ...] = ()
     instance_id: str = ""
     is_at_node_address: bool = False
+    """Whether the netproxy runs at the node's registered address."""
 
 
 class CopyVerdict(Struct, frozen=True, kw_only=True):
-    """Nodes with several netproxies of the same id (`contested`), and the instance ids of the
-    duplicates, which are `refused`."""
+    """The leader's decision about duplicate netproxies."""
 
     contested: tuple[NodeId, ...] = ()
+    """Nodes for which several netproxies use the same ID."""
     refused: tuple[str, ...] = ()
+    """Instance IDs of the duplicates, which are rejected."""
 
 
 class ManagerReport(Struct, frozen=True, kw_only=True):
-    """A manager's periodic status for the leader, with all netproxies that follow it."""
+    """A manager's periodic status report to the leader, including all netproxies connected to
+    it.
+    """
 
     node_id: NodeId
     applied_version: int
@@ -133,29 +141,33 @@ class ManagerReport(Struct, frozen=True, kw_only=True):
 
 
 class ManagerReportResponse(Struct, frozen=True, kw_only=True):
-    """The leader's answer."""
+    """The leader's response to a `ManagerReport`."""
 
     term: int
     copies: CopyVerdict = CopyVerdict()
 
 
 class BackupRequest(Struct, frozen=True, kw_only=True):
-    """Requests the content of the database at a moment after the call."""
+    """Requests a snapshot of the database, taken after the call is received."""
 
 
 class BackupHead(Struct, frozen=True, kw_only=True):
-    """The origin of a backup: `version` is the last commit that it includes, `wall_ns` its time,
-    and `release` that of the manager which wrote it."""
+    """The header of a backup."""
 
     cluster_id: ClusterId
     version: int
+    """The last commit that the backup includes."""
     wall_ns: int
+    """Wall time of the backup."""
     release: str
+    """The release of the manager that wrote it."""
 
 
 class BackupPart(Struct, frozen=True, kw_only=True):
-    """A part of a backup: first the head, then pieces of a snapshot of the database, then
-    `is_last`. Without the last part the backup is incomplete."""
+    """One part of a backup stream: the header, a chunk of the snapshot, or the end marker.
+
+    A backup is incomplete without the final part, which has `is_last` set.
+    """
 
     head: BackupHead | None = None
     piece: bytes = b""

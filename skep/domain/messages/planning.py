@@ -1,4 +1,4 @@
-"""A stack's deploy, foreseen."""
+"""Messages for planning a stack deploy without applying it."""
 
 from __future__ import annotations
 
@@ -11,8 +11,9 @@ from skep.domain.spec.storage import ConfigSpec, SecretSpec
 
 
 class PlanStackRequest(Struct, frozen=True, kw_only=True):
-    """Requests what a deploy would do, with the configs and secrets that would be created for
-    it."""
+    """Requests the plan for a deploy, given the configs and secrets that would be created for
+    it.
+    """
 
     deploy: DeployStackRequest
     configs: tuple[ConfigSpec, ...] = ()
@@ -20,9 +21,11 @@ class PlanStackRequest(Struct, frozen=True, kw_only=True):
 
 
 class PlannedChange(enum.Enum):
-    """The effect of a deploy on a service: its tasks are created, replaced, replaced only since
-    those of another one are, or kept with other settings; a job begins a run; or nothing
-    changes."""
+    """The effect of a deploy on a service.
+
+    CREATE and REPLACE create or replace its tasks. RESTART replaces them only because another
+    service's tasks are replaced. ADJUST changes settings but keeps the tasks. RUN starts a job run.
+    """
 
     NONE = "none"
     CREATE = "create"
@@ -34,19 +37,22 @@ class PlannedChange(enum.Enum):
 
 
 class PlannedService(Struct, frozen=True, kw_only=True):
-    """One service of a plan. `old` is its present spec, if there is one. It changes after the
-    services that it `waits_for`. If it `is_interrupted`, there is a time in which no task serves.
-    So many of its `tasks` are `unplaced`, since no node suits them, for the reason `problem`."""
+    """One service in a deploy plan."""
 
     name: str
     change: PlannedChange
     old: ServiceSpec | None = None
+    """The current spec, if the service exists."""
     new: ServiceSpec | None = None
     waits_for: tuple[str, ...] = ()
+    """Services that are updated before this one."""
     is_interrupted: bool = False
+    """Whether there is a period during which no task is serving."""
     tasks: int = 0
     unplaced: int = 0
+    """How many of the `tasks` have no suitable node."""
     problem: str = ""
+    """Why these tasks cannot be placed."""
     is_retained_on_failure: bool = False
     """Whether an automatic rollback leaves it on the new version once a task has started."""
     was_retained: bool = False
@@ -54,15 +60,17 @@ class PlannedService(Struct, frozen=True, kw_only=True):
 
 
 class PlanStackResponse(Struct, frozen=True, kw_only=True):
-    """The effects of a deploy: its services in the order in which they change, and the names of
-    networks, configs and secrets. `kept` are services that the stack no longer names.
-    `is_isolated` confirms that the managers isolate the preview in the request."""
+    """The plan for a deploy."""
 
     services: tuple[PlannedService, ...] = ()
+    """The services, in the order in which they are updated."""
     networks_created: tuple[str, ...] = ()
     files_created: tuple[str, ...] = ()
+    """Names of the configs and secrets to be created."""
     kept: tuple[str, ...] = ()
+    """Services that are no longer in the stack's spec."""
     is_changed: bool = False
     is_isolated: bool = False
+    """Confirms that the managers isolate the requested preview."""
     renamed: Pairs = ()
-    """As in `DeployStackResponse`."""
+    """Services that take over the storage of a removed one, as (new name, old name)."""

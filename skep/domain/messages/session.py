@@ -1,7 +1,7 @@
-"""The messages between a worker and the leader.
+"""Messages between a worker and the leader.
 
-A frame holds exactly one of its optional parts. The first message of a stream carries the format's
-version and the cluster's id.
+Each frame has exactly one of its optional fields set. The first message of a stream carries the
+format version and the cluster ID.
 """
 
 from __future__ import annotations
@@ -24,11 +24,14 @@ START_IDS_LIMIT = 32
 
 
 class MachineClaim(Struct, frozen=True, kw_only=True):
-    """An agent's report about its machine; see `Machine`. `start_ids` are its latest starts,
-    oldest first. A registration has `address` and `boot_id` in its description instead."""
+    """An agent's report about its machine. See `Machine`.
+
+    A registration carries `address` and `boot_id` in its description instead.
+    """
 
     fingerprint: str = ""
     start_ids: tuple[str, ...] = ()
+    """IDs of the agent's most recent starts, oldest first."""
     address: str = ""
     boot_id: str = ""
 
@@ -44,9 +47,7 @@ class MachineClaim(Struct, frozen=True, kw_only=True):
 
 
 class RegisterRequest(Struct, frozen=True, kw_only=True):
-    """The worker's first message. `highest_term` is the highest term of a leader that it has
-    followed; `instance_id` is new at each start. `managers` are the addresses that a leader has
-    sent it last, which needn't be sent again. `machine` distinguishes the node from copies."""
+    """The worker's first message on a session stream."""
 
     format: int
     cluster_id: ClusterId
@@ -55,19 +56,23 @@ class RegisterRequest(Struct, frozen=True, kw_only=True):
     role: NodeRole
     description: NodeDescription
     highest_term: int = 0
+    """The highest term of any leader that the worker has followed."""
     instance_id: str = ""
+    """Changes every time the worker starts."""
     managers: tuple[str, ...] = ()
+    """The manager addresses that the worker last received, so that they need not be resent."""
     machine: MachineClaim | None = None
+    """Distinguishes the node from clones of its machine."""
 
 
 class Heartbeat(Struct, frozen=True, kw_only=True):
-    """Shows that the sender is alive; answered with another."""
+    """Signals that the sender is alive. The response is another heartbeat."""
 
     number: int
 
 
 class TaskReport(Struct, frozen=True, kw_only=True):
-    """The newest status of one task."""
+    """The latest status of one task."""
 
     task_id: TaskId
     status: TaskStatus
@@ -81,7 +86,7 @@ class StatusBatch(Struct, frozen=True, kw_only=True):
 
 
 class ImageRequest(Struct, frozen=True, kw_only=True):
-    """Asks the node's engine to resolve an image's name at its registry."""
+    """Requests that the node's engine resolve an image name at its registry."""
 
     request_id: str
     image: str
@@ -89,17 +94,21 @@ class ImageRequest(Struct, frozen=True, kw_only=True):
 
 
 class ImageResponse(Struct, frozen=True, kw_only=True):
-    """The image's digest, "sha256:...", or an error. If it `is_local`, another node may reach the
-    registry, or trust it."""
+    """The image's digest ("sha256:..."), or an error."""
 
     request_id: str
     digest: str = ""
     error: str = ""
     is_local: bool = False
+    """The error is specific to this node. Another node may be able to reach or trust the
+    registry.
+    """
 
 
 class VolumeDeleted(Struct, frozen=True, kw_only=True):
-    """The files of a removed volume are deleted; or can't be at present, because of a `problem`."""
+    """Reports that a removed volume's files were deleted, or the `problem` that prevents it for
+    now.
+    """
 
     id: VolumeId
     engine: str = ""
@@ -107,7 +116,7 @@ class VolumeDeleted(Struct, frozen=True, kw_only=True):
 
 
 class WorkerMessage(Struct, frozen=True, kw_only=True):
-    """A frame from the worker: one of these."""
+    """A frame from the worker. Exactly one field is set."""
 
     register: RegisterRequest | None = None
     heartbeat: Heartbeat | None = None
@@ -117,27 +126,26 @@ class WorkerMessage(Struct, frozen=True, kw_only=True):
 
 
 class RegisterResponse(Struct, frozen=True, kw_only=True):
-    """The leader's first message. All that follows belongs to this term and session.
-
-    With a `heartbeat_key`, the leader also takes heartbeats by datagram, at the address of the
-    stream. A worker that loses its session begins to look for the next leader within
-    `return_within_ns`, at random, since all others do so as well.
-    """
+    """The leader's first message. All later messages belong to this term and session."""
 
     format: int
     session_id: SessionId
     term: int
     heartbeat_period_ns: int
     heartbeat_key: bytes = b""
+    """If set, the leader also accepts UDP heartbeats at the address of the stream."""
     return_within_ns: int = 0
+    """A worker that loses its session waits a random time up to this long before looking for the
+    next leader, so that workers do not all reconnect at once.
+    """
 
     def __repr__(self) -> str:
-        """Everything but the key: objects get into logs and errors."""
+        """Return the representation with the key redacted, so that it is safe to log."""
         return shielded(self, "heartbeat_key")
 
 
 class AssignmentKind(enum.Enum):
-    """Whether a set replaces the worker's assignments or changes them."""
+    """Whether an assignment set is complete or incremental."""
 
     COMPLETE = "complete"
     INCREMENT = "increment"
@@ -152,8 +160,9 @@ class Assignment(Struct, frozen=True, kw_only=True):
     is_preview: bool = False
     """Whether the stack is a preview, whose processes never run as root by default."""
     is_confined: bool = False
-    """Whether a deployer or a preview chose what the task runs. It then gets no access to its node
-    that the spec does not state: neither from an existing volume, nor through templates."""
+    """Whether a deployer or a preview chose what the task runs. The task then gets only the node
+    access that the spec states, and none through an existing volume or through templates.
+    """
 
 
 class FileKind(enum.Enum):
@@ -173,41 +182,42 @@ class FileDependency(Struct, frozen=True, kw_only=True):
     is_template: bool = False
 
     def __repr__(self) -> str:
-        """Everything but the data: objects get into logs and errors."""
+        """Return the representation with the data redacted, so that it is safe to log."""
         return shielded(self, "data")
 
 
 class RegistryLogin(Struct, frozen=True, kw_only=True):
-    """The login for the registry of a task's image. `server` is the name of a
-    `skep.domain.rows.objects.Registry`. Workers keep it in memory only."""
+    """Credentials for the registry of a task's image. Workers keep them in memory only."""
 
     server: str
+    """The name of a `skep.domain.rows.objects.Registry`."""
     username: str
     password: str
 
     def __repr__(self) -> str:
-        """Everything but the password: objects get into logs and errors."""
+        """Return the representation with the password redacted, so that it is safe to log."""
         return shielded(self, "password")
 
 
 class AssignmentSet(Struct, frozen=True, kw_only=True):
-    """The tasks that a worker must have, and their dependencies. Sets are numbered 1, 2, 3 ... in a
-    session; after a gap the worker must register again. A large set comes in several frames, all
-    but the last with `is_partial`, and is applied when complete.
-
-    `files` are new to the worker; `files_removed` are the ids of those that no task uses any more.
-    With `has_logins`, `logins` replace all earlier ones.
-    """
+    """The tasks assigned to a worker, and their dependencies."""
 
     kind: AssignmentKind
     sequence: int
+    """Sets are numbered consecutively from 1 within a session. After a gap, the worker must
+    register again.
+    """
     assignments: tuple[Assignment, ...] = ()
     removed: tuple[TaskId, ...] = ()
     is_partial: bool = False
+    """More frames of the same set follow. The set is applied once it is complete."""
     files: tuple[FileDependency, ...] = ()
+    """Configs and secrets that are new to the worker."""
     files_removed: tuple[str, ...] = ()
+    """IDs of the configs and secrets that no task uses anymore."""
     logins: tuple[RegistryLogin, ...] = ()
     has_logins: bool = False
+    """Whether `logins` replaces all earlier registry credentials."""
 
 
 class StatusesStored(Struct, frozen=True, kw_only=True):
@@ -217,24 +227,26 @@ class StatusesStored(Struct, frozen=True, kw_only=True):
 
 
 class Drained(Struct, frozen=True, kw_only=True):
-    """Tasks that get no new connections any more, and may be stopped."""
+    """Tasks that no longer receive new connections and may be stopped."""
 
     task_ids: tuple[TaskId, ...]
 
 
 class LogWanted(Struct, frozen=True, kw_only=True):
-    """One task whose output is requested: what `tail` and `since_ns` leave of it, or what follows
-    `position`, where an earlier page of the task ended."""
+    """One task whose logs are requested."""
 
     task_id: TaskId
     position: str = ""
+    """If set, resume after this position of an earlier page instead of applying `tail` and
+    `since_ns`.
+    """
 
 
 class LogStreamRequest(Struct, frozen=True, kw_only=True):
-    """Requests tasks' output on a PublishLogs stream with this `stream_id`.
+    """Requests task logs on a PublishLogs stream with this `stream_id`.
 
-    The id is random and known only to the worker that receives it. The request ends with the
-    session, with `LogsCancelled`, and when the leader closes the stream.
+    The ID is random and known only to the worker that receives it. The request ends when the
+    session ends, on `LogsCancelled`, or when the leader closes the stream.
     """
 
     stream_id: str
@@ -245,38 +257,42 @@ class LogStreamRequest(Struct, frozen=True, kw_only=True):
 
 
 class LogsCancelled(Struct, frozen=True, kw_only=True):
-    """Ends a LogStreamRequest."""
+    """Cancels a `LogStreamRequest`."""
 
     stream_id: str
 
 
 class ManagerAddresses(Struct, frozen=True, kw_only=True):
-    """All managers' control addresses, sent after the registration and when they change."""
+    """The control addresses of all managers, sent after registration and whenever they change."""
 
     addresses: tuple[str, ...]
 
 
 class KeptImage(Struct, frozen=True, kw_only=True):
-    """An image that a node should keep, by its digest. `is_known`: managers know that it has it."""
+    """An image that a node should store a replica of."""
 
     digest: str
     is_known: bool = False
+    """Whether the managers already know that the node has it."""
 
 
 class NodeDirective(Struct, frozen=True, kw_only=True):
-    """The role that the node must take, the state of the certificate authority (`Authority.serial`)
-    from which it needs a certificate, the storage that the cluster provides, the removed volumes
-    whose files it must delete, and the images that it should keep."""
+    """The leader's instructions to a node."""
 
     role: NodeRole | None = None
+    """The role that the node must assume."""
     authority_serial: int = 0
+    """The `Authority.serial` for which the node needs a certificate."""
     storage: StorageDirective | None = None
+    """The storage that the cluster provides."""
     removed_volumes: tuple[RemovedVolume, ...] = ()
+    """Removed volumes whose files the node must delete."""
     images: tuple[KeptImage, ...] = ()
+    """Images that the node should store."""
 
 
 class LeaderMessage(Struct, frozen=True, kw_only=True):
-    """A frame from the leader: one of these."""
+    """A frame from the leader. Exactly one field is set."""
 
     registered: RegisterResponse | None = None
     heartbeat: Heartbeat | None = None
@@ -292,7 +308,7 @@ class LeaderMessage(Struct, frozen=True, kw_only=True):
 
 
 class LogsHeader(Struct, frozen=True, kw_only=True):
-    """The first message of a PublishLogs stream: whose output follows, and on which request."""
+    """The first message of a PublishLogs stream, which identifies the node and the request."""
 
     format: int
     cluster_id: ClusterId
@@ -301,26 +317,29 @@ class LogsHeader(Struct, frozen=True, kw_only=True):
 
 
 class LogPage(Struct, frozen=True, kw_only=True):
-    """Some lines of one task. A stream that isn't followed has its pages in the order of their
-    first lines' times.
+    """A batch of log lines from one task.
 
-    `position` is the end of the page; `problem` says why output is missing; `is_last` ends
-    the task's output.
+    Unless the stream follows the logs, pages are ordered by the time of their first line.
     """
 
     task_id: TaskId
     position: str = ""
+    """The position after this page."""
     problem: str = ""
+    """Why logs are missing."""
     is_last: bool = False
+    """Whether this is the task's last page."""
     lines: tuple[LogLine, ...] = ()
 
 
 class LogMessage(Struct, frozen=True, kw_only=True):
-    """A frame of a PublishLogs stream: one of these."""
+    """A frame of a PublishLogs stream. Exactly one field is set."""
 
     header: LogsHeader | None = None
     page: LogPage | None = None
 
 
 class LogAnswer(Struct, frozen=True, kw_only=True):
-    """Never sent: the leader closes the stream when it has everything or the reader is gone."""
+    """Never sent. The leader closes the stream when it has all logs or the reader has
+    disconnected.
+    """

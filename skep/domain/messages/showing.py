@@ -1,5 +1,8 @@
-"""Objects as `skep` shows them, made by a manager: a command that has nothing to make needs none of
-the classes of the domain, whose import takes longer than all else."""
+"""Server-side rendering of CLI output.
+
+A command that only prints a rendered result does not need to import the domain classes, which would
+dominate its startup time.
+"""
 
 from __future__ import annotations
 
@@ -7,20 +10,23 @@ from skep.domain.base import Struct
 
 
 class ShowRequest(Struct, frozen=True, kw_only=True):
-    """Requests what a command such as "service.ls" or "service.inspect" shows of the objects
-    `refs`, or of all of a kind. `filters` are like "name=web"; with `is_whole`, nothing is
-    shortened. Nodes also have the state of their certificates if it `has_certificates`."""
+    """Requests the rendered output of a CLI command."""
 
     command: str
+    """The command, such as "service.ls" or "service.inspect"."""
     refs: tuple[str, ...] = ()
+    """The objects to show. Defaults to all objects of the kind."""
     filters: tuple[str, ...] = ()
+    """Filters such as "name=web"."""
     is_all: bool = False
     is_whole: bool = False
+    """Do not truncate values."""
     is_stale: bool = False
     has_certificates: bool = False
+    """Include the certificate status of nodes."""
 
 
 class ShowResponse(Struct, frozen=True, kw_only=True):
-    """A list, or whole objects, as JSON: see `skep.listing.reads`."""
+    """A list or complete objects, as JSON. See `skep.listing.reads`."""
 
     json: str

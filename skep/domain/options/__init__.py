@@ -1,1 +1,1 @@
-"""All options of a service, and the types of their values."""
+"""All service options and the types of their values."""

@@ -1,8 +1,7 @@
-"""Which nodes a service accepts: constraints such as "node.labels.disk == ssd", platforms, and the
-labels that tasks are spread over.
+"""Placement constraints such as "node.labels.disk == ssd", platforms, and spread preferences.
 
-The grammar and the keys are Docker Swarm's: `key OP value` with == or !=. Whole values are
-compared, ignoring case, without patterns; all constraints must hold.
+The grammar and keys are Docker Swarm's: `key OP value`, with == or !=. Values are compared in full,
+case-insensitively and without patterns. All constraints must hold.
 """
 
 from __future__ import annotations
@@ -21,9 +20,9 @@ _KEY = re.compile(r"[a-z_][a-z0-9\-_.]+", re.IGNORECASE | re.ASCII)
 _VALUE = re.compile(r"[a-z0-9:\-_\s.*()?+\[\]\\^$|/]+", re.IGNORECASE | re.ASCII)
 
 _LABELS = "node.labels."
-# Those of a node's Docker engine, by the names of the notes that have them.
+# The prefix of the node attributes that hold the labels of its Docker engine.
 ENGINE_LABELS = "engine.labels."
-# Two names of one architecture: the kernel's, and the one that is used for images.
+# Maps the kernel's name of an architecture to the name that images use.
 _ARCHES = {"x86_64": "amd64", "aarch64": "arm64"}
 
 KEYS = (
@@ -49,7 +48,7 @@ _NODE_VALUES: dict[str, Callable[[Node], str]] = {
 
 
 class Constraint(Struct, frozen=True, kw_only=True):
-    """One parsed constraint."""
+    """A parsed placement constraint."""
 
     key: str
     is_equal: bool
@@ -58,17 +57,18 @@ class Constraint(Struct, frozen=True, kw_only=True):
 
 @functools.lru_cache(maxsize=4096)
 def parse_constraint(text: str) -> Constraint:
-    """Parse one constraint. Raises Rejected.
+    """Parse a placement constraint.
 
-    An unknown key, and an address that is none, are refused here; in Swarm they silently match no
-    node.
+    Raises:
+        Rejected: The constraint is malformed, or has an unknown key or an invalid address. In
+            Swarm, the last two silently match no node.
     """
     for sign in ("==", "!="):
         if sign in text:
             key, _, value = text.partition(sign)
             break
     else:
-        raise Rejected(f"constraint {text!r} has no operator; write KEY == VALUE or KEY != VALUE")
+        raise Rejected(f"constraint {text!r} has no operator; use KEY == VALUE or KEY != VALUE")
     key, value = key.strip(), value.strip()
     if not _KEY.fullmatch(key):
         raise Rejected(f"constraint {text!r}: {key!r} is not a valid key")
@@ -79,20 +79,22 @@ def parse_constraint(text: str) -> Constraint:
         for prefix in (_LABELS, ENGINE_LABELS)
     )
     if not is_label and key.lower() not in KEYS[:-2]:
-        raise Rejected(f"constraint {text!r}: unknown key {key!r}; known are {', '.join(KEYS)}")
+        raise Rejected(
+            f"constraint {text!r}: unknown key {key!r}; valid keys are {', '.join(KEYS)}"
+        )
     if key.lower() == "node.ip":
         try:
             ipaddress.ip_network(value, strict=False)
         except ValueError:
             raise Rejected(
-                f"constraint {text!r}: {value!r} is neither an address nor a network such as "
+                f"constraint {text!r}: {value!r} is not an IP address or a network such as "
                 "10.0.0.0/8"
             ) from None
     return Constraint(key=key, is_equal=sign == "==", value=value)
 
 
 def is_met(constraint: Constraint, node: Node) -> bool:
-    """Whether a node satisfies a constraint."""
+    """Return whether a node satisfies a constraint."""
     actual = _value_on(constraint.key, node)
     if constraint.key.lower() == "node.ip":
         return _is_within(actual, constraint.value) == constraint.is_equal
@@ -100,18 +102,20 @@ def is_met(constraint: Constraint, node: Node) -> bool:
 
 
 def are_met(constraints: tuple[str, ...], node: Node) -> bool:
-    """Whether a node satisfies all of a spec's constraints, which were parsed when it came in."""
+    """Return whether a node satisfies all constraints. They must already have been validated."""
     return not constraints or all(is_met(parse_constraint(text), node) for text in constraints)
 
 
 def is_supported(platforms: tuple[Platform, ...], node: NodeDescription) -> bool:
-    """Whether a node has one of these platforms. A node that reports none doesn't match."""
+    """Return whether a node matches one of the platforms. A node that reports none never
+    matches.
+    """
     if not node.os and not node.arch:
         return False
     return any(
-        (not wanted.os or wanted.os.lower() == node.os.lower())
-        and (not wanted.arch or _arch(wanted.arch) == _arch(node.arch))
-        for wanted in platforms
+        (not platform.os or platform.os.lower() == node.os.lower())
+        and (not platform.arch or _arch(platform.arch) == _arch(node.arch))
+        for platform in platforms
     )
 
 
@@ -120,8 +124,7 @@ def _arch(name: str) -> str:
 
 
 def branch_of(preference: str, node: Node) -> str:
-    """The value of the label in "node.labels.NAME". As in Swarm, a missing label counts as
-    empty."""
+    """Return the node's value for "node.labels.NAME". As in Swarm, a missing label is empty."""
     return lookup(node.labels, preference[len(_LABELS) :]) or ""
 
 
@@ -138,9 +141,9 @@ def _is_within(address: str, network: str) -> bool:
 
 def _value_on(key: str, node: Node) -> str:
     if key.lower().startswith(_LABELS):
-        # The label's own name is compared exactly, as everywhere else.
+        # The label name itself is case-sensitive, as everywhere else.
         return branch_of(key, node)
     if key.lower().startswith(ENGINE_LABELS):
-        note = ENGINE_LABELS + key[len(ENGINE_LABELS) :]
-        return lookup(node.description.notes, note) or ""
+        attribute = ENGINE_LABELS + key[len(ENGINE_LABELS) :]
+        return lookup(node.description.notes, attribute) or ""
     return _NODE_VALUES[key.lower()](node)

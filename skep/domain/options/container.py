@@ -1,11 +1,15 @@
-"""Options of a service's containers, one row each.
+"""The table of container options.
 
-To add one, add a row here, and a field at the end of `skep.domain.spec.container.ContainerSpec`;
-then run `make api`, which describes it for clients in other languages. An option without an
-`engine` name needs code in skep/worker/engine/docker/core/create.py. Without `for_all`, it is for
-admins: say that only if no value harms the node or others, or name what does. Docker's defaults are
-the measure. Checks across several options are in `skep.domain.checks.container`. Describe the key
-in docs/stack-files.md, and remove it from the refused ones in `skep.stackfile.keys`.
+To add an option:
+
+- Add a row here and a field at the end of `skep.domain.spec.container.ContainerSpec`, then run
+  `make api` to update the API description.
+- If it has no `engine` name, handle it in skep/worker/engine/docker/core/create.py.
+- Options are admin-only by default. Call `allow_deployers` only if no value can harm the node or
+  other tasks, or pass a function that detects unsafe values. Docker's defaults are the baseline.
+- Put cross-field validation in `skep.domain.checks.container`.
+- Document the key in docs/stack-files.md and remove it from the rejected keys in
+  `skep.stackfile.keys`.
 """
 
 from __future__ import annotations
@@ -17,15 +21,15 @@ from skep.domain.options.types import PAIRS, TRUTH, amount, size
 
 CONTAINER = (
     Option("hostname", types.HOSTNAME, "hostname", "Hostname")
-    .by("hostname", "NAME", "the hostname of the containers")
+    .by("hostname", "NAME", "container hostname")
     .for_all(),
     Option("domainname", types.HOSTNAME, "domainname", engine="Domainname").for_all(),
     Option("labels", PAIRS, "labels", "Labels")
     .by(
         "container-label",
         "KEY=VALUE",
-        "a label for the containers",
-        "a container label to remove",
+        "set a container label",
+        "remove a container label",
     )
     .for_all(),
     Option("annotations", PAIRS, "annotations", engine="HostConfig.Annotations"),
@@ -34,25 +38,25 @@ CONTAINER = (
     ),
     Option("mac_address", types.MAC_ADDRESS, "mac_address", engine="MacAddress").for_all(),
     Option("dns", types.ADDRESSES, "dns", "DNSConfig.Nameservers", "HostConfig.Dns")
-    .by("dns", "ADDRESS", "an additional DNS server", "a DNS server to remove")
+    .by("dns", "ADDRESS", "add a DNS server", "remove a DNS server")
     .for_all(),
     Option("dns_search", types.DNS_WORDS, "dns_search", "DNSConfig.Search", "HostConfig.DnsSearch")
-    .by("dns-search", "DOMAIN", "a DNS search domain", "a domain to remove")
+    .by("dns-search", "DOMAIN", "add a DNS search domain", "remove a DNS search domain")
     .for_all(),
     Option("dns_options", types.DNS_WORDS, "dns_opt", "DNSConfig.Options", "HostConfig.DnsOptions")
     .by(
         "dns-option",
         "OPTION",
-        "an option for resolv.conf",
-        "an option to remove, as it was given",
+        "set a resolv.conf option",
+        "remove a resolv.conf option, exactly as it was set",
     )
     .for_all(),
     Option("extra_hosts", types.HOSTS, "extra_hosts", "Hosts")
     .by(
         "host",
         "NAME:ADDRESS",
-        "an entry for /etc/hosts",
-        "an entry to remove: a name with all its addresses, or one",
+        "add an entry to /etc/hosts",
+        "remove all /etc/hosts entries for a name, or only one address",
         "NAME[:ADDRESS]",
     )
     .for_all(),
@@ -60,21 +64,21 @@ CONTAINER = (
     .by("init", help="run an init process that reaps zombies")
     .for_all(),
     Option("is_read_only", TRUTH, "read_only", "ReadOnly", "HostConfig.ReadonlyRootfs")
-    .by("read-only", help="make the root file system read-only")
+    .by("read-only", help="mount the root file system read-only")
     .for_all(),
     Option("is_privileged", TRUTH, "privileged", engine="HostConfig.Privileged"),
     Option("is_tty", TRUTH, "tty", "TTY", "Tty")
-    .by("tty", help="allocate a terminal", short="-t")
+    .by("tty", help="allocate a pseudo-TTY", short="-t")
     .for_all(),
     Option("is_stdin_open", TRUTH, "stdin_open", "OpenStdin", "OpenStdin").for_all(),
     Option("cap_add", types.CAPABILITIES, "cap_add", "CapabilityAdd", "HostConfig.CapAdd")
-    .by("cap-add", "CAPABILITY", "a kernel capability to add, such as NET_ADMIN")
+    .by("cap-add", "CAPABILITY", "add a Linux capability, such as NET_ADMIN")
     .for_all(unless=confinement.added_capability),
     Option("cap_drop", types.CAPABILITIES, "cap_drop", "CapabilityDrop", "HostConfig.CapDrop")
-    .by("cap-drop", "CAPABILITY", "a kernel capability to drop, or ALL")
+    .by("cap-drop", "CAPABILITY", "drop a Linux capability, or ALL")
     .for_all(),
     Option("group_add", types.WORDS, "group_add", "Groups", "HostConfig.GroupAdd")
-    .by("group", "GROUP", "a supplementary group for the user", "a group to remove")
+    .by("group", "GROUP", "add a supplementary group", "remove a supplementary group")
     .for_all(),
     Option("security_opt", types.SECURITY, "security_opt", "Privileges").for_all(
         unless=confinement.security_option
@@ -83,16 +87,16 @@ CONTAINER = (
     .by(
         "sysctl",
         "NAME=VALUE",
-        "a kernel parameter for the containers",
-        "a kernel parameter to remove",
+        "set a kernel parameter in the containers",
+        "remove a kernel parameter",
     )
     .for_all(),
     Option("ulimits", types.ULIMITS, "ulimits", "Ulimits", "HostConfig.Ulimits")
     .by(
         "ulimit",
         "NAME=SOFT[:HARD]",
-        "a resource limit for processes, such as nofile=1024:4096",
-        "a limit to remove",
+        "set a ulimit, such as nofile=1024:4096",
+        "remove a ulimit",
     )
     .for_all(unless=confinement.raised_priority),
     Option("devices", types.DEVICES, "devices"),
@@ -107,7 +111,7 @@ CONTAINER = (
     ),
     Option("shm_bytes", size(), "shm_size", engine="HostConfig.ShmSize").for_all(),
     Option("memory_swap_bytes", size(-1), "memswap_limit", engine="HostConfig.MemorySwap")
-    .by("memory-swap", help="limit of memory and swap together; -1: no limit")
+    .by("memory-swap", help="limit on memory plus swap (-1 for unlimited)")
     .for_all(),
     Option(
         "memory_swappiness",
@@ -117,7 +121,7 @@ CONTAINER = (
     )
     .by(
         "memory-swappiness",
-        help="how readily memory is swapped out, 0 to 100; -1: as on the node",
+        help="memory swappiness, 0 to 100 (-1 for the node's setting)",
     )
     .for_all(),
     Option(
@@ -127,7 +131,7 @@ CONTAINER = (
         "OomScoreAdj",
         "HostConfig.OomScoreAdj",
     )
-    .by("oom-score-adj", help="OOM killer preference, -1000 to 1000")
+    .by("oom-score-adj", help="OOM score adjustment, -1000 to 1000")
     .for_all(unless=confinement.spared_memory),
     Option("is_oom_kill_disabled", TRUTH, "oom_kill_disable", engine="HostConfig.OomKillDisable"),
     Option("cpu_shares", amount(2, 262_144), "cpu_shares", engine="HostConfig.CpuShares").for_all(

@@ -1,5 +1,8 @@
-"""Types of options that only containers have. They check values by the rules of Docker's engine
-and of runc, so that invalid ones are refused before a task is scheduled."""
+"""Types of container-only options.
+
+They apply the validation rules of Docker Engine and runc, so that invalid values are rejected
+before a task is scheduled.
+"""
 
 from __future__ import annotations
 
@@ -36,18 +39,18 @@ core cpu data fsize locks memlock msgqueue nice nofile nproc rss rtprio rttime s
 """
 BLOCK_RATES = ("device_read_bps", "device_read_iops", "device_write_bps", "device_write_iops")
 BLOCK_WEIGHT = "weight_device"
-# The limit of Linux.
+# The Linux limit.
 _HOSTNAME_LIMIT = 64
 _HOST_GATEWAY = "host-gateway"
 ALL_DEVICES = -1
-# The driver of devices that have names: see https://github.com/cncf-tags/container-device-interface
+# The driver for named devices. See https://github.com/cncf-tags/container-device-interface
 _CDI = "cdi"
 
 
 def _matched(pattern: str, advice: str) -> Type:
-    """Text that matches a pattern."""
-    form = re.compile(pattern)
-    return Type(problem=lambda text: "" if form.fullmatch(text) else f"{text!r} {advice}")
+    """Return a string type that must match a pattern."""
+    regex = re.compile(pattern)
+    return Type(problem=lambda text: "" if regex.fullmatch(text) else f"{text!r} {advice}")
 
 
 def _not_hostname(text: str) -> str:
@@ -56,39 +59,43 @@ def _not_hostname(text: str) -> str:
     if "{{" in text or (is_name and len(text) <= _HOSTNAME_LIMIT):
         return ""
     return (
-        f"{text!r} is not a valid hostname; use letters, digits, '-' and dots, at most "
-        f"{_HOSTNAME_LIMIT} characters"
+        f"{text!r} is not a valid hostname; use at most {_HOSTNAME_LIMIT} letters, digits, '-' "
+        "and '.'"
     )
 
 
 HOSTNAME = Type(problem=_not_hostname)
 NAME = _matched(r"[A-Za-z0-9][A-Za-z0-9_./-]{0,127}", "is not a valid name")
-PATH = _matched(r"[^\0]*", "holds a NUL character")
+PATH = _matched(r"[^\0]*", "must not contain a NUL character")
 MAC_ADDRESS = _matched(
     r"[0-9a-fA-F]{2}(?::[0-9a-fA-F]{2}){5}",
-    "is not a MAC address; write one like 02:42:ac:11:65:43",
+    "is not a valid MAC address, such as 02:42:ac:11:65:43",
 )
 CPUSET = _matched(
     r"[0-9]{1,5}(?:-[0-9]{1,5})?(?:,[0-9]{1,5}(?:-[0-9]{1,5})?){0,511}",
-    "is not a list of CPUs; write one like '0-2,5'",
+    "is not a valid CPU list, such as '0-2,5'",
 )
 
 
-# ---------------------------------------------------------------------------------- single words
+# Single values.
 
 _SHARED = re.compile(r"(service|container):")
 
 
 def namespace(*known: str) -> Type:
-    """The mode of a namespace: one of these values."""
+    """Return the type of a namespace mode that accepts the given values."""
 
     def problem(value: str) -> str:
         if _SHARED.match(value):
             return (
-                f"'{value[:60]}' is the namespace of another container, which may run on another "
-                "node; remove the key"
+                f"cannot share the namespace of another container ('{value[:60]}'), which may run "
+                "on a different node; remove the key"
             )
-        return "" if value in known else f"'{value[:40]}' is not {' or '.join(map(repr, known))}"
+        return (
+            ""
+            if value in known
+            else f"invalid value '{value[:40]}': must be {' or '.join(map(repr, known))}"
+        )
 
     return Type(problem=problem)
 
@@ -98,12 +105,13 @@ def _network_mode(text: str) -> str:
         return ""
     if _SHARED.match(text):
         raise values.BadValue(
-            f"'{text[:60]}' is the network of another container, which may be on another node; put "
-            "both on a network under 'networks'"
+            f"cannot share the network of another container ('{text[:60]}'), which may run on a "
+            "different node; attach both to a network under 'networks'"
         )
     if text not in NETWORK_MODES:
         raise values.BadValue(
-            f"'{text[:40]}' is not 'host', 'none' or 'bridge'; other networks go under 'networks'"
+            f"invalid network mode '{text[:40]}': must be 'host', 'none' or 'bridge'; list other "
+            "networks under 'networks'"
         )
     return text
 
@@ -119,20 +127,22 @@ NETWORK_MODE = Type(parse=_network_mode, problem=namespace(*NETWORK_MODES).probl
 def _pull_policy(text: str) -> PullPolicy:
     if text == "build":
         raise values.BadValue(
-            "images are built where the stack file says how, with 'build', and nowhere else"
+            "pull policy 'build' is not supported; use the 'build' key to build the image"
         )
-    known = {each.value: each for each in PullPolicy} | {"if_not_present": PullPolicy.MISSING}
-    if text not in known:
+    policies = {policy.value: policy for policy in PullPolicy} | {
+        "if_not_present": PullPolicy.MISSING
+    }
+    if text not in policies:
         raise values.BadValue(f"'{text[:40]}' is not supported; use 'always', 'missing' or 'never'")
-    return known[text]
+    return policies[text]
 
 
 PULL_POLICY = Type(parse=_pull_policy, write=lambda policy: policy.value)
 
 
 def _swappiness(text: str) -> int | None:
-    found = values.integer(text, -1, 100)
-    return None if found < 0 else found
+    value = values.integer(text, -1, 100)
+    return None if value < 0 else value
 
 
 OOM_SCORE = replace(
@@ -142,7 +152,7 @@ SWAPPINESS = Type(metavar="N", parse=_swappiness, problem=between(0, 100))
 
 
 def microseconds(least: int, most: int = INT64_MAX) -> Type:
-    """Microseconds, or a duration with a unit."""
+    """Return a type for microseconds, written as a number or as a duration with a unit."""
 
     def parse(text: str) -> int | None:
         if text.isdecimal():
@@ -152,7 +162,7 @@ def microseconds(least: int, most: int = INT64_MAX) -> Type:
     return Type(parse=parse, problem=between(least, most))
 
 
-# ----------------------------------------------------------------------------------------- lists
+# Lists.
 
 
 def _not_address(text: str) -> str:
@@ -166,52 +176,55 @@ def _not_address(text: str) -> str:
 def _not_capability(text: str) -> str:
     if text.upper().removeprefix("CAP_") in _CAPABILITIES.split():
         return ""
-    return f"{text!r} is not a capability; write one like NET_ADMIN, or ALL"
+    return f"unknown capability {text!r}; use a name such as NET_ADMIN, or ALL"
 
 
 def _not_host(line: str) -> str:
     name, colon, address = line.partition(":")
-    is_known = "{{" in line or address == _HOST_GATEWAY or not _not_address(address)
-    if name and colon and is_known and line.isprintable():
+    is_valid_address = "{{" in line or address == _HOST_GATEWAY or not _not_address(address)
+    if name and colon and is_valid_address and line.isprintable():
         return ""
-    return f"{line!r} is not a host with an address; write one like 'db:10.1.2.3'"
+    return f"invalid host entry {line!r}: must be NAME:ADDRESS, such as 'db:10.1.2.3'"
 
 
 def _hosts_to_docker(lines: tuple[str, ...]) -> list[str]:
-    """Lines as in /etc/hosts, where the address comes first."""
+    """Convert entries to the /etc/hosts format, with the address first."""
     return [" ".join(reversed(line.split(":", 1))) for line in lines]
 
 
 def _hosts_from_docker(value: Any) -> tuple[str, ...]:
-    found = []
+    entries = []
     for line in dockervalues.texts(value):
         address, _, rest = line.strip().partition(" ")
-        # Templates may have spaces in them.
+        # Templates may contain spaces.
         names = [rest] if "{{" in rest else rest.split()
         if not names:
             raise values.BadValue(
-                f"{line[:80]!r} is not an address and a name, as in '10.1.2.3 db'"
+                f"invalid host entry {line[:80]!r}: must be an address and a name, such as "
+                "'10.1.2.3 db'"
             )
-        found += [f"{name}:{address}" for name in names]
-    return tuple(found)
+        entries += [f"{name}:{address}" for name in names]
+    return tuple(entries)
 
 
 ADDRESSES = texts(_not_address, shape=Shape.ONE_OR_MORE)
 DNS_WORDS = texts(
     lambda text: (
-        "" if text.isprintable() and text and " " not in text else f"{text!r} is not a single word"
+        ""
+        if text.isprintable() and text and " " not in text
+        else f"{text!r} must be non-empty and contain no spaces or control characters"
     ),
     shape=Shape.ONE_OR_MORE,
 )
 CAPABILITIES = texts(_not_capability)
 WORDS = texts(
-    lambda text: "" if text and "\0" not in text else "is empty, or holds a NUL character"
+    lambda text: "" if text and "\0" not in text else "must not be empty or contain a NUL character"
 )
 SECURITY = replace(WORDS, to_docker=privileges, from_docker=words_of)
 DEVICE_RULES = texts(
     _matched(
         r"[acb] (?:[0-9]+|\*):(?:[0-9]+|\*) [rwm]{1,3}",
-        "is not a device rule; write one like 'c 188:* rmw'",
+        "is not a valid device cgroup rule, such as 'c 188:* rmw'",
     ).problem
 )
 HOSTS = Type(
@@ -223,35 +236,36 @@ HOSTS = Type(
 )
 
 
-# --------------------------------------------------------------------------------------- structs
+# Structs.
 
 
 def _ulimit(text: str) -> Ulimit:
-    name, mark, rest = text.partition("=")
+    name, separator, rest = text.partition("=")
     soft, _, hard = rest.partition(":")
     try:
-        if not (name and mark):
+        if not (name and separator):
             raise ValueError
         return Ulimit(name=name, soft=int(soft), hard=int(hard or soft))
     except ValueError:
         raise values.BadValue(
-            f"'{text[:60]}' is not a ulimit; write a name and one or two numbers, as in "
-            "nofile=1024:4096"
+            f"invalid ulimit '{text[:60]}': must be NAME=SOFT[:HARD], such as nofile=1024:4096"
         ) from None
 
 
 def _bad_ulimit(limit: Ulimit) -> str:
     if limit.name not in _ULIMITS.split():
-        return f"{limit.name[:80]!r} is not a limit; known are {', '.join(_ULIMITS.split())}"
+        return f"unknown ulimit {limit.name[:80]!r}; valid names are {', '.join(_ULIMITS.split())}"
     if limit.hard >= 0 and not 0 <= limit.soft <= limit.hard:
-        return f"{limit.name}: soft, {limit.soft}, is above hard, {limit.hard}"
+        return f"{limit.name}: soft limit {limit.soft} exceeds hard limit {limit.hard}"
     return ""
 
 
 def _written_ulimits(limits: tuple[Ulimit, ...]) -> dict[str, Any]:
     return {
-        at.name: at.soft if at.soft == at.hard else {"soft": at.soft, "hard": at.hard}
-        for at in limits
+        limit.name: limit.soft
+        if limit.soft == limit.hard
+        else {"soft": limit.soft, "hard": limit.hard}
+        for limit in limits
     }
 
 
@@ -266,15 +280,21 @@ ULIMITS = items(Ulimit, _ULIMIT, parse=_ulimit, problem=_bad_ulimit, write=_writ
 
 
 def _device(text: str) -> Device:
-    """Parse "/dev/sda", "/dev/sda:/dev/xvda", "/dev/sda:/dev/xvda:r", "/dev/sda:r" or the name
-    of a CDI device."""
+    """Parse a device mapping or the name of a CDI device.
+
+    Mappings look like "/dev/sda", "/dev/sda:/dev/xvda", "/dev/sda:/dev/xvda:r" or "/dev/sda:r".
+    """
     if not text.startswith("/"):
         if "=" not in text:
-            raise values.BadValue(f"'{text[:60]}' is not a device; write one like '/dev/ttyUSB0'")
+            raise values.BadValue(
+                f"invalid device '{text[:60]}': must be a path such as '/dev/ttyUSB0'"
+            )
         return Device(source=text)
     source, *rest = text.split(":")
     if len(rest) > 2:
-        raise values.BadValue(f"'{text[:60]}' has more than a path, a target and permissions")
+        raise values.BadValue(
+            f"invalid device '{text[:60]}': must be SOURCE[:TARGET][:PERMISSIONS]"
+        )
     if len(rest) == 1 and not rest[0].startswith("/"):
         return Device(source=source, permissions=rest[0])
     target = rest[0] if rest and rest[0] != source else ""
@@ -282,11 +302,11 @@ def _device(text: str) -> Device:
 
 
 def _written_device(of: Device) -> Any:
-    """The short form, which Docker Compose reads as well: its long form needs a target."""
+    """Return the short form if possible, because Docker Compose's long form requires a target."""
     is_path = of.source.startswith("/")
     if ":" in f"{of.source}{of.target}" or (not is_path and of != Device(source=of.source)):
-        found = {"source": of.source, "target": of.target, "permissions": of.permissions}
-        return {key: text for key, text in found.items() if text}
+        fields = {"source": of.source, "target": of.target, "permissions": of.permissions}
+        return {key: text for key, text in fields.items() if text}
     if of == Device(source=of.source):
         return of.source
     return f"{of.source}:{of.target or of.source}:{of.permissions}"
@@ -299,7 +319,7 @@ DEVICES = items(
         Option("target", _matched(r"/.*", "must start with /"), "target"),
         Option(
             "permissions",
-            _matched(r"(?!.*(.).*\1)[rwm]{1,3}", "must be of the letters r, w, m"),
+            _matched(r"(?!.*(.).*\1)[rwm]{1,3}", "must be a combination of r, w and m"),
             "permissions",
         ),
     ),
@@ -314,20 +334,20 @@ def _count(text: str) -> int:
 
 def _bad_gpus(request: DeviceRequest) -> str:
     if request.count is not None and request.device_ids:
-        return "count and device_ids exclude each other; remove one"
+        return "count and device_ids are mutually exclusive"
     if request.driver == _CDI and not request.device_ids:
         return (
-            "the driver 'cdi' finds devices by their names alone; write them as device_ids, such "
-            "as [nvidia.com/gpu=0], instead of a count"
+            "the 'cdi' driver selects devices by name; use device_ids, such as "
+            "[nvidia.com/gpu=0], instead of count"
         )
     if request.driver == _CDI and request.options:
-        return "the driver 'cdi' has no options; remove them"
+        return "the 'cdi' driver does not take options; remove them"
     return ""
 
 
 def _bad_request(request: DeviceRequest) -> str:
     if not request.capabilities:
-        return "name the capabilities that the devices must have, such as gpu"
+        return "capabilities are required, such as gpu"
     return _bad_gpus(request)
 
 
@@ -353,23 +373,24 @@ GPUS = items(DeviceRequest, _REQUEST, problem=_bad_gpus)
 
 def _bad_block_limit(limit: BlockLimit) -> str:
     if limit.kind not in (*BLOCK_RATES, BLOCK_WEIGHT):
-        return f"{limit.kind!r} is not a limit of a device"
+        return f"unknown block device limit {limit.kind!r}"
     return between(*((10, 1000) if limit.kind == BLOCK_WEIGHT else (1, INT64_MAX)))(limit.rate)
 
 
 def _written_block_limits(limits: tuple[BlockLimit, ...]) -> dict[str, Any]:
-    found: dict[str, list[dict[str, Any]]] = {}
+    by_kind: dict[str, list[dict[str, Any]]] = {}
     for limit in limits:
         name = "weight" if limit.kind == BLOCK_WEIGHT else "rate"
-        found.setdefault(limit.kind, []).append({"path": limit.path, name: limit.rate})
-    return found
+        by_kind.setdefault(limit.kind, []).append({"path": limit.path, name: limit.rate})
+    return by_kind
 
 
 BLOCK_LIMITS = items(
     BlockLimit,
     (
         Option("path", _matched(r"/.*", "must start with /"), "path").for_all(),
-        # The key is the kind, so that neither has a name.
+        # In stack files the kind is the enclosing key, so these two options have no key of their
+        # own.
         Option("kind", TEXT).for_all(),
         Option("rate", ULIMIT_SIZE).for_all(),
     ),

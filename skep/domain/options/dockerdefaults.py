@@ -1,5 +1,8 @@
-"""Which settings a Swarm shows of a service: those that are set, and defaults that its client has
-written out. Ansible would take their absence for a change."""
+"""Determines which service settings Swarm would return.
+
+These are the non-default settings, and defaults that the client set explicitly. Ansible would treat
+their absence as a change.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +12,7 @@ from typing import Any
 from skep.domain.options.option import find, put
 
 _POLICY = ("Parallelism", "FailureAction", "MaxFailureRatio", "Order")
-# By the path of an object: its settings that are shown whenever it is there.
+# Settings that are always returned when their parent object is present, by the object's path.
 _COMPANIONS = {
     "TaskTemplate.ContainerSpec.Privileges": (
         *("CredentialSpec", "SELinuxContext", "NoNewPrivileges"),
@@ -27,12 +30,12 @@ REMEMBERED = (
     "UpdateConfig.Monitor",
     "RollbackConfig.Monitor",
 )
-"""Objects and settings of which a Swarm remembers whether they were sent."""
+"""Objects and settings for which Swarm remembers whether the client sent them."""
 
 INSERTED = tuple(path for path in REMEMBERED if not path.endswith(("Privileges", "Window")))
-"""The settings that a Swarm adds to a service for clients that ask for defaults."""
+"""The settings that Swarm inserts for clients that request defaults."""
 
-# Docker's own commands always send these, so clients expect them.
+# The Docker CLI always sends these, so clients expect them.
 _ALWAYS = (
     *("Labels", "Mode", "EndpointSpec.Mode", "TaskTemplate.Runtime", "TaskTemplate.ForceUpdate"),
     *("TaskTemplate.ContainerSpec.Image", "TaskTemplate.ContainerSpec.Isolation"),
@@ -46,36 +49,38 @@ _OBJECTS = (
 def without_defaults(
     spec: Mapping[str, Any], usual: Mapping[str, Any], written: tuple[str, ...]
 ) -> dict[str, Any]:
-    """Docker's form of a service without what is as in `usual`, which has all defaults. `written`
-    are the paths of defaults to be shown nonetheless."""
-    found = _differences(spec, usual)
+    """Return a Docker service spec without the values that equal `defaults`.
+
+    Paths in `written` are included even if they have their default value.
+    """
+    result = _differences(spec, usual)
     for path in _OBJECTS:
-        put(found, path, {})
+        put(result, path, {})
     for path in (*_ALWAYS, *written):
         value = find(spec, path)
-        put(found, path, {} if isinstance(value, Mapping) and path in REMEMBERED else value)
+        put(result, path, {} if isinstance(value, Mapping) and path in REMEMBERED else value)
     for path, names in _COMPANIONS.items():
-        if find(found, path) is not None:
+        if find(result, path) is not None:
             for name in names:
-                put(found, f"{path}.{name}", find(spec, f"{path}.{name}"))
-    return found
+                put(result, f"{path}.{name}", find(spec, f"{path}.{name}"))
+    return result
 
 
 def written_defaults(sent: Any, shown: Mapping[str, Any]) -> tuple[str, ...]:
-    """The settings that a client has sent and `shown` lacks, since they are defaults."""
+    """Return the settings that a client sent and that `shown` omits because they are defaults."""
     return tuple(
         path for path in REMEMBERED if find(sent, path) is not None and find(shown, path) is None
     )
 
 
 def _differences(spec: Mapping[str, Any], usual: Mapping[str, Any]) -> dict[str, Any]:
-    found = {}
+    result = {}
     for name, value in spec.items():
         default = usual.get(name)
         if isinstance(value, Mapping) and isinstance(default, Mapping):
             value = _differences(value, default)
             if value:
-                found[name] = value
+                result[name] = value
         elif value != default:
-            found[name] = value
-    return found
+            result[name] = value
+    return result

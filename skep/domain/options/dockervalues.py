@@ -1,5 +1,4 @@
-"""Readers for single values of Docker's API, which arrive as JSON. All raise BadValue for a value
-of the wrong type."""
+"""Decoders for single JSON values of the Docker API. They raise BadValue on a type mismatch."""
 
 from __future__ import annotations
 
@@ -14,7 +13,7 @@ _INT64 = range(-(2**63), 2**63)
 
 
 class BadField(BadValue):
-    """A value that can't be read; `path` is its place in what was sent."""
+    """An invalid value at `path` in a request."""
 
     def __init__(self, path: str, problem: str) -> None:
         """Describe a problem with the value at this path."""
@@ -25,7 +24,7 @@ class BadField(BadValue):
 
 @contextmanager
 def within(path: str) -> Iterator[None]:
-    """Add this path in front of that of any BadValue that is raised inside."""
+    """Prefix `path` to the path of any BadValue raised in the block."""
     try:
         yield
     except BadField as error:
@@ -36,32 +35,34 @@ def within(path: str) -> Iterator[None]:
 
 
 def text(value: Any) -> str:
-    """Read a text."""
+    """Decode a string."""
     if not isinstance(value, str):
-        raise _wrong(value, "a text")
+        raise _wrong(value, "a string")
     try:
         value.encode()
     except UnicodeEncodeError:
-        raise BadValue(f"{value[:40]!r} has half of a character; send valid Unicode") from None
+        raise BadValue(
+            f"{value[:40]!r} contains an unpaired surrogate and is not valid Unicode"
+        ) from None
     return value
 
 
 def truth(value: Any) -> bool:
-    """Read true or false."""
+    """Decode a boolean."""
     if not isinstance(value, bool):
-        raise _wrong(value, "true or false")
+        raise _wrong(value, "a boolean")
     return value
 
 
 def number(value: Any) -> int:
-    """Read a whole number of 64 bits."""
+    """Decode a 64-bit integer."""
     if isinstance(value, bool) or not isinstance(value, int) or value not in _INT64:
-        raise _wrong(value, "a whole number")
+        raise _wrong(value, "an integer")
     return value
 
 
 def ratio(value: Any) -> float:
-    """Read a number that may be a fraction."""
+    """Decode an integer or a floating-point number."""
     if isinstance(value, float):
         return value
     if isinstance(value, bool) or not isinstance(value, int):
@@ -70,32 +71,31 @@ def ratio(value: Any) -> float:
 
 
 def texts(value: Any) -> tuple[str, ...]:
-    """Read a list of texts."""
+    """Decode a list of strings."""
     return tuple(map(text, array(value)))
 
 
 def texts_by_name(value: Any) -> Pairs:
-    """Read an object whose values are texts."""
-    return pairs((text(name), text(each)) for name, each in record(value).items())
+    """Decode an object with string values."""
+    return pairs((text(name), text(item)) for name, item in record(value).items())
 
 
 def array(value: Any) -> list[Any]:
-    """Read a list."""
+    """Decode a list."""
     if not isinstance(value, list | tuple):
         raise _wrong(value, "a list")
     return list(value)
 
 
 def record(value: Any) -> Mapping[str, Any]:
-    """Read an object."""
+    """Decode an object."""
     if not isinstance(value, Mapping):
         raise _wrong(value, "an object")
     return value
 
 
 def is_empty(value: Any) -> bool:
-    """Whether a value says nothing: null, false, 0, "", or a list or object without anything else
-    in it."""
+    """Return whether a value is null, false, 0, "", [] or an object with only such values."""
     if isinstance(value, Mapping):
         return all(map(is_empty, value.values()))
     return not value

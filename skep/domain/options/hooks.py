@@ -1,4 +1,4 @@
-"""Options of hooks, which are programs at points of a task's life."""
+"""Options of lifecycle hooks."""
 
 from __future__ import annotations
 
@@ -9,9 +9,10 @@ from skep.domain.options.types import COMMAND, ENVIRONMENT, FOLDER, TEXT, TRUTH
 from skep.domain.spec.hooks import Hook
 
 _COMMAND = replace(
-    COMMAND, problem=lambda words: "holds a NUL character" if "\0" in "".join(words) else ""
+    COMMAND,
+    problem=lambda words: "must not contain a NUL character" if "\0" in "".join(words) else "",
 )
-# What deployers may not give a service, they may not give its hooks.
+# Hooks have the same restrictions for deployers as the service itself.
 _OPTIONS = (
     Option("command", _COMMAND, "command").for_all(),
     Option("user", TEXT, "user").for_all(),
@@ -19,11 +20,11 @@ _OPTIONS = (
     Option("env", ENVIRONMENT, "environment").for_all(),
     Option("is_privileged", TRUTH, "privileged"),
 )
-_ONLY_BEFORE = Type(problem=lambda _: "only steps of 'pre_start' can have this; leave it out")
+_ONLY_BEFORE = Type(problem=lambda _: "is only supported in 'pre_start' hooks; remove it")
 
 
 def _without_program(hook: Hook) -> str:
-    return "" if hook.command and hook.command[0] else "'command' is missing"
+    return "" if hook.command and hook.command[0] else "'command' is required"
 
 
 HOOKS: Type = items(
@@ -35,11 +36,11 @@ HOOKS: Type = items(
     ),
     problem=_without_program,
     unsupported={
-        "image": "it runs in the task itself; remove the key",
-        "per_replica": "it runs in each task; remove the key",
+        "image": "this hook runs inside the task; remove the key",
+        "per_replica": "this hook always runs in every task; remove the key",
     },
 )
-"""Those that run inside a task."""
+"""Hooks that run inside a task."""
 
 STEPS: Type = items(
     Hook,
@@ -49,4 +50,4 @@ STEPS: Type = items(
         Option("is_per_replica", TRUTH, "per_replica").for_all(),
     ),
 )
-"""Those that run before a task's own program."""
+"""Hooks that run before the task's main process."""

@@ -31,14 +31,12 @@ MODE_LIMIT = 0o7777
 # Docker's rule.
 VOLUME_NAME = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9_.-]{0,254}")
 
-# --------------------------------------------------------------------------------------- networks
+# Networks.
 
 
 def _network(text: str) -> NetworkUse:
     if not text or "," in text:
-        raise values.BadValue(
-            f"'{text}' is not a network's name; repeat the option for each network"
-        )
+        raise values.BadValue(f"invalid network name '{text}'; repeat the option for each network")
     return NetworkUse(network=text)
 
 
@@ -52,7 +50,7 @@ _ALIASES = texts(
 _DRIVER_OPTIONS = replace(
     PAIRS,
     problem=lambda pair: (
-        f"the driver 'overlay' has no option {pair[0][:80]!r} for a single service; remove it"
+        f"the 'overlay' driver has no per-service option {pair[0][:80]!r}; remove it"
     ),
 )
 NETWORKS: Type = items(
@@ -74,16 +72,16 @@ NETWORKS: Type = items(
     ),
 )
 
-# ----------------------------------------------------------------------------------------- mounts
+# Mounts.
 
 
 def _bad_target(target: str) -> str:
     if not target.startswith("/"):
         return f"{target[:80]!r} must start with /"
     if "\0" in target or len(target) > PATH_LIMIT:
-        return f"holds a NUL character, or has more than {PATH_LIMIT} characters"
+        return f"must be at most {PATH_LIMIT} characters and contain no NUL character"
     if posixpath.normpath(target) in ("/", "//"):
-        return "nothing can be mounted over a container's root"
+        return "cannot mount over the container's root directory"
     return ""
 
 
@@ -94,7 +92,9 @@ def _bad_subpath(path: str) -> str:
 
 
 def _bad_mode(mode: int) -> str:
-    return "" if 0 <= mode <= MODE_LIMIT else f"{mode:o} is more than {MODE_LIMIT:o}"
+    return (
+        "" if 0 <= mode <= MODE_LIMIT else f"invalid mode {mode:o}: must be at most {MODE_LIMIT:o}"
+    )
 
 
 _MODE = Type(
@@ -103,7 +103,7 @@ _MODE = Type(
     problem=_bad_mode,
     from_docker=dockervalues.number,
 )
-# For Docker, 0 means the default mode for memory, but not for a file.
+# In Docker, 0 means the default mode for a tmpfs mount, but not for a config or secret.
 _MEMORY_MODE = replace(_MODE, from_docker=lambda value: dockervalues.number(value) or None)
 _LINUX_OPTIONS = replace(
     PAIRS,
@@ -118,7 +118,7 @@ def _linux_option(value: Any) -> tuple[str, str]:
             return name, ""
         case (name, text):
             return name, text
-    raise values.BadValue("an option is a list of a name and, if it has one, a value")
+    raise values.BadValue("an option must be a list of a name and an optional value")
 
 
 _PROPAGATION = Type(
@@ -147,16 +147,16 @@ def _not_image(name: str) -> str:
 def _bad_mount(mount: Mount) -> str:
     kind, source = mount.kind, mount.source
     for option, _ in said(mount, MOUNTS.options):
-        only = _OF_KIND.get(option.docker.partition(".")[0], kind)
-        # For memory, these are options of Linux' mount command, which have a row of their own.
+        required_kind = _OF_KIND.get(option.docker.partition(".")[0], kind)
+        # For tmpfs, `driver_options` holds mount(8) options, which have a separate row.
         has_options = kind in (MountKind.VOLUME, MountKind.TMPFS)
-        if only is not kind and not (has_options and option.field == "driver_options"):
+        if required_kind is not kind and not (has_options and option.field == "driver_options"):
             name = option.key or (option.flag.name if option.flag else option.field)
-            return f"'{name}' doesn't apply to mounts of type '{kind.value}'; remove it"
+            return f"'{name}' does not apply to mounts of type '{kind.value}'; remove it"
     if kind is MountKind.TMPFS:
-        return "a tmpfs mount has no source; remove it" if source else ""
+        return "a tmpfs mount must not have a source" if source else ""
     if kind is MountKind.BIND:
-        # A template that stands for an absolute path.
+        # This template expands to an absolute path.
         is_path = (
             source.startswith(("/", "{{.Node.Router}}"))
             and "\0" not in source
@@ -166,9 +166,9 @@ def _bad_mount(mount: Mount) -> str:
     if kind is MountKind.IMAGE:
         return _not_image(source)
     if mount.driver == SHARED and not source:
-        return "a shared volume needs a name"
+        return "a shared volume requires a name"
     if mount.subpath and not source:
-        return "an anonymous volume is empty, so 'subpath' needs a named one"
+        return "'subpath' requires a named volume, because anonymous volumes start empty"
     # Templates are expanded on the node.
     if source and "{{" not in source and not VOLUME_NAME.fullmatch(source):
         return f"{source[:80]!r} is not a valid volume name; use letters, digits, '_', '.' and '-'"
@@ -176,7 +176,7 @@ def _bad_mount(mount: Mount) -> str:
 
 
 def _mounts_to_docker(mounts: tuple[Mount, ...]) -> list[dict[str, Any]]:
-    found = []
+    bodies = []
     for mount in mounts:
         body = to_docker(mount, MOUNTS.options, shows_all=False)
         if mount.driver_options:
@@ -184,19 +184,19 @@ def _mounts_to_docker(mounts: tuple[Mount, ...]) -> list[dict[str, Any]]:
         config = body.get("VolumeOptions", {}).get("DriverConfig")
         if config:
             body["VolumeOptions"]["DriverConfig"] = {"Name": "local", "Options": {}, **config}
-        found.append(body)
-    return found
+        bodies.append(body)
+    return bodies
 
 
 _OTHER_KINDS = {
-    "npipe": "it is for Windows, and nodes run Linux",
-    "cluster": "it is for Swarm's CSI plugins; use a volume with a driver",
+    "npipe": "it is only available on Windows",
+    "cluster": "it requires Swarm's CSI plugins; use a volume with a driver",
 }
 
 
 def _kind(text: str) -> MountKind:
     if text in _OTHER_KINDS:
-        raise values.BadValue(f"mount type '{text}' isn't supported: {_OTHER_KINDS[text]}")
+        raise values.BadValue(f"mount type '{text}' is not supported: {_OTHER_KINDS[text]}")
     kind: MountKind = choice(*MountKind).parse(text)
     return kind
 
@@ -246,24 +246,24 @@ MOUNTS: Type = items(
     to_docker=_mounts_to_docker,
     unsupported={"bind.recursive": "submounts are always included", "volume.labels": ""},
     ignored={
-        "consistency": "it is for Docker Desktop",
-        "bind.selinux": "Skep doesn't relabel folders",
+        "consistency": "it only applies to Docker Desktop",
+        "bind.selinux": "Skep does not relabel directories",
     },
 )
 
 
 def mount_text(mount: Mount) -> str:
-    """The text of a mount for `--mount`."""
+    """Format a mount as a `--mount` value."""
     text = parts_text(mount, MOUNTS.options)
     return text.replace("volume-opt=", "tmpfs-opt=") if mount.kind is MountKind.TMPFS else text
 
 
-# ----------------------------------------------------------------------------- configs and secrets
+# Configs and secrets.
 
 
 def _bad_path(path: str) -> str:
     if "\0" in path or ".." in path.split("/") or path.endswith("/"):
-        return f"{path[:80]!r} is not the path of a file"
+        return f"{path[:80]!r} is not a valid file path"
     return ""
 
 

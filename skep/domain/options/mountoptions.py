@@ -1,7 +1,8 @@
 """The mount options that deployers may use.
 
 Root passes them to mount(8) or to a container engine as one comma-separated string, in which quotes
-and commas have a meaning. So both the names and the characters of values come from allowlists.
+and commas are significant. Both the option names and the characters in values are therefore
+allowlisted.
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ import re
 
 from skep.domain.base import Pairs
 
-_OF_NODE = "a volume that is a folder or a disk of the node"
+_OF_NODE = "a volume backed by a host directory or disk"
 
 _COMMON = """
 defaults ro rw exec noexec nosuid nodev sync async dirsync atime noatime diratime nodiratime
@@ -30,7 +31,7 @@ nouser_xattr pass password perm persistenthandles port resilienthandles rsize rw
 serverino sign soft uid user username vers workgroup wsize
 """
 _TMPFS = "gid mode nr_blocks nr_inodes size uid"
-# Other file systems could be a disk or a directory of the node.
+# Other file system types could expose a disk or directory of the node.
 _OPTIONS_BY_TYPE = {
     kind: frozenset(f"{_COMMON} {names}".split())
     for kind, names in {
@@ -50,7 +51,7 @@ _TMPFS_MOUNT_VALUES = {"exec": "", "noexec": "", "uid": "[0-9]{1,10}", "gid": "[
 
 
 def find_unsafe_tmpfs_options(options: Pairs) -> str:
-    """Describe the options of a tmpfs mount that only admins may use; "" if there are none."""
+    """Describe the admin-only options of a tmpfs mount, or return "" if there are none."""
     unsafe = {
         name
         for name, value in options
@@ -60,10 +61,10 @@ def find_unsafe_tmpfs_options(options: Pairs) -> str:
 
 
 def find_unsafe_volume_options(options: Pairs, *, is_expanded: bool) -> str:
-    """Describe what only admins may use in the options of the local volume driver; "" if nothing.
+    """Describe an admin-only option of the local volume driver, or return "" if there is none.
 
-    The description never includes an option's value, which may be a password. Unless `is_expanded`,
-    the device may contain templates, and must be checked again after they are replaced.
+    The description never includes an option's value, which may be a password. Unless `is_expanded`
+    is set, the device may contain templates and must be checked again after they are expanded.
     """
     if not options:
         return ""

@@ -21,72 +21,77 @@ from skep.domain.options.option import (
 from skep.domain.options.types import TEXT, TRUTH, choice, unless_empty, word
 from skep.domain.spec.service import Balance, ExposedPort, Port, PortMode, Protocol, ProxyProtocol
 
-# Each published port is a listener on every node. Some programs need a range of a few ports;
-# "1-65535" can only be a mistake.
+# Each published port is a listener on every node. Some applications need a small range, but
+# "1-65535" is certainly a mistake.
 PORT_LIMIT = 1000
 # The address in "127.0.0.1:8080:80" or "[::1]:8080:80".
 _HOST_IP = re.compile(r"(?:\[(?P<ipv6>[^\]]*)\]|(?P<ipv4>[^:]*)):(?=[0-9-]*:)")
 
 
 def protocol(text: str) -> Protocol:
-    """The protocol in "80/tcp". Raises BadValue."""
-    known = {each.value: each for each in Protocol}
+    """Parse a protocol, such as the "tcp" in "80/tcp". Raise BadValue if it is not supported."""
+    protocols = {member.value: member for member in Protocol}
     word = text.strip().lower()
-    if word in known:
-        return known[word]
+    if word in protocols:
+        return protocols[word]
     if word == "sctp":
         raise values.BadValue("protocol 'sctp' is not supported yet; use 'tcp' or 'udp'")
-    raise values.BadValue(f"'{text[:40]}' is not a protocol; use 'tcp' or 'udp'")
+    raise values.BadValue(f"invalid protocol '{text[:40]}': must be 'tcp' or 'udp'")
 
 
 def short_ports(text: str) -> list[Port]:
-    """Parse "8080:80", "80", "8080:80/tcp", "8000-8009:80-89", "8000-8009:80" or
-    "127.0.0.1:8080:80". Address, published port and protocol may be empty, as variables without a
-    value leave them. Raises BadValue."""
+    """Parse the short port syntax. Raise BadValue if it is invalid.
+
+    Examples: "80", "8080:80", "8080:80/tcp", "8000-8009:80-89", "8000-8009:80",
+    "127.0.0.1:8080:80". The address, published port and protocol may be empty, as unset variables
+    leave them.
+    """
     numbers, *protocols = text.split("/")
     transport = protocol((protocols and protocols[0]) or "tcp")
     address = _HOST_IP.match(numbers)
     host = address and (address["ipv6"] or address["ipv4"])
     host_ip = values.host_ip(host) if host else ""
-    outer, _, target_text = numbers[address.end() if address else 0 :].rpartition(":")
+    published_text, _, target_text = numbers[address.end() if address else 0 :].rpartition(":")
     try:
         targets: Sequence[int] = values.port_range(target_text)
         # Without a published port, the cluster picks one.
         published: Sequence[int | None]
-        published = values.port_range(outer) if outer else [None] * len(targets)
+        published = values.port_range(published_text) if published_text else [None] * len(targets)
     except values.BadValue as error:
-        raise values.BadValue(f"{error}; a port is '8080:80', '80' or '53:53/udp'") from None
+        raise values.BadValue(
+            f"{error}; expected a port such as '8080:80', '80' or '53:53/udp'"
+        ) from None
     if max(len(targets), len(published)) > PORT_LIMIT:
-        raise values.BadValue(f"'{text}' is more than {PORT_LIMIT} ports; publish fewer")
+        raise values.BadValue(f"cannot publish '{text}': more than {PORT_LIMIT} ports")
     if len(targets) == 1:
-        # As in Swarm, all published ports lead to the same target.
+        # As in Swarm, all published ports map to the same target.
         targets = [targets[0]] * len(published)
     if len(published) != len(targets):
         raise values.BadValue(
-            f"'{text}' pairs {len(published)} published ports with {len(targets)} of the service; "
-            "make both ranges the same length"
+            f"'{text}' maps {len(published)} published ports to {len(targets)} target ports; both "
+            "ranges must have the same length"
         )
     return [
-        Port(target=target, published=outside, protocol=transport, host_ip=host_ip)
-        for outside, target in zip(published, targets, strict=True)
+        Port(target=target, published=published_port, protocol=transport, host_ip=host_ip)
+        for published_port, target in zip(published, targets, strict=True)
     ]
 
 
 def exposed_ports(text: str) -> list[ExposedPort]:
-    """Parse "80", "53/udp" or "8000-8009". Raises BadValue."""
+    """Parse "80", "53/udp" or "8000-8009". Raise BadValue if the text is invalid."""
     numbers, _, protocol_text = text.partition("/")
     transport = protocol(protocol_text or "tcp")
     if ":" in numbers:
         raise values.BadValue(
-            f"'{text[:40]}' is published, not exposed; write it under 'ports', or as "
+            f"'{text[:40]}' is a port mapping; move it to 'ports', or expose only "
             f"'{numbers.rpartition(':')[2]}'"
         )
     try:
         targets = values.port_range(numbers)
     except values.BadValue as error:
-        raise values.BadValue(f"{error}; an exposed port is '80' or '53/udp'") from None
+        raise values.BadValue(f"{error}; expected a port such as '80' or '53/udp'") from None
     if len(targets) > PORT_LIMIT:
-        raise values.BadValue(f"'{text}' is more than {PORT_LIMIT} ports; expose fewer")
+        raise values.BadValue(f"cannot expose '{text}': more than {PORT_LIMIT} ports")
     return [ExposedPort(target=target, protocol=transport) for target in targets]
 
 
@@ -96,33 +101,35 @@ def _is_proxied(port: Port) -> bool:
 
 def _bad_port(port: Port) -> str:
     if _is_proxied(port) and port.protocol is not Protocol.TCP:
-        return "the PROXY protocol needs TCP connections; leave it out, or publish the port as tcp"
+        return "the PROXY protocol requires TCP; remove it, or publish the port as tcp"
     return ""
 
 
 def _written_port(port: Port) -> dict[str, Any]:
-    """The long form. `x-proxy-protocol` is a plain version if headers are only sent."""
-    found = written(port, PORTS.options)
-    found |= {"protocol": word(port.protocol), "mode": word(port.mode)}
-    header = found.get("x-proxy-protocol", {})
+    """Return the long syntax. `x-proxy-protocol` is just a version if headers are only sent."""
+    fields = written(port, PORTS.options)
+    fields |= {"protocol": word(port.protocol), "mode": word(port.mode)}
+    header = fields.get("x-proxy-protocol", {})
     if header.keys() == {"send"}:
-        found["x-proxy-protocol"] = header["send"]
-    return {key: found[key] for key in ("target", "published", *found) if key in found}
+        fields["x-proxy-protocol"] = header["send"]
+    return {key: fields[key] for key in ("target", "published", *fields) if key in fields}
 
 
 def _bad_host_ip(text: str) -> str:
-    """An address has one form only, so that ports can be compared by it."""
+    """Require the canonical form of an address, so that ports can be compared by it."""
     try:
         is_address = values.host_ip(text) == text
     except values.BadValue:
         is_address = False
-    return "" if is_address else f"{text[:60]!r} is not an address of a node"
+    return "" if is_address else f"{text[:60]!r} is not a valid host IP address"
 
 
 _HOST_ADDRESS = Type(parse=values.host_ip, problem=_bad_host_ip)
 _NUMBER = Type(
     parse=values.port,
-    problem=lambda value: "" if 1 <= value <= 65535 else f"{value} is not a port (1 to 65535)",
+    problem=lambda value: (
+        "" if 1 <= value <= 65535 else f"invalid port {value}: must be between 1 and 65535"
+    ),
     to_docker=lambda value: value or 0,
     from_docker=lambda value: dockervalues.number(value) or None,
 )
@@ -171,19 +178,19 @@ EXPOSED = items(
 
 
 def _shown(port: Port) -> dict[str, Any]:
-    """A port in Docker's form, which has no name or number where none is set."""
+    """Convert a port to Docker's format, omitting an unset name or number."""
     return {name: value for name, value in to_docker(port, PORTS.options).items() if value}
 
 
 def port_text(port: Port) -> str:
-    """The text of a port for `--publish`, in the short form if possible."""
+    """Format a port as a `--publish` value, using the short syntax if possible."""
     parts = {option.field for option, _ in said(port, PORTS.options) if option.flag}
     if parts <= {"target", "published", "protocol"}:
-        outside = "" if port.published is None else f"{port.published}:"
-        return f"{outside}{port.target}/{port.protocol.value}"
+        published = "" if port.published is None else f"{port.published}:"
+        return f"{published}{port.target}/{port.protocol.value}"
     return parts_text(port, PORTS.options)
 
 
 def exposed_text(port: ExposedPort) -> str:
-    """The text of an exposed port for `--expose`."""
+    """Format an exposed port as an `--expose` value."""
     return f"{port.target}/{port.protocol.value}"

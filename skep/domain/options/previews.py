@@ -102,8 +102,7 @@ _OPT_IN_OPTIONS = tuple(
 
 
 def find_restricted_options(spec: ServiceSpec) -> Iterator[tuple[str, str]]:
-    """Yield the stack file key and a description of each option that a preview may use only with
-    the allowance "option:KEY"."""
+    """Yield the key and a description of each option that requires the allowance "option:KEY"."""
     for option, _ in said(spec, _OPT_IN_OPTIONS, PLAIN):
         yield option.key, f"the option {option.key!r}"
     for path, description in for_admins(spec):
@@ -114,7 +113,7 @@ def find_restricted_options(spec: ServiceSpec) -> Iterator[tuple[str, str]]:
 
 
 def _find_key(path: str) -> str:
-    """The stack file key of the option that contains a path such as "task.run.x.cap_add[0]"."""
+    """Return the stack file key of the option containing a path like "task.run.x.cap_add[0]"."""
     for option in SERVICE:
         if f"{path}.".startswith((f"{option.field}.", f"{option.field}[")):
             return option.key or option.field

@@ -1,5 +1,7 @@
-"""Security options of containers: words such as "label=disable" in Skep, an object in Docker's
-service spec."""
+"""Conversion of container security options.
+
+Skep stores them as strings such as "label=disable". Docker's service spec has a Privileges object.
+"""
 
 from __future__ import annotations
 
@@ -17,8 +19,10 @@ _LABEL = re.compile(r"(user|role|type|level):(.+)", re.DOTALL)
 
 
 def privileges(words: Iterable[str]) -> dict[str, Any]:
-    """The object for these words. Those that Docker's service spec doesn't have are left out."""
-    found: dict[str, Any] = {
+    """Convert security options to Docker's Privileges object, omitting any that it cannot
+    express.
+    """
+    result: dict[str, Any] = {
         "NoNewPrivileges": False,
         "SELinuxContext": None,
         "Seccomp": {"Mode": "default"},
@@ -26,13 +30,13 @@ def privileges(words: Iterable[str]) -> dict[str, Any]:
     }
     for path, value in filter(None, map(_privilege, words)):
         if path.startswith("SELinuxContext."):
-            found["SELinuxContext"] = found["SELinuxContext"] or {}
-        put(found, path, value)
-    return found
+            result["SELinuxContext"] = result["SELinuxContext"] or {}
+        put(result, path, value)
+    return result
 
 
 def _privilege(word: str) -> tuple[str, Any] | None:
-    """The path and the value of a word in Docker's object."""
+    """Return the path and value of a security option in Docker's Privileges object."""
     kind, value = (*re.split("[=:]", word, maxsplit=1), "")[:2]
     label = _LABEL.fullmatch(value)
     match kind, value:
@@ -53,26 +57,26 @@ def _privilege(word: str) -> tuple[str, Any] | None:
 
 
 def words_of(value: Any) -> tuple[str, ...]:
-    """The words for Docker's object. Raises BadValue."""
-    found = []
+    """Convert Docker's Privileges object to security options. Raise BadValue if it is invalid."""
+    options = []
     for name in ("SELinuxContext", "Seccomp", "AppArmor"):
         with dockervalues.within(name):
             dockervalues.record(find(value, name) or {})
     if dockervalues.truth(find(value, "NoNewPrivileges") or False):
-        found.append("no-new-privileges=true")
+        options.append("no-new-privileges=true")
     if dockervalues.truth(find(value, "SELinuxContext.Disable") or False):
-        found.append("label=disable")
+        options.append("label=disable")
     for name in ("user", "role", "type", "level"):
         if label := dockervalues.text(find(value, f"SELinuxContext.{name}") or ""):
-            found.append(f"label={name}:{label}")
+            options.append(f"label={name}:{label}")
     mode = find(value, "Seccomp.Mode")
     if mode == "custom":
-        found.append(f"seccomp={_profile(find(value, 'Seccomp.Profile'))}")
+        options.append(f"seccomp={_profile(find(value, 'Seccomp.Profile'))}")
     elif mode == "unconfined":
-        found.append("seccomp=unconfined")
+        options.append("seccomp=unconfined")
     if find(value, "AppArmor.Mode") == "disabled":
-        found.append("apparmor=unconfined")
-    return tuple(found)
+        options.append("apparmor=unconfined")
+    return tuple(options)
 
 
 def _profile(value: Any) -> str:
@@ -82,5 +86,5 @@ def _profile(value: Any) -> str:
         except (binascii.Error, UnicodeDecodeError):
             text = ""
         if not text.startswith("{"):
-            raise BadValue("a profile is a JSON object, encoded as base64")
+            raise BadValue("a profile must be a base64-encoded JSON object")
         return text

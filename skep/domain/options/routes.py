@@ -1,4 +1,4 @@
-"""The option for what the ingress router forwards to a service."""
+"""The option for HTTP routes from the ingress router to a service."""
 
 from __future__ import annotations
 
@@ -11,18 +11,18 @@ from skep.domain.spec.service import HttpRoute, RouteTls
 
 HOST_LIMIT = 253
 _HOST = re.compile(r"(?!-)[a-z0-9-]{1,63}(?<!-)(\.(?!-)[a-z0-9-]{1,63}(?<!-))*")
-# It becomes part of a rule of Traefik.
+# The path is embedded in a Traefik rule.
 _PATH = re.compile(r"/[A-Za-z0-9/._~!$&'()*+,;=:@%-]*")
 
 
 def _bad_host(text: str) -> str:
     if _HOST.fullmatch(text) and len(text) <= HOST_LIMIT:
         return ""
-    return f"{text[:80]!r} is no host name such as shop.example.org"
+    return f"{text[:80]!r} is not a valid host name, such as shop.example.org"
 
 
 def _bad_path(text: str) -> str:
-    return "" if _PATH.fullmatch(text) else f"{text[:80]!r} is no path such as /api"
+    return "" if _PATH.fullmatch(text) else f"{text[:80]!r} is not a valid path, such as /api"
 
 
 def _host(text: str) -> str:
@@ -33,20 +33,22 @@ def _host(text: str) -> str:
 
 
 def _short(text: str) -> list[HttpRoute]:
-    """The route of a host name, with or without a path: "shop.example.org/api"."""
+    """Parse a host name with an optional path, such as "shop.example.org/api"."""
     host, _, path = text.strip().partition("/")
     return [HttpRoute(host=_host(host), path=f"/{path}" if path else "")]
 
 
 def _written(routes: tuple[HttpRoute, ...]) -> object:
-    """One route is a map; several are a list."""
-    found = [written(route, ROUTES.options) for route in routes]
-    return found[0] if len(found) == 1 else found
+    """Return a map for a single route, or a list for several."""
+    maps = [written(route, ROUTES.options) for route in routes]
+    return maps[0] if len(maps) == 1 else maps
 
 
 _PORT = Type(
     parse=values.port,
-    problem=lambda value: "" if 1 <= value <= 65535 else f"{value} is not a port (1 to 65535)",
+    problem=lambda value: (
+        "" if 1 <= value <= 65535 else f"invalid port {value}: must be between 1 and 65535"
+    ),
 )
 ROUTES: Type = items(
     HttpRoute,
@@ -62,7 +64,7 @@ ROUTES: Type = items(
 
 
 def route_text(route: HttpRoute) -> str:
-    """The text of a route for `--http`, in the short form if possible."""
+    """Format a route as an `--http` value, using the short syntax if possible."""
     if route == HttpRoute(host=route.host, path=route.path):
         return route.host + route.path
     return parts_text(route, ROUTES.options)

@@ -1,10 +1,15 @@
-"""Options of a service, one row each.
+"""The table of service options.
 
-To add one, add a row here, and a field at the end of a struct of `skep.domain.spec.service`; then
-run `make api`, which describes it for clients in other languages. Checks across several options are
-in `skep.domain.checks.service`. Describe the key in docs/stack-files.md, and remove it from the
-refused ones in `skep.stackfile.keys`. Options that only containers have are in
-`skep.domain.options.container`, which also says who may use an option.
+To add an option:
+
+- Add a row here and a field at the end of a struct in `skep.domain.spec.service`, then run `make
+  api` to update the API description.
+- Put cross-field validation in `skep.domain.checks.service`.
+- Document the key in docs/stack-files.md and remove it from the rejected keys in
+  `skep.stackfile.keys`.
+
+Container-only options are in `skep.domain.options.container`, which also explains who may use an
+option.
 """
 
 from __future__ import annotations
@@ -63,74 +68,80 @@ from skep.domain.spec.service import (
 
 HEALTH = (
     Option("test", TEST, "test", "Test")
-    .by("health-cmd", help="a shell command that exits with 0 while a task is healthy")
+    .by("health-cmd", help="shell command that exits with 0 while a task is healthy")
     .for_all(),
     Option("interval_ns", duration(10**6, has_usual=True), "interval", "Interval")
-    .by("health-interval", help="the time between checks")
+    .by("health-interval", help="time between health checks")
     .for_all(),
     Option("timeout_ns", duration(10**6, has_usual=True), "timeout", "Timeout")
-    .by("health-timeout", help="how long a check may take")
+    .by("health-timeout", help="maximum duration of a health check")
     .for_all(),
     Option("start_period_ns", duration(), "start_period", "StartPeriod")
-    .by("health-start-period", help="time after the start in which failures don't count")
+    .by("health-start-period", help="startup period during which failed checks are not counted")
     .for_all(),
     Option("start_interval_ns", duration(10**6, has_usual=True), "start_interval", "StartInterval")
-    .by("health-start-interval", help="the time between checks during the start period")
+    .by("health-start-interval", help="time between health checks during the start period")
     .for_all(),
     Option("retries", amount(), "retries", "Retries")
-    .by("health-retries", help="consecutive failures that make a task unhealthy")
+    .by("health-retries", help="consecutive failures needed to report a task as unhealthy")
     .for_all(),
 )
 SCHEDULE = (
     Option("cron", CRON, "cron")
-    .by("schedule", "CRON", "when to run the job, such as '0 3 * * *'; '' removes the schedule")
+    .by(
+        "schedule",
+        "CRON",
+        "cron schedule for the job, such as '0 3 * * *' ('' removes the schedule)",
+    )
     .for_all(),
-    Option("zone", ZONE, "zone")
-    .by("schedule-zone", "ZONE", "the time zone of the schedule")
-    .for_all(),
+    Option("zone", ZONE, "zone").by("schedule-zone", "ZONE", "time zone of the schedule").for_all(),
     Option("overlap", choice(*Overlap), "overlap")
-    .by("schedule-overlap", help="what to do when a run is due while an earlier one is active")
+    .by("schedule-overlap", help="action when a run is due while an earlier one is still active")
     .for_all(),
     Option("deadline_ns", duration(1, has_usual=True), "deadline")
-    .by("schedule-deadline", help="how late a run may start", default="until the next one is due")
+    .by(
+        "schedule-deadline",
+        help="maximum delay after which a run may still start",
+        default="until the next run is due",
+    )
     .for_all(),
     Option("history", number(1, 100), "history")
-    .by("schedule-history", help="how many finished runs to remember")
+    .by("schedule-history", help="number of finished runs to retain")
     .for_all(),
 )
 _RUN = (
     Option("image", TEXT, "image", "Image")
-    .by("image", "NAME", "the image; the engine 'process' only displays its name")
+    .by("image", "NAME", "container image (informational only with the 'process' engine)")
     .for_all(),
     Option("command", COMMAND, "entrypoint", "Command")
-    .by("entrypoint", help="the program and arguments before the command")
+    .by("entrypoint", help="executable and arguments to run before the command")
     .for_all(),
     Option("args", COMMAND, "command", "Args").for_all(),
     Option("env", ENVIRONMENT, "environment", "Env")
     .by(
         "env",
         "NAME=VALUE",
-        "an environment variable",
-        "a variable to remove",
+        "set an environment variable",
+        "remove an environment variable",
         short="-e",
     )
     .for_all(),
     Option("working_dir", FOLDER, "working_dir", "Dir")
-    .by("workdir", "FOLDER", "the tasks' working folder", short="-w")
+    .by("workdir", "DIR", "working directory of the tasks", short="-w")
     .for_all(),
     Option("user", TEXT, "user", "User")
-    .by("user", "USER", "the user that tasks run as", short="-u")
+    .by("user", "USER", "user to run the tasks as", short="-u")
     .for_all(),
     Option("stop_signal", SIGNAL, "stop_signal", "StopSignal")
-    .by("stop-signal", help="the signal that asks a task to stop")
+    .by("stop-signal", help="signal used to stop a task")
     .for_all(),
     Option("stop_grace_ns", duration(), "stop_grace_period", "StopGracePeriod")
-    .by("stop-grace-period", help="how long a task may take to stop before it is killed")
+    .by("stop-grace-period", help="time to wait before killing a task that is stopping")
     .for_all(unless=confinement.slow_to_stop),
     Option("drain_timeout_ns", DRAIN_TIMEOUT, "x-drain-timeout")
     .by(
         "drain-timeout",
-        help="how long to wait for open requests before a task is stopped",
+        help="time to wait for in-flight requests before stopping a task",
         default="the stop grace period",
     )
     .for_all(unless=confinement.slow_to_stop),
@@ -140,31 +151,35 @@ _RUN = (
 )
 _RESTART = (
     Option("condition", choice(*RestartCondition), "condition", "Condition")
-    .by("restart-condition", help="which stopped tasks to replace")
+    .by("restart-condition", help="condition under which stopped tasks are restarted")
     .for_all(),
     Option("delay_ns", duration(), "delay", "Delay")
-    .by("restart-delay", help="the time before a task is replaced")
+    .by("restart-delay", help="delay before restarting a task")
     .for_all(),
     Option("max_attempts", amount(0), "max_attempts", "MaxAttempts")
     .by(
         "restart-max-attempts",
-        help="replacements before giving up; 0: no limit",
-        default="no end",
+        help="maximum number of restarts before giving up (0 for unlimited)",
+        default="unlimited",
     )
     .for_all(),
     Option("window_ns", duration(has_usual=True), "window", "Window")
-    .by("restart-window", help="count only attempts within this time; 0: all", default="all")
+    .by(
+        "restart-window",
+        help="window in which restart attempts are counted (0 to count all)",
+        default="all",
+    )
     .for_all(),
 )
 _LIMITS = (
     Option("cpu_nano", cpus(), "cpus", "NanoCPUs")
-    .by("limit-cpu", help="maximum CPUs per task, such as 0.5", default="no limit")
+    .by("limit-cpu", help="maximum CPUs per task, such as 0.5", default="unlimited")
     .for_all(),
     Option("memory_bytes", memory(), "memory", "MemoryBytes")
-    .by("limit-memory", help="maximum memory per task, such as 64M", default="no limit")
+    .by("limit-memory", help="maximum memory per task, such as 64M", default="unlimited")
     .for_all(),
     Option("pids", amount(), "pids", "Pids")
-    .by("limit-pids", help="maximum number of processes per task", default="no limit")
+    .by("limit-pids", help="maximum number of processes per task", default="unlimited")
     .for_all(),
 )
 _RESERVATIONS = (
@@ -181,60 +196,66 @@ _PLACEMENT = (
     .by(
         "constraint",
         "EXPRESSION",
-        "which nodes may run it, such as node.labels.disk==ssd",
-        "a constraint to remove, as it was given",
+        "add a placement constraint, such as node.labels.disk==ssd",
+        "remove a constraint, exactly as it was set",
     )
     .for_all(),
     Option("preferences", PREFERENCES, "preferences", "Preferences")
     .by(
         "placement-pref",
         "spread=node.labels.NAME",
-        "spread tasks over the values of a label",
-        "a preference to remove, as it was given",
+        "spread tasks over the values of a node label",
+        "remove a placement preference, exactly as it was set",
         "spread=node.labels.NAME",
     )
     .for_all(),
     Option("max_replicas_per_node", amount(), "max_replicas_per_node", "MaxReplicas")
-    .by("replicas-max-per-node", help="maximum tasks per node; 0: no limit", default="no limit")
+    .by(
+        "replicas-max-per-node",
+        help="maximum number of tasks per node (0 for unlimited)",
+        default="unlimited",
+    )
     .for_all(),
 )
 
 
 def _policy(name: str, action: str, *actions: FailureAction) -> tuple[Option, ...]:
-    """The options of an update or rollback policy; `action` describes the default failure
-    action."""
+    """Return the options of an update or rollback policy.
+
+    `action` describes the default failure action.
+    """
     options = (
         Option("parallelism", number(0, REPLICAS_LIMIT), "parallelism", "Parallelism")
-        .by("parallelism", help="tasks replaced at the same time; 0: all")
+        .by("parallelism", help="maximum number of tasks replaced simultaneously (0 for all)")
         .for_all(),
         Option("delay_ns", duration(), "delay", "Delay")
-        .by("delay", help="the pause after each replaced task")
+        .by("delay", help="delay after each replaced task")
         .for_all(),
         Option("monitor_ns", MONITOR, "monitor", "Monitor")
-        .by("monitor", help="how long a new task is watched for failure")
+        .by("monitor", help="time to monitor a new task for failure")
         .for_all(),
         Option("max_failure_ratio", RATIO, "max_failure_ratio", "MaxFailureRatio")
-        .by("max-failure-ratio", help="the share of tasks that may fail, 0 to 1")
+        .by("max-failure-ratio", help="fraction of tasks that may fail, 0 to 1")
         .for_all(),
         Option("failure_action", choice(*actions), "failure_action", "FailureAction")
-        .by("failure-action", help="what to do when more tasks fail", default=action)
+        .by("failure-action", help="action when the failure ratio is exceeded", default=action)
         .for_all(),
         Option("order", choice(*UpdateOrder), "order", "Order")
         .by(
             "order",
-            help="whether the old task stops before the new one starts",
+            help="whether to stop the old task or start the new task first",
             default="start-first if both can run at once and have a health check, else stop-first",
         )
         .for_all(),
         Option("healthy_deadline_ns", duration(10**6), "x-healthy-deadline")
-        .by("healthy-deadline", help="how long a new task may take to become healthy")
+        .by("healthy-deadline", help="maximum time for a new task to become healthy")
         .for_all(),
     )
     docker = f"{name.capitalize()}Config."
     return within(name, f"deploy.{name}_config.", docker, options, f"{name}-")
 
 
-# Fields that only services in containers have.
+# Fields that apply only to containers.
 ONLY_CONTAINERS = (
     *("task.run.container.", "task.run.mounts", "task.run.configs", "task.run.secrets"),
 )
@@ -242,7 +263,7 @@ ONLY_CONTAINERS = (
 PLAIN = ServiceSpec(
     name="", task=TaskSpec(run=RunSpec(health=HealthCheck())), schedule=Schedule(cron="")
 )
-# Fields that users don't say, or not here.
+# Fields that are set by Skep or outside this table.
 _OTHERS = tuple(
     Option(field, TEXT).for_all()
     for field in (
@@ -257,8 +278,8 @@ SERVICE = (
     .by(
         "publish",
         "8080:80",
-        "a published port and the task's port; or published=8080,target=80,...",
-        "a port to stop publishing: 8080:80, or one of the two",
+        "publish a port, as 8080:80 or published=8080,target=80,...",
+        "remove a published port, given as 8080:80 or either number",
         "PORT",
         short="-p",
     )
@@ -267,31 +288,32 @@ SERVICE = (
     .by(
         "expose",
         "PORT",
-        "a port for other services only, such as 80 or 53/udp",
-        "a port to stop exposing",
+        "expose a port to other services only, such as 80 or 53/udp",
+        "remove an exposed port",
     )
     .for_all(),
     Option("routes", ROUTES, "x-http")
     .by(
         "http",
         "HOST",
-        "a host name that the ingress router serves; or host=HOST,tls=auto,port=80,path=/",
-        "a host name to stop serving",
+        "route a host name through the ingress router; long form: "
+        "host=HOST,tls=auto,port=80,path=/",
+        "remove the route for a host name",
     )
     .for_all(),
     Option("task.networks", NETWORKS, "networks", "TaskTemplate.Networks")
     .by(
         "network",
         "NETWORK",
-        "a network to join; name=NETWORK,alias=NAME,... adds DNS names",
-        "a network to leave",
+        "attach to a network; name=NETWORK,alias=NAME,... adds DNS aliases",
+        "detach from a network",
     )
     .for_all(),
     Option("task.run.log.max_bytes", LOG_SIZE, "logging.options.max-size").for_all(),
     Option("task.run.log.max_files", number(1), "logging.options.max-file").for_all(),
     *within("task.run.container", "", "TaskTemplate.ContainerSpec.", CONTAINER),
     Option("task.run.container.log_driver", NAME, "logging.driver", "TaskTemplate.LogDriver.Name")
-    .by("log-driver", "DRIVER", "the log driver; --log-opt then sets its options")
+    .by("log-driver", "DRIVER", "logging driver; set its options with --log-opt")
     .for_all(unless=confinement.log_driver),
     Option(
         "task.run.container.log_options", PAIRS, "logging.options", "TaskTemplate.LogDriver.Options"
@@ -300,8 +322,8 @@ SERVICE = (
     .by(
         "mount",
         f"type={MOUNTS.options[0].type.metavar},source=...,target=...",
-        "a volume, folder or other mount; type=volume is the default",
-        "a mount to remove, by its path in the container",
+        "add a volume, bind or other mount (default type: volume)",
+        "remove a mount by its target path",
         "TARGET",
     )
     .for_all(unless=confinement.mounted_of_node),
@@ -309,36 +331,36 @@ SERVICE = (
     .by(
         "config",
         "NAME",
-        "a config to mount as a file; or source=NAME,target=PATH,uid=,gid=,mode=0444",
-        "a config to remove",
+        "mount a config as a file; long form: source=NAME,target=PATH,uid=,gid=,mode=0444",
+        "remove a config",
     )
     .for_all(),
     Option("task.run.secrets", SECRETS, "secrets", "TaskTemplate.ContainerSpec.Secrets")
     .by(
         "secret",
         "NAME",
-        "a secret to mount in /run/secrets; options as for a config",
-        "a secret to remove",
+        "mount a secret in /run/secrets; takes the same options as a config",
+        "remove a secret",
     )
     .for_all(),
     Option("mode", choice(*ServiceMode), "deploy.mode")
-    .by("mode", help="a number of tasks, or one on each node; tasks of jobs run to completion")
+    .by(
+        "mode", help="service mode: a fixed number of tasks or one per node; jobs run to completion"
+    )
     .for_all(),
     Option("replicas", number(0, REPLICAS_LIMIT), "deploy.replicas")
-    .by("replicas", help="how many tasks")
+    .by("replicas", help="number of tasks")
     .for_all(),
     Option("labels", PAIRS, "deploy.labels", "Labels")
-    .by("label", "KEY=VALUE", "a label of the service", "a label to remove", short="-l")
+    .by("label", "KEY=VALUE", "set a service label", "remove a service label", short="-l")
     .for_all(unless=confinement.router_label),
     Option("endpoint_mode", choice(*EndpointMode), "deploy.endpoint_mode", "EndpointSpec.Mode")
     .by(
         "endpoint-mode",
-        help="whether its name resolves to one virtual address or to those of its tasks",
+        help="resolve the service name to a virtual IP (vip) or to task addresses (dnsrr)",
     )
     .for_all(),
-    *_policy(
-        "update", "rollback if its order is start-first by default, else pause", *FailureAction
-    ),
+    *_policy("update", "rollback if the order defaults to start-first, else pause", *FailureAction),
     # A failed rollback has nothing to roll back to.
     *_policy("rollback", "pause", FailureAction.PAUSE, FailureAction.CONTINUE),
     *within("task.restart", "deploy.restart_policy.", "TaskTemplate.RestartPolicy.", _RESTART),
@@ -357,7 +379,7 @@ SERVICE = (
     Option("max_concurrent", amount(), "x-max-concurrent")
     .by(
         "max-concurrent",
-        help="for jobs: how many tasks run at the same time; 0: all",
+        help="maximum number of job tasks to run concurrently (0 for all)",
         default="all",
     )
     .for_all(),
@@ -365,7 +387,10 @@ SERVICE = (
     Option("task.stop_after_disconnect_ns", ON_DISCONNECT, "x-on-disconnect")
     .by(
         "on-disconnect",
-        help="what a task does when its node loses the leader; with stop-after it never runs twice",
+        help=(
+            "task behavior when its node loses contact with the leader; stop-after ensures that "
+            "it never runs twice"
+        ),
         default="keep; stop-after=5m for a single replica that writes to shared storage",
     )
     .for_all(),
@@ -379,7 +404,7 @@ SERVICE = (
 
 
 def for_admins(spec: ServiceSpec) -> Iterator[tuple[str, str]]:
-    """The settings of a service that only admins may use: the path of each, and a description."""
+    """Yield the path and a description of each setting of a service that only admins may use."""
     yield from reserved(spec, (*SERVICE, *_OTHERS), PLAIN)
     if user := confinement.run_by_node(spec.task):
         yield "task.run.user", user

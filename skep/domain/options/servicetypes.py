@@ -1,4 +1,4 @@
-"""Types of options that only whole services have."""
+"""Types of service-level options."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ _SPREAD = re.compile(r"spread=(\S.*)")
 
 
 def _refused_by(check: Callable[[str], object]) -> Callable[[str], str]:
-    """Make a `problem` function from one that raises Rejected."""
+    """Convert a validator that raises Rejected into a `problem` function."""
 
     def problem(text: str) -> str:
         try:
@@ -40,7 +40,9 @@ ZONE = Type(problem=_refused_by(check_zone))
 
 def _shell_test(line: str) -> tuple[str, str]:
     if not line.strip():
-        raise values.BadValue("the command is empty; --no-healthcheck turns the check off")
+        raise values.BadValue(
+            "command must not be empty; use --no-healthcheck to disable the health check"
+        )
     return "CMD-SHELL", line
 
 
@@ -53,10 +55,10 @@ def _bad_test(test: tuple[str, ...]) -> str:
         case ("NONE", *_) | ("CMD", _, *_) | ("CMD-SHELL", _):
             return ""
         case ("CMD",) | ("CMD-SHELL",):
-            return f"{test[0]} needs a command"
+            return f"{test[0]} requires a command"
         case ("CMD-SHELL", *_):
             return "CMD-SHELL takes exactly one string"
-    return "must begin with NONE, CMD or CMD-SHELL"
+    return "must start with NONE, CMD or CMD-SHELL"
 
 
 TEST = Type(
@@ -69,7 +71,7 @@ TEST = Type(
 )
 
 
-# 0s is a valid timeout here, so empty text stands for the default.
+# 0s is a valid timeout here, so an empty string selects the default.
 DRAIN_TIMEOUT = Type(
     metavar="DURATION",
     parse=lambda text: values.duration_ns(text) if text else None,
@@ -78,7 +80,7 @@ DRAIN_TIMEOUT = Type(
 )
 
 
-# For Docker, 0 means the default, so that the shortest time stands for none.
+# In Docker, 0 selects the default, so zero is sent as the smallest duration (1 ns).
 MONITOR = replace(
     duration(),
     to_docker=lambda value: value or 1,
@@ -87,13 +89,13 @@ MONITOR = replace(
 LOG_SIZE = Type(
     parse=values.size_bytes,
     write=values.size_text,
-    problem=lambda value: "" if value > 0 else "must be more than 0",
+    problem=lambda value: "" if value > 0 else "must be greater than 0",
 )
 
 
 def _silence(value: int) -> str:
     if value < 5 * SECOND_NS:
-        return "must be at least 5s: leaders contact workers every 2 s"
+        return "must be at least 5s, because the leader contacts workers every 2s"
     return duration().problem(value)
 
 
@@ -105,7 +107,7 @@ ON_DISCONNECT = Type(
 )
 
 
-# -------------------------------------------------------------------------------------- placement
+# Placement.
 
 CONSTRAINTS = replace(
     LIST,
@@ -115,29 +117,33 @@ CONSTRAINTS = replace(
 
 
 def _preference(text: str) -> str:
-    found = _SPREAD.fullmatch(text.strip())
-    if found is None:
-        raise values.BadValue(f"'{text}' is not a preference; write spread=node.labels.NAME")
-    return found[1]
+    match = _SPREAD.fullmatch(text.strip())
+    if match is None:
+        raise values.BadValue(
+            f"invalid placement preference '{text}': must be spread=node.labels.NAME"
+        )
+    return match[1]
 
 
 def _bad_preference(text: str) -> str:
     if PREFERENCE.fullmatch(text):
         return ""
-    return f"{text!r} is not a node label; write node.labels.NAME"
+    return f"invalid node label {text!r}: must be node.labels.NAME"
 
 
 _SPREADS = (Option("spread", TEXT, docker="Spread.SpreadDescriptor"),)
 
 
 def _preferences_from_docker(value: Any) -> tuple[str, ...]:
-    found = []
-    for each in dockervalues.array(value):
-        label = from_docker(each, _SPREADS).get("spread")
+    labels = []
+    for item in dockervalues.array(value):
+        label = from_docker(item, _SPREADS).get("spread")
         if not label:
-            raise values.BadValue("a preference needs Spread.SpreadDescriptor, a node's label")
-        found.append(label)
-    return tuple(found)
+            raise values.BadValue(
+                "a placement preference requires a node label in Spread.SpreadDescriptor"
+            )
+        labels.append(label)
+    return tuple(labels)
 
 
 PREFERENCES = Type(
@@ -153,7 +159,7 @@ PREFERENCES = Type(
 def _bad_platform(platform: Platform) -> str:
     for part in (platform.os, platform.arch):
         if not _PLATFORM_PART.fullmatch(part):
-            return f"{part!r} isn't a platform; use the form linux/amd64"
+            return f"invalid platform {part!r}: must be OS/ARCH, such as linux/amd64"
     return ""
 
 

@@ -1,6 +1,6 @@
-"""The part of Go's templates that specs know: fields, texts, calls of a few functions, and `if`.
+"""A parser for the supported subset of Go templates: fields, strings, a few functions and `if`.
 
-What stands between `{{` and `}}` becomes a value, and what isn't known is refused where it stands.
+Each action between `{{` and `}}` is parsed into a value. An error quotes the unsupported action.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ class Field(NamedTuple):
 
 
 class Call(NamedTuple):
-    """A function with its arguments."""
+    """A function call with its arguments."""
 
     function: str
     arguments: tuple[Value, ...]
@@ -38,7 +38,7 @@ Value = str | Field | Call
 
 
 class Branch(NamedTuple):
-    """The part between `{{if ...}}` and `{{end}}`."""
+    """A conditional block, from `{{if ...}}` to `{{end}}`."""
 
     condition: Value
     then: tuple[Part, ...]
@@ -49,7 +49,10 @@ Part = Value | Branch
 
 
 class BadTemplate(ValueError):
-    """An action that can't be read, as it is written. One that `is_open` is never closed."""
+    """An action that cannot be parsed. The message is its source text.
+
+    `is_open` means that the action or block is never closed.
+    """
 
     def __init__(self, action: str, *, is_open: bool = False) -> None:
         super().__init__(action)
@@ -64,8 +67,16 @@ class _Token(NamedTuple):
 def parse(
     text: str, is_known: Callable[[Value], bool], on_token: Callable[[], None] = lambda: None
 ) -> tuple[Part, ...]:
-    """The parts of a text: texts, values, and branches. Raises BadTemplate, also for a field or a
-    call that isn't known. `on_token` is called for each token, and may raise to stop the parser."""
+    """Parse a template into strings, values and branches.
+
+    Args:
+        text: The template.
+        is_known: Returns whether a field or call is supported.
+        on_token: Called for each token. It may raise an exception to stop the parser.
+
+    Raises:
+        BadTemplate: The template is malformed, or uses an unsupported field or call.
+    """
     parser = _Parser(text, is_known, on_token)
     parts, closer = parser.parts(0)
     if closer:
@@ -74,7 +85,7 @@ def parse(
 
 
 def calls_in(parts: tuple[Part, ...]) -> Iterator[Call]:
-    """All calls within these parts."""
+    """Yield all calls in the parts, including nested ones."""
     for part in parts:
         if isinstance(part, Branch):
             yield from calls_in((part.condition, *part.then, *part.otherwise))
@@ -95,21 +106,23 @@ class _Parser:
         self._trims_next = False
 
     def parts(self, depth: int) -> tuple[tuple[Part, ...], tuple[_Token, ...]]:
-        """The parts up to the end, or up to an `else` or `end`, which is returned as well."""
-        found: list[Part] = []
-        while begin := _BEGIN.search(self._text, self._position):
-            found.append(self._plain(begin.start(), trims=begin["trim"] is not None))
-            tokens = self._tokens(begin)
+        """Parse up to the end of the text or to an `else` or `end`, whose tokens are also
+        returned.
+        """
+        result: list[Part] = []
+        while opening := _BEGIN.search(self._text, self._position):
+            result.append(self._plain(opening.start(), trims=opening["trim"] is not None))
+            tokens = self._tokens(opening)
             word = tokens[0].text if tokens and tokens[0].kind == "word" else ""
             if word in ("else", "end"):
-                return tuple(found), tokens
+                return tuple(result), tokens
             if word == "if":
-                found.append(self._branch(tokens[1:], depth + 1))
+                result.append(self._branch(tokens[1:], depth + 1))
             else:
-                found.append(self._value(tokens))
-        found.append(self._plain(len(self._text), trims=False))
+                result.append(self._value(tokens))
+        result.append(self._plain(len(self._text), trims=False))
         self._position = len(self._text)
-        return tuple(part for part in found if part != ""), ()
+        return tuple(part for part in result if part != ""), ()
 
     def _plain(self, end: int, *, trims: bool) -> str:
         text = self._text[self._position : end]
@@ -117,9 +130,9 @@ class _Parser:
         return text.rstrip() if trims else text
 
     def _tokens(self, begin: re.Match[str]) -> tuple[_Token, ...]:
-        """The tokens between the braces that begin here."""
+        """Tokenize the action that starts at the given opening braces."""
         start, position = begin.start(), begin.end()
-        found: list[_Token] = []
+        tokens: list[_Token] = []
         while (end := _END.match(self._text, position)) is None:
             token = _TOKEN.match(self._text, position)
             if token is None:
@@ -129,12 +142,12 @@ class _Parser:
                 raise BadTemplate(self._text[start : close + 2])
             assert token.lastgroup, token
             self._on_token()
-            found.append(_Token(token.lastgroup, token[token.lastgroup]))
+            tokens.append(_Token(token.lastgroup, token[token.lastgroup]))
             position = token.end()
         self.action = self._text[start : end.end()]
         self._position = end.end()
         self._trims_next = end["trim"] is not None
-        return tuple(found)
+        return tuple(tokens)
 
     def _branch(self, condition: tuple[_Token, ...], depth: int) -> Branch:
         opened = self.action
@@ -161,7 +174,7 @@ class _Parser:
         return value
 
     def _expression(self, tokens: deque[_Token], depth: int) -> Value:
-        """Take a call or a single term from the front of `tokens`."""
+        """Consume a call or a single term from the front of `tokens`."""
         if tokens and tokens[0].kind == "word":
             function = tokens.popleft().text
             arguments: list[Value] = []

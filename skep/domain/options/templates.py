@@ -1,10 +1,9 @@
-"""Templates in a service's spec, such as `{{.Task.Address}}`, as Docker Swarm writes them.
+"""Swarm-style templates in service specs, such as `{{.Task.Address}}`.
 
-Only what a task may need to know is there: fields, `index` on labels, `vip` for the virtual address
-of a service (which Docker doesn't have, since its containers can always ask a name server), `if`
-and `eq`, and string literals (`{{"{{"}}` is how two braces are written). What is unknown is refused
-with the whole list of what is known, so that a typing error never reaches a running task as an
-empty string.
+The supported subset is fields, `index` on labels, `if`, `eq`, string literals (`{{"{{"}}` produces
+two braces), and `vip` for the virtual IP of a service. Docker has no `vip` because its containers
+can always use DNS. Anything else is rejected with the list of supported expressions, so that a typo
+never reaches a running task as an empty string.
 """
 
 from __future__ import annotations
@@ -42,8 +41,7 @@ from skep.errors import Rejected
 
 
 class TemplateValues(Struct, frozen=True, kw_only=True):
-    """The values that templates of one task may name. `vips` are the virtual addresses of services,
-    by the names that `wanted_vips` found."""
+    """The values available to the templates of one task."""
 
     task_id: str = "task"
     task_name: str = "service.1.task"
@@ -60,6 +58,7 @@ class TemplateValues(Struct, frozen=True, kw_only=True):
     service_labels: Pairs = ()
     stack_name: str = ""
     vips: Pairs = ()
+    """Virtual IPs of services, by the names that `referenced_vips` returned."""
 
 
 FIELDS: dict[str, Callable[[TemplateValues], str]] = {
@@ -83,14 +82,15 @@ KNOWN = (
     ", ".join("{{" + name + "}}" for name in FIELDS)
     + ', {{.Service.Labels.KEY}}, {{index .Service.Labels "KEY"}}, {{if}}, eq'
 )
-# Stands for every virtual address where only the form of templates is looked at.
+# A placeholder for any virtual IP when templates are only validated.
 _ANY_VIP = "127.0.0.1"
 
-# Those of specs, and those of files, for which a task's networks are not asked.
+# The functions available in specs, and in configs and secrets, which have no access to the task's
+# networks.
 _IN_SPECS = ("vip",)
 _IN_FILES = ("env", "config", "secret")
 
-# The fields of a RunSpec that may hold templates.
+# The fields of a RunSpec that may contain templates.
 TEMPLATED = (
     *("command", "args", "env", "health.test", "mounts", "working_dir"),
     *("container.hostname", "container.labels", "container.extra_hosts"),
@@ -98,18 +98,21 @@ TEMPLATED = (
 )
 
 Change = Callable[[str, str], str]
-"""A change of a text, which gets its path as well."""
+"""A function that transforms a string, given the string and its path."""
 
 Lookup = Callable[[str, str], str]
-"""A function of files: it returns the value of a variable, or the content of a file."""
+"""Implements the functions of file templates: returns a variable's value or a file's content."""
 
 
 def expand(
     text: str, values: TemplateValues, field: str, budget: TemplateBudget | None = None
 ) -> str:
-    """The text with its templates replaced; raises Rejected for a template that isn't known, for a
-    service whose virtual address isn't among the values, and if the `budget` is exceeded. By
-    default the text has the budget of a whole spec."""
+    """Expand the templates in a string. `budget` defaults to the budget of a whole spec.
+
+    Raises:
+        Rejected: A template is unsupported, a service's virtual IP is not in `values`, or the
+            budget is exceeded.
+    """
     if "{{" not in text:
         return text
     budget = budget or TemplateBudget(SPEC_LIMIT)
@@ -117,8 +120,10 @@ def expand(
 
 
 def expand_name(text: str, values: TemplateValues) -> str:
-    """Expand a hostname or the source of a mount, at a cost that managers can afford for each task.
-    Raises Rejected like `expand`."""
+    """Expand a hostname or a mount source, with a budget that managers can afford per task.
+
+    Raises Rejected like `expand`.
+    """
     return _Scope(values, "name", TemplateBudget(NAME_LIMIT)).joined(_parse_name(text))
 
 
@@ -127,8 +132,10 @@ def _parse_name(text: str) -> tuple[Part, ...]:
 
 
 def may_become(text: str, result: str, *, is_prefix: bool = False) -> bool:
-    """Whether `result` may be what the text is with its templates replaced, whatever they stand
-    for, or with `is_prefix` the beginning of that."""
+    """Return whether the text could expand to `result` for some template values.
+
+    With `is_prefix`, return whether the expansion could start with `result`.
+    """
     if "{{" not in text:
         return text.startswith(result) if is_prefix else text == result
     try:
@@ -139,19 +146,23 @@ def may_become(text: str, result: str, *, is_prefix: bool = False) -> bool:
 
 
 def _ends(parts: Iterable[Part], result: str, places: set[int], *, is_prefix: bool) -> set[int]:
-    """Where in `result` parts may end that begin at one of `places`. A set of places, and no
-    regular expression: that could take for ever."""
+    """Return the positions in `result` where the parts can end if they start at `positions`.
+
+    This tracks a set of positions because a regular expression could backtrack exponentially.
+    """
     for part in parts:
         if isinstance(part, Branch):
             places = _ends(part.then, result, places, is_prefix=is_prefix) | _ends(
                 part.otherwise, result, places, is_prefix=is_prefix
             )
         elif not isinstance(part, str):
-            least = int(isinstance(part, Field) and part.path in _NEVER_EMPTY)
-            places = set(range(min(places) + least, len(result) + 1)) if places else places
+            min_length = int(isinstance(part, Field) and part.path in _NEVER_EMPTY)
+            places = set(range(min(places) + min_length, len(result) + 1)) if places else places
         else:
-            after = {place + len(part) for place in places if result.startswith(part, place)}
-            if is_prefix and any(part.startswith(result[place:]) for place in places):
+            after = {
+                position + len(part) for position in places if result.startswith(part, position)
+            }
+            if is_prefix and any(part.startswith(result[position:]) for position in places):
                 after.add(len(result))
             places = after
     return places
@@ -160,13 +171,16 @@ def _ends(parts: Iterable[Part], result: str, places: set[int], *, is_prefix: bo
 def expand_file(
     text: str, values: TemplateValues, look_up: Lookup, field: str, budget: TemplateBudget
 ) -> str:
-    """The same for the content of a config or a secret, which may also call `env`, `config` and
-    `secret`; `look_up` is asked for what they name. All files of a task share one `budget`."""
+    """Expand the templates in a config or secret.
+
+    These may also call `env`, `config` and `secret`, which `look_up` resolves. All files of a task
+    share one `budget`.
+    """
     return _Scope(values, field, budget, look_up).joined(_parse(text, field, budget, _IN_FILES))
 
 
 def check_file(text: str, field: str) -> None:
-    """Raise Rejected for templates in the content of a file that would be refused on any node."""
+    """Raise Rejected if a config or secret has templates that every node would reject."""
     _parse(text, field, TemplateBudget(FILES_LIMIT), _IN_FILES)
 
 
@@ -182,14 +196,13 @@ def _parse(
     except BadTemplate as error:
         if error.is_open:
             raise Rejected(
-                f'{field}: "{error}" opens a template and does not close it; '
-                'write {{"{{"}} for two braces',
+                f'{field}: unclosed template "{error}"; use {{{{"{{{{"}}}} for literal braces',
                 field=field,
             ) from None
         calls = "".join(f', {{{{{name} "NAME"}}}}' for name in functions)
         raise Rejected(
-            f"{field}: unknown template {error}; known are {KNOWN}{calls}; "
-            'write {{"{{"}} for two braces that are not a template',
+            f"{field}: unknown template {error}; supported templates are {KNOWN}{calls}; use "
+            '{{"{{"}} for literal braces',
             field=field,
         ) from None
 
@@ -213,13 +226,13 @@ def _is_known(functions: tuple[str, ...], value: Value) -> bool:
 
 
 def _label_in(path: str) -> str | None:
-    """The label that a field such as ".Service.Labels.tier" names."""
+    """Return the label name in a field such as ".Service.Labels.tier", or None."""
     key = path.removeprefix(LABELS + ".")
     return key if key != path and key.isidentifier() else None
 
 
 class _Scope(NamedTuple):
-    """The source of templates' values, and the field of a spec that has the templates."""
+    """The context for evaluating the templates in one field of a spec."""
 
     values: TemplateValues
     field: str
@@ -227,20 +240,20 @@ class _Scope(NamedTuple):
     look_up: Lookup | None = None
 
     def joined(self, parts: Iterable[Part]) -> str:
-        """The parts as one text, with what the templates stand for."""
-        found: list[str] = []
+        """Evaluate the parts and concatenate the results."""
+        chunks: list[str] = []
         for part in parts:
             if isinstance(part, Branch):
                 chosen = part.then if self._is_true(part.condition) else part.otherwise
-                found.append(self.joined(chosen))
+                chunks.append(self.joined(chosen))
             else:
-                found.append(self._text(part))
-        return "".join(found)
+                chunks.append(self._text(part))
+        return "".join(chunks)
 
     def _is_true(self, value: Value) -> bool:
         text = self._text(value)
-        is_truth = isinstance(value, Call) and value.function == "eq"
-        return text == "true" if is_truth else bool(text)
+        is_boolean = isinstance(value, Call) and value.function == "eq"
+        return text == "true" if is_boolean else bool(text)
 
     def _text(self, value: Value) -> str:
         if isinstance(value, str):
@@ -267,19 +280,19 @@ class _Scope(NamedTuple):
         return self.look_up(function, name)
 
     def _vip(self, name: str) -> str:
-        found = lookup(self.values.vips, name)
-        if found is None:
+        address = lookup(self.values.vips, name)
+        if address is None:
             raise Rejected(
-                f"{self.field}: there is no virtual address for '{name}': none of this task's "
-                "networks has a service of that name in mode vip; ask 'skep network why' what the "
-                "name stands for",
+                f"{self.field}: no virtual IP for '{name}': none of the task's networks has a "
+                "service with that name in vip mode; run 'skep network why' to see how the name "
+                "resolves",
                 field=self.field,
             )
-        return found
+        return address
 
 
 def with_texts(run: RunSpec, change: Change, fields: Iterable[str] = TEMPLATED) -> RunSpec:
-    """The spec with every text in these fields changed. `change` gets a text, and its path."""
+    """Return the spec with `change` applied to every string in the given fields."""
     for field in fields:
         value = value_at(run, field)
         if value:
@@ -288,13 +301,15 @@ def with_texts(run: RunSpec, change: Change, fields: Iterable[str] = TEMPLATED) 
 
 
 def _changed(value: Any, change: Change, field: str) -> Any:
-    """The value with every text in it changed; the names of named values stay."""
+    """Apply `change` to every string in a value. Map keys are left unchanged."""
     if isinstance(value, str):
         return change(value, field)
     if isinstance(value, Mount):
-        # As in Swarm, what a volume is made with may hold templates, too.
+        # As in Swarm, volume labels and driver options may also contain templates.
         names = ("source", "target", "labels", "driver_options")
-        return replace(value, **{at: _changed(getattr(value, at), change, field) for at in names})
+        return replace(
+            value, **{name: _changed(getattr(value, name), change, field) for name in names}
+        )
     if isinstance(value, Hook):
         return replace(
             value,
@@ -305,37 +320,42 @@ def _changed(value: Any, change: Change, field: str) -> Any:
     return tuple(
         (item[0], change(item[1], f"{field}.{item[0]}"))
         if isinstance(item, tuple)
-        else _changed(item, change, f"{field}[{number}]")
-        for number, item in enumerate(value)
+        else _changed(item, change, f"{field}[{index}]")
+        for index, item in enumerate(value)
     )
 
 
 def expand_run(run: RunSpec, values: TemplateValues, field: str = "spec.task.run") -> RunSpec:
-    """The spec with its templates replaced. Raises Rejected for an unknown template, and if all
-    of them together produce too much."""
+    """Return the spec with its templates expanded.
+
+    Raises:
+        Rejected: A template is unsupported, or the total output exceeds the budget.
+    """
     budget = TemplateBudget(SPEC_LIMIT)
-    return with_texts(run, lambda text, at: expand(text, values, f"{field}.{at}", budget))
+    return with_texts(run, lambda text, path: expand(text, values, f"{field}.{path}", budget))
 
 
 def wanted_vips(run: RunSpec, field: str = "spec.task.run") -> tuple[str, ...]:
-    """The services whose virtual addresses `expand_run` needs, by the names that the templates have
-    for them, each once. Raises Rejected for a template that isn't closed."""
-    found: dict[str, None] = {}
+    """Return the distinct service names whose virtual IPs `expand_run` needs.
+
+    Raises:
+        Rejected: A template is malformed.
+    """
+    names: dict[str, None] = {}
     budget = TemplateBudget(SPEC_LIMIT)
 
-    def note(text: str, _: str) -> str:
+    def collect(text: str, _: str) -> str:
         for call in calls_in(_parse(text, field, budget)) if "{{" in text else ():
             if call.function == "vip":
-                found[str(call.arguments[0])] = None
+                names[str(call.arguments[0])] = None
         return text
 
-    with_texts(run, note)
-    return tuple(found)
+    with_texts(run, collect)
+    return tuple(names)
 
 
 def check_templates(run: RunSpec, field: str = "spec.task.run", labels: Pairs = ()) -> None:
-    """Raise Rejected for templates that would be refused on any node. `labels` are the
-    service's."""
+    """Raise Rejected for templates that every node would reject. `labels` are the service's."""
     if b"{{" not in encode(run):
         return
     any_vips = pairs((name, _ANY_VIP) for name in _names_in(run))
@@ -346,13 +366,15 @@ def _names_in(run: RunSpec) -> tuple[str, ...]:
     try:
         return wanted_vips(run)
     except Rejected:
-        # Expanding reports the error with its place.
+        # The expansion reports this error with its location.
         return ()
 
 
 def set_hostname(spec: ServiceSpec, task: Task, node: Node | None, stack: str) -> str:
-    """The hostname that a service sets for a task's container on this node, with its templates
-    replaced; "" if it sets none, or if the result has characters that no hostname has."""
+    """Return the hostname of a task's container on a node, with templates expanded.
+
+    The result is "" if the service sets no hostname or the expansion is not a valid hostname.
+    """
     hostname = spec.task.run.container.hostname
     if "{{" not in hostname:
         return hostname
@@ -376,6 +398,6 @@ def set_hostname(spec: ServiceSpec, task: Task, node: Node | None, stack: str) -
     try:
         hostname = expand_name(hostname, values)
     except Rejected:
-        # It has a virtual address, which only the node knows, or is too long to be a hostname.
+        # The template uses a virtual IP, which only the node knows, or the result is too long.
         return ""
     return hostname if re.fullmatch(r"[A-Za-z0-9_.-]*", hostname) else ""

@@ -1,4 +1,4 @@
-"""Types that several options share."""
+"""Value types that are shared by several options."""
 
 from __future__ import annotations
 
@@ -18,10 +18,10 @@ COUNT_LIMIT = 2**31 - 1
 
 
 def _truth(text: str) -> bool:
-    truths = {"true": True, "1": True, "false": False, "0": False}
-    if text.lower() not in truths:
-        raise values.BadValue(f"'{text}' is neither true nor false")
-    return truths[text.lower()]
+    booleans = {"true": True, "1": True, "false": False, "0": False}
+    if text.lower() not in booleans:
+        raise values.BadValue(f"invalid boolean '{text}': must be true or false")
+    return booleans[text.lower()]
 
 
 TEXT = Type()
@@ -30,7 +30,7 @@ LIST = Type(shape=Shape.LIST, write=list, to_docker=list, from_docker=dockervalu
 
 
 def texts(problem: Callable[[str], str], *, shape: Shape = Shape.LIST) -> Type:
-    """A list of texts, each checked by `problem`."""
+    """Return the type of a list of strings, each validated by `problem`."""
     return replace(LIST, shape=shape, problem=problem)
 
 
@@ -50,7 +50,7 @@ PAIRS = Type(
 
 
 def between(least: int, most: int) -> Callable[[int], str]:
-    """Make a check that a number is between two bounds, inclusive."""
+    """Return a validator for a number between two inclusive bounds."""
 
     def problem(value: int) -> str:
         return "" if least <= value <= most else f"{value} is not between {least} and {most}"
@@ -59,7 +59,7 @@ def between(least: int, most: int) -> Callable[[int], str]:
 
 
 def number(least: int, most: int = COUNT_LIMIT) -> Type:
-    """A whole number between two bounds, inclusive."""
+    """Return the type of an integer between two inclusive bounds."""
     return Type(
         metavar="N",
         parse=lambda text: values.integer(text, least, most),
@@ -69,7 +69,7 @@ def number(least: int, most: int = COUNT_LIMIT) -> Type:
 
 
 def amount(least: int = 1, most: int = COUNT_LIMIT) -> Type:
-    """A number where 0 means "not set", as in Docker."""
+    """Return the type of an integer for which 0 means "not set", as in Docker."""
     return Type(
         metavar="N",
         parse=lambda text: values.integer(text, 0, most) or None,
@@ -80,8 +80,10 @@ def amount(least: int = 1, most: int = COUNT_LIMIT) -> Type:
 
 
 def size(least: int = 1) -> Type:
-    """A size in bytes. As in Docker, 0 means the engine's default; if `least` is -1, -1 means no
-    limit."""
+    """Return the type of a size in bytes.
+
+    As in Docker, 0 selects the engine's default. If `minimum` is -1, then -1 means unlimited.
+    """
 
     def parse(text: str) -> int | None:
         return -1 if text.strip() == "-1" and least < 0 else values.size_bytes(text) or None
@@ -97,17 +99,19 @@ def size(least: int = 1) -> Type:
 
 
 def duration(least_ns: int = 0, *, has_usual: bool = False) -> Type:
-    """A duration. With `has_usual`, 0 means the default, as in Docker."""
+    """Return the type of a duration. With `zero_is_default`, 0 selects the default, as in
+    Docker.
+    """
 
     def parse(text: str) -> int | None:
-        found = values.duration_ns(text)
-        return None if has_usual and not found else found
+        value_ns = values.duration_ns(text)
+        return None if has_usual and not value_ns else value_ns
 
     def problem(value: int) -> str:
         if value > LONGEST_NS:
             return "must not be longer than ten years"
-        least = f"must be {values.duration_text(least_ns)} or longer"
-        return least if value < least_ns else ""
+        too_short = f"must be at least {values.duration_text(least_ns)}"
+        return too_short if value < least_ns else ""
 
     return Type(
         metavar="DURATION",
@@ -120,7 +124,7 @@ def duration(least_ns: int = 0, *, has_usual: bool = False) -> Type:
 
 
 def cpus() -> Type:
-    """A number of CPUs; 0 means "not set"."""
+    """Return the type of a number of CPUs, where 0 means "not set"."""
     return Type(
         metavar="CPUS",
         parse=lambda text: values.cpu_nano(text) or None,
@@ -132,36 +136,38 @@ def cpus() -> Type:
 
 
 def memory() -> Type:
-    """An amount of memory; 0 means "not set"."""
+    """Return the type of an amount of memory, where 0 means "not set"."""
     return replace(size(), problem=_least("4M", 4 * 2**20))
 
 
 def _least(shown: str, least: int) -> Callable[[int], str]:
-    """Make a check for Swarm's smallest amounts."""
-    text = f"must be {shown} or more; nothing could start with less"
-    return lambda value: "" if value >= least else text
+    """Return a validator for one of Swarm's minimum resource amounts."""
+    message = f"must be at least {shown}"
+    return lambda value: "" if value >= least else message
 
 
 def word(member: enum.Enum) -> str:
-    """Docker's name for a member of an enum."""
+    """Return Docker's name for an enum member."""
     return str(member.value).replace("_", "-")
 
 
 def unless_empty(parse: Callable[[str], Any]) -> Callable[[Any], Any]:
-    """Make a reader for Docker's API from a parser; an empty text means "not set"."""
+    """Wrap a parser as a Docker API decoder for which an empty string means "not set"."""
     return lambda value: parse(value) if dockervalues.text(value) else None
 
 
 def choice(*known: enum.Enum) -> Type:
-    """One of these members of an enum, by Docker's names."""
-    choices = {word(each): each for each in known}
-    # Docker's API also has those that mean the same as another one here.
-    members = {word(each): each for each in type(known[0])}
+    """Return the type of a choice among enum members, using Docker's names."""
+    choices = {word(member): member for member in known}
+    # The Docker API also accepts members that are equivalent to one of the choices.
+    members = {word(member): member for member in type(known[0])}
 
     def parse(text: str) -> Any:
         if text not in choices:
             *others, last = choices
-            raise values.BadValue(f"'{text[:40]}' is not one of {', '.join(others)} and {last}")
+            raise values.BadValue(
+                f"invalid value '{text[:40]}': must be {', '.join(others)} or {last}"
+            )
         return choices[text]
 
     return Type(
@@ -185,7 +191,7 @@ COMMAND = Type(
 
 
 def _bad_signal(name: str) -> str:
-    # A container without one has its image's.
+    # A container without a stop signal uses the image's.
     if not name:
         return ""
     try:
@@ -196,15 +202,14 @@ def _bad_signal(name: str) -> str:
 
 
 SIGNAL = Type(metavar="SIGNAL", parse=values.signal_name, problem=_bad_signal)
-# An absolute path, in a container or on the node.
-# A template may stand for an absolute path.
+# An absolute path, in a container or on the node. The router template also expands to one.
 FOLDER = Type(
     problem=lambda text: (
         "" if text.startswith(("/", "{{.Node.Router}}")) else f"{text!r} must start with /"
     )
 )
 RATIO = Type(
-    metavar="SHARE",
+    metavar="RATIO",
     parse=values.ratio,
     # NaN fails this comparison, too.
     problem=lambda value: "" if 0 <= value <= 1 else f"{value:g} is not between 0 and 1",
@@ -213,21 +218,21 @@ RATIO = Type(
 
 
 def _environment(value: Any) -> Pairs:
-    found = [text.partition("=") for text in dockervalues.texts(value)]
-    for name, sign, _ in found:
+    entries = [text.partition("=") for text in dockervalues.texts(value)]
+    for name, sign, _ in entries:
         if not sign:
             raise values.BadValue(
-                f"'{name[:80]}' has no value, and a variable of the image can't be removed; write "
-                f"'{name[:80]}=' for an empty one"
+                f"'{name[:80]}' has no value, and variables of the image cannot be unset; use "
+                f"'{name[:80]}=' for an empty value"
             )
-    return pairs((name, value) for name, _, value in found)
+    return pairs((name, value) for name, _, value in entries)
 
 
 def _bad_variable(pair: tuple[str, str]) -> str:
     name, value = pair
     if not name or "=" in name or "\0" in name:
-        return f"{name!r} can't be the name of a variable"
-    return "the value holds a NUL character" if "\0" in value else ""
+        return f"invalid environment variable name {name!r}"
+    return "value must not contain a NUL character" if "\0" in value else ""
 
 
 ENVIRONMENT = replace(

@@ -45,7 +45,7 @@ _INT64_MAX = 2**63 - 1
 PORT_MAX = 65535
 
 
-# These patterns match a name in only one way, so that long invalid names are refused quickly.
+# These patterns never backtrack exponentially, so long invalid names are rejected quickly.
 FILE_NAME = re.compile(r"[A-Za-z0-9](?:[A-Za-z0-9_.-]*[A-Za-z0-9])?")
 # Swarm's rule. Its own pattern takes exponential time on some names.
 NAME = re.compile(r"[A-Za-z0-9](?:[A-Za-z0-9_-]*[A-Za-z0-9])?")
@@ -55,34 +55,35 @@ DNS_NAME = re.compile(rf"(?=.{{1,253}}\Z){_DNS_PART}(?:\.{_DNS_PART})*")
 
 
 class BadValue(ValueError):
-    """The text isn't a valid value; the message shows a valid one."""
+    """A value is invalid. The message usually includes a valid example."""
 
 
 def duration_ns(text: str) -> int:
-    """Parse a Go duration such as "1m30s" or "500ms" to nanoseconds; "0" needs no unit."""
+    """Parse a Go duration such as "1m30s" or "500ms" into nanoseconds. "0" needs no unit."""
     if text in ("0", "+0"):
         return 0
     total = Fraction(0)
     position = 0
-    while found := _DURATION_PART.match(text, position):
-        number = found.group(1)
+    while match := _DURATION_PART.match(text, position):
+        number = match.group(1)
         total += (
             Fraction("0" + number if number.startswith(".") else number.rstrip("."))
-            * (_UNITS_NS[found.group(2)])
+            * (_UNITS_NS[match.group(2)])
         )
-        position = found.end()
+        position = match.end()
     if position == 0 or position != len(text):
         if _INTEGER.fullmatch(text):
-            raise BadValue(f"'{text}' has no unit; write '{text}s' if seconds are meant")
-        raise BadValue(f"'{text[:40]}' is not a duration; write one like '10s', '1m30s' or '500ms'")
+            raise BadValue(f"missing unit in duration '{text}'; use '{text}s' for seconds")
+        raise BadValue(
+            f"invalid duration '{text[:40]}': expected a value such as '10s', '1m30s' or '500ms'"
+        )
     if total > _INT64_MAX:
-        raise BadValue(f"'{text}' is too long; the longest duration is 2562047h")
+        raise BadValue(f"duration '{text}' is too long; the maximum is 2562047h")
     return int(total)
 
 
 def duration_text(ns: int) -> str:
-    """Format a duration, for instance as "1m30s" or "1.5s". `duration_ns` parses it without
-    loss."""
+    """Format a duration, such as "1m30s" or "1.5s", so that `duration_ns` parses it losslessly."""
     parts = ""
     for unit in ("h", "m"):
         count, ns = divmod(ns, _UNITS_NS[unit])
@@ -101,18 +102,20 @@ def _decimal_text(amount: int, unit: int) -> str:
 
 def size_bytes(text: str) -> int:
     """Parse a size such as "100M", "1.5GiB" or "512" to bytes. K is 1024, as in Docker."""
-    found = _SIZE.fullmatch(text)
-    if not found:
-        raise BadValue(f"'{text[:40]}' is not a size; write one like '100M', '1.5G' or '64k'")
-    letter = found.group(2).lower() or " "
-    total = int(Fraction(found.group(1)) * 1024 ** _SIZE_LETTERS.index(letter))
+    match = _SIZE.fullmatch(text)
+    if not match:
+        raise BadValue(
+            f"invalid size '{text[:40]}': expected a value such as '100M', '1.5G' or '64k'"
+        )
+    letter = match.group(2).lower() or " "
+    total = int(Fraction(match.group(1)) * 1024 ** _SIZE_LETTERS.index(letter))
     if total > _INT64_MAX:
         raise BadValue(f"'{text}' is too large")
     return total
 
 
 def size_text(size: int) -> str:
-    """Format a size, for instance as "100M". `size_bytes` parses it without loss."""
+    """Format a size, such as "100M", so that `size_bytes` parses it losslessly."""
     power = 0
     while power < 5 and size and size % 1024 == 0:
         size //= 1024
@@ -121,18 +124,20 @@ def size_text(size: int) -> str:
 
 
 def cpu_text(nano: int) -> str:
-    """Format a number of CPUs. `cpu_nano` parses it without loss."""
+    """Format a number of CPUs so that `cpu_nano` parses it losslessly."""
     return _decimal_text(nano, 10**9)
 
 
 def cpu_nano(text: str) -> int:
     """Parse a decimal number of CPUs to billionths of a CPU."""
     if not _CPUS.fullmatch(text) or not re.search("[0-9]", text):
-        raise BadValue(f"'{text[:40]}' is not a number of CPUs; write one like '0.5' or '2'")
+        raise BadValue(
+            f"invalid number of CPUs '{text[:40]}': expected a value such as '0.5' or '2'"
+        )
     whole, _, part = text.partition(".")
     amount = Fraction(f"{whole or 0}.{part or 0}") * 1_000_000_000
     if amount.denominator != 1:
-        raise BadValue(f"'{text}' is finer than a billionth of a CPU; round it")
+        raise BadValue(f"'{text}' is too precise; the smallest unit is a billionth of a CPU")
     return int(amount)
 
 
@@ -140,45 +145,47 @@ def integer(text: str, minimum: int, maximum: int) -> int:
     """Parse a decimal integer between two bounds, inclusive."""
     if not _INTEGER.fullmatch(text):
         is_large = text.isascii() and text.isdigit()
-        problem = f"is too large; the limit is {maximum}" if is_large else "is not a whole number"
+        problem = f"is too large; the limit is {maximum}" if is_large else "is not an integer"
         raise BadValue(f"'{text[:40]}' {problem}")
     number = _decimal(text)
     if not minimum <= number <= maximum:
-        raise BadValue(f"{number} is out of range; it must be {minimum} to {maximum}")
+        raise BadValue(f"{number} is out of range: must be between {minimum} and {maximum}")
     return number
 
 
 def _decimal(text: str) -> int:
     digits = text.lstrip("+-")
     if digits != "0" and digits.startswith("0"):
-        # YAML 1.1 reads 010 as 8, YAML 1.2 and most people as 10.
-        raise BadValue(f"'{text}' begins with 0, which some read as octal; write it without")
+        # YAML 1.1 parses 010 as 8, while YAML 1.2 and most users read it as 10.
+        raise BadValue(f"'{text}' has a leading zero and could be read as octal; remove the zero")
     return int(text)
 
 
 def file_mode(text: str) -> int:
-    """Parse a file's permissions in octal, such as "0440" or "440"."""
-    found = _FILE_MODE.fullmatch(text)
-    if not found:
-        raise BadValue(f"'{text[:40]}' is not a file mode; write one like 0440")
-    return int(found[1], 8)
+    """Parse octal file permissions, such as "0440" or "440"."""
+    match = _FILE_MODE.fullmatch(text)
+    if not match:
+        raise BadValue(f"invalid file mode '{text[:40]}': expected an octal value such as 0440")
+    return int(match[1], 8)
 
 
 def ratio(text: str) -> float:
     """Parse a number between 0 and 1, inclusive."""
     if text.endswith("%"):
-        raise BadValue(f"'{text[:40]}' is a percentage; write 0.25 for 25%")
+        raise BadValue(f"'{text[:40]}' is a percentage; use 0.25 for 25%")
     if not _RATIO.fullmatch(text) or not 0 <= float(text) <= 1:
-        raise BadValue(f"'{text[:40]}' is not a share between 0 and 1; write one like '0.25'")
+        raise BadValue(f"invalid ratio '{text[:40]}': must be between 0 and 1, such as '0.25'")
     return float(text)
 
 
 def platform(text: str) -> tuple[str, str, str]:
-    """Parse "linux/arm/v7", "linux/amd64", "linux" or "amd64" to operating system, architecture
-    and variant. Missing parts are empty."""
+    """Parse a platform into (OS, architecture, variant), with missing parts empty.
+
+    Examples: "linux/arm/v7", "linux/amd64", "linux", "amd64".
+    """
     parts = text.lower().split("/")
     if len(parts) > 3 or not all(_PLATFORM.fullmatch(part) for part in parts):
-        raise BadValue(f"'{text[:40]}' is not a platform; write one like 'linux/amd64'")
+        raise BadValue(f"invalid platform '{text[:40]}': expected a value such as 'linux/amd64'")
     if len(parts) == 1 and parts[0] not in _SYSTEMS:
         return "", parts[0], ""
     system, arch, variant = (*parts, "", "")[:3]
@@ -191,7 +198,7 @@ def port(text: str) -> int:
         raise BadValue(f"'{text[:40]}' is not a port number")
     number = _decimal(text)
     if not 1 <= number <= PORT_MAX:
-        raise BadValue(f"port {number} is out of range; ports are 1 to {PORT_MAX}")
+        raise BadValue(f"port {number} is out of range: must be between 1 and {PORT_MAX}")
     return number
 
 
@@ -201,76 +208,85 @@ def port_range(text: str) -> range:
     first = port(first_text)
     last = port(last_text) if dash else first
     if last < first:
-        raise BadValue(f"range '{text}' runs backwards; write the smaller port first")
+        raise BadValue(f"invalid port range '{text}': the first port must not exceed the last")
     return range(first, last + 1)
 
 
 def host_ip(text: str) -> str:
-    """Parse an address of a node to listen on, and normalize it; "" means all addresses."""
+    """Parse and normalize a host address to listen on. Return "" for all addresses."""
     try:
         address = ipaddress.ip_address(text)
     except ValueError:
-        raise BadValue(f"'{text[:40]}' is not an address; write one like '127.0.0.1'") from None
+        raise BadValue(
+            f"invalid IP address '{text[:40]}': expected a value such as '127.0.0.1'"
+        ) from None
     return "" if address.is_unspecified else str(address)
 
 
 def name_problem(kind: str, name: str) -> str:
-    """Describe why a stack, service or network can't have this name; "" if it can."""
+    """Describe why a stack, service or network name is invalid, or return "" if it is valid."""
     if len(name) <= NAME_LIMIT and NAME.fullmatch(name):
         return ""
     return (
         f"'{name[:80]}' is not a valid {kind} name; use up to {NAME_LIMIT} letters, digits, '-' "
-        "and '_', with a letter or digit at both ends"
+        "and '_', starting and ending with a letter or digit"
     )
 
 
 def on_disconnect(text: str) -> int | None:
-    """Parse what happens to a task when its node loses the leader: "keep" (None), or "stop-after
-    30s" (in nanoseconds). A "=" may replace the space, so that shells need no quotes."""
+    """Parse a disconnect policy: None for "keep", or nanoseconds for "stop-after 30s".
+
+    An "=" may replace the space, which avoids quoting in a shell.
+    """
     word, _, span = text.strip().replace("=", " ", 1).partition(" ")
     if word == "keep" and not span:
         return None
     if word != "stop-after" or not span:
-        raise BadValue(f"'{text[:40]}' is neither 'keep' nor like 'stop-after 30s'")
+        raise BadValue(
+            f"invalid value '{text[:40]}': must be 'keep' or 'stop-after DURATION', such as "
+            "'stop-after 30s'"
+        )
     return duration_ns(span.strip())
 
 
 def on_disconnect_text(span_ns: int) -> str:
-    """The text that `on_disconnect` parses to this value."""
+    """Format a timeout as text that `on_disconnect` accepts."""
     return f"stop-after {duration_text(span_ns)}"
 
 
 def signal_name(text: str) -> str:
-    """The full name of a signal given as "SIGTERM", "TERM" or "15"."""
+    """Return the full name of a signal given as "SIGTERM", "TERM" or "15"."""
     try:
         return signals.signal_name(signals.parse_signal(text, ""))
     except Rejected:
         raise BadValue(
-            f"'{text[:40]}' is not a signal; write one like 'SIGTERM' or 'SIGINT'"
+            f"invalid signal '{text[:40]}': expected a name such as 'SIGTERM' or 'SIGINT'"
         ) from None
 
 
 def words(text: str) -> tuple[str, ...]:
-    """Split a command line as Docker's tools do: by quotes and backslashes, without other shell
-    syntax. In text of several lines, "#" before a word begins a comment."""
-    between = _BLANKS_AND_COMMENTS if "\n" in text.strip() else _BLANKS
-    found: list[str] = []
-    position = _end(between, text, 0)
+    """Split a command line as Docker's tools do, honoring quotes and backslashes only.
+
+    In multi-line text, a "#" at the start of a word starts a comment.
+    """
+    separator = _BLANKS_AND_COMMENTS if "\n" in text.strip() else _BLANKS
+    args: list[str] = []
+    position = _end(separator, text, 0)
     while position < len(text):
         word, position = _word(text, position)
-        found.append(word)
-        position = _end(between, text, position)
-    return tuple(found)
+        args.append(word)
+        position = _end(separator, text, position)
+    return tuple(args)
 
 
 def _end(pattern: re.Pattern[str], text: str, position: int) -> int:
-    found = pattern.match(text, position)
-    assert found, pattern
-    return found.end()
+    match = pattern.match(text, position)
+    assert match, pattern
+    return match.end()
 
 
 def _word(text: str, position: int) -> tuple[str, int]:
-    """The word that begins at a position, and where it ends."""
+    """Return the word that starts at a position, and the position after it."""
     parts: list[str] = []
     while part := _WORD_PART.match(text, position):
         position = part.end()
@@ -279,29 +295,28 @@ def _word(text: str, position: int) -> tuple[str, int]:
         parts.append(_ESCAPED.sub(r"\1", part[kind]) if kind == "quoted" else part[kind])
     rest = text[position : position + 1]
     if rest in ("'", '"', "\\"):
-        what = (
-            "nothing follows a backslash" if rest == "\\" else f"the quote {rest} is never closed"
-        )
-        raise BadValue(f"this command line can't be split, since {what}; write it as a list")
+        reason = "trailing backslash" if rest == "\\" else f"unclosed quote {rest}"
+        raise BadValue(f"cannot split command line: {reason}; specify it as a list")
     return "".join(parts), position
 
 
 def words_with_templates(text: str) -> tuple[str, ...]:
-    """Split a command line that may contain templates, and refuse it if a space splits a
-    template."""
-    found = words(text)
-    for word in found:
+    """Split a command line that may contain templates. Reject a template that a space splits."""
+    args = words(text)
+    for word in args:
         if word.count("{{") != word.count("}}"):
             raise BadValue(
-                f"a space cuts a template at '{word}'; put the template in quotes, or leave the "
-                "spaces inside its braces out"
+                f"template is split by a space at '{word}'; quote the template or remove the "
+                "spaces inside its braces"
             )
-    return found
+    return args
 
 
 def encryption(word: str) -> bool | None:
-    """The meaning of the value of a network's driver option `encrypted`; None if that isn't clear.
-    In Swarm, networks are encrypted whatever the value is, so many files say "yes"."""
+    """Parse the `encrypted` driver option of a network. Return None if the value is unrecognized.
+
+    Swarm encrypts the network whatever the value is, so many stack files use "yes".
+    """
     return _ENCRYPTION.get(word.strip().lower())
 
 

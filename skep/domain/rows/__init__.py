@@ -1,1 +1,1 @@
-"""The rows of the cluster's database."""
+"""The rows of the cluster database."""
