@@ -1,6 +1,7 @@
-"""Signals by name, as Linux numbers them: cores may not ask the `signal` module.
+"""Linux signal names and numbers, for core modules, which may not import `signal`.
 
-The numbers are those of x86 and ARM; a task's exit code is 128 + one of them.
+The numbers are those of x86 and ARM. A task that is killed by a signal exits with 128 plus its
+number.
 """
 
 from __future__ import annotations
@@ -47,7 +48,7 @@ LAST_REALTIME = 64
 
 
 def parse_signal(text: str, field: str) -> int:
-    """The number of "SIGTERM", "term", "15" or "SIGRTMIN+3"; raises Rejected."""
+    """Return the number of "SIGTERM", "term", "15" or "SIGRTMIN+3". Raise Rejected if unknown."""
     name = text.upper()
     if name.isdecimal():
         number = int(name)
@@ -59,12 +60,14 @@ def parse_signal(text: str, field: str) -> int:
         else:
             number = NUMBERS.get(name, 0)
     if number not in NAMES and not FIRST_REALTIME <= number <= LAST_REALTIME:
-        raise Rejected(f'{field}: unknown signal "{text}"; SIGTERM is one', field=field)
+        raise Rejected(
+            f'{field}: unknown signal "{text}"; use a signal such as SIGTERM', field=field
+        )
     return number
 
 
 def signal_name(number: int) -> str:
-    """ "SIGTERM" for 15; the number itself for one without a name."""
+    """Return a signal's name, such as "SIGTERM" for 15, or its number if it has no name."""
     if number in NAMES:
         return NAMES[number]
     if FIRST_REALTIME <= number <= LAST_REALTIME:

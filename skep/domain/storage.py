@@ -23,10 +23,12 @@ SYSTEM_PATHS = (
     *("/run", "/var/run", "/proc", "/sys", "/dev", "/tmp/.X11-unix"),
     *("/etc/localtime", "/etc/timezone", "/etc/hostname"),
 )
-"""Bind mounts at or below these paths give access to the node; they hold no data."""
+"""Bind mounts at or below these paths provide access to the node and hold no data."""
 
 ANONYMOUS_VOLUMES_LIMIT = 64
-"""Anonymous volumes per task. Each is listed in the task's status and may become a row."""
+"""Maximum number of anonymous volumes per task. Each is listed in the task's status and may become
+a row.
+"""
 
 _SOCKET_SUFFIXES = (".sock", ".socket")
 # A source with one of these templates is different for every task.
@@ -43,7 +45,7 @@ class StorageKind(enum.Enum):
     ANONYMOUS = "anonymous"
     """An anonymous volume that is retained when its task is replaced."""
     BIND = "bind"
-    """A directory or file of the node."""
+    """A directory or file on the node."""
 
 
 class Storage(Struct, frozen=True):
@@ -65,24 +67,28 @@ class Storage(Struct, frozen=True):
 
     @property
     def is_local(self) -> bool:
-        """Whether the data is on one node and the mount is not marked `x-movable`. A bind mount may
-        still be on a network file system, which only the node knows."""
+        """Whether the data is on one node and the mount is not marked `x-movable`.
+
+        A bind mount may still be on a network file system, which only the node knows.
+        """
         return self.kind is not StorageKind.SHARED and not self.mount.is_movable
 
     def may_be(self, name: str) -> bool:
-        """Whether this is the volume or host path with this name in any slot."""
+        """Return whether this may be the volume or host path with this name in some slot."""
         is_path = name.startswith("/")
         return is_path is (self.kind is StorageKind.BIND) and may_become(self.name, name)
 
     def may_reach(self, name: str) -> bool:
-        """Like `may_be`, but also true for a host path that contains this one or is below it."""
+        """Return whether `may_be` holds, or `name` is a host path above or below this one."""
         is_bind = self.kind is StorageKind.BIND and name.startswith("/")
         return self.may_be(name) or (is_bind and are_nested(self.name, name))
 
     def overlaps(self, other: Storage) -> bool:
-        """Whether two mounts on one node reach the same files: they name the same volume or
-        network export, or one host path contains the other. A mount of the root directory overlaps
-        only with another."""
+        """Return whether two mounts on one node reach the same files.
+
+        They do if they name the same volume or network export, or if one host path contains the
+        other. A mount of the root directory overlaps only with another such mount.
+        """
         if not self.name or not other.name:
             return False
         if StorageKind.BIND in (self.kind, other.kind):
@@ -116,7 +122,7 @@ def writable_storage_of(spec: ServiceSpec) -> tuple[Storage, ...]:
 
 
 def has_writable_storage(spec: ServiceSpec, tasks: Iterable[Task] = ()) -> bool:
-    """Whether a service writes data that outlives its tasks.
+    """Return whether a service writes data that outlives its tasks.
 
     Args:
         spec: The service's spec.
@@ -126,7 +132,7 @@ def has_writable_storage(spec: ServiceSpec, tasks: Iterable[Task] = ()) -> bool:
 
 
 def write_same_storage(first: ServiceSpec, second: ServiceSpec) -> bool:
-    """Whether tasks of both specs can write to the same named volume or host path."""
+    """Return whether tasks of both specs can write to the same named volume or host path."""
     # Comparing all pairs in full would take too long for services with a hundred mounts.
     theirs: dict[object, list[tuple[str, Storage]]] = {}
     for other in writable_storage_of(second):
@@ -144,15 +150,19 @@ def write_same_storage(first: ServiceSpec, second: ServiceSpec) -> bool:
 
 
 def find_storage_roots(spec: ServiceSpec) -> list[object]:
-    """Return keys for the file systems that a service writes to. `write_same_storage` is true only
-    for specs that share one."""
+    """Return keys for the file systems that a service writes to.
+
+    `write_same_storage` is true only for specs that share a key.
+    """
     named = (storage for storage in writable_storage_of(spec) if storage.name)
     return list(dict.fromkeys(root for storage in named for root in _locate(storage)[0]))
 
 
 def _locate(storage: Storage) -> tuple[tuple[object, ...], str]:
-    """Return the names of the file system that a mount is in, and its path there. Mounts overlap
-    only if they share such a name, and one path starts with the other."""
+    """Return the keys of the file system that a mount is in, and its path there.
+
+    Mounts overlap only if they share a key and one path is a prefix of the other.
+    """
     if storage.kind is StorageKind.BIND:
         return (StorageKind.BIND,), f"{normalize_path(storage.name)}/"
     export, subpath = _export_of(storage.mount), storage.mount.subpath
@@ -161,14 +171,13 @@ def _locate(storage: Storage) -> tuple[tuple[object, ...], str]:
 
 
 def writes_to_any(spec: ServiceSpec, names: Iterable[str]) -> bool:
-    """Whether tasks of the spec can write to one of these volumes or host paths."""
+    """Return whether tasks of the spec can write to one of these volumes or host paths."""
     writable = writable_storage_of(spec)
     return any(storage.may_be(name) for name in names for storage in writable)
 
 
 def forbids_overlap(spec: ServiceSpec, tasks: Iterable[Task] = ()) -> bool:
-    """Whether a task must have exited before the next task of its slot starts, whatever the reason
-    for the replacement.
+    """Return whether a task must exit before the next task of its slot starts, for any replacement.
 
     An explicit update order decides. Without one, writable storage forbids overlap. `tasks` are as
     in `has_writable_storage`.
@@ -179,14 +188,18 @@ def forbids_overlap(spec: ServiceSpec, tasks: Iterable[Task] = ()) -> bool:
 
 
 def is_single_replica(spec: ServiceSpec) -> bool:
-    """Whether a service is replicated and has at most one replica. A service that is scaled to zero
-    counts, so that stopping it changes none of its guarantees."""
+    """Return whether a service is replicated and has at most one replica.
+
+    A service that is scaled to zero counts, so that stopping it changes none of its guarantees.
+    """
     return spec.mode is ServiceMode.REPLICATED and spec.replicas <= 1
 
 
 def may_retain_anonymous_volumes(spec: ServiceSpec) -> bool:
-    """Whether a service's anonymous volumes are retained while it has a single replica. Otherwise
-    they are scratch space that is deleted with each task."""
+    """Return whether a service's anonymous volumes are retained while it has a single replica.
+
+    Otherwise they are scratch space that is deleted with each task.
+    """
     task = spec.task
     return (
         spec.mode is ServiceMode.REPLICATED and task.engine == DOCKER and not task.scratch_volumes
@@ -194,14 +207,16 @@ def may_retain_anonymous_volumes(spec: ServiceSpec) -> bool:
 
 
 def is_named_after_node(spec: ServiceSpec, storage: Storage) -> bool:
-    """Whether local storage that pins its slot has a template such as `{{.Node.Hostname}}` in its
-    name. That name is known only once the slot has a node."""
+    """Return whether the name of local storage has a node template such as `{{.Node.Hostname}}`.
+
+    Such a name is known only once the slot has been assigned to a node.
+    """
     is_local = storage.kind in (StorageKind.LOCAL, StorageKind.BIND)
     return is_local and spec.mode.is_counted and ".Node." in storage.name
 
 
 def is_anonymous(mount: Mount) -> bool:
-    """Whether a mount is an anonymous volume on the node's own disk."""
+    """Return whether a mount is an anonymous volume on the node's local disk."""
     is_unnamed = mount.kind is MountKind.VOLUME and not mount.source
     return is_unnamed and mount.driver in ("", LOCAL) and not mount.driver_options
 
@@ -213,20 +228,22 @@ def named_targets(spec: ServiceSpec) -> set[str]:
 
 
 def anonymous_volume_name(task: Task, target: str) -> str:
-    """Return the name for a new retained volume at `target`, such as "shop_db_data-1f2e3d4c". The
-    digest keeps it apart from volumes that users name, and from those of an earlier service."""
+    """Return the name for a new retained volume at `target`, such as "shop_db_data-1f2e3d4c".
+
+    The digest prevents collisions with user-named volumes and with volumes of an earlier service.
+    """
     digest = hashlib.sha256(f"{task.service_id}:{target}".encode()).hexdigest()[:8]
     directory = re.sub(r"[^A-Za-z0-9_.-]", "-", posixpath.basename(target))[:32]
     return f"{task.service_name}_{directory}-{digest}"
 
 
 def may_be_anonymous_volume_of(task: Task, name: str) -> bool:
-    """Whether `anonymous_volume_name` may return this name for the task."""
+    """Return whether `anonymous_volume_name` may return this name for the task."""
     return re.fullmatch(rf"{re.escape(task.service_name)}_.*-[0-9a-f]{{8}}", name) is not None
 
 
 def is_engine_generated(name: str) -> bool:
-    """Whether a volume's name is one that Docker or Podman generates for an anonymous volume."""
+    """Return whether a name is one that Docker or Podman generates for an anonymous volume."""
     return re.fullmatch(r"[0-9a-f]{64}", name) is not None
 
 
@@ -236,7 +253,9 @@ def normalize_path(path: str) -> str:
 
 
 def are_nested(first: str, second: str) -> bool:
-    """Whether two paths are equal, or one is below the other. The root contains nothing here."""
+    """Return whether two paths are equal or one is below the other. The root matches only
+    itself.
+    """
     shorter, longer = sorted((normalize_path(first), normalize_path(second)), key=len)
     return f"{longer}/".startswith(f"{shorter}/")
 
@@ -257,7 +276,7 @@ def _classify(spec: ServiceSpec, mount: Mount) -> Storage | None:
 
 
 def _classify_device(spec: ServiceSpec, mount: Mount) -> Storage | None:
-    """The host path behind a local volume with the options `o: bind` and `device`."""
+    """Return the host path behind a local volume with the options `o: bind` and `device`."""
     device = lookup(mount.driver_options, "device") or ""
     is_bind = not {"bind", "rbind"}.isdisjoint(_mount_options(mount))
     if not (is_node_local(mount) and is_bind and device.startswith("/")):
@@ -269,7 +288,7 @@ def _classify_device(spec: ServiceSpec, mount: Mount) -> Storage | None:
 
 
 def _export_of(mount: Mount) -> tuple[str, str] | None:
-    """The server and path of a volume on a network file system, whatever the volume's name."""
+    """Return the server and path of a volume on a network file system, or None."""
     device = lookup(mount.driver_options, "device")
     if not device or mount.driver not in ("", LOCAL) or is_node_local(mount):
         return None

@@ -1,11 +1,11 @@
-"""The order and failure action of updates whose policy leaves them open.
+"""Default update order and failure action, for policies that do not set them.
 
-A new task can replace the old one without an interruption if both may run for a moment, and a
-health check shows when the new one is ready. Such a service is updated start-first, and goes back
-to its earlier release if the new one fails. All others are updated as in Swarm: stop-first, and
-paused after a failure.
+A task can be replaced without downtime if the old and new task may briefly run together, and a
+health check shows when the new one is ready. Such a service is updated start-first and rolled back
+on failure. All other services are updated as in Swarm: stop-first, and paused on failure.
 
-Managers decide by this when an update begins, and clients predict it by the same functions.
+Managers apply these rules when an update starts, and clients use the same functions to predict the
+result.
 """
 
 from __future__ import annotations
@@ -28,17 +28,18 @@ from skep.domain.storage import StorageKind, writable_storage_of
 
 KERNEL = "kernel"
 UNLESS_IMAGES = " unless its image has one"
-# What makes a text differ between two tasks of one slot.
+# Templates whose values differ between two tasks of one slot.
 _UNIQUE = (".Task.ID", ".Task.Name", ".Task.Address")
 _OWN_ADDRESS = (".Task.Address", "SKEP_TASK_ADDRESS")
 
 
 class Obstacle(Struct, frozen=True):
-    """Why the old and the new task of a slot don't run at the same time, in words that continue
-    "it has"; and what removes the reason, "" if nothing does."""
+    """A reason why the old and new task of a slot cannot run at the same time."""
 
     what: str
+    """A noun phrase that completes the sentence "it has ..."."""
     remedy: str = ""
+    """How to remove the obstacle, or "" if there is no way."""
 
 
 def obstacle(
@@ -47,15 +48,20 @@ def obstacle(
     nodes: Iterable[Node],
     running: Iterable[ServiceSpec] | None = None,
 ) -> Obstacle | None:
-    """The first reason against starting a new task of this spec before the old one stops; None if
-    there is none. `tasks` are those of the service: they show whether its image has a health check,
-    and whether it writes to files of its nodes. `nodes` are the cluster's, and `running` the specs
-    of the old tasks, by default the same."""
+    """Return the first reason not to start a new task before the old one stops, or None.
+
+    Args:
+        spec: The spec of the new task.
+        tasks: The service's tasks. They show whether its image has a health check and whether it
+            writes to files on its nodes.
+        nodes: All nodes of the cluster.
+        running: The specs of the old tasks. Defaults to `spec`.
+    """
     old = (spec,) if running is None else tuple(running)
     tasks = tuple(tasks)
     reasons = (_stored(spec, tasks), _held(spec), _written(spec, tasks), _untested(spec, tasks))
-    for found in (*reasons, _unknown(spec, old), _shared_ports(old, nodes)):
-        if (first := next(found, None)) is not None:
+    for obstacles in (*reasons, _unknown(spec, old), _shared_ports(old, nodes)):
+        if (first := next(obstacles, None)) is not None:
             return first
     return None
 
@@ -63,19 +69,23 @@ def obstacle(
 def decided(
     policy: UpdatePolicy, obstacle: Obstacle | None, *, is_rollback: bool = False
 ) -> UpdatePolicy:
-    """A policy with the order and failure action that apply. After a rollback, there is nothing to
-    go back to."""
+    """Return the policy with its order and failure action filled in.
+
+    A failed rollback pauses by default, because there is nothing to roll back to.
+    """
     order = UpdateOrder.START_FIRST if obstacle is None else UpdateOrder.STOP_FIRST
-    can_go_back = obstacle is None and not is_rollback
-    action = FailureAction.ROLLBACK if can_go_back else FailureAction.PAUSE
+    can_roll_back = obstacle is None and not is_rollback
+    action = FailureAction.ROLLBACK if can_roll_back else FailureAction.PAUSE
     return replace(
         policy, order=policy.order or order, failure_action=policy.failure_action or action
     )
 
 
 def _untested(spec: ServiceSpec, tasks: Iterable[Task]) -> Iterator[Obstacle]:
-    """Whether tasks have no health check. That of an image is known from the tasks of the release
-    before."""
+    """Yield an obstacle if tasks have no health check.
+
+    Whether the image has one is inferred from the tasks of the previous release.
+    """
     health = spec.task.run.health
     if health is not None and health.test:
         if not health.has_test:
@@ -93,7 +103,7 @@ def _is_started(task: Task) -> bool:
 
 
 def _stored(spec: ServiceSpec, tasks: Iterable[Task]) -> Iterator[Obstacle]:
-    """Storage that both tasks would write to."""
+    """Yield an obstacle for any storage that both tasks would write to."""
     targets = [target for task in tasks if not task.is_terminal for target, _ in task.volumes]
     for storage in writable_storage_of(spec):
         if storage.kind is StorageKind.BIND:
@@ -108,26 +118,29 @@ def _stored(spec: ServiceSpec, tasks: Iterable[Task]) -> Iterator[Obstacle]:
 
 
 def _held(spec: ServiceSpec) -> Iterator[Obstacle]:
-    """Things that only one task of a slot can have at a time."""
+    """Yield an obstacle for each resource that only one task of a slot can hold at a time."""
     run = spec.task.run
     container = run.container
     if spec.task.is_exclusive:
         yield Obstacle("'x-on-disconnect: stop-after', and must never run twice")
     if any(port.mode is PortMode.HOST for port in spec.ports):
-        yield Obstacle("a port in mode host", "publish it in mode ingress")
+        yield Obstacle("a port published in host mode", "publish it in ingress mode")
     if container.network_mode == "host":
-        yield Obstacle("the network of its node", "remove 'network_mode'")
+        yield Obstacle("host networking", "remove 'network_mode'")
     if container.hostname and not _names(_UNIQUE, container.hostname):
         yield Obstacle(f"the hostname {container.hostname}", "remove 'hostname'")
     if container.devices or container.device_requests or container.is_privileged:
-        yield Obstacle("devices of its node")
+        yield Obstacle("access to host devices")
     if _names((".Task.Slot",), *_texts(spec)):
-        yield Obstacle("the number of its slot in its command or environment")
+        yield Obstacle("its slot number in its command or environment")
 
 
 def _written(spec: ServiceSpec, tasks: Iterable[Task]) -> Iterator[Obstacle]:
-    """Files that processes write to without a volume. An ended task shows what its successor will
-    write to, until one of a later release has been healthy."""
+    """Yield an obstacle for files that process tasks write to without a volume.
+
+    An exited task predicts what its successor will write to, until a task of a later release has
+    been healthy.
+    """
     if spec.task.engine != PROCESS:
         return
     healthy = [task for task in tasks if task.healthy_ns is not None]
@@ -135,30 +148,33 @@ def _written(spec: ServiceSpec, tasks: Iterable[Task]) -> Iterator[Obstacle]:
     for task in healthy:
         path = task.status.written_file
         if path and (task.revision == latest or not task.is_terminal):
-            yield Obstacle(f"files of its node that it writes to, such as {path}")
+            yield Obstacle(f"host files that it writes to, such as {path}")
 
 
 def _unknown(spec: ServiceSpec, running: Iterable[ServiceSpec]) -> Iterator[Obstacle]:
-    """Workers look for such files when a task has passed its health check."""
+    """Yield an obstacle if written files are unknown. Workers detect them after a health check."""
     checks = [old.task.run.health for old in running if old.task.engine == PROCESS]
     if spec.task.engine == PROCESS and not all(check and check.has_test for check in checks):
         yield Obstacle("running tasks without a health check, which may write to the same files")
 
 
 def _shared_ports(running: Iterable[ServiceSpec], nodes: Iterable[Node]) -> Iterator[Obstacle]:
-    """Processes share the network of their node in the relay plane, and most programs listen on all
-    addresses unless they are given one. It is the old task that keeps the port from the new one."""
+    """Yield an obstacle if the old task may hold the port that the new task needs.
+
+    In the relay plane, processes share the node's network, and most applications listen on all
+    addresses unless they are given one.
+    """
     if all(spec.task.engine != PROCESS or _names(_OWN_ADDRESS, *_texts(spec)) for spec in running):
         return
     if any(node.description.plane != KERNEL for node in nodes if node.runs_tasks):
         yield Obstacle(
-            "no {{.Task.Address}} in its command, so that two tasks may want the same port",
-            "let it listen on that address alone",
+            "no {{.Task.Address}} in its command, so two tasks may try to bind the same port",
+            "make it listen only on that address",
         )
 
 
 def _texts(spec: ServiceSpec) -> tuple[str, ...]:
-    """The arguments and environment of a task's program."""
+    """Return the arguments and environment values of a task."""
     run = spec.task.run
     return *run.command, *run.args, *(value for _, value in run.env)
 

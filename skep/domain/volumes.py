@@ -1,5 +1,4 @@
-"""Volumes: which exist on a single node, their names for one slot of a service, and which nodes can
-use those that all nodes share."""
+"""Volume locality, per-slot volume names, and which nodes can use shared volumes."""
 
 from __future__ import annotations
 
@@ -16,13 +15,14 @@ from skep.domain.spec.storage import LOCAL, SHARED, Mount, MountKind
 from skep.errors import Rejected
 
 STORAGE_NOTE = "storage."
-"""With the name of a driver behind it, the note by which a node says whether it can use volumes of
-that driver: "ready", or `NOT_READY`, a colon, and why it can't."""
+"""Prefix of the node attribute that reports support for a volume driver, whose name follows. The
+value is "ready", or `NOT_READY` followed by a colon and the reason.
+"""
 
 NOT_READY = "none"
 
-# Drivers that keep data on the node that created the volume. We can't tell for other drivers; most
-# exist to share data between nodes.
+# Drivers that keep data on the node that created the volume. Other drivers are assumed to share
+# data between nodes, as most do.
 _NODE_DRIVERS = ("", LOCAL)
 _ANOTHER_NODE = NodeDescription(hostname="another", address="another", os="another", arch="another")
 
@@ -37,20 +37,22 @@ NETWORK_FILESYSTEMS = frozenset(
 
 
 def why_invalid_name(name: str) -> str:
-    """Say that no volume can have this name; "" if one can. Earlier releases stored whatever a
-    template resulted in, so stored names need this check too."""
+    """Describe why a volume name is invalid, or return "" if it is valid.
+
+    Stored names also need this check, because earlier releases stored any template result.
+    """
     return "" if VOLUME_NAME.fullmatch(name) else f"{name[:80]!r} is not a valid volume name"
 
 
 def is_node_local(mount: Mount) -> bool:
-    """Whether a mount is a named volume whose content is on a single node."""
+    """Return whether a mount is a named volume whose data is on a single node."""
     if mount.kind is not MountKind.VOLUME or not mount.source:
         return False
     return mount.driver in _NODE_DRIVERS and not _is_shared(mount.driver_options)
 
 
 def _is_shared(options: Pairs) -> bool:
-    """Whether these options make the local driver mount a remote file system."""
+    """Return whether these options make the local driver mount a remote file system."""
     kind = (lookup(options, "type") or "").strip().lower()
     if kind in NETWORK_FILESYSTEMS:
         return True
@@ -59,37 +61,41 @@ def _is_shared(options: Pairs) -> bool:
 
 
 def has_storage(notes: Pairs, run: RunSpec) -> bool:
-    """Whether a node, by its notes, can use the volumes that a service asks for. Nodes say nothing
-    of drivers that are the container engine's."""
+    """Return whether a node with these attributes can use all volumes of a service.
+
+    Nodes do not report the container engine's own drivers, which are assumed to work.
+    """
     return all(
         mount.kind is not MountKind.VOLUME or can_use(notes, mount.driver) for mount in run.mounts
     )
 
 
 def can_use(notes: Pairs, driver: str) -> bool:
-    """Whether a node, by its notes, can use volumes of this driver."""
+    """Return whether a node with these attributes can use volumes of this driver."""
     if driver in _NODE_DRIVERS:
         return True
-    said = lookup(notes, STORAGE_NOTE + driver)
-    return driver != SHARED if said is None else wire_text.split_note(said)[0] != NOT_READY
+    value = lookup(notes, STORAGE_NOTE + driver)
+    return driver != SHARED if value is None else wire_text.split_note(value)[0] != NOT_READY
 
 
 def why_not_usable(notes: Pairs) -> str:
-    """Why a node, by its notes, can't use shared volumes; "" if it can, or says nothing."""
-    state, why = wire_text.split_note(lookup(notes, STORAGE_NOTE + SHARED) or "")
-    return why if state == NOT_READY else ""
+    """Return why a node cannot use shared volumes, or "" if it reports no problem."""
+    state, reason = wire_text.split_note(lookup(notes, STORAGE_NOTE + SHARED) or "")
+    return reason if state == NOT_READY else ""
 
 
 def is_named_late(mount: Mount) -> bool:
-    """Whether a mount is a shared volume whose name depends on what uses it."""
+    """Return whether a mount is a shared volume with a templated name."""
     return mount.kind is MountKind.VOLUME and mount.driver == SHARED and "{{" in mount.source
 
 
 def slot_volumes(
     spec: ServiceSpec, task: Task, stack: str, which: Callable[[Mount], bool] = is_node_local
 ) -> Iterator[tuple[str, Mount]]:
-    """The node-local volumes of a task's slot, or others, by name. Volumes whose names depend on
-    the task or node are left out, since they don't belong to the slot."""
+    """Yield the name and mount of each volume of a task's slot that matches `predicate`.
+
+    Volumes whose names depend on the task or node are omitted, as they do not belong to the slot.
+    """
     for mount in spec.task.run.mounts:
         if not which(mount):
             continue
@@ -100,9 +106,12 @@ def slot_volumes(
 def slot_name_of(
     mount: Mount, spec: ServiceSpec, task: Task, stack: str, node: Node | None = None
 ) -> str:
-    """Return the source of a mount in a task's slot, or "" if it depends on the task. Without a
-    `node`, it is also "" if it depends on the node. A volume's template that results in no valid
-    name gives "" as well: the node rejects that task."""
+    """Return the expanded source of a mount for a task's slot.
+
+    The result is "" if the source depends on the task, or on the node when `node` is not given. It
+    is also "" if a volume template expands to an invalid name, in which case the node rejects the
+    task.
+    """
     source = mount.source
     if "{{" not in source:
         return source

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import re
 
-# ------------------------------------------------------------------------- task status messages
+# Task status messages.
 
 NEVER_STARTED_MESSAGE = "never started"
 """Status message of a SHUTDOWN task that its worker stopped before starting it."""
@@ -51,7 +51,7 @@ def without_attempts(error: str) -> str:
     return error.partition(" (tried ")[0]
 
 
-# ------------------------------------------------------------------------------ netproxy errors
+# Netproxy errors.
 
 ALL_PORTS = "published ports"
 """Subject of errors that affect all published ports of a node. No service name contains a space."""
@@ -85,11 +85,11 @@ def split_subject(message: str) -> tuple[str, str]:
     return subject, text
 
 
-# ---------------------------------------------------------------------------- node descriptions
+# Node descriptions.
 
 
 def split_note(note: str) -> tuple[str, str]:
-    """Split a node's "STATE" or "STATE: REASON" note into the state and the reason."""
+    """Split a "STATE" or "STATE: REASON" node attribute into the state and the reason."""
     state, _, reason = note.partition(":")
     return state.strip(), reason.strip()
 
@@ -99,7 +99,7 @@ def without_advice(problem: str) -> str:
     return problem.partition(";")[0]
 
 
-# ----------------------------------------------------------------------------------- API errors
+# API errors.
 
 TRY_AGAIN = "; try again"
 """Suffix of a manager's temporary errors. Clients remove it after they have retried."""
@@ -125,7 +125,7 @@ def is_transport_error(message: str, address: str) -> bool:
     return message.startswith((f"{address}:", f"{address} "))
 
 
-# ----------------------------------------------------------------------------------------- logs
+# Logs.
 
 _LOGS_UNAVAILABLE = re.compile(r"(.+?): the (?:rest of the )?output of \S+ can't be had")
 
@@ -139,7 +139,7 @@ def legacy_log_problem_reason(problem: str) -> str:
     return match[1] if match else ""
 
 
-# ---------------------------------------------------------------------------- chart annotations
+# Chart annotations.
 
 
 def revision_annotation(revision: int, reason: str | None = None) -> str:

@@ -1,6 +1,6 @@
-"""The rows by which a cluster knows its certificate authority, and whom it refuses.
+"""Rows for the cluster's certificate authority, issued certificates and revocations.
 
-All bytes here are PEM, unless said otherwise.
+All bytes fields are PEM unless stated otherwise.
 """
 
 from __future__ import annotations
@@ -15,48 +15,55 @@ NODE_LIFE_S = 90 * 86_400
 
 
 class JoinKey(Struct, frozen=True, kw_only=True):
-    """The key that one join token carries. `secret` is the 32 bytes it is derived from; the root
-    has signed `certificate` for it, in the name of the token's `id`. The token ends with that
-    certificate, after `life_s` seconds, and so do its successors; 0: as long as the root."""
+    """The key behind a join token."""
 
     id: str
     secret: bytes
+    """The 32 raw bytes from which the key is derived."""
     certificate: bytes
+    """Signed by the root for the token's `id`. The token expires with this certificate."""
     life_s: int = 0
+    """Lifetime of this token and its successors in seconds, or 0 to last as long as the root."""
 
     def __repr__(self) -> str:
-        """Everything but the secret: objects get into logs and errors."""
+        """Return the representation with the secret redacted, so that it is safe to log."""
         return shielded(self, "secret")
 
 
 class Authority(Object, frozen=True, kw_only=True):
-    """The cluster's certificate authority; its id is the cluster's.
-
-    `certificate` and `key` are the root that signs. `roots` are all that nodes trust: one, or two
-    while roots are exchanged. `cross_signed` is the signing root's key as signed by the one before
-    it, for nodes that know that one alone. `serial` counts the changes of `roots`: nodes whose
-    certificate is of an earlier one renew it. Nodes' certificates live for `node_life_s`.
-    `rotation_count` is that of the last `RotateRootRequest` with one.
-    """
+    """The cluster's certificate authority. Its ID is the cluster ID."""
 
     certificate: bytes
+    """The root certificate that currently signs."""
     key: bytes
+    """The private key of that root."""
     roots: bytes
+    """The roots that nodes trust: one, or two during a rotation."""
     cross_signed: bytes = b""
+    """The current root's key, signed by the previous root, for nodes that trust only the previous
+    one.
+    """
     serial: int = 1
+    """Incremented whenever `roots` changes. Nodes with a certificate from an earlier serial renew
+    it.
+    """
     node_life_s: int = NODE_LIFE_S
+    """Lifetime of node certificates."""
     rotation_count: int = 0
+    """The `count` of the last `RotateRootRequest` that had one."""
     worker_join: JoinKey
     manager_join: JoinKey
 
     def join_key(self, role: Role) -> JoinKey:
-        """The present key for nodes that join as `role`."""
+        """Return the current key for nodes that join as `role`."""
         return self.manager_join if role is Role.MANAGER else self.worker_join
 
     @property
     def shown(self) -> bytes:
-        """The certificates that managers show beside their own: a node that joins finds the root
-        and its token's certificate there."""
+        """The certificates that managers present in addition to their own.
+
+        A joining node finds the root and its token's certificate among them.
+        """
         return b"".join(
             (
                 self.cross_signed,
@@ -67,32 +74,32 @@ class Authority(Object, frozen=True, kw_only=True):
         )
 
     def __repr__(self) -> str:
-        """Everything but the key."""
+        """Return the representation with the key redacted."""
         return shielded(self, "key")
 
 
 class Certificate(Object, frozen=True, kw_only=True):
-    """The newest certificate of a node's or a user's identity; its id is `identity_id` of that.
-    `key` is the SHA-256 of its public key, `authority_serial` the state of the authority that it
-    is of."""
+    """The latest certificate of a node or user. Its ID is the `identity_id` of that identity."""
 
     key: str
+    """SHA-256 of the public key."""
     expires_ns: int
     authority_serial: int
+    """`Authority.serial` at the time of issue."""
 
 
 class Revocation(Object, frozen=True, kw_only=True):
-    """An identity that is refused from now on; its id is `identity_id` of it. After `expires_ns`
-    (wall time) its certificates are of no use anyway, and the row can go. `key` is the SHA-256 of
-    its public key, where that is known."""
+    """A revoked identity. Its ID is the `identity_id` of that identity."""
 
     expires_ns: int
+    """Wall time at which all of its certificates have expired and the row can be deleted."""
     reason: str
     key: str = ""
+    """SHA-256 of the public key, if known."""
 
 
 def identity_id(role: Role, name: str) -> str:
-    """The id of rows about an identity."""
+    """Return the ID of the rows that belong to an identity."""
     return f"{role.value}/{name}"
 
 
@@ -100,8 +107,8 @@ _BLOCK = re.compile(r"-----BEGIN ([A-Z0-9 ]+)-----.*?-----END \1-----\n?", re.DO
 
 
 def split_pem(data: bytes) -> tuple[str, str]:
-    """The certificates, and the private key; "" for what is missing."""
+    """Split PEM data into the certificate chain and the private key. A missing part is ""."""
     text = data.decode("utf-8", "replace")
-    blocks = [(found[1], found[0].rstrip("\n") + "\n") for found in _BLOCK.finditer(text)]
+    blocks = [(match[1], match[0].rstrip("\n") + "\n") for match in _BLOCK.finditer(text)]
     chain = "".join(block for kind, block in blocks if kind == "CERTIFICATE")
     return chain, "".join(block for kind, block in blocks if kind.endswith("PRIVATE KEY"))

@@ -1,7 +1,7 @@
-"""Images that the cluster keeps itself, so that it needs no registry.
+"""Images in the built-in registry, which removes the need for an external one.
 
-Their names begin with a server that exists nowhere else. No node looks for them anywhere but in the
-cluster, and no image of a registry can have such a name, nor the other way round.
+Their names start with a host name that exists nowhere else. Nodes fetch them only from the cluster,
+and their names can never collide with images of an external registry.
 """
 
 from __future__ import annotations
@@ -23,14 +23,14 @@ from skep.domain.spec.service import ServiceSpec
 from skep.domain.spec.storage import MountKind
 
 PORT_NOTE = "images.port"
-"""The port at which a node gives images to others. Absent where it keeps none."""
+"""The node attribute with the port on which it serves images. Absent if the node stores none."""
 
 BLOB_LIMIT_BYTES = 1 << 50
 """Larger than any real blob, and small enough that the sizes of an image add up in 64 bits."""
 
 
 class Blob(Struct, frozen=True, kw_only=True):
-    """A part of images: a layer, a configuration or a manifest. The digest is "sha256:..."."""
+    """A layer, configuration or manifest of an image. The digest has the form "sha256:..."."""
 
     digest: str
     size_bytes: int
@@ -42,26 +42,29 @@ class Blob(Struct, frozen=True, kw_only=True):
 
 
 class ImageCopy(Struct, frozen=True, kw_only=True):
-    """A node that should have an image. `is_complete`: it has all of it; `problem`: why it can't
-    have it at present."""
+    """A node that should store a replica of an image."""
 
     node_id: NodeId
     is_complete: bool = False
+    """Whether the node has all of the image's blobs."""
     problem: str = ""
+    """Why the node currently cannot store the image."""
 
 
 class Image(Object, frozen=True, kw_only=True):
-    """An image that was pushed. The id is the name and the digest, as in "shop/web@sha256:...".
-    `tag` is the last one that it was pushed with, at wall time `pushed_ns`. `blobs` are all that it
-    consists of, the manifest first. `owner` is the deployer to whose quota it counts."""
+    """A pushed image. Its ID is its name and digest, such as "shop/web@sha256:..."."""
 
     name: str
     digest: str
     tag: str = ""
+    """The tag of the most recent push."""
     blobs: tuple[Blob, ...] = ()
+    """All blobs of the image, starting with the manifest."""
     copies: tuple[ImageCopy, ...] = ()
     pushed_ns: int = 0
+    """Wall time of the most recent push."""
     owner: str = ""
+    """The deployer whose quota the image counts against."""
 
     @property
     def size_bytes(self) -> int:
@@ -70,36 +73,39 @@ class Image(Object, frozen=True, kw_only=True):
 
     @property
     def reference(self) -> str:
-        """The image's name in services, such as "skep.internal/shop/web:1@sha256:..."."""
+        """The reference to use in services, such as "skep.internal/shop/web:1@sha256:..."."""
         name = ImageName(server=OWN_SERVER, repository=self.name, tag=self.tag, digest=self.digest)
         return name.text
 
 
 def image_port(notes: Pairs) -> int | None:
-    """The port in a node's `PORT_NOTE`; None if it is absent or invalid."""
+    """Return the port in a node's `PORT_ATTRIBUTE`, or None if it is absent or invalid."""
     text = lookup(notes, PORT_NOTE) or ""
     return int(text) if re.fullmatch("[1-9][0-9]{0,4}", text) and int(text) <= 65535 else None
 
 
 def own_images(spec: ServiceSpec) -> Iterator[ImageName]:
-    """The cluster's own images that a service uses: the one that it runs, those that it mounts, and
-    those of steps before its start."""
+    """Yield the built-in registry's images that a service runs, mounts or uses in pre-start
+    steps.
+    """
     for text, digest in named_images(spec):
         if (name := own_image(text, digest)) is not None:
             yield name
 
 
 def image_users(specs: Iterable[ServiceSpec]) -> dict[str, tuple[str, ...]]:
-    """The names of the services that use each of the cluster's own images, by the images' ids."""
-    found: dict[str, tuple[str, ...]] = {}
+    """Return the names of the services that use each image of the built-in registry, by image
+    ID.
+    """
+    users: dict[str, tuple[str, ...]] = {}
     for spec in specs:
         for id_ in {image_id(name.repository, name.digest) for name in own_images(spec)}:
-            found[id_] = (*found.get(id_, ()), spec.name)
-    return found
+            users[id_] = (*users.get(id_, ()), spec.name)
+    return users
 
 
 def pulled_images(spec: ServiceSpec) -> Iterator[ImageName]:
-    """The images of registries that a service uses, as far as their digests are known."""
+    """Yield the images from external registries that a service uses, if their digests are known."""
     for text, digest in named_images(spec):
         if (digest or "@" in text) and registry_of(text) not in ("", OWN_SERVER):
             name = parse_image(text)
@@ -107,13 +113,13 @@ def pulled_images(spec: ServiceSpec) -> Iterator[ImageName]:
 
 
 def named_images(spec: ServiceSpec) -> Iterator[tuple[str, str]]:
-    """The names of a service's images, and digests that aren't in these."""
+    """Yield each image name in a spec, with its separately stored digest or ""."""
     run = spec.task.run
     yield run.image, run.image_digest
-    yield from ((each.source, "") for each in run.mounts if each.kind is MountKind.IMAGE)
+    yield from ((mount.source, "") for mount in run.mounts if mount.kind is MountKind.IMAGE)
     yield from ((step.image, "") for step in run.pre_start)
 
 
 def image_id(name: str, digest: str) -> str:
-    """The id of an `Image`."""
+    """Return the ID of an `Image` row."""
     return f"{name}@{digest}"

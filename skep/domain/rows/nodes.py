@@ -1,4 +1,4 @@
-"""Nodes, and the notes of a node's description that Skep itself reads."""
+"""Nodes, and the well-known attributes in a node's description."""
 
 from __future__ import annotations
 
@@ -14,34 +14,35 @@ RELEASE_NOTE = "skep"
 """The release of Skep that the node's agent runs."""
 
 ENCRYPTION_NOTE = "network.encryption"
-"""By what means a node encrypts, or `NO_ENCRYPTION`, a colon, and why it can't."""
+"""The node's encryption method, or `NO_ENCRYPTION` followed by a colon and the reason."""
 
 WIREGUARD_KEY_NOTE = "network.wireguard-key"
-"""The node's public WireGuard key, in base64. Absent where it can't encrypt."""
+"""The node's public WireGuard key, in base64. Absent if the node cannot encrypt."""
 
 SUBNETS_NOTE = "network.subnets"
-"""How many subnets a network may have for the node's netproxy. Absent where that is one."""
+"""How many subnets per network the node's netproxy supports. Absent if it supports only one."""
 
 SUBNETS_LIMIT = 8
-"""How many a network may have at all."""
+"""Maximum number of subnets per network."""
 
 NO_ENCRYPTION = "none"
 
 ENGINE_NOTE = "docker.id"
-"""The id of the node's Docker engine. Copied machines may have the same."""
+"""The ID of the node's Docker engine. Cloned machines may share it."""
 
 ENGINE_DATA_NOTE = "docker.data"
-"""The engine's host name and data root, which distinguish engines with the same id. Agents of Skep
-0.2.0 do not report it."""
+"""The engine's host name and data root, which distinguish engines with the same ID. Agents of Skep
+0.2.0 do not report it.
+"""
 
 BOOT_NOTE = "boot"
-"""The kernel's random id of its present run, which no two machines share."""
+"""The kernel's random boot ID, which is unique across machines."""
 
 
 def can_encrypt(notes: Pairs) -> bool:
-    """Whether the node says that it can. One that says nothing can't."""
-    said = lookup(notes, ENCRYPTION_NOTE)
-    return said is not None and wire_text.split_note(said)[0] != NO_ENCRYPTION
+    """Return whether a node's attributes report that it supports encryption."""
+    value = lookup(notes, ENCRYPTION_NOTE)
+    return value is not None and wire_text.split_note(value)[0] != NO_ENCRYPTION
 
 
 class NodeRole(enum.Enum):
@@ -52,7 +53,7 @@ class NodeRole(enum.Enum):
 
 
 class NodeState(enum.Enum):
-    """The state of a node, as the leader sees it."""
+    """The state of a node, as observed by the leader."""
 
     UNKNOWN = "unknown"
     READY = "ready"
@@ -60,7 +61,7 @@ class NodeState(enum.Enum):
 
 
 class Availability(enum.Enum):
-    """The operator's decision about tasks on a node."""
+    """Whether a node accepts tasks, as set by an operator."""
 
     ACTIVE = "active"
     PAUSE = "pause"
@@ -68,15 +69,11 @@ class Availability(enum.Enum):
 
 
 JOB_DEADLINE_NS = 3600 * SECOND_NS
-"""How long running jobs may take to end on a drained node, unless the operator says otherwise. As
-in Nomad."""
+"""The default time that running jobs have to finish on a drained node, as in Nomad."""
 
 
 class NodeDescription(Struct, frozen=True, kw_only=True):
-    """A node's description of itself, sent when it registers. `plane` is the data plane of its
-    netproxy, "" without one. With a `disk_problem` it can neither start nor stop tasks. A
-    `disk_warning` names other disks that are full or nearly full. While `is_engine_disk_full`, the
-    node can't start containers."""
+    """The description that a node reports when it registers."""
 
     hostname: str
     address: str = ""
@@ -86,20 +83,27 @@ class NodeDescription(Struct, frozen=True, kw_only=True):
     memory_bytes: int = 0
     engines: tuple[str, ...] = ()
     notes: Pairs = ()
+    """Additional properties of the node, by name."""
     plane: str = ""
+    """The data plane of the node's netproxy, or "" if it has none."""
     disk_problem: str = ""
+    """If set, the node can neither start nor stop tasks."""
     disk_warning: str = ""
+    """Describes other disks that are full or nearly full."""
     is_engine_disk_full: bool = False
+    """If set, the node cannot start containers."""
 
     @property
     def ip_address(self) -> str:
-        """The `address` for use by other machines; "" if it is invalid. Release 0.2.0 stored
-        addresses unchecked."""
+        """The `address` for use by other machines, or "" if it is invalid.
+
+        Release 0.2.0 stored addresses without validating them.
+        """
         return self.address if is_plain_ip(self.address) else ""
 
     @property
     def disk_alert(self) -> str:
-        """All that is wrong with the node's disks, and what to do; "" if nothing is."""
+        """A description of the node's disk problems with advice, or "" if there are none."""
         if not self.disk_warning:
             return self.disk_problem
         if self.disk_problem:
@@ -107,49 +111,57 @@ class NodeDescription(Struct, frozen=True, kw_only=True):
         return f"{self.disk_warning}; free some space"
 
     def is_disk_full_for(self, engine: str) -> bool:
-        """Whether a full disk keeps tasks of this engine from starting on the node."""
+        """Return whether a full disk prevents tasks of this engine from starting on the node."""
         return bool(self.disk_problem) or (self.is_engine_disk_full and engine != PROCESS)
 
     @property
     def has_netproxy(self) -> bool:
-        """Whether the node forwards traffic: it has an address on the ingress network, and managers
-        wait for it when endpoints change."""
+        """Whether the node forwards traffic.
+
+        Such a node has an address on the ingress network, and managers wait for it when endpoints
+        change.
+        """
         return bool(self.plane)
 
 
 class RemovedVolume(Struct, frozen=True, kw_only=True):
-    """A removed volume whose files a node has yet to delete. `engine` is that of the tasks that had
-    it there, "" if it isn't known; `problem` is why the last attempt failed. `owner` is the
-    deployer to whose quota the volume counted, if it was one."""
+    """A removed volume whose files a node still has to delete."""
 
     id: VolumeId
     name: str
     engine: str = ""
+    """The engine of the tasks that used the volume on the node, or "" if unknown."""
     problem: str = ""
+    """Why the last attempt to delete the files failed."""
     owner: str = ""
+    """The deployer whose quota the volume counted against, if any."""
     is_confined: bool = False
-    """Whether a deployer removed it. An engine volume that only admins may use then stays."""
+    """Whether a deployer removed it. If so, an admin-only engine volume is not deleted."""
 
 
 class Machine(Struct, frozen=True, kw_only=True):
-    """A machine that has a node's key. `fingerprint` is a hash of its hardware ID and its state
-    directory's inode, `start_id` identifies the latest start of its agent, and `boot_id` that of
-    its kernel. Agents of release 0.2.0 have no fingerprint."""
+    """A machine that holds a node's key."""
 
     address: str = ""
     fingerprint: str = ""
+    """A hash of the hardware ID and the state directory's inode. Agents of release 0.2.0 have
+    none.
+    """
     start_id: str = ""
+    """Identifies the latest start of the agent."""
     boot_id: str = ""
+    """Identifies the latest boot of the kernel."""
 
 
 class Duplicate(Struct, frozen=True, kw_only=True):
-    """A machine with a copy of a node's state, which managers reject until an administrator
-    decides. `seen_at_ns` is when it was detected. If it `was_node`, it may have run tasks."""
+    """A machine with a copy of a node's state. Managers reject it until an admin decides."""
 
     id: str
     machine: Machine
     seen_at_ns: int = 0
+    """When the duplicate was detected."""
     was_node: bool = False
+    """Whether the machine used to be the node, in which case it may have run tasks."""
 
     @property
     def label(self) -> str:
@@ -158,67 +170,70 @@ class Duplicate(Struct, frozen=True, kw_only=True):
 
 
 PROCESSES_LABEL = "skep.processes"
-"""A node's label, which is "off" if its engine for processes must not be used."""
+"""A node label that disables the process engine on the node if it is "off"."""
 
 
 class Node(Object, frozen=True, kw_only=True):
-    """A machine. Operators set the `labels`; the node sends its description. The allocator sets
-    `ingress_address`, its address on the ingress network. `desired_role` is the role that an
-    operator requested last. `storage_role` is what it does for shared volumes: it has a "copy" of
-    them, is the "arbiter", or nothing. While it is drained, tasks of jobs that had begun may go on
-    until `jobs_end_ns`. Until the files of `removed_volumes` are deleted, no task with a volume of
-    that name comes to the node.
-
-    `machine` is the machine that is the node, and `duplicates` are others that have used its key.
-    `previous_machine` was the node until its address, fingerprint or lineage changed, at
-    `machine_changed_at_ns`. While it `is_changing_machine`, the node has been handed over to
-    `machine`, which has not registered yet."""
+    """A machine in the cluster."""
 
     id: NodeId
     name: str
     role: NodeRole
     description: NodeDescription
+    """Reported by the node."""
     labels: Pairs = ()
+    """Set by operators."""
     availability: Availability = Availability.ACTIVE
     state: NodeState = NodeState.UNKNOWN
     message: str = ""
     control_address: str = ""
     runs_tasks: bool = True
     ingress_address: str = ""
+    """The node's address on the ingress network, set by the allocator."""
     desired_role: NodeRole | None = None
+    """The role that an operator last requested."""
     storage_role: str = ""
+    """The node's role in shared storage: "copy", "arbiter" or ""."""
     jobs_end_ns: int | None = None
+    """While the node is drained, job tasks that have already started may run until this time."""
     removed_volumes: tuple[RemovedVolume, ...] = ()
+    """Volumes whose files have yet to be deleted. Until then, no task that uses a volume with the
+    same name is scheduled on the node.
+    """
     machine: Machine | None = None
+    """The machine that currently is the node."""
     duplicates: tuple[Duplicate, ...] = ()
+    """Other machines that have used the node's key."""
     previous_machine: Machine | None = None
+    """The machine that was the node before its address, fingerprint or lineage changed."""
     machine_changed_at_ns: int = 0
+    """When `machine` replaced `previous_machine`."""
     is_changing_machine: bool = False
+    """The node has been handed over to `machine`, which has not registered yet."""
 
     @property
     def current_machine(self) -> Machine:
-        """The machine that is the node, also if its agent reports no fingerprint."""
+        """The machine that currently is the node, even if its agent reports no fingerprint."""
         boot_id = lookup(self.description.notes, BOOT_NOTE) or ""
         return self.machine or Machine(address=self.description.address, boot_id=boot_id)
 
     def is_duplicate_address(self, address: str) -> bool:
-        """Whether an IP address belongs to one of the node's duplicates, and not to the node."""
+        """Return whether an IP address belongs to a duplicate of the node and not to the node."""
         is_recorded = any(duplicate.machine.address == address for duplicate in self.duplicates)
         return is_recorded and address != self.current_machine.address
 
 
 def have_one_engine(one: Node, other: Node) -> bool:
-    """Whether two nodes run their containers by the very same Docker engine, as those of a local
-    cluster do."""
-    notes = one.description.notes, other.description.notes
-    data_roots = {lookup(reported, ENGINE_DATA_NOTE) for reported in notes} - {None}
+    """Return whether two nodes use the same Docker engine, as the nodes of a local cluster do."""
+    attributes = one.description.notes, other.description.notes
+    data_roots = {lookup(reported, ENGINE_DATA_NOTE) for reported in attributes} - {None}
     return len(data_roots) <= 1 and all(
-        (said := lookup(notes[0], name)) is not None and said == lookup(notes[1], name)
+        (value := lookup(attributes[0], name)) is not None and value == lookup(attributes[1], name)
         for name in (ENGINE_NOTE, BOOT_NOTE)
     )
 
 
 def has_engine(node: Node, engine: str) -> bool:
-    """Whether a node may run tasks by this engine."""
+    """Return whether a node may run tasks with this engine."""
     is_off = engine == PROCESS and lookup(node.labels, PROCESSES_LABEL) == "off"
     return engine in node.description.engines and not is_off

@@ -1,8 +1,9 @@
-"""The rows of the cluster database.
+"""The core objects of the cluster database.
 
-Every object has an `id`, the `version` (commit index) that last wrote it, and the wall times of
-its creation and last change, stamped by the leader that proposed the write. The `owner` of a row is
-the deployer who changed it last, to whose quota it counts; "" after a change by others.
+Every object has an `id`, the `version` (commit index) of its last write, and the wall times of its
+creation and last change, as stamped by the leader that proposed the write. A row's `owner` is the
+deployer who last changed it and whose quota it counts against. It is "" if anyone else made the
+last change.
 """
 
 from __future__ import annotations
@@ -38,13 +39,13 @@ from skep.domain.spec.service import (
 )
 from skep.domain.spec.storage import ConfigSpec, SecretSpec
 
-# Docker Swarm's pools, which people avoid in their own networks.
+# Docker Swarm's default pools, which users already avoid in their own networks.
 DEFAULT_ADDRESS_POOLS = ("10.0.0.0/8",)
 DEFAULT_SUBNET_PREFIX = 24
 
 
 class Object(Struct, frozen=True, kw_only=True):
-    """The fields that every row has. `version` and the times are written by the store alone."""
+    """The fields that all rows have. Only the store sets `version` and the timestamps."""
 
     id: str
     namespace: str = NAMESPACE
@@ -54,7 +55,7 @@ class Object(Struct, frozen=True, kw_only=True):
 
 
 class ProcessUse(enum.Enum):
-    """Who may run programs of the nodes themselves, without a container."""
+    """Who may run tasks as processes directly on nodes, without a container."""
 
     DEPLOYERS = "deployers"
     ADMINS = "admins"
@@ -62,57 +63,58 @@ class ProcessUse(enum.Enum):
 
 
 class Cluster(Object, frozen=True, kw_only=True):
-    """The one row that describes the cluster itself. Its id is the cluster's.
-
-    `block` is B of the loopback plan: nodes are 127.B.0.k, tasks 127.B.16-255.x. Networks that name
-    no subnet get one of `subnet_prefix` bits out of the `address_pools` (none: the default ones).
-    Services of stack files that don't name an engine get the `default_engine`.
-    `processes` says who may use the engine "process".
-    """
+    """The singleton row that describes the cluster. Its ID is the cluster ID."""
 
     name: str = "default"
     block: int = 0
+    """B in the loopback address plan: nodes are 127.B.0.k and tasks are 127.B.16-255.x."""
     feature_level: int = 1
     task_history_limit: int = 5
     address_pools: tuple[str, ...] = ()
+    """The pools for networks that specify no subnet. Empty selects the default pools."""
     subnet_prefix: int = DEFAULT_SUBNET_PREFIX
+    """The prefix length of subnets that are allocated from the pools."""
     default_engine: str = PROCESS
+    """The engine for services in stack files that do not specify one."""
     processes: ProcessUse = ProcessUse.DEPLOYERS
+    """Who may use the "process" engine."""
 
 
 class Network(Object, frozen=True, kw_only=True):
-    """A network that tasks can be on. The allocator gives it its VXLAN id `vni`, its `subnet` and
-    its `gateway`; until then `vni` is absent, and `message` says why. One that is full gets
-    `more_subnets`, and keeps them. `is_ingress` marks the one by which published ports are reached.
-    One that is being removed is marked first, and deleted once no task is on it."""
+    """A network that tasks can attach to. The allocator sets `vni`, `subnet` and `gateway`."""
 
     id: NetworkId
     name: str
     spec: NetworkSpec
     stack_id: StackId | None = None
     is_ingress: bool = False
+    """Whether this is the network that carries traffic to published ports."""
     vni: int | None = None
+    """The VXLAN network identifier. Absent until the network is allocated."""
     subnet: str = ""
     gateway: str = ""
     message: str = ""
+    """Why the network has not been allocated."""
     is_removing: bool = False
+    """The network is marked for removal, and is deleted once no task is attached to it."""
     owner: str = ""
     more_subnets: tuple[str, ...] = ()
+    """Subnets that were added when the network ran out of addresses. They are never removed."""
 
     @property
     def subnets(self) -> tuple[str, ...]:
-        """All of its subnets, the oldest first; none until managers have assigned one."""
+        """All subnets of the network, oldest first. Empty until one is allocated."""
         return (self.subnet, *self.more_subnets) if self.subnet else ()
 
 
 class Vip(Struct, frozen=True, kw_only=True):
-    """A service's virtual address on one network, in both of its forms: `address` in the network's
-    subnet (kernel plane), and `index`, unique in the cluster, which each node of the relay plane
-    maps into its own block."""
+    """A service's virtual IP on one network."""
 
     network_id: NetworkId
     index: int
+    """A cluster-wide index, which each node maps into its own address block in the relay plane."""
     address: str
+    """The address in the network's subnet, used in the kernel plane."""
 
 
 class Attachment(Struct, frozen=True, kw_only=True):
@@ -123,33 +125,34 @@ class Attachment(Struct, frozen=True, kw_only=True):
 
 
 class Service(Object, frozen=True, kw_only=True):
-    """A service: a spec that the cluster keeps running.
-
-    `revision` counts specs. `task_revision` is the revision that tasks should run: the oldest with
-    the same task definition as the current spec. So scaling replaces no task, and tasks from before
-    an update stay valid after a rollback. `previous_revision` is the spec before the current one,
-    and the default target of a rollback. `ports` are the spec's, with published ports filled in by
-    the allocator; `vips` are the service's virtual addresses on its networks, as far as they are
-    allocated (none in mode dnsrr). `image_problem` says why the image's name couldn't be resolved
-    at its registry. `job` has the runs of a job, which has no updates. `claims` are requests
-    that it has wanted from the ingress router only since later than its creation. A service that is
-    being removed is marked first, and deleted once its tasks have ended.
-    """
+    """A service: a spec that the cluster keeps running."""
 
     id: ServiceId
     name: str
     spec: ServiceSpec
     revision: int = 1
+    """Incremented with every new spec."""
     task_revision: int = 1
+    """The revision that tasks should run: the oldest one with the same task definition as the
+    current spec. Scaling therefore replaces no tasks, and tasks from before an update remain valid
+    after a rollback.
+    """
     stack_id: StackId | None = None
     ports: tuple[Port, ...] | None = None
+    """The spec's ports, with published ports filled in by the allocator."""
     is_removing: bool = False
+    """The service is marked for removal, and is deleted once its tasks have exited."""
     previous_revision: int | None = None
+    """The revision before the current one, which is the default target of a rollback."""
     update: UpdateStatus | None = None
     vips: tuple[Vip, ...] = ()
+    """The virtual IPs allocated so far on the service's networks. Empty in dnsrr mode."""
     image_problem: str = ""
+    """Why the image name could not be resolved at its registry."""
     job: JobStatus | None = None
+    """The runs of a job. Jobs have no `update`."""
     claims: tuple[Claim, ...] = ()
+    """Route claims at the ingress router that were made after the service was created."""
     owner: str = ""
     started_revision: int = 0
     """The latest revision with writable storage that a deleted task may have run; 0 if none."""
@@ -159,87 +162,92 @@ class Service(Object, frozen=True, kw_only=True):
 
     @property
     def is_rolled_back(self) -> bool:
-        """Whether it runs an earlier spec because the last update failed."""
+        """Whether the service runs an earlier spec because its last update failed."""
         update = self.update
         is_over = update is not None and update.state is UpdateState.ROLLBACK_COMPLETED
         return is_over and self.asked_revision != self.revision
 
     @property
     def asked_revision(self) -> int:
-        """The last revision that was asked for: not one by which managers take a failed update
-        back."""
+        """The last revision that a user requested, ignoring any created by an automatic
+        rollback.
+        """
         update = self.update
-        is_back = (
+        is_auto_rollback = (
             update is not None
             and update.state.is_rollback
             and not update.is_requested
-            # A rollback is a revision of its own. Later ones have had the last word.
+            # A rollback creates its own revision. Any later revision takes precedence.
             and update.revision + 1 == self.revision
         )
-        return update.revision if update is not None and is_back else self.revision
+        return update.revision if update is not None and is_auto_rollback else self.revision
 
     @property
     def newest_run(self) -> Run | None:
-        """The run that shows how a job is: the newest of its present spec. None if it had none, or
-        if that is forgotten: a rollback of its stack restores a spec without a run. With a
-        schedule, it is the newest of any spec."""
+        """The run that determines a job's status: the latest run of its current spec.
+
+        For a scheduled job, this is the latest run of any spec. It is None if there is no such run
+        or it is no longer retained, as when a stack rollback restores a spec without running it.
+        """
         runs = () if self.job is None else self.job.runs
         is_any = self.spec.schedule is not None
-        of_spec = (run for run in reversed(runs) if is_any or run.revision == self.task_revision)
-        return next(of_spec, None)
+        matching = (run for run in reversed(runs) if is_any or run.revision == self.task_revision)
+        return next(matching, None)
 
     @property
     def shown_ports(self) -> tuple[Port, ...]:
-        """Its ports with the published numbers that managers chose, or until then the spec's."""
+        """The ports with their allocated published numbers, or the spec's ports before
+        allocation.
+        """
         return self.ports or self.spec.ports
 
 
 class Revision(Object, frozen=True, kw_only=True):
-    """An earlier or current spec of a service. `task_revision` is the service's at that time, and
-    `note` says where the spec came from, such as "rollback to 3"."""
+    """A current or earlier spec of a service."""
 
     service_id: ServiceId
     number: int
     spec: ServiceSpec
     task_revision: int = 0
+    """The service's `task_revision` at that time."""
     note: str = ""
+    """The origin of the spec, such as "rollback to 3"."""
     owner: str = ""
     author: str = ""
-    """The user who caused it, such as "deployer anna"."""
+    """The user who created the revision, such as "deployer anna"."""
     is_confined: bool = False
     """Whether a deployer chose what its tasks run; see `Assignment.is_confined`."""
 
 
 class TaskStatus(Struct, frozen=True, kw_only=True):
-    """The last status that a worker reported for a task.
-
-    `counter` grows with each status of a task and is saved on its worker's disk; `session_id` is
-    the session that delivered the status. `exit_code` is 128 + signal for a task that a signal
-    ended. `start_bound_ns` is the additional time that its health check allows a task that is
-    starting. `has_image_check`: its health check comes with its image, so only workers know it.
-    `written_file` is a file of the node that it writes to without a volume, if one was found.
-    `container_id` is its engine's id of its container, in half as many bytes as people see digits.
-    `cause` is that of the `error`, or of a `message` that says why it waits, as far as something
-    can be done about it. `memory_kills` counts the task's processes that the kernel has killed for
-    memory while others went on, the last at `memory_killed_ns`; 0 if that was long ago.
-    """
+    """The last status that a worker reported for a task."""
 
     state: TaskState = TaskState.NEW
     since_ns: int = 0
     message: str = ""
     error: str = ""
     exit_code: int | None = None
+    """The exit code, or 128 plus the signal number if a signal terminated the task."""
     pid: int | None = None
     is_healthy: bool = True
     counter: int = 0
+    """Incremented with each status of the task, and persisted by the worker."""
     session_id: SessionId | None = None
+    """The session that delivered the status."""
     start_bound_ns: int = 0
+    """The additional time that the health check allows the task for starting."""
     has_image_check: bool = False
+    """Whether the health check comes from the image, which only workers can inspect."""
     written_file: str = ""
+    """A file on the node that the task writes to without a volume, if one was detected."""
     cause: Cause | None = None
+    """The cause of `error`, or of a `message` that explains a wait, if the user can act on it."""
     container_id: bytes = b""
+    """The engine's container ID, as raw bytes rather than hex."""
     memory_kills: int = 0
+    """Number of the task's processes that were OOM-killed while the task kept running."""
     memory_killed_ns: int = 0
+    """Time of the last such kill, or 0 if it was long ago."""
     volumes: Pairs = ()
     """The anonymous volumes that its container mounts, including those that the image declares, as
     (target, volume name). Known once the task is prepared."""
@@ -248,18 +256,8 @@ class TaskStatus(Struct, frozen=True, kw_only=True):
 class Task(Object, frozen=True, kw_only=True):
     """One attempt to run one slot of a service on one node. A task is never moved or restarted.
 
-    `pinned_node_id` is the only node that may run it, since each slot of a global service belongs
-    to one node; without it, the scheduler chooses. `run` is the job run it belongs to; 0 if none.
-    `attempt` counts replacements after a failure within one slot and task revision. `address` is
-    the task's in the relay plane, and `attachments` are its addresses on networks, including the
-    ingress network if it publishes ports there; the allocator sets both. `start_at_ns` (wall time)
-    is the earliest start of a replacement, by its restart delay. `healthy_ns`, `sick_ns` and
-    `ended_ns` are when the leader stored that it became healthy, stopped being healthy, and ended,
-    so that durations are measured by one clock. `lost_ns` is when managers gave up its node; the
-    task's state is unknown until its worker reports it again, which clears the mark. `uid` is the
-    user id of its stack (`TaskUser`), if it has no container. If the tasks before it ended again
-    and again, it counts as steady once it has been healthy for `steady_after_ns`, which is then set
-    to 0, as it is for all other tasks.
+    The leader records when the task became healthy, became unhealthy and finished, so that
+    durations are measured on a single clock.
     """
 
     id: TaskId
@@ -271,17 +269,37 @@ class Task(Object, frozen=True, kw_only=True):
     status: TaskStatus = TaskStatus()
     node_id: NodeId | None = None
     address: str = ""
+    """The task's address in the relay plane, set by the allocator."""
     attempt: int = 0
+    """Number of replacements after failures, within one slot and task revision."""
     start_at_ns: int | None = None
+    """The earliest wall time at which a replacement may start, given the restart delay."""
     healthy_ns: int | None = None
+    """When the leader recorded that the task became healthy."""
     ended_ns: int | None = None
+    """When the leader recorded that the task reached a terminal state."""
     sick_ns: int | None = None
+    """When the leader recorded that the task stopped being healthy."""
     attachments: tuple[Attachment, ...] = ()
+    """The task's addresses on its networks, set by the allocator. They include the ingress network
+    if the service publishes ports there.
+    """
     lost_ns: int | None = None
+    """When managers declared the task's node lost. The task's state is unknown until its worker
+    reports it again, which clears this field.
+    """
     pinned_node_id: NodeId | None = None
+    """For a global service, the only node that may run the task. Otherwise the scheduler
+    chooses.
+    """
     run: int = 0
+    """The number of the job run that the task belongs to, or 0."""
     uid: int = 0
+    """For a task without a container, the user ID of its stack (see `TaskUser`)."""
     steady_after_ns: int = 0
+    """If the task's predecessors were crash-looping, how long it must stay healthy to count as
+    stable. Reset to 0 once it has, and 0 for all other tasks.
+    """
     retains_volumes: bool = False
     """Whether its anonymous volumes are retained. If so, the worker does not start the task before
     they are all in `volumes`, and does not delete them with its container."""
@@ -292,13 +310,15 @@ class Task(Object, frozen=True, kw_only=True):
 
     @property
     def name(self) -> str:
-        """The name that people use: service and slot."""
+        """The user-facing name: service and slot."""
         return f"{self.service_name}.{self.slot_name}"
 
     @property
     def full_name(self) -> str:
-        """The name with the task's id, which no other task ever has. Docker's containers have it,
-        and the template `{{.Task.Name}}` stands for it."""
+        """The unique name, including the task ID.
+
+        It is the name of the task's container and the value of `{{.Task.Name}}`.
+        """
         return f"{self.name}.{self.id}"
 
     @property
@@ -308,24 +328,22 @@ class Task(Object, frozen=True, kw_only=True):
 
     @property
     def slot_name(self) -> str:
-        """The slot as shown to people: its number, or the node's id for a global service, as in
-        Swarm."""
+        """The user-facing slot: its number or, as in Swarm, the node ID for a global service."""
         return self.pinned_node_id or str(self.slot)
 
     @property
     def is_terminal(self) -> bool:
-        """Whether it has ended for good."""
+        """Whether the task has reached a terminal state."""
         return self.status.state in TERMINAL
 
     @property
     def is_wanted(self) -> bool:
-        """Whether managers still want it to run, now or soon."""
+        """Whether the task's desired state is READY or RUNNING."""
         return self.desired_state in WANTED
 
     @property
     def is_at_work(self) -> bool:
-        """Whether it belongs to a job and its program may be running, so that work would be lost if
-        it ended now."""
+        """Whether this is a job task that may be running, so that stopping it would lose work."""
         return (
             self.run > 0
             and self.is_wanted
@@ -334,39 +352,49 @@ class Task(Object, frozen=True, kw_only=True):
 
 
 TASK_UIDS = range(0x7000_0000, 0x8000_0000)
-"""The user ids of stacks: those that neither people nor systemd and its containers use, and that
-are positive to all programs (systemd's UIDS-GIDS.md)."""
+"""The user IDs for stacks. Neither regular users nor systemd and its containers use this range, and
+it is positive as a signed 32-bit integer (see systemd's UIDS-GIDS.md).
+"""
 
 LAST_TASK_USER = "last"
-"""The `TaskUser` with the last id that was given. Removed ones aren't given again soon, since files
-of theirs may be left on nodes that were away."""
+"""The ID of the `TaskUser` that records the last allocated UID. Released UIDs are not reused soon,
+because their files may remain on nodes that were offline.
+"""
 
 
 class TaskUser(Object, frozen=True, kw_only=True):
-    """The user of all processes of one stack that have no container, on all nodes. Its id is
-    `task_user_id(stack, service)`. `owner` is the deployer whose service needed it first, if it was
-    one: then it is removed with the stack's last service and volume. Files belong to it."""
+    """The Unix user that runs all process tasks of one stack, on all nodes, and owns their files.
+
+    Its ID is `task_user_id(stack, service)`.
+    """
 
     uid: int
     owner: str = ""
+    """The deployer whose service first needed the user, if any. If set, the user is removed along
+    with the stack's last service and volume.
+    """
 
 
 class Config(Object, frozen=True, kw_only=True):
-    """A config, which is never changed. `stack` is the name of the stack whose file it came with.
-    When the file's content changes, a new config of the same `family` is created."""
+    """An immutable config."""
 
     id: ConfigId
     name: str
     spec: ConfigSpec
     stack: str = ""
+    """Name of the stack whose file defined the config."""
     family: str = ""
+    """Groups the versions of a config. When its content changes, a new config is created in the
+    same family.
+    """
     owner: str = ""
 
 
 class Secret(Object, frozen=True, kw_only=True):
-    """A secret, which is never changed but by the leader (certificates of the ingress router). Its
-    data never leave the managers but for nodes with tasks that use it. `stack` and `family` as
-    with a config."""
+    """A secret. It is immutable, except for ingress certificates, which the leader updates.
+
+    Its data is sent only to nodes that run tasks using it. For `stack` and `family`, see `Config`.
+    """
 
     id: SecretId
     name: str
@@ -377,8 +405,7 @@ class Secret(Object, frozen=True, kw_only=True):
 
 
 class VolumePlace(Struct, frozen=True, kw_only=True):
-    """A node that holds a volume, the service slot it was created for, and the engine that runs its
-    tasks, where that is known."""
+    """A node that holds a volume, with the slot it was created for and its engine, if known."""
 
     service_name: str
     slot: int
@@ -392,9 +419,11 @@ class VolumePlace(Struct, frozen=True, kw_only=True):
 
 
 class LostPlace(Struct, frozen=True, kw_only=True):
-    """A service slot whose volume was lost with a removed node or in a cluster restore. Its task
-    waits until an operator restores the files or accepts an empty volume. A shared volume is lost
-    as a whole: it has one entry without a service or a node."""
+    """A service slot whose volume was lost with a removed node or in a cluster restore.
+
+    The slot's task waits until an operator restores the files or accepts an empty volume. A shared
+    volume is lost as a whole, and has one entry without a service or node.
+    """
 
     service_name: str
     slot: int
@@ -414,34 +443,41 @@ class AnonymousMount(Struct, frozen=True, kw_only=True):
 
 
 class Volume(Object, frozen=True, kw_only=True):
-    """A named volume, which outlives services and stacks. `stack` is the stack whose service used
-    it first. `places` are the nodes that have a node-local volume, the oldest first, and decide
-    where the next tasks run; `former_places` are those that slots have left, with files that are
-    still there; `lost` are the slots that have lost theirs. `driver` and its options
-    are those of shared volumes, and of volumes that were created before a task used them; services
-    that only name the volume take them from here. One that `is_expired` is removed with its files
-    once nothing uses it: its stack was a preview. `is_from_preview` marks a volume that a
-    removed preview left behind, which a later preview may reuse."""
+    """A named volume, which outlives services and stacks."""
 
     id: VolumeId
     name: str
     places: tuple[VolumePlace, ...] = ()
+    """For a node-local volume, the nodes that hold it, oldest first. They determine where future
+    tasks run.
+    """
     stack: str = ""
+    """The stack whose service first used the volume."""
     driver: str = ""
+    """Set, with its options, for shared volumes and for volumes created before their first use.
+    Services that only name the volume inherit both.
+    """
     driver_options: Pairs = ()
     labels: Pairs = ()
     lost: tuple[LostPlace, ...] = ()
+    """The slots that have lost their copy."""
     owner: str = ""
     former_places: tuple[VolumePlace, ...] = ()
+    """Nodes that slots have moved away from, and that still have files."""
     is_expired: bool = False
+    """The volume belonged to a preview, and is removed with its files once it is unused."""
     is_from_preview: bool = False
+    """A removed preview left the volume behind, and a later preview may reuse it."""
     anonymous: AnonymousMount | None = None
     """Set for a retained anonymous volume."""
     restore_id: str = ""
-    """Identifies the restore that is replacing its files. No task gets the volume until then."""
+    """Identifies the restore that is replacing the files. No task can use the volume until it
+    finishes.
+    """
     partly_restored_on: tuple[NodeId, ...] = ()
-    """Nodes that may have started to replace its files, and have not confirmed that they finished.
-    No task gets the volume until a restore succeeds there."""
+    """Nodes that may have started to replace the files and have not confirmed completion. No task
+    can use the volume until a restore succeeds there.
+    """
 
     @property
     def is_bind(self) -> bool:
@@ -450,68 +486,82 @@ class Volume(Object, frozen=True, kw_only=True):
 
     @property
     def is_of_its_stack(self) -> bool:
-        """Whether it was created for its stack, and is deleted with that stack's volumes. A volume
-        that is not named after the stack may have existed before."""
+        """Whether the volume was created for its stack and is deleted with the stack's volumes.
+
+        A volume that is not named after the stack may have existed before it.
+        """
         return self.anonymous is not None or self.name.startswith(f"{self.stack}_")
 
 
 class Registry(Object, frozen=True, kw_only=True):
-    """How nodes log in to a registry of images. `name` is its address, such as
-    "registry.example.com:5000", or "docker.io". In "shop*@docker.io", the login is only for stacks
-    with such a name. The password is never shown."""
+    """Credentials for an image registry. The password is never returned by the API."""
 
     id: RegistryId
     name: str
+    """The registry's address, such as "registry.example.com:5000" or "docker.io". A prefix, as in
+    "shop*@docker.io", limits the credentials to matching stacks.
+    """
     username: str
     password: str
     owner: str = ""
 
     def __repr__(self) -> str:
-        """Everything but the password: objects get into logs and errors."""
+        """Return the representation with the password redacted, so that it is safe to log."""
         return shielded(self, "password")
 
 
 class UnlockKey(Object, frozen=True, kw_only=True):
-    """The one row about autolock: the key that managers' data keys are encrypted with, so that one
-    that starts again has to be unlocked. Empty where autolock is off; no row, where it never was
-    on. Its `version` tells managers which of several changes is the newest."""
+    """The singleton autolock row. It does not exist if autolock has never been enabled.
+
+    Managers use its `version` to determine which of several changes is the latest.
+    """
 
     key: str = ""
+    """Encrypts the managers' data keys, so that a restarted manager must be unlocked. Empty if
+    autolock is disabled.
+    """
 
     def __repr__(self) -> str:
-        """Everything but the key."""
+        """Return the representation with the key redacted."""
         return shielded(self, "key")
 
 
 class Request(Object, frozen=True, kw_only=True):
-    """The answer to a client's mutation, kept so that a retry gets the same one. Its id is the
-    client's request id; `digest` is the request's SHA-256, `answer` the encoded response. One that
-    names its `caller` has changed something, and is an entry of the log of calls as well: see
-    `skep.domain.rows.people.AuditEntry`."""
+    """The stored response to a mutation, so that a retry returns the same result.
+
+    Its ID is the client's request ID.
+    """
 
     method: str
     digest: str = ""
+    """SHA-256 of the request."""
     answer: bytes
+    """The encoded response."""
     caller: str = ""
+    """Set if the call changed something. The row then also serves as an audit log entry; see
+    `AuditEntry`.
+    """
     subject: str = ""
     address: str = ""
 
     def __repr__(self) -> str:
-        """Everything but the answer, which may be an unlock key."""
+        """Return the representation with the response redacted, as it may contain an unlock key."""
         return shielded(self, "answer")
 
 
 def default_hostname(task_id: TaskId) -> str:
-    """The hostname of a task's container if its service sets none. Docker's default is as long, and
-    the beginning of the container's id."""
+    """Return the hostname of a task's container if its service sets none.
+
+    It has the same length as Docker's default, which is a prefix of the container ID.
+    """
     return task_id[:12]
 
 
 def task_user_id(stack: str, service_name: str) -> str:
-    """The id of a stack's `TaskUser`. A service without a stack has its own."""
+    """Return the ID of a stack's `TaskUser`. A standalone service has its own."""
     return f"stack/{stack}" if stack else f"service/{service_name}"
 
 
 def revision_id(service_id: ServiceId, number: int) -> str:
-    """The id of one revision of a service."""
+    """Return the ID of a service revision."""
     return f"{service_id}.{number}"

@@ -1,4 +1,4 @@
-"""People who use a cluster, and the log of what they and others have done to it."""
+"""Users, quotas and the audit log."""
 
 from __future__ import annotations
 
@@ -10,17 +10,19 @@ from skep.domain.base import ClusterId, Struct
 from skep.domain.identity import Identity, IssuedIdentity, Role
 from skep.domain.rows.objects import Object
 
-# The user that a new cluster starts with. Until its first rotation, any certificate with that name
-# is accepted, since the certificate is older than the database.
+# The initial user of a new cluster. Until its first rotation, any certificate with this name is
+# accepted, because the certificate predates the database.
 FIRST_ADMIN = "admin"
 STACKS_PATTERN = re.compile(r"[A-Za-z0-9_.*?\[\]!-]{1,128}")
-"""Patterns of stacks' names, such as "shop-*"."""
+"""Matches a glob pattern for stack names, such as "shop-*"."""
 IMAGES_PATTERN = re.compile(r"[a-z0-9_.*?\[\]!/-]{1,255}")
-"""Patterns of images' names, such as "shop/*"."""
+"""Matches a glob pattern for image names, such as "shop/*"."""
 
 
 class UserRole(enum.Enum):
-    """The role of a user: viewers read, deployers change stacks, admins do everything."""
+    """The role of a user. Viewers can read, deployers can change stacks, and admins have full
+    access.
+    """
 
     VIEWER = "viewer"
     DEPLOYER = "deployer"
@@ -28,25 +30,27 @@ class UserRole(enum.Enum):
 
     @property
     def certified(self) -> Role:
-        """The role that certificates name."""
+        """The corresponding role in certificates."""
         return Role(self.value)
 
 
 class Quota(Struct, frozen=True, kw_only=True):
-    """The most that a deployer or viewer may have at a time: wanted `tasks`; `objects`, which are
-    services, stacks, networks, volumes, configs and secrets; `data_bytes` of these in the database,
-    earlier revisions included; open `streams` at each manager, such as watches, logs and programs
-    in tasks; and `log_bytes` on its node for the log of each task."""
+    """The resource limits of a deployer or viewer."""
 
     tasks: int = 5_000
+    """Maximum number of desired tasks."""
     objects: int = 1_000
+    """Maximum number of services, stacks, networks, volumes, configs and secrets."""
     data_bytes: int = 64 * 1024**2
+    """Maximum size of these objects in the database, including earlier revisions."""
     streams: int = 100
+    """Maximum number of open streams per manager, such as watches, logs and exec sessions."""
     log_bytes: int = 10 * 1024**3
+    """Maximum log size of each task on its node."""
 
 
 class Usage(Struct, frozen=True, kw_only=True):
-    """The part of a quota that a user has used, by the objects that this user changed last."""
+    """A user's quota usage, counting the objects that the user changed last."""
 
     user: str
     tasks: int = 0
@@ -55,52 +59,67 @@ class Usage(Struct, frozen=True, kw_only=True):
 
 
 class User(Object, frozen=True, kw_only=True):
-    """A user, who may be a program. The id is the name. `stacks` are patterns such as "shop-*": a
-    deployer changes only stacks with such a name, and a deployer or viewer reads only their tasks'
-    output; none: no limits. `serials` are the numbers of the accepted certificates; none: any with
-    that name. `expires_ns` is the wall time at which the newest one ends. The `quota` doesn't apply
-    to admins. `images` are patterns of names such as "shop/*": of the images of these stacks, the
-    user pushes those alone; none: all of them. `ports` are the TCP and UDP ports that a deployer
-    may publish unless they are reserved, such as "80,443,1024-65535"; "": none."""
+    """A human or automated user. Its ID is the user name."""
 
     role: UserRole
     stacks: tuple[str, ...] = ()
+    """Patterns such as "shop-*". A deployer can change only matching stacks, and a deployer or
+    viewer can read only their logs. Empty means unrestricted.
+    """
     serials: tuple[str, ...] = ()
+    """Serial numbers of the accepted certificates. If empty, any certificate with the user's name
+    is accepted.
+    """
     expires_ns: int = 0
+    """Wall time at which the latest certificate expires."""
     quota: Quota = Quota()
+    """Does not apply to admins."""
     images: tuple[str, ...] = ()
+    """Patterns such as "shop/*" that limit which images of these stacks the user may push. Empty
+    allows all of them.
+    """
     ports: str = "1024-65535"
+    """The TCP and UDP ports that a deployer may publish unless they are reserved, such as
+    "80,443,1024-65535". Empty allows none.
+    """
 
     def pushes(self, image: str) -> bool:
-        """Whether the user may push an image of this name, if its stack is the user's."""
+        """Return whether the user's image patterns allow this name. The stack is not checked."""
         return not self.images or any(fnmatchcase(image, pattern) for pattern in self.images)
 
     def covers(self, stack: str) -> bool:
-        """Whether a stack is the user's; "" stands for what is of no stack. All stacks of a pattern
-        are the user's if it is one of `stacks` itself."""
+        """Return whether the user has access to a stack. "" stands for objects outside any stack.
+
+        If `stack` is a pattern, it is covered only if it appears literally in `stacks`.
+        """
         if not self.stacks or stack in self.stacks:
             return True
-        is_pattern = any(letter in stack for letter in "*?[")
+        is_pattern = any(char in stack for char in "*?[")
         return not is_pattern and any(fnmatchcase(stack, pattern) for pattern in self.stacks)
 
 
 class AuditEntry(Object, frozen=True, kw_only=True):
-    """A call that changed something, or was refused for lack of permission. `caller` is such as
-    "deployer anna", `call` the method's full name, `subject` the name of the object, `address` the
-    caller's. `refusal` is the reason for which it was refused. Identical calls within some seconds
-    are one entry with their `count`."""
+    """A call that changed something or was denied."""
 
     caller: str
+    """The caller's role and name, such as "deployer anna"."""
     call: str
+    """The full method name."""
     subject: str = ""
+    """Name of the affected object."""
     address: str = ""
+    """The caller's address."""
     refusal: str = ""
+    """Why the call was denied, if it was."""
     count: int = 1
+    """Number of identical calls within a few seconds that this entry represents."""
 
 
 class CreateUserRequest(Struct, frozen=True, kw_only=True):
-    """Creates a user, and issues a certificate for this public key (PEM). No `stacks`: all of
-    them. `images` as with a `User`."""
+    """Creates a user and issues a certificate for its public key (PEM).
+
+    For `stacks` and `images`, see `User`. Empty lists are unrestricted.
+    """
 
     request_id: str
     name: str
@@ -111,8 +130,7 @@ class CreateUserRequest(Struct, frozen=True, kw_only=True):
 
 
 class RotateUserRequest(Struct, frozen=True, kw_only=True):
-    """Issues a certificate for another public key (PEM) of a user. All earlier certificates are
-    refused from then on."""
+    """Issues a certificate for a user's new public key (PEM) and invalidates all earlier ones."""
 
     request_id: str
     ref: str
@@ -120,8 +138,10 @@ class RotateUserRequest(Struct, frozen=True, kw_only=True):
 
 
 class SetQuotaRequest(Struct, frozen=True, kw_only=True):
-    """Replaces a user's quota. `ports_added` and `ports_removed` change the ports that a deployer
-    may publish; they are lists such as "80,443,8000-8099"."""
+    """Replaces a user's quota, and changes the ports that a deployer may publish.
+
+    `ports_added` and `ports_removed` are lists such as "80,443,8000-8099".
+    """
 
     request_id: str
     ref: str
@@ -131,8 +151,10 @@ class SetQuotaRequest(Struct, frozen=True, kw_only=True):
 
 
 class RenewUserRequest(Struct, frozen=True, kw_only=True):
-    """Renews the certificate for the caller's own public key (PEM). The current certificate stays
-    valid until it expires."""
+    """Renews the certificate for the caller's public key (PEM).
+
+    The current certificate remains valid until it expires.
+    """
 
     request_id: str
     public_key: bytes
@@ -148,7 +170,7 @@ class UserCertificate(Struct, frozen=True, kw_only=True):
     roots: bytes
 
     def issued(self) -> IssuedIdentity:
-        """The same, as identity folders take it."""
+        """Convert the certificate to the form that identity directories store."""
         identity = Identity(
             cluster_id=ClusterId(self.cluster_id),
             role=self.user.role.certified,
@@ -170,7 +192,7 @@ class ListUsersRequest(Struct, frozen=True, kw_only=True):
 
 
 class ListUsersResponse(Struct, frozen=True, kw_only=True):
-    """Users by name, and the usage of those who have changed anything under a quota."""
+    """Users, sorted by name, and the quota usage of each user that has any."""
 
     users: tuple[User, ...] = ()
     version: int = 0
@@ -178,7 +200,9 @@ class ListUsersResponse(Struct, frozen=True, kw_only=True):
 
 
 class GetRightsRequest(Struct, frozen=True, kw_only=True):
-    """Requests the caller's rights to a service, or to the stack of a name, which needn't exist."""
+    """Requests the caller's permissions on a service or a stack. The stack does not have to
+    exist.
+    """
 
     service: str = ""
     stack: str = ""
@@ -186,28 +210,30 @@ class GetRightsRequest(Struct, frozen=True, kw_only=True):
 
 
 class Rights(Struct, frozen=True, kw_only=True):
-    """The caller's rights to a service or a stack. `can_read_output` is about the output of its
-    tasks. `refusal` is the reason why the caller can't change it; "" if that is allowed. Of a
-    service, `revisions` are those whose spec the caller may give it, and `program_revisions` the
-    task revisions in whose tasks the caller may run programs."""
+    """The caller's permissions on a service or a stack."""
 
     can_read_output: bool = False
+    """Whether the caller may read the logs of its tasks."""
     refusal: str = ""
+    """Why the caller may not change it, or "" if changes are allowed."""
     revisions: tuple[int, ...] = ()
+    """For a service, the revisions whose spec the caller may restore."""
     program_revisions: tuple[int, ...] = ()
+    """For a service, the task revisions in whose tasks the caller may run commands."""
 
 
 class ListAuditRequest(Struct, frozen=True, kw_only=True):
-    """Requests the audit log: entries after version `after`, at most the newest `limit` (0:
-    all)."""
+    """Requests audit log entries."""
 
     after: int = 0
+    """Return only entries after this version."""
     limit: int = 0
+    """Return only this many of the most recent entries, or all if 0."""
     is_stale: bool = False
 
 
 class ListAuditResponse(Struct, frozen=True, kw_only=True):
-    """Entries, the oldest first. `version` is the value of `after` for the next request."""
+    """Audit log entries, oldest first. Pass `version` as `after` in the next request."""
 
     entries: tuple[AuditEntry, ...] = ()
     version: int = 0
@@ -220,29 +246,30 @@ class AuditReport(Struct, frozen=True, kw_only=True):
 
 
 class AuditReportResponse(Struct, frozen=True, kw_only=True):
-    """An acknowledgement: the entries are stored."""
+    """Acknowledges that the entries of an `AuditReport` are stored."""
 
 
 class CreatePageLinkRequest(Struct, frozen=True, kw_only=True):
-    """Requests a link by which a browser logs in to the managers' web page as the caller."""
+    """Requests a link that logs a browser in to the web UI as the caller."""
 
 
 class PageLink(Struct, frozen=True, kw_only=True):
-    """The token of a link, which is valid for one login within `life_s` seconds."""
+    """The token of a login link, which can be used once within `life_s` seconds."""
 
     token: str
     life_s: int
 
 
 class UsePageLinkRequest(Struct, frozen=True, kw_only=True):
-    """Uses up a link."""
+    """Redeems a login link."""
 
     token: str
 
 
 class PageLogin(Struct, frozen=True, kw_only=True):
-    """The user who made the link: the identity (`uri`), and the certificate's number, key digest
-    and end."""
+    """The creator of a login link: its identity, and its certificate's serial, key hash and
+    expiry.
+    """
 
     uri: str
     serial: str = ""

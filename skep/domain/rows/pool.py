@@ -1,5 +1,4 @@
-"""The storage that the cluster provides: which nodes keep the files of shared volumes, and what
-they say of their copies."""
+"""Built-in shared storage: the nodes that store shared volumes, and the state of their replicas."""
 
 from __future__ import annotations
 
@@ -11,14 +10,14 @@ from skep.domain.rows.objects import Object
 
 POOL_ID = "storage"
 REPLACE_AFTER_NS = 15 * 60 * SECOND_NS
-# Two copies, and a node that only has the files' names, so that no two halves can both go on alone.
+# Two replicas plus an arbiter that stores only metadata, which prevents split-brain.
 COPIES = 3
 
 REPORT_NOTE = "storage.pool"
-"""A storing node's report about its copy: a `StorageReport` as text."""
+"""A storage node's `StorageReport` about its replica, as text."""
 
 PROGRAM_NOTE = "storage.program"
-"""The storage's program on a node. Absent where it isn't installed."""
+"""The storage software on a node. Absent if it is not installed."""
 
 UNCONFINED_NOTE = "storage.unconfined"
 """Why other nodes could take this one over through GlusterFS, and what to do. Absent if it is
@@ -26,7 +25,7 @@ confined, and on nodes of release 0.2.0."""
 
 
 class Brick(Struct, frozen=True, kw_only=True):
-    """A node that stores the files of shared volumes, and its address. The name is Gluster's."""
+    """A node that stores the files of shared volumes, and its address. The term is GlusterFS's."""
 
     node_id: NodeId
     address: str
@@ -38,50 +37,55 @@ class Brick(Struct, frozen=True, kw_only=True):
 
 
 class LostBrick(Struct, frozen=True, kw_only=True):
-    """A storing node that is away, and since when (wall time)."""
+    """A storage node that is unreachable, and the wall time at which it was lost."""
 
     node_id: NodeId
     since_ns: int
 
 
 class StoragePool(Object, frozen=True, kw_only=True):
-    """The one row about the cluster's storage. Without `bricks` there is none.
-
-    There are one or three `bricks`: a single copy, or two and an arbiter, which is the last. Each
-    change of them counts `serial` up, and is made by the nodes; `applied` is the last one that they
-    have made, and until then `new` are the nodes that may have no copy yet. After each change and
-    each loss there is another `round`, in which nodes look whether a copy lacks something: what
-    they saw before doesn't count. Nodes that are lost for longer than `replace_after_ns` are
-    replaced. Only `allowed` nodes store; an empty list allows all.
-    """
+    """The singleton row that describes the cluster's shared storage."""
 
     bricks: tuple[Brick, ...] = ()
+    """One brick for a single copy, or three for two replicas and an arbiter, which comes last.
+    Empty if there is no shared storage.
+    """
     allowed: tuple[NodeId, ...] = ()
+    """The nodes that may store data. Empty allows all nodes."""
     serial: int = 1
+    """Incremented on every change to `bricks`. The nodes carry out the change."""
     applied: int = 0
+    """The last `serial` that the nodes have applied."""
     lost: tuple[LostBrick, ...] = ()
     replace_after_ns: int = REPLACE_AFTER_NS
+    """A brick is replaced once it has been lost for this long."""
     round: int = 0
+    """Incremented after each change and each loss. In each round, the nodes check again whether any
+    replica is behind, and earlier results are discarded.
+    """
     new: tuple[NodeId, ...] = ()
+    """Nodes that may have no copy yet, until the change is applied."""
 
 
 class StorageReport(Struct, frozen=True, kw_only=True):
-    """A storing node's report about its copy. `applied` is the pool's serial that it has brought
-    about, if it did. `behind` are the places in `StoragePool.bricks` of copies that lack changes
-    which this one has; it looked for them in the round `checked`."""
+    """A storage node's report about its replica."""
 
     applied: int = 0
+    """The pool `serial` that the node has applied, if any."""
     checked: int = 0
+    """The round in which the node last computed `behind`."""
     behind: tuple[int, ...] = ()
+    """Indexes in `StoragePool.bricks` of replicas that are missing changes that this one has."""
 
 
 class EnableStorageRequest(Struct, frozen=True, kw_only=True):
-    """Makes the cluster provide shared storage, on these nodes or on any. Nodes that are lost for
-    longer than `replace_after_ns` are replaced; if it is absent, the limit stays as it is."""
+    """Enables shared storage."""
 
     request_id: str
     nodes: tuple[str, ...] = ()
+    """The nodes that may store data. Defaults to any node."""
     replace_after_ns: int | None = None
+    """How long a node may be lost before it is replaced. If absent, the setting is unchanged."""
 
 
 class GetStorageRequest(Struct, frozen=True, kw_only=True):
@@ -91,22 +95,22 @@ class GetStorageRequest(Struct, frozen=True, kw_only=True):
 
 
 class StorageView(Struct, frozen=True, kw_only=True):
-    """The cluster's shared storage, and what users should know about its state."""
+    """The cluster's shared storage and its current problems."""
 
     pool: StoragePool
     problems: tuple[str, ...] = ()
 
 
 class StorageDirective(Struct, frozen=True, kw_only=True):
-    """The part of the cluster's storage that concerns a node. `coordinator_id` is the storing node
-    that carries out changes. Storing nodes also get the addresses of all `members` of the
-    cluster."""
+    """The shared storage configuration for one node."""
 
     bricks: tuple[Brick, ...]
     serial: int
     applied: int
     coordinator_id: NodeId | None = None
+    """The storage node that carries out changes."""
     members: tuple[Brick, ...] = ()
+    """The addresses of all nodes in the cluster. Sent only to storage nodes."""
     round: int = 0
 
     def without_invalid_addresses(self) -> StorageDirective | None:
@@ -134,17 +138,17 @@ _REPORT = re.compile(r"applied (\d{1,18}), checked (\d{1,18})(?:, behind: ([\d ]
 
 
 def report_text(report: StorageReport) -> str:
-    """The report as a node's note."""
+    """Format a report as a node attribute."""
     behind = f", behind: {' '.join(map(str, report.behind))}" if report.behind else ""
     return f"applied {report.applied}, checked {report.checked}{behind}"
 
 
 def report_of(notes: Pairs) -> StorageReport:
-    """The report in a node's notes; an empty one if there is none."""
-    found = _REPORT.fullmatch(lookup(notes, REPORT_NOTE) or "")
-    if found is None:
+    """Return the report in a node's attributes, or an empty report if there is none."""
+    match = _REPORT.fullmatch(lookup(notes, REPORT_NOTE) or "")
+    if match is None:
         return StorageReport()
-    applied, checked, behind = found.groups()
+    applied, checked, behind = match.groups()
     return StorageReport(
         applied=int(applied),
         checked=int(checked),

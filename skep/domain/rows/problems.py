@@ -1,7 +1,7 @@
-"""How a service is, and why it isn't as specified: as data. `skep.explain.state` has the words.
+"""Structured service status and problems. `skep.explain.state` turns them into text.
 
-To add a kind of problem: add it to `ProblemCode`, name it where the problem arises, and say in
-`skep.explain.remedies` what helps.
+To add a kind of problem, add it to `ProblemCode`, set it where the problem arises, and add a remedy
+in `skep.explain.remedies`.
 """
 
 from __future__ import annotations
@@ -13,11 +13,16 @@ from skep.domain.wire_text import parse_port_error
 
 
 class Phase(enum.Enum):
-    """The phase of a service. It is STARTING while tasks have yet to start, or to start again, and
-    CONVERGED when nothing is left to do; one that is ROLLED_BACK runs an earlier spec than the last
-    that was asked for. One that GAVE_UP lacks tasks that its restart policy doesn't start again.
-    COMPLETED tasks ran once, as they should. A job is as its newest run: RUNNING, COMPLETED, or
-    GAVE_UP, and WAITING without one, or until that begins."""
+    """The phase of a service.
+
+    STARTING means that tasks have yet to start or restart, and CONVERGED that no work remains.
+    ROLLED_BACK means that it runs an earlier spec than the last requested one. GAVE_UP means that
+    tasks are missing and the restart policy does not retry them. COMPLETED means that its one-time
+    tasks have succeeded.
+
+    A job has the phase of its latest run: RUNNING, COMPLETED or GAVE_UP. It is WAITING if it has no
+    run or the run has not started.
+    """
 
     STARTING = "starting"
     CONVERGED = "converged"
@@ -34,13 +39,14 @@ class Phase(enum.Enum):
 
 
 class ProblemCode(enum.Enum):
-    """The kinds of problems that something can be done about.
+    """The kinds of problems that a user can act on.
 
-    Their `facts`: of NO_NODE the filters that refuse nodes, each with the number of nodes; of
-    NO_ADDRESS the "network"; of PORT and PORT_HELD the "node", and the "ports" that other programs
-    have there, such as "80,443"; the "image" or the "program" that can't be had; the "limit" that
-    was too low, in bytes or processes; of PROCESSES_KILLED, for memory and while their tasks went
-    on, how many "processes".
+    The details of a `Cause` depend on its code. NO_NODE has each scheduler filter with the number
+    of nodes that it rejected. NO_ADDRESS has "network". PORT and PORT_HELD have "node", and the
+    "ports" that other processes use there, such as "80,443". Codes for a missing image or
+    executable have "image" or "program". Codes for an exceeded limit have "limit", in bytes or
+    processes. PROCESSES_KILLED has "processes", the number that were OOM-killed while their tasks
+    kept running.
     """
 
     OTHER = "other"
@@ -60,7 +66,7 @@ class ProblemCode(enum.Enum):
 
 
 class Cause(Struct, frozen=True, kw_only=True):
-    """Why a task waits, or why it has failed."""
+    """The reason why a task is waiting or has failed."""
 
     code: ProblemCode = ProblemCode.OTHER
     facts: Pairs = ()
@@ -74,13 +80,16 @@ def port_cause(error: str) -> Cause:
 
 
 class Problem(Struct, frozen=True, kw_only=True):
-    """Something that keeps a service from being as specified. `slots` are the first ones that have
-    it, such as "web.1". `text` is what the engine, or another program that has met it, says. If
-    tasks end again and again, `restarts` is how often one was replaced. `nodes` have yet to get a
-    global service, or its newest release, that others have."""
+    """Something that keeps a service from matching its spec."""
 
     cause: Cause = Cause()
     slots: tuple[str, ...] = ()
+    """The first few affected slots, such as "web.1"."""
     text: str = ""
+    """The error message of the engine or other component that encountered the problem."""
     restarts: int = 0
+    """For crash-looping tasks, the number of restarts."""
     nodes: tuple[str, ...] = ()
+    """Nodes that do not yet run a global service, or its latest release, although other nodes
+    do.
+    """

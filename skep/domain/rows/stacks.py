@@ -1,4 +1,4 @@
-"""Stacks, and their earlier specs."""
+"""Stacks and their revisions."""
 
 from __future__ import annotations
 
@@ -10,11 +10,7 @@ from skep.domain.spec.service import StackSpec
 
 
 class Stack(Object, frozen=True, kw_only=True):
-    """A named set of services and networks, deployed as one. `update` is the newest change of the
-    whole; `complete_revision` is the last one that all services ran, 0 if there was none. One that
-    is being removed is marked first, if some of its services have to stop before others. A preview
-    is removed at the wall time `expires_ns`, with its volumes. `preview` is from its last deploy;
-    previews that were deployed by Skep 0.2.0 do not have it."""
+    """A named set of services and networks that are deployed together."""
 
     id: StackId
     name: str
@@ -22,31 +18,36 @@ class Stack(Object, frozen=True, kw_only=True):
     revision: int = 1
     owner: str = ""
     update: StackUpdate | None = None
+    """The latest update of the stack as a whole."""
     complete_revision: int = 0
+    """The last revision that all services ran, or 0 if there is none."""
     is_removing: bool = False
+    """The stack is marked for removal because some of its services must stop before others."""
     expires_ns: int | None = None
+    """For a preview, the wall time at which it is removed along with its volumes."""
     preview: PreviewSpec | None = None
+    """For a preview, the settings of its last deploy. Absent if it was deployed by Skep 0.2.0."""
     removed_by: str = ""
     """The user on whose behalf its removal continues, such as "deployer anna"."""
 
     def find_preview_conflict(self, preview: PreviewSpec | None) -> str:
         """Return why `preview` may not be deployed over this stack, or "" if it may."""
         if self.expires_ns is None:
-            return f"stack {self.name!r} exists and is no preview"
+            return f"stack {self.name!r} already exists and is not a preview"
         if self.preview and preview and self.preview.stack != preview.stack:
             return f"stack {self.name!r} is a preview of stack {self.preview.stack!r}"
         return ""
 
 
 class StackRevision(Object, frozen=True, kw_only=True):
-    """An earlier or the present spec of a stack, with the ids of its configs and secrets. `note`
-    says where it came from, such as "rollback to 3"."""
+    """A current or earlier spec of a stack, with the IDs of its configs and secrets."""
 
     stack_id: StackId
     number: int
     spec: StackSpec
     owner: str = ""
     note: str = ""
+    """The origin of the spec, such as "rollback to 3"."""
     partial: PartialRollback | None = None
     """Set if an automatic rollback left services of this revision on their new version."""
     is_checked: bool = False
@@ -70,5 +71,5 @@ def default_rollback_target(current: StackRevision) -> int:
 
 
 def stack_revision_id(stack_id: StackId, number: int) -> str:
-    """The id of one revision of a stack."""
+    """Return the ID of a stack revision."""
     return f"{stack_id}.{number}"

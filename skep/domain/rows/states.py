@@ -1,8 +1,8 @@
-"""The life of a task: its states, and one table of who may move it where.
+"""The task state machine: its states, and which component may make each transition.
 
-The states and their order are Docker Swarm's (observed state only moves forward); the `Writer`
-column is Skep's own. Components check the table where they make a move; the store, which sees
-coalesced statuses that skip states, checks the order only.
+The states and their order are Docker Swarm's, and the observed state only moves forward. `Writer`
+is specific to Skep. Components check the table when they make a transition. The store checks only
+the order, because it sees coalesced statuses that skip states.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ import itertools
 class TaskState(enum.Enum):
     """The last reported state of a task."""
 
-    # States are looked up for each task in each pass, and enum's method takes ten times as long.
+    # States are hashed for every task in every pass, and Enum's default hash is ten times slower.
     __hash__ = object.__hash__
 
     NEW = "new"
@@ -33,7 +33,7 @@ class TaskState(enum.Enum):
 
 
 class DesiredState(enum.Enum):
-    """The state that managers want of a task."""
+    """The desired state of a task, as set by managers."""
 
     __hash__ = object.__hash__
 
@@ -44,7 +44,7 @@ class DesiredState(enum.Enum):
 
 
 class Writer(enum.Enum):
-    """Who makes a move."""
+    """The component that makes a state transition."""
 
     __hash__ = object.__hash__
 
@@ -70,7 +70,7 @@ TERMINAL = frozenset(
 
 FAILURES = frozenset({TaskState.FAILED, TaskState.REJECTED})
 STARTING = frozenset(list(TaskState)[: _ORDER[TaskState.RUNNING]])
-"""The states before a task runs."""
+"""The states that precede RUNNING."""
 
 WANTED = frozenset({DesiredState.READY, DesiredState.RUNNING})
 
@@ -85,10 +85,10 @@ _WORKER_CHAIN = (
 
 
 def _table() -> dict[tuple[TaskState, TaskState], frozenset[Writer]]:
-    moves: dict[tuple[TaskState, TaskState], set[Writer]] = {}
+    transitions: dict[tuple[TaskState, TaskState], set[Writer]] = {}
 
     def allow(old: TaskState, new: TaskState, writer: Writer) -> None:
-        moves.setdefault((old, new), set()).add(writer)
+        transitions.setdefault((old, new), set()).add(writer)
 
     allow(TaskState.NEW, TaskState.PENDING, Writer.ALLOCATOR)
     allow(TaskState.PENDING, TaskState.ASSIGNED, Writer.SCHEDULER)
@@ -103,28 +103,28 @@ def _table() -> dict[tuple[TaskState, TaskState], frozenset[Writer]]:
     # Only managers can stop a task that never reached a node.
     for old in (TaskState.NEW, TaskState.PENDING):
         allow(old, TaskState.SHUTDOWN, Writer.ORCHESTRATOR)
-    return {move: frozenset(writers) for move, writers in moves.items()}
+    return {transition: frozenset(writers) for transition, writers in transitions.items()}
 
 
 def order(state: TaskState) -> int:
-    """A number that grows along a task's life."""
+    """Return the position of a state in the task lifecycle."""
     return _ORDER[state]
 
 
 def desired_order(state: DesiredState) -> int:
-    """A number that grows along what is wanted of a task."""
+    """Return the position of a desired state in the task lifecycle."""
     return _DESIRED_ORDER[state]
 
 
 LEGAL_MOVES = _table()
-"""(old, new) -> who may make that move."""
+"""The components that may make each (old, new) transition."""
 
 
 class IllegalMove(AssertionError):
-    """A programmer's error. The text has the task's history."""
+    """A task made an invalid state transition, which indicates a bug."""
 
 
 def check_move(task_id: str, old: TaskState, new: TaskState, writer: Writer) -> None:
-    """Raise IllegalMove unless `writer` may move a task from `old` to `new`."""
+    """Raise IllegalTransition unless `writer` may move a task from `old` to `new`."""
     if writer not in LEGAL_MOVES.get((old, new), ()):
         raise IllegalMove(f"task={task_id} from={old.value} to={new.value} writer={writer.value}")

@@ -1,4 +1,4 @@
-"""How far the change of a service, or of a whole stack, is."""
+"""The progress of service and stack updates."""
 
 from __future__ import annotations
 
@@ -26,12 +26,12 @@ class UpdateState(enum.Enum):
 
     @property
     def is_paused(self) -> bool:
-        """Whether it waits for an operator."""
+        """Whether the update is waiting for an operator."""
         return self in (UpdateState.PAUSED, UpdateState.ROLLBACK_PAUSED)
 
     @property
     def is_rollback(self) -> bool:
-        """Whether the service went back to an earlier spec."""
+        """Whether the service is being, or has been, rolled back to an earlier spec."""
         return self in (
             UpdateState.ROLLBACK_STARTED,
             UpdateState.ROLLBACK_PAUSED,
@@ -40,60 +40,73 @@ class UpdateState(enum.Enum):
 
     @property
     def is_on_trial(self) -> bool:
-        """Whether the service's current spec hasn't proven itself yet."""
+        """Whether the service's current spec has not yet been rolled out successfully."""
         return self in (UpdateState.UPDATING, UpdateState.PAUSED)
 
 
 class UpdateStatus(Struct, frozen=True, kw_only=True):
-    """The newest change of a service's task revision, under way or over.
-
-    `revision` is the spec that was asked for, `base_revision` the last one before it that was not
-    on trial itself: where an automatic rollback goes. In the rollback states `revision` is the one
-    that was given up, and the service's own is a newer number with the spec of `base_revision`.
-    `policy` is the one the change goes by, with everything decided; `may_stop_first`: a
-    slot without room for two tasks is updated stop-first, since the spec has no order.
-    `failed_slots` are the slots that have failed under it. `is_proven` says that the first slots of
-    an update have shown its release to be good, so that the next ones don't wait for each other.
-    `ended_ns` is when the change was completed or paused. `message` says how far it is, and why, as
-    Docker does; `reason` says only why, and `cause` is that of the first task that failed. A
-    rollback `is_requested` unless the update's policy led to it.
-    """
+    """The status of a service's latest update, whether in progress or finished."""
 
     state: UpdateState
     revision: int
+    """The requested revision. In the rollback states, this is the abandoned revision, and the
+    service has a newer revision with the spec of `base_revision`.
+    """
     base_revision: int
+    """The last earlier revision that was not itself still being rolled out. It is the target of an
+    automatic rollback.
+    """
     policy: UpdatePolicy
+    """The effective update policy, with all defaults resolved."""
     started_ns: int
     ended_ns: int | None = None
+    """When the update was completed or paused."""
     message: str = ""
+    """The progress and its reason, as Docker reports it."""
     failed_slots: tuple[int, ...] = ()
+    """The slots that have failed during this update."""
     is_proven: bool = False
+    """The first slots were updated successfully, so the remaining slots do not wait for each
+    other.
+    """
     may_stop_first: bool = False
+    """The spec sets no order, so a slot without capacity for two tasks is updated stop-first."""
     reason: str = ""
+    """The reason from `message`, without the progress."""
     cause: Cause | None = None
+    """The cause of the first task failure."""
     is_requested: bool = False
+    """Whether a rollback was requested by a user rather than triggered by the update policy."""
 
     @property
     def is_unproven(self) -> bool:
-        """Whether the release has yet to show that it is good: an earlier one that is taken up
-        again did so before, and a monitor of 0 asks for no proof."""
+        """Whether the release has not yet passed its monitoring period.
+
+        This is false for a rollback to an earlier release, and if the monitoring period is 0.
+        """
         return self.state.is_on_trial and not self.is_proven and self.policy.monitor_ns > 0
 
 
 class ServiceChange(Struct, frozen=True, kw_only=True):
-    """A service that a stack's update changes. `before` is its revision from before the update, to
-    which a failure leads back; None if the update creates it. While it `is_waiting`, it is as it
-    was, and `message` says what for. One that `is_restarted` only gets new tasks, after those of a
-    service that it depends on. `since_ns` is when its own change began."""
+    """A service that a stack update changes."""
 
     name: str
     before: int | None = None
+    """The service's revision before the update, which a rollback restores. Absent if the update
+    creates the service.
+    """
     is_waiting: bool = True
+    """The service has not been changed yet."""
     is_restarted: bool = False
+    """The service only gets new tasks, after a service that it depends on does."""
     since_ns: int = 0
+    """When the change to this service started."""
     message: str = ""
+    """What the service is waiting for."""
     is_retained: bool = False
-    """Whether the stack's rollback leaves it as it is, and only waits for its update to finish."""
+    """Whether the stack's rollback leaves the service unchanged and only waits for its update to
+    finish.
+    """
 
 
 class PartialRollback(Struct, frozen=True, kw_only=True):
@@ -106,28 +119,34 @@ class PartialRollback(Struct, frozen=True, kw_only=True):
     rollback_to: int = 0
     """The stack revision that a manual rollback needs in order to restore these services too."""
     message: str = ""
-    """Why each service stays, and which are down."""
+    """Explains why each service was not rolled back, and which services are down."""
 
 
 class StackUpdate(Struct, frozen=True, kw_only=True):
-    """The newest update of a stack, or its rollback. `revision` is the stack's, `base_revision` the
-    last one that was complete; None if there is none. `removed` are the services that the stack no
-    longer names, which go when all others are well, with networks if it `is_prune`. If the update
-    `is_kept`, a failure pauses it. `failed` is the service that it failed with, `reason` says why,
-    and `message` how far it is."""
+    """The status of a stack's latest update or rollback."""
 
     state: UpdateState
     revision: int
+    """The stack revision being deployed."""
     base_revision: int | None = None
+    """The last complete revision, if any."""
     services: tuple[ServiceChange, ...] = ()
     removed: tuple[str, ...] = ()
+    """Services that are no longer in the spec. They are removed once all other services are
+    healthy.
+    """
     started_ns: int = 0
     ended_ns: int | None = None
     is_kept: bool = False
+    """A failure pauses the update instead of rolling it back."""
     failed: str = ""
+    """The service that caused the update to fail."""
     reason: str = ""
+    """Why the update failed."""
     message: str = ""
+    """The progress of the update."""
     is_prune: bool = False
+    """Networks that are no longer in the spec are removed as well."""
     partial: PartialRollback | None = None
     """Set if the update has failed and some services stay on their new version."""
     removed_writers: tuple[ServiceSpec, ...] = ()

@@ -1,1 +1,1 @@
-"""What users ask for: specs of services, stacks, networks, volumes and files."""
+"""User-defined specs of services, stacks, networks, volumes, configs and secrets."""

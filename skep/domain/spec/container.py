@@ -1,8 +1,8 @@
-"""Settings that only containers have.
+"""Container-only settings.
 
-Fields are named as in the compose specification; the engine's API uses different names for the same
-settings. Each field is an option in `skep.domain.options.container`. Services that run plain
-processes can't have any.
+Fields are named as in the Compose specification, and the engine API uses different names for them.
+Each field is an option in `skep.domain.options.container`. Services with the process engine cannot
+use them.
 """
 
 from __future__ import annotations
@@ -29,8 +29,10 @@ class Ulimit(Struct, frozen=True, kw_only=True):
 
 
 class Device(Struct, frozen=True, kw_only=True):
-    """A device of the node, which the container sees at `target`. If `source` isn't a path, it
-    is the name of a CDI device."""
+    """A host device that appears in the container at `target`.
+
+    If `source` is not a path, it is the name of a CDI device.
+    """
 
     source: str
     target: str = ""
@@ -38,46 +40,49 @@ class Device(Struct, frozen=True, kw_only=True):
 
 
 class DeviceRequest(Struct, frozen=True, kw_only=True):
-    """Devices such as GPUs that the engine's driver selects: `count` of them (-1: all), or those
-    in `device_ids`. They must have all `capabilities`."""
+    """A request for devices, such as GPUs, that the engine's driver selects."""
 
     driver: str = ""
     count: int | None = None
+    """Number of devices, or -1 for all."""
     device_ids: tuple[str, ...] = ()
+    """Specific devices, as an alternative to `count`."""
     capabilities: tuple[str, ...] = ()
+    """Capabilities that the devices must all have."""
     options: Pairs = ()
 
 
 class BlockLimit(Struct, frozen=True, kw_only=True):
-    """A limit of one block device of the node; `kind` is the key of the compose specification, such
-    as "device_read_bps"; the rate is in bytes or operations per second, a weight is 10-1000."""
+    """An I/O limit for one block device of the node."""
 
     kind: str
+    """The key in the Compose specification, such as "device_read_bps"."""
     path: str
     rate: int
+    """Bytes or operations per second, or a weight from 10 to 1000."""
 
 
 class ContainerSpec(Struct, frozen=True, kw_only=True):
-    """Settings of a service's containers. An absent field leaves the engine's default, which may
-    differ from zero.
+    """The settings of a service's containers.
 
-    `network_mode` is "" for Skep's own networks, or "host", "none", or "bridge" for the engine's
-    default bridge. `extra_hosts` are "name:address". With an empty `log_driver`, Skep stores the
-    output for `skep logs`, within the limits of `RunSpec.log`. `hostname`, `labels` and
-    `extra_hosts` may contain templates.
+    An absent field selects the engine's default, which may differ from zero.
     """
 
-    # To add one, see `skep.domain.options.container`.
+    # To add a field, see `skep.domain.options.container`.
     hostname: str = ""
+    """May contain templates."""
     domainname: str = ""
     labels: Pairs = ()
+    """The values may contain templates."""
     annotations: Pairs = ()
     network_mode: str = ""
+    """"" for cluster networks, "host", "none", or "bridge" for the engine's default bridge."""
     mac_address: str = ""
     dns: tuple[str, ...] = ()
     dns_search: tuple[str, ...] = ()
     dns_options: tuple[str, ...] = ()
     extra_hosts: tuple[str, ...] = ()
+    """Entries of the form "name:address". They may contain templates."""
     init: bool | None = None
     is_read_only: bool = False
     is_privileged: bool = False
@@ -116,4 +121,5 @@ class ContainerSpec(Struct, frozen=True, kw_only=True):
     storage_options: Pairs = ()
     pull_policy: PullPolicy = PullPolicy.MISSING
     log_driver: str = ""
+    """If empty, Skep stores the logs for `skep logs`, within the limits of `RunSpec.log`."""
     log_options: Pairs = ()

@@ -1,7 +1,7 @@
-"""Cron lines, such as "30 2 * * mon-fri": what they may say, and a sentence for what they may not.
+"""Validation of cron expressions such as "30 2 * * mon-fri".
 
-`cronsim`, which knows when a line is due (see `schedules`), names no more than the field that is
-wrong, and takes some lines that can't mean what they say. So everything is checked here first.
+`cronsim` computes the run times (see `schedules`), but its errors only name the invalid field, and
+it accepts some misleading expressions. Every expression is therefore validated here first.
 """
 
 from __future__ import annotations
@@ -22,14 +22,15 @@ SHORTHANDS = {
     "@hourly": "0 * * * *",
 }
 NUMBER = re.compile(r"[0-9]{1,4}")
-# What cron doesn't know and cronsim does: the last Friday, and the second one.
+# Extensions that cronsim supports and cron does not, such as the last or the second Friday of a
+# month.
 LAST_WEEKDAY = re.compile(r"([0-7])L")
 NTH_WEEKDAY = re.compile(r"([^#]*)#[1-5]")
 
 
 @dataclass(frozen=True)
 class Field:
-    """One of the five fields. `size` is how many values there are; Sunday has two numbers."""
+    """One of the five cron fields. `size` counts distinct values, as Sunday is both 0 and 7."""
 
     plural: str
     first: int
@@ -49,17 +50,20 @@ FIELDS = (MINUTE, HOUR, DAY, MONTH, WEEKDAY)
 
 
 def parse_cron(text: str) -> str:
-    """The five fields of a cron line, with one space between them. Raises Rejected, with one
-    sentence, for what can't be read or would surprise."""
+    """Validate a cron expression and return its five fields, separated by single spaces.
+
+    Raises:
+        Rejected: The expression is malformed or misleading.
+    """
     if len(text) > LINE_LIMIT:
-        raise Rejected(f"longer than {LINE_LIMIT} characters")
+        raise Rejected(f"must be at most {LINE_LIMIT} characters")
     words = text.split()
     _refuse_prefix(words[0] if words else "")
     if len(words) == 1:
         words = SHORTHANDS.get(words[0].lower(), words[0]).split()
     if len(words) != len(FIELDS):
-        why = ": seconds aren't possible" if len(words) == len(FIELDS) + 1 else ""
-        raise Rejected(f"a schedule has five fields, not {len(words)}{why}")
+        hint = "; seconds are not supported" if len(words) == len(FIELDS) + 1 else ""
+        raise Rejected(f"a schedule must have five fields, not {len(words)}{hint}")
     for field, word in zip(FIELDS, words, strict=True):
         for item in word.split(","):
             _check_item(field, item)
@@ -68,18 +72,20 @@ def parse_cron(text: str) -> str:
 
 def _refuse_prefix(word: str) -> None:
     if word.startswith("@") and word.lower() not in SHORTHANDS:
-        instead = "; write */5 * * * * for every 5 minutes" if word.lower() == "@every" else ""
-        raise Rejected(f"{word} isn't possible{instead}")
+        hint = "; use */5 * * * * for every 5 minutes" if word.lower() == "@every" else ""
+        raise Rejected(f"{word} is not supported{hint}")
     if "=" in word:
-        raise Rejected(f"{word} can't stand before a schedule: the zone has a key of its own")
+        raise Rejected(
+            f"{word} is not supported as a prefix; set the time zone with the 'zone' key"
+        )
 
 
 def _check_item(field: Field, item: str) -> None:
-    """One of the parts that commas divide a field into."""
+    """Validate one comma-separated item of a field."""
     if not item:
-        raise Rejected(f"an item of the list of {field.plural} is empty")
+        raise Rejected(f"the list of {field.plural} has an empty item")
     if "?" in item:
-        raise Rejected("? isn't possible: write *")
+        raise Rejected("? is not supported; use *")
     span, slash, step = item.upper().partition("/")
     if slash:
         _check_step(field, step)
@@ -90,17 +96,17 @@ def _check_item(field: Field, item: str) -> None:
     start, dash, end = span.partition("-")
     first = _value(field, start, item)
     if dash and (last := _value(field, end, item)) < first:
-        raise Rejected(f"{item} runs backwards: write {_wrapped(field, first, last)}")
+        raise Rejected(f"range {item} is reversed; use {_wrapped(field, first, last)}")
 
 
 def _check_step(field: Field, text: str) -> None:
     step = _number(field, text, text)
     if step < 1:
-        raise Rejected("a step must be 1 or more")
+        raise Rejected("a step must be at least 1")
     if step >= field.size:
         raise Rejected(
-            f"a step of {step} is not shorter than the field, which has {field.size} "
-            f"{field.plural}: write {field.first}, which is what it would mean"
+            f"a step of {step} must be less than the field's {field.size} {field.plural}; use "
+            f"{field.first}, which has the same effect"
         )
 
 
@@ -116,29 +122,31 @@ def _is_extension(field: Field, span: str) -> bool:
 
 
 def _value(field: Field, text: str, item: str) -> int:
-    """A number of the field, or one of its names."""
+    """Parse a number or name of the field."""
     if text in field.names:
         return field.names.index(text) + field.first
     if field.names and text[:3] in field.names and text.isalpha():
-        raise Rejected(f"{item}: names have three letters, such as {text[:3].lower()}")
+        raise Rejected(f"{item}: names must have three letters, such as {text[:3].lower()}")
     value = _number(field, text, item) if text else -1
     if not field.first <= value <= field.last:
-        raise Rejected(f"{item}: {field.plural} are {field.first} to {field.last}")
+        raise Rejected(f"{item}: {field.plural} must be between {field.first} and {field.last}")
     return value
 
 
 def _number(field: Field, text: str, item: str) -> int:
     if text in ("H", "W") or (field is DAY and text.endswith("W")):
-        raise Rejected(f"{text[-1]} isn't possible: write a number")
+        raise Rejected(f"{text[-1]} is not supported; use a number")
     if NUMBER.fullmatch(text) is None:
-        raise Rejected(f"{item} isn't a number of {field.plural} (digits are 0 to 9)")
+        raise Rejected(
+            f"invalid value {item} for {field.plural}: must consist of the digits 0 to 9"
+        )
     return int(text)
 
 
 def _wrapped(field: Field, first: int, last: int) -> str:
-    """A range that runs past the end of its field, as cron takes it."""
+    """Return the valid cron syntax for a range that wraps around the end of its field."""
     if field is WEEKDAY and last == 0:
         return f"{first}-7"
     start = 1 if field is WEEKDAY else field.first
     parts = [(first, field.last), (start, last)]
-    return ",".join(f"{one}-{two}" if one < two else f"{one}" for one, two in parts)
+    return ",".join(f"{low}-{high}" if low < high else f"{low}" for low, high in parts)

@@ -1,4 +1,4 @@
-"""Hooks: programs that run before a task's own program, after its start, and before its stop."""
+"""Lifecycle hooks: commands that run before a task starts, after it starts and before it stops."""
 
 from __future__ import annotations
 
@@ -8,24 +8,26 @@ from skep.domain.base import Pairs, Struct
 
 
 class Hook(Struct, frozen=True, kw_only=True):
-    """A program that runs to its end at one point of a task's life. `command` is its argument
-    vector, and `env` is added to the task's environment. An empty `user` or `working_dir` is the
-    task's.
+    """A command that runs to completion at one point in a task's lifecycle.
 
-    The other fields are for those before the start. Such a step runs in a container of its own, by
-    default of the service's image, whose default command an empty `command` is. It runs once for
-    each release of its service, or with `is_per_replica` once in each new task's place.
+    A pre-start step runs in a separate container, by default once per release of its service.
     """
 
     command: tuple[str, ...] = ()
+    """The argument vector. For a pre-start step, empty selects the image's default command."""
     user: str = ""
+    """Defaults to the task's user."""
     working_dir: str = ""
+    """Defaults to the task's working directory."""
     env: Pairs = ()
+    """Added to the task's environment."""
     is_privileged: bool = False
     image: str = ""
+    """Only for pre-start steps. Defaults to the service's image."""
     is_per_replica: bool = False
+    """Only for pre-start steps. Run the step before each new task instead of once per release."""
 
 
 def per_replica(steps: Iterable[Hook]) -> tuple[Hook, ...]:
-    """The steps that run in each new task's place, and not once for a release."""
+    """Return the steps that run before each new task rather than once per release."""
     return tuple(step for step in steps if step.is_per_replica)

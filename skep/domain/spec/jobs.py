@@ -1,7 +1,7 @@
-"""Jobs: services whose tasks run to completion, and the history of their runs.
+"""Jobs, which are services whose tasks run to completion, and the history of their runs.
 
-A **run** begins when a job's service is created or changed, on request, and by its schedule. Its
-number is what Docker Swarm calls a job's iteration.
+A run starts when the job is created or changed, on request, or on its schedule. The run number is
+what Docker Swarm calls the job iteration.
 """
 
 from __future__ import annotations
@@ -12,8 +12,10 @@ from skep.domain.base import Struct
 
 
 class Overlap(enum.Enum):
-    """The rule for a planned time when an earlier run has not ended: the new one is skipped, runs
-    beside it, or ends it."""
+    """The concurrency policy for a run that is due while an earlier run is still active.
+
+    FORBID skips the new run, ALLOW runs both concurrently, and REPLACE stops the earlier run.
+    """
 
     FORBID = "forbid"
     ALLOW = "allow"
@@ -21,97 +23,108 @@ class Overlap(enum.Enum):
 
 
 class Schedule(Struct, frozen=True, kw_only=True):
-    """The schedule of a job: a cron line in a time zone. A run that could not start within
-    `deadline_ns` after its planned time is missed; without a deadline it may start until the next
-    one is due. `history` is the number of ended runs to keep."""
+    """The schedule of a job: a cron expression in a time zone."""
 
     cron: str
     zone: str = "UTC"
     overlap: Overlap = Overlap.FORBID
     deadline_ns: int | None = None
+    """A run is missed if it cannot start within this time of being due. By default, it may start
+    until the next run is due.
+    """
     history: int = 10
+    """Number of finished runs to retain."""
 
 
 class RunState(enum.Enum):
-    """The state of a job's run. A later run has ended one that is REPLACED."""
+    """The state of a job run. REPLACED means that a later run stopped it."""
 
     RUNNING = "running"
     COMPLETE = "complete"
     FAILED = "failed"
-    REPLACED = "replaced"  # A later run has ended it.
+    REPLACED = "replaced"
 
 
 class Run(Struct, frozen=True, kw_only=True):
-    """One run of a job. `revision` is that of its tasks, `wanted` the number of tasks to complete.
-    When the run is over, `completed` is the number of those that did, and `exit_code` that of the
-    first one that failed for good. `planned_ns` is the scheduled time; a run without one was
-    started by hand. One that `is_exclusive` never runs beside another run of its job: it
-    `is_waiting` until all tasks of earlier ones have ended, and `message` says for which."""
+    """One run of a job."""
 
     number: int
     revision: int
+    """The revision of the run's tasks."""
     wanted: int
+    """Number of tasks that must complete."""
     completed: int = 0
+    """Number of tasks that completed. Set when the run finishes."""
     started_ns: int
     planned_ns: int | None = None
+    """The scheduled time. Absent if the run was not started by the schedule."""
     state: RunState = RunState.RUNNING
     ended_ns: int | None = None
     exit_code: int | None = None
+    """Exit code of the first task that failed permanently. Set when the run finishes."""
     message: str = ""
+    """For a waiting run, the tasks that it is waiting for."""
     is_exclusive: bool = False
+    """The run must not overlap with another run of the job."""
     is_waiting: bool = False
+    """An exclusive run is waiting for the tasks of earlier runs to exit."""
 
     @property
     def is_active(self) -> bool:
-        """Whether it has not ended. It may not have begun, either."""
+        """Whether the run has not finished. It may not have started yet."""
         return self.state is RunState.RUNNING
 
     @property
     def status(self) -> str:
-        """Its state in a word: "waiting" before it begins."""
+        """The state as one word, which is "waiting" before the run starts."""
         return "waiting" if self.is_active and self.is_waiting else self.state.value
 
 
 class GapReason(enum.Enum):
-    """Why no run started at a planned time: no manager could start it before its deadline, or an
-    earlier run had not ended."""
+    """Why no run started at a scheduled time.
 
-    MISSED = "missed"  # The deadline was over before a manager could begin it.
-    SKIPPED = "skipped"  # An earlier run had not ended.
+    MISSED means that no manager could start it before its deadline. SKIPPED means that an earlier
+    run was still active.
+    """
+
+    MISSED = "missed"
+    SKIPPED = "skipped"
 
 
 class Gap(Struct, frozen=True, kw_only=True):
-    """Consecutive planned times without a run: the first and the last of them. `after_run` is the
-    number of the newest run at that time."""
+    """A range of consecutive scheduled times at which no run started."""
 
     reason: GapReason
     first_ns: int
     last_ns: int
     after_run: int = 0
+    """The number of the latest run at that time."""
     message: str = ""
 
 
 class JobStatus(Struct, frozen=True, kw_only=True):
-    """The kept history of a job's runs and gaps, the oldest first; and `next_ns`, the next planned
-    time. It is stored, so that managers whose clocks or zone files differ agree."""
+    """The retained runs and gaps of a job, oldest first."""
 
     runs: tuple[Run, ...] = ()
     gaps: tuple[Gap, ...] = ()
     next_ns: int | None = None
+    """The next scheduled time. It is stored so that managers agree even if their clocks or time
+    zone data differ.
+    """
     is_paused: bool = False
 
     @property
     def active(self) -> tuple[Run, ...]:
-        """The runs that have not ended."""
+        """The runs that have not finished."""
         return tuple(run for run in self.runs if run.is_active)
 
     @property
     def waiting(self) -> Run | None:
-        """The run that begins when those before it have ended; None without one."""
+        """The run that is waiting for earlier runs to finish, or None."""
         return next((run for run in self.active if run.is_waiting), None)
 
     @property
     def last_complete(self) -> Run | None:
-        """The newest run that has completed, to whose spec a failed release leads back."""
+        """The latest completed run. A failed release is rolled back to its spec."""
         complete = (run for run in reversed(self.runs) if run.state is RunState.COMPLETE)
         return next(complete, None)

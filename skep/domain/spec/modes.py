@@ -1,4 +1,4 @@
-"""Rules that depend on a service's mode."""
+"""Validation rules that depend on a service's mode."""
 
 from __future__ import annotations
 
@@ -7,25 +7,25 @@ from skep.domain.spec.service import ServiceMode, ServiceSpec, UpdatePolicy
 from skep.errors import refuse
 
 REPLICAS_LIMIT = 10_000
-NO_REPLICAS = "a service in this mode has one task on each node that fits; leave this out"
-NO_JOB = "only jobs can have this; use mode 'replicated-job', or leave it out"
-NO_UPDATES = "a job has no updates, since each new spec is a new run; leave this out"
+NO_REPLICAS = "not supported in a global mode, which runs one task on each eligible node; remove it"
+NO_JOB = "only supported for jobs; use mode 'replicated-job' or remove it"
+NO_UPDATES = "not supported for jobs, where each new spec starts a new run; remove it"
 ONE_RUN_AT_A_TIME = (
-    "this job must never run twice at a time, since it stops when its node loses the cluster; use "
+    "runs of this job must not overlap, because it stops when its node is disconnected; use "
     "'forbid' or 'replace'"
 )
 
 
 def scaling_error(spec: ServiceSpec) -> str:
-    """Describe why a service can't be scaled; "" if it can."""
+    """Describe why a service cannot be scaled, or return "" if it can."""
     if spec.mode.is_counted:
         return ""
     mode = f"it is in mode '{spec.mode.value}'"
-    return f"{spec.name} can't be scaled: {mode}, and has one task on each node that fits"
+    return f"cannot scale {spec.name}: {mode} and runs one task on each eligible node"
 
 
 def check_mode(spec: ServiceSpec, field: str) -> None:
-    """Refuse settings that the service's mode doesn't allow. Raises Rejected."""
+    """Raise Rejected if a service has settings that its mode does not allow."""
     if not spec.mode.is_counted and spec.replicas != 1:
         raise refuse(f"{field}.replicas", NO_REPLICAS)
     if spec.max_concurrent is not None and spec.mode is not ServiceMode.REPLICATED_JOB:
@@ -33,7 +33,7 @@ def check_mode(spec: ServiceSpec, field: str) -> None:
     if spec.schedule is not None and not spec.mode.is_job:
         raise refuse(f"{field}.schedule", NO_JOB)
     if spec.schedule is not None and not spec.schedule.cron:
-        raise refuse(f"{field}.schedule.cron", "a schedule has five fields, not 0")
+        raise refuse(f"{field}.schedule.cron", "a schedule must have five fields, not 0")
     is_overlapping = spec.schedule is not None and spec.schedule.overlap is Overlap.ALLOW
     if is_overlapping and spec.task.is_exclusive:
         raise refuse(f"{field}.schedule.overlap", ONE_RUN_AT_A_TIME)

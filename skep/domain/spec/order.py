@@ -1,5 +1,4 @@
-"""The order in which the services of a stack are released: the meaning of Compose's
-`depends_on`."""
+"""Dependencies between the services of a stack, as in Compose's `depends_on`."""
 
 from __future__ import annotations
 
@@ -10,7 +9,7 @@ from skep.domain.base import Struct
 
 
 class Condition(enum.Enum):
-    """What a service needs of another one before its own release begins."""
+    """The condition that a dependency must meet before the dependent service is deployed."""
 
     STARTED = "service_started"
     HEALTHY = "service_healthy"
@@ -18,18 +17,18 @@ class Condition(enum.Enum):
 
 
 class Dependency(Struct, frozen=True, kw_only=True):
-    """`service` is released only once `on`, another service of its stack, meets the condition. One
-    that isn't `is_required` may also fail or be missing. With `is_restarted`, the tasks of
-    `service` are replaced after those of `on`."""
+    """Deploys `service` only after `on`, another service of the stack, meets the condition."""
 
     service: str
     on: str
     condition: Condition = Condition.STARTED
     is_required: bool = True
+    """If false, `on` may also fail or be missing."""
     is_restarted: bool = False
+    """Restart the tasks of `service` after the tasks of `on` are replaced."""
 
 
 def optional(order: Sequence[Dependency]) -> frozenset[str]:
-    """The services on which others depend that can all do without them."""
-    required = {each.on for each in order if each.is_required}
-    return frozenset(each.on for each in order) - required
+    """Return the services that other services depend on only optionally."""
+    required = {dependency.on for dependency in order if dependency.is_required}
+    return frozenset(dependency.on for dependency in order) - required

@@ -56,7 +56,7 @@ def allowance_problem(allowance: str) -> str:
     """Return why `allowance` is invalid, or "" if it is valid."""
     kind, _, value = allowance.partition(":")
     if len(allowance) > ALLOWANCE_LENGTH_LIMIT:
-        return f"an allowance has at most {ALLOWANCE_LENGTH_LIMIT} characters"
+        return f"an allowance must be at most {ALLOWANCE_LENGTH_LIMIT} characters"
     if allowance != ALL and (kind not in KINDS or not value):
         return (
             f"{allowance[:80]!r} is not an allowance; use KIND:VALUE, such as network:proxy, where "

@@ -1,7 +1,8 @@
-"""The routing of a service by the ingress router, from its routes and its labels for Traefik.
+"""Derives a service's ingress routing from its routes and its Traefik labels.
 
-The router is Traefik, and reads labels itself. Only what differs between clusters is replaced here:
-the names of entry points and certificate resolvers, and all that says how Traefik reaches tasks.
+The ingress router is Traefik, which interprets the labels itself. This module rewrites only the
+cluster-specific parts: the names of entry points and certificate resolvers, and how Traefik reaches
+tasks.
 """
 
 from __future__ import annotations
@@ -13,24 +14,26 @@ from collections.abc import Iterable, Iterator
 from skep.domain.base import Pairs, Struct, pairs
 from skep.domain.spec.service import ExposedPort, HttpRoute, Port, Protocol, RouteTls, ServiceSpec
 
-# The router's entry points, at ports 80 and 443.
+# The router's entry points, on ports 80 and 443.
 HTTP, HTTPS = "web", "websecure"
-# What stack files commonly call them. A router at any other is at `HTTPS` if it has TLS.
+# Common names for these entry points in stack files. Any other name maps to `HTTPS` if the router
+# has TLS.
 _HTTP_NAMES = frozenset(("web", "http", "insecure"))
 _HTTPS_NAMES = frozenset(("websecure", "https", "web-secure", "web-secured", "secure"))
-# A middleware of the router itself, which redirects to HTTPS.
+# A built-in middleware of the router that redirects to HTTPS.
 TO_HTTPS = "skep-to-https"
 DEFAULT_PORT = 80
-# Each change of a task asks for its service's routing.
+# The routing of a service is computed on every task change.
 _REMEMBERED = 4096
 
 LABEL_PREFIX = "traefik."
 _ROUTERS, _SERVICES = ("http", "routers"), ("http", "services")
-# Skep itself finds healthy tasks.
+# Ignored, because Skep selects the healthy tasks itself.
 _OWN_BALANCING = frozenset(("healthcheck", "swarm", "passivehealthcheck"))
 _HOST = re.compile(r"\bHost(?:Header)?\(([^)]*)\)")
 _QUOTED = re.compile(r"[`\"]([^`\"]+)[`\"]")
-# Matchers with several values, placeholders in braces, and names that Traefik 2 had.
+# Detects Traefik 2 syntax: matchers with several values, placeholders in braces, and old matcher
+# names.
 _OLD_RULE = re.compile(
     r"\b(?:Host|HostHeader|Path|PathPrefix|Method|ClientIP)\(\s*[`\"][^`\"]*[`\"]\s*,"
     r"|\b(?:HostRegexp|Path|PathPrefix)\([^){]{0,512}\{|\bHeaders(?:Regexp)?\("
@@ -39,25 +42,25 @@ _OLD_REFERENCE = re.compile(r"@docker\b")
 
 
 class Routing(Struct, frozen=True, kw_only=True):
-    """A service's part of the router's configuration.
-
-    `labels` are for Traefik. `ports` are those of the tasks that the router connects to. `hosts`
-    are the names that it serves, and `secured` those of them that need certificates. `notes` say
-    for people what has no effect.
-    """
+    """A service's part of the ingress router configuration."""
 
     labels: Pairs = ()
+    """The labels for Traefik."""
     ports: tuple[int, ...] = ()
+    """The task ports that the router connects to."""
     hosts: tuple[str, ...] = ()
+    """The host names that the service serves."""
     secured: tuple[str, ...] = ()
+    """The subset of `hosts` that need certificates."""
     notes: tuple[str, ...] = ()
+    """User-facing warnings about labels that have no effect."""
 
 
 NO_ROUTING = Routing()
 
 
 def routing_of(spec: ServiceSpec) -> Routing:
-    """The routing of this service; `NO_ROUTING` if it has none."""
+    """Return the routing of a service, or `NO_ROUTING` if it has none."""
     if spec.task.run.container.network_mode:
         return NO_ROUTING
     labels = tuple(pair for pair in spec.labels if pair[0].lower().startswith(LABEL_PREFIX))
@@ -76,37 +79,40 @@ def _routing(name: str, labels: Pairs, routes: tuple[HttpRoute, ...], port: int)
 
 
 def is_on_ingress(spec: ServiceSpec) -> bool:
-    """Whether a service's tasks are on the ingress network, by which nodes reach them. Ports in
-    host mode need it too: it is the way from a node's own namespace to those of its tasks."""
-    # Routes always have a port. This is asked before their number is checked, so do not read them.
+    """Return whether a service's tasks attach to the ingress network, over which nodes reach them.
+
+    Host-mode ports also need it, because it connects the node's namespace to those of its tasks.
+    """
+    # Routes always have a port. Do not parse them here, because their number may not have been
+    # validated yet.
     has_routes = bool(spec.routes) and not spec.task.run.container.network_mode
     return bool(spec.ports or has_routes or routing_of(spec).ports)
 
 
 class _Router:
-    """The labels of one of Traefik's routers, by field."""
+    """The labels of one Traefik router, by field."""
 
     def __init__(self) -> None:
         self.fields: dict[str, str] = {}
 
     @property
     def has_tls(self) -> bool:
-        """Whether it is for HTTPS alone."""
+        """Whether the router serves only HTTPS."""
         named = (name for name in self.fields if name == "tls" or name.startswith("tls."))
         return any(self.fields[name].lower() != "false" for name in named)
 
     def entry_points(self) -> tuple[str, ...]:
-        """The router's entry points, by their names in this cluster."""
-        found: dict[str, None] = {}
+        """Return the router's entry points, mapped to their names in this cluster."""
+        names: dict[str, None] = {}
         for name in self.fields.get("entrypoints", "").split(","):
             if name := name.strip().lower():
                 is_https = self.has_tls if name not in _HTTP_NAMES | _HTTPS_NAMES else None
-                found[HTTPS if is_https or name in _HTTPS_NAMES else HTTP] = None
-        return tuple(found) or ((HTTPS,) if self.has_tls else (HTTP, HTTPS))
+                names[HTTPS if is_https or name in _HTTPS_NAMES else HTTP] = None
+        return tuple(names) or ((HTTPS,) if self.has_tls else (HTTP, HTTPS))
 
 
 class _Reader:
-    """Collects what a service's labels and routes say."""
+    """Builds a `Routing` from a service's labels and routes."""
 
     def __init__(self, service_name: str, port: int) -> None:
         self._name = re.sub(r"[^A-Za-z0-9_-]", "-", service_name)
@@ -117,7 +123,7 @@ class _Reader:
         self._notes: dict[str, None] = {}
 
     def read(self, labels: Iterable[tuple[str, str]]) -> None:
-        """Add what labels say, unless they disable the service."""
+        """Add a service's Traefik labels, unless they disable routing."""
         by_key = {key.lower(): value for key, value in labels}
         if by_key.get("traefik.enable", "true").lower() != "true":
             return
@@ -135,9 +141,9 @@ class _Reader:
                     "@swarm", value
                 )
             elif kind[:1] in (("tcp",), ("udp",)):
-                self._note(f"{kind[0]} routers have no effect: publish the port")
+                self._note(f"{kind[0]} routers are ignored; publish the port instead")
             elif kind[:1] in (("frontend",), ("port",)):
-                self._note("labels of Traefik 1 have no effect: use those of version 2 or 3")
+                self._note("Traefik 1 labels are ignored; use the labels of version 2 or 3")
 
     def _add_service(self, name: str, path: list[str], value: str) -> None:
         fields = self._services.setdefault(name, {})
@@ -146,7 +152,7 @@ class _Reader:
         fields[".".join(path)] = value
 
     def add(self, number: int, route: HttpRoute) -> None:
-        """Add a route of the spec."""
+        """Add a route from the spec."""
         name = f"{self._name}-{number}"
         rule = f"Host(`{route.host}`)" + (f" && PathPrefix(`{route.path}`)" if route.path else "")
         plain = _Router()
@@ -160,14 +166,16 @@ class _Reader:
         self._services[name] = {_PORT: str(route.port or self._port)}
 
     def result(self) -> Routing:
-        """All of it. Routers of programs inside Traefik, such as its dashboard, are left out."""
+        """Return the routing, without routers for Traefik's internal services such as its
+        dashboard.
+        """
         routers = {
             name: router
             for name, router in self._routers.items()
             if not router.fields.get("service", "").endswith("@internal")
         }
         if len(routers) < len(self._routers):
-            self._note("the router has no dashboard")
+            self._note("the ingress router has no dashboard")
         ports = self._ports() if routers else ()
         labels = dict(self._others)
         if ports:
@@ -191,7 +199,7 @@ class _Reader:
     def _ports(self) -> tuple[int, ...]:
         if not self._services:
             self._services[self._name] = {}
-        found = set()
+        ports = set()
         for name, fields in self._services.items():
             port = fields.setdefault(_PORT, self._port)
             if (
@@ -200,11 +208,11 @@ class _Reader:
                 and len(port) <= _PORT_DIGITS
                 and 0 < int(port) < 65536
             ):
-                found.add(int(port))
+                ports.add(int(port))
             else:
-                self._note(f"{port[:40]!r}, the port of {name}, is no port")
+                self._note(f"invalid port {port[:40]!r} for {name}")
                 del fields[_PORT]
-        return tuple(sorted(found))
+        return tuple(sorted(ports))
 
     def _balancers(self) -> Iterator[tuple[str, str]]:
         for name, fields in self._services.items():
@@ -221,15 +229,14 @@ _PORT_DIGITS = 20
 
 
 def default_port(spec: ServiceSpec) -> int:
-    """The port of a service's tasks that serves HTTP, if nothing says which: the only one that is
-    published or exposed, else 80."""
-    known: Iterable[Port | ExposedPort] = (*spec.ports, *spec.exposed)
-    ports = {port.target for port in known if port.protocol is Protocol.TCP}
+    """Return a service's default HTTP port: its only published or exposed TCP port, or 80."""
+    declared: Iterable[Port | ExposedPort] = (*spec.ports, *spec.exposed)
+    ports = {port.target for port in declared if port.protocol is Protocol.TCP}
     return ports.pop() if len(ports) == 1 else DEFAULT_PORT
 
 
 def _rewritten(router: _Router) -> Iterator[tuple[str, str]]:
-    """The router's fields in this cluster. Certificates are files, and no resolver's."""
+    """Yield a router's fields for this cluster. Certificates come from files, not resolvers."""
     yield "entrypoints", ",".join(router.entry_points())
     if router.has_tls:
         yield "tls", "true"
@@ -241,10 +248,10 @@ def _rewritten(router: _Router) -> Iterator[tuple[str, str]]:
 
 
 def _hosts(router: _Router) -> Iterator[str]:
-    """The names that a router serves: those that its TLS settings list, or those of its rule."""
+    """Yield the host names that a router serves, from its TLS domains or else from its rule."""
     listed = [value for name, value in router.fields.items() if name.startswith("tls.domains[")]
     rule = router.fields.get("rule", "")
-    # Each unclosed matcher would be searched to the end of the rule.
+    # Trim the rule, because each unclosed matcher would be scanned to its end.
     matchers = _HOST.findall(rule[: rule.rfind(")") + 1])
     texts = listed or [name for matched in matchers for name in _QUOTED.findall(matched)]
     for text in texts:

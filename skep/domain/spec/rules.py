@@ -1,7 +1,7 @@
-"""Reads the rules of Traefik's routers, to compare which requests they take.
+"""Parses Traefik router rules in order to compare the requests that they match.
 
-A rule is taken apart into alternatives, each of which is a set of conditions. So equal requests are
-found in rules that are written differently: "Host(`a.org`) || Host(`b.org`)", "Host(`B.org`)" and
+A rule is normalized into alternatives, each of which is a set of conditions. This detects identical
+requests in differently written rules, such as "Host(`a.org`) || Host(`b.org`)", "Host(`B.org`)" and
 "Host(`b.org`) && PathPrefix(`/`)".
 """
 
@@ -13,7 +13,8 @@ from collections.abc import Iterable
 
 from skep.domain.base import Struct
 
-# Conditions as Traefik reads them, by their normal form. One that is always true has the form "".
+# Maps the normal form of each condition to its text for Traefik. The normal form of an always-true
+# condition is "".
 Requests = dict[str, str]
 
 _TEXT = r"`[^`]*`|\"(?:[^\"\\]|\\.)*\""
@@ -23,30 +24,31 @@ _TOKEN = re.compile(
 _VALUE = re.compile(_TEXT)
 _PLAIN = re.compile(r"Host\(`([^`]*)`\)(?: && PathPrefix\(`([^`]*)`\))?")
 _HOST, _PREFIX = "Host", "PathPrefix"
-# With several values, one of them has to fit. Traefik 3 allows only one.
+# Matchers for which any one of several values must match. Traefik 3 allows only one value.
 _ALTERNATIVE = {
     name.lower(): name
     for name in (_HOST, _PREFIX, "HostRegexp", "Path", "PathRegexp", "Method", "ClientIP")
 } | {"hostheader": _HOST}
-# Beyond this, a rule is compared as a whole.
+# Rules that exceed these limits are compared as opaque strings.
 _DEPTH_LIMIT, _ALTERNATIVES_LIMIT = 50, 1000
-# The same applies beyond this many conditions, in all alternatives and intermediate results, for
-# each token of the rule. It keeps the work proportional to the rule's length.
+# The same applies to rules that produce more than this many conditions per token, including
+# intermediate results. This keeps the work linear in the length of the rule.
 _CONDITIONS_PER_TOKEN = 32
 _REMEMBERED = 4096
 
 
 class Claim(Struct, frozen=True, kw_only=True):
-    """Requests by host name and path, as `key_of` writes them, that a service wants from the
-    ingress router since then."""
+    """A service's claim on requests to the ingress router."""
 
     requests: str
+    """The host name and path, as a normalized Traefik rule."""
     since_ns: int
+    """When the service first claimed these requests."""
 
 
 @functools.lru_cache(_REMEMBERED)
 def alternatives(rule: str) -> tuple[Requests, ...]:
-    """The requests that a rule takes. One that can't be read is one condition."""
+    """Return the alternatives that a rule matches. An unparsable rule is a single condition."""
     try:
         return tuple(_Reader(rule).whole())
     except ValueError:
@@ -54,23 +56,23 @@ def alternatives(rule: str) -> tuple[Requests, ...]:
 
 
 def key_of(requests: Requests) -> str:
-    """The same text for equal requests."""
+    """Return a canonical key, which is the same for equivalent requests."""
     return " && ".join(sorted(filter(None, requests)))
 
 
 def rule_of(found: Iterable[Requests]) -> str:
-    """A rule that takes these requests."""
+    """Return a rule that matches these requests."""
     return " || ".join(" && ".join(requests.values()) for requests in found)
 
 
 def shown(key: str) -> str:
-    """Requests for people, such as "shop.example.org/api"."""
+    """Format a request key for display, such as "shop.example.org/api"."""
     plain = _PLAIN.fullmatch(key)
     return f"{plain[1]}{plain[2] or ''}" if plain else key or "all hosts"
 
 
 class _Reader:
-    """Reads one rule. All methods raise ValueError."""
+    """A recursive descent parser for one rule. All methods raise ValueError on invalid input."""
 
     def __init__(self, rule: str) -> None:
         self._tokens: list[re.Match[str]] = []
@@ -88,50 +90,50 @@ class _Reader:
         self._conditions_left = _CONDITIONS_PER_TOKEN * (len(self._tokens) + values)
 
     def whole(self) -> list[Requests]:
-        found = self._any()
+        result = self._any()
         if self._tokens:
             raise ValueError(self._tokens[-1][0])
-        return found
+        return result
 
     def _any(self) -> list[Requests]:
-        found = self._all()
+        result = self._all()
         while self._takes("||"):
-            found += self._all()
-        return found
+            result += self._all()
+        return result
 
     def _all(self) -> list[Requests]:
-        found = self._one()
+        result = self._one()
         while self._takes("&&"):
-            found = self._both(found, self._one())
-        return found
+            result = self._both(result, self._one())
+        return result
 
     def _one(self) -> list[Requests]:
         if self._takes("!"):
-            found: list[Requests] = [{}]
+            result: list[Requests] = [{}]
             for requests in self._one():
-                found = self._both(found, [_opposite(*each) for each in requests.items()])
-            return found
+                result = self._both(result, [_opposite(*item) for item in requests.items()])
+            return result
         if self._takes("("):
-            found = self._any()
+            result = self._any()
             if not self._takes(")"):
-                raise ValueError("a parenthesis is missing")
-            return found
+                raise ValueError("missing closing parenthesis")
+            return result
         if not self._tokens or not (name := self._tokens[-1]["name"]):
-            raise ValueError("a condition is missing")
+            raise ValueError("missing condition")
         token = self._tokens.pop()
         values = _VALUE.findall(token["values"])
-        known = _ALTERNATIVE.get(name.lower())
-        if known is None or not values:
+        canonical = _ALTERNATIVE.get(name.lower())
+        if canonical is None or not values:
             text = f"{name}({', '.join(values)})"
             return [{text: text}]
-        return [_condition(known, value) for value in values]
+        return [_condition(canonical, value) for value in values]
 
     def _both(self, some: list[Requests], others: list[Requests]) -> list[Requests]:
         self._conditions_left -= len(others) * sum(map(len, some))
         self._conditions_left -= len(some) * sum(map(len, others))
         if len(some) * len(others) > _ALTERNATIVES_LIMIT or self._conditions_left < 0:
             raise ValueError("too many alternatives")
-        return [one | other for one in some for other in others]
+        return [first | second for first in some for second in others]
 
     def _takes(self, sign: str) -> bool:
         is_next = bool(self._tokens) and self._tokens[-1]["sign"] == sign

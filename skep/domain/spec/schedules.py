@@ -1,15 +1,15 @@
-"""When a cron line is due, in a time zone.
+"""Computes when a cron expression is due in a time zone.
 
-`cronsim` finds the times on the wall's clock; what they are where clocks change is decided here, by
-the rules of Debian's cron, and for shifts of any length:
+`cronsim` computes local times. This module handles daylight saving transitions of any length,
+following the rules of Debian's cron:
 
-- a line whose minute or hour begins with * follows the clock: times that are skipped are lost, and
-  those that are repeated come twice;
-- any other line names fixed times: one that is skipped is due when the gap is over, and one that is
-  repeated is due in the first pass alone. Two that meet after a gap are one.
+- An expression whose minute or hour starts with * follows the clock. Skipped times do not run, and
+  repeated times run twice.
+- Any other expression has fixed times. A skipped time runs at the end of the gap, and a repeated
+  time runs only on its first occurrence. Times that coincide after a gap run once.
 
-All instants are UTC: two times of one zone are compared by what the wall's clock shows, which puts
-a repeated hour in the wrong order.
+All instants are in UTC, because Python compares two times of the same zone by their local time,
+which orders a repeated hour incorrectly.
 """
 
 from __future__ import annotations
@@ -26,87 +26,88 @@ from skep.errors import Rejected
 
 MINUTE = timedelta(minutes=1)
 DAY = timedelta(days=1)
-# A line is looked at from here on when it is asked whether it ever runs: an answer that changed
-# with the present time would refuse today what was taken yesterday.
+# The fixed start for checking whether an expression ever runs. Using the current time could reject
+# an expression that was accepted earlier.
 REFERENCE = datetime(2000, 1, 1)
 
 ZONE = re.compile(r"[A-Za-z0-9_+-]+(/[A-Za-z0-9_+-]+){0,2}")
-# They are in the folder of zones, and mean something else on each machine, or count leap seconds.
+# These files are in the zoneinfo directory, but are machine-specific or count leap seconds.
 NO_ZONES = re.compile(r"localtime|posixrules|Factory|(posix|right)/.*")
 
 
 def check_schedule(cron: str) -> None:
-    """Refuse a cron line that can't be read, or that never runs. Raises Rejected."""
+    """Raise Rejected if a cron expression is invalid or never runs."""
     try:
         if next(CronSim(parse_cron(cron), REFERENCE), None) is not None:
             return
     except CronSimError:
-        pass  # It skips short months.
-    raise Rejected("it would never run")
+        pass  # cronsim rejects days that the given months do not have.
+    raise Rejected("the schedule would never run")
 
 
 def check_zone(name: str) -> None:
-    """Refuse what is no name of the zone database. Raises Rejected."""
+    """Raise Rejected if `name` is not in the time zone database."""
     if NO_ZONES.fullmatch(name):
-        raise Rejected(f"{name} is not the same on each machine; write one like Europe/Berlin")
+        raise Rejected(f"time zone {name} is machine-specific; use a name such as Europe/Berlin")
     try:
         if ZONE.fullmatch(name):
             ZoneInfo(name)
             return
     except (KeyError, ValueError, OSError):
-        pass  # Nothing of that name, no file of a zone, or a folder of them.
-    raise Rejected(f"there is no time zone {name!r}; write one like Europe/Berlin, or UTC")
+        pass  # The name is missing, is not a zone file, or is a directory.
+    raise Rejected(f"unknown time zone {name!r}; use a name such as Europe/Berlin or UTC")
 
 
 def next_run_ns(cron: str, zone: str, after_ns: int) -> int | None:
-    """The first instant later than `after_ns` at which a checked line is due; None if there is
-    none within 50 years."""
+    """Return the first time after `after_ns` at which a validated cron expression is due.
+
+    Return None if there is none within 50 years.
+    """
     after = datetime.fromtimestamp(after_ns // SECOND_NS, UTC)
     run = next_run(cron, zone, after)
     return None if run is None else int(run.timestamp()) * SECOND_NS
 
 
 def next_run(cron: str, zone: str, after: datetime) -> datetime | None:
-    """The same for an instant with whole seconds."""
-    line, place = parse_cron(cron), ZoneInfo(zone)
+    """Return the first time after `after`, in whole seconds, at which an expression is due."""
+    line, tz = parse_cron(cron), ZoneInfo(zone)
     minute, hour = line.split()[:2]
     if minute.startswith("*") or hour.startswith("*"):
-        return _next_by_clock(line, place, after)
-    for wall in CronSim(line, _shown(after, place)):
-        while not _passes(wall, place):
+        return _next_by_clock(line, tz, after)
+    for wall in CronSim(line, _shown(after, tz)):
+        while not _passes(wall, tz):
             wall += MINUTE
-        if (run := _passes(wall, place)[0]) > after:
+        if (run := _passes(wall, tz)[0]) > after:
             return run
     return None
 
 
 def _next_by_clock(line: str, zone: ZoneInfo, after: datetime) -> datetime | None:
-    """The same for a line that follows the clock."""
+    """Return the next run of an expression whose minute or hour starts with *."""
     now, soon = (instant.astimezone(zone).utcoffset() for instant in (after, after + DAY))
     assert now is not None
     assert soon is not None
-    # Where clocks are about to go back, times that they have shown already come once more.
+    # If clocks are about to go back, local times that have already passed occur again.
     repeated = max(now - soon, timedelta())
-    found: datetime | None = None
+    earliest: datetime | None = None
     for wall in CronSim(line, _shown(after, zone) - repeated):
         runs = _passes(wall, zone)
-        if found is not None and runs and runs[0] >= found:
+        if earliest is not None and runs and runs[0] >= earliest:
             break
         for run in runs:
-            if run > after and (found is None or run < found):
-                found = run
-        if found is not None and not repeated:
+            if run > after and (earliest is None or run < earliest):
+                earliest = run
+        if earliest is not None and not repeated:
             break
-    return found
+    return earliest
 
 
 def _shown(instant: datetime, zone: ZoneInfo) -> datetime:
-    """The local time in a zone."""
+    """Return the naive local time of an instant in a zone."""
     return instant.astimezone(zone).replace(tzinfo=None, fold=0)
 
 
 def _passes(wall: datetime, zone: ZoneInfo) -> list[datetime]:
-    """The instants at which clocks show a time: one, none if it is skipped, two if it is
-    repeated."""
-    found = {wall.replace(tzinfo=zone, fold=fold).astimezone(UTC) for fold in (0, 1)}
-    return sorted(instant for instant in found if _shown(instant, zone) == wall)
+    """Return the instants of a local time: one, none if it is skipped, or two if repeated."""
+    candidates = {wall.replace(tzinfo=zone, fold=fold).astimezone(UTC) for fold in (0, 1)}
+    return sorted(instant for instant in candidates if _shown(instant, zone) == wall)

@@ -1,7 +1,7 @@
-"""Specs of services and stacks: what users ask for. Nothing here is observed or allocated.
+"""Specs of services and stacks. They hold desired state only, nothing observed or allocated.
 
-Durations are integer nanoseconds. An optional field is absent, never zero: zero is a value.
-Defaults are Docker Swarm's, except where a comment says otherwise.
+Durations are integer nanoseconds. An unset optional field is absent, and zero is a valid value.
+Defaults are Docker Swarm's unless a comment says otherwise.
 """
 
 from __future__ import annotations
@@ -16,17 +16,19 @@ from skep.domain.spec.order import Dependency
 from skep.domain.spec.storage import FileReference, Mount
 
 NAMESPACE = "default"
-# How often a task of a scheduled job is tried again if the user hasn't said it, as in Kubernetes. A
-# run without a limit would keep all later ones from starting.
+# The default retry limit for tasks of a scheduled job, as in Kubernetes. A run with unlimited
+# retries would block all later runs.
 SCHEDULED_ATTEMPTS = 6
-# Engines: programs that run directly on the node, or containers.
+# Engines: processes that run directly on the node, or containers.
 PROCESS = "process"
 DOCKER = "docker"
 ENGINES = (PROCESS, DOCKER)
 
 
 class ServiceMode(enum.Enum):
-    """How many tasks a service has: a number, or one on each suitable node. Those of jobs end."""
+    """Whether a service has a fixed number of tasks or one per eligible node, and whether it is a
+    job.
+    """
 
     REPLICATED = "replicated"
     GLOBAL = "global"
@@ -35,7 +37,7 @@ class ServiceMode(enum.Enum):
 
     @property
     def is_job(self) -> bool:
-        """Whether tasks are to complete."""
+        """Whether tasks run to completion."""
         return self in (ServiceMode.REPLICATED_JOB, ServiceMode.GLOBAL_JOB)
 
     @property
@@ -52,7 +54,7 @@ class Protocol(enum.Enum):
 
 
 class ProxyProtocol(enum.Enum):
-    """Version of the PROXY protocol header that passes tasks the client's address."""
+    """The version of the PROXY protocol header that passes the client's address to tasks."""
 
     NONE = "none"
     V1 = "v1"
@@ -60,7 +62,7 @@ class ProxyProtocol(enum.Enum):
 
 
 class EndpointMode(enum.Enum):
-    """Whether a service's name is one virtual address, or the addresses of its tasks."""
+    """Whether a service's name resolves to a virtual IP or to the addresses of its tasks."""
 
     VIP = "vip"
     DNSRR = "dnsrr"
@@ -74,21 +76,23 @@ class Balance(enum.Enum):
 
 
 class PortMode(enum.Enum):
-    """Where a published port listens: on every node, or only on those that run a task."""
+    """Whether a published port listens on every node or only on nodes that run a task."""
 
     INGRESS = "ingress"
     HOST = "host"
 
 
 class UpdateOrder(enum.Enum):
-    """Whether a slot's old task stops before its new one starts, or once that one is healthy."""
+    """Whether a slot's old task stops before the new one starts, or after the new one is
+    healthy.
+    """
 
     STOP_FIRST = "stop_first"
     START_FIRST = "start_first"
 
 
 class FailureAction(enum.Enum):
-    """The reaction of an update to too many failed slots."""
+    """The action that an update takes when too many slots fail."""
 
     PAUSE = "pause"
     CONTINUE = "continue"
@@ -105,7 +109,7 @@ class Fencing(enum.Enum):
 
 
 class RestartCondition(enum.Enum):
-    """When to replace a task that has ended."""
+    """The condition under which a task that has exited is replaced."""
 
     NONE = "none"
     ON_FAILURE = "on_failure"
@@ -113,30 +117,33 @@ class RestartCondition(enum.Enum):
 
 
 class Port(Struct, frozen=True, kw_only=True):
-    """A published port. In mode `ingress`, every node listens on it and forwards to a healthy task
-    on any node; in mode `host`, only nodes that run a task listen, and forward to their own task.
-    Without `published`, the allocator assigns one. With a `host_ip`, only nodes that have this
-    address listen, and only on it. With `proxy_protocol`, each connection to a task starts with a
-    header that names the client; `accepts_proxy_protocol` means that clients are load balancers
-    that send such a header. `app_protocol`, such as "http", is informational only."""
+    """A published port."""
 
     target: int
     published: int | None = None
+    """If absent, the allocator assigns a port."""
     protocol: Protocol = Protocol.TCP
     balance: Balance = Balance.ROUND_ROBIN
     name: str = ""
     mode: PortMode = PortMode.INGRESS
+    """In ingress mode, every node listens and forwards to a healthy task on any node. In host mode,
+    only nodes that run a task listen, and they forward to their local task.
+    """
     proxy_protocol: ProxyProtocol = ProxyProtocol.NONE
+    """Start each connection to a task with a header that identifies the client."""
     accepts_proxy_protocol: bool = False
+    """Clients are load balancers that send a PROXY protocol header."""
     host_ip: str = ""
+    """If set, only nodes that have this address listen, and only on this address."""
     app_protocol: str = ""
+    """The application protocol, such as "http". Informational only."""
 
 
 class ExposedPort(Struct, frozen=True, kw_only=True):
-    """A port that a service's tasks listen on for other services, and that isn't published.
+    """An unpublished port on which a service's tasks listen for other services.
 
-    The relay plane opens the service's virtual address only on published and exposed ports; the
-    kernel plane opens it on all ports.
+    The relay plane serves a service's virtual IP only on published and exposed ports. The kernel
+    plane serves it on all ports.
     """
 
     target: int
@@ -144,26 +151,29 @@ class ExposedPort(Struct, frozen=True, kw_only=True):
 
 
 class RouteTls(enum.Enum):
-    """How the ingress router serves a host: by plain HTTP, or by HTTPS with a certificate that the
-    cluster orders, to which HTTP then redirects."""
+    """How the ingress router serves a host.
+
+    NONE is plain HTTP. AUTO is HTTPS with an automatically issued certificate, and redirects HTTP
+    to it.
+    """
 
     NONE = "none"
     AUTO = "auto"
 
 
 class HttpRoute(Struct, frozen=True, kw_only=True):
-    """Requests that the ingress router forwards to a service: those for `host` whose path begins
-    with `path`. `port` is the tasks'; by default it is their only published or exposed port, else
-    80."""
+    """A rule for the HTTP requests that the ingress router forwards to a service."""
 
     host: str
     path: str = ""
+    """A path prefix that requests must match."""
     port: int | None = None
+    """The task port. Defaults to the service's only published or exposed port, or else 80."""
     tls: RouteTls = RouteTls.NONE
 
 
 class NetworkUse(Struct, frozen=True, kw_only=True):
-    """A network that a service's tasks join, with more DNS names there and driver options."""
+    """A network that a service's tasks attach to, with DNS aliases and driver options."""
 
     network: str
     aliases: tuple[str, ...] = ()
@@ -171,39 +181,43 @@ class NetworkUse(Struct, frozen=True, kw_only=True):
 
 
 class HealthCheck(Struct, frozen=True, kw_only=True):
-    """How a task's health is tested.
+    """The health check of a service's tasks.
 
-    `test` is ("CMD", program, argument ...) or ("CMD-SHELL", line); ("NONE",) tests nothing, and an
-    empty one is the test of the container's image. A task is STARTING until its first success;
-    failures within `start_period_ns` don't count; `retries` failures in a row make it unhealthy.
-    The first test begins soon after the start, however long the interval.
-
-    `unset` are the fields that a client of Docker's API has left out. It finds them absent again:
-    Ansible would take a default that it hasn't written for a change.
+    A task is STARTING until the first check succeeds. The first check runs soon after the task
+    starts, regardless of the interval.
     """
 
     test: tuple[str, ...] = ()
+    """("CMD", executable, arguments...) or ("CMD-SHELL", command). ("NONE",) disables the check,
+    and an empty test uses the image's.
+    """
     interval_ns: int = 30 * SECOND_NS
     timeout_ns: int = 30 * SECOND_NS
     retries: int = 3
+    """Number of consecutive failures after which the task is unhealthy."""
     start_period_ns: int = 0
+    """Failures during this initial period are not counted."""
     start_interval_ns: int = 5 * SECOND_NS
     unset: tuple[str, ...] = ()
+    """The fields that a Docker API client omitted. They are also omitted in responses, because
+    Ansible would treat an inserted default as a change.
+    """
 
     @property
     def has_test(self) -> bool:
-        """Whether the spec has a test of its own. Managers don't know whether the image has one."""
+        """Whether the spec defines a test. Managers do not know whether the image has one."""
         return self.test[:1] not in ((), ("NONE",))
 
     @property
     def start_bound_ns(self) -> int:
-        """The additional time that a task may need to become healthy: the start period, and one
-        test."""
+        """The additional time that a task may need to become healthy: start period plus one
+        check.
+        """
         return 0 if self.test == ("NONE",) else self.start_period_ns + self.timeout_ns
 
 
 class Resources(Struct, frozen=True, kw_only=True):
-    """Amounts of resources, CPU in billionths of a core. An absent one has no limit."""
+    """Resource amounts, with CPU in billionths of a core. An absent amount is unlimited."""
 
     cpu_nano: int | None = None
     memory_bytes: int | None = None
@@ -211,7 +225,7 @@ class Resources(Struct, frozen=True, kw_only=True):
 
 
 class RestartPolicy(Struct, frozen=True, kw_only=True):
-    """When and how soon an ended task is replaced."""
+    """When and how quickly a task that has exited is replaced."""
 
     condition: RestartCondition = RestartCondition.ANY
     delay_ns: int = 5 * SECOND_NS
@@ -227,99 +241,104 @@ class Platform(Struct, frozen=True, kw_only=True):
 
 
 class Placement(Struct, frozen=True, kw_only=True):
-    """Which nodes may run the tasks: `constraints` such as "node.labels.disk == ssd", which must
-    all hold, and `platforms`, of which one must match.
-
-    Tasks are spread evenly over the values of `preferences`, such as "node.labels.zone", the first
-    one first. Without `max_replicas_per_node` there is no limit.
-    """
+    """Which nodes may run a service's tasks."""
 
     constraints: tuple[str, ...] = ()
+    """Expressions such as "node.labels.disk == ssd". All of them must hold."""
     preferences: tuple[str, ...] = ()
+    """Labels such as "node.labels.zone", in order of priority. Tasks are spread evenly over their
+    values.
+    """
     max_replicas_per_node: int | None = None
+    """Unlimited if absent."""
     platforms: tuple[Platform, ...] = ()
+    """If set, a node must match one of these."""
 
 
 class UpdatePolicy(Struct, frozen=True, kw_only=True):
-    """How tasks of one revision are replaced by those of another.
+    """How the tasks of one revision are replaced by those of another.
 
-    `parallelism` slots change at the same time (0: all of them), and after each there is a pause of
-    `delay_ns`. A slot has failed when its new task ends within `monitor_ns` after it became
-    healthy, ends before that, or isn't healthy within `healthy_deadline_ns`, to which the start
-    period of its health check and the time that its predecessor takes to stop are added. More than
-    `max_failure_ratio` of the slots failed call for the `failure_action`.
-
-    `failure_action` and `order` may be absent: managers then decide when an update begins.
+    A slot fails if its new task exits before the end of the monitoring period or misses the healthy
+    deadline.
     """
 
     parallelism: int = 1
+    """Number of slots that are updated simultaneously, or 0 for all."""
     delay_ns: int = 0
+    """Delay after each slot is updated."""
     monitor_ns: int = 5 * SECOND_NS
+    """How long a new task is monitored after it becomes healthy."""
     max_failure_ratio: float = 0.0
+    """The fraction of slots that may fail before `failure_action` is taken."""
     failure_action: FailureAction | None = None
+    """If absent, managers choose when the update starts."""
     order: UpdateOrder | None = None
+    """If absent, managers choose when the update starts."""
     # Swarm has no such limit, and waits forever for a task that never starts.
     healthy_deadline_ns: int = 300 * SECOND_NS
+    """Time within which a new task must become healthy. The health check's start period and the
+    time to stop the old task are added to it.
+    """
 
 
 class LogPolicy(Struct, frozen=True, kw_only=True):
-    """How much of a task's output is kept on its node."""
+    """Log retention limits for each task on its node."""
 
     max_bytes: int = 10 * 1024 * 1024
     max_files: int = 2
 
 
 class RunSpec(Struct, frozen=True, kw_only=True):
-    """A program to run. `command` followed by `args` is the argument vector; in a container, empty
-    ones are taken from the image.
+    """What a task runs.
 
-    The engine "process" only displays `image`. Managers resolve the image's name at deployment and
-    store the result in `image_digest`, "sha256:...", if they can. Command, args, env values and the
-    health test may contain templates such as `{{.Task.Address}}`.
-
-    Before the stop signal, the node waits up to `drain_timeout_ns` for connections with open
-    requests; by default it is as long as the stop grace period, which starts after that. Between
-    the two, `pre_stop` may take as long again.
+    The command, arguments, environment values and health test may contain templates such as
+    `{{.Task.Address}}`.
     """
 
     image: str = ""
+    """Informational only with the "process" engine."""
     command: tuple[str, ...] = ()
+    """The start of the argument vector. In a container, it defaults to the image's entrypoint."""
     args: tuple[str, ...] = ()
+    """The rest of the argument vector. In a container, it defaults to the image's command."""
     env: Pairs = ()
     working_dir: str = ""
     user: str = ""
     stop_signal: str = "SIGTERM"
     stop_grace_ns: int = 10 * SECOND_NS
+    """Time between the stop signal and killing the task."""
     health: HealthCheck | None = None
     log: LogPolicy = LogPolicy()
     image_digest: str = ""
+    """The digest ("sha256:...") that managers resolved `image` to at deploy time, if they could."""
     mounts: tuple[Mount, ...] = ()
     configs: tuple[FileReference, ...] = ()
     secrets: tuple[FileReference, ...] = ()
     container: ContainerSpec = ContainerSpec()
     drain_timeout_ns: int | None = None
+    """How long the node waits for in-flight requests before it stops the task. Defaults to the stop
+    grace period.
+    """
     pre_start: tuple[Hook, ...] = ()
     post_start: tuple[Hook, ...] = ()
     pre_stop: tuple[Hook, ...] = ()
+    """Hooks that run after draining and before the stop signal. They may take as long as the stop
+    grace period.
+    """
 
     @property
     def drain_ns(self) -> int:
-        """How long to wait for connections with open requests."""
+        """How long to wait for in-flight requests."""
         return self.stop_grace_ns if self.drain_timeout_ns is None else self.drain_timeout_ns
 
     @property
     def stop_ns(self) -> int:
-        """The longest time from the last new connection until the task is killed."""
+        """The maximum time from the last new connection until the task is killed."""
         return self.drain_ns + self.stop_grace_ns * (2 if self.pre_stop else 1)
 
 
 class TaskSpec(Struct, frozen=True, kw_only=True):
-    """The definition of a service's tasks.
-
-    `stop_after_disconnect_ns` is for services that must never run twice: a worker that has had no
-    contact with a leader for this long stops the task, and managers start no replacement before
-    that. Without it the task keeps running, and is replaced as soon as its node is lost.
-    """
+    """The definition of a service's tasks."""
 
     run: RunSpec
     engine: str = PROCESS
@@ -330,45 +349,56 @@ class TaskSpec(Struct, frozen=True, kw_only=True):
     force_update: int = 0
     networks: tuple[NetworkUse, ...] = ()
     stop_after_disconnect_ns: int | None = None
+    """For services that must never run twice. A worker stops the task after this long without
+    contact with a leader, and managers start no replacement before then. If absent, the task keeps
+    running and is replaced as soon as its node is lost.
+    """
     scratch_volumes: bool = False
     """Delete anonymous volumes with each task even if the service has a single replica."""
 
     @property
     def is_exclusive(self) -> bool:
-        """Whether a slot must never run twice at the same time."""
+        """Whether a slot must never have two tasks running at the same time."""
         return self.stop_after_disconnect_ns is not None
 
 
 class ServiceSpec(Struct, frozen=True, kw_only=True, cache_hash=True):
-    """The desired state of a service. `update` and `rollback` say how tasks are replaced when the
-    spec changes, and when a failed update is rolled back. `replicas` is the number of tasks in
-    modes that count them; for a job, it is how many must complete, at most `max_concurrent` at a
-    time (absent: no limit). `schedule` says when a job runs; without one, each new spec starts a
-    run. `routes` are what the ingress router forwards to the service, in addition to what its
-    labels for Traefik say. `written_defaults` are Docker's names of defaults that a client of its
-    API has written out, and finds again."""
+    """The desired state of a service."""
 
     name: str
     task: TaskSpec
     labels: Pairs = ()
     mode: ServiceMode = ServiceMode.REPLICATED
     replicas: int = 1
+    """Number of tasks in the replicated modes. For a job, the number that must complete."""
     ports: tuple[Port, ...] = ()
     update: UpdatePolicy = UpdatePolicy()
+    """How tasks are replaced when the spec changes."""
     rollback: UpdatePolicy = UpdatePolicy()
+    """How tasks are replaced during a rollback."""
     endpoint_mode: EndpointMode = EndpointMode.VIP
     exposed: tuple[ExposedPort, ...] = ()
     max_concurrent: int | None = None
+    """For a job, the maximum number of tasks that run at once. Unlimited if absent."""
     schedule: Schedule | None = None
+    """When a job runs. Without a schedule, each new spec starts a run."""
     routes: tuple[HttpRoute, ...] = ()
+    """Requests that the ingress router forwards to the service, in addition to those in its Traefik
+    labels.
+    """
     written_defaults: tuple[str, ...] = ()
+    """Docker's names of the defaults that a Docker API client set explicitly, so that responses
+    include them.
+    """
     fencing: Fencing | None = None
 
     @property
     def restart(self) -> RestartPolicy:
-        """The restart policy, with what the mode changes about it: completed tasks of a job are
-        never repeated, and failed ones of a scheduled job not without limit, unless the user said
-        so (0)."""
+        """The restart policy, adjusted for the service's mode.
+
+        Completed job tasks are never restarted. Failed tasks of a scheduled job have a retry limit,
+        unless the user explicitly set it to 0.
+        """
         policy = self.task.restart
         if self.mode.is_job and policy.condition is RestartCondition.ANY:
             policy = replace(policy, condition=RestartCondition.ON_FAILURE)
@@ -378,41 +408,47 @@ class ServiceSpec(Struct, frozen=True, kw_only=True, cache_hash=True):
 
 
 class NetworkSpec(Struct, frozen=True, kw_only=True):
-    """A user's settings of a network.
-
-    `subnet` is such as "10.1.2.0/24"; empty: the next free one of the cluster's pools. `gateway`
-    is an address in it that no task gets; empty: the first one. Two networks may ask for the same
-    subnet. Tasks that are on nothing but `is_internal` networks reach nothing outside them.
-    `is_attachable` and `options` are only kept and shown.
-    """
+    """The user-defined settings of a network."""
 
     name: str
     driver: str = "overlay"
     subnet: str = ""
+    """A subnet such as "10.1.2.0/24". Defaults to the next free subnet in the cluster's pools. Two
+    networks may use the same subnet.
+    """
     gateway: str = ""
+    """An address in the subnet that is not assigned to any task. Defaults to the first address."""
     is_internal: bool = False
+    """Tasks that are attached only to internal networks cannot reach anything outside them."""
     is_attachable: bool = False
+    """Stored and displayed, but has no effect."""
     is_encrypted: bool = False
     labels: Pairs = ()
     options: Pairs = ()
+    """Stored and displayed, but have no effect."""
 
 
 class StackSpec(Struct, frozen=True, kw_only=True):
-    """A named set of services and networks, as one object. Readers of stack files prefix the names
-    of its services and networks with the stack's name, as Swarm does; the cluster doesn't require
-    it. Networks that services use and that aren't listed must exist.
+    """A named set of services and networks.
 
-    The services named in `replicas_kept` keep the number of replicas that they have; their specs'
-    is for new ones. `dependencies` say which services wait for others, by the services' names.
-    `preview_allow` lists what the previews of this stack may use outside themselves (see
-    `skep.domain.spec.preview`). It takes effect once deployed, and is ignored in a preview."""
+    Stack file loaders prefix service and network names with the stack's name, as Swarm does, but
+    the cluster does not require it.
+    """
 
     name: str
     services: tuple[ServiceSpec, ...] = ()
     networks: tuple[NetworkSpec, ...] = ()
+    """Any other networks that the services use must already exist."""
     replicas_kept: tuple[str, ...] = ()
+    """Services that keep their current number of replicas. The number in their spec applies only
+    when they are created.
+    """
     dependencies: tuple[Dependency, ...] = ()
+    """Which services wait for which other services."""
     preview_allow: tuple[str, ...] = ()
+    """What previews of this stack may use outside themselves (see `skep.domain.spec.preview`). It
+    takes effect once deployed, and is ignored in a preview.
+    """
     omitted: tuple[str, ...] = ()
     """Services that belong to the stack but are left out of this deploy, such as by a profile. A
     new service may share storage with them; that is not a rename."""

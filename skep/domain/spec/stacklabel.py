@@ -1,5 +1,6 @@
-"""The label by which Docker's clients name the stack of what they create: Docker has no stacks of
-its own."""
+"""The label with which Docker clients assign objects to a stack. Docker's API has no stack
+objects.
+"""
 
 from __future__ import annotations
 
@@ -9,5 +10,5 @@ STACK_LABEL = "com.docker.stack.namespace"
 
 
 def labelled_stack(labels: Pairs) -> str:
-    """The stack that the labels name; "" if they name none."""
+    """Return the stack name in the labels, or "" if there is none."""
     return lookup(labels, STACK_LABEL) or ""

@@ -1,4 +1,4 @@
-"""How tasks are stopped. These settings of a spec can change without replacing its tasks."""
+"""Stop settings, which can change without replacing a service's tasks."""
 
 from __future__ import annotations
 
@@ -8,19 +8,20 @@ from skep.domain.spec.service import RunSpec
 
 
 class StopPolicy(Struct, frozen=True, kw_only=True):
-    """The signal that stops a task, and the time until it is killed. An empty signal means the
-    one that the task was created with, such as its image's. `drain_timeout_ns` limits the wait
-    for open requests before the signal, and `pre_stop` runs between the two; engines don't need
-    them."""
+    """How a task is stopped. Engines use only `signal` and `grace_ns`."""
 
     signal: str
+    """If empty, the signal that the task was created with, such as the image's."""
     grace_ns: int
+    """Time between the signal and killing the task."""
     drain_timeout_ns: int | None = None
+    """Maximum time to wait for in-flight requests before the signal."""
     pre_stop: tuple[Hook, ...] = ()
+    """Hooks that run after draining and before the signal."""
 
 
 def stop_policy(run: RunSpec) -> StopPolicy:
-    """The stop settings of a spec."""
+    """Return the stop settings of a spec."""
     return StopPolicy(
         signal=run.stop_signal,
         grace_ns=run.stop_grace_ns,
@@ -30,7 +31,7 @@ def stop_policy(run: RunSpec) -> StopPolicy:
 
 
 def with_stop_policy(run: RunSpec, policy: StopPolicy) -> RunSpec:
-    """The spec with other stop settings."""
+    """Return the spec with its stop settings replaced."""
     return replace(
         run,
         stop_signal=policy.signal,

@@ -10,25 +10,25 @@ SHARED = "shared"
 """The driver of volumes whose files are the same on all nodes."""
 
 LOCAL = "local"
-"""Docker's own driver, which is also meant where none is named."""
+"""Docker's built-in volume driver, which is also the default."""
 
 BIND = "bind"
 """The driver of `Volume` rows that record where a bind mount's data is. Their name is the host
 path. Skep never deletes their files."""
 
 BACKUP_LABEL = "skep.backup."
-"""With "before" or "after" behind it, the label of a service that has the command to run in one of
-its tasks before or after a volume of it is saved."""
+"""Prefix of the service labels ending in "before" and "after". They hold a command to run in one of
+the service's tasks before or after one of its volumes is backed up.
+"""
 
 CONFIG_LIMIT_BYTES = 1000 * 1024
 SECRET_LIMIT_BYTES = 500 * 1024
-# As in Swarm: every user in the container can read them, and none can write.
+# As in Swarm: readable by every user in the container, and writable by none.
 FILE_MODE = 0o444
 
 
 class MountKind(enum.Enum):
-    """The type of a mount: a volume of the engine, a folder or file of the node, memory, or an
-    image."""
+    """The type of a mount: an engine volume, a host path, a tmpfs or an image."""
 
     VOLUME = "volume"
     BIND = "bind"
@@ -37,67 +37,71 @@ class MountKind(enum.Enum):
 
 
 class Mount(Struct, frozen=True, kw_only=True):
-    """A mount at `target` in each of a service's tasks.
-
-    `source` is a volume's name or a path on the node, and may contain templates such as
-    `{{.Task.Slot}}`. A volume without a name is anonymous (see `skep.domain.storage`). `driver`,
-    `driver_options` and `labels` are used to create the volume; for memory, the options are those
-    of Linux, such as exec or uid. A slot whose volume or writable bind mount is on a single node
-    stays there, unless `is_movable`.
-    """
+    """A mount at `target` in each of a service's tasks."""
 
     kind: MountKind
     target: str
     source: str = ""
+    """A volume name or host path, which may contain templates such as `{{.Task.Slot}}`. A volume
+    without a name is anonymous (see `skep.domain.storage`).
+    """
     is_read_only: bool = False
     is_movable: bool = False
+    """Allow the slot to move to another node. By default, a node-local volume or writable bind
+    mount pins it to its node.
+    """
     propagation: str = ""
     creates_host_path: bool = False
     is_no_copy: bool = False
     subpath: str = ""
     driver: str = ""
+    """The driver used to create the volume."""
     driver_options: Pairs = ()
+    """The options used to create the volume. For tmpfs, Linux mount options such as exec or uid."""
     labels: Pairs = ()
+    """The labels used to create the volume."""
     size_bytes: int | None = None
     mode: int | None = None
     image_subpath: str = ""
 
 
 class FileReference(Struct, frozen=True, kw_only=True):
-    """A config or a secret, given to a service's tasks as a file.
-
-    `name` is the object's; managers fill in its `id` when the spec is written, so that another
-    object that has the same name later changes nothing. `target` is a path; a relative one is under
-    /run/secrets for a secret and / for a config, and "" is the `name`.
-    """
+    """A config or secret that is mounted as a file in a service's tasks."""
 
     name: str
+    """Name of the config or secret."""
     id: str = ""
+    """Set by managers when the spec is written, so that a later object with the same name has no
+    effect.
+    """
     target: str = ""
+    """The file's path, which defaults to `name`. A relative path is under /run/secrets for a
+    secret, and under / for a config.
+    """
     uid: str = "0"
     gid: str = "0"
     mode: int = FILE_MODE
 
 
 class ConfigSpec(Struct, frozen=True, kw_only=True):
-    """A config: immutable bytes that all users may read. One that `is_template`
-    is filled in for each task."""
+    """A config: immutable data that all users may read."""
 
     name: str
     data: bytes = b""
     labels: Pairs = ()
     is_template: bool = False
+    """Whether the data is a template that is expanded for each task."""
 
 
 class SecretSpec(Struct, frozen=True, kw_only=True):
-    """A secret: immutable bytes that are never shown. One that
-    `is_template` is filled in for each task."""
+    """A secret: immutable data that the API never returns."""
 
     name: str
     data: bytes = b""
     labels: Pairs = ()
     is_template: bool = False
+    """Whether the data is a template that is expanded for each task."""
 
     def __repr__(self) -> str:
-        """Everything but the data: objects get into logs and errors."""
+        """Return the representation with the data redacted, so that it is safe to log."""
         return shielded(self, "data")
