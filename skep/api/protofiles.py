@@ -6,16 +6,28 @@ because existing clients were built from older files. If one would change, nothi
 
 from __future__ import annotations
 
+import ast
 import enum
+import functools
 import inspect
+import itertools
 import re
 import sys
 import textwrap
 from pathlib import Path
 
-from skep.api.descriptors import PACKAGE, REMOVED, SCALARS, Label, described, enum_values, fields
+from skep.api.descriptors import (
+    PACKAGE,
+    REMOVED,
+    SCALARS,
+    Label,
+    described,
+    enum_numbers,
+    enum_values,
+    fields,
+)
 from skep.api.methods import SERVICES, Streamed
-from skep.domain.base import Struct, get_wire_name
+from skep.domain.base import Struct, get_wire_fields, get_wire_name
 
 FOLDER = Path(__file__).parents[2] / "proto" / "skep" / "v1"
 
@@ -27,25 +39,43 @@ _TYPE = re.compile(r"\b([A-Z]\w*) ")
 FILES = {
     "control": (
         "The control API for users and client applications.",
-        ("autolock", "calls", "control", "files", "logs", "managers", "planning", "showing"),
+        (
+            "skep.domain.messages.autolock",
+            "skep.domain.messages.calls",
+            "skep.domain.messages.control",
+            "skep.domain.messages.files",
+            "skep.domain.messages.logs",
+            "skep.domain.messages.managers",
+            "skep.domain.messages.planning",
+            "skep.domain.messages.showing",
+        ),
     ),
-    "execution": ("Running commands in tasks and accessing the files in volumes.", ("execution",)),
+    "execution": (
+        "Running commands in tasks and accessing the files in volumes.",
+        ("skep.domain.messages.execution",),
+    ),
     "history": (
         "Time series of resource usage and activity for tasks, nodes and ports.",
-        ("history",),
+        ("skep.domain.messages.history",),
     ),
-    "images": ("The cluster's built-in image registry.", ("images",)),
-    "people": ("Cluster users and the audit log.", ("people",)),
+    "images": (
+        "The cluster's built-in image registry.",
+        ("skep.domain.messages.images", "skep.domain.rows.images"),
+    ),
+    "people": ("Cluster users and the audit log.", ("skep.domain.rows.people",)),
     "identity": (
         "Joining a cluster and renewing certificates. Certificates and keys are PEM-encoded.",
-        ("identity", "joining"),
+        ("skep.domain.identity", "skep.domain.messages.joining"),
     ),
-    "session": ("The stream between a worker and the leader.", ("session",)),
+    "session": ("The stream between a worker and the leader.", ("skep.domain.messages.session",)),
     "endpoints": (
         "The endpoint stream that each netproxy watches. Any manager can serve it.",
-        ("endpoints",),
+        ("skep.domain.messages.endpoints",),
     ),
-    "attach": ("Calls from a worker to the netproxy on its node.", ("attach",)),
+    "attach": (
+        "Calls from a worker to the netproxy on its node.",
+        ("skep.domain.messages.attach",),
+    ),
     OBJECTS: (
         "The objects in the cluster's database. Times and durations are in nanoseconds. An absent "
         "field takes its default, but an explicit zero is a value.",
@@ -120,7 +150,7 @@ def file_of_service(service: str) -> str:
 
 
 def _file_of(kind: type) -> str:
-    module = kind.__module__.rpartition(".")[2]
+    module = kind.__module__
     return next((file for file, (_, modules) in FILES.items() if module in modules), OBJECTS)
 
 
@@ -130,14 +160,50 @@ def _definition(kind: type[Struct] | type[enum.Enum]) -> str:
         lines.append(f"reserved {', '.join(map(str, removed))};")
     if issubclass(kind, Struct):
         keyword = "message"
-        for name, number, _, label, value_type, _ in fields(kind):
+        for name, number, _, label, value_type, attribute in fields(kind):
+            lines += _field_comment(kind, attribute)
             value = SCALARS.get(value_type, get_wire_name(value_type))
             value = f"map<string, {value}>" if label is Label.MAP else f"{label.value} {value}"
             lines.append(f"{value.strip()} {name} = {number};")
     else:
         keyword = "enum"
-        lines += [f"{name} = {number};" for name, number in enum_values(kind).items()]
-    return _block(f"{keyword} {get_wire_name(kind)}", inspect.getdoc(kind) or "", lines)
+        members = {number: member.name for member, number in enum_numbers(kind).items()}
+        for name, number in enum_values(kind).items():
+            lines += _field_comment(kind, members.get(number, ""))
+            lines.append(f"{name} = {number};")
+    about = _with_wire_names(inspect.getdoc(kind) or "", kind)
+    return _block(f"{keyword} {get_wire_name(kind)}", about, lines)
+
+
+def _field_comment(kind: type, attribute: str) -> list[str]:
+    """Return the docstring of a field or enum member as comment lines."""
+    docstring = _read_field_docstrings(kind.__module__).get((kind.__name__, attribute), "")
+    return _comment(_with_wire_names(docstring, kind), 98).splitlines()
+
+
+@functools.cache
+def _read_field_docstrings(module: str) -> dict[tuple[str, str], str]:
+    """Return a module's field docstrings by (class, field). They exist only in the source."""
+    docstrings = {}
+    for definition in ast.parse(inspect.getsource(sys.modules[module])).body:
+        if not isinstance(definition, ast.ClassDef):
+            continue
+        for statements in itertools.pairwise(definition.body):
+            match statements:
+                case (
+                    ast.AnnAssign(target=ast.Name(name)) | ast.Assign(targets=[ast.Name(name)]),
+                    ast.Expr(ast.Constant(str(text))),
+                ):
+                    docstrings[definition.name, name] = inspect.cleandoc(text)
+    return docstrings
+
+
+def _with_wire_names(text: str, kind: type) -> str:
+    """Replace the quoted Python names of API types, and of the fields of `kind`, by wire names."""
+    names = {api_type.__name__: get_wire_name(api_type) for api_type in described()}
+    if issubclass(kind, Struct):
+        names.update(get_wire_fields(kind))
+    return re.sub(r"(?<=`)\w+(?=[`.])", lambda match: names.get(match[0], match[0]), text)
 
 
 def _service(service: str) -> str:
