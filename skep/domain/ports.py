@@ -34,7 +34,7 @@ class Reservation:
 
 RESERVATIONS = (
     Reservation(
-        OWN_PORTS, tuple(Protocol), f"ports {OWN_PORTS[0]} to {OWN_PORTS[-1]} of all nodes"
+        OWN_PORTS, tuple(Protocol), f"ports {OWN_PORTS[0]} to {OWN_PORTS[-1]} on all nodes"
     ),
     Reservation(
         range(VXLAN_PORT, VXLAN_PORT + 1), (Protocol.UDP,), f"port {VXLAN_PORT}/udp for networks"

@@ -137,5 +137,5 @@ def test_expiry_waits_while_another_stack_uses_the_previews_network(stage: Stage
 
 def test_a_stack_that_is_to_stay_never_becomes_a_preview(stage: Stage) -> None:
     stage.deploy(shop())
-    with pytest.raises(CallError, match="'shop-pr1' exists and is no preview"):
+    with pytest.raises(CallError, match="'shop-pr1' already exists and is not a preview"):
         stage.deploy(shop(), lifetime_ns=LIFETIME_NS)

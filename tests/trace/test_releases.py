@@ -269,7 +269,7 @@ def test_a_stack_is_checked_without_its_file() -> None:
     circle = (Dependency(service="s_a", on="s_b"), Dependency(service="s_b", on="s_a"))
     with pytest.raises(Rejected, match="circular dependency: s_a -> s_b -> s_a"):
         on.stage.deploy(replace(spec, dependencies=circle))
-    with pytest.raises(Rejected, match="'s_c' is not a service of this stack"):
+    with pytest.raises(Rejected, match="service 's_c' not found in this stack"):
         on.stage.deploy(replace(spec, dependencies=(Dependency(service="s_a", on="s_c"),)))
 
 

@@ -211,7 +211,7 @@ def test_a_forwarded_call_must_say_for_whom_in_words_that_are_understood(tmp_pat
     folder = made.make(Role.MANAGER, "m1")
     manager = read_caller((folder / "cert.pem").read_bytes())
     assert caller_of(FORWARDED + WHO, manager, b"").identity == manager.identity
-    with pytest.raises(Rejected, match="names no caller"):
+    with pytest.raises(Rejected, match="invalid caller"):
         caller_of(FORWARDED + WHO, manager, b"\xff")
     nested = encode(Caller(identity=manager.identity, serial="2", expires_ns=1, forwarder=manager))
     assert caller_of(FORWARDED + WHO, manager, nested).forwarder == manager

@@ -360,7 +360,7 @@ def _check_own(port: Port, field: str) -> None:
     """Reject a port that is reserved for Skep, even on nodes that do not use it yet."""
     reservation = find_reservation(port.published or 0, port.protocol)
     if reservation is not None and not reservation.is_optional:
-        raise refuse(field, f"{reservation.description} is reserved for Skep; publish another port")
+        raise refuse(field, f"Skep reserves {reservation.description}; publish another port")
 
 
 def overlap(port: Port, other: Port) -> bool:

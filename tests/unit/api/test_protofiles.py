@@ -144,5 +144,11 @@ def test_nothing_is_written_that_breaks_clients(
 def test_comments_and_files_are_of_what_there_is() -> None:
     assert {name.partition("/")[0] for name in protofiles.COMMENTS} <= set(SERVICES)
     assert {f"skep.v1.{name}" for name in protofiles.COMMENTS if "/" in name} <= set(METHODS)
-    modules = {kind.__module__.rpartition(".")[2] for kind in descriptors.described()}
+    modules = {kind.__module__ for kind in descriptors.described()}
     assert {name for _, names in protofiles.FILES.values() for name in names} <= modules
+
+
+def test_field_docstrings_become_comments() -> None:
+    text = protofiles.texts()["objects.proto"]
+    assert "  // Reported by the node.\n  NodeDescription description =" in text
+    assert "`x-on-disconnect: keep`.\n  FENCING_KEEP =" in text

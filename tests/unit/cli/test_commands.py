@@ -176,7 +176,7 @@ def test_a_service_on_each_node_is_shown_as_docker_does_and_not_scaled(shell: Sh
     assert shell.skep("service ls") == 0
     assert re.search(r" a +global +3/3 ", shell.out)
     assert shell.skep("service scale b=2 a=3") == 2
-    assert "a can't be scaled: it is in mode 'global'" in shell.err
+    assert "cannot scale a: it is in mode 'global'" in shell.err
     assert [row["desired"] for row in shell.rows("service ls")] == [3, 1]
     assert shell.skep("service inspect a --format", "{{.Spec.Mode}}") == 0, shell.err
     assert shell.out == '{"Global": {}}\n'

@@ -38,20 +38,25 @@ def test_every_option_that_describes_a_service_is_explained(line: str) -> None:
 def test_defaults_are_told_where_they_apply(shell: Shell) -> None:
     answer = text(shell, "service create")
     for says in (
-        "--update-parallelism N tasks replaced at the same time; 0: all (default: 1)",
-        "--update-healthy-deadline DURATION how long a new task may take to become healthy "
+        "--update-parallelism N maximum number of tasks replaced simultaneously (0 for all) "
+        "(default: 1)",
+        "--update-healthy-deadline DURATION maximum time for a new task to become healthy "
         "(default: 5m)",
         "(default: start-first if both can run at once and have a health check, else stop-first)",
-        "--rollback-failure-action pause|continue what to do when more tasks fail (default: pause)",
-        "--health-interval DURATION the time between checks (default: 30s)",
+        "--rollback-failure-action pause|continue action when the failure ratio is exceeded "
+        "(default: pause)",
+        "--health-interval DURATION time between health checks (default: 30s)",
         "--log-opt NAME=VALUE log retention option: max-size or max-file (default: max-size=10M, "
         "max-file=2)",
     ):
         assert says in answer
     # What an update isn't told stays as it is.
     answer = text(shell, "service update")
-    assert "--update-parallelism N tasks replaced at the same time; 0: all --" in answer
-    assert re.search(r"--env-rm NAME a variable to remove -", answer)
+    assert (
+        "--update-parallelism N maximum number of tasks replaced simultaneously (0 for all) --"
+        in answer
+    )
+    assert re.search(r"--env-rm NAME remove an environment variable -", answer)
 
 
 @pytest.mark.parametrize(

@@ -81,7 +81,7 @@ def test_hosts_with_their_services_and_certificates() -> None:
         HostRow("a.org", ("web", "api"), True, year_2027, ""),
         HostRow("b.org", ("web",), False, None, ""),
     ]
-    assert found.notes == ["old: labels of Traefik 1 have no effect: use those of version 2 or 3"]
+    assert found.notes == ["old: Traefik 1 labels are ignored; use the labels of version 2 or 3"]
 
 
 def test_an_expired_certificate_is_a_problem() -> None:

@@ -108,7 +108,7 @@ def test_a_schedule_by_options(shell: Shell) -> None:
     assert shell.skep("service update backup --schedule-zone UTC") == 2
     assert "the service has no schedule to modify; add --schedule" in shell.err
     assert shell.skep("service update backup --schedule-overlap skip") == 2
-    assert "'skip' is not one of forbid, allow and replace" in shell.err
+    assert "invalid value 'skip': must be forbid, allow or replace" in shell.err
 
 
 def test_a_job_is_run_and_its_output_and_exit_code_are_the_command_s(shell: Shell) -> None:

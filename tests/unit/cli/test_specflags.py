@@ -339,7 +339,7 @@ def test_an_update_of_nothing_is_known() -> None:
 
 def test_a_health_check_of_nothing_is_refused() -> None:
     for line in ("", " "):
-        with pytest.raises(Failure, match="--health-cmd: the command is empty"):
+        with pytest.raises(Failure, match="--health-cmd: command must not be empty"):
             create("--health-cmd", line)
 
 
@@ -352,41 +352,50 @@ def test_a_health_check_is_turned_off() -> None:
     [
         ("--publish 0:80", "--publish: port 0 is out of range"),
         ("--publish 53/sctp", "--publish: protocol 'sctp' is not supported yet; use 'tcp' or"),
-        ("--expose 80:80", "--expose: '80:80' is published, not exposed"),
-        ("--expose x", "--expose: 'x' is not a port number; an exposed port is '80' or '53/udp'"),
-        ("--network name=", "--network: 'name' is missing"),
-        ("--network alias=a", "--network: 'name' is missing"),
-        ("--network name=a,mac-address=b", "'mac-address=b' is not understood"),
-        ("--network name=a,name=b", "'name' is given twice"),
+        ("--expose 80:80", "--expose: '80:80' is a port mapping"),
+        (
+            "--expose x",
+            "--expose: 'x' is not a port number; expected a port such as '80' or '53/udp'",
+        ),
+        ("--network name=", "--network: 'name' is required"),
+        ("--network alias=a", "--network: 'name' is required"),
+        ("--network name=a,mac-address=b", "unknown option 'mac-address=b'"),
+        ("--network name=a,name=b", "'name' is specified more than once"),
         (
             "--network a,b",
-            "--network: 'a,b' is not a network's name; repeat the option for each network",
+            "--network: invalid network name 'a,b'; repeat the option for each network",
         ),
-        ("--endpoint-mode dns", "--endpoint-mode: 'dns' is not one of vip and dnsrr"),
+        ("--endpoint-mode dns", "--endpoint-mode: invalid value 'dns': must be vip or dnsrr"),
         ("--env =x", "--env: '=x' has no name; expected NAME=VALUE"),
         ("--label =x", "--label: '=x' has no name; expected NAME=VALUE"),
         ("--limit-pids 99999999999999999999", "is too large; the limit is 2147483647"),
         ("--env A", "--env: 'A' has no value; expected NAME=VALUE"),
-        ("--limit-memory much", "--limit-memory: 'much' is not a size"),
-        ("--restart-delay 5", "--restart-delay: '5' has no unit"),
-        ("--restart-condition always", "'always' is not one of none, on-failure and any"),
-        ("--update-order fast", "--update-order: 'fast' is not one of stop-first and start-first"),
-        ("--rollback-failure-action rollback", "'rollback' is not one of pause and continue"),
-        ("--update-max-failure-ratio 1.5", "is not a share between 0 and 1"),
-        ("--update-max-failure-ratio nan", "is not a share between 0 and 1"),
+        ("--limit-memory much", "--limit-memory: invalid size 'much'"),
+        ("--restart-delay 5", "--restart-delay: missing unit in duration '5'"),
+        ("--restart-condition always", "invalid value 'always': must be none, on-failure or any"),
+        (
+            "--update-order fast",
+            "--update-order: invalid value 'fast': must be stop-first or start-first",
+        ),
+        (
+            "--rollback-failure-action rollback",
+            "invalid value 'rollback': must be pause or continue",
+        ),
+        ("--update-max-failure-ratio 1.5", "must be between 0 and 1"),
+        ("--update-max-failure-ratio nan", "must be between 0 and 1"),
         ("--update-parallelism -1", "out of range"),
-        ("--publish published=80", "'target' is missing"),
-        ("--publish target=80,mode=any", "'any' is not one of ingress and host"),
-        ("--publish target=80,target=81", "'target' is given twice"),
+        ("--publish published=80", "'target' is required"),
+        ("--publish target=80,mode=any", "invalid value 'any': must be ingress or host"),
+        ("--publish target=80,target=81", "'target' is specified more than once"),
         (
             "--publish target=80,protocol=udp,proxy-protocol=v1",
-            "the PROXY protocol needs TCP",
+            "the PROXY protocol requires TCP",
         ),
-        ("--publish target=80,proxy-protocol=v3", "'v3' is not one of none, v1 and v2"),
-        ("--publish target=80,accept-proxy-protocol=so", "'so' is neither true nor false"),
-        ("--placement-pref node.labels.x", "write spread=node.labels.NAME"),
+        ("--publish target=80,proxy-protocol=v3", "invalid value 'v3': must be none, v1 or v2"),
+        ("--publish target=80,accept-proxy-protocol=so", "invalid boolean 'so'"),
+        ("--placement-pref node.labels.x", "must be spread=node.labels.NAME"),
         ("--log-opt max-age=3", "invalid --log-opt 'max-age': must be one of max-size, max-file"),
-        ("--log-opt max-size=x", "--log-opt max-size: 'x' is not a size"),
+        ("--log-opt max-size=x", "--log-opt max-size: invalid size 'x'"),
         ("--health-interval 1s", "add --health-cmd"),
         ("--health-cmd x --no-healthcheck", "conflicts with --health-"),
         ("--health-cmd x --health-retries=-1", "--health-retries: -1 is out of range"),
@@ -482,11 +491,14 @@ def test_what_a_container_has() -> None:
 @pytest.mark.parametrize(
     ("words", "output"),
     [
-        ("--mount type=bind,source=/x", "'target' is missing"),
-        ("--mount type=disk,target=/x", "'disk' is not one of volume, bind, tmpfs and image"),
-        ("--mount target=/x,color=red", "'color=red' is not understood"),
-        ("--secret target=/x", "'source' is missing"),
-        ("--ulimit nofile", "as in nofile=1024:4096"),
+        ("--mount type=bind,source=/x", "'target' is required"),
+        (
+            "--mount type=disk,target=/x",
+            "invalid value 'disk': must be volume, bind, tmpfs or image",
+        ),
+        ("--mount target=/x,color=red", "unknown option 'color=red'"),
+        ("--secret target=/x", "'source' is required"),
+        ("--ulimit nofile", "such as nofile=1024:4096"),
         ("--network host --network front", "cannot be combined with other networks"),
     ],
 )
@@ -661,7 +673,7 @@ def test_what_managers_refuse_is_told_by_the_option(says: str, output: str) -> N
 def test_a_service_on_each_node_has_no_number_of_replicas() -> None:
     everywhere = create("--mode", "global")
     assert everywhere == replace(PLAIN, mode=ServiceMode.GLOBAL)
-    refusal = r"^--replicas: a service in this mode has one task on each node"
+    refusal = r"^--replicas: not supported in a global mode"
     with pytest.raises(Failure, match=refusal):
         create("--mode", "global", "--replicas", "1")
     with pytest.raises(Failure, match=refusal):

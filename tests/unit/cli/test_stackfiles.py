@@ -128,7 +128,7 @@ def test_config_reads_images_alone_as_containers(shell: Shell) -> None:
     assert "engine 'process'" not in shell.err
     path = shell.file("services: {a: {image: 'a:'}}")
     assert shell.skep(f"stack config --strict -c {path}") == 2
-    assert "is not an image name" in shell.err
+    assert "is not a valid image name" in shell.err
 
 
 UNFIT = {
@@ -199,7 +199,7 @@ def test_all_that_is_wrong_is_told_a_line_each(shell: Shell) -> None:
     second = shell.file("services:\n  web: {deploy: {replicas: x}, user: [a]}\n", "over.yml")
     assert shell.skep(f"stack deploy -c {first} -c {second}") == 2
     assert shell.err == (
-        f"skep: error: {second}:2:28: replicas: 'x' is not a whole number\nskep: error: "
+        f"skep: error: {second}:2:28: replicas: 'x' is not an integer\nskep: error: "
         f"{second}:2:38: user must be a string, got a list\n"
     )
     assert shell.cluster.transport.methods() == ["GetCluster", "ListNodes"]

@@ -258,7 +258,7 @@ def test_a_password_is_asked_for_without_being_shown(
         ("login -u me -p x not/a//registry:x", ""),
         ("login -u me -p x", ""),
         ("login -u me --password-stdin", "password: required"),
-        ("login -u me -p x a,b", "name: 'a,b' is not the address of a registry"),
+        ("login -u me -p x a,b", "name: invalid registry address 'a,b'"),
         ("login --pasword-stdin", "did you mean --password-stdin"),
     ],
 )

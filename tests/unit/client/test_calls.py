@@ -59,7 +59,7 @@ def test_a_service_with_a_task_on_each_node_cant_be_scaled(cluster: InProcessClu
     async def script(sdk: Cluster) -> None:
         await sdk.services.create(replace(SPEC, replicas=1, mode=ServiceMode.GLOBAL))
         for replicas in (1, 3):
-            with pytest.raises(InvalidArgument, match="web can't be scaled") as caught:
+            with pytest.raises(InvalidArgument, match="cannot scale web") as caught:
                 await sdk.services.scale("web", replicas)
             assert caught.value.field == "spec.replicas"
 

@@ -66,16 +66,22 @@ def test_refused(case: dict[str, Any]) -> None:
 @pytest.mark.parametrize(
     ("cron", "sentence"),
     [
-        ("0 22-2 * * *", "22-2 runs backwards: write 22-23,0-2"),
-        ("0 0 * * fri-mon", "fri-mon runs backwards: write 5-7,1"),
-        ("0 0 * * sat-sun", "sat-sun runs backwards: write 6-7"),
-        ("0 0 * nov-feb *", "nov-feb runs backwards: write 11-12,1-2"),
-        ("0 0 * * 1#6", "1#6 isn't a number of days of the week (digits are 0 to 9)"),
-        ("0 0 L/2 * *", "L/2 isn't a number of days (digits are 0 to 9)"),
-        ("0 0 * * fril", "fril: names have three letters, such as fri"),
-        ("@every 5m", "@every isn't possible; write */5 * * * * for every 5 minutes"),
-        ("1," * 200, "longer than 200 characters"),
-        (f"{'9' * 50} * * * *", f"{'9' * 50} isn't a number of minutes (digits are 0 to 9)"),
+        ("0 22-2 * * *", "range 22-2 is reversed; use 22-23,0-2"),
+        ("0 0 * * fri-mon", "range fri-mon is reversed; use 5-7,1"),
+        ("0 0 * * sat-sun", "range sat-sun is reversed; use 6-7"),
+        ("0 0 * nov-feb *", "range nov-feb is reversed; use 11-12,1-2"),
+        (
+            "0 0 * * 1#6",
+            "invalid value 1#6 for days of the week: must consist of the digits 0 to 9",
+        ),
+        ("0 0 L/2 * *", "invalid value L/2 for days: must consist of the digits 0 to 9"),
+        ("0 0 * * fril", "fril: names must have three letters, such as fri"),
+        ("@every 5m", "@every is not supported; use */5 * * * * for every 5 minutes"),
+        ("1," * 200, "must be at most 200 characters"),
+        (
+            f"{'9' * 50} * * * *",
+            f"invalid value {'9' * 50} for minutes: must consist of the digits 0 to 9",
+        ),
     ],
 )
 def test_refused_with_what_to_write(cron: str, sentence: str) -> None:

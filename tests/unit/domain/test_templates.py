@@ -43,7 +43,7 @@ def test_addresses_stand_for_names() -> None:
 
 
 def test_a_name_without_an_address_is_refused_where_it_stands() -> None:
-    with pytest.raises(Rejected, match=r"^spec\.task\.run\.args\[0\]: there is no virtual .*'db'"):
+    with pytest.raises(Rejected, match=r"^spec\.task\.run\.args\[0\]: no virtual IP .*'db'"):
         expand_run(RUN, TemplateValues(vips=VALUES.vips[3:]))
 
 

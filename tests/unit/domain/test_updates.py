@@ -70,13 +70,13 @@ def contained(**changes: Any) -> ServiceSpec:
         (mounted(driver="shared", is_movable=True), "the volume data"),
         (mounted(kind=MountKind.BIND, source="/srv"), "write access to /srv"),
         (mounted(source="data-{{.Task.Slot}}"), "the volume data-{{.Task.Slot}}"),
-        (web(ports=(Port(target=80, mode=PortMode.HOST),)), "a port in mode host"),
+        (web(ports=(Port(target=80, mode=PortMode.HOST),)), "a port published in host mode"),
         (web(stop_after_disconnect_ns=1), "must never run twice"),
         (mounted(source=""), "an anonymous volume at /data"),
-        (contained(network_mode="host"), "the network of its node"),
+        (contained(network_mode="host"), "host networking"),
         (contained(hostname="web"), "the hostname web"),
-        (contained(devices=(Device(source="/dev/ttyUSB0"),)), "devices of its node"),
-        (web(env=(("ID", "{{.Task.Slot}}"),)), "the number of its slot"),
+        (contained(devices=(Device(source="/dev/ttyUSB0"),)), "access to host devices"),
+        (web(env=(("ID", "{{.Task.Slot}}"),)), "its slot number"),
         (web(health=None), "no health check"),
         (web(health=HealthCheck()), "no health check"),
         (web(health=HealthCheck(test=("NONE",))), "its health check disabled"),
@@ -118,7 +118,7 @@ def test_processes_that_write_to_files_of_their_node() -> None:
     old = running(written_file="/var/lib/db/main")
     found = obstacle(spec, [old, running(2)], ())
     assert found is not None
-    assert found.what == "files of its node that it writes to, such as /var/lib/db/main"
+    assert found.what == "host files that it writes to, such as /var/lib/db/main"
     # The successor of an ended task has yet to open them.
     ended = running(written_file="/var/lib/db/main", state=TaskState.FAILED)
     assert obstacle(spec, [ended], ()) is not None

@@ -160,6 +160,6 @@ def test_keys_are_in_no_log() -> None:
     ],
 )
 def test_other_uris_name_nobody(uri: str) -> None:
-    with pytest.raises(Rejected, match="is not an identity"):
+    with pytest.raises(Rejected, match="is not a valid Skep identity"):
         parse_uri(uri)
     assert parse_uri(identity(Role.ADMIN).uri) == identity(Role.ADMIN)

@@ -140,7 +140,7 @@ def test_names_of_images_have_small_letters() -> None:
             "'secrets:' section",
         ),
         ("image: a, pull_policy: build", "pull_policy 'build' requires a 'build' section"),
-        ("build: ., image: A", "'A' is not an image name"),
+        ("build: ., image: A", "'A' is not a valid image name"),
     ],
 )
 def test_a_mistake_is_reported_at_its_place(lines: str, expected: str) -> None:

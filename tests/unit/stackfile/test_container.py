@@ -211,40 +211,44 @@ def test_a_shape_that_no_setting_has(key: str, value: str) -> None:
         ("hostname: '{{.Task.Slt}}'", "unknown template {{.Task.Slt}}"),
         (
             "network_mode: service:db",
-            "a.yml:5:19: network_mode: 'service:db' is the network of another",
+            "a.yml:5:19: network_mode: cannot share the network of another container "
+            "('service:db')",
         ),
-        ("network_mode: weave", "'weave' is not 'host', 'none' or 'bridge'"),
+        ("network_mode: weave", "'weave': must be 'host', 'none' or 'bridge'"),
         ("dns: ns.example.com", "'ns.example.com' is not an IP address"),
         ("extra_hosts: [db]", "a.yml:5:19: invalid extra host 'db'"),
-        ("extra_hosts: {db: example.com}", "'db:example.com' is not a host with an address"),
-        ("cap_add: [NET_ADMN]", "a.yml:5:15: cap_add: 'NET_ADMN' is not a capability"),
-        ("sysctls: {kernel.panic: 1}", "sysctls: isn't a per-container sysctl"),
-        ("sysctls: {net.core.somaxconn: }", "a sysctl needs a name and a value"),
-        ("ulimits: {nofiles: 5}", "is not a limit; known are core"),
-        ("ulimits: {nofile: {soft: 5, hard: 3}}", "soft, 5, is above hard, 3"),
+        ("extra_hosts: {db: example.com}", "invalid host entry 'db:example.com'"),
+        ("cap_add: [NET_ADMN]", "a.yml:5:15: cap_add: unknown capability 'NET_ADMN'"),
+        ("sysctls: {kernel.panic: 1}", "sysctls: sysctl is not namespaced"),
+        ("sysctls: {net.core.somaxconn: }", "a sysctl must have a valid name and a value"),
+        ("ulimits: {nofiles: 5}", "unknown ulimit 'nofiles'; valid names are core"),
+        ("ulimits: {nofile: {soft: 5, hard: 3}}", "soft limit 5 exceeds hard limit 3"),
         ("ulimits: {nofile: {soft: 5}}", "have both 'soft' and 'hard'"),
-        ("devices: [ttyUSB0]", "'ttyUSB0' is not a device"),
-        ("devices: ['/dev/a:/dev/b:x']", "of the letters r, w, m"),
-        ("devices: [/dev/a, '/dev/b:/dev/a']", "'/dev/a' is named twice"),
+        ("devices: [ttyUSB0]", "invalid device 'ttyUSB0'"),
+        ("devices: ['/dev/a:/dev/b:x']", "a combination of r, w and m"),
+        ("devices: [/dev/a, '/dev/b:/dev/a']", "duplicate entry '/dev/a'"),
         ("gpus: some", "gpus must be 'all' or a list"),
-        ("gpus: [{count: 1, device_ids: ['0']}]", "count and device_ids exclude each other"),
+        ("gpus: [{count: 1, device_ids: ['0']}]", "count and device_ids are mutually exclusive"),
         (
             "gpus: [{driver: cdi, count: 1}]",
-            "a.yml:5:12: the driver 'cdi' finds devices by their names alone",
+            "a.yml:5:12: the 'cdi' driver selects devices by name",
         ),
-        ("gpus: [{driver: cdi, device_ids: [a/b=c], options: {d: e}}]", "'cdi' has no options"),
+        (
+            "gpus: [{driver: cdi, device_ids: [a/b=c], options: {d: e}}]",
+            "'cdi' driver does not take options",
+        ),
         (
             "deploy: {resources: {reservations: {devices: [{driver: cdi, capabilities: [gpu]}]}}}",
-            "write them as device_ids, such as [nvidia.com/gpu=0]",
+            "use device_ids, such as [nvidia.com/gpu=0]",
         ),
-        ("device_cgroup_rules: [x]", "'x' is not a device rule"),
-        ("memswap_limit: 1g", "needs a memory limit"),
+        ("device_cgroup_rules: [x]", "'x' is not a valid device cgroup rule"),
+        ("memswap_limit: 1g", "requires a memory limit"),
         ("mem_swappiness: 101", "101 is out of range"),
-        ("cpuset: a", "'a' is not a list of CPUs"),
-        ("ipc: service:db", "is the namespace of another container"),
-        ("pid: private", "pid: 'private' is not 'host'"),
-        ("isolation: hyperv", "isolation: 'hyperv' is not 'default'"),
-        ("pull_policy: build", "images are built where the stack file says how"),
+        ("cpuset: a", "'a' is not a valid CPU list"),
+        ("ipc: service:db", "cannot share the namespace of another container"),
+        ("pid: private", "pid: invalid value 'private': must be 'host'"),
+        ("isolation: hyperv", "isolation: invalid value 'hyperv': must be 'default'"),
+        ("pull_policy: build", "pull policy 'build' is not supported"),
         ("pull_policy: daily", "use 'always'"),
         ("security_opt: ['seccomp:none.json']", "a.yml:5:20: /srv/none.json: No such file"),
         ("security_opt: ['seccomp:site.conf']", "/srv/site.conf: not valid JSON"),
@@ -252,7 +256,7 @@ def test_a_shape_that_no_setting_has(key: str, value: str) -> None:
         ("blkio_config: {weight: 5}", "5 is not between 10 and 1000"),
         ("credential_spec: {file: x}", "nodes run Linux"),
         ("logging: {options: {max-sise: 1m}}", "did you mean 'max-size'?"),
-        ("deploy: {resources: {reservations: {devices: [{}]}}}", "name the capabilities"),
+        ("deploy: {resources: {reservations: {devices: [{}]}}}", "capabilities are required"),
     ],
 )
 def test_a_setting_is_refused(line: str, expected: str) -> None:
@@ -297,7 +301,7 @@ def test_a_folder_is_one_of_the_container() -> None:
             "services: {a: {x-engine: docker, build: .}}",
             "a.yml:1:41: 'build' is not available here, because images are built locally",
         ),
-        ("services: {a: {x-engine: docker, image: A}}", "image: 'A' is not an image name"),
+        ("services: {a: {x-engine: docker, image: A}}", "image: 'A' is not a valid image name"),
         (
             "x-engine: process\nservices: {a: {image: nginx}}",
             "set 'x-engine: docker' to run the image, or add a",
@@ -414,7 +418,7 @@ def test_the_networks_of_a_node_exclude_others() -> None:
     (line,) = refused(container("network_mode: host", "networks: [a]", top=top))
     assert line.startswith("a.yml:6:15: network_mode 'host' is a node-local network")
     (line,) = refused(container("network_mode: none", "ports: ['80:80']"))
-    assert "no port of it can be published" in line
+    assert "cannot be combined with published ports" in line
     line = refused(container("network_mode: host", "sysctls: {net.core.somaxconn: 5}"))[0]
     assert line.startswith("a.yml:6:14: sysctls: in network mode 'host'")
 

@@ -100,7 +100,11 @@ def test_what_a_task_does_without_a_leader() -> None:
 @pytest.mark.parametrize(
     ("lines", "expected"),
     [
-        (["x-on-disconnect: stop"], "'stop' is neither 'keep' nor like 'stop-after 30s'"),
+        (
+            ["x-on-disconnect: stop"],
+            "invalid value 'stop': must be 'keep' or 'stop-after DURATION', such as 'stop-after "
+            "30s'",
+        ),
         (["x-on-disconnect: stop-after 3s"], "must be at least 5s"),
         (["x-on-disconect: keep"], "did you mean 'x-on-disconnect'?"),
         (
@@ -180,23 +184,23 @@ def test_one_service_publishes_a_host_port_once() -> None:
     ("deploy", "expected"),
     [
         ("{update_config: {parallelism: -1}}", "a.yml:4:43: parallelism: -1 is out of range"),
-        ("{update_config: {parallelism: two}}", "4:43: parallelism: 'two' is not a whole number"),
+        ("{update_config: {parallelism: two}}", "4:43: parallelism: 'two' is not an integer"),
         ("{update_config: {parallelism: [1]}}", "parallelism must be a string, got a list"),
-        ("{update_config: {parallelism: yes}}", "parallelism: 'yes' is not a whole number"),
-        ("{update_config: {parallelism: 0o17}}", "'0o17' is not a whole number"),
-        ("{update_config: {parallelism: 1_0}}", "'1_0' is not a whole number"),
-        ("{update_config: {parallelism: 010}}", "'010' begins with 0"),
-        ("{update_config: {delay: 90}}", "delay: '90' has no unit; write '90s'"),
-        ("{update_config: {delay: 1:30}}", "delay: '1:30' is not a duration"),
-        ("{update_config: {delay: -1s}}", "delay: '-1s' is not a duration"),
+        ("{update_config: {parallelism: yes}}", "parallelism: 'yes' is not an integer"),
+        ("{update_config: {parallelism: 0o17}}", "'0o17' is not an integer"),
+        ("{update_config: {parallelism: 1_0}}", "'1_0' is not an integer"),
+        ("{update_config: {parallelism: 010}}", "'010' has a leading zero"),
+        ("{update_config: {delay: 90}}", "delay: missing unit in duration '90'; use '90s'"),
+        ("{update_config: {delay: 1:30}}", "delay: invalid duration '1:30'"),
+        ("{update_config: {delay: -1s}}", "delay: invalid duration '-1s'"),
         ("{update_config: {monitor: 99999h}}", "monitor must not be longer than ten years"),
         ("{update_config: {failure_action: stop}}", "'pause' or 'continue' or 'rollback', got"),
-        ("{update_config: {max_failure_ratio: 1.5}}", "'1.5' is not a share between 0 and 1"),
-        ("{update_config: {max_failure_ratio: nan}}", "'nan' is not a share"),
-        ("{update_config: {max_failure_ratio: -0.1}}", "'-0.1' is not a share"),
-        ("{update_config: {max_failure_ratio: 10%}}", "'10%' is a percentage; write 0.25 for"),
+        ("{update_config: {max_failure_ratio: 1.5}}", "invalid ratio '1.5'"),
+        ("{update_config: {max_failure_ratio: nan}}", "invalid ratio 'nan'"),
+        ("{update_config: {max_failure_ratio: -0.1}}", "invalid ratio '-0.1'"),
+        ("{update_config: {max_failure_ratio: 10%}}", "'10%' is a percentage; use 0.25 for"),
         ("{update_config: {order: start_first}}", "'stop-first' or 'start-first', got"),
-        ("{update_config: {x-healthy-deadline: 0s}}", "x-healthy-deadline must be 1ms or longer"),
+        ("{update_config: {x-healthy-deadline: 0s}}", "x-healthy-deadline must be at least 1ms"),
         ("{update_config: {x-healthy-dedline: 1s}}", "did you mean 'x-healthy-deadline'?"),
         ("{update_config: {paralelism: 1}}", "'paralelism' in update_config; did you mean"),
         ("{update_config: [a]}", "a.yml:4:29: update_config must be a map, got a list"),
@@ -208,7 +212,7 @@ def test_one_service_publishes_a_host_port_once() -> None:
             "a.yml:4:40: a placement preference requires 'spread'",
         ),
         ("{placement: {preferences: [{spred: a}]}}", "unknown key 'spred' in a preference; did"),
-        ("{placement: {max_replicas_per_node: no}}", "'no' is not a whole number"),
+        ("{placement: {max_replicas_per_node: no}}", "'no' is not an integer"),
         ("{endpoint_mode: vpi}", "4:29: endpoint_mode must be 'vip' or 'dnsrr', got 'vpi'"),
     ],
 )
@@ -219,8 +223,8 @@ def test_what_is_refused_under_deploy(deploy: str, expected: str) -> None:
 @pytest.mark.parametrize(
     ("platform", "expected"),
     [
-        ("a/b/c/d", "a.yml:4:15: platform: 'a/b/c/d' is not a platform; write one like"),
-        ("linux/", "'linux/' is not a platform"),
+        ("a/b/c/d", "a.yml:4:15: platform: invalid platform 'a/b/c/d'"),
+        ("linux/", "invalid platform 'linux/'"),
         ("[linux]", "platform must be a string, got a list"),
     ],
 )
@@ -291,5 +295,5 @@ def test_a_service_on_every_node() -> None:
 def test_a_service_on_every_node_has_no_number_of_replicas(line: str) -> None:
     (problem,) = refused(service(line, *([] if "global" in line else ["deploy: {mode: global}"])))
     assert problem.endswith(
-        "a service in this mode has one task on each node that fits; leave this out"
+        "not supported in a global mode, which runs one task on each eligible node; remove it"
     )

@@ -164,17 +164,21 @@ def test_a_process_has_its_own_folder_and_templates() -> None:
 @pytest.mark.parametrize(
     ("make", "line", "why"),
     [
-        (container, "post_start: [{user: bob}]", "'command' is missing"),
-        (container, "post_start: [{command: []}]", "'command' is missing"),
+        (container, "post_start: [{user: bob}]", "'command' is required"),
+        (container, "post_start: [{command: []}]", "'command' is required"),
         (container, "post_start: [{command: a, image: b}]", "'image' is not supported"),
         (container, "pre_stop: [{command: a, per_replica: true}]", "'per_replica' is not"),
         (container, "pre_stop: [{command: a, per-replica: true}]", "unknown key 'per-replica'"),
         (container, "pre_stop: {command: a}", "pre_stop must be a list"),
         (container, "pre_start: [{image: 'a b'}]", "image"),
         (container, "post_start: [{command: a, environment: {A: '{{x}}'}}]", "unknown template"),
-        (service, "post_start: [{command: a, user: bob}]", "as the service's own user"),
-        (service, "pre_start: [{command: a, image: b}]", "'image' needs a container"),
-        (service, "pre_stop: [{command: a, privileged: true}]", "'privileged' needs a container"),
+        (service, "post_start: [{command: a, user: bob}]", "run as the service's user"),
+        (service, "pre_start: [{command: a, image: b}]", "'image' requires a container"),
+        (
+            service,
+            "pre_stop: [{command: a, privileged: true}]",
+            "'privileged' requires a container",
+        ),
     ],
 )
 def test_what_is_refused(make: type, line: str, why: str) -> None:
@@ -185,4 +189,4 @@ def test_what_is_refused(make: type, line: str, why: str) -> None:
 
 def test_more_programs_than_anyone_waits_for() -> None:
     (error,) = refused(container(f"post_start: [{', '.join(['{command: a}'] * 21)}]"))
-    assert "21 programs, the limit is 20" in error
+    assert "too many hooks: 21, the limit is 20" in error

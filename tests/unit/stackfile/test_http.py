@@ -34,10 +34,10 @@ def test_routes(text: str, expected: tuple[HttpRoute, ...]) -> None:
 @pytest.mark.parametrize(
     ("text", "problem"),
     [
-        ("{port: 80}", "'host' is missing"),
-        ("a_b.org", "'a_b.org' is no host name such as shop.example.org"),
-        ("{host: a.org, path: 'x'}", "'x' is no path such as /api"),
-        ("{host: a.org, path: '/`)'}", "'/`)' is no path such as /api"),
+        ("{port: 80}", "'host' is required"),
+        ("a_b.org", "'a_b.org' is not a valid host name, such as shop.example.org"),
+        ("{host: a.org, path: 'x'}", "'x' is not a valid path, such as /api"),
+        ("{host: a.org, path: '/`)'}", "'/`)' is not a valid path, such as /api"),
         ("{host: a.org, tls: yes}", "tls must be 'none' or 'auto', got 'yes'"),
         ("{host: a.org, name: b}", "unknown key 'name' in x-http"),
     ],

@@ -45,8 +45,11 @@ def test_a_service_with_a_schedule_is_a_job(lines: list[str]) -> None:
 @pytest.mark.parametrize(
     ("line", "problem"),
     [
-        ("x-schedule: {cron: 0 22-2 * * *}", "a.yml:4:24: cron: 22-2 runs backwards: write 22-23,"),
-        ("x-schedule: {cron: '@daily', zone: Berlin}", "zone: there is no time zone 'Berlin'"),
+        (
+            "x-schedule: {cron: 0 22-2 * * *}",
+            "a.yml:4:24: cron: range 22-2 is reversed; use 22-23,",
+        ),
+        ("x-schedule: {cron: '@daily', zone: Berlin}", "zone: unknown time zone 'Berlin'"),
         ("x-schedule: {cron: '@daily', overlap: skip}", "overlap must be 'forbid' or 'allow' or"),
         ("x-schedule: {cron: '@daily', deadline: 0s}", "deadline: must be"),
         ("x-schedule: {cron: '@daily', history: 0}", "history"),
@@ -63,17 +66,20 @@ def test_a_schedule_that_is_wrong(line: str, problem: str) -> None:
 @pytest.mark.parametrize(
     ("lines", "problem"),
     [
-        (["x-schedule: {cron: '@daily'}", "deploy: {mode: replicated}"], "only jobs can have this"),
-        (["x-max-concurrent: 2"], "x-max-concurrent: only jobs can have this"),
-        (["x-max-concurrent: 2", "deploy: {mode: global-job}"], "x-max-concurrent: only jobs"),
+        (["x-schedule: {cron: '@daily'}", "deploy: {mode: replicated}"], "only supported for jobs"),
+        (["x-max-concurrent: 2"], "x-max-concurrent: only supported for jobs"),
+        (
+            ["x-max-concurrent: 2", "deploy: {mode: global-job}"],
+            "x-max-concurrent: only supported for jobs",
+        ),
         (
             ["deploy: {mode: global-job, update_config: {parallelism: 2}}"],
-            "deploy.update_config: a job has no updates",
+            "deploy.update_config: not supported for jobs",
         ),
-        (["deploy: {mode: global-job, replicas: 2}"], "one task on each node that fits"),
+        (["deploy: {mode: global-job, replicas: 2}"], "one task on each eligible node"),
         (
             ["x-schedule: {cron: '@daily', overlap: allow}", "x-on-disconnect: stop-after 30s"],
-            "a.yml:4:43: x-schedule.overlap: this job must never run twice at a time",
+            "a.yml:4:43: x-schedule.overlap: runs of this job must not overlap",
         ),
     ],
 )

@@ -132,16 +132,19 @@ def test_driver_options(says: str, options: object, is_encrypted: bool) -> None:
         ("{ipam: {driver: x}}", "a.yml:1:37: ipam driver 'x' is not supported"),
         ("{ipam: {options: {a: b}}}", "'options' is not supported"),
         ("{ipam: {config: {subnet: 10.1.0.0/16}}}", "config must be a list, got a map"),
-        ("{ipam: {config: [{subnet: 10.1.0.0}]}}", "10.1.0.0 is a /32; take one from"),
+        (
+            "{ipam: {config: [{subnet: 10.1.0.0}]}}",
+            "invalid prefix length /32 in 10.1.0.0: must be between",
+        ),
         (
             "{ipam: {config: [{subnet: 10.1.2.3/24}]}}",
             "is not in canonical form",
         ),
         ("{ipam: {config: [{subnet: 'fd00::/64'}]}}", "is not an IPv4 network such as"),
-        ("{ipam: {config: [{gateway: 10.1.0.1}]}}", "needs a subnet; add the one"),
+        ("{ipam: {config: [{gateway: 10.1.0.1}]}}", "requires a subnet that contains it"),
         (
             "{ipam: {config: [{subnet: 10.1.0.0/24, gateway: 10.2.0.1}]}}",
-            "a.yml:1:28: ipam: 10.2.0.1 can't be a host",
+            "a.yml:1:28: ipam: 10.2.0.1 is not a host address",
         ),
         ("{ipam: {config: [{subnet: 10.1.0.0/24, gateway: x}]}}", "'x' is not an IPv4 address"),
         ("{ipam: {config: [{ip_range: 10.1.0.0/24}]}}", "'ip_range' is not supported; give"),
@@ -151,13 +154,14 @@ def test_driver_options(says: str, options: object, is_encrypted: bool) -> None:
         ),
         (
             "{ipam: {config: [{subnet: 10.1.0.0/30}]}}",
-            "a.yml:1:28: ipam: 10.1.0.0/30 is a /30; take one from /8 to /29",
+            "a.yml:1:28: ipam: invalid prefix length /30 in 10.1.0.0/30: must be between /8 and "
+            "/29",
         ),
         (
             "{ipam: {config: [{subnet: 10.1.0.0/24, gateway: 10.1.0.255}]}}",
-            "a.yml:1:28: ipam: 10.1.0.255 can't be a host of 10.1.0.0/24; take one such as",
+            "a.yml:1:28: ipam: 10.1.0.255 is not a host address in 10.1.0.0/24; use one such as",
         ),
-        ("{name: ingress}", "a.yml:1:28: name: 'ingress' is the cluster's own network"),
+        ("{name: ingress}", "a.yml:1:28: name: 'ingress' is reserved for the built-in network"),
         ("{driver_opts: {a b: c}}", "a.yml:1:35: driver_opts: 'a b' is not a valid label name"),
         ("[a]", "a.yml:1:21: default must be a map, got a list"),
     ],
@@ -236,8 +240,8 @@ def test_a_service_without_a_virtual_address() -> None:
     ports = "ports: [{target: 80, published: 80, mode: host}]"
     assert load(service("deploy: {endpoint_mode: dnsrr}", ports)).only.ports
     assert refused(service("ports: ['80:80']", "deploy: {endpoint_mode: dnsrr}")) == [
-        "a.yml:5:29: deploy.endpoint_mode: 'dnsrr' can't have ports on every node; use 'vip', or "
-        "ports in mode 'host'"
+        "a.yml:5:29: deploy.endpoint_mode: 'dnsrr' cannot be used with ports published in ingress "
+        "mode; use 'vip', or publish them in 'host' mode"
     ]
 
 
@@ -280,4 +284,4 @@ def test_options_for_the_driver_are_kept_and_refused_by_the_driver_that_has_none
         "back": {"driver_opts": {"mtu": "1400"}}
     }
     (line,) = refused(text)
-    assert line.endswith("the driver 'overlay' has no option 'mtu' for a single service; remove it")
+    assert line.endswith("the 'overlay' driver has no per-service option 'mtu'; remove it")

@@ -61,22 +61,22 @@ AS_SWARM = {
 
 # Taken by a tool that only prints, but refused here: what the message says, and why.
 REFUSED = {
-    "Y36": ("begins with 0, which some read as octal", "a number that is read in two ways"),
+    "Y36": ("has a leading zero and could be read as octal", "a number that is read in two ways"),
     "Y46": (
         "multiple YAML documents are not supported",
         "Compose merges documents, Swarm drops all but the first",
     ),
-    "D06": ("must be 1ms or longer", "Docker's engine refuses it"),
-    "D07": ("is not a duration", "Docker's engine refuses it"),
-    "M06": ("memory must be 4M or more", "Swarm's managers refuse it"),
-    "M12": ("memory must be 4M or more", "Swarm's managers refuse it"),
+    "D06": ("must be at least 1ms", "Docker's engine refuses it"),
+    "D07": ("invalid duration", "Docker's engine refuses it"),
+    "M06": ("memory must be at least 4M", "Swarm's managers refuse it"),
+    "M12": ("memory must be at least 4M", "Swarm's managers refuse it"),
     "N10": ("the stack has no services", "there is nothing to deploy"),
-    "R33": ("isn't a per-container sysctl", "the container would not start"),
+    "R33": ("sysctl is not namespaced", "the container would not start"),
     "V07": ("is a Windows path", "nodes run Linux"),
-    "V18": ("something is mounted at /y already", "Swarm's managers refuse it"),
+    "V18": ("duplicate mount point /y", "Swarm's managers refuse it"),
     "X15": ("is not a valid service name", "Swarm's managers refuse it"),
     "Q02": ("port 8080 is already published", "one address is among all addresses"),
-    "Q30": ("can't have ports on every node", "Swarm's managers refuse it"),
+    "Q30": ("cannot be used with ports published in ingress mode", "Swarm's managers refuse it"),
 }
 
 # Refused by Compose and mostly by both, though there is no doubt what is meant.

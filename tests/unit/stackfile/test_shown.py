@@ -29,7 +29,7 @@ IMAGE = "image: nginx:1"
 CASES: dict[str, tuple[list[str], str, dict[str, Any], str]] = {
     "no image": (["environment: {A: b}"], "", {"environment": {"A": "b"}}, "requires an image"),
     "image to build": (["build: ."], "", {}, "images are built locally by 'skep deploy'"),
-    "empty image": (['image: ""'], "", {}, "runs images; name one"),
+    "empty image": (['image: ""'], "", {}, "an image is required"),
     "network": ([IMAGE, "networks: [back]"], "", {"networks": {"back": None}}, "network 'back'"),
     "aliases": (
         [IMAGE, "networks: {back: {aliases: [db]}}"],
@@ -89,13 +89,13 @@ CASES: dict[str, tuple[list[str], str, dict[str, Any], str]] = {
         [IMAGE, "deploy: {resources: {limits: {memory: 1K}}}"],
         "",
         {"deploy": {"mode": "replicated", "resources": {"limits": {"memory": "1K"}}}},
-        "memory must be 4M or more",
+        "memory must be at least 4M",
     ),
     "replicas on each node": (
         [IMAGE, "deploy: {mode: global, replicas: 2}"],
         "",
         {"deploy": {"mode": "global", "replicas": 2}},
-        "one task on each node",
+        "one task on each eligible node",
     ),
     "target twice": (
         [IMAGE, "tmpfs: [/a, /a]"],

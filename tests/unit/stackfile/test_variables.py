@@ -99,7 +99,7 @@ def test_what_is_empty_is_a_value() -> None:
     assert load(service("environment: {A: $E}"), E="", A="env").only.task.run.env == (("A", ""),)
     assert load(service("user: $E"), E="null").only.task.run.user == "null"
     assert refused(service("deploy: {replicas: $E}"), E="") == [
-        "a.yml:4:24: replicas: '' is not a whole number"
+        "a.yml:4:24: replicas: '' is not an integer"
     ]
 
 

@@ -174,19 +174,23 @@ def test_what_docker_s_names_mean(path: str, value: Any, field: str, expected: A
     [
         ("TaskTemplate.PluginSpec", {"Name": "a"}, "PluginSpec: not supported; install the plugin"),
         ("TaskTemplate.NetworkAttachmentSpec", {"ContainerID": "a"}, "Spec: not supported; create"),
-        ("TaskTemplate.Runtime", "plugin", "Runtime: 'plugin' is not supported; write 'container'"),
-        (f"{RUN}.Privileges.CredentialSpec", {"File": "a"}, "not supported; it is for Windows"),
+        ("TaskTemplate.Runtime", "plugin", "Runtime: 'plugin' is not supported; use 'container'"),
+        (
+            f"{RUN}.Privileges.CredentialSpec",
+            {"File": "a"},
+            "not supported; it is only supported on Windows",
+        ),
         (
             "TaskTemplate.Resources.Reservations.GenericResources",
             [{"DiscreteResourceSpec": {"Kind": "gpu", "Value": 1}}],
             "GenericResources: not supported; label the nodes",
         ),
-        (f"{RUN}.New.Thing", 1, "TaskTemplate.ContainerSpec.New: not supported; leave it out"),
+        (f"{RUN}.New.Thing", 1, "TaskTemplate.ContainerSpec.New: not supported; remove it"),
         (f"{RUN}.Env", ["A"], "Env: 'A' has no value, and"),
-        (f"{RUN}.Hosts", ["a"], "Hosts: 'a' is not an address and a name"),
+        (f"{RUN}.Hosts", ["a"], "Hosts: invalid host entry 'a': must be an address and a name"),
         (f"{RUN}.Mounts", [{"Type": "npipe", "Target": "a"}], r"Mounts\[0\].Type: .* Windows"),
         (f"{RUN}.Mounts", [{"Type": "cluster", "Target": "a"}], r"Mounts\[0\].Type: .* CSI"),
-        (f"{RUN}.Mounts", [{"Type": "bind", "Source": "/a"}], r"Mounts\[0\]: 'target' is missing"),
+        (f"{RUN}.Mounts", [{"Type": "bind", "Source": "/a"}], r"Mounts\[0\]: 'target' is required"),
         (
             f"{RUN}.Mounts",
             [{"Target": "/a", "TmpfsOptions": {"Options": [["exec"]]}}],
@@ -195,13 +199,21 @@ def test_what_docker_s_names_mean(path: str, value: Any, field: str, expected: A
         (
             f"{RUN}.Privileges",
             {"Seccomp": {"Mode": "custom", "Profile": "?"}},
-            "Privileges.Seccomp.Profile: a profile is a JSON object",
+            "Privileges.Seccomp.Profile: a profile must be a base64-encoded JSON object",
         ),
-        (f"{RUN}.StopGracePeriod", "5s", "StopGracePeriod: '5s' is not a whole number"),
-        ("TaskTemplate.RestartPolicy.Condition", "always", "'always' is not one of none, on-"),
+        (f"{RUN}.StopGracePeriod", "5s", "StopGracePeriod: '5s' is not an integer"),
+        (
+            "TaskTemplate.RestartPolicy.Condition",
+            "always",
+            "invalid value 'always': must be none, on-",
+        ),
         ("TaskTemplate", 5, "TaskTemplate: '5' is not an object"),
-        ("Mode", {"Replicated": {}, "Global": {}}, "Mode: Replicated and Global exclude each"),
-        ("Name", "\ud800", "Name: .* half of a character"),
+        (
+            "Mode",
+            {"Replicated": {}, "Global": {}},
+            "Mode: Replicated and Global are mutually exclusive",
+        ),
+        ("Name", "\ud800", "Name: .* unpaired surrogate"),
     ],
 )
 def test_what_skep_lacks_is_refused(path: str, value: Any, error: str) -> None:

@@ -72,7 +72,7 @@ BREACHES: list[tuple[dict[str, Any], str]] = [
                 ),
             )
         },
-        "a folder or a disk of the node",
+        "a host directory or disk",
     ),
     (
         {
@@ -89,7 +89,7 @@ BREACHES: list[tuple[dict[str, Any], str]] = [
                 ),
             )
         },
-        "a folder or a disk of the node",
+        "a host directory or disk",
     ),
     (
         {
@@ -116,8 +116,8 @@ BREACHES: list[tuple[dict[str, Any], str]] = [
         {"mounts": (Mount(kind=MountKind.TMPFS, target="/t", driver_options=(("dev", ""),)),)},
         "the mount options dev",
     ),
-    ({"stop_grace_ns": 25 * 3600 * SECOND_NS}, "more than a day to stop"),
-    ({"drain_timeout_ns": 25 * 3600 * SECOND_NS}, "more than a day to stop"),
+    ({"stop_grace_ns": 25 * 3600 * SECOND_NS}, "a stop timeout of more than a day"),
+    ({"drain_timeout_ns": 25 * 3600 * SECOND_NS}, "a stop timeout of more than a day"),
     *(
         ({"container": ContainerSpec(**values)}, expected)
         for values, expected in (
@@ -137,18 +137,18 @@ BREACHES: list[tuple[dict[str, Any], str]] = [
             ({"security_opt": ("apparmor=unconfined",)}, "apparmor"),
             ({"devices": (Device(source="/dev/sda"),)}, "the option 'devices'"),
             ({"device_cgroup_rules": ("a *:* rwm",)}, "the option 'device_cgroup_rules'"),
-            ({"device_requests": (by_name("cdi", "a/b=c"),)}, "devices of the node"),
-            ({"device_requests": (by_name("", "a/b=c"),)}, "devices of the node"),
+            ({"device_requests": (by_name("cdi", "a/b=c"),)}, "host devices"),
+            ({"device_requests": (by_name("", "a/b=c"),)}, "host devices"),
             ({"ulimits": (Ulimit(name="rtprio", soft=99, hard=99),)}, "the limit 'rtprio'"),
-            ({"oom_score_adj": -1}, "memory at others' expense"),
+            ({"oom_score_adj": -1}, "a negative OOM score adjustment"),
             ({"is_oom_kill_disabled": True}, "the option 'oom_kill_disable'"),
             ({"cpu_realtime_period": 1000}, "the option 'cpu_rt_period'"),
             ({"cpu_realtime_runtime": 900}, "the option 'cpu_rt_runtime'"),
             ({"cpu_shares": 1025}, "more than 1024 shares"),
-            ({"block_weight": 501}, "a weight of more than 500"),
+            ({"block_weight": 501}, "a block I/O weight above 500"),
             (
                 {"block_limits": (BlockLimit(kind="weight_device", path="/dev/a", rate=501),)},
-                "a weight of more than 500",
+                "a block I/O weight above 500",
             ),
             ({"storage_options": (("size", "1T"),)}, "the option 'storage_opt'"),
             (
@@ -321,7 +321,7 @@ def test_options_that_mount_understands_itself_are_for_admins(option: str) -> No
     options = (("device", "/etc"), ("o", f"rw, {option}"), ("type", "nfs"))
     mount = Mount(kind=MountKind.VOLUME, source="v", target="/v", driver_options=options)
     wanted = deployment("shop", spec("shop_web", mounts=(mount,)))
-    assert "a folder or a disk of the node" in World().refused(deploy_stack, wanted)
+    assert "a host directory or disk" in World().refused(deploy_stack, wanted)
 
 
 def test_a_process_without_a_container_is_nobody() -> None:
@@ -334,7 +334,7 @@ def test_a_process_without_a_container_is_nobody() -> None:
 
     for user in ("", "root", "0", "skep", "nobody:root"):
         assert "a process without a container" in world.refused(deploy_stack, process(user))
-    assert "a namespace of the node" in world.refused(deploy_stack, process("nobody", "host"))
+    assert "a host namespace" in world.refused(deploy_stack, process("nobody", "host"))
     world.as_user(deploy_stack, process("nobody"))
 
 
@@ -395,7 +395,7 @@ def test_a_volume_that_is_a_folder_of_the_node_is_for_admins() -> None:
         return CreateVolumeRequest(request_id="r", name="shop_x", driver_options=options)
 
     refused = world.refused(create_volume, create("/", "none"), EVERYWHERE)
-    assert "only admins may have a volume that is a folder or a disk of the node" in refused
+    assert "only admins may have a volume backed by a host directory or disk" in refused
     # Nor may they save the files of one that an admin has created.
     options = pairs({"type": "none", "o": "bind", "device": "/"})
     volume = Volume(id=VolumeId("v"), name="all", driver_options=options)

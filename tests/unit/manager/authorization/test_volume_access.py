@@ -72,7 +72,9 @@ def test_a_volume_that_an_admins_service_defines_cannot_be_named(mount: Mount) -
     added = (world.service("shop_agent").spec, spec("shop_new", mounts=(mount,)))
     for services in (added, (spec("shop_agent", mounts=(mount,)),)):
         wanted = deployment("shop", *services)
-        assert "was defined with a volume that is a folder" in world.refused(deploy_stack, wanted)
+        assert "was defined with a volume backed by a host directory" in world.refused(
+            deploy_stack, wanted
+        )
     row = Volume(id=VolumeId("v"), name="shop_host", stack="shop")
     with pytest.raises(CallError, match="only admins"):
         permissions.check_volume(world.tables, ANNA, row)
@@ -188,7 +190,7 @@ def test_a_stored_volume_with_an_invalid_name_can_only_be_removed() -> None:
     ],
 )
 def test_targets_and_hosts_are_checked_again_after_templates(expanded: RunSpec) -> None:
-    with pytest.raises(Rejected, match=r"nothing can be mounted|control characters"):
+    with pytest.raises(Rejected, match=r"invalid mount target|control characters"):
         check_expanded_run(expanded, expanded)
 
 

@@ -55,7 +55,7 @@ REFUSED: list[tuple[ServiceSpec, str, str]] = [
     (
         replace(service_spec(), written_defaults=("UpdateConfig", "Other")),
         "spec.written_defaults",
-        "'Other' is no default",
+        "'Other' is not a known default",
     ),
     (service_spec(""), "spec.name", "a name is required"),
     (service_spec("a" * 64), "spec.name", "up to 63 letters"),
@@ -69,7 +69,7 @@ REFUSED: list[tuple[ServiceSpec, str, str]] = [
         (
             service_spec(ports=(Port(target=80, host_ip=address),)),
             "spec.ports[0].host_ip",
-            "not an address of a node",
+            "not a valid host IP address",
         )
         # Of several forms of an address, one is kept, or two ports could seem different.
         for address in ("localhost", "0.0.0.0", "::", "0:0::1")
@@ -82,71 +82,75 @@ REFUSED: list[tuple[ServiceSpec, str, str]] = [
         )
         for schedule, field, text in (
             (Schedule(cron=""), "cron", "five fields, not 0"),
-            (Schedule(cron="@daily", zone=""), "zone", "no time zone ''"),
+            (Schedule(cron="@daily", zone=""), "zone", "unknown time zone ''"),
         )
     ],
     (service_spec(replicas=-1), "spec.replicas", "-1 is not between 0 and 10000"),
     (service_spec(replicas=10_001), "spec.replicas", "not between"),
-    (service_spec(mode=ServiceMode.GLOBAL, replicas=0), "spec.replicas", "one task on each node"),
+    (
+        service_spec(mode=ServiceMode.GLOBAL, replicas=0),
+        "spec.replicas",
+        "one task on each eligible node",
+    ),
     (service_spec(labels=tuple((f"{n:02}", "") for n in range(65))), "spec.labels", "limit is 64"),
     (service_spec(labels=(("a", "x" * 300_000),)), "spec", "the limit is 262144"),
-    (service_spec(ports=(Port(target=0),)), "spec.ports[0].target", "not a port"),
-    (service_spec(ports=(Port(target=65536),)), "spec.ports[0].target", "not a port"),
+    (service_spec(ports=(Port(target=0),)), "spec.ports[0].target", "invalid port"),
+    (service_spec(ports=(Port(target=65536),)), "spec.ports[0].target", "invalid port"),
     (
         service_spec(ports=(Port(target=1), Port(target=1, published=0))),
         "spec.ports[1].published",
-        "not a port",
+        "invalid port",
     ),
     (
         service_spec(ports=(Port(target=1, published=5), Port(target=2, published=5))),
         "spec.ports[1].published",
         "published twice",
     ),
-    (task_of(engine="rocket"), "spec.task.engine", "not an engine"),
+    (task_of(engine="rocket"), "spec.task.engine", "unknown engine"),
     (run_of(command=()), "spec.task.run.command", "nothing to run"),
-    (run_of(command=(), image="nginx"), "spec.task.run.command", "needs a container engine"),
+    (run_of(command=(), image="nginx"), "spec.task.run.command", "requires a container engine"),
     (run_of(args=("a\0b",)), "spec.task.run.command[1]", "NUL"),
     (run_of(env=(("A", "x" * 140_000),)), "spec.task.run.env", "the limit is 131072"),
-    (run_of(env=(("", "x"),)), "spec.task.run.env[0]", "name of a variable"),
-    (run_of(env=(("A=B", "x"),)), "spec.task.run.env.A=B", "name of a variable"),
-    (run_of(env=(("A", "\0"),)), "spec.task.run.env.A", "the value holds a NUL"),
-    (run_of(command=("", "x")), "spec.task.run.command", "name is empty"),
-    (run_of(stop_grace_ns=-1), "spec.task.run.stop_grace_ns", "must be 0s or longer"),
-    (run_of(drain_timeout_ns=-1), "spec.task.run.drain_timeout_ns", "must be 0s or longer"),
+    (run_of(env=(("", "x"),)), "spec.task.run.env[0]", "invalid environment variable name"),
+    (run_of(env=(("A=B", "x"),)), "spec.task.run.env.A=B", "invalid environment variable name"),
+    (run_of(env=(("A", "\0"),)), "spec.task.run.env.A", "value must not contain a NUL"),
+    (run_of(command=("", "x")), "spec.task.run.command", "name must not be empty"),
+    (run_of(stop_grace_ns=-1), "spec.task.run.stop_grace_ns", "must be at least 0s"),
+    (run_of(drain_timeout_ns=-1), "spec.task.run.drain_timeout_ns", "must be at least 0s"),
     (run_of(log=LogPolicy(max_files=0)), "spec.task.run.log.max_files", "0 is not between 1"),
-    (health(test=()), "spec.task.run.health.test", "must begin"),
-    (health(test=("RUN", "x")), "spec.task.run.health.test", "must begin"),
-    (health(test=("CMD",)), "spec.task.run.health.test", "needs a command"),
+    (health(test=()), "spec.task.run.health.test", "must start"),
+    (health(test=("RUN", "x")), "spec.task.run.health.test", "must start"),
+    (health(test=("CMD",)), "spec.task.run.health.test", "requires a command"),
     (health(test=("CMD-SHELL", "a", "b")), "spec.task.run.health.test", "exactly one"),
-    (health(interval_ns=999_999), "spec.task.run.health.interval_ns", "must be 1ms or longer"),
-    (health(timeout_ns=0), "spec.task.run.health.timeout_ns", "must be 1ms or longer"),
+    (health(interval_ns=999_999), "spec.task.run.health.interval_ns", "must be at least 1ms"),
+    (health(timeout_ns=0), "spec.task.run.health.timeout_ns", "must be at least 1ms"),
     (
         health(start_interval_ns=0),
         "spec.task.run.health.start_interval_ns",
-        "must be 1ms or longer",
+        "must be at least 1ms",
     ),
-    (health(start_period_ns=-1), "spec.task.run.health.start_period_ns", "must be 0s or longer"),
+    (health(start_period_ns=-1), "spec.task.run.health.start_period_ns", "must be at least 0s"),
     (health(retries=0), "spec.task.run.health.retries", "0 is not between 1"),
     (
         task_of(limits=Resources(cpu_nano=999_999)),
         "spec.task.limits.cpu_nano",
-        "nothing could start with less",
+        "must be at least",
     ),
     (
         task_of(reservations=Resources(memory_bytes=4 * 1024 * 1024 - 1)),
         "spec.task.reservations.memory_bytes",
-        "nothing could start with less",
+        "must be at least",
     ),
     (task_of(limits=Resources(pids=0)), "spec.task.limits.pids", "0 is not between 1"),
     (
         task_of(restart=RestartPolicy(delay_ns=-1)),
         "spec.task.restart.delay_ns",
-        "must be 0s or longer",
+        "must be at least 0s",
     ),
     (
         task_of(restart=RestartPolicy(window_ns=-1)),
         "spec.task.restart.window_ns",
-        "must be 0s or longer",
+        "must be at least 0s",
     ),
     (
         task_of(restart=RestartPolicy(max_attempts=-1)),
@@ -199,8 +203,8 @@ def test_a_stack_is_checked_as_a_whole() -> None:
     )
     for stack, field, text in (
         (StackSpec(name="-"), "spec.name", "is not a valid"),
-        (twice, "spec.services[1].name", "two services are called 'a'"),
-        (clash, "spec.services[1].ports", "published by 'a' too"),
+        (twice, "spec.services[1].name", "duplicate service name 'a'"),
+        (clash, "spec.services[1].ports", "already published by 'a'"),
     ):
         with pytest.raises(Rejected, match=text) as caught:
             check_stack(stack)
@@ -324,9 +328,13 @@ def use(name: str = "back", *aliases: str) -> NetworkUse:
 
 
 USES_REFUSED: list[tuple[ServiceSpec, str, str]] = [
-    (task_of(networks=(use("a"), use("a"))), "spec.task.networks[1].network", "named twice"),
+    (task_of(networks=(use("a"), use("a"))), "spec.task.networks[1].network", "duplicate"),
     (task_of(networks=(use("a.b"),)), "spec.task.networks[0].network", "is not a valid"),
-    (task_of(networks=(use("ingress"),)), "spec.task.networks[0].network", "so leave it out"),
+    (
+        task_of(networks=(use("ingress"),)),
+        "spec.task.networks[0].network",
+        "joins it automatically",
+    ),
     *[
         (task_of(networks=(use("a", "ok", bad),)), "spec.task.networks[0].aliases[1]", "DNS name")
         for bad in ("", "a b", "-a", "a..b", "a.", "x" * 64, ".".join(["x" * 60] * 5))
@@ -334,17 +342,17 @@ USES_REFUSED: list[tuple[ServiceSpec, str, str]] = [
     (
         task_of(networks=tuple(use(f"n{n}") for n in range(16))),
         "spec.task.networks",
-        "16 networks, the limit is 15",
+        "too many networks: 16, the limit is 15",
     ),
     (
         task_of(networks=(use("a", *[f"x{n}" for n in range(65)]),)),
         "spec.task.networks[0].aliases",
-        "65 aliases",
+        "too many aliases: 65",
     ),
     (
         service_spec(ports=(udp(proxy_protocol=ProxyProtocol.V2),)),
         "spec.ports[0]",
-        "PROXY protocol needs TCP",
+        "PROXY protocol requires TCP",
     ),
     (
         service_spec(ports=(udp(accepts_proxy_protocol=True),)),
@@ -360,19 +368,19 @@ USES_REFUSED: list[tuple[ServiceSpec, str, str]] = [
     (
         service_spec(ports=(Port(target=80, published=7410),)),
         "spec.ports[0].published",
-        "Skep itself needs ports 7410 to 7419",
+        "Skep reserves ports 7410 to 7419",
     ),
     (
         service_spec(ports=(Port(target=80, published=7417, mode=PortMode.HOST),)),
         "spec.ports[0].published",
-        "Skep itself needs",
+        "Skep reserves",
     ),
     (
         service_spec(ports=(udp(published=4789),)),
         "spec.ports[0].published",
-        "Skep itself needs port 4789/udp",
+        "Skep reserves port 4789/udp",
     ),
-    (service_spec(exposed=(ExposedPort(target=0),)), "spec.exposed[0].target", "not a port"),
+    (service_spec(exposed=(ExposedPort(target=0),)), "spec.exposed[0].target", "invalid port"),
     (
         service_spec(exposed=(ExposedPort(target=80), ExposedPort(target=80))),
         "spec.exposed[1].target",
@@ -394,10 +402,10 @@ def test_tcp_and_udp_do_not_meet() -> None:
     check_service(service_spec(ports=both, exposed=exposed))
     first, second = service_spec("a", ports=both[:1]), service_spec("b", ports=both[1:])
     check_stack(StackSpec(name="s", services=(first, second)))
-    with pytest.raises(Rejected, match="port 53/udp is published by 'b' too"):
+    with pytest.raises(Rejected, match="port 53/udp is already published by 'b'"):
         check_stack(StackSpec(name="s", services=(second, replace(second, name="c"))))
     host = replace(second, name="c", ports=(udp(mode=PortMode.HOST),))
-    with pytest.raises(Rejected, match="port 53/udp is published by"):
+    with pytest.raises(Rejected, match="port 53/udp is already published by"):
         check_stack(StackSpec(name="s", services=(host, second)))
 
 
@@ -406,7 +414,7 @@ def test_services_of_a_stack_may_publish_one_number_on_different_addresses() -> 
     a, b, c = (service_spec(name, ports=(at,)) for name, at in zip("abc", ports, strict=True))
     check_stack(StackSpec(name="s", services=(a, b)))
     for services in ((a, c), (c, b), (a, b, replace(b, name="d"))):
-        with pytest.raises(Rejected, match="is published by"):
+        with pytest.raises(Rejected, match="is already published by"):
             check_stack(StackSpec(name="s", services=services))
 
 
@@ -418,27 +426,27 @@ NETWORKS_REFUSED: list[tuple[dict[str, Any], str, str]] = [
     ({"name": ""}, "name", "a name is required"),
     ({"name": "a.b"}, "name", "is not a valid"),
     ({"name": "ingress"}, "name", "choose another name"),
-    ({"driver": "bridge"}, "driver", "'bridge' is not a driver .* write overlay"),
-    ({"driver": ""}, "driver", "leave it out"),
+    ({"driver": "bridge"}, "driver", "unsupported network driver 'bridge': must be overlay"),
+    ({"driver": ""}, "driver", "must be overlay"),
     ({"subnet": "10.0.0"}, "subnet", "not an IPv4 network such as"),
     ({"subnet": "fd00::/64"}, "subnet", "not an IPv4 network"),
-    ({"subnet": "10.1.2.3/24"}, "subnet", r"write 10\.1\.2\.0/24"),
-    ({"subnet": "10.1.2.0/255.255.255.0"}, "subnet", r"write 10\.1\.2\.0/24"),
-    ({"subnet": "10.1.2.0"}, "subnet", "is a /32; take one from /8 to /29"),
-    ({"subnet": "10.1.2.0/30"}, "subnet", "is a /30"),
-    ({"subnet": "0.0.0.0/7"}, "subnet", "is a /7"),
+    ({"subnet": "10.1.2.3/24"}, "subnet", r"use 10\.1\.2\.0/24"),
+    ({"subnet": "10.1.2.0/255.255.255.0"}, "subnet", r"use 10\.1\.2\.0/24"),
+    ({"subnet": "10.1.2.0"}, "subnet", "/32 in 10.1.2.0: must be between /8 and /29"),
+    ({"subnet": "10.1.2.0/30"}, "subnet", "invalid prefix length /30"),
+    ({"subnet": "0.0.0.0/7"}, "subnet", "invalid prefix length /7"),
     *[
-        ({"subnet": subnet}, "subnet", "not for hosts")
+        ({"subnet": subnet}, "subnet", "reserved address range")
         for subnet in ("127.3.0.0/16", "224.1.0.0/16", "0.1.0.0/16", "240.0.0.0/8")
     ],
-    ({"gateway": "10.1.2.1"}, "gateway", "add the one that contains it"),
+    ({"gateway": "10.1.2.1"}, "gateway", "requires a subnet that contains it"),
     ({"subnet": "10.1.2.0/24", "gateway": "x"}, "gateway", "not an IPv4 address"),
     *[
         ({"subnet": "10.1.2.0/24", "gateway": gateway}, "gateway", r"such as 10\.1\.2\.1")
         for gateway in ("10.1.3.1", "10.1.2.0", "10.1.2.255")
     ],
     ({"labels": (("a b", ""),)}, "labels", "is not a valid label name"),
-    ({"options": (("a", "\0"),)}, "options", "can't be shown"),
+    ({"options": (("a", "\0"),)}, "options", "non-printable characters"),
 ]
 
 
@@ -462,16 +470,16 @@ def test_what_a_network_may_be(subnet: str) -> None:
     ("pools", "prefix", "field", "text"),
     [
         (("10.1.0.0/16", "10.2"), 24, "address_pools[1]", "not an IPv4 network"),
-        (("10.1.0.1/16",), 24, "address_pools[0]", "write 10.1.0.0/16"),
-        (("10.1.0.0/30",), 30, "address_pools[0]", "is a /30"),
-        (("224.0.0.0/8",), 24, "address_pools[0]", "not for hosts"),
+        (("10.1.0.1/16",), 24, "address_pools[0]", "use 10.1.0.0/16"),
+        (("10.1.0.0/30",), 30, "address_pools[0]", "invalid prefix length /30"),
+        (("224.0.0.0/8",), 24, "address_pools[0]", "reserved address range"),
         (
             ("10.1.0.0/16",),
             12,
             "subnet_prefix",
-            "of 12 bits don't come out of the pool 10.1.0.0/16",
+            "cannot allocate /12 subnets from pool 10.1.0.0/16",
         ),
-        ((), 30, "subnet_prefix", "take from 8 to 29"),
+        ((), 30, "subnet_prefix", "must be between 8 and 29"),
     ],
 )
 def test_what_pools_are_refused_for(
@@ -488,5 +496,5 @@ def test_pools_of_ones_own_are_taken() -> None:
 
 
 def test_two_networks_of_a_stack_have_two_names() -> None:
-    with pytest.raises(Rejected, match="two networks are called 'a'"):
+    with pytest.raises(Rejected, match="duplicate network name 'a'"):
         check_stack(StackSpec(name="s", networks=(NetworkSpec(name="a"), NetworkSpec(name="a"))))

@@ -254,7 +254,7 @@ def test_a_deadline_for_jobs_is_for_drained_nodes() -> None:
 
 def test_too_many_labels_and_stale_versions_are_refused() -> None:
     store = MemoryStore(node())
-    with pytest.raises(Rejected, match="65 labels, the limit is 64") as refused:
+    with pytest.raises(Rejected, match="too many labels: 65, the limit is 64") as refused:
         change(store, labels_set=tuple((f"k{n:02}", "") for n in range(65)))
     assert refused.value.field == "labels_set"
     with pytest.raises(CallError) as conflict:
@@ -328,7 +328,7 @@ def test_a_redeploy_keeps_the_number_of_replicas_that_its_file_does_not_name() -
     assert store.service("a").spec.replicas == 4
     # What clients look for in the services' histories.
     assert [spec.replicas for spec in again.stack.spec.services] == [4, 1]
-    with pytest.raises(Rejected, match=r"^spec\.replicas_kept\[0\]: 'c' is not a service"):
+    with pytest.raises(Rejected, match=r"^spec\.replicas_kept\[0\]: service 'c' not found"):
         store.deploy(service_spec("a"), replicas_kept=("c",))
 
 

@@ -632,7 +632,7 @@ def test_deployers_of_some_stacks_deploy_them() -> None:
         on_host = {"ContainerSpec": {"Image": "nginx:1"}, "Networks": [{"Target": "host"}]}
         spec = {"Name": "shop_agent", "Labels": label, "TaskTemplate": on_host}
         status, refused = await bench.ask("POST", "/services/create", spec)
-        assert (status, "a namespace of the node" in refused["message"]) == (403, True), refused
+        assert (status, "a host namespace" in refused["message"]) == (403, True), refused
         # Deploying it again changes nothing, and `docker stack rm` removes all.
         read = (await bench.ask("GET", "/services/shop_web"))[1]
         index = str(read["Version"]["Index"])

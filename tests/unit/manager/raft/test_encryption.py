@@ -177,7 +177,7 @@ def test_a_lock_needs_its_unlock_key_and_leaves_nothing_readable() -> None:
             await locked.open()
         with pytest.raises(WrongUnlockKey, match=r"down when the key was rotated"):
             locked.unlock(OLD)
-        with pytest.raises(Rejected, match="not an unlock key"):
+        with pytest.raises(Rejected, match="invalid unlock key"):
             locked.unlock("SKEPKEY-1-x")
         locked.unlock(NEW)
         assert (locked.identity_secret, locked.lock_version) == (secret, 6)

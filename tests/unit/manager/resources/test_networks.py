@@ -123,7 +123,7 @@ def test_services_are_on_networks_that_are_there() -> None:
 def test_no_service_can_name_the_ingress_network() -> None:
     store = MemoryStore()
     add_ingress(store)
-    with pytest.raises(Rejected, match="'ingress' is the cluster's own; a service is on it when"):
+    with pytest.raises(Rejected, match="cannot attach to the built-in 'ingress' network"):
         store.create(on("ingress"))
 
 

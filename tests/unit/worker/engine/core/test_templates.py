@@ -68,7 +68,7 @@ def test_unknown_template_error_lists_supported_templates(text: str) -> None:
         expand("x " + text, VALUES, "spec.task.run.args[1]")
     assert caught.value.field == "spec.task.run.args[1]"
     assert text in str(caught.value)
-    assert "{{.Task.ID}}" in str(caught.value) or "does not close" in str(caught.value)
+    assert "{{.Task.ID}}" in str(caught.value) or "unclosed template" in str(caught.value)
 
 
 def test_all_run_spec_fields_are_expanded() -> None:

@@ -20,7 +20,11 @@ from skep.worker.engine.process.core.checks import check_spec
         (RunSpec(command=("a",), env=(("A", "\0"),)), "env", "NUL byte"),
         (RunSpec(command=("a",), user="\0"), "user", "NUL byte"),
         (RunSpec(command=("a",), working_dir="srv"), "working_dir", "must start with /"),
-        (RunSpec(command=("a",), stop_signal="SIGNOPE"), "stop_signal", '"SIGNOPE"; SIGTERM is'),
+        (
+            RunSpec(command=("a",), stop_signal="SIGNOPE"),
+            "stop_signal",
+            '"SIGNOPE"; use a signal such as SIGTERM',
+        ),
         (
             RunSpec(command=("a",), health=HealthCheck(test=("CMD", "\0"))),
             "health.test",
