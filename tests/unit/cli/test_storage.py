@@ -113,7 +113,7 @@ def test_what_can_not_be_is_told_as_such(shell: Shell, monkeypatch: pytest.Monke
     assert shell.skep(f"config create x {shell.folder}/nosuch") == 2
     assert "nosuch: No such file or directory" in shell.err
     assert shell.skep(f"config create .x {shell.file('1')}") == 2
-    assert "error: '.x' can't be a config's name" in shell.err
+    assert "error: invalid config name '.x'" in shell.err
     assert shell.skep(f"secret create x {shell.file('')}") == 2
     assert "secret 'x' is empty" in shell.err
     big = shell.file("x" * (500 * 1024 + 1), "big")
@@ -122,7 +122,7 @@ def test_what_can_not_be_is_told_as_such(shell: Shell, monkeypatch: pytest.Monke
     assert shell.skep(f"config create x {big}") == 0
     stdin(monkeypatch, b"x" * (1000 * 1024 + 1))
     assert shell.skep("config create y -") == 2
-    assert "config 'y' has 1024001 bytes, the limit is 1024000" in shell.err
+    assert "config 'y' is too large: 1024001 bytes, the limit is 1024000" in shell.err
     assert shell.skep(f"config create --label =a z {big}") == 2
 
 

@@ -166,8 +166,7 @@ def test_errors_name_the_file_that_the_value_came_from() -> None:
     over = service("deploy: {update_config: {order: x}}", "environment: ['A=${A:?why}']")
     assert refused(base, over) == [
         "a.yml:4:24: replicas: 'x' is not an integer",
-        "a.yml:5:24: stop_grace_period: missing unit in duration '10'; use '10s' if seconds are "
-        "meant",
+        "a.yml:5:24: stop_grace_period: missing unit in duration '10'; use '10s' for seconds",
         "b.yml:4:37: order must be 'stop-first' or 'start-first', got 'x'",
         "b.yml:5:22: variable 'A' must be set: why; set it in the environment or with --env-file",
     ]

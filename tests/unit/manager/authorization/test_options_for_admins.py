@@ -56,10 +56,10 @@ def by_name(driver: str, name: str) -> DeviceRequest:
 
 
 BREACHES: list[tuple[dict[str, Any], str]] = [
-    ({"mounts": (Mount(kind=MountKind.BIND, source="/", target="/host"),)}, "the node's /"),
+    ({"mounts": (Mount(kind=MountKind.BIND, source="/", target="/host"),)}, "the host path /"),
     (
         {"mounts": (Mount(kind=MountKind.BIND, source="/var/run/docker.sock", target="/s"),)},
-        "the node's /var/run/docker.sock",
+        "the host path /var/run/docker.sock",
     ),
     (
         {
@@ -139,7 +139,7 @@ BREACHES: list[tuple[dict[str, Any], str]] = [
             ({"device_cgroup_rules": ("a *:* rwm",)}, "the option 'device_cgroup_rules'"),
             ({"device_requests": (by_name("cdi", "a/b=c"),)}, "host devices"),
             ({"device_requests": (by_name("", "a/b=c"),)}, "host devices"),
-            ({"ulimits": (Ulimit(name="rtprio", soft=99, hard=99),)}, "the limit 'rtprio'"),
+            ({"ulimits": (Ulimit(name="rtprio", soft=99, hard=99),)}, "the ulimit 'rtprio'"),
             ({"oom_score_adj": -1}, "a negative OOM score adjustment"),
             ({"is_oom_kill_disabled": True}, "the option 'oom_kill_disable'"),
             ({"cpu_realtime_period": 1000}, "the option 'cpu_rt_period'"),

@@ -115,7 +115,7 @@ NAMES = ["a" * 64, "a", "A1", "my-app_conf.v2", "0"]
 NO_NAMES = {
     "": "a name is required",
     "a" * 65: "has more than 64 characters",
-    "-a": "can't be a config's name; use letters",
+    "-a": "invalid config name '-a': must consist of letters",
     "a.": "can't be",
     "a/b": "can't be",
     "a b": "can't be",
@@ -142,7 +142,9 @@ def test_content_has_limits_which_messages_name() -> None:
     store = MemoryStore()
     config(store, "big", b"x" * 1000 * 1024)
     secret(store, "big", b"x" * 500 * 1024)
-    with pytest.raises(Rejected, match=r"spec\.data: config 'c' has 1024001 bytes, the limit is "):
+    with pytest.raises(
+        Rejected, match=r"spec\.data: config 'c' is too large: 1024001 bytes, the limit is "
+    ):
         config(store, "c", b"x" * (1000 * 1024 + 1))
     with pytest.raises(Rejected, match=r"the limit is 512000 \(500 KiB\)"):
         secret(store, "c", b"x" * (500 * 1024 + 1))
