@@ -318,7 +318,7 @@ def test_everything_unsupported_is_listed_at_once(shell: Shell, swarm: Swarm) ->
     assert shell.skep("import swarm", str(out)) == 0, shell.err
     for line in (
         "shop_web: TaskTemplate.ContainerSpec.Privileges.CredentialSpec",
-        "shop_web: TaskTemplate.ContainerSpec.Mounts[0].Type: mount type 'npipe' isn't supported",
+        "shop_web: TaskTemplate.ContainerSpec.Mounts[0].Type: mount type 'npipe' is not supported",
         "shop_web: EndpointSpec.Ports[0].Protocol: ",
         "service once, as a whole: it runs a plugin of the engine",
         "network front: EnableIPv6: only IPv4 is supported\n",

@@ -94,7 +94,7 @@ def test_the_client_is_there_with_all_methods(references: ModuleType) -> None:
 @pytest.mark.parametrize(
     "row",
     [
-        "| 'TEXT' is not a duration | write one like '10s', '1m30s' or '500ms' |",
+        "| missing unit in duration 'TEXT' | use 'TEXTs' for seconds |",
         "| still on revision REVISION | the update is paused |",
         "| 'ADDRESS' is not an address | write HOST:PORT |",
     ],

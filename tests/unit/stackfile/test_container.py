@@ -420,7 +420,7 @@ def test_the_networks_of_a_node_exclude_others() -> None:
     (line,) = refused(container("network_mode: none", "ports: ['80:80']"))
     assert "cannot be combined with published ports" in line
     line = refused(container("network_mode: host", "sysctls: {net.core.somaxconn: 5}"))[0]
-    assert line.startswith("a.yml:6:14: sysctls: in network mode 'host'")
+    assert line.startswith("a.yml:6:14: sysctls: 'net.' sysctls are not allowed")
 
 
 def test_an_address_of_an_interface_is_for_the_engines_own_bridge() -> None:

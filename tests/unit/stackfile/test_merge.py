@@ -176,7 +176,7 @@ def test_what_only_the_whole_shows_is_told_where_it_stands() -> None:
     base = service("environment: {A: '{{.Nope}}'}")
     over = service("deploy: {labels: {A: b}}")
     (line,) = refused(base, over)
-    assert line.startswith("a.yml:4:22: environment: unknown template {{.Nope}}; known are")
+    assert line.startswith("a.yml:4:22: environment: unknown template {{.Nope}}; supported")
 
 
 def test_forms_that_do_not_fit_are_refused_with_both_places() -> None:

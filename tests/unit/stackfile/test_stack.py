@@ -297,7 +297,7 @@ def with_service(*lines: str) -> str:
         ("expose: ['1-2000']", "cannot expose '1-2000'"),
         ("ports: ['80/tpc']", "invalid protocol 'tpc'"),
         ("ports: ['1-3:1-2']", "maps 3 published ports to 2"),
-        ("ports: ['1-65535']", "too many ports"),
+        ("ports: ['1-65535']", "more than 1000 ports"),
         ("ports: ['1-900', '1-900']", "too many ports"),
         ("ports: [{published: 80}]", "'target' is required"),
         ("ports: [{target: 80, mode: hots}]", "s.yml:4:32: mode must be 'ingress' or 'host'"),

@@ -144,7 +144,7 @@ BREACHES: list[tuple[dict[str, Any], str]] = [
             ({"is_oom_kill_disabled": True}, "the option 'oom_kill_disable'"),
             ({"cpu_realtime_period": 1000}, "the option 'cpu_rt_period'"),
             ({"cpu_realtime_runtime": 900}, "the option 'cpu_rt_runtime'"),
-            ({"cpu_shares": 1025}, "more than 1024 shares"),
+            ({"cpu_shares": 1025}, "more than 1024 CPU shares"),
             ({"block_weight": 501}, "a block I/O weight above 500"),
             (
                 {"block_limits": (BlockLimit(kind="weight_device", path="/dev/a", rate=501),)},

@@ -114,13 +114,13 @@ def test_data_are_returned_only_with_a_single_config() -> None:
 NAMES = ["a" * 64, "a", "A1", "my-app_conf.v2", "0"]
 NO_NAMES = {
     "": "a name is required",
-    "a" * 65: "has more than 64 characters",
+    "a" * 65: "is longer than 64 characters",
     "-a": "invalid config name '-a': must consist of letters",
-    "a.": "can't be",
-    "a/b": "can't be",
-    "a b": "can't be",
-    "a\n": "can't be",
-    "ä": "can't be",
+    "a.": "invalid config name",
+    "a/b": "invalid config name",
+    "a b": "invalid config name",
+    "a\n": "invalid config name",
+    "ä": "invalid config name",
 }
 
 

@@ -275,7 +275,7 @@ def test_a_login_that_can_not_be_is_refused(field: str) -> None:
     with pytest.raises(Rejected) as caught:
         login(MemoryStore(), **{"name": "reg.example.com", **BAD_LOGINS[field]})
     assert caught.value.field == field
-    with pytest.raises(Rejected, match="longer than 16384 characters"):
+    with pytest.raises(Rejected, match="must be at most 16384 characters"):
         login(MemoryStore(), "reg.example.com", password="x" * 16385)
 
 
