@@ -126,7 +126,7 @@ def test_a_whole_row_is_a_line_of_json(shop: Shell) -> None:
     [
         ("{{.Nmae}}", "unknown field .Nmae; it has ID, Name, Mode"),
         ("{{range .}}", "unsupported template action '{{range .}}'"),
-        ("short", "invalid format 'short' must be json, yaml"),
+        ("short", "invalid format 'short': must be json, yaml"),
     ],
 )
 def test_what_is_no_field_is_refused(shop: Shell, template: str, problem: str) -> None:

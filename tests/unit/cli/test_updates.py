@@ -500,7 +500,7 @@ def test_single_fields_of_a_service_are_shown(release: Release) -> None:
         ("{{json .Spec}}", "unsupported template action '{{json .Spec}}'; only field paths"),
         ("{{.Spec.Nme}}", "unknown field .Spec.Nme; .Spec has Name, Mode, TaskTemplate"),
         ("{{.Spec.Name.x}}", "unknown field .Spec.Name.x; .Spec.Name has no fields"),
-        ("table", "invalid format 'table' must be json, yaml, or a template"),
+        ("table", "invalid format 'table': must be json, yaml, or a template"),
         ("{{.Spec.Name", "or a template"),
     ):
         assert shell.skep("service inspect web -f", template) == 2
