@@ -1,7 +1,7 @@
-"""Deploy a stack from a script, as in CI: wait until all of it runs, and say why it doesn't.
+r"""Deploy a stack from a script, as in CI: wait for the rollout and explain any failure.
 
-skep up
-python examples/deploy.py 127.32.0.1:7410 examples/timecheck.yaml   # exits with 1 if it fails
+skep up\npython examples/deploy.py 127.32.0.1:7410 examples/timecheck.yaml   # exits with 1 on
+failure
 """
 
 import sys
@@ -11,9 +11,9 @@ from skep.client import sync
 
 
 def deploy(cluster: sync.Cluster, path: str, timeout_s: float = 300) -> bool:
-    """Deploy a stack file; returns whether it runs at the end."""
+    """Deploy a stack file and return whether the rollout succeeded."""
     stack = cluster.stacks.deploy_file(path).stack
-    print(f"{stack.name}: this is revision {stack.revision}")
+    print(f"{stack.name}: deploying revision {stack.revision}")
     try:
         cluster.stacks.wait(stack.name, timeout_s=timeout_s)
     except client.WaitError as error:
@@ -24,18 +24,21 @@ def deploy(cluster: sync.Cluster, path: str, timeout_s: float = 300) -> bool:
                 print("; ".join(filter(None, (f"  {finding.what}", finding.advice))))
         if stack.revision > 1 and not isinstance(error, client.RolledBack):
             try:
-                back = cluster.stacks.rollback(stack.name, stack.revision - 1).stack
-                print(f"{stack.name}: revision {back.revision} is as {stack.revision - 1} was")
+                restored = cluster.stacks.rollback(stack.name, stack.revision - 1).stack
+                print(
+                    f"{stack.name}: rolled back to {stack.revision - 1} as revision "
+                    f"{restored.revision}"
+                )
             except client.Refused as refusal:
-                # Whether an earlier version can read the data is for a user to decide.
+                # Only the user can decide whether an earlier version can read the data.
                 print(refusal)
         return False
-    print(f"{stack.name}: runs")
+    print(f"{stack.name}: running")
     return True
 
 
 def main(addresses: list[str], path: str) -> bool:
-    """Connect and run; errors say what to do."""
+    """Connect to the cluster and deploy the stack."""
     with sync.connect(addresses) as cluster:
         try:
             return deploy(cluster, path)

@@ -1,7 +1,7 @@
-"""Release from a script, without an event loop: update a service, wait, and say how it ended.
+r"""Update a service with the synchronous client, wait for the rollout, and report the result.
 
-skep up examples/timecheck.yaml
-python examples/release.py 127.32.0.1:7410 demo_web web:2     # exits with 1 if it isn't what runs
+skep up examples/timecheck.yaml\npython examples/release.py 127.32.0.1:7410 demo_web web:2     #
+exits with 1 on failure
 """
 
 import sys
@@ -21,14 +21,14 @@ POLICY = UpdatePolicy(
 
 
 class Teller:
-    """Prints a line whenever the service's state changes."""
+    """Progress callback that prints a line whenever the service's state changes."""
 
     def __init__(self) -> None:
         self._last = ""
 
     def __call__(self, views: tuple[ServiceView, ...]) -> None:
         for view in views:
-            state = view.service.update.state.value if view.service.update else "at rest"
+            state = view.service.update.state.value if view.service.update else "idle"
             problems = "; ".join(problem.text for problem in view.problems)
             line = f"  {view.running}/{view.desired} {state} {problems}".rstrip()
             if line != self._last:
@@ -37,14 +37,14 @@ class Teller:
 
 
 def release(cluster: sync.Cluster, name: str, image: str, timeout_s: float = 120) -> bool:
-    """Update the service to another release; returns whether it runs at the end."""
+    """Update the service to another image and return whether the rollout succeeded."""
 
     def edit(spec: ServiceSpec) -> ServiceSpec:
         run = replace(spec.task.run, image=image)
         return replace(spec, task=replace(spec.task, run=run), update=POLICY)
 
     service = cluster.services.change(name, edit)
-    print(f"{name}: revision {service.revision} is {image}")
+    print(f"{name}: revision {service.revision} uses {image}")
     try:
         cluster.wait_converged(
             {service.id: service.revision}, timeout_s=timeout_s, progress=Teller()
@@ -52,12 +52,12 @@ def release(cluster: sync.Cluster, name: str, image: str, timeout_s: float = 120
     except client.WaitError as error:
         print(error)
         return False
-    print(f"{name}: {image} runs")
+    print(f"{name}: {image} is running")
     return True
 
 
 def main(addresses: list[str], name: str, image: str) -> bool:
-    """Connect and run; errors say what to do."""
+    """Connect to the cluster and update the service."""
     with sync.connect(addresses) as cluster:
         try:
             return release(cluster, name, image)

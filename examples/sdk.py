@@ -1,7 +1,7 @@
-"""Drive a cluster from Python: deploy a service, follow it, scale it, remove it.
+r"""Manage a cluster from Python: create, watch, scale and remove a service.
 
-skep up examples/timecheck.yaml
-python examples/sdk.py 127.32.0.1:7410        # the control address that `skep up` printed
+skep up examples/timecheck.yaml\npython examples/sdk.py 127.32.0.1:7410        # the control address
+printed by `skep up`
 """
 
 import asyncio
@@ -20,45 +20,45 @@ SPEC = ServiceSpec(
 
 
 async def follow(cluster: Cluster) -> None:
-    """Print the events of the service's tasks, until cancelled."""
+    """Print the service's task events until canceled."""
     async for event in cluster.watch(kinds=["task"]):
         if event.task and event.task.service_name == SPEC.name:
             print(f"  {event.task.name} is {event.task.status.state.value}")
 
 
 async def deploy_scale_remove(cluster: Cluster, timeout_s: float = 60) -> None:
-    """Create, follow, scale and remove a service."""
+    """Create, watch, scale and remove a service."""
     service = await cluster.services.create(SPEC)
     print(f"created {service.name} ({service.id})")
-    following = asyncio.create_task(follow(cluster))
+    watcher = asyncio.create_task(follow(cluster))
     try:
         await cluster.wait_converged([service.id], timeout_s=timeout_s)
 
-        # Reads, edits and writes back; retries if another client was faster.
+        # A read-modify-write that is retried if another client updates the service first.
         await cluster.services.scale(service.id, 3)
         (view,) = await cluster.wait_converged([service.id], timeout_s=timeout_s)
         print(f"scaled to {view.running}/{view.desired}")
 
         nodes = {node.id: node.name for node in await cluster.nodes.list()}
         for task in await cluster.tasks.list(service=service.id):
-            where = nodes.get(task.node_id, "nowhere") if task.node_id else "nowhere"
-            print(f"  {task.name} on {where} at {task.address}")
+            node_name = nodes.get(task.node_id, "nowhere") if task.node_id else "nowhere"
+            print(f"  {task.name} on {node_name} at {task.address}")
     finally:
         await cluster.services.remove(service.id)
         await cluster.wait_removed([service.id], timeout_s=timeout_s)
-        following.cancel()
+        watcher.cancel()
         with suppress(asyncio.CancelledError):
-            await following
+            await watcher
     print("removed")
 
 
 async def main(addresses: list[str]) -> None:
-    """Connect and run; errors say what to do."""
+    """Connect to the cluster and run the example."""
     async with client.connect(addresses) as cluster:
         try:
             await deploy_scale_remove(cluster)
         except client.AlreadyExists as error:
-            sys.exit(f"{error}: another run may be under way")
+            sys.exit(f"{error}: another run may be in progress")
         except client.Unavailable as error:
             sys.exit(f"{error}: is the cluster up? See `skep local ls`")
 

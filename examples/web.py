@@ -1,11 +1,10 @@
-"""A web server for the example: every answer names the replica and the node that gave it.
+"""Example web server that names the replica and the node in every response.
 
     python3 web.py ADDRESS:PORT             serve until SIGTERM, then drain
-    python3 web.py --probe ADDRESS:PORT     exit 0 if a server answers there (its health check)
+    python3 web.py --probe ADDRESS:PORT     health check: exit 0 if the server responds
 
-With VERSION in its environment it names that as well, so that one can watch an update.
-
-On SIGTERM it takes no more connections, answers every request under way, and exits with 0.
+If VERSION is set in the environment, responses include it, which makes updates visible. On SIGTERM,
+the server stops accepting connections, finishes in-flight requests, and exits with 0.
 """
 
 import os
@@ -14,15 +13,15 @@ import time
 
 PROBE_TIMEOUT_S = 2
 HEAD_LIMIT_BYTES = 16 * 1024
-# Limits while draining: for connections that the kernel has already accepted, for new ones that
-# haven't sent anything, and for incomplete requests.
+# Drain timeouts: for connections that the kernel has already accepted, for new connections that
+# have not sent anything yet, and for in-flight requests.
 ACCEPT_S = 0.1
 FIRST_WORD_S = 1
 DRAIN_LIMIT_S = 20
 
 
 def who() -> str:
-    """This replica's name, from the variables that the engine sets for each task."""
+    """Return this replica's name, built from the variables that the engine sets for each task."""
     service = os.environ.get("SKEP_SERVICE_NAME", "web")
     slot = os.environ.get("SKEP_TASK_SLOT", "0")
     node = os.environ.get("SKEP_NODE_NAME") or os.uname().nodename
@@ -31,8 +30,8 @@ def who() -> str:
 
 
 def probe(host: str, port: int) -> int:
-    """Send a request to this server, as a health check."""
-    # It runs every few seconds, and importing `socket` would take most of its time.
+    """Send a health check request to the server and return the exit code."""
+    # The probe runs every few seconds, and importing `socket` would dominate its run time.
     from _socket import socket
 
     connection = socket()
@@ -42,19 +41,19 @@ def probe(host: str, port: int) -> int:
         connection.sendall(b"GET / HTTP/1.1\r\nHost: probe\r\nConnection: close\r\n\r\n")
         status = connection.recv(64).split(b" ")[1:2]
     except OSError as error:
-        print(f"no answer: {error}")
+        print(f"no response: {error}")
         return 1
-    print(f"answered {status}")
+    print(f"response status: {status}")
     return 0 if status == [b"200"] else 1
 
 
 def serve(host: str, port: int) -> None:
-    """Serve until SIGTERM, then drain. Each connection has a thread."""
+    """Serve with one thread per connection until SIGTERM, then drain."""
     import signal
     import socket
     import threading
 
-    # Before there are threads: they inherit it, so that the signal waits for `sigwait`.
+    # Block SIGTERM before starting threads, which inherit the mask, so that `sigwait` receives it.
     signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
     body = f"Hello from {who()}\n".encode()
     stop = threading.Event()
@@ -69,9 +68,9 @@ def serve(host: str, port: int) -> None:
                     return
                 continue
             states[connection] = "new"
-            threading.Thread(target=answer, args=(connection,), daemon=True).start()
+            threading.Thread(target=handle, args=(connection,), daemon=True).start()
 
-    def answer(connection: socket.socket) -> None:
+    def handle(connection: socket.socket) -> None:
         received = b""
         try:
             is_last = False
@@ -114,22 +113,22 @@ def serve(host: str, port: int) -> None:
 
 
 def drain(states: dict) -> None:
-    """End idle connections, and wait for open requests."""
-    for unneeded, limit_s in (({"idle"}, FIRST_WORD_S), ({"idle", "new"}, DRAIN_LIMIT_S)):
+    """Close idle connections and wait for in-flight requests."""
+    for closable, limit_s in (({"idle"}, FIRST_WORD_S), ({"idle", "new"}, DRAIN_LIMIT_S)):
         for connection, state in states.copy().items():
-            if state in unneeded:
+            if state in closable:
                 try:
-                    # What has already arrived is still answered.
+                    # Requests that have already arrived are still served.
                     connection.shutdown(0)
-                except OSError:  # The client was faster.
+                except OSError:  # The client closed it first.
                     continue
-        ends = time.monotonic() + limit_s
-        while states and time.monotonic() < ends:
+        deadline = time.monotonic() + limit_s
+        while states and time.monotonic() < deadline:
             time.sleep(0.01)
 
 
 def main(arguments: list[str]) -> int:
-    """Parse and run."""
+    """Parse the arguments, then serve or probe."""
     host, _, port = (arguments or [""])[-1].rpartition(":")
     if not host or not port.isdigit():
         print(__doc__, file=sys.stderr)

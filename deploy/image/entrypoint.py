@@ -1,18 +1,18 @@
 #!/usr/bin/python3
-"""The first program of a node's container: creates a cluster or joins one, as an administrator does
-on a machine, and starts and restarts the node's programs. For clusters of tests.
+"""Entrypoint of a node container in a test cluster.
 
-The environment says which node this is:
+Initializes or joins a cluster, as an administrator would on a real machine, and then supervises the
+node's daemons. The node is configured through environment variables:
 
-    SKEP_NODE_ROLE      manager, worker, or client, which runs no program of the cluster
-    SKEP_NODE_NAME      the node's name
-    SKEP_NODE_ADDRESS   its own IPv4 address
-    SKEP_NODE_FOUNDER   the address of the manager that creates the cluster
-    SKEP_NODE_VIP       how the node implements virtual addresses: auto, bpf, nft
+    SKEP_NODE_ROLE      manager, worker, or client (a client runs no daemons)
+    SKEP_NODE_NAME      node name
+    SKEP_NODE_ADDRESS   IPv4 address of the node
+    SKEP_NODE_FOUNDER   address of the manager that initializes the cluster
+    SKEP_NODE_VIP       virtual IP implementation: auto, bpf, nft
 
-The founder puts join tokens for the others into /shared, and its identity for the client. As on a
-machine, every node runs an agent and a netproxy. Managers are drained, so only workers need a
-Docker engine. Standard output goes to the container's log, except for the engine's, which goes to
+The first manager writes the join tokens to /shared, along with its identity for the client. As on a
+real machine, every node runs an agent and a netproxy. Managers are drained, so only workers need a
+Docker engine. Daemons log to the container's stdout, except the engine, which logs to
 /var/log/skep.
 """
 
@@ -35,12 +35,11 @@ ETC, LOGS, SHARED = Path("/etc/skep"), Path("/var/log/skep"), Path("/shared")
 IDENTITY = Path("/var/lib/skep-manager/identity")
 DOCKER_SOCKET = Path("/var/run/docker.sock")
 MANAGER, WORKER, CLIENT = "manager", "worker", "client"
-# The retry interval, for an engine that starts, a cluster that doesn't exist yet, or one without a
-# leader.
+# Retry interval while the engine is starting, or the cluster does not exist yet or has no leader.
 LOOK_PERIOD_S = 0.2
-# A program that ends immediately must not use up a processor by restarting.
+# Keeps a process that exits immediately from spinning the CPU with restarts.
 RESTART_DELAY_S = 1.0
-# Less than Docker waits before it kills.
+# Shorter than the time Docker waits before sending SIGKILL.
 STOP_GRACE_S = 8.0
 CONTAINERD_FILE, DOCKERD_FILE = str(ETC / "containerd.toml"), str(ETC / "dockerd.json")
 CONTAINERD_CONFIG = 'version = 2\ndisabled_plugins = ["io.containerd.grpc.v1.cri"]\n'
@@ -56,18 +55,18 @@ def hear_signals() -> None:
 
 @dataclass
 class Process:
-    """A program that should always run."""
+    """A supervised process that is restarted when it exits."""
 
     name: str
     command: tuple[str, ...]
     has_log: bool = False
-    # It runs only while this file exists, because a node's role may change.
+    # The process is started only while this file exists, because a node's role can change.
     needs: Path | None = None
     running: subprocess.Popen[bytes] | None = None
     start_at: float = 0.0
 
     def start(self) -> None:
-        """Start it."""
+        """Start the process."""
         log = None
         if self.has_log:
             LOGS.mkdir(parents=True, exist_ok=True)
@@ -83,18 +82,18 @@ class Process:
         print(f"node: process={self.name} state=started pid={self.running.pid}", flush=True)
 
     def look(self, now: float) -> None:
-        """Restart it a moment after it has ended."""
+        """Start the process if it is not running, with a short delay after an exit."""
         if self.running is not None and (code := self.running.poll()) is not None:
             print(f"node: process={self.name} state=ended code={code}", flush=True)
             self.running, self.start_at = None, now + RESTART_DELAY_S
-        is_wanted = self.needs is None or self.needs.exists()
-        if self.running is None and now >= self.start_at and is_wanted:
+        should_run = self.needs is None or self.needs.exists()
+        if self.running is None and now >= self.start_at and should_run:
             self.start()
 
 
 @dataclass(frozen=True)
 class Node:
-    """The settings from the environment."""
+    """Node settings, read from the environment."""
 
     role: str = os.environ.get("SKEP_NODE_ROLE", "")
     name: str = os.environ.get("SKEP_NODE_NAME", "")
@@ -103,36 +102,38 @@ class Node:
     vip: str = os.environ.get("SKEP_NODE_VIP", "auto")
 
     def enter_cluster(self) -> None:
-        """Create the cluster, or join it; both can be repeated."""
-        places = ("--name", self.name, "--advertise-addr", self.address)
+        """Initialize or join the cluster. Both operations are idempotent."""
+        node_flags = ("--name", self.name, "--advertise-addr", self.address)
         if self.address == self.founder:
-            skep("init", *places)
+            skep("init", *node_flags)
             return
         token = SHARED / self.role
         availability = ("--availability", "drain" if self.role == MANAGER else "active")
         while not (ETC / "agent.json").exists():
             if token.exists() and skep(
-                "join", *places, *availability, token.read_text(), self.founder
+                "join", *node_flags, *availability, token.read_text(), self.founder
             ):
                 return
             time.sleep(LOOK_PERIOD_S)
 
     def invite(self) -> None:
-        """Drain the founder, then publish the join tokens and, for the client, its identity."""
+        """Drain the first manager, then publish the join tokens and the client's identity."""
         # Without systemd, `skep init --availability` only prints this command.
         run_until_success("skep", "node", "update", "--availability", "drain", self.name)
         for role in (MANAGER, WORKER):
-            new = SHARED / f".{role}"
-            new.write_text(run_until_success("skep", "join-token", role, "--quiet").strip())
-            new.replace(SHARED / role)
+            temporary = SHARED / f".{role}"
+            temporary.write_text(run_until_success("skep", "join-token", role, "--quiet").strip())
+            temporary.replace(SHARED / role)
         no_sockets = shutil.ignore_patterns("*.sock")
         # The client must never see a partial copy.
-        new = shutil.copytree(IDENTITY, SHARED / ".identity", dirs_exist_ok=True, ignore=no_sockets)
+        temporary = shutil.copytree(
+            IDENTITY, SHARED / ".identity", dirs_exist_ok=True, ignore=no_sockets
+        )
         shutil.rmtree(SHARED / "identity", ignore_errors=True)
-        new.replace(SHARED / "identity")
+        temporary.replace(SHARED / "identity")
 
     def engine(self) -> list[Process]:
-        """The programs of a worker's Docker engine."""
+        """Return the processes of the Docker engine, which only workers run."""
         if self.role == MANAGER:
             return []
         return [
@@ -141,7 +142,7 @@ class Node:
         ]
 
     def processes(self) -> list[Process]:
-        """The node's programs in the order of their start; they stop in reverse order."""
+        """Return the node's daemons in start order. They are stopped in reverse order."""
         return [
             ours("manager", "skep.manager.main"),
             ours("netproxy", "skep.netproxy.main", "--vip", self.vip),
@@ -150,18 +151,18 @@ class Node:
 
 
 def ours(name: str, module: str, *flags: str) -> Process:
-    """One of Skep's programs, which runs while it has a configuration."""
+    """Return a Skep daemon that runs while its configuration file exists."""
     path = ETC / f"{name}.json"
     python = shutil.which("python3") or sys.executable
     return Process(name, (python, "-P", "-m", module, "--config", str(path), *flags), needs=path)
 
 
 def skep(*words: str) -> bool:
-    """Run the command and return whether it succeeded."""
-    done = subprocess.run(
+    """Run a `skep` command and return whether it succeeded."""
+    result = subprocess.run(
         ("skep", *words), stdin=subprocess.DEVNULL, preexec_fn=hear_signals, check=False
     )
-    return done.returncode == 0
+    return result.returncode == 0
 
 
 def run_until_success(*command: str) -> str:
@@ -176,8 +177,11 @@ def run_until_success(*command: str) -> str:
 
 
 def engine_config() -> dict[str, Any]:
-    """The configuration of the node's dockerd. Its containerd is a separate process, so that a
-    killed dockerd leaves nothing that would prevent the next one from starting."""
+    """Return the dockerd configuration.
+
+    containerd runs as a separate process, so that a killed dockerd leaves nothing behind that would
+    block its restart.
+    """
     return {
         "containerd": "/run/containerd/containerd.sock",
         "exec-opts": ["native.cgroupdriver=cgroupfs"],
@@ -188,7 +192,7 @@ def engine_config() -> dict[str, Any]:
 
 
 def prepare() -> None:
-    """Create the folders and files that the programs expect."""
+    """Create the directories and files that the daemons need."""
     ETC.mkdir(parents=True, exist_ok=True, mode=0o755)
     Path(CONTAINERD_FILE).write_text(CONTAINERD_CONFIG)
     Path(DOCKERD_FILE).write_text(json.dumps(engine_config(), indent=2) + "\n")
@@ -200,47 +204,51 @@ def prepare() -> None:
 
 
 def enter_own_cgroup() -> None:
-    """Mount a cgroup v2 tree whose root is this container's own, as on a machine.
+    """Mount a cgroup v2 hierarchy rooted at this container's cgroup, as on a real machine.
 
-    Beside a v1 tree Docker provides none: the container's processes are in the host's root group,
-    where this node's groups would outlive it. Raises OSError, CalledProcessError.
+    On a host that also has cgroup v1, Docker does not provide one. The container's processes are
+    then in the host's root cgroup, where this node's cgroups would outlive the container.
+
+    Raises:
+        OSError: A cgroup cannot be created or written.
+        CalledProcessError: Mounting or unmounting failed.
     """
     unified = CGROUP if (CGROUP / "cgroup.controllers").exists() else CGROUP / "unified"
     if unified is CGROUP:
-        # Docker has mounted it, but a group with processes can't delegate controllers.
+        # Docker has mounted it, but a cgroup that contains processes cannot delegate controllers.
         inner = CGROUP / "init"
         inner.mkdir(exist_ok=True)
         for pid in (CGROUP / "cgroup.procs").read_text().split():
             with contextlib.suppress(OSError):
                 (inner / "cgroup.procs").write_text(pid)
-        names = (CGROUP / "cgroup.controllers").read_text().split()
-        (CGROUP / "cgroup.subtree_control").write_text(" ".join(f"+{name}" for name in names))
+        controllers = (CGROUP / "cgroup.controllers").read_text().split()
+        (CGROUP / "cgroup.subtree_control").write_text(" ".join(f"+{name}" for name in controllers))
         return
     unified.mkdir(exist_ok=True)
     if not unified.is_mount():
         mount_cgroup2(unified)
-    own = unified / f"skep-test-{os.uname().nodename}"
-    for path, _, _ in os.walk(own, topdown=False):
-        # Groups from before this container's restart.
+    node_cgroup = unified / f"skep-test-{os.uname().nodename}"
+    for path, _, _ in os.walk(node_cgroup, topdown=False):
+        # Remove cgroups left over from before the container restarted.
         with contextlib.suppress(OSError):
             os.rmdir(path)
-    own.mkdir(exist_ok=True)
-    (own / "cgroup.procs").write_text(str(os.getpid()))
+    node_cgroup.mkdir(exist_ok=True)
+    (node_cgroup / "cgroup.procs").write_text(str(os.getpid()))
     subprocess.run(("umount", str(unified)), check=True)
-    again = (sys.executable, *sys.argv, INSIDE)
-    os.execvp("unshare", ("unshare", "--cgroup", "--", *again))
+    reexec = (sys.executable, *sys.argv, INSIDE)
+    os.execvp("unshare", ("unshare", "--cgroup", "--", *reexec))
 
 
 def mount_cgroup2(where: Path) -> None:
-    """Mount the tree with the process's own group as its root."""
+    """Mount the cgroup v2 hierarchy, rooted at the current process's cgroup."""
     subprocess.run(("mount", "-t", "cgroup2", "cgroup2", str(where)), check=True)
 
 
-# -------------------------------------------------------------------------------- running them
+# --------------------------------------------------------------------------------- supervision
 
 
 def start_engine(engine: Sequence[Process]) -> None:
-    """Wait until the engine answers, because a node reports its engines when it joins."""
+    """Start the engine and wait for its socket, because a node reports its engines on joining."""
     DOCKER_SOCKET.unlink(missing_ok=True)
     for process in engine:
         process.start()
@@ -249,28 +257,28 @@ def start_engine(engine: Sequence[Process]) -> None:
 
 
 def supervise(processes: Sequence[Process]) -> None:
-    """Keep them running until SIGTERM; then stop them one by one, the last one first."""
+    """Keep the processes running until SIGTERM, then stop them in reverse order."""
     while True:
         for process in processes:
             process.look(time.monotonic())
-        came = signal.sigtimedwait(SIGNALS, RESTART_DELAY_S / 2)
-        if came is not None and came.si_signo != signal.SIGCHLD:
+        received = signal.sigtimedwait(SIGNALS, RESTART_DELAY_S / 2)
+        if received is not None and received.si_signo != signal.SIGCHLD:
             break
-    ends = time.monotonic() + STOP_GRACE_S
+    deadline = time.monotonic() + STOP_GRACE_S
     for process in reversed(processes):
         if process.running is not None and process.running.poll() is None:
             process.running.terminate()
             with contextlib.suppress(subprocess.TimeoutExpired):
-                process.running.wait(max(0.0, ends - time.monotonic()))
+                process.running.wait(max(0.0, deadline - time.monotonic()))
             print(f"node: process={process.name} state=stopped", flush=True)
 
 
 def main() -> None:
-    """Set up this node and run its programs."""
+    """Set up this node and run its daemons."""
     node = Node()
     if node.role not in (MANAGER, WORKER, CLIENT):
         print(
-            f"node: SKEP_NODE_ROLE is {node.role!r}; it is manager, worker or client",
+            f"node: invalid SKEP_NODE_ROLE {node.role!r}: must be manager, worker or client",
             file=sys.stderr,
         )
         sys.exit(2)
@@ -280,7 +288,7 @@ def main() -> None:
         enter_own_cgroup()
     elif not (CGROUP / "unified").is_mount():
         mount_cgroup2(CGROUP / "unified")
-    # Only blocked signals can be waited for; the handler prevents them from being ignored.
+    # Only blocked signals can be waited for. The handler keeps SIGCHLD from being ignored.
     signal.signal(signal.SIGCHLD, lambda *_: None)
     signal.pthread_sigmask(signal.SIG_BLOCK, SIGNALS)
     prepare()

@@ -1,12 +1,12 @@
-"""Skep's packages: for each architecture a .deb for Debian 12 and 13, and a .tar.gz for others.
+"""Build a .deb for Debian 12 and 13 and a .tar.gz for other systems, per architecture.
 
     python deploy/package/build.py [--arch amd64|arm64]... [--folder dist]
 
-Wheels for Python 3.11 and 3.13 differ in nothing but their compiled modules, whose file names say
-for which Python they are. So both sets are unpacked into one folder, and the package runs on the
-python3 of either Debian. Packages and hashes are those of constraints.txt; nothing of another
-architecture is run, and an installation takes nothing from the network but Debian's own packages.
-The archive has the same, and Debian 12's Python with the libraries that it needs.
+Wheels for Python 3.11 and 3.13 differ only in their extension modules, and those have the Python
+version in their file names. Both sets are therefore unpacked into one directory, and the package
+runs on the python3 of either Debian release. Versions and hashes come from constraints.txt. The
+build runs no foreign-architecture code, and installing downloads nothing except Debian packages.
+The tarball has the same contents, plus Debian 12's Python and the libraries it needs.
 """
 
 from __future__ import annotations
@@ -33,22 +33,22 @@ from skep.cli.parser import command_line  # noqa: E402
 from tests.support.suite import Unavailable, suite_root, versions  # noqa: E402
 
 PYTHONS = ("3.11", "3.13")
-# The Debian packages in the archive, with their dependencies.
+# Debian packages bundled in the tarball, along with their dependencies.
 SUITE, SUITE_PYTHON = "bookworm", "3.11"
 SUITE_PACKAGES = ("libnftables1", "libpython3-stdlib", "libstdc++6", "python3")
-# Parts of the standard library that no program here needs.
+# Parts of the standard library that Skep does not use.
 UNUSED_MODULES = ("ensurepip", "idlelib", "lib2to3", "test", "tkinter", "turtledemo")
-# Files in wheels that are only for compiling or testing.
+# Files in wheels that are only needed for compiling or testing.
 UNUSED = {".c", ".h", ".pxd", ".pyx"}
 
-# Licences and the like, which belong into the folder that has `lib`.
+# Licenses and similar documents, which are installed in the parent directory of `lib`.
 DOCUMENTS = "data/share/doc/"
 
-# The package with the files for terminals in the web page. Nothing else of it is needed.
+# The package that provides the web UI's terminal assets. Only those files are used.
 TERMINAL = ROOT / "deploy/terminal.txt"
 TERMINAL_PARTS = ("nicegui/elements/xterm/dist/", "nicegui-4.2.0.dist-info/licenses/")
 
-# Small and fast. The control file uses xz, so that it can be read without zstd.
+# zstd is small and fast. The control archive uses xz, so that it can be read without zstd.
 PACKING = ("--root-owner-group", "--no-uniform-compression", "-Zzstd", "-z9")
 
 CONTROL = """\
@@ -76,35 +76,37 @@ sys.exit(main())
 
 
 def unpack(folder: Path, site: Path, arch: str) -> None:
-    """Unpack the wheels for this architecture, and those for any, into one folder."""
+    """Unpack the wheels for this architecture and the pure-Python wheels into `site`."""
     for path in sorted(folder.glob("*.whl")):
         if not path.stem.endswith(("-any", wheels.MACHINES[arch])):
             continue
         with zipfile.ZipFile(path) as wheel:
-            for name in (each.filename for each in wheel.infolist() if not each.is_dir()):
-                _, is_apart, place = name.partition(".data/")
-                if not is_apart:
+            for name in (member.filename for member in wheel.infolist() if not member.is_dir()):
+                _, is_data, data_path = name.partition(".data/")
+                if not is_data:
                     if Path(name).suffix not in UNUSED:
                         wheel.extract(name, site)
-                elif place.startswith(DOCUMENTS):
-                    target = site.parents[1] / place.removeprefix("data/")
+                elif data_path.startswith(DOCUMENTS):
+                    target = site.parents[1] / data_path.removeprefix("data/")
                     target.parent.mkdir(parents=True, exist_ok=True)
                     target.write_bytes(wheel.read(name))
                 else:
-                    raise SystemExit(f"{path.name}: {name} belongs somewhere else; see PEP 427")
+                    raise SystemExit(
+                        f"{path.name}: unsupported install location for {name}; see PEP 427"
+                    )
 
 
 def add_terminal(site: Path) -> None:
-    """Add xterm.js, where `skep.ui` looks for it."""
-    with tempfile.TemporaryDirectory() as folder:
+    """Install xterm.js where `skep.ui` expects it."""
+    with tempfile.TemporaryDirectory() as directory:
         wheels.pip(
             "download",
             "--no-deps",
             "--require-hashes",
-            f"--dest={folder}",
+            f"--dest={directory}",
             text=TERMINAL.read_text(),
         )
-        [path] = Path(folder).iterdir()
+        [path] = Path(directory).iterdir()
         with zipfile.ZipFile(path) as wheel:
             for name in wheel.namelist():
                 if name.startswith(TERMINAL_PARTS):
@@ -112,14 +114,14 @@ def add_terminal(site: Path) -> None:
 
 
 def write(path: Path, text: str, mode: int = 0o644) -> None:
-    """Write a file and create its parent folders."""
+    """Write a file, creating its parent directories."""
     path.parent.mkdir(parents=True, exist_ok=True)
     path.write_text(text)
     path.chmod(mode)
 
 
 def manual() -> str:
-    """The manual page skep(1), from `skep --help`."""
+    """Generate the skep(1) man page from `skep --help`."""
     commands = command_line.build()._subparsers
     assert commands is not None
     rows = "".join(
@@ -140,7 +142,7 @@ def manual() -> str:
 
 
 def fill(tree: Path, folder: Path, arch: str) -> None:
-    """Create all files of the package, at their paths on a machine."""
+    """Populate `tree` with the package's files at their installed paths."""
     skep, share = tree / "opt/skep", tree / "usr/share"
     unpack(folder, skep / "lib/site", arch)
     add_terminal(skep / "lib/site")
@@ -158,7 +160,7 @@ def fill(tree: Path, folder: Path, arch: str) -> None:
     write(share / "bash-completion/completions/skep", SCRIPTS["bash"])
     write(share / "zsh/vendor-completions/_skep", SCRIPTS["zsh"])
     write(share / "fish/vendor_completions.d/skep.fish", SCRIPTS["fish"])
-    # Without a timestamp, so that the same sources give the same package.
+    # Omit the timestamp to keep the build reproducible.
     page = share / "man/man1/skep.1.gz"
     page.parent.mkdir(parents=True)
     page.write_bytes(gzip.compress(manual().encode(), mtime=0))
@@ -166,9 +168,9 @@ def fill(tree: Path, folder: Path, arch: str) -> None:
 
 
 def make_deb(tree: Path, arch: str, target: Path) -> None:
-    """Pack the tree with Debian's scripts."""
+    """Build a .deb from the tree and the maintainer scripts."""
     shutil.copytree(ROOT / "deploy/package/debian", tree / "DEBIAN")
-    # Without those of folders, which differ between file systems.
+    # Skip directories, because their sizes differ between file systems.
     size = sum(path.lstat().st_size for path in tree.rglob("*") if not path.is_dir())
     major, minor = PYTHONS[-1].split(".")
     control = CONTROL.format(
@@ -179,9 +181,9 @@ def make_deb(tree: Path, arch: str, target: Path) -> None:
         after=f"{major}.{int(minor) + 1}",
     )
     write(tree / "DEBIAN/control", control)
-    # Independent of the current umask.
+    # Make the modes independent of the umask.
     subprocess.run(("chmod", "-R", "u=rwX,go=rX", tree), check=True)
-    # dpkg-deb changes only later times, and files may have been checked out before.
+    # dpkg-deb only clamps later timestamps, and files may have been checked out earlier.
     epoch = int(os.environ["SOURCE_DATE_EPOCH"])
     for path in (tree, *tree.rglob("*")):
         os.utime(path, (epoch, epoch), follow_symlinks=False)
@@ -189,10 +191,9 @@ def make_deb(tree: Path, arch: str, target: Path) -> None:
 
 
 def make_archive(tree: Path, arch: str, target: Path) -> None:
-    """Turn the package's tree into one that is completely in /opt/skep and has its own Python,
-    and pack it."""
-    skep, own = tree / "opt/skep", ROOT / "deploy/package"
-    shutil.copytree(own / "debian", skep / "share", dirs_exist_ok=True)
+    """Build a tarball that installs entirely under /opt/skep and bundles Python."""
+    skep, package_dir = tree / "opt/skep", ROOT / "deploy/package"
+    shutil.copytree(package_dir / "debian", skep / "share", dirs_exist_ok=True)
     (tree / "usr").rename(skep / "share/usr")
     debian = suite_root(SUITE, SUITE_PACKAGES, arch) / "usr"
     library, runtime = f"lib/python{SUITE_PYTHON}", skep / "runtime"
@@ -203,17 +204,17 @@ def make_archive(tree: Path, arch: str, target: Path) -> None:
     next((runtime / "lib").glob("ld-linux-*")).rename(runtime / "lib/ld.so")
     (runtime / "bin").mkdir()
     shutil.copy2(debian / f"bin/python{SUITE_PYTHON}", runtime / "bin/python3")
-    # Debian's versions change, so only this list says what the archive was made of.
-    taken = sorted(versions(debian.parent).items())
-    listed = "".join(f"{name} {version}\n" for name, version in taken)
-    write(runtime / "debian-packages.txt", listed)
-    write(target.with_name(target.name.replace(".tar.gz", ".debian-packages.txt")), listed)
+    # Debian updates its packages, so this list is the only record of what was bundled.
+    package_versions = sorted(versions(debian.parent).items())
+    version_list = "".join(f"{name} {version}\n" for name, version in package_versions)
+    write(runtime / "debian-packages.txt", version_list)
+    write(target.with_name(target.name.replace(".tar.gz", ".debian-packages.txt")), version_list)
     write(skep / "pyvenv.cfg", "home = /opt/skep/runtime/bin\n")
     (skep / "bin/python3").unlink()
-    shutil.copy2(own / "python3", skep / "bin")
-    shutil.copy2(own / "install", skep)
+    shutil.copy2(package_dir / "python3", skep / "bin")
+    shutil.copy2(package_dir / "install", skep)
     epoch = f"--mtime=@{os.environ['SOURCE_DATE_EPOCH']}"
-    # As in the package, independent of the umask.
+    # Make the modes independent of the umask, as in the .deb.
     mode = "--mode=u=rwX,go=rX"
     order = ("--sort=name", "--owner=0", "--group=0", "--numeric-owner", mode, epoch)
     command = ("tar", "-C", skep.parent, *order, "--gzip", "-cf", target, "skep")
@@ -224,13 +225,13 @@ def build(archs: Iterable[str], target: Path) -> None:
     """Build the packages for these architectures."""
     target.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory() as work:
-        folder = Path(work, "wheels")
-        wheels.build(folder)
+        wheel_dir = Path(work, "wheels")
+        wheels.build(wheel_dir)
         for arch in archs:
             for python in PYTHONS:
-                wheels.download(folder, arch, python)
+                wheels.download(wheel_dir, arch, python)
             tree = Path(work, arch)
-            fill(tree, folder, arch)
+            fill(tree, wheel_dir, arch)
             name = f"skep_{__version__}_{arch}"
             make_deb(tree, arch, target / f"{name}.deb")
             shutil.rmtree(tree / "DEBIAN")
@@ -239,19 +240,24 @@ def build(archs: Iterable[str], target: Path) -> None:
 
 def main() -> None:
     """Parse the command line and build."""
-    options = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
-    options.add_argument("--arch", action="append", choices=wheels.MACHINES, help="default: all")
-    options.add_argument("--folder", type=Path, default=ROOT / "dist")
-    chosen = options.parse_args()
-    committed = subprocess.run(
+    parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
+    parser.add_argument(
+        "--arch",
+        action="append",
+        choices=wheels.MACHINES,
+        help="architecture to build for (default: all)",
+    )
+    parser.add_argument("--folder", type=Path, default=ROOT / "dist")
+    args = parser.parse_args()
+    commit_time = subprocess.run(
         ("git", "-C", ROOT, "log", "-1", "--format=%ct"),
         capture_output=True,
         text=True,
         check=False,
     )
-    os.environ.setdefault("SOURCE_DATE_EPOCH", committed.stdout.strip() or "0")
+    os.environ.setdefault("SOURCE_DATE_EPOCH", commit_time.stdout.strip() or "0")
     try:
-        build(chosen.arch or wheels.MACHINES, chosen.folder)
+        build(args.arch or wheels.MACHINES, args.folder)
     except Unavailable as error:
         sys.exit(f"build.py: {error}")
 

@@ -1,10 +1,10 @@
-"""Installs, upgrades and removes the packages in dist/ on bare Debian machines, as root.
+"""Test installing, upgrading and removing the packages in dist/ on minimal Debian systems.
 
     python deploy/package/check.py [bookworm] [trixie] [arm64]
 
-A machine is a folder that systemd-nspawn boots, without a network. The folders come by debootstrap
-from where this machine's apt gets its packages, and stay in ~/.cache/skep. What was built for arm64
-is run by qemu, which needs no binfmt.
+Requires root. Each test machine is a directory tree that systemd-nspawn boots without a network.
+The trees are created with debootstrap from the host's apt mirror and cached in ~/.cache/skep. The
+arm64 build is run directly under QEMU, so binfmt is not needed.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from tests.support.suite import archive  # noqa: E402
 
 CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "skep"
 SUITES = ("bookworm", "trixie")
-# Packages that any machine has, but no Python and no libnftables.
+# Packages that every machine has. Python and libnftables are not included.
 BARE = "systemd,systemd-sysv,dbus"
 TOOLS = {
     "debootstrap": "debootstrap",
@@ -39,9 +39,9 @@ TOOLS = {
 UNITS = ("skep-netproxy", "skep-launcher", "skep-agent", "skep-manager")
 ADDRESS = "10.99.0.1"
 DEADLINE_S = 180.0
-# A unique command line, by which the task is found.
+# A unique command line, used to find the task's process.
 TASK = ("sleep", "98765.4321")
-# All compiled modules that Skep imports, and libraries used through ctypes.
+# Loads all extension modules that Skep imports, and the libraries it uses through ctypes.
 IMPORTS = (
     "import ctypes, ssl, sqlite3, grpc, uvloop, aiohttp, cryptography, msgspec, yaml, pycurl;"
     "import pyroute2;"
@@ -50,8 +50,8 @@ IMPORTS = (
 
 
 def run(*command: object, check: bool = True) -> str:
-    """The output of a program. Raises SystemExit with the output if it fails."""
-    done = subprocess.run(
+    """Run a command and return its output. Raise SystemExit with the output if it fails."""
+    result = subprocess.run(
         [str(word) for word in command],
         stdin=subprocess.DEVNULL,
         stdout=subprocess.PIPE,
@@ -59,43 +59,43 @@ def run(*command: object, check: bool = True) -> str:
         text=True,
         check=False,
     )
-    if check and done.returncode:
-        raise SystemExit(f"{' '.join(map(str, command))}: {done.returncode}\n{done.stdout}")
-    return done.stdout
+    if check and result.returncode:
+        raise SystemExit(f"{' '.join(map(str, command))}: {result.returncode}\n{result.stdout}")
+    return result.stdout
 
 
 def until(what: str, holds: Callable[[], object]) -> None:
-    """Poll until `holds` returns a true value."""
-    ends = time.monotonic() + DEADLINE_S
+    """Poll until `condition` returns a true value."""
+    deadline = time.monotonic() + DEADLINE_S
     while not holds():
-        if time.monotonic() > ends:
-            raise SystemExit(f"not within {DEADLINE_S:g} s: {what}")
+        if time.monotonic() > deadline:
+            raise SystemExit(f"timed out after {DEADLINE_S:g} s waiting until {what}")
         time.sleep(0.2)
 
 
 def bare_root(suite: str) -> Path:
-    """A Debian without Python."""
+    """Return a cached Debian root file system without Python, creating it if needed."""
     root = CACHE / f"bare-{suite}"
     if not root.exists():
         CACHE.mkdir(parents=True, exist_ok=True)
         with tempfile.TemporaryDirectory(dir=CACHE) as work:
-            made = Path(work, "root")
+            new_root = Path(work, "root")
             options = ("--variant=minbase", f"--include={BARE}")
-            # Its mounts disappear with its mount namespace, however it ends.
-            run("unshare", "--mount", "debootstrap", *options, suite, made, archive())
-            made.rename(root)
+            # The mounts go away with the mount namespace, even if debootstrap fails.
+            run("unshare", "--mount", "debootstrap", *options, suite, new_root, archive())
+            new_root.rename(root)
     return root
 
 
 @contextlib.contextmanager
 def copy_of(root: Path) -> Iterator[Path]:
-    """An overlay on `root`; changes are discarded at the end."""
+    """Mount an overlay on top of `root`, and discard the changes on exit."""
     with tempfile.TemporaryDirectory(dir=CACHE) as work:
-        top, own, merged = (Path(work, name) for name in ("top", "work", "machine"))
-        for each in (top, own, merged):
-            each.mkdir()
-        places = f"lowerdir={root},upperdir={top},workdir={own}"
-        run("mount", "-t", "overlay", "-o", places, "skep-package", merged)
+        upper, overlay_work, merged = (Path(work, name) for name in ("top", "work", "machine"))
+        for directory in (upper, overlay_work, merged):
+            directory.mkdir()
+        options = f"lowerdir={root},upperdir={upper},workdir={overlay_work}"
+        run("mount", "-t", "overlay", "-o", options, "skep-package", merged)
         try:
             yield merged
         finally:
@@ -103,7 +103,7 @@ def copy_of(root: Path) -> Iterator[Path]:
 
 
 class Machine:
-    """A booted Debian."""
+    """A Debian system booted with systemd-nspawn."""
 
     def __init__(self, root: Path) -> None:
         self.root = root
@@ -125,7 +125,7 @@ class Machine:
         children = Path(f"/proc/{self._nspawn.pid}/task/{self._nspawn.pid}/children")
         until("the machine starts", lambda: self._is_init(children.read_text().split()))
         self._init = children.read_text().split()[-1]
-        until("it has booted", lambda: re.search("running|degraded", self._state()))
+        until("the machine has booted", lambda: re.search("running|degraded", self._state()))
 
     @staticmethod
     def _is_init(pids: list[str]) -> bool:
@@ -136,47 +136,47 @@ class Machine:
 
     @property
     def entering(self) -> tuple[str, ...]:
-        """What runs a program inside, before its command line."""
+        """The command prefix that runs a command inside the machine."""
         variables = ("PATH=/usr/sbin:/usr/bin:/sbin:/bin", "HOME=/root")
         return ("nsenter", "--all", "--target", self._init, "env", "-i", *variables)
 
     def __call__(self, *command: object, check: bool = True) -> str:
-        """The output of a program inside."""
+        """Run a command inside the machine and return its output."""
         return run(*self.entering, *command, check=check)
 
     def add_address(self) -> None:
-        """Configure the network with the host's `ip`, because a bare machine has none."""
+        """Configure the network with the host's `ip` command, which the minimal system lacks."""
         network = ("nsenter", "--net", "--target", self._init, "ip")
         run(*network, "link", "add", "eth0", "up", "type", "bridge")
         run(*network, "address", "add", f"{ADDRESS}/24", "dev", "eth0")
 
     def pids(self) -> dict[str, str]:
-        """The main pids of Skep's units; 0 for stopped ones."""
+        """Return the main PID of each Skep unit, or "0" if it is stopped."""
         return {u: self("systemctl", "show", "-P", "MainPID", u).strip() for u in UNITS}
 
     def stop(self) -> None:
-        """Switch it off."""
+        """Shut the machine down."""
         self._nspawn.terminate()
         self._nspawn.wait()
 
 
 def next_release(package: Path, release: str, work: Path) -> Path:
-    """A copy of the package with another version."""
+    """Create a copy of the package with a different version."""
     tree = work / release
     run("dpkg-deb", "--raw-extract", package, tree)
     site = tree / "opt/skep/lib/site"
     for path in (tree / "DEBIAN/control", next(site.glob("skep-*.dist-info")) / "METADATA"):
         path.write_text(re.sub(r"(?m)^Version: .*$", f"Version: {release}", path.read_text()))
     (site / "skep/__init__.py").write_text(f'__version__ = "{release}"\n')
-    made = work / f"skep_{release}.deb"
+    new_package = work / f"skep_{release}.deb"
     packing = ("--root-owner-group", "--no-uniform-compression", "-Zgzip", "-z1")
-    run("dpkg-deb", *packing, "--build", tree, made)
+    run("dpkg-deb", *packing, "--build", tree, new_package)
     shutil.rmtree(tree)
-    return made
+    return new_package
 
 
 def check_suite(suite: str, package: Path) -> None:
-    """The whole life of the package on one Debian release."""
+    """Test the package's full lifecycle on one Debian release."""
     with copy_of(bare_root(suite)) as root, tempfile.TemporaryDirectory(dir=CACHE) as work:
         shutil.copy2(package, root / "root/skep.deb")
         chroot = ("chroot", root, "env", "DEBIAN_FRONTEND=noninteractive")
@@ -194,17 +194,17 @@ def check_suite(suite: str, package: Path) -> None:
 
 
 def task_pid() -> str:
-    """The pid of the machine's task, as seen from the host; "" if it doesn't run."""
+    """Return the host PID of the machine's task, or "" if it is not running."""
     return run("pgrep", "-fx", " ".join(TASK), check=False)
 
 
 def check_machine(machine: Machine, releases: tuple[str, str]) -> None:
-    """Run a task, upgrade twice, remove."""
+    """Run a task, upgrade twice, and remove the package."""
     machine.add_address()
     machine("skep", "init", "--name", "n1", "--advertise-addr", ADDRESS)
     command = ("--engine", "process", "--", *TASK)
     machine("skep", "service", "create", "--name", "web", *command)
-    until("its task runs", task_pid)
+    until("the task is running", task_pid)
     task, before = task_pid(), machine.pids()
     first, second = releases
 
@@ -213,26 +213,28 @@ def check_machine(machine: Machine, releases: tuple[str, str]) -> None:
     assert all(after[unit] not in ("0", before[unit]) for unit in UNITS), (before, after)
     assert machine("skep", "version") == f"skep {first}\n"
 
-    until("a leader", lambda: "ready" in machine("skep", "node", "ls", check=False).lower())
-    said = machine("skep", "upgrade", f"/root/skep_{second}.deb", "--all")
-    assert f"n1: {second}" in said, said
+    until(
+        "a leader is elected", lambda: "ready" in machine("skep", "node", "ls", check=False).lower()
+    )
+    output = machine("skep", "upgrade", f"/root/skep_{second}.deb", "--all")
+    assert f"n1: {second}" in output, output
     assert machine("skep", "version") == f"skep {second}\n"
     assert "already" in machine("skep", "upgrade", f"/root/skep_{second}.deb", "--all")
-    assert task_pid() == task, "the task did not run on"
+    assert task_pid() == task, "the task did not survive the upgrade"
 
     # Disabled units stay disabled.
     machine("systemctl", "stop", "skep-agent")
     machine("dpkg", "--install", f"/root/skep_{first}.deb")
     assert machine.pids()["skep-agent"] == "0"
 
-    said = machine("apt-get", "-y", "remove", "skep")
-    assert "/var/lib/skep-manager" in said, said
-    assert not task_pid(), "its task runs on"
-    # With what has remained, it continues as the same node.
+    output = machine("apt-get", "-y", "remove", "skep")
+    assert "/var/lib/skep-manager" in output, output
+    assert not task_pid(), "the task is still running"
+    # After a reinstall, the machine resumes as the same node from its retained state.
     machine("dpkg", "--install", f"/root/skep_{first}.deb")
-    until("its task runs again", task_pid)
+    until("the task is running again", task_pid)
     machine("apt-get", "-y", "remove", "skep")
-    assert not task_pid(), "its task runs on"
+    assert not task_pid(), "the task is still running"
     machine(
         "/bin/sh", "-c", "mkdir -p /etc/docker; echo '{\"debug\": true}' >/etc/docker/daemon.json"
     )
@@ -241,31 +243,39 @@ def check_machine(machine: Machine, releases: tuple[str, str]) -> None:
     assert "skep" in machine("cat", "/etc/docker/daemon.json")
     machine("apt-get", "-y", "purge", "skep")
     assert json.loads(machine("cat", "/etc/docker/daemon.json")) == {"debug": True}
-    found = machine("find", "/", "-xdev", "-name", "*skep*", "-not", "-path", "/root/*")
-    assert not found, found
+    leftovers = machine("find", "/", "-xdev", "-name", "*skep*", "-not", "-path", "/root/*")
+    assert not leftovers, leftovers
     assert "skep" not in (machine.root / "etc/passwd").read_text()
 
 
 def check_arm64(archive_file: Path) -> None:
-    """Load the other architecture's Python, libraries and modules."""
+    """Check that the arm64 Python, libraries and extension modules load."""
     with tempfile.TemporaryDirectory(dir=CACHE) as work:
         (root := Path(work)).joinpath("opt").mkdir()
         run("tar", "-C", root / "opt", "-xzf", archive_file)
         qemu = shutil.which("qemu-aarch64-static")
         assert qemu is not None
         shutil.copy2(qemu, root / "qemu")
-        at = "/opt/skep/runtime"
-        python = ("--argv0", "/opt/skep/bin/python3", "--library-path", f"{at}/lib")
-        start = ("chroot", root, "/qemu", f"{at}/lib/ld.so", *python, f"{at}/bin/python3", "-P")
+        runtime = "/opt/skep/runtime"
+        python = ("--argv0", "/opt/skep/bin/python3", "--library-path", f"{runtime}/lib")
+        start = (
+            "chroot",
+            root,
+            "/qemu",
+            f"{runtime}/lib/ld.so",
+            *python,
+            f"{runtime}/bin/python3",
+            "-P",
+        )
         assert run(*start, "-c", IMPORTS).split()[-1] == "aarch64"
-        said = run(*start, "/opt/skep/bin/skep", "version")
-    print(f"arm64: {said.strip()}", flush=True)
+        output = run(*start, "/opt/skep/bin/skep", "version")
+    print(f"arm64: {output.strip()}", flush=True)
 
 
 def main() -> None:
     """Parse the command line and run the checks."""
     if os.geteuid() != 0 or platform.machine() != "x86_64":
-        sys.exit("check.py: this takes root, and an amd64 machine; use sudo")
+        sys.exit("check.py: requires root on an amd64 machine; run it with sudo")
     missing = [package for tool, package in TOOLS.items() if shutil.which(tool) is None]
     if missing:
         run(ROOT / "deploy/apt-install", *missing)

@@ -1,1 +1,1 @@
-"""Building images on the user's machine, and sending them to the cluster."""
+"""Build images on the user's machine and push them to the cluster."""

@@ -1,8 +1,8 @@
-"""Reads the output of `docker save`: an image's configuration and those layers that are wanted.
+"""Read an image's configuration and selected layers from the output of `docker save`.
 
-Engines write it in two forms. Older ones have a folder for each layer, with a name that says
-nothing of its content; newer ones name files by their digests. Both have `manifest.json`, often as
-the last file, so layers are kept on disk until it is clear which they are.
+Engines write one of two layouts. Older engines use a directory per layer, with a name unrelated to
+its content, and newer ones name files by digest. Both include `manifest.json`, often as the last
+file, so layers are spooled to disk until they can be identified.
 """
 
 from __future__ import annotations
@@ -23,52 +23,64 @@ LAYER_TYPE = "application/vnd.docker.image.rootfs.diff.tar.gzip"
 MANIFEST_TYPE = "application/vnd.docker.distribution.manifest.v2+json"
 _BLOBS = "blobs/sha256/"
 _PIECE_BYTES = 1 << 20
-# Larger files are on disk while they wait.
+# Larger files are spooled to disk.
 _MEMORY_BYTES = 1 << 20
 
 
 class BrokenArchive(Exception):
-    """The archive isn't a whole image."""
+    """The archive does not contain a complete image."""
 
 
 class SavedImage(NamedTuple):
-    """An image's configuration as it stands, the digests of its uncompressed layers in order, and
-    the content of those that were wanted."""
+    """An image read from a `docker save` archive."""
 
     config: bytes
+    """The image configuration, unmodified."""
     layers: tuple[str, ...]
+    """Digests of the uncompressed layers, in order."""
     files: Mapping[str, IO[bytes]]
+    """Contents of the layers that were not skipped, by digest."""
 
 
 def read(stream: IO[bytes], unwanted: Collection[str]) -> SavedImage:
-    """Read an archive. Layers are `unwanted` by the digest of their content, compressed or not.
-    The caller closes the others. Raises BrokenArchive."""
+    """Read an image from an archive.
+
+    Args:
+        stream: Output of `docker save`.
+        skip: Digests of the layers to skip, either compressed or uncompressed.
+
+    Returns:
+        The image. The caller must close its layer files.
+
+    Raises:
+        IncompleteArchiveError: The archive is truncated or is missing a file.
+    """
     files: dict[str, IO[bytes]] = {}
-    found: SavedImage | None = None
+    image: SavedImage | None = None
     try:
         links = _unpack(stream, unwanted, files)
-        found = _image(files, links, unwanted)
+        image = _image(files, links, unwanted)
     except tarfile.TarError as error:
-        raise BrokenArchive(f"the engine's archive of the image ends early: {error}") from None
+        raise BrokenArchive(f"the image archive from the engine is truncated: {error}") from None
     finally:
-        wanted = () if found is None else found.files.values()
+        returned_files = () if image is None else image.files.values()
         for file in files.values():
-            if file not in wanted:
+            if file not in returned_files:
                 file.close()
-    return found
+    return image
 
 
 def _unpack(
     stream: IO[bytes], unwanted: Collection[str], files: dict[str, IO[bytes]]
 ) -> dict[str, str]:
-    """Put the archive's files into `files`; returns its links."""
+    """Extract the archive's files into `files` and return its symbolic links."""
     links: dict[str, str] = {}
     with tarfile.open(fileobj=stream, mode="r|") as tar:
         for member in tar:
             if member.issym():
-                # A layer that an image has twice.
-                folder = posixpath.dirname(member.name)
-                links[member.name] = posixpath.normpath(f"{folder}/{member.linkname}")
+                # A layer that occurs twice in the image.
+                directory = posixpath.dirname(member.name)
+                links[member.name] = posixpath.normpath(f"{directory}/{member.linkname}")
             elif member.isreg() and _named(member.name) not in unwanted:
                 content = tar.extractfile(member)
                 assert content is not None
@@ -81,46 +93,54 @@ def _unpack(
 
 
 def manifest(config: Blob, layers: Sequence[Blob]) -> bytes:
-    """The manifest of an image, byte by byte as Docker writes it: the same image has the same
-    digest, whichever way it comes."""
-    parts = [
-        {"mediaType": kind, "size": blob.size_bytes, "digest": blob.digest}
-        for kind, blob in ((CONFIG_TYPE, config), *((LAYER_TYPE, layer) for layer in layers))
+    """Return an image manifest that is byte for byte what Docker writes.
+
+    This gives an image the same digest regardless of how it is pushed.
+    """
+    descriptors = [
+        {"mediaType": media_type, "size": blob.size_bytes, "digest": blob.digest}
+        for media_type, blob in ((CONFIG_TYPE, config), *((LAYER_TYPE, layer) for layer in layers))
     ]
-    about = {"schemaVersion": 2, "mediaType": MANIFEST_TYPE}
-    return json.dumps({**about, "config": parts[0], "layers": parts[1:]}, indent=3).encode()
+    header = {"schemaVersion": 2, "mediaType": MANIFEST_TYPE}
+    return json.dumps(
+        {**header, "config": descriptors[0], "layers": descriptors[1:]}, indent=3
+    ).encode()
 
 
 def _named(path: str) -> str:
-    """The digest in a file's name; "" if it has none."""
+    """Return the digest in a file's name, or "" if there is none."""
     return f"sha256:{path.removeprefix(_BLOBS)}" if path.startswith(_BLOBS) else ""
 
 
 def _kept(content: IO[bytes]) -> tuple[str, IO[bytes]]:
     file = tempfile.SpooledTemporaryFile(_MEMORY_BYTES)  # noqa: SIM115 - the caller closes it
-    found = hashlib.sha256()
+    hasher = hashlib.sha256()
     while data := content.read(_PIECE_BYTES):
-        found.update(data)
+        hasher.update(data)
         file.write(data)
     file.seek(0)
-    return f"sha256:{found.hexdigest()}", file
+    return f"sha256:{hasher.hexdigest()}", file
 
 
 def _image(
     files: Mapping[str, IO[bytes]], links: Mapping[str, str], unwanted: Collection[str]
 ) -> SavedImage:
-    def file(path: str) -> IO[bytes]:
+    def get_file(path: str) -> IO[bytes]:
         found = files.get(links.get(path, path))
         if found is None:
-            raise BrokenArchive(f"the engine's archive of the image lacks {path}; build it again")
+            raise BrokenArchive(
+                f"the image archive from the engine is missing {path}; rebuild the image"
+            )
         return found
 
-    (entry, *_) = json.loads(file(INDEX).read())
-    config = file(entry["Config"]).read()
+    (entry, *_) = json.loads(get_file(INDEX).read())
+    config = get_file(entry["Config"]).read()
     layers = tuple(json.loads(config)["rootfs"]["diff_ids"])
-    wanted = {
+    layer_paths = {
         digest: path
         for digest, path in zip(layers, entry["Layers"], strict=True)
         if digest not in unwanted
     }
-    return SavedImage(config, layers, {digest: file(path) for digest, path in wanted.items()})
+    return SavedImage(
+        config, layers, {digest: get_file(path) for digest, path in layer_paths.items()}
+    )

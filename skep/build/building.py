@@ -1,4 +1,4 @@
-"""Builds the images of a stack by Docker Compose, or where that is missing by the engine itself."""
+"""Build a stack's images with Docker Compose, or directly with the engine if it is missing."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from skep.errors import ErrorKind, OperationError
 from skep.stackfile import ImageBuild, build_values
 from skep.stackfile.build import is_remote
 
-# Options of `docker build` and `podman build` by Compose's keys, for one value or for several.
+# Maps Compose keys to `docker build` and `podman build` options that take one or more values.
 _OPTIONS = {
     "target": "--target",
     "network": "--network",
@@ -35,57 +35,62 @@ _APART = {"context", "dockerfile", "dockerfile_inline", "platforms", "extra_host
 
 
 def local_name(build: ImageBuild, stack: str) -> str:
-    """The image's name on the machine that builds it: the file's, or the one that Compose gives."""
+    """Return the image's local name: the one in the stack file, or Compose's default."""
     if build.image and build.tags_image:
         return build.image
     return f"{stack}-{build.repository.partition('/')[2]}"
 
 
 def check_folders(builds: Sequence[ImageBuild]) -> None:
-    """Raise OperationError if there is nothing to build from."""
-    wrong = []
+    """Raise OperationError if a build context or its Dockerfile does not exist."""
+    errors = []
     for build in builds:
         context = str(build.options["context"])
         if is_remote(context):
             continue
-        folder = Path(context)
+        directory = Path(context)
         name = build.options.get("dockerfile")
         names = [str(name)] if name else ["Dockerfile", "Containerfile"]
-        if not folder.is_dir():
-            wrong.append(f"{build.place}: there is no folder {context}")
+        if not directory.is_dir():
+            errors.append(f"{build.place}: build context directory {context} not found")
         elif "dockerfile_inline" not in build.options and not any(
-            (folder / each).is_file() for each in names
+            (directory / filename).is_file() for filename in names
         ):
-            wrong.append(
-                f"{build.place}: there is no {names[0]} in {context}, which says how to build the "
-                f"image of '{build.key}'"
+            errors.append(
+                f"{build.place}: cannot build the image for '{build.key}': {names[0]} not found "
+                f"in {context}"
             )
-    if wrong:
-        raise OperationError(wrong[0], ErrorKind.INVALID, others=tuple(wrong[1:]))
+    if errors:
+        raise OperationError(errors[0], ErrorKind.INVALID, others=tuple(errors[1:]))
 
 
 async def build_all(
     engine: Engine, stack: str, builds: Sequence[ImageBuild], reporter: Reporter
 ) -> None:
-    """Build these images of a stack. Their `platform` says for what. Raises OperationError."""
+    """Build the given images of a stack, each for its `platform`.
+
+    Raises:
+        OperationError: A build failed, or it requires Docker Compose, which is not installed.
+    """
     with tempfile.TemporaryDirectory(prefix="skep-") as name:
-        folder = Path(name)
-        builds = hide_git(builds, folder)
-        secrets = _written_secrets(builds, folder)
+        directory = Path(name)
+        builds = hide_git(builds, directory)
+        secrets = _written_secrets(builds, directory)
         if engine.compose:
-            file = folder / "compose.json"
+            file = directory / "compose.json"
             file.write_text(json.dumps(_compose_file(stack, builds, secrets)))
-            words = (*engine.compose, "--project-directory", name, "-f", str(file), "build")
-            await _run(engine, words, builds, reporter)
+            args = (*engine.compose, "--project-directory", name, "-f", str(file), "build")
+            await _run(engine, args, builds, reporter)
             return
         for build in builds:
-            command = (engine.program, *_own_command(engine, stack, build, secrets, folder))
+            command = (engine.program, *_own_command(engine, stack, build, secrets, directory))
             await _run(engine, command, (build,), reporter)
 
 
 def hide_git(builds: Sequence[ImageBuild], directory: Path) -> list[ImageBuild]:
-    """Return the builds with each context that must hide its `.git` replaced by a copy in
-    `directory`. A `.dockerignore` would not do, since a pull request can change it.
+    """Replace each build context that must hide its `.git` with a copy in `directory`.
+
+    A `.dockerignore` file is not enough, because a pull request can change it.
 
     Raises:
         OperationError: A context cannot be copied.
@@ -110,7 +115,7 @@ def hide_git(builds: Sequence[ImageBuild], directory: Path) -> list[ImageBuild]:
 
 
 def _copy_without_git(context: str, copy: Path) -> str:
-    """Return the path of the copy, or `context` if it has no `.git`."""
+    """Copy the context without `.git` and return the copy, or `context` if it has no `.git`."""
 
     def find_git(_: str, names: list[str]) -> list[str]:
         return [name for name in names if name.lower() == GIT]
@@ -120,7 +125,7 @@ def _copy_without_git(context: str, copy: Path) -> str:
     try:
         shutil.copytree(context, copy, symlinks=True, ignore=find_git)
         for name in BUILDER_FILES:
-            # A relative link was checked in the project, and may lead elsewhere from the copy.
+            # A relative link was validated in the project, and may resolve elsewhere in the copy.
             if (copy / name).is_symlink():
                 (copy / name).unlink()
                 shutil.copyfile(Path(context, name), copy / name)
@@ -134,37 +139,37 @@ def _copy_without_git(context: str, copy: Path) -> str:
 async def _run(
     engine: Engine, words: Sequence[str], builds: Sequence[ImageBuild], reporter: Reporter
 ) -> None:
-    # Notes on how an image was built have the time: an unchanged one would get a new digest.
+    # Provenance attestations include a timestamp, which would give an unchanged image a new digest.
     environ = {"BUILDX_NO_DEFAULT_ATTESTATIONS": "1", **engine.environ}
     if any("secrets" in build.options or "ssh" in build.options for build in builds):
-        # Docker 20.10's own command needs to be asked for the builder that has them.
+        # Docker 20.10 supports these only with BuildKit, which must be enabled explicitly.
         environ.setdefault("DOCKER_BUILDKIT", "1")
     code = await watched(words, environ, reporter)
     if code:
         names = ", ".join(f"'{build.key}'" for build in builds)
         program = shlex.join(words[: 2 if words[0] == "docker" else 1])
         raise OperationError(
-            f"{builds[0].place}: building the image of {names} has failed: {program} ended with "
-            f"exit code {code}; nothing was deployed"
+            f"{builds[0].place}: failed to build the image for {names}: {program} exited with "
+            f"code {code}; nothing was deployed"
         )
 
 
 def _written_secrets(builds: Sequence[ImageBuild], folder: Path) -> Mapping[str, str]:
-    """The files with the builds' secrets, which only the user can read, by their keys."""
-    found: dict[str, str] = {}
+    """Write the build secrets to files that only the user can read. Return the paths by key."""
+    paths: dict[str, str] = {}
     for build in builds:
         for key, secret in build.secrets.items():
-            file = folder / f"secret-{len(found)}"
+            file = folder / f"secret-{len(paths)}"
             file.touch(mode=0o600)
             file.write_bytes(secret.data)
-            found[key] = str(file)
-    return found
+            paths[key] = str(file)
+    return paths
 
 
 def _compose_file(
     stack: str, builds: Sequence[ImageBuild], secrets: Mapping[str, str]
 ) -> Mapping[str, Any]:
-    """A file with nothing but what is to be built, so that Compose needn't know the rest."""
+    """Return a Compose file with only the build sections, so Compose never parses the rest."""
     values = build_values(builds)
     for build in builds:
         values["services"][build.key]["image"] = local_name(build, stack)
@@ -176,53 +181,57 @@ def _compose_file(
 def _own_command(
     engine: Engine, stack: str, build: ImageBuild, secrets: Mapping[str, str], folder: Path
 ) -> list[str]:
-    """The words after `docker` or `podman`. Raises OperationError for what only Compose can do."""
+    """Return the arguments for `docker` or `podman` that build one image.
+
+    Raises:
+        OperationError: The build uses a key that requires Docker Compose.
+    """
     options = build.options
-    known = _OPTIONS.keys() | _SWITCHES.keys() | _APART
+    supported = _OPTIONS.keys() | _SWITCHES.keys() | _APART
     if engine.program == PODMAN:
-        known |= {"additional_contexts"}
-    if unknown := options.keys() - known:
+        supported |= {"additional_contexts"}
+    if unknown := options.keys() - supported:
         raise OperationError(
-            f"{build.place}: '{min(unknown)}' needs Docker Compose: install its plugin "
-            "(docker-compose-plugin, or docker-compose-v2), or remove the key",
+            f"{build.place}: '{min(unknown)}' requires Docker Compose: install the plugin "
+            "(docker-compose-plugin or docker-compose-v2), or remove the key",
             ErrorKind.INVALID,
         )
-    words = ["build", "--tag", local_name(build, stack)]
+    args = ["build", "--tag", local_name(build, stack)]
     for key, option in _OPTIONS.items():
-        words += [word for value in _texts(options.get(key)) for word in (option, value)]
-    words += [option for key, option in _SWITCHES.items() if _is_true(options.get(key))]
+        args += [word for value in _texts(options.get(key)) for word in (option, value)]
+    args += [option for key, option in _SWITCHES.items() if _is_true(options.get(key))]
     for value in _texts(options.get("extra_hosts"), sign=":"):
-        words += ["--add-host", value.replace("=", ":", 1)]
+        args += ["--add-host", value.replace("=", ":", 1)]
     for value in _texts(options.get("additional_contexts")):
-        words += ["--build-context", value]
+        args += ["--build-context", value]
     for use in _uses(options.get("secrets")):
         source = str(use["source"])
-        words += ["--secret", f"id={use.get('target') or source},src={secrets[source]}"]
+        args += ["--secret", f"id={use.get('target') or source},src={secrets[source]}"]
     platforms = _texts(options.get("platforms")) or _texts(build.platform)
     if platforms:
-        words += ["--platform", ",".join(platforms)]
+        args += ["--platform", ",".join(platforms)]
     context = str(options["context"])
     if "dockerfile_inline" in options:
         file = folder / f"{build.key}.Dockerfile"
         file.write_text(str(options["dockerfile_inline"]))
-        words += ["--file", str(file)]
+        args += ["--file", str(file)]
     elif "dockerfile" in options:
         name = str(options["dockerfile"])
-        words += ["--file", name if is_remote(context) else str(Path(context, name))]
-    return [*words, context]
+        args += ["--file", name if is_remote(context) else str(Path(context, name))]
+    return [*args, context]
 
 
 def _texts(value: Any, sign: str = "=") -> list[str]:
-    """One value or several as texts; a map as "name=value"."""
+    """Convert a scalar or a list to strings, and a mapping to "name=value" strings."""
     if value is None or value == "":
         return []
     if isinstance(value, Mapping):
         return [f"{name}{sign}{text}" for name, text in value.items()]
-    return [str(each) for each in value] if isinstance(value, list) else [str(value)]
+    return [str(item) for item in value] if isinstance(value, list) else [str(value)]
 
 
 def _uses(value: Any) -> list[Mapping[str, Any]]:
-    """Secrets of a build in their long form."""
+    """Return a build's secrets in Compose's long syntax."""
     return [{"source": use} if isinstance(use, str) else use for use in value or ()]
 
 

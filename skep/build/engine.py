@@ -1,7 +1,7 @@
-"""The engine that builds images: the one of the user's own `docker` or `podman` command.
+"""Access to the container engine that builds images, through the `docker` or `podman` CLI.
 
-These commands know the user's contexts, SSH keys and plugins, so Skep calls them, and not the
-engine itself.
+Skep runs the CLI instead of calling the engine's API, because the CLI knows the user's contexts,
+SSH keys and plugins.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from skep.rpc.registry import USER
 T = TypeVar("T")
 
 DOCKER, PODMAN = "docker", "podman"
-# The name of the platform by which Skep's managers answer Docker's tools.
+# The platform name that Skep managers report through the Docker API.
 _SKEP = "Skep"
 _ADDRESS = ("DOCKER_HOST", "DOCKER_CONTEXT", "DOCKER_TLS_VERIFY", "DOCKER_CERT_PATH")
 _OLD_COMPOSE = "1."
@@ -35,67 +35,71 @@ _PIECE_BYTES = 1 << 20
 
 
 class CommandError(Exception):
-    """A command of the engine has failed; the text is what it said last."""
+    """An engine command failed. The message is the last line of its error output."""
 
     def __init__(self, output: str, code: int) -> None:
         lines = [printable(line).strip() for line in output.splitlines() if line.strip()]
-        super().__init__(lines[-1] if lines else f"it ended with code {code}")
+        super().__init__(lines[-1] if lines else f"exited with code {code}")
         self.code = code
 
 
 class LocalImage(NamedTuple):
-    """An image of the engine: its id, its platform, the digests of its uncompressed layers, and its
-    uncompressed size."""
+    """An image in the local engine."""
 
     id: str
     os: str
     arch: str
     layers: tuple[str, ...]
+    """Digests of the uncompressed layers."""
     size_bytes: int
+    """Uncompressed size."""
 
 
 @dataclass(frozen=True)
 class Engine:
-    """An engine that answers.
-
-    `program` is its command, and `compose` that of Docker Compose, if there is one. Programs run
-    with `environ`. `arch` is the engine's, such as "amd64". `is_near` is False for an engine on
-    another machine, which can't reach this one's loopback address.
-    """
+    """A running container engine."""
 
     program: str
+    """Name of the CLI: "docker" or "podman"."""
     compose: tuple[str, ...]
+    """The Docker Compose command, or empty if it is not installed."""
     environ: Mapping[str, str]
+    """Environment in which the commands run."""
     arch: str = ""
+    """Architecture of the engine, such as "amd64"."""
     is_near: bool = True
+    """False for a remote engine, which cannot reach this machine's loopback address."""
 
     async def call(self, *words: str) -> str:
-        """The output of a command of the engine. Raises CommandError."""
+        """Run an engine command and return its output. Raise CommandError if it fails."""
         return await _output((self.program, *words), self.environ)
 
     async def image(self, name: str) -> LocalImage:
-        """One of its images. Raises CommandError."""
-        (found,) = json.loads(await self.call("image", "inspect", name))
+        """Inspect a local image. Raise CommandError if it does not exist."""
+        (details,) = json.loads(await self.call("image", "inspect", name))
         return LocalImage(
-            found["Id"],
-            found.get("Os") or "linux",
-            found.get("Architecture") or self.arch,
-            tuple(found["RootFS"].get("Layers") or ()),
-            int(found.get("Size") or 0),
+            details["Id"],
+            details.get("Os") or "linux",
+            details.get("Architecture") or self.arch,
+            tuple(details["RootFS"].get("Layers") or ()),
+            int(details.get("Size") or 0),
         )
 
     async def push(self, image: str, server: str, name: str, password: str) -> None:
-        """Push an image as `name` ("shop/web:1") to a registry on this machine. Raises
-        CommandError."""
-        with tempfile.TemporaryDirectory(prefix="skep-") as folder:
+        """Push an image as `name` (such as "shop/web:1") to a registry on this machine.
+
+        Raises:
+            CommandError: The push failed.
+        """
+        with tempfile.TemporaryDirectory(prefix="skep-") as directory:
             secret = base64.b64encode(f"{USER}:{password}".encode()).decode()
-            environ = _with_login(self.environ, Path(folder), server, secret)
+            environ = _with_login(self.environ, Path(directory), server, secret)
             target = f"{server}/{name}"
             if self.program == PODMAN:
-                options = ("--tls-verify=false", "--authfile", f"{folder}/config.json")
+                options = ("--tls-verify=false", "--authfile", f"{directory}/config.json")
                 await self.call("push", "-q", *options, image, f"docker://{target}")
                 return
-            # Docker finds the server in the image's name.
+            # Docker takes the registry from the image name.
             await self.call("tag", image, target)
             try:
                 await _output((self.program, "push", "-q", target), environ)
@@ -104,36 +108,41 @@ class Engine:
                     await asyncio.shield(self.call("rmi", target))
 
     async def save(self, image: str, read: Callable[[IO[bytes]], T]) -> T:
-        """Pass the image's archive to `read`, in a thread; returns its result. Raises
-        CommandError, and the errors of `read`."""
-        words = ("save", "--format=docker-archive") if self.program == PODMAN else ("save",)
-        reading, writing = os.pipe()
-        with os.fdopen(reading, "rb") as file:
+        """Export an image, pass the archive to `read` in a thread, and return its result.
+
+        Exceptions raised by `read` are propagated.
+
+        Raises:
+            CommandError: The export failed.
+        """
+        args = ("save", "--format=docker-archive") if self.program == PODMAN else ("save",)
+        read_fd, write_fd = os.pipe()
+        with os.fdopen(read_fd, "rb") as file:
             try:
                 process = await asyncio.create_subprocess_exec(
-                    *(self.program, *words, image),
+                    *(self.program, *args, image),
                     stdin=asyncio.subprocess.DEVNULL,
-                    stdout=writing,
+                    stdout=write_fd,
                     stderr=asyncio.subprocess.PIPE,
                     env=self.environ,
                 )
             finally:
-                os.close(writing)
-            found = asyncio.create_task(asyncio.to_thread(_read_all, file, read))
+                os.close(write_fd)
+            reader = asyncio.create_task(asyncio.to_thread(_read_all, file, read))
             try:
                 _, errors = await process.communicate()
             finally:
-                # Its end is also that of the thread.
+                # The thread finishes once the process has exited.
                 await _end(process)
-                await asyncio.wait((found,))
+                await asyncio.wait((reader,))
         if process.returncode:
-            found.exception()
+            reader.exception()
             raise CommandError(errors.decode(errors="replace"), process.returncode)
-        return found.result()
+        return reader.result()
 
 
 def _read_all(file: IO[bytes], read: Callable[[IO[bytes]], T]) -> T:
-    """Pass a file to `read`, and skip the rest: the program that writes it couldn't end."""
+    """Pass a file to `read`, then discard the rest so that the writing process can exit."""
     try:
         return read(file)
     finally:
@@ -144,69 +153,79 @@ def _read_all(file: IO[bytes], read: Callable[[IO[bytes]], T]) -> T:
 def _with_login(
     environ: Mapping[str, str], folder: Path, server: str, secret: str
 ) -> Mapping[str, str]:
-    """The environment in which Docker's command has this login and no others, but the same
-    contexts."""
-    own = Path(environ.get("DOCKER_CONFIG") or Path.home() / ".docker")
+    """Return an environment that gives the Docker CLI only these credentials.
+
+    The user's contexts remain available.
+    """
+    user_config = Path(environ.get("DOCKER_CONFIG") or Path.home() / ".docker")
     config: dict[str, object] = {"auths": {server: {"auth": secret}}}
     with contextlib.suppress(OSError, ValueError):
-        if current := json.loads((own / "config.json").read_text()).get("currentContext"):
+        if current := json.loads((user_config / "config.json").read_text()).get("currentContext"):
             config["currentContext"] = current
     (folder / "config.json").write_text(json.dumps(config))
-    (folder / "contexts").symlink_to(own / "contexts")
-    certificates = environ.get("DOCKER_CERT_PATH") or str(own)
+    (folder / "contexts").symlink_to(user_config / "contexts")
+    certificates = environ.get("DOCKER_CERT_PATH") or str(user_config)
     return {**environ, "DOCKER_CONFIG": str(folder), "DOCKER_CERT_PATH": certificates}
 
 
 async def find(reporter: Reporter) -> Engine:
-    """The engine that the user's own command has. Raises OperationError."""
+    """Return the engine that the user's `docker` or `podman` command connects to.
+
+    Raises:
+        OperationError: No engine is available.
+    """
     problems = []
     environ: Mapping[str, str] = dict(os.environ)
     if shutil.which(DOCKER):
         try:
-            if (found := await _docker(environ, reporter)) is not None:
-                return found
+            if (engine := await _docker(environ, reporter)) is not None:
+                return engine
         except CommandError as error:
             problems.append(f"docker: {error}")
     if shutil.which(PODMAN):
         try:
-            words = (PODMAN, "info", "--format", "{{.Host.Arch}}")
-            arch = (await _output(words, environ)).strip()
+            args = (PODMAN, "info", "--format", "{{.Host.Arch}}")
+            arch = (await _output(args, environ)).strip()
             return Engine(PODMAN, (), environ, arch, is_near=not environ.get("CONTAINER_HOST"))
         except CommandError as error:
             problems.append(f"podman: {error}")
-    why = "; ".join(problems) or "there is neither a 'docker' nor a 'podman' command"
+    reason = "; ".join(problems) or "neither 'docker' nor 'podman' is installed"
     raise OperationError(
-        f"no engine here builds images: {why}. Start one, or build elsewhere, and run "
-        "'skep deploy --no-build' here",
+        f"no container engine is available to build images: {reason}. Start one, or build "
+        "elsewhere and run 'skep deploy --no-build' here",
         ErrorKind.UNREACHABLE,
     )
 
 
 async def _docker(environ: Mapping[str, str], reporter: Reporter) -> Engine | None:
-    """The engine of Docker's command; None if that is Podman's. Raises CommandError."""
-    # Each of these commands takes a tenth of a second, and a release waits for them.
-    is_podman, about, compose, is_near = await asyncio.gather(
+    """Return the Docker CLI's engine, or None if `docker` is an alias for Podman.
+
+    Raises:
+        CommandError: The engine does not respond.
+    """
+    # Run these concurrently: each takes about 0.1 s and delays the deploy.
+    is_podman, server, compose, is_local = await asyncio.gather(
         _is_podman(environ), _about(environ), _compose(environ), _is_near(environ)
     )
     if is_podman:
         return None
-    if about.get("Platform", {}).get("Name") == _SKEP:
-        # It answers for the cluster, and has no builder.
-        reporter.info("building with this machine's engine: $DOCKER_HOST is that of a cluster")
+    if server.get("Platform", {}).get("Name") == _SKEP:
+        # This is a cluster's Docker API, which cannot build images.
+        reporter.info("building with the local engine because $DOCKER_HOST points to a cluster")
         environ = {key: value for key, value in environ.items() if key not in _ADDRESS}
         environ = {**environ, "DOCKER_CONTEXT": "default"}
-        about, is_near = await asyncio.gather(_about(environ), _is_near(environ))
-    return Engine(DOCKER, compose, environ, str(about.get("Arch", "")), is_near)
+        server, is_local = await asyncio.gather(_about(environ), _is_near(environ))
+    return Engine(DOCKER, compose, environ, str(server.get("Arch", "")), is_local)
 
 
 async def _about(environ: Mapping[str, str]) -> dict[str, dict[str, str]]:
-    """The engine's description of itself."""
+    """Return the server section of `docker version`."""
     text = await _output((DOCKER, "version", "--format", "{{json .Server}}"), environ)
     return dict(json.loads(text) or {})
 
 
 async def _is_podman(environ: Mapping[str, str]) -> bool:
-    """Whether `docker` is another name for `podman`."""
+    """Return whether `docker` is an alias for `podman`."""
     with contextlib.suppress(CommandError):
         return PODMAN in (await _output((DOCKER, "--version"), environ)).lower()
     return False
@@ -224,11 +243,11 @@ async def _compose(environ: Mapping[str, str]) -> tuple[str, ...]:
 async def _is_near(environ: Mapping[str, str]) -> bool:
     host = environ.get("DOCKER_HOST", "")
     if not host:
-        words = (DOCKER, "context", "inspect", "--format", "{{.Endpoints.docker.Host}}")
+        args = (DOCKER, "context", "inspect", "--format", "{{.Endpoints.docker.Host}}")
         with contextlib.suppress(CommandError):
-            host = (await _output(words, environ)).strip()
-    place = urllib.parse.urlsplit(host)
-    return place.scheme not in ("ssh", "tcp", "http", "https") or place.hostname in (
+            host = (await _output(args, environ)).strip()
+    url = urllib.parse.urlsplit(host)
+    return url.scheme not in ("ssh", "tcp", "http", "https") or url.hostname in (
         "127.0.0.1",
         "localhost",
         "::1",
@@ -263,16 +282,16 @@ async def watched(words: Sequence[str], environ: Mapping[str, str], reporter: Re
         env=environ,
     )
     try:
-        said, _ = await process.communicate()
+        captured, _ = await process.communicate()
     finally:
         await _end(process)
-    if process.returncode and said:
-        reporter.build_failed(said.decode(errors="replace").rstrip())
+    if process.returncode and captured:
+        reporter.build_failed(captured.decode(errors="replace").rstrip())
     return process.returncode or 0
 
 
 async def _end(process: asyncio.subprocess.Process) -> None:
-    """Stop a program that still runs, since nothing waits for it any more."""
+    """Terminate the process if it is still running, and wait for it to exit."""
     if process.returncode is None:
         with contextlib.suppress(ProcessLookupError):
             process.terminate()

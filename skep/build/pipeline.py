@@ -1,4 +1,4 @@
-"""The images of a stack on their way from its folder to the cluster, before it is deployed."""
+"""Build a stack's images and push them to the cluster before the stack is deployed."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from skep.stackfile import ImageBuild, ReadStack
 
 T = TypeVar("T")
 
-# On the machine that builds, of each service. The cluster has its own, for rollbacks.
+# Images retained per service on the build machine. The cluster retains its own for rollbacks.
 KEPT = 5
 _BUILT = "built-"
 _GO_NAMES = {"x86_64": "amd64", "aarch64": "arm64"}
@@ -48,14 +48,18 @@ class PushError(OperationError):
     """The cluster rejected an image or became unreachable during the push."""
 
     def __init__(self, image: str, cause: client.ClientError) -> None:
-        self.summary = f"the image of {image} can't be sent"
+        self.summary = f"failed to push the image for {image}"
         """The message without its cause."""
         self.cause = cause
         super().__init__(f"{self.summary}: {cause}")
 
 
 async def with_built(images: Images, stack: ReadStack, reporter: Reporter) -> ReadStack:
-    """The stack with the images that were built before. Raises OperationError."""
+    """Return the stack with references to previously built images, without building.
+
+    Raises:
+        OperationError: A service has no image in the cluster and none in the stack file.
+    """
     stored = await images.list() if stack.builds else ()
     return _with_images(
         stack, {build.service: _built_before(build, stored, reporter) for build in stack.builds}
@@ -76,23 +80,23 @@ async def released(images: Images, nodes: Nodes, stack: ReadStack, reporter: Rep
     if not stack.builds:
         return stack
     check_folders(stack.builds)
-    # A missing right is reported before a long build.
-    async with _in_background(engines.find(reporter)) as finding:
-        members, _ = await asyncio.gather(nodes.list(), _check_right(images, stack.builds[0]))
-    engine = finding.result()
-    archs = _archs(members)
+    # Report a missing push permission before starting a long build.
+    async with _in_background(engines.find(reporter)) as engine_task:
+        cluster_nodes, _ = await asyncio.gather(nodes.list(), _check_right(images, stack.builds[0]))
+    engine = engine_task.result()
+    archs = _archs(cluster_nodes)
     builds = [for_nodes(build, engine, archs, reporter) for build in stack.builds]
     name, started = stack.spec.name, time.monotonic()
     await asyncio.gather(build_all(engine, name, builds, reporter), asyncio.to_thread(load_server))
     reporter.info(f"built {counted(len(builds), 'image')} in {_since(started)}")
-    built = [await _built(engine, build, local_name(build, name), archs) for build in builds]
-    found = {}
-    for build, image in zip(builds, built, strict=True):
+    local_images = [await _built(engine, build, local_name(build, name), archs) for build in builds]
+    references = {}
+    for build, image in zip(builds, local_images, strict=True):
         target = ImageName(f"{build.repository}:{build.tag}", build.key)
         async with _in_background(_keep_newest(engine, build, local_name(build, name))):
-            sent = await sent_with_progress(images, engine, image, target, reporter)
-        found[build.service] = sent.image
-    return _with_images(stack, found)
+            result = await sent_with_progress(images, engine, image, target, reporter)
+        references[build.service] = result.image
+    return _with_images(stack, references)
 
 
 @contextlib.asynccontextmanager
@@ -116,25 +120,30 @@ async def _check_right(images: Images, build: ImageBuild) -> None:
 async def sent_with_progress(
     images: Images, engine: Engine, image: LocalImage, name: ImageName, reporter: Reporter
 ) -> Sent:
-    """Push an image, and report its size and the duration. Raises OperationError or PushError."""
-    shown, started = name.display, time.monotonic()
+    """Push an image, reporting its progress, size and duration.
+
+    Raises:
+        OperationError: The engine failed to push or export the image.
+        PushError: The cluster rejected the image or became unreachable.
+    """
+    display_name, started = name.display, time.monotonic()
     try:
-        sent = await send(
+        result = await send(
             images,
             engine,
             image,
             name.target,
-            lambda line: reporter.push_progress(f"image of {shown}: {line}"),
+            lambda line: reporter.push_progress(f"image for {display_name}: {line}"),
         )
     except client.ClientError as error:
-        raise PushError(shown, error) from error
+        raise PushError(display_name, error) from error
     finally:
         reporter.push_finished()
     reporter.info(
-        f"image of {shown}: {data_size(sent.size_bytes)}, {data_size(sent.sent_bytes)} of it sent "
-        f"in {_since(started)}"
+        f"image for {display_name}: {data_size(result.size_bytes)}, "
+        f"{data_size(result.sent_bytes)} uploaded in {_since(started)}"
     )
-    return sent
+    return result
 
 
 def _since(started: float) -> str:
@@ -142,26 +151,26 @@ def _since(started: float) -> str:
 
 
 def _with_images(stack: ReadStack, images: Mapping[str, str]) -> ReadStack:
-    """The stack with these images, by the names of services."""
+    """Return the stack with its images replaced. `images` is keyed by service name."""
     services = tuple(
-        with_value(each, "task.run.image", images.get(each.name, each.task.run.image))
-        for each in stack.spec.services
+        with_value(service, "task.run.image", images.get(service.name, service.task.run.image))
+        for service in stack.spec.services
     )
     return stack._replace(spec=with_value(stack.spec, "services", services))
 
 
 def _built_before(build: ImageBuild, images: Iterable[Image], reporter: Reporter) -> str:
-    """The newest image of a service that the cluster has; without one, that of the file."""
+    """Return the service's latest image in the cluster, falling back to the one in the file."""
     for image in images:
         if image.name == build.repository and image.tag == build.tag:
             pushed = ago(image.pushed_ns / SECOND_NS)
-            reporter.info(f"image of {build.key}: {image.reference}, sent {pushed}")
+            reporter.info(f"image for {build.key}: {image.reference}, pushed {pushed}")
             return image.reference
     if build.image:
         return build.image
     raise OperationError(
-        f"{build.place}: the cluster has no image of '{build.key}' yet; 'skep deploy --build-only' "
-        "builds and sends it",
+        f"{build.place}: the cluster has no image for '{build.key}' yet; run 'skep deploy "
+        "--build-only' to build and push it",
         ErrorKind.INVALID,
     )
 
@@ -170,71 +179,80 @@ def _built_before(build: ImageBuild, images: Iterable[Image], reporter: Reporter
 
 
 def _archs(nodes: Iterable[Node]) -> Set[str]:
-    """The architectures of the nodes that run containers."""
+    """Return the architectures of the nodes that can run containers."""
     archs = (node.description.arch for node in nodes if DOCKER in node.description.engines)
     return {_GO_NAMES.get(arch, arch) for arch in archs if arch}
 
 
 def for_nodes(build: ImageBuild, engine: Engine, archs: Set[str], reporter: Reporter) -> ImageBuild:
-    """The build for the nodes' platform, if the file names none and the engine's is another. Raises
-    OperationError if they have several."""
+    """Target the nodes' platform if the file specifies none and the engine's differs.
+
+    Raises:
+        OperationError: The nodes have more than one architecture.
+    """
     if build.platform or "platforms" in build.options or archs <= {engine.arch}:
         return build
     if len(archs) > 1:
         raise OperationError(
-            f"{build.place}: the nodes need {_named(archs)}; add the one to build the image for to "
-            f"the service, as in 'platform: linux/{min(archs)}', and only such nodes run it",
+            f"{build.place}: the nodes run {_named(archs)}; choose one by adding, for example, "
+            f"'platform: linux/{min(archs)}' to the service, which then runs only on matching "
+            "nodes",
             ErrorKind.INVALID,
         )
     platform = _named(archs)
-    reporter.info(f"building the image of {build.key} for {platform}, as the nodes need it")
+    reporter.info(f"building the image for {build.key} for {platform} to match the nodes")
     return build._replace(platform=platform)
 
 
 async def _built(engine: Engine, build: ImageBuild, image: str, archs: Set[str]) -> LocalImage:
-    """An image that was built. Raises OperationError if no node can run it."""
+    """Inspect a newly built image. Raise OperationError if no node can run it."""
     try:
-        found = await engine.image(image)
+        local_image = await engine.image(image)
     except CommandError as error:
         raise OperationError(
-            f"{build.place}: the build has left no image {image}: {error}"
+            f"{build.place}: image {image} not found after the build: {error}"
         ) from None
-    if archs and found.arch not in archs:
+    if archs and local_image.arch not in archs:
         raise OperationError(
-            f"{build.place}: the image of '{build.key}' is for {found.os}/{found.arch}, and the "
-            f"nodes need {_named(archs)}; add 'platform: linux/{min(archs)}' to the service",
+            f"{build.place}: the image for '{build.key}' was built for "
+            f"{local_image.os}/{local_image.arch}, but the nodes require {_named(archs)}; add "
+            f"'platform: linux/{min(archs)}' to the service",
             ErrorKind.INVALID,
         )
-    return found
+    return local_image
 
 
 def _named(archs: Set[str]) -> str:
     return " or ".join(f"linux/{arch}" for arch in sorted(archs))
 
 
-# -------------------------------------------------------------------------------------- old ones
+# --------------------------------------------------------------------------------------- pruning
 
 
 async def _keep_newest(engine: Engine, build: ImageBuild, image: str) -> None:
-    """Mark a built image by a tag of its own, and remove the oldest ones that have such a tag. An
-    image with other names or with containers stays."""
+    """Give a built image a timestamp tag, and remove the oldest such tags.
+
+    An image that has other names or is used by a container is not deleted.
+    """
     repository = f"{OWN_SERVER}/{build.repository}"
     with contextlib.suppress(CommandError):
         tag = f"{_BUILT}{time.strftime('%Y%m%d-%H%M%S', time.gmtime())}"
         await engine.call("tag", image, f"{repository}:{tag}")
-        words = ("--no-trunc", "--format", "{{.Tag}} {{.ID}}", repository)
-        listed = (await engine.call("image", "ls", *words)).splitlines()
-        for old in outdated(listed):
+        args = ("--no-trunc", "--format", "{{.Tag}} {{.ID}}", repository)
+        lines = (await engine.call("image", "ls", *args)).splitlines()
+        for old_tag in outdated(lines):
             with contextlib.suppress(CommandError):
-                await engine.call("rmi", f"{repository}:{old}")
+                await engine.call("rmi", f"{repository}:{old_tag}")
 
 
 def outdated(lines: Iterable[str]) -> list[str]:
-    """The tags to remove, of lines with a tag and an image's id. An image that was built again
-    keeps its newest tag."""
+    """Return the tags to remove, given lines of the form "TAG IMAGE_ID".
+
+    An image that was built more than once keeps only its latest tag.
+    """
     rows = sorted((line.split() for line in lines if line.startswith(_BUILT)), reverse=True)
-    kept: dict[str, str] = {}
+    retained: dict[str, str] = {}
     for tag, id_ in rows:
-        if len(kept) < KEPT:
-            kept.setdefault(id_, tag)
-    return [tag for tag, _ in rows if tag not in kept.values()]
+        if len(retained) < KEPT:
+            retained.setdefault(id_, tag)
+    return [tag for tag, _ in rows if tag not in retained.values()]

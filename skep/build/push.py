@@ -1,11 +1,11 @@
-"""Sends an image of the user's engine to the cluster.
+"""Push an image from the user's engine to the cluster.
 
-The engine pushes to an endpoint on the loopback address, which hands on what the cluster lacks. An
-engine asks for layers by their compressed digests. One that has never pushed a layer doesn't know
-that digest, and neither does one that compresses in another way than the engine that pushed it
-first. Such an engine would send everything, and one on another machine can't reach the address. In
-both cases the image is read as an archive instead, and its layers are found by their uncompressed
-digests.
+The engine pushes to a registry endpoint on the loopback address, which forwards the layers that the
+cluster is missing. Engines look layers up by compressed digest. An engine does not know that digest
+if it has never pushed the layer, or if it compresses differently from the engine that pushed it
+first, and it would then upload every layer. A remote engine cannot reach the loopback address at
+all. In both cases the image is exported as an archive instead, and its layers are matched by
+uncompressed digest.
 """
 
 from __future__ import annotations
@@ -32,10 +32,10 @@ from skep.explain.text import data_size
 from skep.rpc.registry import RegistryEndpoint, RegistryError
 from skep.runtime.env import RandomIds
 
-# After a broken connection. Complete layers aren't sent again.
+# Attempts when the connection breaks. Completed layers are not uploaded again.
 TRIES = 5
 RETRY_S = 1.0
-# Configurations and notes on how an image was built are smaller; they're always sent.
+# Image configurations and attestations are smaller than this, and are always uploaded.
 SMALL_BYTES = 64 * 1024
 _PIECE_BYTES = 1 << 20
 _GZIP, _ZSTD = b"\x1f\x8b", b"\x28\xb5\x2f\xfd"
@@ -43,17 +43,23 @@ _GZIP_WBITS = 31
 
 
 class Sent(NamedTuple):
-    """An image that the cluster has now, the compressed size of all of it, and what was sent."""
+    """The result of pushing an image to the cluster."""
 
     image: str
+    """Reference to the image in the cluster."""
     size_bytes: int
+    """Compressed size of the whole image."""
     sent_bytes: int
+    """Number of bytes that were uploaded."""
 
 
 class _Target(PushTarget):
-    """Takes the engine's push. `is_reached`: the engine has asked for something. With a limit, it
-    `has_given_up` once the engine sends more layers than the cluster lacks. `is_over` waits for
-    that, and for an error: engines go on for a while."""
+    """Receives the engine's push and forwards it to the cluster.
+
+    `was_contacted` is set by the engine's first request. If there is a layer limit, `is_aborted` is
+    set once the engine uploads more layers than the cluster is missing. The `stopped` event signals
+    an abort or an error right away, because engines take a while to give up.
+    """
 
     def __init__(self, push: ImagePush, layers_limit: int | None, say: Callable[[str], None]):
         super().__init__(push)
@@ -72,11 +78,13 @@ class _Target(PushTarget):
     async def write(self, name: str, upload: str, data: bytes) -> None:
         self.is_reached = True
         self._upload_bytes[upload] = self._upload_bytes.get(upload, 0) + len(data)
-        large = sum(size > SMALL_BYTES for size in self._upload_bytes.values())
-        if self._layers_limit is not None and large > self._layers_limit:
+        layer_count = sum(size > SMALL_BYTES for size in self._upload_bytes.values())
+        if self._layers_limit is not None and layer_count > self._layers_limit:
             self.has_given_up = True
             self.is_over.set()
-            raise RegistryError(403, "DENIED", "this engine sends layers that the cluster has")
+            raise RegistryError(
+                403, "DENIED", "the engine is uploading layers that the cluster already has"
+            )
         await super().write(name, upload, data)
         self._say(_progress(self.sent_bytes))
 
@@ -92,32 +100,43 @@ class _Target(PushTarget):
 async def send(
     images: Images, engine: Engine, image: LocalImage, name: str, say: Callable[[str], None]
 ) -> Sent:
-    """Send an image of the engine, which becomes `name` ("shop/web:1") in the cluster. `say` gets
-    lines of progress. Raises OperationError, and ClientError."""
+    """Push a local image to the cluster, retrying if the connection breaks or a node is full.
+
+    Args:
+        images: The cluster's image API.
+        engine: The engine that has the image.
+        image: The image to push.
+        name: Repository and tag in the cluster, such as "shop/web:1".
+        report: Called with progress messages.
+
+    Raises:
+        OperationError: The engine failed to push or export the image.
+        ClientError: The cluster rejected the image or remained unreachable.
+    """
     repository = name.rpartition(":")[0]
-    tries, full, node = 1, list[str](), ""
+    attempt, full_nodes, node = 1, list[str](), ""
     while True:
         try:
-            async with images.push(repository, full, node) as push:
+            async with images.push(repository, full_nodes, node) as push:
                 try:
                     return await _Job(push, engine, image, name, say).run()
                 finally:
                     node = push.node or node
         except NoSpace as error:
-            if not error.node or error.node in full:
+            if not error.node or error.node in full_nodes:
                 raise
-            full.append(error.node)
-            say(f"{error}; asking another one")
+            full_nodes.append(error.node)
+            say(f"{error}; trying another node")
         except (client.OutcomeUnknown, client.Unavailable) as error:
-            if tries == TRIES:
+            if attempt == TRIES:
                 raise
-            tries += 1
-            say(f"{error}; going on")
+            attempt += 1
+            say(f"{error}; retrying")
             await asyncio.sleep(RETRY_S)
 
 
 class _Job(NamedTuple):
-    """One try to send an image."""
+    """A single attempt to push an image."""
 
     push: ImagePush
     engine: Engine
@@ -126,28 +145,28 @@ class _Job(NamedTuple):
     say: Callable[[str], None]
 
     async def run(self) -> Sent:
-        """Send it in the way that costs least."""
-        known = await self.push.layers(self.image.layers)
-        sent = await self._by_engine(known) if self.engine.is_near else None
-        return sent or await self._by_archive(known)
+        """Push the image using the cheapest available method."""
+        existing = await self.push.layers(self.image.layers)
+        result = await self._by_engine(existing) if self.engine.is_near else None
+        return result or await self._by_archive(existing)
 
     async def _by_engine(self, known: Mapping[str, Blob]) -> Sent | None:
-        """Have the engine push it. None if its archive is the better way."""
-        lacking = sum(layer not in known for layer in self.image.layers)
-        target = _Target(self.push, lacking if known else None, self.say)
+        """Push directly from the engine. Return None to fall back to an archive."""
+        missing_count = sum(layer not in known for layer in self.image.layers)
+        target = _Target(self.push, missing_count if known else None, self.say)
         password = secrets.token_urlsafe(24)
         async with _listening(target, password) as port:
             server = f"127.0.0.1:{port}"
-            pushing = asyncio.create_task(
+            push_task = asyncio.create_task(
                 self.engine.push(self.image.id, server, self.name, password)
             )
-            ending = asyncio.create_task(target.is_over.wait())
+            stop_task = asyncio.create_task(target.is_over.wait())
             try:
-                await asyncio.wait((pushing, ending), return_when=asyncio.FIRST_COMPLETED)
+                await asyncio.wait((push_task, stop_task), return_when=asyncio.FIRST_COMPLETED)
             finally:
-                for task in (pushing, ending):
+                for task in (push_task, stop_task):
                     task.cancel()
-                results = await asyncio.gather(pushing, ending, return_exceptions=True)
+                results = await asyncio.gather(push_task, stop_task, return_exceptions=True)
         if target.error is not None:
             raise target.error
         if target.has_given_up:
@@ -155,22 +174,22 @@ class _Job(NamedTuple):
         if isinstance(results[0], CommandError):
             if not target.is_reached:
                 return None
-            raise OperationError(f"{self.engine.program} can't push the image: {results[0]}")
+            raise OperationError(f"{self.engine.program} failed to push the image: {results[0]}")
         if isinstance(results[0], BaseException):
             raise results[0]
         pushed = target.pushed[self.name.rpartition(":")[2]]
         return Sent(pushed.image, target.size_bytes, target.sent_bytes)
 
     async def _by_archive(self, known: Mapping[str, Blob]) -> Sent:
-        """Read it as an archive, and send the layers that the cluster lacks."""
-        self.say("reading the image")
-        unwanted = {*known, *(blob.digest for blob in known.values())}
+        """Export the image as an archive and upload the layers that the cluster is missing."""
+        self.say("exporting the image")
+        skip = {*known, *(blob.digest for blob in known.values())}
         try:
-            saved = await self.engine.save(
-                self.image.id, lambda stream: archive.read(stream, unwanted)
-            )
+            saved = await self.engine.save(self.image.id, lambda stream: archive.read(stream, skip))
         except (CommandError, archive.BrokenArchive) as error:
-            raise OperationError(f"{self.engine.program} can't save the image: {error}") from None
+            raise OperationError(
+                f"{self.engine.program} failed to save the image: {error}"
+            ) from None
         blobs, sent_bytes = dict(known), 0
         with contextlib.ExitStack() as stack:
             for file in saved.files.values():
@@ -186,14 +205,14 @@ class _Job(NamedTuple):
         return Sent(pushed.image, _size_of(data), sent_bytes)
 
     async def _upload(self, digest: str, file: IO[bytes], before_bytes: int) -> Blob:
-        """Send a layer, compressed if it isn't yet."""
-        found, size, pieces = hashlib.sha256(), before_bytes, _compressed(file)
-        while piece := await asyncio.to_thread(next, pieces, b""):
-            found.update(piece)
-            await self.push.write(digest, piece)
-            size += len(piece)
+        """Upload a layer, compressing it if needed."""
+        hasher, size, chunks = hashlib.sha256(), before_bytes, _compressed(file)
+        while chunk := await asyncio.to_thread(next, chunks, b""):
+            hasher.update(chunk)
+            await self.push.write(digest, chunk)
+            size += len(chunk)
             self.say(_progress(size))
-        return await self.push.finish(digest, f"sha256:{found.hexdigest()}")
+        return await self.push.finish(digest, f"sha256:{hasher.hexdigest()}")
 
     async def _config(self, data: bytes) -> Blob:
         digest = f"sha256:{hashlib.sha256(data).hexdigest()}"
@@ -204,25 +223,26 @@ class _Job(NamedTuple):
 
 
 def _compressed(file: IO[bytes]) -> Iterator[bytes]:
-    """A layer's content as gzip, in pieces that aren't empty. Raises OperationError for a
-    compression that not all engines can read."""
+    """Yield a layer's gzip-compressed content in non-empty chunks.
+
+    Raises:
+        OperationError: The layer uses zstd, which not all engines support.
+    """
     data = file.read(_PIECE_BYTES)
     if data.startswith(_ZSTD):
-        raise OperationError(
-            "a layer of the image is compressed by zstd, which not all nodes can read"
-        )
-    packer = None if data.startswith(_GZIP) else zlib.compressobj(wbits=_GZIP_WBITS)
+        raise OperationError("the image has a zstd-compressed layer, which not all nodes support")
+    compressor = None if data.startswith(_GZIP) else zlib.compressobj(wbits=_GZIP_WBITS)
     while data:
-        if piece := data if packer is None else packer.compress(data):
-            yield piece
+        if chunk := data if compressor is None else compressor.compress(data):
+            yield chunk
         data = file.read(_PIECE_BYTES)
-    if packer is not None:
-        yield packer.flush()
+    if compressor is not None:
+        yield compressor.flush()
 
 
 @contextlib.asynccontextmanager
 async def _listening(target: PushTarget, password: str) -> AsyncIterator[int]:
-    """Serves the engine on this machine's loopback address, at the port that it yields."""
+    """Serve a registry endpoint on the loopback address and yield its port."""
     sock = socket.socket()
     sock.bind(("127.0.0.1", 0))
     endpoint = RegistryEndpoint(RandomIds(random.SystemRandom()), target, password)
@@ -234,11 +254,11 @@ async def _listening(target: PushTarget, password: str) -> AsyncIterator[int]:
 
 
 def _size_of(manifest: bytes) -> int:
-    """The compressed size of what a manifest refers to."""
-    found = json.loads(manifest)
-    parts = (found.get("config"), *found.get("layers", ()))
-    return sum(int(part["size"]) for part in parts if part)
+    """Return the total compressed size of the blobs that a manifest references."""
+    document = json.loads(manifest)
+    descriptors = (document.get("config"), *document.get("layers", ()))
+    return sum(int(descriptor["size"]) for descriptor in descriptors if descriptor)
 
 
 def _progress(sent_bytes: int) -> str:
-    return f"{data_size(sent_bytes)} sent"
+    return f"{data_size(sent_bytes)} uploaded"

@@ -1,1 +1,1 @@
-"""Finds the cluster to connect to: contexts, local clusters, and this machine's node."""
+"""Cluster discovery through contexts, local clusters, and this machine's own node."""

@@ -1,4 +1,4 @@
-"""The file with contexts: `$SKEP_CONFIG`, or ~/.config/skep/config.json."""
+"""Storage for contexts, in `$SKEP_CONFIG` or ~/.config/skep/config.json."""
 
 from __future__ import annotations
 
@@ -13,18 +13,23 @@ from skep.identity.adapters.credentials import replace_file
 
 
 def path() -> Path:
-    """The path of the file."""
-    given = os.environ.get("SKEP_CONFIG")
-    return Path(given).absolute() if given else Path.home() / ".config/skep/config.json"
+    """Return the path of the contexts file."""
+    override = os.environ.get("SKEP_CONFIG")
+    return Path(override).absolute() if override else Path.home() / ".config/skep/config.json"
 
 
 def identity(name: str) -> Path:
-    """The folder of the identity that was imported for a context."""
+    """Return the directory that holds a context's imported identity."""
     return path().parent / "identities" / name
 
 
 def load() -> contexts.Config:
-    """The contexts; none without a file. Raises OperationError, OSError."""
+    """Load the contexts, or return an empty configuration if the file does not exist.
+
+    Raises:
+        OperationError: The file is invalid or was written by a newer version.
+        OSError: The file cannot be read.
+    """
     try:
         data = path().read_bytes()
     except (FileNotFoundError, NotADirectoryError):
@@ -33,14 +38,18 @@ def load() -> contexts.Config:
 
 
 def change(edit: Callable[[contexts.Config], contexts.Config]) -> None:
-    """Load, edit and write the file, while no other command does. Raises OperationError,
-    OSError."""
+    """Apply `edit` to the contexts file while holding an exclusive lock.
+
+    Raises:
+        OperationError: The file is invalid, or `edit` rejected the change.
+        OSError: The file cannot be read or written.
+    """
     target = path()
     target.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
-    folder = os.open(target.parent, os.O_RDONLY | os.O_CLOEXEC)
+    directory_fd = os.open(target.parent, os.O_RDONLY | os.O_CLOEXEC)
     try:
-        fcntl.flock(folder, fcntl.LOCK_EX)
+        fcntl.flock(directory_fd, fcntl.LOCK_EX)
         replace_file(target, json_file(edit(load())))
-        os.fsync(folder)
+        os.fsync(directory_fd)
     finally:
-        os.close(folder)
+        os.close(directory_fd)

@@ -1,7 +1,7 @@
-"""Contexts: names for clusters, and the rules by which a command selects one.
+"""Contexts, which give names to clusters, and the rules for selecting one.
 
-The file is JSON with a format version, so that an older release refuses a newer file instead of
-losing a part of it.
+The contexts file is JSON with a format version, so that an older release rejects a newer file
+instead of silently dropping part of it.
 """
 
 from __future__ import annotations
@@ -14,31 +14,34 @@ import msgspec
 from skep.errors import ErrorKind, OperationError
 
 FORMAT = 1
-# The name of the local cluster, which needs no context.
+# The name of the default local cluster, which needs no context.
 LOCAL = "default"
 
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
 
 
 class Context(msgspec.Struct, frozen=True, kw_only=True):
-    """The managers of a cluster as "host:port", and the folder of the identity to use; or the name
-    of a local cluster, whose files have both."""
+    """A named connection to a cluster."""
 
     managers: tuple[str, ...]
+    """Manager addresses, as "host:port"."""
     identity: str = ""
+    """Directory of the identity to authenticate with."""
     cluster: str = ""
+    """Name of a local cluster. If set, the addresses and identity come from its files."""
 
 
 class Config(msgspec.Struct, frozen=True, kw_only=True):
-    """The file. `current` is the context in use, None for the local cluster."""
+    """The contents of the contexts file."""
 
     format: int = FORMAT
     current: str | None = None
+    """Name of the current context, or None for the default local cluster."""
     contexts: dict[str, Context] = {}
 
 
 class Given(msgspec.Struct, frozen=True, kw_only=True):
-    """The options and environment variables that name the cluster."""
+    """The options and environment variables that select a cluster."""
 
     managers_address: str | None = None
     context: str | None = None
@@ -48,23 +51,28 @@ class Given(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Target(msgspec.Struct, frozen=True, kw_only=True):
-    """The selected cluster: managers' addresses, or (None) the local cluster `cluster`. `identity`
-    is the folder of the identity to use, if known, and `why` says what selected the cluster."""
+    """The selected cluster."""
 
     managers: tuple[str, ...] | None = None
+    """Manager addresses, or None for the local cluster named by `cluster`."""
     identity: str = ""
+    """Directory of the identity to authenticate with, if known."""
     cluster: str = LOCAL
     context: str | None = None
     why: str = ""
+    """What selected the cluster, such as "--context"."""
 
 
 def choose(given: Given, load: Callable[[], Config]) -> Target:
-    """Select a cluster: options take precedence over the environment, and that over the current
-    context. The file is loaded only if it is needed. Raises OperationError."""
+    """Select a cluster from the options, then the environment, then the current context.
+
+    The contexts file is loaded only if it is needed.
+
+    Raises:
+        OperationError: The options conflict, an address is invalid, or the context does not exist.
+    """
     if given.context and given.cluster:
-        raise OperationError(
-            "--context and --cluster name two clusters; use one of them", ErrorKind.INVALID
-        )
+        raise OperationError("--context and --cluster cannot be used together", ErrorKind.INVALID)
     if given.managers_address:
         return Target(managers=addresses(given.managers_address), why="--managers-address")
     if given.context:
@@ -77,49 +85,48 @@ def choose(given: Given, load: Callable[[], Config]) -> Target:
         return _target(load(), given.env_context, "$SKEP_CONTEXT")
     config = load()
     if config.current is None:
-        return Target(why="the local cluster, since no context is in use")
-    return _target(config, config.current, "the context in use")
+        return Target(why="the local cluster, because no context is set")
+    return _target(config, config.current, "the current context")
 
 
 def _target(config: Config, name: str, why: str) -> Target:
     if name == LOCAL:
         return Target(why=why)
-    found = find(config, name, why)
-    if found.cluster:
-        return Target(cluster=found.cluster, context=name, why=why)
-    return Target(managers=found.managers, identity=found.identity, context=name, why=why)
+    context = find(config, name, why)
+    if context.cluster:
+        return Target(cluster=context.cluster, context=name, why=why)
+    return Target(managers=context.managers, identity=context.identity, context=name, why=why)
 
 
 def find(config: Config, name: str, why: str = "") -> Context:
-    """A context. Raises OperationError if there is none of that name."""
+    """Return the named context. Raise OperationError if it does not exist."""
     context = config.contexts.get(name)
     if context is None:
         source = f" (from {why})" if why else ""
-        known = ", ".join([LOCAL, *sorted(config.contexts)])
+        available = ", ".join([LOCAL, *sorted(config.contexts)])
         raise OperationError(
-            f"there is no context '{name}'{source}; there are {known}; make one with: "
-            f"skep context create {name} --managers-address HOST:PORT,...",
+            f"context '{name}' not found{source}; available contexts: {available}; to create it, "
+            f"run: skep context create {name} --managers-address HOST:PORT,...",
             ErrorKind.INVALID,
         )
     return context
 
 
 def create(config: Config, name: str, managers: tuple[str, ...], identity: str = "") -> Config:
-    """Add a context. Raises OperationError."""
+    """Add a context. Raise OperationError if the name is invalid, reserved or already in use."""
     if not _NAME.fullmatch(name):
         raise OperationError(
-            f"'{name}' can't be a context's name; use letters, digits, '.', '-' and '_'",
+            f"invalid context name '{name}': use only letters, digits, '.', '-' and '_'",
             ErrorKind.INVALID,
         )
     if name == LOCAL:
         raise OperationError(
-            f"'{LOCAL}' is the local cluster, which is there without a context; "
-            "choose another name",
+            f"'{LOCAL}' is reserved for the local cluster; choose another name",
             ErrorKind.REFUSED,
         )
     if name in config.contexts:
         raise OperationError(
-            f"there is a context '{name}' already; remove it first: skep context rm {name}",
+            f"context '{name}' already exists; remove it first: skep context rm {name}",
             ErrorKind.REFUSED,
         )
     contexts = {**config.contexts, name: Context(managers=managers, identity=identity)}
@@ -129,15 +136,20 @@ def create(config: Config, name: str, managers: tuple[str, ...], identity: str =
 def imported(
     config: Config, name: str, managers: tuple[str, ...], identity: str, *, is_known: bool
 ) -> Config:
-    """Add a context for a user's identity, or update the managers of one that `is_known`. It
-    becomes the current one if there was none. Raises OperationError."""
+    """Add a context for a user's identity, and make it current if no context is.
+
+    If `is_known` is true, the identity was imported before, and its context is updated instead.
+
+    Raises:
+        OperationError: The name is invalid, or belongs to another cluster or user.
+    """
     if is_known and name in config.contexts:
         renewed = Context(managers=managers, identity=identity)
         config = msgspec.structs.replace(config, contexts={**config.contexts, name: renewed})
     elif name in config.contexts:
         raise OperationError(
-            f"there is a context '{name}' already, of another cluster or user; choose another name "
-            "for this one: skep context import FILE NAME",
+            f"context '{name}' already exists for another cluster or user; choose another name: "
+            "skep context import FILE NAME",
             ErrorKind.REFUSED,
         )
     else:
@@ -146,21 +158,23 @@ def imported(
 
 
 def started(config: Config, cluster: str) -> Config:
-    """Have commands use the local cluster that was started last. One with a name of its own becomes
-    a context, unless that is another cluster's."""
+    """Make a local cluster that has just started the current one.
+
+    A named cluster gets a context, unless its name is already used for another cluster.
+    """
     if cluster == LOCAL:
         return msgspec.structs.replace(config, current=None)
-    own = Context(managers=(), cluster=cluster)
-    if config.contexts.get(cluster, own) != own:
+    context = Context(managers=(), cluster=cluster)
+    if config.contexts.get(cluster, context) != context:
         return config
-    return Config(current=cluster, contexts={**config.contexts, cluster: own})
+    return Config(current=cluster, contexts={**config.contexts, cluster: context})
 
 
 def ended(config: Config, cluster: str) -> Config:
-    """Forget a local cluster that was removed."""
+    """Remove the context of a local cluster that has been deleted."""
     if config.contexts.get(cluster) != Context(managers=(), cluster=cluster):
         return config
-    contexts = {name: of for name, of in config.contexts.items() if name != cluster}
+    contexts = {name: context for name, context in config.contexts.items() if name != cluster}
     return Config(current=None if config.current == cluster else config.current, contexts=contexts)
 
 
@@ -168,34 +182,37 @@ def moved(config: Config, name: str, managers: tuple[str, ...]) -> Config:
     """Update the managers of a context, if it still exists."""
     if name not in config.contexts or not managers:
         return config
-    moved = msgspec.structs.replace(config.contexts[name], managers=managers)
-    return msgspec.structs.replace(config, contexts={**config.contexts, name: moved})
+    updated = msgspec.structs.replace(config.contexts[name], managers=managers)
+    return msgspec.structs.replace(config, contexts={**config.contexts, name: updated})
 
 
 def use(config: Config, name: str) -> Config:
-    """Set the current context. Raises OperationError."""
+    """Set the current context. Raise OperationError if it does not exist."""
     if name != LOCAL:
         find(config, name)
     return msgspec.structs.replace(config, current=None if name == LOCAL else name)
 
 
 def _check_removable(config: Config, name: str) -> None:
-    """Raise OperationError for an unknown context, and for the current one: later commands would
-    silently use another cluster."""
+    """Raise OperationError if the context is unknown, built in, or current.
+
+    Removing the current context would silently point later commands at another cluster.
+    """
     if name == LOCAL:
         raise OperationError(
-            f"'{LOCAL}' is the local cluster, and is always there", ErrorKind.REFUSED
+            f"cannot remove '{LOCAL}': it is the built-in context for the local cluster",
+            ErrorKind.REFUSED,
         )
     find(config, name)
     if config.current == name:
         raise OperationError(
-            f"context '{name}' is in use; use another one first: skep context use {LOCAL}",
+            f"context '{name}' is in use; switch to another one first: skep context use {LOCAL}",
             ErrorKind.REFUSED,
         )
 
 
 def remove(config: Config, names: Collection[str]) -> Config:
-    """Remove all of these contexts, or none. Raises OperationError."""
+    """Remove the named contexts. Raise OperationError and remove none if any is not removable."""
     for name in names:
         _check_removable(config, name)
     contexts = {key: value for key, value in config.contexts.items() if key not in names}
@@ -203,43 +220,45 @@ def remove(config: Config, names: Collection[str]) -> Config:
 
 
 def addresses(text: str) -> tuple[str, ...]:
-    """The addresses in "HOST:PORT,...". Raises OperationError."""
-    found = tuple(part.strip() for part in text.split(",") if part.strip())
-    for address in found:
+    """Parse a list of the form "HOST:PORT,...". Raise OperationError if it is invalid or empty."""
+    parsed = tuple(part.strip() for part in text.split(",") if part.strip())
+    for address in parsed:
         host, _, port = address.rpartition(":")
         if not host or not (port.isascii() and port.isdigit()):
             raise OperationError(
-                f"'{address}' is not an address; write HOST:PORT", ErrorKind.INVALID
+                f"invalid address '{address}': must be HOST:PORT", ErrorKind.INVALID
             )
-    if not found:
-        raise OperationError(f"'{text}' holds no address; write HOST:PORT,...", ErrorKind.INVALID)
-    return found
+    if not parsed:
+        raise OperationError(
+            f"invalid address list '{text}': must be HOST:PORT,...", ErrorKind.INVALID
+        )
+    return parsed
 
 
 def read(data: bytes, path: str) -> Config:
-    """A file's content. Raises OperationError that names the file."""
+    """Parse the contexts file. Raise OperationError, mentioning `path`, if it is invalid."""
     try:
         version = msgspec.json.decode(data, type=_Versioned).format
         if version > FORMAT:
             raise OperationError(
-                f"{path}: written by a newer skep (format {version}, this one knows {FORMAT}); "
-                "use that skep, or move the file away"
+                f"{path}: written by a newer version of skep (format {version}; this version "
+                f"supports {FORMAT}); upgrade skep, or move the file aside"
             )
         config = msgspec.json.decode(data, type=Config)
     except msgspec.DecodeError as error:
         raise OperationError(
-            f"{path}: not a file of contexts: {error}; repair it, or move it away and create "
-            "them again"
+            f"{path}: invalid contexts file: {error}; fix it, or move it aside and recreate the "
+            "contexts"
         ) from None
     if config.current is not None and config.current not in config.contexts:
         raise OperationError(
-            f"{path}: the context in use, '{config.current}', is not in it; repair it, "
-            "or move it away and create them again"
+            f"{path}: current context '{config.current}' not found; fix the file, or move it "
+            "aside and recreate the contexts"
         )
     return config
 
 
 class _Versioned(msgspec.Struct):
-    """The field that every format has."""
+    """The version field, which is common to all formats."""
 
     format: int

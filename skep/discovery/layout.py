@@ -1,6 +1,6 @@
-"""The paths of a node's files, and the configuration of its programs.
+"""File locations on a node, and the configuration of its daemons.
 
-The units of deploy/systemd use the same paths.
+The units in deploy/systemd use the same paths.
 """
 
 from __future__ import annotations
@@ -19,20 +19,23 @@ from skep.errors import OperationError
 
 PORTS = Ports()
 MANAGER, AGENT, NETPROXY = "skep-manager", "skep-agent", "skep-netproxy"
-# The users of the manager, and of processes that services run.
+# The system users that run the manager and the process tasks.
 MANAGER_USER, TASK_USER = "skep", "skep-task"
-# The block of addresses in the relay plane, which stay on the machine.
+# The relay plane's address block. These addresses never leave the machine.
 BLOCK = 32
 
 
 def block_of(address: str) -> int:
-    """The block of a cluster that starts at this address; in tests, nodes share loopback."""
+    """Return the address block for a cluster that is initialized at this address.
+
+    In tests, nodes share the loopback interface, so the block is taken from the address.
+    """
     first, second, *_ = (*address.split("."), "")
     return int(second) if first == "127" else BLOCK
 
 
 class Layout:
-    """A machine's folders, below `root`, which is "/" except in tests."""
+    """The directories of a node under `root`, which is "/" except in tests."""
 
     def __init__(self, root: str = "") -> None:
         self.root = Path(root or "/")
@@ -47,7 +50,7 @@ class Layout:
 
     @property
     def has_database(self) -> bool:
-        """Whether a manager has run here. A restored database alone is no sign of that."""
+        """Whether a manager has run here. A restored database alone does not count."""
         return (self.manager_state / "raft/journal").exists()
 
     @property
@@ -56,26 +59,28 @@ class Layout:
         return (self.agent_state / "agent").exists()
 
     def file(self, unit: str) -> Path:
-        """The configuration of one of the three programs."""
+        """Return the path of a unit's configuration file."""
         return self.config / f"{unit.removeprefix('skep-')}.json"
 
 
 def this_machine() -> Layout:
-    """The folders of this machine; tests set $SKEP_ROOT."""
+    """Return this machine's layout. Tests override the root with $SKEP_ROOT."""
     return Layout(os.environ.get("SKEP_ROOT", ""))
 
 
 class Addresses(NamedTuple):
-    """A node's IP addresses: `advertised` by its manager, `listening` for it to bind, and `data`
-    for traffic between tasks."""
+    """The IP addresses of a node."""
 
     advertised: str
+    """The address that the node's manager advertises."""
     listening: str
+    """The address that the manager binds to."""
     data: str
+    """The address for traffic between tasks."""
 
 
 class NodePlace(NamedTuple):
-    """A node's identity, and how it runs tasks."""
+    """A node's identity and addresses, and the settings for running its tasks."""
 
     name: str
     node_id: str
@@ -87,17 +92,17 @@ class NodePlace(NamedTuple):
 
 
 def control_address(host: str) -> str:
-    """The address for calls to a manager at this IP."""
+    """Return the control API address of a manager at this IP address."""
     return show_address((host, PORTS.control))
 
 
 def raft_address(host: str) -> str:
-    """The address for Raft of a manager at this IP."""
+    """Return the Raft address of a manager at this IP address."""
     return show_address((host, PORTS.raft))
 
 
 def agent_config(of: Layout, place: NodePlace) -> dict[str, Any]:
-    """agent.json."""
+    """Return the contents of agent.json."""
     host = place.addresses.data
     return {
         **_common(place),
@@ -113,7 +118,7 @@ def agent_config(of: Layout, place: NodePlace) -> dict[str, Any]:
 
 
 def netproxy_config(of: Layout, place: NodePlace) -> dict[str, Any]:
-    """netproxy.json."""
+    """Return the contents of netproxy.json."""
     host = place.addresses.data
     config = {
         **_common(place),
@@ -140,7 +145,10 @@ def _common(place: NodePlace) -> dict[str, Any]:
 def manager_config(
     of: Layout, place: NodePlace, raft_id: int, more: Mapping[str, object], block: int = BLOCK
 ) -> dict[str, Any]:
-    """manager.json; `more` is what a cluster is founded with, or `joins`."""
+    """Return the contents of manager.json.
+
+    `extra` holds either the bootstrap settings of a new cluster or the `joins` flag.
+    """
     host, listening = place.addresses.advertised, place.addresses.listening
     return {
         "name": place.name,
@@ -160,24 +168,27 @@ def manager_config(
 
 
 def read(path: Path) -> dict[str, Any] | None:
-    """A configuration file; None if it doesn't exist. Raises OperationError."""
+    """Read a configuration file, or return None if it does not exist.
+
+    Raises:
+        OperationError: The file is not a valid JSON object.
+    """
     try:
         return msgspec.json.decode(path.read_bytes(), type=dict[str, Any])
     except FileNotFoundError:
         return None
     except msgspec.DecodeError as error:
         raise OperationError(
-            f"{path}: {error}; repair it, or start again after: skep leave --force"
+            f"{path}: {error}; fix the file, or start over with: skep leave --force"
         ) from None
 
 
 def managers(of: Layout) -> tuple[str, ...]:
-    """The managers' addresses: the last ones that the cluster sent to this node, then the
-    configured ones."""
+    """Return the manager addresses last received from the cluster, then the configured ones."""
     configured = (read(of.file(AGENT)) or {}).get("managers", ())
-    sent: tuple[str, ...] = ()
-    # There is no file before the node's first session.
+    received: tuple[str, ...] = ()
+    # The file does not exist until the node's first session.
     with contextlib.suppress(OSError, msgspec.DecodeError):
         saved = (of.agent_state / "agent" / MANAGERS_FILE).read_bytes()
-        sent = msgspec.msgpack.decode(saved, type=SavedManagers).addresses
-    return tuple(dict.fromkeys((*sent, *configured)))
+        received = msgspec.msgpack.decode(saved, type=SavedManagers).addresses
+    return tuple(dict.fromkeys((*received, *configured)))

@@ -1,1 +1,1 @@
-"""A cluster on this machine alone: `skep up`, `skep down`, `skep local`."""
+"""Single-machine clusters, as used by `skep up`, `skep down` and `skep local`."""

@@ -1,4 +1,4 @@
-"""Starting and stopping a local cluster's processes."""
+"""Start and stop the processes of a local cluster."""
 
 from __future__ import annotations
 
@@ -15,16 +15,23 @@ from skep.errors import ErrorKind, OperationError
 from skep.localcluster import namespaces
 from skep.runtime.env import Ids, RandomIds
 
-# Managers hand leadership over and netproxies let short connections end; both take about a second.
+# Managers transfer leadership and netproxies drain short connections. Both take about a second.
 STOP_GRACE_S = 8.0
-# Tasks have grace periods of their own, which end long before this.
+# Far longer than the stop grace periods of tasks.
 PURGE_DEADLINE_S = 120.0
 
 
 @contextlib.contextmanager
 def opened(of: home.Home, asked: core.Wanted) -> Iterator[core.LocalCluster]:
-    """The cluster, which is created if there was none. Its block is reserved within the context, in
-    which its processes start to listen there."""
+    """Load a cluster, creating it if it does not exist.
+
+    The cluster's address block is reserved until the context exits, so that its processes have time
+    to start listening.
+
+    Raises:
+        OperationError: The options do not match the existing cluster, or another cluster is using
+            its addresses.
+    """
     cluster = of.load()
     if cluster is not None:
         _check_same(cluster, asked)
@@ -33,7 +40,7 @@ def opened(of: home.Home, asked: core.Wanted) -> Iterator[core.LocalCluster]:
             if is_down and (not is_free or home.is_listening(cluster.block, cluster.ports)):
                 raise OperationError(
                     f"addresses 127.{cluster.block}.0.x of cluster '{of.name}' are in use by "
-                    "another one; stop that one, or remove this one with 'skep down'",
+                    "another cluster; stop that cluster, or remove this one with 'skep down'",
                     ErrorKind.REFUSED,
                 )
             save(of, cluster)
@@ -54,8 +61,8 @@ def opened(of: home.Home, asked: core.Wanted) -> Iterator[core.LocalCluster]:
 
 
 def save(of: home.Home, cluster: core.LocalCluster) -> None:
-    """Save a cluster, and create the identities that are missing."""
-    # This takes long to import, and few commands need it.
+    """Save a cluster and create any missing identities."""
+    # Imported lazily, because it is slow to load and few commands need it.
     from skep.localcluster import identities
 
     of.save(cluster)
@@ -63,22 +70,22 @@ def save(of: home.Home, cluster: core.LocalCluster) -> None:
 
 
 def _check_same(cluster: core.LocalCluster, asked: core.Wanted) -> None:
-    for flag, given, there in (
+    for flag, requested, actual in (
         ("--plane", asked.plane and asked.plane.value, cluster.plane.value),
         ("--engine", asked.engine, cluster.engine),
         ("--managers", asked.managers, len(cluster.managers())),
         ("--workers", asked.workers, len(cluster.workers())),
     ):
-        if given not in (None, there):
+        if requested not in (None, actual):
             raise OperationError(
-                f"cluster '{cluster.name}' runs with {flag} {there}; leave {flag} out, or stop the "
-                f"cluster first: skep down --cluster {cluster.name}",
+                f"cluster '{cluster.name}' was created with {flag} {actual}; omit {flag}, or "
+                f"remove the cluster first: skep down --cluster {cluster.name}",
                 ErrorKind.REFUSED,
             )
 
 
 def new_ids() -> Ids:
-    """Ids drawn from the system's own source."""
+    """Return an ID generator backed by the system's random source."""
     import random
 
     return RandomIds(random.SystemRandom())
@@ -90,15 +97,17 @@ def start(
     wanted: Iterable[core.LocalProcess],
     warn: Callable[[str], None],
 ) -> list[core.LocalProcess]:
-    """Start the `wanted` processes that are not running, and return them. Problems that do not
-    prevent the start are passed to `warn`."""
+    """Start the requested processes that are not already running, and return them.
+
+    Problems that do not prevent startup are passed to `warn`.
+    """
     running = {state.process for state in processes.states(of, cluster) if state.found}
     missing = [process for process in wanted if process not in running]
     environ = {**os.environ, "PYTHONUNBUFFERED": "1"}
     namespaces.make(cluster, warn)
     for process in missing:
         if process.kind is core.Kind.MANAGER:
-            # An earlier release didn't write all that managers need to know now.
+            # Configuration written by an earlier release may be missing required settings.
             of.save_config(cluster, process)
         procs.start_detached(
             (
@@ -114,18 +123,18 @@ def start(
 
 
 def stop(found: list[procs.Found]) -> list[procs.Found]:
-    """Stop processes by SIGTERM, or else by SIGKILL; returns those that were killed."""
+    """Stop processes with SIGTERM, then SIGKILL. Return the processes that were killed."""
     return procs.end(found, STOP_GRACE_S)
 
 
 def kill(found: Iterable[procs.Found]) -> None:
-    """Kill processes, and wait for their end."""
-    killed = [one for one in found if procs.send(one, signal.SIGKILL)]
+    """Kill processes and wait for them to exit."""
+    killed = [process for process in found if procs.send(process, signal.SIGKILL)]
     procs.wait_gone(killed, STOP_GRACE_S)
 
 
 def remove_node(of: home.Home, cluster: core.LocalCluster, node: core.LocalNode) -> None:
-    """Stop a manager that the cluster has removed, and take it out of the plan with its data."""
+    """Stop a manager that was removed from the cluster, and delete its entry and data."""
     stop([s.found for s in processes.states(of, cluster) if s.found and s.process.node == node])
     namespaces.remove_node(cluster, node)
     of.save(core.without(cluster, node))
@@ -133,8 +142,10 @@ def remove_node(of: home.Home, cluster: core.LocalCluster, node: core.LocalNode)
 
 
 def take_down(of: home.Home, cluster: core.LocalCluster, report: Callable[[str], None]) -> None:
-    """Stop agents, then their tasks, then the rest, and remove the cluster's folder. `report` is
-    called with what takes long."""
+    """Stop the agents, their tasks and the other processes, then delete the cluster's directory.
+
+    `report` is called with a message when a step is slow.
+    """
     _end_nodes(of, cluster, cluster.nodes, report)
     namespaces.remove(cluster)
     of.remove()
@@ -143,8 +154,10 @@ def take_down(of: home.Home, cluster: core.LocalCluster, report: Callable[[str],
 def reset_worker(
     of: home.Home, cluster: core.LocalCluster, node: core.LocalNode, report: Callable[[str], None]
 ) -> None:
-    """Stop a worker that the cluster has removed, with its tasks, and delete its data. Started
-    again, it is a new node of the same name."""
+    """Stop a worker that was removed from the cluster, stop its tasks, and delete its data.
+
+    When restarted, the worker joins as a new node with the same name.
+    """
     _end_nodes(of, cluster, (node,), report)
     shutil.rmtree(of.node(node), ignore_errors=True)
     save(of, core.with_new_id(cluster, node, new_ids()))
@@ -157,14 +170,14 @@ def _end_nodes(
     report: Callable[[str], None],
 ) -> None:
     workers = [node for node in cluster.workers() if node in nodes]
-    found = [s for s in processes.states(of, cluster) if s.found and s.process.node in nodes]
-    stop([s.found for s in found if s.found and s.process.kind is core.Kind.AGENT])
+    running = [s for s in processes.states(of, cluster) if s.found and s.process.node in nodes]
+    stop([s.found for s in running if s.found and s.process.kind is core.Kind.AGENT])
     _purge_tasks(of, cluster, workers, report)
-    stop([s.found for s in found if s.found and s.process.kind is not core.Kind.AGENT])
-    for node, done in clean_nodes(of, cluster, workers, "--force"):
-        if done.returncode:
+    stop([s.found for s in running if s.found and s.process.kind is not core.Kind.AGENT])
+    for node, result in clean_nodes(of, cluster, workers, "--force"):
+        if result.returncode:
             raise OperationError(
-                f"{node.name} can't be cleaned up: {reason(done)}; repeat 'skep down'"
+                f"failed to clean up {node.name}: {reason(result)}; run 'skep down' again"
             )
 
 
@@ -174,9 +187,11 @@ def _purge_tasks(
     nodes: Iterable[core.LocalNode],
     report: Callable[[str], None],
 ) -> None:
-    """End the nodes' tasks, which outlive their agents, and free their resources. Each has its stop
-    signal and grace period, on all nodes at the same time."""
-    left = [node for node in nodes if (of.node(node) / "tasks").is_dir()]
+    """Stop the nodes' tasks, which outlive their agents, and release their resources.
+
+    All nodes are purged in parallel. Each task gets its configured stop signal and grace period.
+    """
+    nodes_with_tasks = [node for node in nodes if (of.node(node) / "tasks").is_dir()]
     commands = [
         (
             *(sys.executable, "-P", "-m", "skep.worker.purge"),
@@ -186,24 +201,27 @@ def _purge_tasks(
             str(of.node(node) / "agent"),
             *_containers(of, cluster, node),
         )
-        for node in left
+        for node in nodes_with_tasks
     ]
 
     def report_slow(number: int) -> None:
-        report(f"waiting for tasks of {left[number].name} to end; each has its stop grace period")
+        report(
+            f"waiting for tasks on {nodes_with_tasks[number].name} to stop (up to their stop "
+            "grace period)"
+        )
 
-    ended = procs.run_together(commands, timeout_s=PURGE_DEADLINE_S, on_slow=report_slow)
-    for node, done in zip(left, ended, strict=True):
-        if done.returncode == -signal.SIGKILL:
+    results = procs.run_together(commands, timeout_s=PURGE_DEADLINE_S, on_slow=report_slow)
+    for node, result in zip(nodes_with_tasks, results, strict=True):
+        if result.returncode == -signal.SIGKILL:
             raise OperationError(
-                f"tasks of {node.name} did not end within {PURGE_DEADLINE_S:g} s; "
-                "repeat 'skep down'",
+                f"tasks on {node.name} did not stop within {PURGE_DEADLINE_S:g} s; run 'skep "
+                "down' again",
                 ErrorKind.TIMED_OUT,
             )
-        if done.returncode:
-            why = procs.last_word(done)
+        if result.returncode:
+            detail = procs.last_word(result)
             raise OperationError(
-                f"tasks of {node.name} could not be ended: {why}; repeat 'skep down'"
+                f"failed to stop tasks on {node.name}: {detail}; run 'skep down' again"
             )
 
 
@@ -216,25 +234,24 @@ def _containers(of: home.Home, cluster: core.LocalCluster, node: core.LocalNode)
 def clean_nodes(
     of: home.Home, cluster: core.LocalCluster, nodes: Iterable[core.LocalNode], *flags: str
 ) -> list[tuple[core.LocalNode, subprocess.CompletedProcess[str]]]:
-    """Run `netproxy --clean` for each of these nodes at the same time, which removes DNS servers
-    and objects in the kernel."""
-    wanted = {p.node: p for p in core.processes(cluster) if p.kind is core.Kind.NETPROXY}
-    left = [node for node in nodes if of.node(node).is_dir()]
+    """Run `netproxy --clean` on the nodes in parallel to remove DNS servers and kernel state."""
+    netproxies = {p.node: p for p in core.processes(cluster) if p.kind is core.Kind.NETPROXY}
+    existing = [node for node in nodes if of.node(node).is_dir()]
     commands = [
         (
-            # Namespaces of tasks may be left without the node's.
+            # Task namespaces can remain after the node's namespace is gone.
             *(namespaces.entering(cluster, node) if namespaces.is_there(cluster, node) else ()),
             sys.executable,
-            *of.arguments(cluster, wanted[node]),
+            *of.arguments(cluster, netproxies[node]),
             "--clean",
             *flags,
         )
-        for node in left
+        for node in existing
     ]
-    ended = procs.run_together(commands, timeout_s=PURGE_DEADLINE_S)
-    return list(zip(left, ended, strict=True))
+    results = procs.run_together(commands, timeout_s=PURGE_DEADLINE_S)
+    return list(zip(existing, results, strict=True))
 
 
 def reason(done: subprocess.CompletedProcess[str]) -> str:
-    """The error of a failed netproxy."""
+    """Return the error message of a failed netproxy."""
     return procs.last_word(done).removeprefix("netproxy: ")

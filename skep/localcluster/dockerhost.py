@@ -1,4 +1,4 @@
-"""Checks the Docker engine that the nodes of a local cluster share."""
+"""Select and check the Docker engine that the nodes of a local cluster share."""
 
 from __future__ import annotations
 
@@ -22,16 +22,21 @@ _UNIX = "unix://"
 
 
 def chosen(host: str | None) -> str:
-    """The engine's address: the requested one, the one that Docker's own command uses, or Podman if
-    there is no Docker. Raises OperationError for an engine on another machine."""
-    found = host or os.environ.get("DOCKER_HOST") or _present()
-    if not found.startswith(_UNIX):
+    """Return the engine's address.
+
+    The order of precedence is `host`, $DOCKER_HOST, Docker's socket, and Podman's socket.
+
+    Raises:
+        OperationError: The address is not a Unix socket.
+    """
+    address = host or os.environ.get("DOCKER_HOST") or _present()
+    if not address.startswith(_UNIX):
         raise OperationError(
-            f"--docker-host {found}: nodes of a local cluster need an engine on this machine; "
-            f"name its socket, as in {DEFAULT}",
+            f"--docker-host {address}: a local cluster requires an engine on this machine; "
+            f"specify its socket, such as {DEFAULT}",
             ErrorKind.INVALID,
         )
-    return found
+    return address
 
 
 def _present() -> str:
@@ -41,45 +46,49 @@ def _present() -> str:
 
 
 def look(host: str, warn: Callable[[str], None], *, is_kernel: bool) -> None:
-    """Check that the engine answers, and warn about missing features. Raises OperationError."""
+    """Check that the engine responds, and warn about missing features.
+
+    Raises:
+        OperationError: The engine is unreachable or unsupported.
+    """
     try:
         info, version = (_ask(host.removeprefix(_UNIX), path) for path in ("/info", "/version"))
     except (OSError, ValueError, http.client.HTTPException) as error:
-        why = getattr(error, "strerror", None) or error
+        reason = getattr(error, "strerror", None) or error
         raise OperationError(
-            f"no Docker engine answers at {host} ({why}); start dockerd or podman.socket, name "
-            "another one by --docker-host, or leave '--engine docker' out",
+            f"cannot connect to the Docker engine at {host} ({reason}); start dockerd or "
+            "podman.socket, specify another engine with --docker-host, or omit '--engine docker'",
             ErrorKind.UNREACHABLE,
         ) from None
-    if unfit := why_unfit(info):
-        raise OperationError(f"the engine at {host} can't be used: {unfit}", ErrorKind.REFUSED)
+    if problem := why_unfit(info):
+        raise OperationError(f"cannot use the engine at {host}: {problem}", ErrorKind.REFUSED)
     if not is_kernel:
         warn(
-            "without '--plane kernel', containers can have no networks of Skep's: "
-            "only 'network_mode: host', 'bridge' or 'none'"
+            "without '--plane kernel', containers cannot attach to Skep networks; only "
+            "'network_mode: host', 'bridge' and 'none' are supported"
         )
     elif is_podman(version):
         if info.get("CgroupDriver") == "systemd":
             warn(
-                "Podman leaves control groups to systemd, which has no place for "
-                "containers with virtual addresses; run: skep node setup-podman"
+                "Podman uses the systemd cgroup driver, which does not support containers with "
+                "virtual IPs; run: skep node setup-podman"
             )
     elif RUNTIME not in info.get("Runtimes", {}):
         warn(
-            f"the Docker engine at {host} lacks Skep's runtime, without which "
-            "containers can't be on its networks; run: skep node setup-docker"
+            f"the Docker engine at {host} is missing the Skep runtime, which containers need to "
+            "attach to Skep networks; run: skep node setup-docker"
         )
 
 
 class _UnixConnection(http.client.HTTPConnection):
-    """HTTP over a unix socket."""
+    """An HTTP connection over a Unix socket."""
 
     def __init__(self, path: str, timeout_s: float) -> None:
         super().__init__("localhost", timeout=timeout_s)
         self._path = path
 
     def connect(self) -> None:
-        """Connect to the socket. Raises OSError."""
+        """Connect to the Unix socket."""
         self.sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
         self.sock.settimeout(self.timeout)
         self.sock.connect(self._path)
@@ -89,10 +98,10 @@ def _ask(socket_path: str, path: str) -> dict[str, Any]:
     connection = _UnixConnection(socket_path, LOOK_DEADLINE_S)
     try:
         connection.request("GET", path)
-        answer = connection.getresponse()
-        found = json.loads(answer.read())
-        if answer.status != http.client.OK:
-            raise ValueError(found.get("message", answer.status))
-        return dict(found)
+        response = connection.getresponse()
+        body = json.loads(response.read())
+        if response.status != http.client.OK:
+            raise ValueError(body.get("message", response.status))
+        return dict(body)
     finally:
         connection.close()

@@ -1,6 +1,6 @@
-"""Identities of a local cluster's nodes, and of its admin: the user who started it.
+"""Identities for a local cluster's nodes and for its admin, the user who started it.
 
-They are issued by the cluster's first certificate authority, which is kept in the cluster's folder.
+They are issued by the cluster's initial CA, which is stored in the cluster's directory.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ ADMIN = "admin"
 
 
 def prepare(of: home.Home, cluster: core.LocalCluster, ids: Ids) -> None:
-    """Create the identities of nodes and admin that are missing. Raises OSError, Rejected."""
+    """Issue any missing node and admin identities, creating the CA if needed."""
     missing = [node for node in cluster.nodes if not (of.node(node) / "identity/cert.pem").exists()]
     if not missing and (of.identity / "cert.pem").exists():
         return
@@ -34,10 +34,10 @@ def prepare(of: home.Home, cluster: core.LocalCluster, ids: Ids) -> None:
         write_founding_authority(of.identity, issuer)
     for node in missing:
         role = Role.MANAGER if node.role is core.Role.MANAGER else Role.WORKER
-        folder = of.node(node) / "identity"
-        _issue(folder, issuer, Identity(cluster_id=cluster_id, role=role, name=node.node_id))
+        identity_dir = of.node(node) / "identity"
+        _issue(identity_dir, issuer, Identity(cluster_id=cluster_id, role=role, name=node.node_id))
         if is_new and role is Role.MANAGER:
-            write_founding_authority(folder, issuer)
+            write_founding_authority(identity_dir, issuer)
     if not (of.identity / "cert.pem").exists():
         _issue(of.identity, issuer, Identity(cluster_id=cluster_id, role=Role.ADMIN, name=ADMIN))
 

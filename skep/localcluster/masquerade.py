@@ -1,7 +1,7 @@
-"""Connects a local cluster in the kernel plane to other machines: this machine forwards its nodes'
-traffic with its own address, as Docker does for containers.
+"""Outbound NAT for a local cluster that uses the kernel data plane.
 
-Docker's firewall drops other forwarded traffic unless its chain for users accepts it.
+The host masquerades its nodes' traffic, as Docker does for containers. Docker's firewall drops
+other forwarded traffic unless the DOCKER-USER chain accepts it.
 """
 
 from __future__ import annotations
@@ -20,8 +20,10 @@ _DOCKERS_CHAIN = "DOCKER-USER"
 
 
 def begin(interface: str, subnet: str, warn: Callable[[str], None]) -> None:
-    """Forward and translate the traffic of this subnet; idempotent. Failures are only warnings,
-    since the cluster is useful without it."""
+    """Enable forwarding and masquerading for a subnet. This is idempotent.
+
+    Failures are only warnings, because the cluster is still useful without outbound access.
+    """
     try:
         _translate(interface, subnet)
         if FORWARDS.read_text().strip() == "0":
@@ -29,19 +31,22 @@ def begin(interface: str, subnet: str, warn: Callable[[str], None]) -> None:
         for rule in _passing(interface):
             if not _iptables("--check", rule):
                 _iptables("--insert", rule)
-        why = [
-            f"its firewall (chain {drop.chain} of table {drop.family} {drop.table}) drops what is "
-            f"forwarded; let pass what enters by {interface}, and the answers"
+        problems = [
+            f"the firewall (chain {drop.chain} of table {drop.family} {drop.table}) drops "
+            f"forwarded traffic; allow traffic from {interface} and its replies"
             for drop in Nft().forward_drops(interface)
         ]
     except (Rejected, Retryable, OSError) as error:
-        why = [str(error)]
-    for each in why:
-        warn(f"tasks reach nothing outside this machine: {each}")
+        problems = [str(error)]
+    for problem in problems:
+        warn(f"tasks cannot connect to other machines: {problem}")
 
 
 def end(interface: str) -> None:
-    """Undo that; idempotent. Forwarding stays enabled, since others may need it."""
+    """Remove the masquerading and firewall rules. This is idempotent.
+
+    IP forwarding stays enabled, because other software may depend on it.
+    """
     with contextlib.suppress(Rejected, Retryable):
         Nft().delete(interface)
     for rule in _passing(interface):
@@ -49,26 +54,26 @@ def end(interface: str) -> None:
 
 
 def _translate(interface: str, subnet: str) -> None:
-    leaving = f'ip saddr {subnet} oifname != "{interface}" masquerade'
+    rule = f'ip saddr {subnet} oifname != "{interface}" masquerade'
     Nft().run(
         f"table ip {interface}\n"
         f"delete table ip {interface}\n"
         f"table ip {interface} {{\n"
-        f"  chain leave {{ type nat hook postrouting priority 100; {leaving}; }}\n"
+        f"  chain leave {{ type nat hook postrouting priority 100; {rule}; }}\n"
         "}\n"
     )
 
 
 def _passing(interface: str) -> tuple[tuple[str, ...], ...]:
-    answers = ("--match", "conntrack", "--ctstate", "RELATED,ESTABLISHED")
+    replies = ("--match", "conntrack", "--ctstate", "RELATED,ESTABLISHED")
     return (
         ("--in-interface", interface, "--jump", "ACCEPT"),
-        ("--out-interface", interface, *answers, "--jump", "ACCEPT"),
+        ("--out-interface", interface, *replies, "--jump", "ACCEPT"),
     )
 
 
 def _iptables(action: str, rule: tuple[str, ...]) -> bool:
-    """Run an action on a rule of Docker's chain; returns whether it succeeded."""
+    """Apply an action to a rule in the DOCKER-USER chain, and return whether it succeeded."""
     program = shutil.which("iptables")
     if program is None:
         return False

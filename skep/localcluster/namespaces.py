@@ -1,10 +1,10 @@
-"""Network namespaces for the nodes of a local cluster with the kernel's data plane.
+"""Network namespaces for the nodes of a local cluster that uses the kernel data plane.
 
-Each node has one, as if it were a machine, and a bridge connects the nodes and this machine. The
-namespaces have names, so that `ip netns exec` can be used for debugging.
+Each node has its own namespace, like a separate machine, and a bridge connects the nodes and the
+host. The namespaces are named, so that `ip netns exec` can be used for debugging.
 
-The bridge is in a namespace of its own, the underlay: on the machine itself, frames that cross it
-would pass the machine's packet filters (br_netfilter), and Docker's drop what it doesn't know.
+The bridge is in a dedicated namespace, the underlay. In the host's namespace, bridged frames would
+pass through the host's packet filters (br_netfilter), where Docker's rules drop unknown traffic.
 """
 
 from __future__ import annotations
@@ -21,20 +21,24 @@ from skep.discovery.local import core, procs
 from skep.errors import ErrorKind, OperationError
 
 NAMED = Path("/run/netns")
-# This machine's own place on the bridge, above all nodes.
+# The last octet of the host's address on the bridge, higher than any node's.
 OWN_NUMBER = 254
-# Interfaces of the underlay, beside the nodes' ports, whose names have a dash.
+# Interface names in the underlay. They cannot clash with node ports, which contain a dash.
 BRIDGE, MACHINE_PORT = "bridge", "machine"
 
 
 def make(cluster: core.LocalCluster, warn: Callable[[str], None]) -> None:
-    """Create what is missing; the relay plane needs nothing. Raises OperationError."""
+    """Create any missing namespaces and links. The relay data plane needs none.
+
+    Raises:
+        OperationError: The user is not root, or an `ip` command failed.
+    """
     if cluster.plane is not core.Plane.KERNEL:
         return
     if os.geteuid() != 0:
         raise OperationError(
-            "the kernel's data plane needs root: it makes network namespaces; use sudo, or leave "
-            "--plane out",
+            "the kernel data plane requires root to create network namespaces; use sudo, or omit "
+            "--plane",
             ErrorKind.REFUSED,
         )
     if not (NAMED / _underlay(cluster)).exists():
@@ -50,15 +54,13 @@ def make(cluster: core.LocalCluster, warn: Callable[[str], None]) -> None:
 
 
 def remove(cluster: core.LocalCluster) -> None:
-    """Remove all namespaces and this machine's cable; missing ones are fine. Raises
-    OperationError."""
+    """Remove the cluster's namespaces and host interface, if they exist."""
     if cluster.plane is core.Plane.KERNEL:
         remove_block(cluster.block)
 
 
 def remove_block(block: int) -> None:
-    """Remove all namespaces of a cluster by its block, and this machine's cable. Raises
-    OperationError."""
+    """Remove the namespaces and host interface of the cluster that uses this block."""
     if _is_link(_cable(block)):
         from skep.localcluster import masquerade
 
@@ -69,10 +71,10 @@ def remove_block(block: int) -> None:
 
 
 def blocks_of(pids: Iterable[int]) -> set[int]:
-    """The blocks of the clusters in whose namespaces these processes run."""
-    inside = {_inode(procs.PROC / str(pid) / "ns/net") for pid in pids} - {None}
-    named = (path for path in NAMED.glob("skep-*-*") if _inode(path) in inside)
-    return {int(path.name.split("-")[1]) for path in named}
+    """Return the blocks of the clusters that these processes run in."""
+    inodes = {_inode(procs.PROC / str(pid) / "ns/net") for pid in pids} - {None}
+    namespace_paths = (path for path in NAMED.glob("skep-*-*") if _inode(path) in inodes)
+    return {int(path.name.split("-")[1]) for path in namespace_paths}
 
 
 def _inode(path: Path) -> int | None:
@@ -83,10 +85,10 @@ def _inode(path: Path) -> int | None:
 
 
 def remove_node(cluster: core.LocalCluster, node: core.LocalNode) -> None:
-    """Remove one node's namespace; a missing one is fine. Raises OperationError."""
+    """Remove a node's namespace, if it exists."""
     if cluster.plane is not core.Plane.KERNEL:
         return
-    # It would also disappear with its namespace, but only after a while.
+    # Deleting the namespace would also remove the link, but only after a delay.
     if _is_link(_port(cluster, node), _underlay(cluster)):
         _run("-n", _underlay(cluster), "link", "delete", _port(cluster, node))
     if (NAMED / cluster.namespace(node)).exists():
@@ -94,30 +96,30 @@ def remove_node(cluster: core.LocalCluster, node: core.LocalNode) -> None:
 
 
 def is_taken(block: int) -> bool:
-    """Whether a cluster of any home has namespaces of this block."""
+    """Return whether any cluster on this machine has namespaces or links for this block."""
     return any(NAMED.glob(f"skep-{block}-*")) or _is_link(_cable(block))
 
 
 def is_there(cluster: core.LocalCluster, node: core.LocalNode) -> bool:
-    """Whether commands can run on this node."""
+    """Return whether commands can run on this node, which may require its namespace."""
     path = NAMED / cluster.namespace(node)
     return cluster.plane is not core.Plane.KERNEL or path.exists()
 
 
 def entering(cluster: core.LocalCluster, node: core.LocalNode) -> tuple[str, ...]:
-    """The beginning of a command line that runs on this node."""
+    """Return the prefix that runs a command in the node's network namespace."""
     if cluster.plane is not core.Plane.KERNEL:
         return ()
     return (_tool("nsenter"), f"--net={NAMED / cluster.namespace(node)}", "--")
 
 
 def _underlay(cluster: core.LocalCluster) -> str:
-    # Too long for the name of a node.
+    # "underlay" is too long to be a node name, so the two cannot clash.
     return f"skep-{cluster.block}-underlay"
 
 
 def _cable(block: int) -> str:
-    """This machine's own interface on the bridge."""
+    """Return the name of the host's interface on the bridge."""
     return f"skep{block}"
 
 
@@ -127,20 +129,20 @@ def _port(cluster: core.LocalCluster, node: core.LocalNode) -> str:
 
 def _is_link(name: str, namespace: str = "") -> bool:
     if not namespace:
-        # Unlike /sys, this shows the current namespace.
-        return any(name == found for _, found in socket.if_nameindex())
+        # Unlike /sys, this reflects the current network namespace.
+        return any(name == interface for _, interface in socket.if_nameindex())
     command = (_tool("ip"), "-n", namespace, "link", "show", name)
     return subprocess.run(command, capture_output=True, check=False).returncode == 0
 
 
 def _make_underlay(cluster: core.LocalCluster) -> None:
-    underlay, cable = _underlay(cluster), _cable(cluster.block)
+    underlay, host_interface = _underlay(cluster), _cable(cluster.block)
     _run("netns", "add", underlay)
     _batch(f"link add {BRIDGE} type bridge\nlink set {BRIDGE} up\n", underlay)
-    if not _is_link(cable):
+    if not _is_link(host_interface):
         return
-    # An earlier release has started this cluster, with the bridge on the machine itself.
-    _run("link", "delete", cable)
+    # An earlier release started this cluster, with the bridge in the host's namespace.
+    _run("link", "delete", host_interface)
     for port in (_port(cluster, node) for node in cluster.nodes):
         if _is_link(port):
             _run("link", "set", port, "netns", underlay)
@@ -148,11 +150,11 @@ def _make_underlay(cluster: core.LocalCluster) -> None:
 
 
 def _connect_machine(cluster: core.LocalCluster) -> None:
-    underlay, cable = _underlay(cluster), _cable(cluster.block)
+    underlay, host_interface = _underlay(cluster), _cable(cluster.block)
     _batch(
-        f"link add {cable} type veth peer name {MACHINE_PORT} netns {underlay}\n"
-        f"addr add 172.30.{cluster.block}.{OWN_NUMBER}/24 dev {cable}\n"
-        f"link set {cable} up\n"
+        f"link add {host_interface} type veth peer name {MACHINE_PORT} netns {underlay}\n"
+        f"addr add 172.30.{cluster.block}.{OWN_NUMBER}/24 dev {host_interface}\n"
+        f"link set {host_interface} up\n"
     )
     _run("-n", underlay, "link", "set", MACHINE_PORT, "master", BRIDGE, "up")
 
@@ -174,29 +176,32 @@ def _make_node(cluster: core.LocalCluster, node: core.LocalNode) -> None:
 
 
 def _mac(address: str) -> str:
-    """The hardware address for an address. It must not change when a node is removed and added
-    again: the others remember it for half a minute."""
+    """Derive a MAC address from an IP address.
+
+    The MAC address must not change when a node is removed and added again, because other nodes
+    cache it for 30 seconds.
+    """
     return "02:42:" + ipaddress.IPv4Address(address).packed.hex(":")
 
 
 def _batch(lines: str, namespace: str = "") -> None:
-    inside = ("-n", namespace) if namespace else ()
-    _run(*inside, "-batch", "-", text=lines)
+    namespace_args = ("-n", namespace) if namespace else ()
+    _run(*namespace_args, "-batch", "-", text=lines)
 
 
 def _run(*arguments: str, text: str = "") -> None:
-    done = subprocess.run(
+    result = subprocess.run(
         (_tool("ip"), *arguments), input=text, capture_output=True, text=True, check=False
     )
-    if done.returncode:
-        raise OperationError(f"ip {' '.join(arguments)}: {done.stderr.strip()}")
+    if result.returncode:
+        raise OperationError(f"ip {' '.join(arguments)}: {result.stderr.strip()}")
 
 
 def _tool(name: str) -> str:
-    found = shutil.which(name)
-    if found is None:
+    path = shutil.which(name)
+    if path is None:
         package = {"ip": "iproute2", "nsenter": "util-linux"}[name]
         raise OperationError(
-            f"{name} is not there, which the kernel's data plane needs; install {package}"
+            f"{name} not found, but the kernel data plane requires it; install {package}"
         )
-    return found
+    return path

@@ -1,4 +1,4 @@
-"""The processes of a local cluster whose folder was deleted while they ran."""
+"""Clean up the processes of a local cluster that was deleted while it was running."""
 
 from __future__ import annotations
 
@@ -8,36 +8,41 @@ from pathlib import Path
 from skep.discovery.local import procs
 from skep.localcluster import namespaces
 
-# What an agent has started just before its end is found by the next round.
+# A process that an agent starts just before it exits is found in the next round.
 ROUNDS = 3
 
 
 def end(folder: Path, grace_s: float) -> int:
-    """End them and their tasks, which SIGKILL ends after `grace_s`, and remove their namespaces.
-    Returns how many there were. Raises OperationError."""
+    """Stop a deleted cluster's processes and tasks, and remove its namespaces.
+
+    Processes are killed if they are still running after `grace_s`. Returns the number of processes
+    that were stopped.
+    """
     count, blocks = 0, set[int]()
     for _ in range(ROUNDS):
-        found = _running(folder)
-        count += len(found)
-        blocks |= namespaces.blocks_of(each.pid for each in found)
-        procs.end(found, grace_s)
+        running = _running(folder)
+        count += len(running)
+        blocks |= namespaces.blocks_of(process.pid for process in running)
+        procs.end(running, grace_s)
     for block in blocks:
         namespaces.remove_block(block)
     return count
 
 
 def _running(folder: Path) -> list[procs.Found]:
-    """Those whose command line names a file of a node, and what these have started. Someone's
-    editor may name such a file as well, but doesn't lead a session."""
-    begin = f"{folder}/nodes/"
+    """Return the processes with a node's file on their command line, and their descendants.
+
+    Only session leaders match, which excludes an editor that has such a file open.
+    """
+    prefix = f"{folder}/nodes/"
     pids = [
         pid
         for pid, arguments in procs.command_lines()
-        if any(each.startswith(begin) for each in arguments) and _leads_session(pid)
+        if any(argument.startswith(prefix) for argument in arguments) and _leads_session(pid)
     ]
     for pid in pids:
         pids += (child for child in _children(pid) if child not in pids)
-    return [found for pid in pids if (found := procs.look_up(pid)) is not None]
+    return [process for pid in pids if (process := procs.look_up(pid)) is not None]
 
 
 def _leads_session(pid: int) -> bool:
@@ -48,10 +53,10 @@ def _leads_session(pid: int) -> bool:
 
 
 def _children(pid: int) -> list[int]:
-    found: list[int] = []
+    children: list[int] = []
     for path in (procs.PROC / str(pid) / "task").glob("*/children"):
         try:
-            found += map(int, path.read_text().split())
+            children += map(int, path.read_text().split())
         except OSError:
             continue
-    return found
+    return children

@@ -1,1 +1,1 @@
-"""Sets up this machine as a node of a cluster, for `skep init`, `join` and `leave`."""
+"""Set up this machine as a cluster node, for `skep init`, `join` and `leave`."""

@@ -19,11 +19,14 @@ from skep.runtime.disk import RealDisk
 
 @contextmanager
 def manager_disk(folder: Path) -> Iterator[RealDisk]:
-    """Open it for a command. Raises Rejected and OSError, also where the manager runs.
+    """Open a stopped manager's disk as the user that owns the directory.
 
-    Everything is done as the folder's own user, which root becomes meanwhile, and others can't:
-    what another one wrote, the manager could not read any more, and it may be the last copy of a
-    database.
+    Root switches to that user for the duration, and other users are rejected. Otherwise the manager
+    could not read the files that are written, and they may be the last copy of a database.
+
+    Raises:
+        Rejected, OSError: The disk cannot be opened, for example because the manager is running or
+            the directory belongs to another user.
     """
     with _as_owner(folder):
         disk = RealDisk(folder)
@@ -35,18 +38,20 @@ def manager_disk(folder: Path) -> Iterator[RealDisk]:
 
 @contextmanager
 def _as_owner(folder: Path) -> Iterator[None]:
-    if not folder.exists() or (found := folder.stat()).st_uid == os.geteuid():
+    if not folder.exists() or (status := folder.stat()).st_uid == os.geteuid():
         yield
         return
     if os.geteuid() != 0:
         try:
-            owner = pwd.getpwuid(found.st_uid).pw_name
+            owner = pwd.getpwuid(status.st_uid).pw_name
         except KeyError:
-            owner = f"#{found.st_uid}"
-        raise Rejected(f"{folder} belongs to another user; run this as that one: sudo -u {owner}")
+            owner = f"#{status.st_uid}"
+        raise Rejected(
+            f"{folder} is owned by another user; run this command as that user: sudo -u {owner}"
+        )
     group = os.getegid()
-    os.setegid(found.st_gid)
-    os.seteuid(found.st_uid)
+    os.setegid(status.st_gid)
+    os.seteuid(status.st_uid)
     try:
         yield
     finally:
@@ -55,7 +60,7 @@ def _as_owner(folder: Path) -> Iterator[None]:
 
 
 def plant_database(folder: Path, database: Database) -> None:
-    """Write the database with which a new manager starts. Raises OperationError."""
+    """Write the database that a new manager starts from. Raise OperationError on failure."""
     try:
         with manager_disk(folder) as disk:
             asyncio.run(bootstrap(disk, SystemRandom(), database.version, pieces(database)))

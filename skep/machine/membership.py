@@ -1,4 +1,4 @@
-"""Creates a cluster with this machine, joins one, adds or removes a manager, and leaves."""
+"""Cluster membership of this machine: initialize, join and leave."""
 
 from __future__ import annotations
 
@@ -43,14 +43,14 @@ from skep.runtime.env import RandomIds
 from skep.worker.adapters.fingerprint import read_claim
 from skep.worker.storage.adapters.gluster import MOUNTS, Gluster
 
-# Programs start in a second or so; a busy machine may need some more.
+# Daemons start in about a second, but can take longer on a busy machine.
 START_DEADLINE_S = 60.0
 LOOK_PERIOD_S = 0.1
 PURGE_DEADLINE_S = 120.0
 
 
 class Founding(NamedTuple):
-    """The settings of a new cluster; see `Cluster` and `Authority`."""
+    """The settings of a new cluster. See `Cluster` and `Authority`."""
 
     address_pools: tuple[str, ...] = ()
     subnet_prefix: int | None = None
@@ -59,34 +59,39 @@ class Founding(NamedTuple):
     availability: Availability = Availability.ACTIVE
 
 
-# ------------------------------------------------------------------------------------- founding
+# -------------------------------------------------------------------------------- initialization
 
 
 def found(of: Layout, name: str, addresses: Addresses, founding: Founding) -> None:
-    """Write the configuration of a new cluster with this node, without starting anything.
-    manager.json is written last. Raises OperationError, OSError, Rejected."""
+    """Write the configuration for a new single-node cluster, without starting anything.
+
+    manager.json is written last.
+
+    Raises:
+        OperationError: The machine cannot isolate networks, or the backup cannot be restored.
+    """
     plane = _plane(of)
     ids, wall_ns = RandomIds(random.SystemRandom()), time.time_ns()
     cluster_id = ClusterId(ids.new_id())
     issuer = authority.found(cluster_id, wall_ns, ids)
     if founding.certificate_life_s is not None:
         issuer = replace(issuer, node_life_s=int(founding.certificate_life_s))
-    # An interrupted command may have restored a database here, which no manager has used.
+    # An interrupted command may have left a restored database that no manager has used.
     shutil.rmtree(of.manager_state / "raft", ignore_errors=True)
     host.make_folders(of)
     host.make_manager_folders(of)
     key, manager_key = certificates.new_key(), certificates.new_key()
     node_id = node_id_of(certificates.key_digest(certificates.public_key(key)))
-    for folder, role, own in (
+    for directory, role, private_key in (
         (of.agent_identity, Role.WORKER, key),
         (of.manager_identity, Role.MANAGER, manager_key),
     ):
         identity = Identity(cluster_id=cluster_id, role=role, name=node_id)
-        issued = authority.issue(issuer, certificates.public_key(own), identity, wall_ns)
-        write_identity(folder, issued, own)
+        issued = authority.issue(issuer, certificates.public_key(private_key), identity, wall_ns)
+        write_identity(directory, issued, private_key)
     write_founding_authority(of.manager_identity, issuer)
     docker = host.docker_address() if of.is_real else ""
-    place = NodePlace(
+    settings = NodePlace(
         name=name,
         node_id=node_id,
         cluster_id=cluster_id,
@@ -95,27 +100,26 @@ def found(of: Layout, name: str, addresses: Addresses, founding: Founding) -> No
         plane=plane,
         docker=docker,
     )
-    _write_worker(of, place)
-    more: dict[str, object] = {"default_engine": DOCKER if docker else PROCESS}
+    _write_worker(of, settings)
+    extra: dict[str, object] = {"default_engine": DOCKER if docker else PROCESS}
     if founding.address_pools:
-        more["address_pools"] = founding.address_pools
+        extra["address_pools"] = founding.address_pools
     if founding.subnet_prefix is not None:
-        more["subnet_prefix"] = founding.subnet_prefix
+        extra["subnet_prefix"] = founding.subnet_prefix
     raft_id = raft_id_of(certificates.key_digest(certificates.public_key(manager_key)))
     block = layout.block_of(addresses.advertised)
     if founding.backup is not None:
-        _restore(of, place, block, founding.backup, founding.availability)
-    write_manager(of, layout.manager_config(of, place, raft_id, more, block))
+        _restore(of, settings, block, founding.backup, founding.availability)
+    write_manager(of, layout.manager_config(of, settings, raft_id, extra, block))
 
 
 def _restore(
     of: Layout, place: NodePlace, block: int, old: Database, availability: Availability
 ) -> None:
-    """Give the manager the database of a backup, with this node in it, on which services can start.
-    Raises OperationError."""
+    """Restore a backup as the manager's database, adding this node so that services can start."""
     now_ns = time.time_ns()
     database = restore_database(old, ClusterId(place.cluster_id), block, now_ns)
-    before = next((node for node in old.tables.all(Node) if node.name == place.name), None)
+    previous = next((node for node in old.tables.all(Node) if node.name == place.name), None)
     description = NodeDescription(hostname=place.name, address=place.addresses.advertised)
     database.tables.put(
         Node(
@@ -123,25 +127,29 @@ def _restore(
             name=place.name,
             role=NodeRole.WORKER,
             description=description,
-            labels=before.labels if before else (),
+            labels=previous.labels if previous else (),
             availability=availability,
             created_ns=now_ns,
             updated_ns=now_ns,
         )
     )
-    with host.manager_files(of) as folder:
-        plant_database(folder, database)
+    with host.manager_files(of) as directory:
+        plant_database(directory, database)
 
 
 def _plane(of: Layout) -> str:
-    """The data plane of this machine's node: the relay only serves nodes that share a machine, as
-    in tests. Raises OperationError if the machine can't isolate networks."""
+    """Return the data plane for this node.
+
+    The relay is only for nodes that share a machine, as in tests.
+
+    Raises:
+        OperationError: The machine cannot isolate networks.
+    """
     if not of.is_real:
         return "relay"
     if problem := host.plane_problem():
         raise OperationError(
-            f"this machine can't isolate the networks of services: {problem}; then repeat the "
-            "command",
+            f"this machine cannot isolate service networks: {problem}; then run the command again",
             ErrorKind.REFUSED,
         )
     return "kernel"
@@ -169,7 +177,7 @@ def _write_worker(of: Layout, place: NodePlace) -> None:
 
 
 class Invitation(NamedTuple):
-    """The arguments of `skep join`: the token, and a manager's host and port."""
+    """The arguments of `skep join`: the join token and a manager's host and port."""
 
     token: JoinToken
     host: str
@@ -183,9 +191,17 @@ def join_cluster(
     addresses: Addresses,
     availability: Availability = Availability.ACTIVE,
 ) -> bool:
-    """Join as a worker, and write the configuration; returns whether the node is to be a manager as
-    well. Can be repeated with the same key until agent.json exists. Raises OperationError,
-    CallError, OSError, Rejected."""
+    """Join a cluster as a worker and write the node's configuration.
+
+    Until agent.json exists, the call can be retried and reuses the same key.
+
+    Returns:
+        Whether the node should also become a manager.
+
+    Raises:
+        OperationError: The manager is unreachable, or the machine cannot isolate networks.
+        CallError: The manager rejected the request.
+    """
     plane = _plane(of)
     host.make_folders(of)
     key_path = of.agent_identity / "key.pem"
@@ -199,57 +215,61 @@ def join_cluster(
         availability=availability,
     )
     try:
-        answer = asyncio.run(join(invitation.token, invitation.host, invitation.port, request))
+        response = asyncio.run(join(invitation.token, invitation.host, invitation.port, request))
     except OSError as error:
-        advice = "is that a manager's address, and does its firewall let this machine in?"
+        hint = "check that this is a manager's address and that its firewall allows this machine"
         if invitation.port != layout.PORTS.control:
-            advice = f"managers usually have it at port {layout.PORTS.control}"
+            hint = f"managers usually listen on port {layout.PORTS.control}"
         raise OperationError(
-            f"no manager's control API answers at {invitation.host}:{invitation.port}: "
-            f"{error.strerror or error}; {advice}",
+            f"cannot connect to a manager at {invitation.host}:{invitation.port}: "
+            f"{error.strerror or error}; {hint}",
             ErrorKind.UNREACHABLE,
         ) from None
-    write_identity(of.agent_identity, answer.identity)
-    place = NodePlace(
+    write_identity(of.agent_identity, response.identity)
+    settings = NodePlace(
         name=name,
-        node_id=answer.node_id,
-        cluster_id=answer.cluster_id,
+        node_id=response.node_id,
+        cluster_id=response.cluster_id,
         addresses=addresses,
-        managers=answer.managers,
+        managers=response.managers,
         plane=plane,
         docker=host.docker_address() if of.is_real else "",
     )
-    _write_worker(of, place)
-    return answer.is_manager
+    _write_worker(of, settings)
+    return response.is_manager
 
 
 # -------------------------------------------------------------------------------------- waiting
 
 
 def own_node(of: Layout) -> Node:
-    """This node in the cluster's database. Raises CallError."""
+    """Fetch this node's record from the cluster. Raise CallError if the call fails."""
     credentials, request = Credentials(of.agent_identity), GetOwnNodeRequest()
     return asyncio.run(call(layout.managers(of), credentials, "GetOwnNode", request, Node))
 
 
 def until_ready(of: Layout, *, is_manager: bool) -> Node:
-    """Wait until the node is ready for tasks, and its manager runs. Raises OperationError."""
-    ends = time.monotonic() + START_DEADLINE_S
-    why = ""
-    while time.monotonic() < ends:
+    """Wait until the node is ready for tasks and, if it is a manager, its manager is running.
+
+    Raises:
+        OperationError: The node is not ready within `START_DEADLINE_S`.
+    """
+    deadline = time.monotonic() + START_DEADLINE_S
+    reason = ""
+    while time.monotonic() < deadline:
         try:
             node = own_node(of)
             if node.state is NodeState.READY and (node.control_address or not is_manager):
                 return node
-            why = f"it is {node.state.value}"
+            reason = f"its state is {node.state.value}"
         except CallError as error:
             if error.code is not Code.UNAVAILABLE and error.code is not Code.PERMISSION_DENIED:
                 raise
-            why = error.message
+            reason = error.message
         time.sleep(LOOK_PERIOD_S)
     raise OperationError(
-        f"this node isn't ready after {START_DEADLINE_S:g} s: {why}; see 'journalctl -u {AGENT} "
-        f"-u {NETPROXY} -u {MANAGER}'",
+        f"this node is not ready after {START_DEADLINE_S:g} s: {reason}; see 'journalctl -u "
+        f"{AGENT} -u {NETPROXY} -u {MANAGER}'",
         ErrorKind.TIMED_OUT,
     )
 
@@ -258,21 +278,26 @@ def until_ready(of: Layout, *, is_manager: bool) -> Node:
 
 
 def check_leaving(of: Layout) -> None:
-    """Raise OperationError, before anything is changed, if content of volumes would go with this
-    node."""
+    """Raise OperationError if leaving would lose volume data. This changes nothing."""
     try:
         credentials = Credentials(of.agent_identity)
         request = LeaveRequest(machine=_read_claim(of))
         asyncio.run(call(layout.managers(of), credentials, "CheckLeave", request, LeaveResponse))
     except (CallError, Rejected, OSError) as error:
-        # Whatever else keeps the node from leaving is reported by the steps that follow.
+        # Any other problem is reported by the later steps.
         if isinstance(error, CallError) and error.code is Code.FAILED_PRECONDITION:
             raise OperationError(error.message, ErrorKind.REFUSED) from None
 
 
 def leave(of: Layout, *, is_forced: bool) -> None:
-    """End this node's tasks, leave the cluster, and delete all data of Skep. Can be repeated after
-    an interruption. Raises OperationError, OSError."""
+    """Stop this node's tasks, leave the cluster, and delete all of Skep's data.
+
+    It is safe to call this again after an interruption.
+
+    Raises:
+        OperationError: Cleanup failed, or `force` is false and the cluster rejected the request or
+            is unreachable.
+    """
     agent = layout.read(of.file(AGENT)) or _former_agent(of)
     host.stop(of, AGENT)
     if agent:
@@ -282,19 +307,19 @@ def leave(of: Layout, *, is_forced: bool) -> None:
             request = LeaveRequest(is_forced=is_forced, machine=_read_claim(of))
             asyncio.run(call(layout.managers(of), credentials, "Leave", request, LeaveResponse))
         except (CallError, Rejected, OSError) as error:
-            is_refused = isinstance(error, CallError) and error.code is Code.FAILED_PRECONDITION
-            # By force, the last manager leaves as well, whom no one can make a worker before.
-            if is_refused and not is_forced:
+            is_rejected = isinstance(error, CallError) and error.code is Code.FAILED_PRECONDITION
+            # With force, even the last manager can leave, although it cannot be demoted first.
+            if is_rejected and not is_forced:
                 raise OperationError(
-                    f"{error}. This node's tasks have ended; to start them again: "
+                    f"{error}. This node's tasks have been stopped; to restart them, run: "
                     f"systemctl start {AGENT}",
                     ErrorKind.REFUSED,
                 ) from None
             if not is_forced and not is_removed(error):
                 raise OperationError(
-                    f"its tasks have ended, but the cluster can't be reached: {error}; try again, "
-                    "or leave by --force, and then run on a manager: skep node rm "
-                    f"{agent['name']}",
+                    "this node's tasks have been stopped, but the cluster is unreachable: "
+                    f"{error}; try again, or use --force and then run this on a manager: skep "
+                    f"node rm {agent['name']}",
                     ErrorKind.UNREACHABLE,
                 ) from None
     _leave_storage(of, agent)
@@ -302,8 +327,8 @@ def leave(of: Layout, *, is_forced: bool) -> None:
     if of.file(NETPROXY).exists():
         _run_module("skep.netproxy.main", "--config", str(of.file(NETPROXY)), "--clean", "--force")
     drop_manager(of)
-    for folder in (of.netproxy_state, of.agent_state, router_folder(of.attach)):
-        shutil.rmtree(folder, ignore_errors=True)
+    for directory in (of.netproxy_state, of.agent_state, router_folder(of.attach)):
+        shutil.rmtree(directory, ignore_errors=True)
     for unit in (NETPROXY, AGENT):
         of.file(unit).unlink(missing_ok=True)
 
@@ -315,32 +340,34 @@ def _read_claim(machine: Layout) -> MachineClaim | None:
 
 
 def _former_agent(of: Layout) -> dict[str, Any]:
-    """The lost configuration of an agent that has run here, as far as leaving needs it."""
+    """Reconstruct enough of a lost agent configuration to leave the cluster."""
     if not of.has_tasks:
         return {}
     try:
-        own = read_note(of.agent_identity).identity
+        identity = read_note(of.agent_identity).identity
     except Rejected:
         return {}
     docker = host.docker_address() if of.is_real else ""
-    nowhere = Addresses("", "", "")
-    place = NodePlace(own.name, own.name, own.cluster_id, nowhere, (), "relay", docker)
-    return layout.agent_config(of, place)
+    no_addresses = Addresses("", "", "")
+    settings = NodePlace(
+        identity.name, identity.name, identity.cluster_id, no_addresses, (), "relay", docker
+    )
+    return layout.agent_config(of, settings)
 
 
 def _leave_storage(of: Layout, agent: dict[str, str]) -> None:
-    """End this node's part of the cluster's storage. Raises OperationError."""
+    """Remove this node from the cluster's storage. Raise OperationError on failure."""
     if (of.agent_state / "storage").exists():
         node_id = NodeId(agent["node_id"])
-        folder = of.agent_state / "storage"
+        directory = of.agent_state / "storage"
         try:
-            Gluster(node_id, folder, MOUNTS / node_id, of.agent_identity).leave()
+            Gluster(node_id, directory, MOUNTS / node_id, of.agent_identity).leave()
         except Retryable as error:
-            raise OperationError(f"this node's storage can't be ended: {error}") from None
+            raise OperationError(f"failed to shut down storage on this node: {error}") from None
 
 
 def is_removed(error: Exception) -> bool:
-    """Whether the error says that this node was removed already."""
+    """Return whether the error reports that this node has already been removed."""
     return isinstance(error, (CallError, ClientError)) and REMOVED in error.details
 
 
@@ -360,7 +387,7 @@ def _end_tasks(of: Layout, agent: dict[str, str]) -> None:
 
 
 def _run_module(module: str, *arguments: str) -> None:
-    done = subprocess.run(
+    result = subprocess.run(
         (sys.executable, "-P", "-m", module, *arguments),
         stdin=subprocess.DEVNULL,
         capture_output=True,
@@ -368,6 +395,6 @@ def _run_module(module: str, *arguments: str) -> None:
         timeout=PURGE_DEADLINE_S,
         check=False,
     )
-    if done.returncode:
-        last = (done.stderr.strip().splitlines() or ["no reason was given"])[-1]
-        raise OperationError(f"this node can't be cleaned up: {last}; repeat the command")
+    if result.returncode:
+        last_line = (result.stderr.strip().splitlines() or ["no error output"])[-1]
+        raise OperationError(f"failed to clean up this node: {last_line}; run the command again")

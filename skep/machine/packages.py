@@ -1,4 +1,4 @@
-"""Reads Debian packages of Skep, which are sent to nodes."""
+"""Read Skep's Debian packages so that they can be sent to nodes."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ _HEADER_BYTES = 60
 
 
 class PackageFile(NamedTuple):
-    """A package: its release, its architecture as Debian calls it, and all of its bytes."""
+    """A Debian package, with its version, its Debian architecture name and its contents."""
 
     release: str
     arch: str
@@ -25,8 +25,7 @@ class PackageFile(NamedTuple):
 
 
 def read_package(path: Path) -> PackageFile:
-    """The package in a file. Raises OperationError for anything but a package of Skep, and
-    OSError."""
+    """Read a package file. Raise OperationError if it is not a Skep package."""
     data = path.read_bytes()
     control = _control(data)
     if control is None:
@@ -34,41 +33,43 @@ def read_package(path: Path) -> PackageFile:
     fields = dict(re.findall(r"^(\w+): (.*)$", control, re.MULTILINE))
     if fields.get("Package") != "skep":
         raise OperationError(
-            f"{path} is no Debian package of Skep; 'make package' builds one", ErrorKind.INVALID
+            f"{path} is not a Skep Debian package; build one with 'make package'", ErrorKind.INVALID
         )
     return PackageFile(fields["Version"], fields["Architecture"], data)
 
 
 def _asked(path: Path) -> str:
-    """The control file of a package by Debian's own program. Raises OperationError."""
+    """Read a package's control file using dpkg-deb. Raise OperationError on failure."""
     dpkg = shutil.which("dpkg-deb")
     if dpkg is None:
         raise OperationError(
-            f"{path} is compressed in a way that this Python can't read, as by zstd, and there is "
-            "no dpkg-deb here: run the command on a Debian machine, such as a node",
+            f"{path} uses a compression format that this Python does not support, such as zstd, "
+            "and dpkg-deb is not installed; run the command on a Debian machine, such as a node",
             ErrorKind.INVALID,
         )
     command = (dpkg, "--field", str(path.absolute()))
-    done = subprocess.run(command, capture_output=True, text=True, errors="replace", check=False)
-    if done.returncode:
-        why = " ".join(done.stderr.split())
-        raise OperationError(f"{path} can't be read: {why}", ErrorKind.INVALID)
-    return done.stdout
+    result = subprocess.run(command, capture_output=True, text=True, errors="replace", check=False)
+    if result.returncode:
+        reason = " ".join(result.stderr.split())
+        raise OperationError(f"cannot read {path}: {reason}", ErrorKind.INVALID)
+    return result.stdout
 
 
 def _control(data: bytes) -> str | None:
-    """The control file of a package; "" where there is none, and None if it is compressed in an
-    unknown way. See deb(5)."""
-    place = len(_MAGIC)
-    while data.startswith(_MAGIC) and place + _HEADER_BYTES <= len(data):
-        header = data[place : place + _HEADER_BYTES]
+    """Extract the control file from a package, as described in deb(5).
+
+    Returns "" if there is no control file, and None if its compression is not supported.
+    """
+    offset = len(_MAGIC)
+    while data.startswith(_MAGIC) and offset + _HEADER_BYTES <= len(data):
+        header = data[offset : offset + _HEADER_BYTES]
         size = header[48:58].strip()
         if not size.isdigit():
             break
-        place += _HEADER_BYTES
+        offset += _HEADER_BYTES
         if header.startswith(b"control.tar"):
-            return _read_control(data[place : place + int(size)])
-        place += int(size) + int(size) % 2
+            return _read_control(data[offset : offset + int(size)])
+        offset += int(size) + int(size) % 2
     return ""
 
 

@@ -1,7 +1,7 @@
-"""The address pools of a new cluster, which leave the machine's own network alone.
+"""Choose address pools for a new cluster that do not overlap the host's networks.
 
-A node has a route to the whole ingress network. If its name server or its router were in that
-range, it would lose them when it starts.
+Every node has a route to the entire ingress network. If its name server or gateway were in that
+range, the node would lose access to it on startup.
 """
 
 from __future__ import annotations
@@ -16,19 +16,19 @@ from pathlib import Path
 
 from skep.domain.rows.objects import DEFAULT_ADDRESS_POOLS
 
-# Private ranges. Docker's own bridges begin at 172.17.0.0.
+# Private ranges. Docker's bridge networks start at 172.17.0.0.
 _OTHER_POOLS = ("172.20.0.0/14", "192.168.0.0/16")
 _ROUTES = Path("/proc/net/route")
-# The second one has the servers behind the first one's 127.0.0.53.
+# The second file lists the upstream servers behind 127.0.0.53 in the first.
 _RESOLVERS = (Path("/etc/resolv.conf"), Path("/run/systemd/resolve/resolv.conf"))
-# Of Skep's devices, which an earlier cluster may have left.
+# The name prefix of Skep's devices, which an earlier cluster may have left behind.
 _OWN_PREFIX = "skep"
 ROUTE_DEADLINE_S = 3.0
 PERIOD_S = 0.05
 
 
 def used_networks() -> list[IPv4Network]:
-    """The networks that this machine has routes to, and its name servers."""
+    """Return the networks that this machine has routes to, and its name servers."""
     texts = []
     for path in _RESOLVERS:
         with contextlib.suppress(OSError):
@@ -37,20 +37,30 @@ def used_networks() -> list[IPv4Network]:
 
 
 def overlaps() -> list[tuple[IPv4Network, IPv4Network]]:
-    """Ranges of the cluster that this node has a route to, each with one that the machine's own
-    network uses as well. The route appears soon after the node is ready."""
-    ends = time.monotonic() + ROUTE_DEADLINE_S
+    """Return each cluster range that overlaps a host network, paired with that network.
+
+    Waits briefly for the cluster's routes, which appear soon after the node is ready.
+    """
+    deadline = time.monotonic() + ROUTE_DEADLINE_S
     while not (ranges := list(routed(_ROUTES.read_text(), of_cluster=True))):
-        if time.monotonic() > ends:
+        if time.monotonic() > deadline:
             return []
         time.sleep(PERIOD_S)
     used = used_networks()
-    return [(each, other) for each in ranges for other in used if each.overlaps(other)]
+    return [
+        (cluster_range, host_range)
+        for cluster_range in ranges
+        for host_range in used
+        if cluster_range.overlaps(host_range)
+    ]
 
 
 def routed(table: str, *, of_cluster: bool = False) -> Iterator[IPv4Network]:
-    """The destinations of a table in the format of /proc/net/route, without the default route:
-    those `of_cluster`, or all others."""
+    """Yield the destinations in a /proc/net/route table, except the default route.
+
+    If `cluster_routes` is true, only routes through Skep's devices are included. Otherwise, all
+    other routes are included, along with the gateways.
+    """
     for line in table.splitlines()[1:]:
         device, target, gateway, *_, mask = line.split()[:8]
         if int(mask, 16) and device.startswith(_OWN_PREFIX) == of_cluster:
@@ -60,12 +70,12 @@ def routed(table: str, *, of_cluster: bool = False) -> Iterator[IPv4Network]:
 
 
 def _address(text: str) -> str:
-    """From the kernel's hexadecimal number, whose bytes are in the machine's order."""
+    """Convert the kernel's hexadecimal address, in host byte order, to dotted notation."""
     return socket.inet_ntoa(struct.pack("=I", int(text, 16)))
 
 
 def name_servers(text: str) -> Iterator[IPv4Network]:
-    """The IPv4 name servers in the format of resolv.conf."""
+    """Yield the IPv4 name servers listed in a resolv.conf file."""
     for line in text.splitlines():
         match line.split():
             case ["nameserver", address, *_]:
@@ -74,13 +84,15 @@ def name_servers(text: str) -> Iterator[IPv4Network]:
 
 
 def free_pools(used: Iterable[IPv4Network], subnet_prefix: int) -> tuple[str, ...]:
-    """Pools for networks of this size that overlap with none in use; empty for the default ones,
-    also if no pool is free."""
+    """Return pools that fit subnets of this size and overlap no network in use.
+
+    An empty result selects the default pools, either because they are free or because no pool is.
+    """
     taken = list(used)
     for pools in (DEFAULT_ADDRESS_POOLS, *((pool,) for pool in _OTHER_POOLS)):
         ranges = [IPv4Network(pool) for pool in pools]
-        if any(each.prefixlen > subnet_prefix for each in ranges):
+        if any(candidate.prefixlen > subnet_prefix for candidate in ranges):
             continue
-        if not any(each.overlaps(other) for each in ranges for other in taken):
+        if not any(candidate.overlaps(network) for candidate in ranges for network in taken):
             return () if pools == DEFAULT_ADDRESS_POOLS else pools
     return ()

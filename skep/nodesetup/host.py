@@ -1,4 +1,4 @@
-"""Changes of this machine: files, users, systemd units; and its addresses."""
+"""Manage the host's files, users and systemd units, and detect its addresses."""
 
 from __future__ import annotations
 
@@ -28,19 +28,20 @@ _SIOCGIFADDR = 0x8915
 
 
 def require_root(of: Layout, command: str) -> None:
-    """Raise OperationError without the permission to change the machine."""
+    """Raise OperationError unless the process has permission to change this machine."""
     if of.is_real and os.geteuid() != 0:
         raise OperationError(
-            f"'skep {command}' sets this machine up, and needs root: use sudo", ErrorKind.INVALID
+            f"'skep {command}' requires root because it configures this machine; use sudo",
+            ErrorKind.INVALID,
         )
 
 
 @contextlib.contextmanager
 def locked(of: Layout) -> Iterator[None]:
-    """Prevent other commands, and the agent, from changing this node's setup meanwhile."""
+    """Hold a lock that keeps other commands and the agent from changing this node's setup."""
     of.config.mkdir(parents=True, exist_ok=True, mode=0o755)
     with open(of.config / ".lock", "w") as file:
-        # A program that can open it, such as a task, could keep it locked.
+        # Any process that can open the file, such as a task, could hold the lock indefinitely.
         os.fchmod(file.fileno(), 0o600)
         fcntl.flock(file, fcntl.LOCK_EX)
         yield
@@ -50,41 +51,41 @@ def locked(of: Layout) -> Iterator[None]:
 
 
 def write(path: Path, config: dict[str, Any], user: str = "") -> None:
-    """Write a configuration file that only its reader can read."""
+    """Write a configuration file that only its owner can read, owned by `user` if given."""
     replace_file(path, json_file(config))
     if user:
         shutil.chown(path, user, user)
 
 
 def make_folders(of: Layout) -> None:
-    """Create the agent's folders, and the users that programs run as."""
+    """Create the agent and netproxy directories, and the system users."""
     if of.is_real:
         for user in (layout.MANAGER_USER, layout.TASK_USER):
             ensure_user(user)
-    for folder in (of.agent_state, of.netproxy_state, of.agent_identity):
-        folder.mkdir(parents=True, exist_ok=True, mode=0o700)
+    for directory in (of.agent_state, of.netproxy_state, of.agent_identity):
+        directory.mkdir(parents=True, exist_ok=True, mode=0o700)
     (of.root / "run").mkdir(exist_ok=True)
 
 
 def make_manager_folders(of: Layout) -> None:
-    """Create the folders of the manager, which has its own user."""
-    for folder in (of.manager_state, of.manager_identity):
-        folder.mkdir(parents=True, exist_ok=True, mode=0o700)
+    """Create the manager's directories, owned by the manager's user."""
+    for directory in (of.manager_state, of.manager_identity):
+        directory.mkdir(parents=True, exist_ok=True, mode=0o700)
         if of.is_real:
-            shutil.chown(folder, layout.MANAGER_USER, layout.MANAGER_USER)
+            shutil.chown(directory, layout.MANAGER_USER, layout.MANAGER_USER)
 
 
 @contextlib.contextmanager
 def manager_files(of: Layout) -> Iterator[Path]:
-    """The manager's folder, for writing as root; afterwards its user owns the content."""
-    folder = of.manager_state
+    """Yield the manager's directory for root to write to, then return it to the manager's user."""
+    directory = of.manager_state
     if of.is_real:
-        shutil.chown(folder, "root", "root")
+        shutil.chown(directory, "root", "root")
     try:
-        yield folder
+        yield directory
     finally:
         if of.is_real:
-            for path in (*folder.rglob("*"), folder):
+            for path in (*directory.rglob("*"), directory):
                 shutil.chown(path, layout.MANAGER_USER, layout.MANAGER_USER)
 
 
@@ -102,25 +103,26 @@ def ensure_user(name: str) -> None:
 
 
 def run(*command: str) -> None:
-    """Run a program. Raises OperationError with its error."""
-    done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True)
-    if done.returncode:
-        words = done.stderr.strip() or done.stdout.strip() or f"exit code {done.returncode}"
-        raise OperationError(f"{' '.join(command[:3])}: {words.splitlines()[-1]}")
+    """Run a command. If it fails, raise OperationError with its last line of output."""
+    result = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True)
+    if result.returncode:
+        output = result.stderr.strip() or result.stdout.strip() or f"exit code {result.returncode}"
+        raise OperationError(f"{' '.join(command[:3])}: {output.splitlines()[-1]}")
 
 
 def has_systemd(of: Layout) -> bool:
-    """Whether systemd runs this machine."""
+    """Return whether this machine is running systemd."""
     return of.is_real and SYSTEMD.is_dir()
 
 
 def start(of: Layout, *units: str) -> bool:
-    """Start units, now and at each boot; returns False without systemd."""
+    """Enable and start units. Return False if the machine is not running systemd."""
     if not has_systemd(of):
         return False
     if missing := [unit for unit in units if not _is_known(unit)]:
         raise OperationError(
-            f"systemd has no unit {missing[0]}; install Skep's package: apt install ./skep_*.deb"
+            f"systemd unit {missing[0]} not found; install the Skep package: apt install "
+            "./skep_*.deb"
         )
     run("systemctl", "enable", "--quiet", "--now", *units)
     return True
@@ -135,17 +137,17 @@ def stop(of: Layout, *units: str) -> None:
 
 
 def _is_known(unit: str) -> bool:
-    done = subprocess.run(("systemctl", "cat", unit), capture_output=True, check=False)
-    return done.returncode == 0
+    result = subprocess.run(("systemctl", "cat", unit), capture_output=True, check=False)
+    return result.returncode == 0
 
 
-# ---------------------------------------------------------------------------- what there is here
+# --------------------------------------------------------------------------------- capabilities
 
 
 def plane_problem() -> str:
-    """Why this machine can't use the kernel's data plane; "" if it can."""
+    """Return the reason this machine cannot use the kernel data plane, or "" if it can."""
     if os.geteuid() != 0:
-        return "it needs root"
+        return "root is required"
     from ctypes.util import find_library
 
     if find_library("nftables") is None:
@@ -154,7 +156,7 @@ def plane_problem() -> str:
 
 
 def docker_address() -> str:
-    """The address of this machine's Docker engine; "" without one."""
+    """Return the address of this machine's Docker engine, or "" if there is none."""
     return f"unix://{DOCKER_SOCKET}" if DOCKER_SOCKET.is_socket() else ""
 
 
@@ -162,22 +164,27 @@ def docker_address() -> str:
 
 
 def addresses(advertised: str, listening: str, data: str, toward: str) -> Addresses:
-    """This node's addresses by the command's options; the default is the one that is used to reach
-    `toward`. Raises OperationError."""
-    own = _address("--advertise-addr", advertised) if advertised else _own_address(toward)
+    """Resolve this node's addresses from the command-line options.
+
+    The default is the local address that is used to reach `toward`.
+
+    Raises:
+        OperationError: An option is invalid, or there is no route to `toward`.
+    """
+    default = _address("--advertise-addr", advertised) if advertised else _own_address(toward)
     return Addresses(
-        advertised=own,
-        listening=_address("--listen-addr", listening) if listening else own,
-        data=_address("--data-path-addr", data) if data else own,
+        advertised=default,
+        listening=_address("--listen-addr", listening) if listening else default,
+        data=_address("--data-path-addr", data) if data else default,
     )
 
 
 def _address(option: str, text: str) -> str:
-    """An IP address, or that of a network interface. Raises OperationError."""
+    """Resolve an IP address or interface name. Raise OperationError if it is neither."""
     host, colon, port = text.rpartition(":")
     if colon and port.isdecimal() and host.count(":") == 0:
         raise OperationError(
-            f"{option} {text}: takes no port; managers use {layout.PORTS.control} and "
+            f"{option} {text}: must not include a port; managers use {layout.PORTS.control} and "
             f"{layout.PORTS.raft}",
             ErrorKind.INVALID,
         )
@@ -186,25 +193,25 @@ def _address(option: str, text: str) -> str:
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
         try:
             request = struct.pack("256s", text.encode()[:15])
-            found = fcntl.ioctl(probe.fileno(), _SIOCGIFADDR, request)
+            response = fcntl.ioctl(probe.fileno(), _SIOCGIFADDR, request)
         except OSError:
             raise OperationError(
-                f"{option} {text}: neither an IP address nor a network interface that has one; "
-                "'ip -br addr' lists them",
+                f"{option} {text}: must be an IP address or a network interface that has one; run "
+                "'ip -br addr' to list them",
                 ErrorKind.INVALID,
             ) from None
-    return socket.inet_ntoa(found[20:24])
+    return socket.inet_ntoa(response[20:24])
 
 
 def _own_address(toward: str) -> str:
-    """The address of the route there; connecting a UDP socket sends nothing."""
+    """Return the source address of the route to `toward`, without sending any packets."""
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
         try:
             probe.connect((toward, 9))
             return str(probe.getsockname()[0])
         except OSError as error:
             raise OperationError(
-                f"this machine has no route to others ({error.strerror}); name its address: "
-                "--advertise-addr IP",
+                "cannot detect this machine's address: no route to other machines "
+                f"({error.strerror}); specify it with --advertise-addr IP",
                 ErrorKind.INVALID,
             ) from None

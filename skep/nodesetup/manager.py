@@ -1,4 +1,4 @@
-"""Adds a manager to this machine's node, or removes it."""
+"""Add or remove the manager on this machine's node."""
 
 from __future__ import annotations
 
@@ -24,27 +24,31 @@ def write_manager(of: Layout, config: dict[str, object]) -> None:
 
 
 def become_manager(of: Layout, advertised: str = "", listening: str = "") -> None:
-    """Set up this node's manager, without starting it. Does nothing if there is one. Raises
-    OperationError, CallError, OSError, Rejected."""
+    """Configure this node's manager without starting it. Do nothing if it already exists.
+
+    Raises:
+        OperationError: This machine has not joined a cluster.
+        CallError: The cluster is unreachable or rejected the request.
+    """
     if of.file(MANAGER).exists():
         return
     agent = layout.read(of.file(AGENT))
     if agent is None:
         raise OperationError(
-            "this machine is no node of a cluster; see 'skep join --help'", ErrorKind.REFUSED
+            "this machine is not part of a cluster; see 'skep join --help'", ErrorKind.REFUSED
         )
     host.make_manager_folders(of)
     key_path = of.manager_identity / "key.pem"
     if not key_path.exists():
         replace_file(key_path, certificates.new_key())
     key = key_path.read_bytes()
-    own = advertised or agent["address"]
+    address = advertised or agent["address"]
     request = BecomeManagerRequest(
         public_key=certificates.public_key(key),
-        control_address=layout.control_address(own),
-        raft_address=layout.raft_address(own),
+        control_address=layout.control_address(address),
+        raft_address=layout.raft_address(address),
     )
-    answer = asyncio.run(
+    response = asyncio.run(
         call(
             layout.managers(of),
             Credentials(of.agent_identity),
@@ -53,22 +57,22 @@ def become_manager(of: Layout, advertised: str = "", listening: str = "") -> Non
             BecomeManagerResponse,
         )
     )
-    write_identity(of.manager_identity, answer.identity)
-    place = NodePlace(
-        name=answer.name,
-        node_id=answer.node_id,
-        cluster_id=answer.cluster_id,
-        addresses=Addresses(own, listening or own, agent["address"]),
+    write_identity(of.manager_identity, response.identity)
+    settings = NodePlace(
+        name=response.name,
+        node_id=response.node_id,
+        cluster_id=response.cluster_id,
+        addresses=Addresses(address, listening or address, agent["address"]),
         managers=(),
         plane=agent["plane"],
     )
-    config = layout.manager_config(of, place, answer.raft_id, {"joins": True}, answer.block)
+    config = layout.manager_config(of, settings, response.raft_id, {"joins": True}, response.block)
     write_manager(of, config)
 
 
 def drop_manager(of: Layout) -> None:
-    """Stop this machine's manager, and delete its data. Raises OperationError, OSError."""
+    """Stop this machine's manager and delete its data."""
     host.stop(of, MANAGER)
-    # The configuration is deleted last, so that an interrupted removal can be repeated.
+    # Delete the configuration last, so that an interrupted removal can be retried.
     shutil.rmtree(of.manager_state, ignore_errors=True)
     of.file(MANAGER).unlink(missing_ok=True)

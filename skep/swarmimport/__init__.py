@@ -1,1 +1,1 @@
-"""Reads a running Docker Swarm, and writes its services as stack files."""
+"""Import a running Docker Swarm by converting its services to stack files."""

@@ -1,7 +1,7 @@
-"""Converts a Swarm's objects to Skep's specs, one stack for each of the Swarm's.
+"""Convert Swarm objects to Skep specs, with one Skep stack per Swarm stack.
 
-Stack files are the only form in which Skep takes whole services, so those without a stack get one
-of their own, and each can be moved alone.
+Stack files are the only format in which Skep accepts complete service definitions. Each service
+that is not in a stack therefore gets its own, so that it can be migrated separately.
 """
 
 from __future__ import annotations
@@ -28,13 +28,13 @@ S = TypeVar("S", NetworkSpec, ConfigSpec, SecretSpec)
 Reference = tuple[str, str]
 """The kind and name of a network, config or secret."""
 
-# The label of a node's own networks, such as "host".
+# The label on node-local predefined networks, such as "host".
 _PREDEFINED = "com.docker.swarm.predefined"
 
 
 @dataclass(frozen=True, kw_only=True)
 class FoundStack:
-    """A stack, and its services with their names in the Swarm."""
+    """A converted stack and its services, with their original names in the Swarm."""
 
     spec: StackSpec
     services: tuple[ReadService, ...]
@@ -42,28 +42,31 @@ class FoundStack:
 
 @dataclass(frozen=True, kw_only=True)
 class Found:
-    """The objects of a Swarm that can be taken over. `owners` has the stack of each network, config
-    and secret that belongs to one, by kind and name; the others are shared. `labels` are those of
-    nodes, by name. `left_out` lists what Skep doesn't support of anything but the stacks' services,
-    and `unused` the configs and secrets that no service has."""
+    """The objects of a Swarm, converted to Skep specs."""
 
     stacks: tuple[FoundStack, ...] = ()
     networks: Mapping[str, NetworkSpec] = field(default_factory=dict)
     configs: Mapping[str, ConfigSpec] = field(default_factory=dict)
     secrets: Mapping[str, SecretSpec] = field(default_factory=dict)
     owners: Mapping[Reference, str] = field(default_factory=dict)
+    """The owning stack of each network, config and secret, by kind and name. Objects without an
+    owner are shared.
+    """
     labels: Mapping[str, Pairs] = field(default_factory=dict)
+    """Node labels, by node name."""
     left_out: tuple[str, ...] = ()
+    """Unsupported objects and settings, except for the settings of converted services."""
     unused: tuple[str, ...] = ()
+    """Configs and secrets that no service uses."""
 
 
 def convert(swarm: Swarm) -> Found:
-    """Convert everything."""
-    left_out: list[str] = []
-    services = _services(swarm, left_out)
+    """Convert a Swarm's services, networks, configs, secrets and node labels."""
+    unsupported: list[str] = []
+    services = _services(swarm, unsupported)
     used = {
-        stack: set(references(each.spec for each in of_stack))
-        for stack, of_stack in services.items()
+        stack: set(references(item.spec for item in stack_services))
+        for stack, stack_services in services.items()
     }
     rows = {
         "network": list(_network_rows(swarm)),
@@ -71,36 +74,39 @@ def convert(swarm: Swarm) -> Found:
         "secret": [row["Spec"] for row in swarm.secrets],
     }
     owners, unused = {}, []
-    for kind, of_kind in rows.items():
-        for row in of_kind:
+    for kind, kind_rows in rows.items():
+        for row in kind_rows:
             reference, stack = (kind, row["Name"]), (row.get("Labels") or {}).get(STACK_LABEL, "")
-            # What its own stack doesn't use isn't created by the stack's file.
+            # A stack file creates only the objects that the stack uses.
             if reference in used.get(stack, ()):
                 owners[reference] = stack
-            if kind != "network" and not any(reference in each for each in used.values()):
+            if kind != "network" and not any(reference in item for item in used.values()):
                 unused.append(f"{kind} {row['Name']}")
     for kind in ("config", "secret"):
         rows[kind] = [row for row in rows[kind] if f"{kind} {row['Name']}" not in unused]
-    networks = _specs("network", rows["network"], network_spec, left_out)
+    networks = _specs("network", rows["network"], network_spec, unsupported)
     return Found(
-        stacks=tuple(_stack(*each, networks, owners) for each in services.items()),
+        stacks=tuple(_stack(*item, networks, owners) for item in services.items()),
         networks=networks,
-        configs=_specs("config", rows["config"], config_spec, left_out),
-        secrets=_specs("secret", rows["secret"], secret_spec, left_out),
+        configs=_specs("config", rows["config"], config_spec, unsupported),
+        secrets=_specs("secret", rows["secret"], secret_spec, unsupported),
         owners=owners,
         labels=_labels(swarm, services),
-        left_out=tuple(left_out),
+        left_out=tuple(unsupported),
         unused=tuple(unused),
     )
 
 
 def _labels(swarm: Swarm, services: Mapping[str, list[ReadService]]) -> dict[str, Pairs]:
-    """The nodes' own labels, and the one that lets Skep's services have the Swarm's ports: to
-    netproxy, Docker is another program, whose ports are left to it."""
+    """Return each node's labels, plus one that lets Skep services take over the Swarm's ports.
+
+    Without that label, netproxy treats Docker like any other host process and leaves its ports
+    alone.
+    """
     published = {
         port.published
-        for of_stack in services.values()
-        for service in of_stack
+        for stack_services in services.values()
+        for service in stack_services
         for port in service.spec.ports
         if port.published is not None
     }
@@ -109,7 +115,7 @@ def _labels(swarm: Swarm, services: Mapping[str, list[ReadService]]) -> dict[str
         swarm.hostname(node["ID"]): pairs({**(node["Spec"].get("Labels") or {}), **ports})
         for node in swarm.nodes
     }
-    return {name: found for name, found in labels.items() if found}
+    return {name: node_labels for name, node_labels in labels.items() if node_labels}
 
 
 def _stack(
@@ -118,18 +124,22 @@ def _stack(
     networks: Mapping[str, NetworkSpec],
     owners: Mapping[Reference, str],
 ) -> FoundStack:
-    own = [networks[each] for each in sorted(networks) if owners.get(("network", each)) == name]
+    owned = [
+        networks[network_name]
+        for network_name in sorted(networks)
+        if owners.get(("network", network_name)) == name
+    ]
     specs, default = tuple(service.spec for service in services), f"{name}_{DEFAULT}"
     if default not in networks and ("network", default) in references(specs):
-        # For services that are on no network in the Swarm.
-        own.append(NetworkSpec(name=default))
+        # For services that are not attached to any network in the Swarm.
+        owned.append(NetworkSpec(name=default))
     return FoundStack(
-        spec=StackSpec(name=name, services=specs, networks=tuple(own)), services=tuple(services)
+        spec=StackSpec(name=name, services=specs, networks=tuple(owned)), services=tuple(services)
     )
 
 
 def references(services: Iterable[ServiceSpec]) -> Iterator[Reference]:
-    """The networks, configs and secrets that services use."""
+    """Yield the networks, configs and secrets that the services use."""
     for service in services:
         task = service.task
         yield from (("network", use.network) for use in task.networks)
@@ -141,42 +151,42 @@ def references(services: Iterable[ServiceSpec]) -> Iterator[Reference]:
 
 
 def _services(swarm: Swarm, left_out: list[str]) -> dict[str, list[ReadService]]:
-    """The services by the names of their stacks."""
-    found: dict[str, list[ReadService]] = {}
-    # Those without a stack take names that are left.
+    """Convert the services and group them by stack name."""
+    stacks: dict[str, list[ReadService]] = {}
+    # Services without a stack go last, so that they get the names that remain.
     for row in sorted(swarm.services, key=lambda row: (not _stack_of(row), row["Spec"]["Name"])):
         source = row["Spec"]["Name"]
-        stack = _stack_of(row) or _free(_short(source), found)
-        taken = {service.spec.name for service in found.get(stack, ())}
+        stack = _stack_of(row) or _free(_short(source), stacks)
+        taken = {service.spec.name for service in stacks.get(stack, ())}
         name = _free(f"{stack}_{source.removeprefix(f'{stack}_')}", taken)
-        # The stack's name becomes that of a file.
+        # The stack name is used as a file name.
         if problem := name_problem("service", name):
-            left_out.append(f"service {source}, as a whole: {problem}")
+            left_out.append(f"service {source} was skipped: {problem}")
             continue
         service, problems = read_service(swarm, row, stack, name)
         if service is None:
-            left_out += (f"service {source}, as a whole: {problem}" for problem in problems)
+            left_out += (f"service {source} was skipped: {problem}" for problem in problems)
         else:
-            found.setdefault(stack, []).append(service)
-    return found
+            stacks.setdefault(stack, []).append(service)
+    return stacks
 
 
 def _stack_of(row: Row) -> str:
-    """The name of a service's stack; "" if it has none."""
+    """Return the name of a service's stack, or "" if it has none."""
     return str((row["Spec"].get("Labels") or {}).get(STACK_LABEL, ""))
 
 
 def _short(name: str) -> str:
-    """A stack's name for a service, which both stand in the service's new name."""
+    """Derive a stack name from a service name, short enough that "STACK_SERVICE" is valid."""
     return name[: max(NAME_LIMIT - len(name) - 1, 1)].rstrip("-_")
 
 
 def _free(name: str, taken: Container[str]) -> str:
-    """The name, with a number if it is taken."""
-    found, number = name, 2
-    while found in taken:
-        found, number = f"{name}-{number}", number + 1
-    return found
+    """Return the name, with a numeric suffix if it is already taken."""
+    candidate, number = name, 2
+    while candidate in taken:
+        candidate, number = f"{name}-{number}", number + 1
+    return candidate
 
 
 # --------------------------------------------------------------- networks, configs and secrets
@@ -185,25 +195,27 @@ def _free(name: str, taken: Container[str]) -> str:
 def _specs(
     kind: str, rows: Iterable[Row], read: Callable[[Any], S], left_out: list[str]
 ) -> dict[str, S]:
-    found = {}
+    specs = {}
     for row in rows:
         if not FILE_NAME.fullmatch(row["Name"]):
-            left_out.append(f"{kind} {row['Name']!r}: this can't be a name in Skep")
+            left_out.append(f"{kind} {row['Name']!r}: not a valid name in Skep")
             continue
         spec, problems = read_leniently(read, row)
         left_out += (f"{kind} {row['Name']}: {problem}" for problem in problems)
         if spec is not None:
-            found[spec.name] = replace(spec, labels=without_labels(spec.labels))
-    return found
+            specs[spec.name] = replace(spec, labels=without_labels(spec.labels))
+    return specs
 
 
 def _network_rows(swarm: Swarm) -> Iterator[Row]:
-    """The services' networks as they were asked for. The API lists the subnets that they have;
-    only tasks show whether these were asked for."""
-    asked = {
-        each["Network"]["ID"]: each["Network"]["Spec"]
+    """Yield the services' networks as they were originally requested.
+
+    The API lists each network's allocated subnets. Only tasks show whether they were requested.
+    """
+    requested = {
+        attachment["Network"]["ID"]: attachment["Network"]["Spec"]
         for task in swarm.tasks
-        for each in task.get("NetworksAttachments") or ()
+        for attachment in task.get("NetworksAttachments") or ()
     }
     for row in swarm.networks:
         if row.get("Ingress") or _PREDEFINED in (row.get("Labels") or {}):
@@ -211,10 +223,12 @@ def _network_rows(swarm: Swarm) -> Iterator[Row]:
         options = dict(row.get("Options") or {})
         options.pop(VNI_OPTION, None)
         if ENCRYPTED_OPTION in options:
-            # For Docker, any value means that it is.
+            # Docker enables encryption regardless of the option's value.
             options[ENCRYPTED_OPTION] = ""
-        found = {**row, "Options": options}
-        if row["Id"] in asked:
-            ranges = (asked[row["Id"]].get("IPAMOptions") or {}).get("Configs") or ()
-            found["IPAM"] = {"Config": [{**at, "IPRange": at.get("Range")} for at in ranges]}
-        yield found
+        network = {**row, "Options": options}
+        if row["Id"] in requested:
+            ranges = (requested[row["Id"]].get("IPAMOptions") or {}).get("Configs") or ()
+            network["IPAM"] = {
+                "Config": [{**config, "IPRange": config.get("Range")} for config in ranges]
+            }
+        yield network

@@ -33,9 +33,9 @@ class RefusedError(Exception):
 
 
 class Engine:
-    """A client of one Docker engine.
+    """A client for one Docker engine.
 
-    Calls raise OperationError if the engine is unreachable, and RefusedError if it responds with
+    Methods raise OperationError if the engine is unreachable, and EngineError if it responds with
     an error.
     """
 
@@ -44,7 +44,8 @@ class Engine:
         self.host = host or os.environ.get("DOCKER_HOST") or DEFAULT_HOST
         if not _is_address(self.host):
             raise OperationError(
-                f"--host {self.host}: write unix:///SOCKET, tcp://HOST:PORT or ssh://USER@HOST",
+                f"invalid --host {self.host}: must be unix:///SOCKET, tcp://HOST:PORT or "
+                "ssh://USER@HOST",
                 ErrorKind.INVALID,
             )
         self._tunnel: SshTunnel | None = None
@@ -89,7 +90,7 @@ class Engine:
                 if message.stream == _STDOUT:
                     output += message.data
         if (await execution.inspect())["ExitCode"]:
-            raise RefusedError(f"'{command[0]}' fails in container {container[:12]}")
+            raise RefusedError(f"'{command[0]}' failed in container {container[:12]}")
         return bytes(output)
 
     def _call(self, request: Coroutine[Any, Any, T]) -> T:
@@ -106,8 +107,8 @@ class Engine:
             reason = self._tunnel.error
         detail = getattr(reason, "strerror", None) or str(reason) or type(reason).__name__
         raise OperationError(
-            f"no Docker engine answers at {self.host} ({detail}); name the one of a Swarm's "
-            "manager: --host unix:///SOCKET or --host ssh://USER@HOST",
+            f"cannot connect to the Docker engine at {self.host} ({detail}); specify a Swarm "
+            "manager with --host unix:///SOCKET or --host ssh://USER@HOST",
             ErrorKind.UNREACHABLE,
         )
 
@@ -138,10 +139,10 @@ def _load_tls_context() -> ssl.SSLContext | None:
 
 def _is_address(text: str) -> bool:
     try:
-        place = urllib.parse.urlsplit(text)
-        _ = place.port  # raises ValueError for a wrong one
+        url = urllib.parse.urlsplit(text)
+        _ = url.port  # raises ValueError if the port is invalid
     except ValueError:
         return False
-    return bool(place.path if place.scheme == "unix" else place.hostname) and (
-        place.scheme in ("unix", "tcp", "ssh")
+    return bool(url.path if url.scheme == "unix" else url.hostname) and (
+        url.scheme in ("unix", "tcp", "ssh")
     )

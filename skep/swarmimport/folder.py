@@ -1,5 +1,8 @@
-"""Writes the folder of an import. Files that exist are kept: they may have been edited, or say how
-many tasks a service had before it was stopped in the Swarm."""
+"""Write the output directory of an import.
+
+Existing files are preserved by default. They may have been edited, or may record how many tasks a
+service had before it was stopped in the Swarm.
+"""
 
 from __future__ import annotations
 
@@ -10,8 +13,11 @@ _SECRET_MODE, _MODE, _PROGRAM_MODE = 0o600, 0o644, 0o755
 
 
 class Folder:
-    """The folder. `written`, `same` and `kept` are the files that are new or replaced, that had
-    this content, and that have another one."""
+    """The directory that an import is written to.
+
+    `written` lists the files that were created or replaced, `unchanged` the files that already had
+    the same content, and `skipped` the files that differ but were not overwritten.
+    """
 
     def __init__(self, path: str, *, overwrites: bool) -> None:
         self.path = Path(path)
@@ -21,19 +27,19 @@ class Folder:
         self._overwrites = overwrites
 
     def has(self, name: str) -> bool:
-        """Whether there is a file that stays as it is."""
+        """Return whether the file exists and would not be overwritten."""
         return (self.path / name).exists() and not self._overwrites
 
     def write(self, name: str, data: bytes, *, is_program: bool = False) -> None:
-        """Write a file, unless it exists. Raises OSError."""
+        """Write a file. An existing file is replaced only if overwriting is enabled."""
         self._write(name, data, _PROGRAM_MODE if is_program else _MODE)
 
     def write_secret(self, name: str, data: bytes) -> None:
-        """Write a file that only its owner can read. Raises OSError."""
+        """Write a file that only its owner can read."""
         self._write(name, data, _SECRET_MODE)
 
     def make_private(self, name: str) -> None:
-        """Create a folder in this one that only its owner can enter. Raises OSError."""
+        """Create a subdirectory that only its owner can access."""
         (self.path / name).mkdir(mode=0o700, exist_ok=True)
 
     def _write(self, name: str, data: bytes, mode: int) -> None:
@@ -46,7 +52,7 @@ class Folder:
                 self.kept.append(name)
                 return
             path.unlink()
-        # The values of environments are often secrets, too.
+        # Environment variables in stack files often contain secrets too.
         self.path.mkdir(mode=0o700, parents=True, exist_ok=True)
         path.parent.mkdir(exist_ok=True)
         with os.fdopen(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "wb") as file:

@@ -1,4 +1,4 @@
-"""Reads everything that a Swarm has, by the API of one of its managers. Nothing is changed."""
+"""Read all objects of a Swarm through a manager's API, without changing anything."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ from skep.errors import ErrorKind, OperationError
 from skep.swarmimport.engine import Engine, RefusedError
 
 Row = dict[str, Any]
-"""An object as Docker's API shows it."""
+"""An object as returned by the Docker API."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Swarm:
-    """The objects of a Swarm. `node_id` is the manager that was asked."""
+    """The objects of a Swarm. `node_id` is the ID of the manager that was queried."""
 
     node_id: str = ""
     nodes: list[Row] = field(default_factory=list)
@@ -26,20 +26,21 @@ class Swarm:
     secrets: list[Row] = field(default_factory=list)
 
     def hostname(self, node_id: str) -> str:
-        """A node's name in Skep, which is its hostname without the domain; "" for one that is
-        gone."""
-        found = (node["Description"]["Hostname"] for node in self.nodes if node["ID"] == node_id)
-        return str(next(found, "")).partition(".")[0]
+        """Return a node's name in Skep: its hostname without the domain, or "" if it is gone."""
+        hostnames = (
+            node["Description"]["Hostname"] for node in self.nodes if node["ID"] == node_id
+        )
+        return str(next(hostnames, "")).partition(".")[0]
 
     def running(self, service_id: str) -> Iterator[Row]:
-        """The running tasks of a service."""
+        """Yield the running tasks of a service."""
         for task in self.tasks:
             if task.get("ServiceID") == service_id and task["Status"]["State"] == "running":
                 yield task
 
 
 def survey(engine: Engine) -> Swarm:
-    """Read the Swarm. Raises OperationError if the engine is no manager of one."""
+    """Read the Swarm's objects. Raise OperationError if the engine is not a Swarm manager."""
     try:
         node_id = _manager(engine)
         services, tasks = _list(engine, "services"), _list(engine, "tasks")
@@ -54,32 +55,36 @@ def survey(engine: Engine) -> Swarm:
         )
     except RefusedError as error:
         raise OperationError(
-            f"the Swarm at {engine.host} can't be read: {error}", ErrorKind.REFUSED
+            f"cannot read the Swarm at {engine.host}: {error}", ErrorKind.REFUSED
         ) from None
 
 
 def _manager(engine: Engine) -> str:
-    """The id of the engine's node, which is a manager. Raises OperationError for others."""
+    """Return the engine's node ID. Raise OperationError if it is not a Swarm manager."""
     if (engine.version().get("Platform") or {}).get("Name") == "Skep":
         raise OperationError(
-            f"{engine.host} is a cluster of Skep's; name the engine of a Swarm's manager by --host",
+            f"{engine.host} is a Skep cluster; use --host to specify a Swarm manager",
             ErrorKind.REFUSED,
         )
     swarm = engine.info().get("Swarm") or {}
     state = swarm.get("LocalNodeState") or "inactive"
     if state != "active":
-        why = {"inactive": "is in no Swarm", "locked": "is locked: run 'docker swarm unlock'"}
+        reasons = {
+            "inactive": "is not part of a Swarm",
+            "locked": "is locked: run 'docker swarm unlock'",
+        }
         raise OperationError(
-            f"the engine at {engine.host} {why.get(state, f'has a Swarm in state {state!r}')}; "
-            "--host names another one",
+            f"the engine at {engine.host} "
+            f"{reasons.get(state, f'has a Swarm in state {state!r}')}; use --host to specify "
+            "another engine",
             ErrorKind.REFUSED,
         )
     if not swarm.get("ControlAvailable"):
-        managers = [str(each["Addr"]) for each in swarm.get("RemoteManagers") or ()]
+        managers = [str(manager["Addr"]) for manager in swarm.get("RemoteManagers") or ()]
         hosts = ", ".join(address.rpartition(":")[0] for address in managers) or "another machine"
         raise OperationError(
-            f"the engine at {engine.host} is a worker of its Swarm, and only managers can be asked;"
-            f" run this on one of them ({hosts}), or name it: --host ssh://USER@HOST",
+            f"the engine at {engine.host} is a Swarm worker, not a manager; run this command on a "
+            f"manager ({hosts}), or specify one with --host ssh://USER@HOST",
             ErrorKind.REFUSED,
         )
     return str(swarm["NodeID"])
@@ -90,16 +95,19 @@ def _list(engine: Engine, kind: str) -> list[Row]:
 
 
 def _networks(engine: Engine, services: Iterable[Row]) -> Iterator[Row]:
-    """The Swarm's networks. Lists lack a node's own ones, such as "host", under the ids by which
-    services refer to them."""
+    """Yield the Swarm's networks.
+
+    Node-local networks such as "host" are inspected separately, because the list does not include
+    them under the IDs that services use.
+    """
     listed = [row for row in _list(engine, "networks") if row["Scope"] == "swarm"]
     yield from listed
-    known = {row["Id"] for row in listed}
+    listed_ids = {row["Id"] for row in listed}
     used = {use["Target"] for row in services for use in networks_of(row["Spec"])}
-    for network_id in sorted(used - known):
+    for network_id in sorted(used - listed_ids):
         yield engine.network(network_id)
 
 
 def networks_of(spec: Row) -> list[Row]:
-    """The networks of a service's spec. Old ones have them outside of the tasks' template."""
+    """Return the networks in a service spec. Older specs list them outside the task template."""
     return spec["TaskTemplate"].get("Networks") or spec.get("Networks") or []

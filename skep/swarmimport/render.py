@@ -1,4 +1,4 @@
-"""Writes what a Swarm had as texts: stack files, and a script for what stacks share."""
+"""Render a converted Swarm as stack files and a script that creates the shared objects."""
 
 from __future__ import annotations
 
@@ -31,19 +31,18 @@ These have failed, for the reasons above; run this script again:$failed" >&2
   exit 1
 fi
 """
-# No node has it, so a global service with this constraint has no tasks.
+# This constraint matches no node, so a global service that has it runs no tasks.
 _NOWHERE = "node.id==none"
 _FOLDERS = {"config": "configs", "secret": "secrets"}
 
 
 def path_of(kind: str, name: str) -> str:
-    """The file with the content of a config or secret, from the folder of the stack files."""
+    """Return the path of a config's or secret's content, relative to the stack files."""
     return f"{_FOLDERS[kind]}/{name}"
 
 
 def stack_text(found: Found, stack: FoundStack) -> str:
-    """A stack's file. Its comment has the commands that move the stack, and those that bring it
-    back."""
+    """Render a stack file, with a header comment on how to migrate the stack and revert it."""
     values = stackfile.stack_values(stack.spec, dict(_origins(found, stack)))
     comment = "".join(f"# {line}".rstrip() + "\n" for line in _comment(stack))
     return f"{comment}\n{to_yaml(values, shows_all=True)}"
@@ -59,14 +58,14 @@ def _origins(found: Found, stack: FoundStack) -> Iterator[tuple[tuple[str, str],
 
 def _comment(stack: FoundStack) -> Iterator[str]:
     name = stack.spec.name
-    yield f"Stack '{name}', as it was in a Docker Swarm. To move it:"
+    yield f"Stack '{name}', imported from Docker Swarm. To migrate it:"
     yield from (f"  {line}" for line in _stopped(stack))
     yield f"  skep stack deploy -c {name}.yaml"
-    yield "And back:"
+    yield "To revert:"
     yield f"  skep stack rm {name}"
     yield from (f"  {line}" for line in _changed(stack, is_stopped=False))
     for title, lines in (
-        ("Left out, because Skep doesn't support it:", problems(stack)),
+        ("Omitted because Skep does not support it:", problems(stack)),
         ("Note:", hints(stack)),
     ):
         if lines:
@@ -76,70 +75,73 @@ def _comment(stack: FoundStack) -> Iterator[str]:
 
 
 def _stopped(stack: FoundStack) -> Iterator[str]:
-    """The commands that stop the stack's services in the Swarm without removing them."""
+    """Yield the commands that stop the stack's services in the Swarm without removing them."""
     yield from _changed(stack, is_stopped=True)
-    with_files = [
-        each.source
-        for each in stack.services
-        if each.spec.mode is ServiceMode.REPLICATED and each.spec.task.run.mounts
+    with_mounts = [
+        service.source
+        for service in stack.services
+        if service.spec.mode is ServiceMode.REPLICATED and service.spec.task.run.mounts
     ]
-    if with_files:
-        # The command above returns while they still have their grace period.
-        ps = f"docker service ps -f desired-state=remove {' '.join(with_files)}"
-        yield f"{ps}    # until it lists none, for its files"
+    if with_mounts:
+        # The previous command returns while the tasks are still in their stop grace period.
+        ps = f"docker service ps -f desired-state=remove {' '.join(with_mounts)}"
+        yield f"{ps}    # repeat until no tasks are listed, so that their files are released"
 
 
 def _changed(stack: FoundStack, *, is_stopped: bool) -> Iterator[str]:
-    """The commands that stop services in the Swarm, or start as many tasks as there were."""
+    """Yield the commands that stop the services in the Swarm, or restore their task counts."""
     counts = [
-        f"{each.source}={0 if is_stopped else each.spec.replicas}"
-        for each in stack.services
-        if each.spec.mode is ServiceMode.REPLICATED
+        f"{service.source}={0 if is_stopped else service.spec.replicas}"
+        for service in stack.services
+        if service.spec.mode is ServiceMode.REPLICATED
     ]
     if counts:
         yield f"docker service scale {' '.join(counts)}"
     change = "add" if is_stopped else "rm"
-    for each in stack.services:
-        if each.spec.mode is ServiceMode.GLOBAL:
+    for service in stack.services:
+        if service.spec.mode is ServiceMode.GLOBAL:
             # Without --detach, Docker would wait for a task.
-            yield f"docker service update -d --constraint-{change} {_NOWHERE} {each.source}"
+            yield f"docker service update -d --constraint-{change} {_NOWHERE} {service.source}"
 
 
 def problems(stack: FoundStack) -> list[str]:
-    """Settings of its services that are left out."""
-    return [f"{each.source}: {line}" for each in stack.services for line in each.left_out]
+    """Return the service settings that were omitted from a stack."""
+    return [f"{service.source}: {line}" for service in stack.services for line in service.left_out]
 
 
 def hints(stack: FoundStack) -> list[str]:
-    """Notes to read before it is deployed."""
-    return [f"{each.source}: {line}" for each in stack.services for line in each.hints]
+    """Return the notes that the user should read before deploying a stack."""
+    return [f"{service.source}: {line}" for service in stack.services for line in service.hints]
 
 
 def read_back(found: Found, stack: FoundStack, text: str) -> list[str]:
-    """Why a stack's file can't be deployed as it was in the Swarm; empty if it can."""
+    """Parse a rendered stack file and return any reasons it would not reproduce the stack."""
     name = f"{stack.spec.name}.yaml"
     reading = Reading(environ={}, folder="/", open=lambda _: b"content", default_engine=DOCKER)
     try:
-        read = stackfile.read([StackText(name, text)], reading)
+        parsed = stackfile.read([StackText(name, text)], reading)
     except StackFileError as error:
         return [str(error), *error.others]
-    made = {("network", spec.name) for spec in read.spec.networks}
-    for kind, own, others in (
+    created = {("network", spec.name) for spec in parsed.spec.networks}
+    for kind, owned, imported in (
         ("network", (), found.networks),
-        ("config", read.configs, found.configs),
-        ("secret", read.secrets, found.secrets),
+        ("config", parsed.configs, found.configs),
+        ("secret", parsed.secrets, found.secrets),
     ):
-        made |= {(kind, each) for each in (*(spec.name for spec in own), *others)}
+        created |= {
+            (kind, object_name) for object_name in (*(spec.name for spec in owned), *imported)
+        }
     return [
         *(
-            f"service {mine.name}: {name} reads as something else; compare it with 'docker service "
-            "inspect'"
-            for mine, theirs in zip(stack.spec.services, read.spec.services, strict=True)
-            if mine != theirs
+            f"service {expected.name}: {name} does not reproduce the original spec; compare it "
+            "with 'docker service inspect'"
+            for expected, actual in zip(stack.spec.services, parsed.spec.services, strict=True)
+            if expected != actual
         ),
         *(
-            f"{name}: nothing creates the {kind} {each}; create it, or remove it from the file"
-            for kind, each in sorted(set(references(read.spec.services)) - made)
+            f"{name}: nothing creates the {kind} {object_name}; create it manually, or remove it "
+            "from the file"
+            for kind, object_name in sorted(set(references(parsed.spec.services)) - created)
         ),
     ]
 
@@ -148,31 +150,33 @@ def read_back(found: Found, stack: FoundStack, text: str) -> list[str]:
 
 
 def script_text(found: Found) -> str:
-    """A shell script that creates what no stack has of its own, and labels the nodes. It can be
-    repeated, because what exists stays as it is. "" if there is nothing to do."""
+    """Render an idempotent shell script that creates the shared objects and labels the nodes.
+
+    Returns "" if there is nothing to do.
+    """
     lines = [_made("network", spec.name, _network(spec)) for spec in shared(found)]
     for kind, specs in (("config", found.configs), ("secret", found.secrets)):
         for name, spec in specs.items():
             if (kind, name) not in found.owners:
-                words = [f"--label={key}={value}" for key, value in spec.labels]
-                words += [f"--template-driver={TEMPLATE_DRIVER}"] if spec.is_template else []
-                command = _command(kind, "create", *words, name, path_of(kind, name))
+                flags = [f"--label={key}={value}" for key, value in spec.labels]
+                flags += [f"--template-driver={TEMPLATE_DRIVER}"] if spec.is_template else []
+                command = _command(kind, "create", *flags, name, path_of(kind, name))
                 lines.append(_made(kind, name, command))
     for name, labels in sorted(found.labels.items()):
-        words = [f"--label-add={key}={value}" for key, value in labels]
-        lines.append(_noted(_command("node", "update", *words, name), f"labels of node {name}"))
+        flags = [f"--label-add={key}={value}" for key, value in labels]
+        lines.append(_noted(_command("node", "update", *flags, name), f"labels of node {name}"))
     return "\n".join((_HEAD, *lines, _TAIL)) if lines else ""
 
 
 def shared(found: Found) -> list[NetworkSpec]:
-    """The networks that no stack file creates."""
+    """Return the networks that no stack file creates."""
     return [spec for name, spec in found.networks.items() if ("network", name) not in found.owners]
 
 
 def _made(kind: str, name: str, command: str) -> str:
-    """Runs a command unless its object is there."""
-    is_there = f"{_command(kind, 'inspect', name)} >/dev/null 2>&1"
-    return f"{is_there} || {_noted(command, f'{kind} {name}')}"
+    """Return a shell line that runs the command only if the object does not exist."""
+    exists = f"{_command(kind, 'inspect', name)} >/dev/null 2>&1"
+    return f"{exists} || {_noted(command, f'{kind} {name}')}"
 
 
 def _noted(command: str, what: str) -> str:
@@ -180,17 +184,17 @@ def _noted(command: str, what: str) -> str:
 
 
 def _network(spec: NetworkSpec) -> str:
-    words = [f"--subnet={spec.subnet}"] if spec.subnet else []
-    words += [f"--gateway={spec.gateway}"] if spec.gateway else []
+    flags = [f"--subnet={spec.subnet}"] if spec.subnet else []
+    flags += [f"--gateway={spec.gateway}"] if spec.gateway else []
     for name, is_set in (
         ("internal", spec.is_internal),
         ("attachable", spec.is_attachable),
         ("encrypted", spec.is_encrypted),
     ):
-        words += [f"--{name}"] if is_set else []
-    words += [f"--opt={key}={value}" for key, value in spec.options]
-    words += [f"--label={key}={value}" for key, value in spec.labels]
-    return _command("network", "create", *words, spec.name)
+        flags += [f"--{name}"] if is_set else []
+    flags += [f"--opt={key}={value}" for key, value in spec.options]
+    flags += [f"--label={key}={value}" for key, value in spec.labels]
+    return _command("network", "create", *flags, spec.name)
 
 
 def _command(*words: str) -> str:

@@ -1,4 +1,4 @@
-"""Copies secrets, which no API of Docker's shows, from running containers that have them."""
+"""Copy secrets from running containers, because the Docker API does not expose them."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ _FOLDER = "/run/secrets/"
 
 
 class Place(NamedTuple):
-    """A running container that has a secret, and the file there."""
+    """A running container that has a secret, and the secret's path inside it."""
 
     node_id: str
     container: str
@@ -26,28 +26,33 @@ class Place(NamedTuple):
 def bring_secrets(
     engine: Engine, swarm: Swarm, found: Found, folder: Folder, *, is_wanted: bool
 ) -> list[str]:
-    """Write the secrets that can be read here, if they are wanted. Returns how to get each of the
-    others. Raises OperationError, OSError."""
-    places, missing = _places(swarm), []
+    """Write the secrets that can be read from local containers, if `read_containers` is true.
+
+    Returns:
+        Instructions for obtaining each secret that is still missing.
+    """
+    locations, missing = _places(swarm), []
     for name, secret in found.secrets.items():
         path = render.path_of("secret", name)
-        # It is for files that are written by hand, too.
+        # Always create the directory, because users also add secrets to it manually.
         folder.make_private("secrets")
         if folder.has(path):
             continue
-        # Containers have what was made of a template, not the template.
-        of_secret = [] if secret.is_template else places.get(name, [])
-        if is_wanted and (data := _read(engine, swarm, of_secret)):
+        # Containers have the rendered template, not its source.
+        secret_locations = [] if secret.is_template else locations.get(name, [])
+        if is_wanted and (data := _read(engine, swarm, secret_locations)):
             folder.write_secret(path, data)
         else:
-            missing.append(f"{name}: {_by_hand(swarm, of_secret, str(folder.path / path))}")
+            missing.append(f"{name}: {_by_hand(swarm, secret_locations, str(folder.path / path))}")
     return missing
 
 
 def _places(swarm: Swarm) -> dict[str, list[Place]]:
-    """The running containers with each secret, by its name. Those of the asked manager come
-    first."""
-    found: dict[str, list[Place]] = {}
+    """Return the running containers that have each secret, by secret name.
+
+    Containers on the queried manager come first.
+    """
+    by_secret: dict[str, list[Place]] = {}
     for task in swarm.tasks:
         container = (task["Status"].get("ContainerStatus") or {}).get("ContainerID")
         if not container or task["Status"]["State"] != "running":
@@ -55,31 +60,31 @@ def _places(swarm: Swarm) -> dict[str, list[Place]]:
         for use in (task["Spec"].get("ContainerSpec") or {}).get("Secrets") or ():
             target = (use.get("File") or {}).get("Name") or use["SecretName"]
             path = target if target.startswith("/") else f"{_FOLDER}{target}"
-            place = Place(task["NodeID"], container, path)
-            found.setdefault(use["SecretName"], []).append(place)
-    for places in found.values():
-        places.sort(key=lambda place: place.node_id != swarm.node_id)
-    return found
+            location = Place(task["NodeID"], container, path)
+            by_secret.setdefault(use["SecretName"], []).append(location)
+    for locations in by_secret.values():
+        locations.sort(key=lambda location: location.node_id != swarm.node_id)
+    return by_secret
 
 
 def _read(engine: Engine, swarm: Swarm, places: Iterable[Place]) -> bytes:
-    """A secret's content; nothing if no container here has it, or a program that shows it."""
-    for place in places:
-        if place.node_id == swarm.node_id:
+    """Read a secret from a local container, or return b"" if that is not possible."""
+    for location in places:
+        if location.node_id == swarm.node_id:
             try:
-                return engine.run(place.container, "cat", place.path)
+                return engine.run(location.container, "cat", location.path)
             except RefusedError:
-                # Many images have no such program. Another service may have the secret, too.
+                # Many images do not include `cat`. Another service may use the same secret.
                 continue
     return b""
 
 
 def _by_hand(swarm: Swarm, places: list[Place], path: str) -> str:
-    """How to write a secret's file."""
+    """Return instructions for writing a secret's file manually."""
     if not places:
-        return f"no running task has it; write it to {path}"
-    place = places[0]
-    command = shlex.join(("docker", "exec", place.container[:12], "cat", place.path))
-    if place.node_id != swarm.node_id:
-        command = f"ssh {swarm.hostname(place.node_id)} {command}"
+        return f"no running task uses this secret; write it to {path}"
+    location = places[0]
+    command = shlex.join(("docker", "exec", location.container[:12], "cat", location.path))
+    if location.node_id != swarm.node_id:
+        command = f"ssh {swarm.hostname(location.node_id)} {command}"
     return f"{command} >{shlex.quote(path)}"

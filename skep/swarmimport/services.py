@@ -1,4 +1,4 @@
-"""Reads the services of a Swarm as far as Skep supports them, and lists the rest."""
+"""Convert Swarm services to Skep specs, and report the settings that are not supported."""
 
 from __future__ import annotations
 
@@ -24,18 +24,20 @@ from skep.stackfile.logs import OWN_DRIVERS
 from skep.stackfile.networks import DEFAULT
 from skep.swarmimport.inventory import Row, Swarm, networks_of
 
-# `docker stack deploy` adds them; Skep's stacks are objects of their own.
+# Added by `docker stack deploy`. Skep does not need them, because its stacks are objects.
 _LABELS = (STACK_LABEL, "com.docker.stack.image")
 
 
 class ReadService(NamedTuple):
-    """A service with its name in the Swarm. `left_out` lists settings that Skep doesn't support,
-    and `hints` what to know before it is deployed."""
+    """A service converted from Swarm."""
 
     source: str
+    """The service's name in the Swarm."""
     spec: ServiceSpec
     left_out: tuple[str, ...]
+    """Settings that were omitted because Skep does not support them."""
     hints: tuple[str, ...]
+    """Notes that the user should read before deploying the service."""
 
 
 _UNSET = "task.run.health.unset"
@@ -44,45 +46,48 @@ _UNSET = "task.run.health.unset"
 def read_service(
     swarm: Swarm, row: Row, stack: str, name: str
 ) -> tuple[ReadService | None, list[str]]:
-    """A service of the Swarm under its name in Skep, and what of it isn't supported. None if it
-    can't be taken over at all."""
+    """Convert a Swarm service, giving it the new name `name`.
+
+    Returns:
+        The service, or None if it cannot be converted, and its unsupported settings.
+    """
     data = dict(row["Spec"])
     source = data["Name"]
     if "ContainerSpec" not in data["TaskTemplate"]:
-        return None, ["it runs a plugin of the engine; install that on the nodes"]
+        return None, ["it runs an engine plugin; install the plugin on the nodes instead"]
     data["TaskTemplate"] = {**data["TaskTemplate"], "Networks": networks_of(data)}
     data.pop("Networks", None)
-    known = {network["Id"]: network["Name"] for network in swarm.networks}
+    network_names = {network["Id"]: network["Name"] for network in swarm.networks}
 
     def read(data: Row) -> ServiceSpec:
-        spec = service_from_docker(data, network_name=lambda ref: known.get(ref, ref))
-        # What was written out matters to Docker's clients alone. Stack files have no place for it.
+        spec = service_from_docker(data, network_name=lambda ref: network_names.get(ref, ref))
+        # Explicit defaults matter only to Docker clients, and stack files cannot express them.
         spec = replace(spec, written_defaults=())
         return spec if spec.task.run.health is None else with_value(spec, _UNSET, ())
 
-    spec, left_out = read_leniently(read, data)
+    spec, unsupported = read_leniently(read, data)
     if spec is None:
-        return None, left_out
+        return None, unsupported
     spec = _on_networks(_with_log(_without_docker(replace(spec, name=name))), stack)
     spec = with_value(
         spec,
         "task.placement.constraints",
-        tuple(_constraint(swarm, each) for each in spec.task.placement.constraints),
+        tuple(_constraint(swarm, constraint) for constraint in spec.task.placement.constraints),
     )
     hints: list[str] = []
     if spec.mode.is_job:
-        hints.append("it is a job, and deploying it runs it again")
+        hints.append("this is a job, so deploying it runs it again")
     spec = _at_its_data(swarm, row["ID"], spec, hints)
-    return ReadService(source, spec, tuple(left_out), tuple(hints)), left_out
+    return ReadService(source, spec, tuple(unsupported), tuple(hints)), unsupported
 
 
 def without_labels(labels: Pairs) -> Pairs:
-    """Labels without those that Docker's stacks need."""
+    """Return the labels without the ones that `docker stack deploy` adds."""
     return tuple(pair for pair in labels if pair[0] not in _LABELS)
 
 
 def _without_docker(spec: ServiceSpec) -> ServiceSpec:
-    """The spec without what refers to the Swarm itself."""
+    """Return the spec without the IDs, labels and other values that are specific to the Swarm."""
     run = spec.task.run
     run = replace(
         run,
@@ -93,7 +98,7 @@ def _without_docker(spec: ServiceSpec) -> ServiceSpec:
     )
     platforms = spec.task.placement.platforms
     if len(platforms) > 1:
-        # Docker's command lists those of the image, which nodes check themselves.
+        # The Docker CLI lists the image's platforms here, which Skep nodes check themselves.
         spec = with_value(spec, "task.placement.platforms", ())
     task = replace(spec.task, run=run, force_update=0)
     return replace(spec, task=task, labels=without_labels(spec.labels))
@@ -109,8 +114,7 @@ def _without_id(use: FileReference) -> FileReference:
 
 
 def _with_log(spec: ServiceSpec) -> ServiceSpec:
-    """The spec with the limits of Docker's usual log drivers as Skep's, which stores the output
-    itself."""
+    """Convert the limits of Docker's standard log drivers to Skep's built-in log settings."""
     container = spec.task.run.container
     if container.log_driver not in ("", *OWN_DRIVERS):
         return spec
@@ -118,7 +122,7 @@ def _with_log(spec: ServiceSpec) -> ServiceSpec:
     for option in SERVICE:
         name = option.key.rpartition(".")[2]
         if option.field.startswith("task.run.log.") and name in options:
-            # Docker doesn't start containers with wrong ones.
+            # Docker would not start a container with an invalid value.
             with contextlib.suppress(BadValue):
                 spec = with_value(spec, option.field, option.type.parse(options[name]))
     spec = with_value(spec, "task.run.container.log_driver", "")
@@ -126,53 +130,63 @@ def _with_log(spec: ServiceSpec) -> ServiceSpec:
 
 
 def _on_networks(spec: ServiceSpec, stack: str) -> ServiceSpec:
-    """The spec with its networks as stack files have them: a service is on the stack's own if it
-    names none, and its short name is an alias."""
+    """Normalize a service's networks as a stack file would.
+
+    A service with no networks joins the stack's default network, and its short name is an alias.
+    """
     uses = spec.task.networks
     if spec.task.run.container.network_mode:
         return with_value(spec, "task.networks", ())
     short_name = spec.name.removeprefix(f"{stack}_")
-    found = [
+    attachments = [
         replace(use, aliases=tuple(dict.fromkeys((short_name, *use.aliases))))
         for use in uses or (NetworkUse(network=f"{stack}_{DEFAULT}"),)
     ]
-    return with_value(spec, "task.networks", tuple(sorted(found, key=lambda use: use.network)))
+    return with_value(
+        spec, "task.networks", tuple(sorted(attachments, key=lambda use: use.network))
+    )
 
 
 def _constraint(swarm: Swarm, text: str) -> str:
-    """A constraint that holds for the same nodes in Skep, where they have other ids, and hostnames
-    without a domain."""
+    """Rewrite a constraint so that it matches the same nodes in Skep.
+
+    In Skep, nodes have different IDs, and their hostnames have no domain.
+    """
     try:
-        found = parse_constraint(text)
+        constraint = parse_constraint(text)
     except Rejected:
-        # The stack file's own check reports it.
+        # Stack file validation reports the error.
         return text
-    key, sign = found.key.lower(), "==" if found.is_equal else "!="
-    hostname = swarm.hostname(found.value) if key == "node.id" else ""
+    key, operator = constraint.key.lower(), "==" if constraint.is_equal else "!="
+    hostname = swarm.hostname(constraint.value) if key == "node.id" else ""
     if key == "node.hostname":
-        hostname = found.value.partition(".")[0]
-    return f"node.hostname {sign} {hostname}" if hostname else text
+        hostname = constraint.value.partition(".")[0]
+    return f"node.hostname {operator} {hostname}" if hostname else text
 
 
 # -------------------------------------------------------------------------------- data of volumes
 
 
 def _at_its_data(swarm: Swarm, service_id: str, spec: ServiceSpec, hints: list[str]) -> ServiceSpec:
-    """The spec with a constraint to the node that has the data of its volumes, which Skep can't
-    know before the first task."""
+    """Constrain a service to the node that holds its volume data.
+
+    Skep cannot know that node before the service's first task has run.
+    """
     volumes = list(_volumes(spec.task.run.mounts))
     if not volumes or spec.mode is not ServiceMode.REPLICATED:
         return spec
     hosts = sorted({swarm.hostname(task["NodeID"]) for task in swarm.running(service_id)} - {""})
     names = ", ".join(volumes)
     if len(hosts) != 1:
-        where = f"on {', '.join(hosts)}" if hosts else "on the node of its last task"
+        where = f"on {', '.join(hosts)}" if hosts else "on the node that ran its last task"
         hints.append(
-            f"the data of {names} is {where}; add a constraint for the tasks that are to have it"
+            f"the data of {names} is {where}; add a placement constraint for the tasks that need it"
         )
         return spec
     constraint = f"node.hostname == {hosts[0]}"
-    hints.append(f"the data of {names} is on {hosts[0]}, so it runs there")
+    hints.append(
+        f"the data of {names} is on {hosts[0]}, so the service is constrained to that node"
+    )
     constraints = spec.task.placement.constraints
     if constraint in constraints:
         return spec
@@ -187,41 +201,45 @@ def _volumes(mounts: Iterable[Mount]) -> Iterator[str]:
 
 T = TypeVar("T")
 
-# More than any object has; each round leaves out one value.
+# Each round drops one value, and no object has this many.
 _ROUNDS_LIMIT = 1000
-# Fields that say what their object is.
+# Fields that determine the kind of their parent object.
 _KINDS = ("Type", "Protocol", "PublishMode")
 _STEP = re.compile(r"([^.\[\]]+)|\[([0-9]+)\]")
 
 
 def read_leniently(read: Callable[[Any], T], data: Any) -> tuple[T | None, list[str]]:
-    """Reads the data without the values that `read` refuses, and says why it refuses each. None if
-    nothing can be made of it."""
+    """Call `read` on the data, dropping each value that it rejects.
+
+    Returns:
+        The result, or None if the data is unusable, and the reason for each rejection.
+    """
     data, problems = copy.deepcopy(data), list[str]()
     for _ in range(_ROUNDS_LIMIT):
         try:
             return read(data), problems
         except BadField as error:
-            path, why = error.path, error.problem
+            path, reason = error.path, error.problem
         except Rejected as error:
-            path, why = error.field, str(error).removeprefix(f"{error.field}: ")
+            path, reason = error.field, str(error).removeprefix(f"{error.field}: ")
         except BadValue as error:
-            path, why = "", str(error)
-        # Nobody has to do it: it is left out here.
-        why = why.removesuffix("; leave it out").removesuffix("; omit this field")
-        problems.append(f"{path}: {why}" if path else why)
+            path, reason = "", str(error)
+        # This advice does not apply, because the value is dropped automatically.
+        for advice in ("; leave it out", "; omit this field", "; remove it"):
+            reason = reason.removesuffix(advice)
+        problems.append(f"{path}: {reason}" if path else reason)
         if not _remove(data, path):
             break
     return None, problems
 
 
 def _remove(data: Any, path: str) -> bool:
-    """Remove the value at a path such as "Mounts[0].Type"; returns whether there was one."""
+    """Remove the value at a path such as "Mounts[0].Type", and return whether it existed."""
     steps = [name or int(number) for name, number in _STEP.findall(path)]
     if not steps:
         return False
     if len(steps) > 1 and steps[-1] in _KINDS:
-        # Without it, a mount or port would be one of the usual kind.
+        # Drop the whole mount or port, which would otherwise fall back to the default kind.
         steps.pop()
     for step in steps[:-1]:
         data = _inside(data, step)
@@ -237,7 +255,7 @@ def _inside(data: Any, step: str | int) -> Any:
 
 
 def _key(data: Any, step: str | int) -> Any:
-    """The key or index of a part, whose name may be in another case; None if there is none."""
+    """Return the key or index for a path step, ignoring case, or None if there is none."""
     if isinstance(data, dict) and isinstance(step, str):
         return next((key for key in data if key.lower() == step.lower()), None)
     if isinstance(data, list) and isinstance(step, int) and step < len(data):

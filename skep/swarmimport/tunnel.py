@@ -1,7 +1,8 @@
-"""Forwards a Unix socket to a remote Docker engine through ssh(1).
+"""Forward a Unix socket to a remote Docker engine through ssh(1).
 
-Like the Docker CLI, it runs `docker system dial-stdio` on the remote host. Unlike aiodocker's
-built-in SSH support, ssh(1) honors the user's entire SSH configuration and can prompt for input.
+Like the Docker CLI, the tunnel runs `docker system dial-stdio` on the remote host. Unlike
+aiodocker's built-in SSH support, ssh(1) honors the user's entire SSH configuration and can prompt
+for input.
 """
 
 from __future__ import annotations

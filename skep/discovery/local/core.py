@@ -1,12 +1,11 @@
-"""The plan of a local cluster: its nodes, their addresses, and the configuration of processes.
+"""The topology of a local cluster: its nodes, their addresses, and their configuration.
 
-The loopback plan: the block B is a
-multiple of 32, node k (1 to 31) has the address 127.B.0.k, tasks have 127.B.16-255.x, and node k's
-virtual addresses are in 127.(B+k).0.0/16. Every node has an address of its own, so that the ports
-can be the same on each.
+With the relay data plane, each cluster has a loopback block B, which is a multiple of 32. Node k (1
+to 31) has the address 127.B.0.k, tasks use 127.B.16-255.x, and the virtual IPs of node k are in
+127.(B+k).0.0/16. Because every node has a distinct address, all nodes can use the same ports.
 
-With the kernel's data plane each node has a network namespace of its own instead, as if it were a
-machine, and node k is 172.30.B.k on a bridge that this machine is on as well.
+With the kernel data plane, each node runs in a separate network namespace instead, like a separate
+machine. Node k is 172.30.B.k on a bridge that the host is also attached to.
 """
 
 from __future__ import annotations
@@ -26,13 +25,14 @@ from skep.explain.text import counted
 from skep.runtime.env import Ids
 
 FORMAT = 1
-# The folder in a cluster's that has its shared volumes.
+# The subdirectory of a cluster's directory that holds its shared volumes.
 SHARED = "shared"
 BLOCK_STEP = 32
-# Without 0, since 127.0.0.x has other uses.
+# Block 0 is excluded, because 127.0.0.x is used for other purposes.
 BLOCKS = tuple(range(BLOCK_STEP, 256, BLOCK_STEP))
 NODE_LIMIT = BLOCK_STEP - 1
-# Part of the names of a folder, of processes, and of a network interface, which has 15 characters.
+# Node names are used in directory, process and interface names. Interface names are limited to 15
+# characters.
 _NODE_NAME = re.compile("[A-Za-z0-9]{1,7}")
 
 
@@ -51,7 +51,7 @@ class Plane(enum.Enum):
 
 
 class Kind(enum.Enum):
-    """The processes of a node, by the module that each runs."""
+    """The kinds of process on a node. Each value is the module that the process runs."""
 
     MANAGER = "skep.manager.main"
     AGENT = "skep.worker.main"
@@ -59,8 +59,7 @@ class Kind(enum.Enum):
 
 
 class Ports(msgspec.Struct, frozen=True, kw_only=True):
-    """Ports below the kernel's ephemeral ones, and apart from those that services usually
-    publish."""
+    """Default ports, chosen to avoid the ephemeral range and commonly published ports."""
 
     control: int = 7410
     raft: int = 7411
@@ -70,19 +69,21 @@ class Ports(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class LocalNode(msgspec.Struct, frozen=True, kw_only=True):
-    """One node. `number` is k of the loopback plan; `raft_id` is 0 for workers. A manager `joins`
-    if it was added later."""
+    """A node of a local cluster."""
 
     name: str
     role: Role
     number: int
+    """The node's number, from which its address is derived."""
     node_id: str
     raft_id: int = 0
+    """Raft ID of a manager, or 0 for a worker."""
     joins: bool = False
+    """Whether this manager was added after the cluster was created."""
 
 
 class LocalCluster(msgspec.Struct, frozen=True, kw_only=True):
-    """cluster.json."""
+    """The contents of cluster.json."""
 
     format: int = FORMAT
     name: str
@@ -91,39 +92,39 @@ class LocalCluster(msgspec.Struct, frozen=True, kw_only=True):
     ports: Ports = Ports()
     nodes: tuple[LocalNode, ...]
     plane: Plane = Plane.RELAY
-    # How the kernel plane implements virtual addresses and published ports: see netproxy's --vip
-    # and --ports.
+    # How the kernel data plane implements virtual IPs and published ports. See netproxy's --vip and
+    # --ports.
     vip: str = "auto"
     port_mode: str = "auto"
-    # The engine of services that name none, and the address of the nodes' Docker engine.
+    # The default engine for services, and the address of the nodes' Docker engine.
     engine: str = PROCESS
     docker: str = ""
 
     def managers(self) -> tuple[LocalNode, ...]:
-        """The managers."""
+        """Return the manager nodes."""
         return tuple(node for node in self.nodes if node.role is Role.MANAGER)
 
     def workers(self) -> tuple[LocalNode, ...]:
-        """The workers."""
+        """Return the worker nodes."""
         return tuple(node for node in self.nodes if node.role is Role.WORKER)
 
     def host(self, node: LocalNode) -> str:
-        """A node's own address."""
+        """Return a node's IP address."""
         if self.plane is Plane.KERNEL:
             return f"172.30.{self.block}.{node.number}"
         return f"127.{self.block}.0.{node.number}"
 
     def namespace(self, node: LocalNode) -> str:
-        """The name of a node's network namespace (kernel plane)."""
+        """Return the name of a node's network namespace (kernel data plane only)."""
         return f"skep-{self.block}-{node.name}"
 
     def control_addresses(self) -> tuple[str, ...]:
-        """Where the managers take calls."""
+        """Return the control API addresses of the managers."""
         return tuple(f"{self.host(node)}:{self.ports.control}" for node in self.managers())
 
 
 class LocalProcess(msgspec.Struct, frozen=True, kw_only=True):
-    """One process of a node: "m1", "w1.agent", "w1.netproxy"."""
+    """A process of a local node, such as "m1", "w1.agent" or "w1.netproxy"."""
 
     name: str
     node: LocalNode
@@ -131,7 +132,7 @@ class LocalProcess(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def even_warning(count: int) -> str:
-    """A warning about an even number of managers; "" for an odd one."""
+    """Return a warning if the number of managers is even, or "" if it is odd."""
     if count % 2:
         return ""
     fewer = f"{count} managers tolerate no more failures than {count - 1}"
@@ -139,7 +140,10 @@ def even_warning(count: int) -> str:
 
 
 class Wanted(NamedTuple):
-    """The requested cluster; None is the default of new ones, and accepts any existing one."""
+    """Options for a local cluster.
+
+    None selects the default for a new cluster, and matches any value in an existing one.
+    """
 
     managers: int | None = None
     workers: int | None = None
@@ -151,15 +155,19 @@ class Wanted(NamedTuple):
 
 
 def plan_cluster(name: str, wanted: Wanted, block: int, ids: Ids) -> LocalCluster:
-    """A new cluster: managers m1, m2, ... and workers w1, w2, ... Raises Rejected."""
+    """Plan a new cluster with managers m1, m2, ... and workers w1, w2, ...
+
+    Raises:
+        Rejected: There is no manager, or the number of nodes is out of range.
+    """
     managers = 3 if wanted.managers is None else wanted.managers
     workers = 3 if wanted.workers is None else wanted.workers
     if managers < 1:
         raise Rejected("a cluster needs at least one manager; use --managers 1 or more")
     if workers < 0 or managers + workers > NODE_LIMIT:
         raise Rejected(
-            f"{counted(managers, 'manager')} and {counted(workers, 'worker')} are not possible; "
-            f"a local cluster has up to {NODE_LIMIT} nodes in all"
+            f"cannot create {counted(managers, 'manager')} and {counted(workers, 'worker')}: a "
+            f"local cluster supports at most {NODE_LIMIT} nodes"
         )
     nodes = [
         LocalNode(
@@ -191,14 +199,20 @@ def plan_cluster(name: str, wanted: Wanted, block: int, ids: Ids) -> LocalCluste
 
 
 def with_manager(cluster: LocalCluster, name: str | None, ids: Ids) -> LocalCluster:
-    """Add a manager, as the last of the nodes. Raises Rejected."""
+    """Return the cluster with a new manager appended to its nodes.
+
+    Raises:
+        Rejected: The name is invalid or already in use, or the cluster is full.
+    """
     names = {node.name for node in cluster.nodes}
     if name is not None and not _NODE_NAME.fullmatch(name):
-        raise Rejected(f"'{name}' can't be a local manager's name; use up to 7 letters and digits")
+        raise Rejected(f"invalid manager name '{name}': must be at most 7 letters and digits")
     if name in names:
-        raise Rejected(f"cluster '{cluster.name}' has a node '{name}' already; choose another name")
+        raise Rejected(
+            f"node '{name}' already exists in cluster '{cluster.name}'; choose another name"
+        )
     if len(cluster.nodes) >= NODE_LIMIT:
-        raise Rejected(f"a local cluster has up to {NODE_LIMIT} nodes in all")
+        raise Rejected(f"a local cluster supports at most {NODE_LIMIT} nodes")
     numbers = {node.number for node in cluster.nodes}
     node = LocalNode(
         name=name or next(f"m{n}" for n in range(1, NODE_LIMIT + 2) if f"m{n}" not in names),
@@ -212,66 +226,73 @@ def with_manager(cluster: LocalCluster, name: str | None, ids: Ids) -> LocalClus
 
 
 def without(cluster: LocalCluster, node: LocalNode) -> LocalCluster:
-    """Remove a node."""
-    rest = tuple(each for each in cluster.nodes if each != node)
-    return msgspec.structs.replace(cluster, nodes=rest)
+    """Return the cluster without the given node."""
+    remaining = tuple(member for member in cluster.nodes if member != node)
+    return msgspec.structs.replace(cluster, nodes=remaining)
 
 
 def with_new_id(cluster: LocalCluster, node: LocalNode, ids: Ids) -> LocalCluster:
-    """Give a node a new id, so that it is a new node."""
+    """Return the cluster with a new ID for the node, so that it joins as a new node."""
     renewed = msgspec.structs.replace(node, node_id=ids.new_id())
-    nodes = tuple(renewed if each == node else each for each in cluster.nodes)
+    nodes = tuple(renewed if member == node else member for member in cluster.nodes)
     return msgspec.structs.replace(cluster, nodes=nodes)
 
 
 def choose_block(taken: Collection[int]) -> int:
-    """The smallest free block. Raises Rejected when there is none."""
+    """Return the lowest free block. Raise Rejected if all blocks are in use."""
     for block in BLOCKS:
         if block not in taken:
             return block
     raise Rejected(
-        f"all {len(BLOCKS)} loopback blocks of this machine are taken by other clusters; "
-        "remove one with 'skep down --name NAME'"
+        f"all {len(BLOCKS)} loopback blocks on this machine are in use by other clusters; remove "
+        "one with 'skep down --name NAME'"
     )
 
 
 def read_cluster(data: bytes) -> LocalCluster:
-    """cluster.json's content. Raises Rejected."""
+    """Parse cluster.json. Raise Rejected if it is invalid or was written by a newer version."""
     try:
         cluster = msgspec.json.decode(data, type=LocalCluster)
     except msgspec.DecodeError as error:
-        raise Rejected(f"not a cluster file: {error}") from None
+        raise Rejected(f"invalid cluster file: {error}") from None
     if cluster.format > FORMAT:
         raise Rejected(
-            f"written by a newer skep (format {cluster.format}, this one knows {FORMAT}); "
-            "use that skep"
+            f"written by a newer version of skep (format {cluster.format}; this version supports "
+            f"{FORMAT}); upgrade skep"
         )
     return cluster
 
 
 def processes(cluster: LocalCluster) -> tuple[LocalProcess, ...]:
-    """All processes, managers first."""
-    found = [LocalProcess(name=n.name, node=n, kind=Kind.MANAGER) for n in cluster.managers()]
+    """Return all processes of the cluster, managers first."""
+    result = [LocalProcess(name=n.name, node=n, kind=Kind.MANAGER) for n in cluster.managers()]
     for node in cluster.workers():
-        found += [
+        result += [
             LocalProcess(name=f"{node.name}.agent", node=node, kind=Kind.AGENT),
             LocalProcess(name=f"{node.name}.netproxy", node=node, kind=Kind.NETPROXY),
         ]
-    return tuple(found)
+    return tuple(result)
 
 
 def named(cluster: LocalCluster, names: Collection[str]) -> tuple[LocalProcess, ...]:
-    """The processes of these names; a worker's name stands for both of its. Raises Rejected."""
-    known = processes(cluster)
+    """Return the named processes. A worker's name selects both its agent and its netproxy.
+
+    Raises:
+        Rejected: A name matches no process.
+    """
+    all_processes = processes(cluster)
     for name in names:
-        if not any(name in (process.name, process.node.name) for process in known):
-            listed = ", ".join(process.name for process in known)
-            raise Rejected(f"no process '{name}' in cluster '{cluster.name}'; there are {listed}")
-    return tuple(p for p in known if p.name in names or p.node.name in names)
+        if not any(name in (process.name, process.node.name) for process in all_processes):
+            available = ", ".join(process.name for process in all_processes)
+            raise Rejected(
+                f"process '{name}' not found in cluster '{cluster.name}'; available processes: "
+                f"{available}"
+            )
+    return tuple(p for p in all_processes if p.name in names or p.node.name in names)
 
 
 def address_of(cluster: LocalCluster, process: LocalProcess) -> str:
-    """The address of a process; agents and netproxies only have one for metrics."""
+    """Return a manager's control address, or the metrics address of an agent or netproxy."""
     ports = cluster.ports
     port = {
         Kind.MANAGER: ports.control,
@@ -282,7 +303,7 @@ def address_of(cluster: LocalCluster, process: LocalProcess) -> str:
 
 
 def metrics_of(cluster: LocalCluster, process: LocalProcess) -> str:
-    """The address of a process's metrics."""
+    """Return the address at which a process serves metrics."""
     ports = cluster.ports
     port = {
         Kind.MANAGER: ports.manager_metrics,
@@ -293,7 +314,7 @@ def metrics_of(cluster: LocalCluster, process: LocalProcess) -> str:
 
 
 def config_of(cluster: LocalCluster, process: LocalProcess, folder: str) -> dict[str, Any]:
-    """The configuration of a process. `folder` is the absolute path of the node's folder."""
+    """Return the configuration of a process. `node_dir` must be an absolute path."""
     node, host, ports = process.node, cluster.host(process.node), cluster.ports
     config: dict[str, Any] = {
         "name": node.name,
@@ -346,15 +367,15 @@ def config_of(cluster: LocalCluster, process: LocalProcess, folder: str) -> dict
 
 
 def shared_folder(node_folder: str) -> str:
-    """The folder that all nodes of a cluster share, by the folder of one of them."""
+    """Return the directory that a cluster's nodes share, given the directory of any node."""
     return posixpath.normpath(posixpath.join(node_folder, "..", "..", SHARED))
 
 
 def arguments_of(
     process: LocalProcess, config: dict[str, Any], config_path: str
 ) -> tuple[str, ...]:
-    """The command line after the interpreter."""
-    # -P ignores a folder called "skep" in the current one.
+    """Return the interpreter arguments that start a process."""
+    # -P keeps a "skep" directory in the working directory from shadowing the package.
     start = ("-P", "-m", process.kind.value)
     if process.kind is not Kind.NETPROXY:
         return (*start, "--config", config_path)
@@ -366,7 +387,9 @@ def arguments_of(
 
 
 def is_ours(arguments: tuple[str, ...], wanted: tuple[str, ...]) -> bool:
-    """Whether a running process was started by `wanted`: it has the same module and the same last
-    value, which no other node has."""
-    mark = wanted[-1]
-    return wanted[2] in arguments[:5] and mark in arguments
+    """Return whether a running process was started with the `expected` arguments.
+
+    The module and the last argument, which is unique to the node, must match.
+    """
+    last_argument = wanted[-1]
+    return wanted[2] in arguments[:5] and last_argument in arguments

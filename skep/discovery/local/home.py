@@ -1,4 +1,7 @@
-"""Folders of local clusters (`$SKEP_HOME/<cluster>`: cluster.json, nodes, logs) and their locks."""
+"""Directories and locks of local clusters.
+
+Each cluster has a directory, `$SKEP_HOME/<cluster>`, with cluster.json, node data and logs.
+"""
 
 from __future__ import annotations
 
@@ -19,32 +22,32 @@ from skep.discovery.local import core
 from skep.errors import ErrorKind, OperationError, Rejected
 from skep.explain.text import json_file
 
-# Each failed attempt means that another command has just ended.
+# An attempt fails only when another command has just released the lock.
 LOCK_ATTEMPTS = 100
-# Connections within this machine take microseconds.
+# Local connections are established in microseconds.
 PROBE_TIMEOUT_S = 0.2
 
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]{0,62}")
 
 
 def root() -> Path:
-    """`$SKEP_HOME`, or its default."""
-    given = os.environ.get("SKEP_HOME")
-    return Path(given).absolute() if given else Path.home() / ".local/share/skep"
+    """Return `$SKEP_HOME`, or ~/.local/share/skep if it is not set."""
+    override = os.environ.get("SKEP_HOME")
+    return Path(override).absolute() if override else Path.home() / ".local/share/skep"
 
 
 def names() -> list[str]:
-    """The names of existing clusters."""
+    """Return the names of the existing local clusters."""
     return sorted(path.parent.name for path in root().glob("*/cluster.json"))
 
 
 class Home:
-    """One cluster's folder."""
+    """The directory of a local cluster."""
 
     def __init__(self, name: str) -> None:
         if not _NAME.fullmatch(name):
             raise OperationError(
-                f"'{name}' can't be a cluster's name; use letters, digits, '-' and '_'",
+                f"invalid cluster name '{name}': use only letters, digits, '-' and '_'",
                 ErrorKind.INVALID,
             )
         self.name = name
@@ -54,25 +57,29 @@ class Home:
 
     @property
     def option(self) -> str:
-        """The option by which further commands act on this cluster."""
+        """The command-line option that selects this cluster, or "" for the default cluster."""
         return "" if self.name == "default" else f" --cluster {self.name}"
 
     def node(self, node: core.LocalNode) -> Path:
-        """A node's own folder."""
+        """Return a node's directory."""
         return self.folder / "nodes" / node.name
 
     def config_path(self, process: core.LocalProcess) -> Path:
-        """Where a process's configuration is."""
+        """Return the path of a process's configuration file."""
         stem = process.kind.value.split(".")[1]
         names = {"manager": "manager.json", "worker": "agent.json", "netproxy": "netproxy.json"}
         return self.node(process.node) / names[stem]
 
     def log(self, process: core.LocalProcess) -> Path:
-        """Where a process writes its log."""
+        """Return the path of a process's log file."""
         return self.logs / f"{process.name}.log"
 
     def load(self) -> core.LocalCluster | None:
-        """The cluster, or None. Raises OperationError."""
+        """Load the cluster, or return None if it does not exist.
+
+        Raises:
+            OperationError: cluster.json is invalid.
+        """
         path = self.folder / "cluster.json"
         try:
             return core.read_cluster(path.read_bytes())
@@ -82,24 +89,24 @@ class Home:
             raise OperationError(f"{path}: {error}") from None
 
     def require(self) -> core.LocalCluster:
-        """The cluster. Raises OperationError when there is none."""
+        """Load the cluster. Raise OperationError if it does not exist."""
         cluster = self.load()
         if cluster is None:
-            known = " or ".join(f"--cluster {name}" for name in names()[:3])
-            there = f"use {known}" if known else "there is none at all"
+            options = " or ".join(f"--cluster {name}" for name in names()[:3])
+            hint = f"use {options}" if options else "there are no local clusters"
             raise OperationError(
-                f"there is no cluster '{self.name}' in {root()}; {there};"
-                " start one with 'skep up', or name another's managers with --managers-address",
+                f"cluster '{self.name}' not found in {root()}; {hint}; start one with 'skep up', "
+                "or connect to another cluster with --managers-address",
                 ErrorKind.INVALID,
             )
         return cluster
 
     def save(self, cluster: core.LocalCluster) -> None:
-        """Write the cluster and the configuration of its processes."""
+        """Write cluster.json and the configuration of every process."""
         self.folder.mkdir(parents=True, exist_ok=True, mode=0o700)
         for process in core.processes(cluster):
-            folder = self.node(process.node)
-            folder.mkdir(parents=True, exist_ok=True, mode=0o700)
+            node_dir = self.node(process.node)
+            node_dir.mkdir(parents=True, exist_ok=True, mode=0o700)
             self.save_config(cluster, process)
         (self.folder / core.SHARED / "volumes").mkdir(parents=True, exist_ok=True)
         _write(self.folder / "cluster.json", cluster)
@@ -109,28 +116,28 @@ class Home:
         _write(self.config_path(process), self.config(cluster, process))
 
     def config(self, cluster: core.LocalCluster, process: core.LocalProcess) -> dict[str, Any]:
-        """The configuration of a process."""
+        """Return the configuration of a process."""
         return core.config_of(cluster, process, str(self.node(process.node)))
 
     def arguments(self, cluster: core.LocalCluster, process: core.LocalProcess) -> tuple[str, ...]:
-        """A process's command line, after the interpreter."""
+        """Return the interpreter arguments that start a process."""
         config = self.config(cluster, process)
         return core.arguments_of(process, config, str(self.config_path(process)))
 
     def remove(self) -> None:
-        """Remove everything. Raises OSError."""
+        """Delete the cluster's directory."""
         shutil.rmtree(self.folder)
 
     @contextlib.contextmanager
     def locked(self) -> Iterator[None]:
-        """Prevent other commands from starting or stopping this cluster's processes meanwhile."""
+        """Hold a lock that keeps other commands from starting or stopping this cluster."""
         root().mkdir(parents=True, exist_ok=True, mode=0o700)
         path = root() / f".{self.name}.lock"
         fd = _lock(path)
         if fd is None:
             raise OperationError(
-                f"another skep command is starting or stopping cluster '{self.name}'; "
-                "wait until it is done",
+                f"another skep command is starting or stopping cluster '{self.name}'; wait for it "
+                "to finish",
                 ErrorKind.REFUSED,
             )
         try:
@@ -142,9 +149,9 @@ class Home:
 
 
 def _lock(path: Path) -> int | None:
-    """The descriptor that holds the lock, or None if another command has it.
+    """Acquire the lock and return its file descriptor, or None if another command holds it.
 
-    Holders remove the file, so a lock is only valid while the path still leads to the locked file.
+    Holders delete the file, so a lock is valid only while the path still refers to the locked file.
     """
     for _ in range(LOCK_ATTEMPTS):
         fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
@@ -172,17 +179,19 @@ def _write(path: Path, value: object) -> None:
 
 
 def blocks_in_folders() -> set[int]:
-    """The blocks of this user's clusters, running or not."""
-    found = set()
+    """Return the blocks allocated to this user's clusters, including stopped clusters."""
+    blocks = set()
     for path in root().glob("*/cluster.json"):
         with contextlib.suppress(OSError, Rejected):
-            found.add(core.read_cluster(path.read_bytes()).block)
-    return found
+            blocks.add(core.read_cluster(path.read_bytes()).block)
+    return blocks
 
 
 def is_listening(block: int, ports: core.Ports) -> bool:
-    """Whether a cluster of any user listens on addresses of this block. One that is being stopped
-    closes its ports one after the other."""
+    """Return whether any user's cluster is listening on an address in this block.
+
+    All ports are checked, because a cluster that is stopping closes them one at a time.
+    """
     return any(
         not _can_bind(f"127.{block}.0.{number}", port)
         for number in range(1, core.NODE_LIMIT + 1)
@@ -192,9 +201,11 @@ def is_listening(block: int, ports: core.Ports) -> bool:
 
 @contextlib.contextmanager
 def reserved(block: int) -> Iterator[bool]:
-    """Reserve a block while other commands may look for one; False if one of them has it. The
-    socket's name belongs to the network namespace, as loopback does, and disappears with the
-    process."""
+    """Reserve a block against concurrent commands, and yield whether that succeeded.
+
+    The reservation is an abstract socket. Like the loopback interface, it is scoped to the network
+    namespace, and it is released when the process exits.
+    """
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as holder:
         try:
             holder.bind(f"\0skep-block-{block}")
@@ -207,20 +218,20 @@ def reserved(block: int) -> Iterator[bool]:
 
 
 def accepts(host: str, port: int) -> bool:
-    """Whether something accepts connections at this IP address and port."""
+    """Return whether a TCP connection to this IP address and port succeeds."""
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     try:
         with socket.socket(family, socket.SOCK_STREAM) as probe:
             probe.settimeout(PROBE_TIMEOUT_S)
             return probe.connect_ex((host, port)) == 0
     except OSError:
-        # Such as on a machine without IPv6.
+        # For example, the machine does not support IPv6.
         return False
 
 
 def _can_bind(host: str, port: int) -> bool:
     with socket.socket(socket.AF_INET, socket.SOCK_STREAM) as probe:
-        # The processes do the same, so that connections in TIME_WAIT don't matter.
+        # The daemons also set this option, so connections in TIME_WAIT are ignored.
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
             probe.bind((host, port))

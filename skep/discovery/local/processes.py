@@ -1,4 +1,4 @@
-"""Inspects the processes of local clusters. `skep.localcluster` starts and stops them."""
+"""Inspect the processes of local clusters. `skep.localcluster` starts and stops them."""
 
 from __future__ import annotations
 
@@ -13,53 +13,52 @@ LOG_TAIL_BYTES = 4096
 
 
 class State(NamedTuple):
-    """A process of the plan, and the one that runs."""
+    """A configured process and its running instance, if there is one."""
 
     process: core.LocalProcess
     found: procs.Found | None
 
 
 def states(of: home.Home, cluster: core.LocalCluster) -> list[State]:
-    """Every process of the cluster, running or not."""
-    wanted = {process: of.arguments(cluster, process) for process in core.processes(cluster)}
+    """Return the state of every process in the cluster, running or not."""
+    expected = {process: of.arguments(cluster, process) for process in core.processes(cluster)}
     running: dict[core.LocalProcess, procs.Found] = {}
     for pid, arguments in procs.command_lines():
-        for process, mine in wanted.items():
-            if core.is_ours(arguments, mine):
-                found = procs.look_up(pid)
-                if found is not None:
-                    running[process] = found
-    return [State(process, running.get(process)) for process in wanted]
+        for process, expected_arguments in expected.items():
+            if core.is_ours(arguments, expected_arguments):
+                info = procs.look_up(pid)
+                if info is not None:
+                    running[process] = info
+    return [State(process, running.get(process)) for process in expected]
 
 
 def identity_for(managers: Collection[str]) -> str:
-    """The folder of the admin's identity in the local cluster of these managers; "" if there is no
-    such cluster here."""
+    """Return the admin identity directory of the local cluster with these managers, or ""."""
     for name in home.names():
-        of = home.Home(name)
-        plan = of.load()
-        if plan is not None and not set(managers).isdisjoint(plan.control_addresses()):
-            return str(of.identity)
+        cluster_home = home.Home(name)
+        cluster = cluster_home.load()
+        if cluster is not None and not set(managers).isdisjoint(cluster.control_addresses()):
+            return str(cluster_home.identity)
     return ""
 
 
 def check_managers(of: home.Home, cluster: core.LocalCluster) -> None:
-    """Raise OperationError if no manager runs, which calls would only find out at their
-    deadline."""
-    places = [address.rpartition(":") for address in cluster.control_addresses()]
-    if any(home.accepts(host, int(port)) for host, _, port in places):
+    """Raise OperationError if no manager is running, so that calls fail without a timeout."""
+    endpoints = [address.rpartition(":") for address in cluster.control_addresses()]
+    if any(home.accepts(host, int(port)) for host, _, port in endpoints):
         return
-    managers = [each for each in states(of, cluster) if each.process.kind is core.Kind.MANAGER]
+    managers = [state for state in states(of, cluster) if state.process.kind is core.Kind.MANAGER]
     if not any(state.found for state in managers):
         names = " ".join(state.process.name for state in managers)
         raise OperationError(
-            f"no manager of cluster '{of.name}' is running; start them: skep local start {names}",
+            f"no manager of cluster '{of.name}' is running; start the managers with: skep local "
+            f"start {names}",
             ErrorKind.UNREACHABLE,
         )
 
 
 def last_words(of: home.Home, process: core.LocalProcess) -> str:
-    """The last line of a process's log."""
+    """Return the last line of a process's log, or "" if there is none."""
     try:
         with open(of.log(process), "rb") as log:
             log.seek(0, os.SEEK_END)
@@ -71,25 +70,24 @@ def last_words(of: home.Home, process: core.LocalProcess) -> str:
 
 
 def check_alive(of: home.Home, cluster: core.LocalCluster) -> None:
-    """Raise OperationError, with a dead process's last words, if one of the cluster's is not
-    running."""
+    """Raise OperationError, quoting its last log line, if any process is not running."""
     for state in states(of, cluster):
         if state.found is None:
-            words = last_words(of, state.process)
+            last_line = last_words(of, state.process)
             raise OperationError(
-                f"{state.process.name} has ended{f': {words}' if words else ''}; "
-                f"see {of.log(state.process)}"
+                f"{state.process.name} has exited{f': {last_line}' if last_line else ''}; see "
+                f"{of.log(state.process)}"
             )
 
 
 def find(name: str) -> tuple[home.Home, core.LocalCluster]:
-    """A cluster that must exist. Raises OperationError."""
-    of = home.Home(name)
-    return of, of.require()
+    """Load a cluster and its directory. Raise OperationError if it does not exist."""
+    cluster_home = home.Home(name)
+    return cluster_home, cluster_home.require()
 
 
 def choose(cluster: core.LocalCluster, names: list[str]) -> tuple[core.LocalProcess, ...]:
-    """The processes of these names. Raises OperationError."""
+    """Return the named processes. Raise OperationError if a name is unknown."""
     try:
         return core.named(cluster, names)
     except Rejected as error:

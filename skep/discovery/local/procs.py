@@ -1,7 +1,7 @@
-"""Starts, finds and stops processes of this machine.
+"""Start, find and stop processes on this machine.
 
-A process is identified by its pid and start time. It is found by its command line, which names a
-file of its own, so that no pid file can be outdated after a crash.
+A process is identified by its PID and start time. It is found by its command line, which contains a
+path unique to it, so there are no PID files to go stale after a crash.
 """
 
 from __future__ import annotations
@@ -18,26 +18,27 @@ from typing import NamedTuple
 from skep.runtime.pidfd import open_process
 
 PROC = Path("/proc")
-# Usually microseconds, but longer on an overloaded machine.
+# exec usually takes microseconds, but can take longer on an overloaded machine.
 EXEC_DEADLINE_S = 1.0
-# Users who wait longer than this want to know why.
+# After this long, tell the user what the command is waiting for.
 SLOW_S = 2.0
 
 
 class Found(NamedTuple):
-    """A running process. `start_ticks` is in clock ticks since boot; `state` is a letter of
-    proc(5): T is stopped by a signal, Z is dead and not yet waited for."""
+    """A running process."""
 
     pid: int
     start_ticks: int
+    """Start time, in clock ticks since boot."""
     state: str
+    """State code from proc(5), such as T for stopped or Z for zombie."""
     rss_bytes: int
 
 
 def start_detached(
     arguments: tuple[str, ...], *, log: Path, folder: Path, environ: Mapping[str, str]
 ) -> int:
-    """Start a process that outlives this one and its terminal; returns its pid. Raises OSError."""
+    """Start a process that outlives this one and its terminal, and return its PID."""
     log.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
     with open(log, "ab") as output:
         child = subprocess.Popen(
@@ -49,7 +50,7 @@ def start_detached(
             env=dict(environ),
             start_new_session=True,
         )
-    # It isn't waited for: after this command, it belongs to init.
+    # Never wait for the child. It is reparented to init when this command exits.
     child.returncode = 0
     _await_command_line(child.pid)
     return child.pid
@@ -61,9 +62,13 @@ def run_together(
     timeout_s: float,
     on_slow: Callable[[int], None] = lambda number: None,
 ) -> list[subprocess.CompletedProcess[str]]:
-    """Run these programs at the same time; the results have the same order. A program is killed
-    after `timeout_s`. `on_slow` is called with the number of each that runs for longer than
-    `SLOW_S`."""
+    """Run commands in parallel and return their results in the same order.
+
+    Args:
+        commands: The command lines to run.
+        timeout_s: Time after which a command is killed.
+        on_slow: Called with the index of each command that runs for longer than `SLOW_S`.
+    """
     from concurrent.futures import ThreadPoolExecutor
 
     def run(number: int) -> subprocess.CompletedProcess[str]:
@@ -90,21 +95,21 @@ def run_together(
 
 
 def last_word(done: subprocess.CompletedProcess[str]) -> str:
-    """The last line that a failed program has printed."""
-    return (done.stderr.strip().splitlines() or ["no reason was given"])[-1]
+    """Return the last line that a failed command wrote to stderr."""
+    return (done.stderr.strip().splitlines() or ["no error output"])[-1]
 
 
 def _await_command_line(pid: int) -> None:
-    """Wait until exec has set the command line, by which the process is found."""
-    ends = time.monotonic() + EXEC_DEADLINE_S
+    """Wait until exec has set the command line, which is used to find the process."""
+    deadline = time.monotonic() + EXEC_DEADLINE_S
     while look_up(pid) is not None and not _command_line(pid):
-        if time.monotonic() > ends:
+        if time.monotonic() > deadline:
             return
         time.sleep(0.001)
 
 
 def command_lines() -> Iterator[tuple[int, tuple[str, ...]]]:
-    """Pids and arguments of all living processes."""
+    """Yield the PID and arguments of every running process."""
     for entry in os.listdir(PROC):
         if entry.isdigit() and (data := _command_line(int(entry))):
             yield int(entry), tuple(os.fsdecode(data).rstrip("\0").split("\0"))
@@ -118,9 +123,9 @@ def _command_line(pid: int) -> bytes:
 
 
 def look_up(pid: int) -> Found | None:
-    """The process with this pid; None if it doesn't live."""
-    found = _look_up_any(pid)
-    return None if found is None or found.state in "ZX" else found
+    """Return the process with this PID, or None if it is not running."""
+    process = _look_up_any(pid)
+    return None if process is None or process.state in "ZX" else process
 
 
 def _look_up_any(pid: int) -> Found | None:
@@ -128,26 +133,30 @@ def _look_up_any(pid: int) -> Found | None:
         text = (PROC / str(pid) / "stat").read_text()
     except OSError:
         return None
-    # The command's name is in parentheses, and may have some itself.
+    # The command name is in parentheses and may itself contain parentheses.
     fields = text.rpartition(")")[2].split()
     state, start_ticks, rss_pages = fields[0], int(fields[19]), int(fields[21])
     return Found(pid, start_ticks, state, rss_pages * os.sysconf("SC_PAGE_SIZE"))
 
 
 def age_s(found: Found) -> float:
-    """Seconds since the process started."""
+    """Return the number of seconds since the process started."""
     return time.clock_gettime(time.CLOCK_BOOTTIME) - found.start_ticks / os.sysconf("SC_CLK_TCK")
 
 
 def send(found: Found, number: signal.Signals) -> bool:
-    """Send a signal to exactly that process; False if it is gone. Raises PermissionError."""
+    """Send a signal to a process, guarding against PID reuse. Return False if it has exited.
+
+    Raises:
+        PermissionError: The caller is not allowed to signal the process.
+    """
     fd = _open_pid(found)
     if fd is None:
         return False
     try:
         signal.pidfd_send_signal(fd, number)
         if number is signal.SIGTERM:
-            # Without this, a suspended process wouldn't handle it.
+            # A stopped process would not handle SIGTERM until it is resumed.
             signal.pidfd_send_signal(fd, signal.SIGCONT)
         return True
     except ProcessLookupError:
@@ -157,33 +166,34 @@ def send(found: Found, number: signal.Signals) -> bool:
 
 
 def wait_gone(all_found: list[Found], timeout_s: float) -> list[Found]:
-    """Wait until they have ended; returns those that have not after `timeout_s`."""
-    ends = time.monotonic() + timeout_s
-    left = []
-    for found in all_found:
-        # A process looks dead as soon as its first thread is. The others may still have its ports.
-        fd = _open_pid(found, _look_up_any)
+    """Wait up to `timeout_s` for processes to exit, and return any that are still running."""
+    deadline = time.monotonic() + timeout_s
+    remaining = []
+    for process in all_found:
+        # A process appears dead once its main thread exits, but other threads may still hold its
+        # ports.
+        fd = _open_pid(process, _look_up_any)
         if fd is None:
             continue
         try:
             poll = select.poll()
             poll.register(fd, select.POLLIN)
-            if not poll.poll(max(0, int((ends - time.monotonic()) * 1000))):
-                left.append(found)
+            if not poll.poll(max(0, int((deadline - time.monotonic()) * 1000))):
+                remaining.append(process)
         finally:
             os.close(fd)
-    return left
+    return remaining
 
 
 def end(all_found: list[Found], grace_s: float) -> list[Found]:
-    """SIGTERM, and SIGKILL for what is left after `grace_s`; returns those that were killed."""
-    for found in all_found:
-        send(found, signal.SIGTERM)
-    left = wait_gone(all_found, grace_s)
-    for found in left:
-        send(found, signal.SIGKILL)
-    wait_gone(left, grace_s)
-    return left
+    """Send SIGTERM, then SIGKILL after `grace_s`. Return the processes that were killed."""
+    for process in all_found:
+        send(process, signal.SIGTERM)
+    remaining = wait_gone(all_found, grace_s)
+    for process in remaining:
+        send(process, signal.SIGKILL)
+    wait_gone(remaining, grace_s)
+    return remaining
 
 
 def _open_pid(found: Found, look: Callable[[int], Found | None] = look_up) -> int | None:
@@ -191,8 +201,8 @@ def _open_pid(found: Found, look: Callable[[int], Found | None] = look_up) -> in
     if fd is None:
         return None
     # The pid may have been reused before the descriptor was opened.
-    now = look(found.pid)
-    if now is None or now.start_ticks != found.start_ticks:
+    current = look(found.pid)
+    if current is None or current.start_ticks != found.start_ticks:
         os.close(fd)
         return None
     return fd

@@ -1,1 +1,1 @@
-"""Joins other machines: over SSH, or when they first boot."""
+"""Join other machines to a cluster, over SSH or on first boot."""

@@ -1,7 +1,7 @@
-"""User data for cloud-init, with which a virtual machine joins when it first boots.
+"""Generate cloud-init user data that joins a virtual machine to a cluster on first boot.
 
-A systemd unit joins, since cloud-init itself tries only once, and the network or a manager may be
-down. After it has succeeded, it deletes the token.
+The join runs in a systemd unit, because cloud-init tries only once and the network or the managers
+may be down. The unit deletes the token after it succeeds.
 """
 
 from __future__ import annotations
@@ -66,37 +66,38 @@ exit 1
 
 
 class Source(NamedTuple):
-    """The URL of a package, and its SHA-256 in hexadecimal digits, or ""."""
+    """The URL of a package and its hex SHA-256 digest, which may be empty."""
 
     url: str
     digest: str
 
 
 def parse_source(text: str) -> Source:
-    """The parts of URL#sha256=DIGEST. Raises OperationError."""
+    """Parse a source of the form URL#sha256=DIGEST. Raise OperationError if it is invalid."""
     url, _, fragment = text.partition("#")
     parts = urllib.parse.urlsplit(url)
     if parts.scheme not in ("https", "http") or not parts.netloc or not url.isprintable():
         raise OperationError(
-            f"--package-url {text}: write https://HOST/FILE.deb", ErrorKind.INVALID
+            f"invalid --package-url {text}: must be https://HOST/FILE.deb", ErrorKind.INVALID
         )
     digest = fragment.removeprefix("sha256=")
     if "#" in text and not re.fullmatch("[0-9a-f]{64}", digest):
         raise OperationError(
-            f"--package-url {text}: after # comes sha256= with 64 digits, as sha256sum prints them",
+            f"invalid --package-url {text}: the fragment must be sha256= followed by 64 hex "
+            "digits, as printed by sha256sum",
             ErrorKind.INVALID,
         )
     if parts.scheme == "http" and not digest:
         raise OperationError(
-            "--package-url: http can't protect the package from changes; use https, or add "
-            "#sha256=DIGEST, which sha256sum prints",
+            "--package-url: http does not protect the package from tampering; use https, or "
+            "append #sha256=DIGEST with the digest printed by sha256sum",
             ErrorKind.INVALID,
         )
     return Source(url, digest)
 
 
 def user_data(role: str, token: str, managers: tuple[str, ...], source: Source | None) -> str:
-    """The user data."""
+    """Return user data that installs Skep from `source`, if given, and joins the cluster."""
     script = "set -e\n"
     if source is not None:
         check = _CHECK.format(digest=source.digest) if source.digest else ""

@@ -1,4 +1,4 @@
-"""Facts about a machine that is to join, and what prevents that."""
+"""Facts about a machine that is about to join, and preflight checks on them."""
 
 from __future__ import annotations
 
@@ -7,13 +7,13 @@ from typing import NamedTuple
 
 from skep.machine.packages import PackageFile
 
-# Certificates are valid from an hour before they are issued, and for at least an hour.
+# Certificates are backdated by an hour and are valid for at least an hour.
 CLOCK_LIMIT_S = 1800
-# The package requires it; apt reports the other requirements.
+# Required by the package. apt reports any other missing requirements.
 OLDEST_PYTHON = (3, 11)
 
-# Runs as the user who has logged in, with the managers' addresses as HOST/PORT: the machine itself
-# must reach one.
+# Runs as the login user. The arguments are the manager addresses as HOST/PORT, and the machine must
+# be able to reach one of them.
 LOOK = r"""
 PATH=$PATH:/usr/sbin:/sbin
 root=${SKEP_ROOT:-}
@@ -42,59 +42,64 @@ done
 
 
 class Facts(NamedTuple):
-    """A machine: `arch` by Debian's names, the installed `release` of Skep, the first `manager`
-    that it reaches, and `clock_s`, by which its clock is ahead of ours. Unknown values are ""."""
+    """Facts about a remote machine. Unknown values are empty strings."""
 
     uid: int
     system: str
     arch: str
+    """Debian architecture name."""
     machine: str
     python: str
     docker: str
     release: str
+    """Installed version of Skep."""
     manager: str
+    """The first manager that the machine can reach."""
     clock_s: int
+    """Seconds by which the machine's clock is ahead of the local clock."""
     has_systemd: bool
     is_node: bool
 
 
 def read(text: str, began_s: float, ended_s: float) -> Facts | None:
-    """Read the output of `LOOK`, which ran between these times of our clock; None if it is
-    incomplete."""
-    found = dict(re.findall(r"^skep:(\w+)=(.*)$", text, re.MULTILINE))
-    if not {"clock", "uid", "release"} <= found.keys():
+    """Parse the output of `PROBE_SCRIPT`, or return None if it is incomplete.
+
+    The two timestamps are the local times at which the script started and finished.
+    """
+    values = dict(re.findall(r"^skep:(\w+)=(.*)$", text, re.MULTILINE))
+    if not {"clock", "uid", "release"} <= values.keys():
         return None
-    clock_s = int(found["clock"])
-    docker = found.get("docker", "")
-    release = re.fullmatch(r"(?:installed|skep) (\S+)", found["release"])
+    clock_s = int(values["clock"])
+    docker = values.get("docker", "")
+    release = re.fullmatch(r"(?:installed|skep) (\S+)", values["release"])
     return Facts(
-        uid=int(found["uid"]),
-        system=found["system"],
-        arch=found["arch"],
-        machine=found["machine"],
-        python=found["python"],
-        docker=_version(docker) or ("of some version" if docker else ""),
+        uid=int(values["uid"]),
+        system=values["system"],
+        arch=values["arch"],
+        machine=values["machine"],
+        python=values["python"],
+        docker=_version(docker) or ("(unknown version)" if docker else ""),
         release=release[1] if release else "",
-        manager=found.get("manager", ""),
+        manager=values.get("manager", ""),
         clock_s=int(min(0, clock_s + 1 - began_s) or max(0, clock_s - ended_s)),
-        has_systemd="systemd" in found,
-        is_node="node" in found,
+        has_systemd="systemd" in values,
+        is_node="node" in values,
     )
 
 
 def _version(text: str) -> str:
-    found = re.search(r"\d+(?:\.\d+)+", text)
-    return found[0] if found else ""
+    match = re.search(r"\d+(?:\.\d+)+", text)
+    return match[0] if match else ""
 
 
 def describe(of: Facts) -> str:
-    """A summary in one line."""
+    """Return a one-line summary of the machine."""
     parts = [
         of.system,
         of.arch or of.machine,
-        f"Python {of.python}" if of.python else "no Python yet",
+        f"Python {of.python}" if of.python else "no Python",
         f"Docker {of.docker}" if of.docker else "no Docker",
-        f"Skep {of.release}" if of.release else "no Skep yet",
+        f"Skep {of.release}" if of.release else "Skep not installed",
     ]
     if of.clock_s:
         parts.append(_clock(of.clock_s))
@@ -102,46 +107,54 @@ def describe(of: Facts) -> str:
 
 
 def _clock(ahead_s: int) -> str:
-    return f"its clock is {abs(ahead_s)} s {'ahead of' if ahead_s > 0 else 'behind'} ours"
+    return (
+        f"its clock is {abs(ahead_s)} s {'ahead of' if ahead_s > 0 else 'behind'} the local clock"
+    )
 
 
 def needs(of: Facts, package: PackageFile | None) -> bool:
-    """Whether to install the package. On nodes, `skep upgrade` installs new releases."""
+    """Return whether the package should be installed. Existing nodes use `skep upgrade`."""
     return package is not None and package.release != of.release and not of.is_node
 
 
 def problems(of: Facts, package: PackageFile | None, managers: tuple[str, ...]) -> list[str]:
-    """Why the machine can't join, each with what to do."""
-    found = []
+    """Return the problems that prevent the machine from joining, with their remedies."""
+    reasons = []
     if not of.has_systemd:
-        found.append("systemd doesn't run there, and nothing else would start Skep's programs")
+        reasons.append("systemd is not running, but it is required to start Skep's daemons")
     if package is None and not of.release:
-        found.append(
-            "Skep isn't installed there; name its package: --package skep_VERSION_ARCH.deb"
+        reasons.append(
+            "Skep is not installed; specify a package with --package skep_VERSION_ARCH.deb"
         )
     elif package is not None and needs(of, package):
-        found += _misfits(of, package)
+        reasons += _misfits(of, package)
     if abs(of.clock_s) > CLOCK_LIMIT_S:
-        found.append(
-            f"{_clock(of.clock_s)}, so certificates may seem invalid there; set it, for instance "
-            "by 'timedatectl set-ntp true'"
+        reasons.append(
+            f"{_clock(of.clock_s)}, so certificates may appear invalid; set the clock, for "
+            "example with 'timedatectl set-ntp true'"
         )
     if not of.manager:
-        found.append(
-            f"it can't reach a manager at {' or '.join(managers)}; check the network and firewalls"
+        reasons.append(
+            f"cannot reach a manager at {' or '.join(managers)}; check the network and firewalls"
         )
-    return found
+    return reasons
 
 
 def _misfits(of: Facts, package: PackageFile) -> list[str]:
     if not of.arch:
         return [
-            f"{of.system} takes no Debian packages; install Skep there by hand, then repeat this"
+            f"{of.system} does not support Debian packages; install Skep manually, then try again"
         ]
-    found = []
+    reasons = []
     if of.arch != package.arch:
-        found.append(f"it is {of.arch}, and the package is for {package.arch}; name the other one")
+        reasons.append(
+            f"the machine is {of.arch}, but the package is for {package.arch}; use a matching "
+            "package"
+        )
     if of.python and tuple(map(int, of.python.split(".")[:2])) < OLDEST_PYTHON:
-        oldest = ".".join(map(str, OLDEST_PYTHON))
-        found.append(f"its Python is {of.python}, and Skep needs {oldest}, as Debian 12 has it")
-    return found
+        minimum = ".".join(map(str, OLDEST_PYTHON))
+        reasons.append(
+            f"Python {of.python} is installed, but Skep requires {minimum} or later, as in Debian "
+            "12"
+        )
+    return reasons

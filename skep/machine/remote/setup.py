@@ -1,4 +1,4 @@
-"""Installs Skep on a machine over SSH, and joins it."""
+"""Install Skep on a machine over SSH and join it to the cluster."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ from skep.machine.remote import facts
 from skep.machine.remote.facts import Facts
 
 LOOK_DEADLINE_S = 60.0
-# For a slow connection, and a machine that installs its own updates first.
+# Allows for a slow connection, and for a machine that is still installing its own updates.
 INSTALL_DEADLINE_S = 1200.0
-# `skep join` has a shorter deadline itself.
+# Longer than the deadline of `skep join` itself.
 JOIN_DEADLINE_S = 180.0
 
-# With the package as input, and its size as argument. apt writes to a file, so that it continues if
-# the connection is lost; an installation that was interrupted before is completed first.
+# Reads the package from stdin and takes its size as an argument. apt writes to a file, so that it
+# continues if the connection drops. A previously interrupted installation is completed first.
 INSTALL = r"""
 set -e
 export DEBIAN_FRONTEND=noninteractive
@@ -43,66 +43,74 @@ install || { run apt-get -q update && install; } || {
     exit 1
 }
 """
-# With the token as input, and the manager's address.
+# Reads the token from stdin and takes the manager's address as an argument.
 JOIN = 'exec skep join - "$@"'
 OWN = 'cat "${SKEP_ROOT:-}/etc/skep/agent.json"'
 
 
 class Host(Protocol):
-    """See `skep.machine.remote.ssh.Host`."""
+    """A machine that can run shell scripts. Implemented by `skep.machine.remote.ssh.Host`."""
 
     name: str
 
     async def look(self, script: str, *words: str, within_s: float) -> str:
-        """Run a shell script as the user who has logged in; returns its output. Raises
-        OperationError."""
+        """Run a shell script as the login user and return its output.
+
+        Raises:
+            OperationError: The script failed or timed out.
+        """
 
     async def run(self, script: str, *words: str, data: bytes = b"", within_s: float) -> str:
-        """Run a shell script as root, with `data` as input; returns its output. Raises
-        OperationError."""
+        """Run a shell script as root, with `data` on stdin, and return its output.
+
+        Raises:
+            OperationError: The script failed or timed out.
+        """
 
 
 async def look(host: Host, managers: tuple[str, ...]) -> Facts:
-    """Read the facts about a machine. `managers` are addresses such as 10.0.0.1:7410. Raises
-    OperationError."""
-    began_s = time.time()
-    places = {_place(each): each for each in managers}
-    text = await host.look(facts.LOOK, *places, within_s=LOOK_DEADLINE_S)
-    found = facts.read(text, began_s, time.time())
-    if found is None:
+    """Gather facts about a machine. `managers` holds addresses such as "10.0.0.1:7410".
+
+    Raises:
+        OperationError: The probe script failed, or its output is incomplete.
+    """
+    started_at_s = time.time()
+    addresses = {_place(address): address for address in managers}
+    text = await host.look(facts.LOOK, *addresses, within_s=LOOK_DEADLINE_S)
+    host_facts = facts.read(text, started_at_s, time.time())
+    if host_facts is None:
         raise OperationError(
-            f"{host.name} has no shell that can say what it is; is it a Linux machine?"
+            f"cannot identify the system on {host.name}; check that it runs Linux and has a shell"
         )
-    return found._replace(manager=places.get(found.manager, ""))
+    return host_facts._replace(manager=addresses.get(host_facts.manager, ""))
 
 
 def _place(address: str) -> str:
-    """HOST/PORT, as bash has it."""
+    """Convert an address to the HOST/PORT form that bash's /dev/tcp uses."""
     name, _, port = address.rpartition(":")
     return f"{name.strip('[]')}/{port}"
 
 
 async def own_id(host: Host) -> tuple[str, str]:
-    """The name and id of the node that the machine is. Raises OperationError."""
+    """Return the node name and ID of a machine that has joined a cluster."""
     config = json.loads(await host.run(OWN, within_s=LOOK_DEADLINE_S))
     return str(config["name"]), str(config["node_id"])
 
 
 async def install(host: Host, package: PackageFile) -> None:
-    """Install a package. Raises OperationError."""
+    """Upload and install a package. Raise OperationError on failure."""
     size = str(len(package.data))
     await host.run(INSTALL, size, data=package.data, within_s=INSTALL_DEADLINE_S)
 
 
 async def join(host: Host, token: str, manager: str, name: str | None) -> None:
-    """Join the machine unless it has joined, and wait until it is ready for tasks. Raises
-    OperationError."""
-    words = (manager, *(("--name", name) if name else ()))
-    await host.run(JOIN, *words, data=f"{token}\n".encode(), within_s=JOIN_DEADLINE_S)
+    """Join the machine to the cluster, if needed, and wait until it is ready for tasks."""
+    args = (manager, *(("--name", name) if name else ()))
+    await host.run(JOIN, *args, data=f"{token}\n".encode(), within_s=JOIN_DEADLINE_S)
 
 
 def check(host: Host, found: Facts, package: PackageFile | None, managers: tuple[str, ...]) -> None:
-    """Raise OperationError with all problems, before anything is changed."""
+    """Raise an OperationError that lists every problem that prevents the machine from joining."""
     problems = facts.problems(found, package, managers)
     if problems:
         first, *others = (f"{host.name}: {problem}" for problem in problems)
