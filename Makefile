@@ -1,16 +1,16 @@
-# Everything a developer or an operator of a local cluster does here, one word each.
+# Common tasks for developers and for operators of a local cluster.
 
-# Debian's Python is an eighth faster than one that was built without its optimizations, as others on the path
-# often are, and its packages of Skep use it.
+# Prefer Debian's Python, which Skep's packages also use. It is about 12% faster than the unoptimized builds that are
+# often on the PATH.
 PYTHON ?= $(shell /usr/bin/python3 -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null && echo /usr/bin/python3 || echo python3)
 BIN := .venv/bin
 STAMP := .venv/.made-from-constraints
-# A package with the files for terminals in the web page, which needs none of those that it depends on.
+# The package that provides the web UI's terminal assets. Its dependencies are not needed.
 TERMINAL := deploy/terminal.txt
-# Twice quiet: pip says what went wrong and nothing else.
+# With --quiet given twice, pip prints only errors.
 PIP := $(BIN)/python -m pip --quiet --quiet --disable-pip-version-check
-# By the machine's certificates, where it has any: it may trust a proxy of its own. Silent, since pip is there
-# for what uv can't do, and says what is wrong.
+# Use the system's CA certificates if there are any, since they may include a proxy's. Errors from uv are suppressed,
+# because pip is the fallback and reports them.
 UV := $(BIN)/uv pip install --python $(BIN)/python --no-build-isolation \
   $(if $(wildcard /etc/ssl/certs/ca-certificates.crt),--system-certs)
 
@@ -21,11 +21,11 @@ help:  ## show this list
 	@sed -n 's/^\([a-z-]*\):.*## \(.*\)/\1|\2/p' $(MAKEFILE_LIST) | awk -F'|' '{printf "  make %-12s %s\n", $$1, $$2}'
 	@$(PYTHON) -B -m tests.suites
 
-setup: $(STAMP)  ## make .venv with Skep and its tools, as pinned in constraints.txt
+setup: $(STAMP)  ## create .venv with Skep and the tools pinned in constraints.txt
 
-# PySyncObj comes as source only. What builds it, and Skep, is installed first and is pinned as well: without
-# isolation no newer setuptools is fetched. The rest is uv's, which needs 3 s where pip needs
-# 40; where it can't reach what pip can, as with an index from pip's own configuration, pip does it.
+# PySyncObj has only a source distribution. The pinned tools that build it and Skep are installed first, and build
+# isolation is disabled so that no newer setuptools is fetched. uv installs the rest, in 3 s instead of pip's 40 s. If
+# uv fails, for example because only pip is configured with the package index, pip takes over.
 $(STAMP): constraints.txt pyproject.toml $(TERMINAL)
 	@$(PYTHON) -m ensurepip --version >/dev/null 2>&1 || { \
 	  if [ "$$(id -u)" = 0 ] && command -v apt-get >/dev/null; then \
@@ -34,36 +34,36 @@ $(STAMP): constraints.txt pyproject.toml $(TERMINAL)
 	  else \
 	    echo "Python's venv module is missing; run: sudo apt-get install python3-venv" >&2; exit 1; \
 	  fi; }
-	@$(BIN)/python -c '' 2>/dev/null || { echo "making .venv"; $(PYTHON) -m venv --clear .venv; }
-	@echo "installing what constraints.txt pins"
+	@$(BIN)/python -c '' 2>/dev/null || { echo "creating .venv"; $(PYTHON) -m venv --clear .venv; }
+	@echo "installing the packages pinned in constraints.txt"
 	@awk '/^[a-z]/ { wanted = /^(packaging|setuptools|uv|wheel)==/ } wanted' constraints.txt | $(PIP) install --require-hashes -r /dev/stdin
 	@$(UV) --require-hashes -r constraints.txt 2>/dev/null || \
 	  $(PIP) install --no-compile --require-hashes --no-build-isolation -r constraints.txt
 	@$(UV) --no-deps --require-hashes -r $(TERMINAL) 2>/dev/null || \
 	  $(PIP) install --no-compile --no-deps --require-hashes -r $(TERMINAL)
-	@# By a path in a .pth file: the import hook that is the default takes longer to load than Python itself.
+	@# Use a path in a .pth file, because the default import hook takes longer to load than Python itself.
 	@$(UV) --no-deps --config-setting editable_mode=compat -e . 2>/dev/null || \
 	  $(PIP) install --no-deps --no-build-isolation --config-settings editable_mode=compat -e .
-	@# Once, for all processes of all clusters to come: some environments forbid Python to do it.
-	@# On all processors, unlike pip; and like pip, without a word of what a package has for other Pythons.
-	@# Nor what no process loads: pip has done its work, mypy is machine code, and Pygments colours failures.
+	@# Compile once for all future processes, because some environments disable writing bytecode.
+	@# Unlike pip, use all CPUs. Like pip, silently skip files that are meant for other Python versions.
+	@# Skip packages that Skep does not load: pip is done, mypy is native code, and Pygments only colors failures.
 	@$(BIN)/python -m compileall -qq -j 0 -x '/(pip|setuptools|mypyc?|pygments|nicegui)/' .venv/lib skep manager worker netproxy || true
 	@touch $@
 
-up: setup  ## start a local cluster and deploy the example; ARGS="..." goes to `skep up`
+up: setup  ## start a local cluster and deploy the example; ARGS="..." is passed to `skep up`
 	@$(BIN)/skep up examples/timecheck.yaml $(ARGS)
 
-down: setup  ## stop the local cluster and remove what it left
+down: setup  ## stop the local cluster and remove its data
 	@$(BIN)/skep down $(ARGS)
 
-test: setup  ## run the fast tests, or SUITE="name ..."; ARGS="..." goes to pytest
+test: setup  ## run the fast tests, or SUITE="name ..."; ARGS="..." is passed to pytest
 	@$(BIN)/python -m $(if $(SUITE)$(if $(ARGS),,fast),tests.run $(SUITE) --,pytest) $(ARGS)
 
-bench: setup  ## on a quiet machine: run all benchmarks, and write their tables in docs/; ARGS="store net" runs some
+bench: setup  ## run the benchmarks on an idle machine and update their tables in docs/; ARGS="store net" selects some
 	@$(BIN)/python -m bench $(ARGS)
 
-# By their first lines, since most have no extension.
-check: setup  ## lint, formatting, types and layers; the page's JavaScript, and shell scripts
+# Shell scripts are found by their shebang, because most have no extension.
+check: setup  ## check formatting, types and import layers, and lint Python, JavaScript and shell scripts
 	@$(BIN)/ruff check .
 	@$(BIN)/ruff format --check .
 	@$(BIN)/oxlint --deny-warnings --format=unix
@@ -76,10 +76,10 @@ format: setup  ## format the code and apply the linter's safe fixes
 	@$(BIN)/ruff check --fix --quiet . || true
 	@$(BIN)/ruff format .
 
-api: setup  ## write proto/skep/v1/*.proto from the types in skep/domain
+api: setup  ## generate proto/skep/v1/*.proto from the types in skep/domain
 	@$(BIN)/python -m skep.api.protofiles
 
-site: setup  ## build the site from docs/ in build/site; open its index.html
+site: setup  ## build the website from docs/ into build/site/index.html
 	@command -v npm >/dev/null || deploy/apt-install npm
 	@$(UV) --require-hashes -r deploy/site/constraints.txt 2>/dev/null || \
 	  $(PIP) install --require-hashes -r deploy/site/constraints.txt
@@ -88,13 +88,13 @@ site: setup  ## build the site from docs/ in build/site; open its index.html
 package: setup  ## build packages for amd64 and arm64 in dist/; ARGS="--arch amd64" builds one
 	@$(BIN)/python deploy/package/build.py $(ARGS)
 
-release: setup  ## all files of release VERSION=X in dist/X, signed with KEY=ID of gpg; ARGS=--trial: without tests
+release: setup  ## build release VERSION=X in dist/X, signed with GPG key KEY=ID; ARGS=--trial skips the tests
 	@$(BIN)/python deploy/release/build.py "$(VERSION)" --key "$(KEY)" $(ARGS)
 
-# The packages of `make site` have a file of their own, since `make setup` installs all of constraints.txt.
+# The dependencies of `make site` are pinned separately, because `make setup` installs all of constraints.txt.
 COMPILE := $(BIN)/uv pip compile --quiet --universal --python-version 3.11 --generate-hashes --no-header
 
-lock: setup  ## pin what pyproject.toml asks for; ARGS=--upgrade takes the newest versions
+lock: setup  ## pin the dependencies in pyproject.toml; ARGS=--upgrade selects the latest versions
 	@cp constraints.txt constraints.new
 	@$(COMPILE) --extra dev --extra ingress --output-file constraints.new $(ARGS) pyproject.toml
 	@{ echo '# Every package that Skep and its tools need, pinned by hash. Made by `make lock`; do not edit.'; \
@@ -107,6 +107,6 @@ lock: setup  ## pin what pyproject.toml asks for; ARGS=--upgrade takes the newes
 	  cat constraints.new; } > deploy/site/constraints.txt
 	@rm constraints.new
 
-clean:  ## remove .venv and what the tools leave behind
+clean:  ## remove .venv, build output and caches
 	@rm -rf .venv build dist *.egg-info .hypothesis .import_linter_cache .mypy_cache .pytest_cache .ruff_cache
 	@find . -name __pycache__ -type d -not -path './.git/*' -prune -exec rm -rf {} +

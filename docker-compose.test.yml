@@ -1,20 +1,19 @@
-# A cluster of containers on one machine, for `make test SUITE=cluster`: three managers, three workers, and a
-# client. To have it by itself, as root: `deploy/test-cluster up`, and `down` when done with it.
+# A single-machine cluster of containers for `make test SUITE=cluster`: three managers, three workers and a client. To
+# run it manually, use `deploy/test-cluster up` and `deploy/test-cluster down` as root.
 #
-# Each worker has a Docker engine of its own, in its container. The host's would not do: a task's container
-# is put into a network namespace that the worker's netproxy has made, which is a file in the worker's own
-# mounts, by a runtime that is in the worker's own file system; and a worker that is killed must take its
-# containers along, as a machine does that loses power. A worker's /var/lib/docker is a volume,
-# since overlay file systems can't be stacked.
+# Each worker runs its own Docker engine inside its container. The host's engine would not work: a task's container
+# joins a network namespace that is a file in the worker's mounts, using a runtime in the worker's file system.
+# Killing a worker must also kill its containers, as a power failure would. A worker's /var/lib/docker is a volume,
+# because overlay file systems cannot be stacked.
 #
 # Managers run an agent and a netproxy too, as they do on machines, so all six nodes are privileged.
 # Managers are drained and have no Docker engine.
 #
-# A node's addresses are fixed, so that it has them again when it comes back.
+# Node addresses are static, so that they survive a restart.
 
 x-node: &node
   image: skep-node:test
-  init: false  # the image has its own
+  init: false  # the image has its own init
   stop_grace_period: 10s
 
 x-environment: &environment
@@ -27,7 +26,7 @@ x-environment: &environment
 x-machine: &machine
   <<: *node
   privileged: true
-  # Of memory, as on a machine: what was there before a start would be taken for what is.
+  # A tmpfs, as on a real machine. Otherwise, stale files from before a restart would look current.
   tmpfs: [/run:exec]
   volumes: [/etc/skep, /var/lib/skep-manager, /var/lib/skep-agent, /var/lib/skep-netproxy, /var/lib/docker, "shared:/shared"]
 

@@ -1,7 +1,7 @@
-# A node of Skep: manager, worker with an engine of its own, or client. Built by deploy/image/build.
+# A Skep node: a manager, a worker with its own engine, or a client. Built by deploy/image/build.
 #
-# BASE is any Debian 12. That script gives one that has all of the packages already, so that nothing
-# is fetched meanwhile; of another one, such as this default, the missing ones come by apt.
+# BASE is any Debian 12 image. The script supplies one that already has all packages, so the build needs no network.
+# With any other base, including the default, missing packages are installed with apt.
 ARG BASE=debian:bookworm-slim
 
 FROM ${BASE} AS base
@@ -25,7 +25,7 @@ RUN python3 -m venv /opt/skep && \
 FROM base
 COPY --from=installed /opt/skep /opt/skep
 COPY entrypoint.py /opt/skep/bin/skep-node
-# An image that needs no registry, for services in tests: `docker import /usr/share/skep/busybox.tar busybox:test`.
+# A test image that needs no registry: `docker import /usr/share/skep/busybox.tar busybox:test`.
 RUN chmod 755 /opt/skep/bin/skep-node && \
     mkdir -p /tmp/root/bin /tmp/root/tmp && \
     cp /bin/busybox /tmp/root/bin/ && \
@@ -33,5 +33,5 @@ RUN chmod 755 /opt/skep/bin/skep-node && \
     tar -C /tmp/root -cf /usr/share/skep/busybox.tar . && \
     rm -r /tmp/root
 ENV PATH=/opt/skep/bin:/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin
-# The first process reaps what tasks leave behind.
+# tini reaps the orphaned processes of tasks.
 ENTRYPOINT ["/usr/bin/tini", "--", "skep-node"]

@@ -20,7 +20,7 @@ POLICY = UpdatePolicy(
 )
 
 
-class Teller:
+class ProgressPrinter:
     """Progress callback that prints a line whenever the service's state changes."""
 
     def __init__(self) -> None:
@@ -47,7 +47,7 @@ def release(cluster: sync.Cluster, name: str, image: str, timeout_s: float = 120
     print(f"{name}: revision {service.revision} uses {image}")
     try:
         cluster.wait_converged(
-            {service.id: service.revision}, timeout_s=timeout_s, progress=Teller()
+            {service.id: service.revision}, timeout_s=timeout_s, progress=ProgressPrinter()
         )
     except client.WaitError as error:
         print(error)

@@ -1,4 +1,4 @@
-# Laid over rolling.yaml: more replicas, spread over zones, no more than two of them on a node.
+# Overrides for rolling.yaml: more replicas, spread across zones, with at most two per node.
 services:
   web:
     environment:

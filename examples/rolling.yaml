@@ -1,13 +1,13 @@
 # A service that is updated two replicas at a time, and rolled back automatically if the new ones fail.
 #
-# `skep up examples/rolling.yaml`, then change RELEASE below (or put RELEASE=2 before the command) and
-# run it again. With `-c examples/rolling.yaml -c examples/rolling-prod.yaml`, `skep stack config`
-# shows how a second file changes the first.
+# Run `skep up examples/rolling.yaml`, then change RELEASE below (or set RELEASE=2 in the
+# environment) and run it again. To see how a second file overrides the first, run `skep stack
+# config` with `-c examples/rolling.yaml -c examples/rolling-prod.yaml`.
 name: rolling
 
 services:
   web:
-    # web.py answers with its replica's name.
+    # web.py responds with its replica's name.
     command: python3 web.py {{.Task.Address}}:8080
     working_dir: .
     environment:
@@ -25,14 +25,15 @@ services:
       replicas: 4
       update_config:
         parallelism: 2
-        # At least as long as the monitor: each pair proves the release to the next one.
+        # At least as long as `monitor`, so that each batch is verified before the next one starts.
         delay: 5s
-        # A replica that fails within this time after it became healthy counts against the update.
+        # A replica that fails within this period after becoming healthy counts as an update
+        # failure.
         monitor: 5s
         failure_action: rollback
         # The old replica serves until the new one is healthy.
         order: start-first
       rollback_config:
-        # Back as quickly as possible.
+        # Roll back all replicas at once.
         parallelism: 0
         order: start-first

@@ -1,11 +1,11 @@
-# A first stack: `skep up examples/timecheck.yaml`, then open the addresses that it prints.
+# A first stack. Run `skep up examples/timecheck.yaml`, then open the addresses that it prints.
 #
-# It needs a shell and python3 in the usual places (/usr/bin, /usr/local/bin) and nothing else.
+# It requires only a shell and python3 in a standard location (/usr/bin or /usr/local/bin).
 name: demo
 
 services:
   timecheck:
-    # Prints the time every five seconds. `$$` is a dollar sign that is the shell's, not this file's.
+    # Prints the time every five seconds. `$$` passes a literal dollar sign to the shell.
     command:
       - sh
       - -c
@@ -20,8 +20,9 @@ services:
       replicas: 2
 
   web:
-    # Each replica listens on its own address and says who it is. On several machines, web.py must be
-    # on all of them, at the same place and readable by all users: /srv/examples, for instance.
+    # Each replica listens on its own address and responds with its name. In a multi-node cluster,
+    # web.py must be at the same path on every node and readable by all users, for example in
+    # /srv/examples.
     command: python3 web.py {{.Task.Address}}:8080
     working_dir: .
     stop_grace_period: 30s

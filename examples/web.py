@@ -16,11 +16,11 @@ HEAD_LIMIT_BYTES = 16 * 1024
 # Drain timeouts: for connections that the kernel has already accepted, for new connections that
 # have not sent anything yet, and for in-flight requests.
 ACCEPT_S = 0.1
-FIRST_WORD_S = 1
+FIRST_BYTE_S = 1
 DRAIN_LIMIT_S = 20
 
 
-def who() -> str:
+def replica_name() -> str:
     """Return this replica's name, built from the variables that the engine sets for each task."""
     service = os.environ.get("SKEP_SERVICE_NAME", "web")
     slot = os.environ.get("SKEP_TASK_SLOT", "0")
@@ -55,7 +55,7 @@ def serve(host: str, port: int) -> None:
 
     # Block SIGTERM before starting threads, which inherit the mask, so that `sigwait` receives it.
     signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
-    body = f"Hello from {who()}\n".encode()
+    body = f"Hello from {replica_name()}\n".encode()
     stop = threading.Event()
     states: dict[socket.socket, str] = {}  # "new", "busy" or "idle"
 
@@ -102,19 +102,19 @@ def serve(host: str, port: int) -> None:
     server = socket.create_server((host, port), backlog=1024)
     acceptor = threading.Thread(target=accept, daemon=True)
     acceptor.start()
-    print(f"{who()}: serving on {host}:{port}", flush=True)
+    print(f"{replica_name()}: serving on {host}:{port}", flush=True)
     signal.sigwait({signal.SIGTERM})
     stop.set()
     time.sleep(ACCEPT_S)
     server.shutdown(socket.SHUT_RDWR)
     acceptor.join()
     drain(states)
-    print(f"{who()}: drained", flush=True)
+    print(f"{replica_name()}: drained", flush=True)
 
 
 def drain(states: dict) -> None:
     """Close idle connections and wait for in-flight requests."""
-    for closable, limit_s in (({"idle"}, FIRST_WORD_S), ({"idle", "new"}, DRAIN_LIMIT_S)):
+    for closable, limit_s in (({"idle"}, FIRST_BYTE_S), ({"idle", "new"}, DRAIN_LIMIT_S)):
         for connection, state in states.copy().items():
             if state in closable:
                 try:

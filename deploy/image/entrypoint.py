@@ -36,7 +36,7 @@ IDENTITY = Path("/var/lib/skep-manager/identity")
 DOCKER_SOCKET = Path("/var/run/docker.sock")
 MANAGER, WORKER, CLIENT = "manager", "worker", "client"
 # Retry interval while the engine is starting, or the cluster does not exist yet or has no leader.
-LOOK_PERIOD_S = 0.2
+POLL_INTERVAL_S = 0.2
 # Keeps a process that exits immediately from spinning the CPU with restarts.
 RESTART_DELAY_S = 1.0
 # Shorter than the time Docker waits before sending SIGKILL.
@@ -48,7 +48,7 @@ SIGNALS = {signal.SIGTERM, signal.SIGINT, signal.SIGCHLD}
 INSIDE = "--in-its-own-cgroup"
 
 
-def hear_signals() -> None:
+def unblock_signals() -> None:
     """Unblock the signals that this process waits for."""
     signal.pthread_sigmask(signal.SIG_UNBLOCK, SIGNALS)
 
@@ -61,7 +61,7 @@ class Process:
     command: tuple[str, ...]
     has_log: bool = False
     # The process is started only while this file exists, because a node's role can change.
-    needs: Path | None = None
+    required_file: Path | None = None
     running: subprocess.Popen[bytes] | None = None
     start_at: float = 0.0
 
@@ -77,16 +77,16 @@ class Process:
             stdout=log,
             stderr=log,
             start_new_session=True,
-            preexec_fn=hear_signals,
+            preexec_fn=unblock_signals,
         )
         print(f"node: process={self.name} state=started pid={self.running.pid}", flush=True)
 
-    def look(self, now: float) -> None:
+    def reconcile(self, now: float) -> None:
         """Start the process if it is not running, with a short delay after an exit."""
         if self.running is not None and (code := self.running.poll()) is not None:
             print(f"node: process={self.name} state=ended code={code}", flush=True)
             self.running, self.start_at = None, now + RESTART_DELAY_S
-        should_run = self.needs is None or self.needs.exists()
+        should_run = self.required_file is None or self.required_file.exists()
         if self.running is None and now >= self.start_at and should_run:
             self.start()
 
@@ -101,7 +101,7 @@ class Node:
     founder: str = os.environ.get("SKEP_NODE_FOUNDER", "")
     vip: str = os.environ.get("SKEP_NODE_VIP", "auto")
 
-    def enter_cluster(self) -> None:
+    def init_or_join(self) -> None:
         """Initialize or join the cluster. Both operations are idempotent."""
         node_flags = ("--name", self.name, "--advertise-addr", self.address)
         if self.address == self.founder:
@@ -114,9 +114,9 @@ class Node:
                 "join", *node_flags, *availability, token.read_text(), self.founder
             ):
                 return
-            time.sleep(LOOK_PERIOD_S)
+            time.sleep(POLL_INTERVAL_S)
 
-    def invite(self) -> None:
+    def publish_credentials(self) -> None:
         """Drain the first manager, then publish the join tokens and the client's identity."""
         # Without systemd, `skep init --availability` only prints this command.
         run_until_success("skep", "node", "update", "--availability", "drain", self.name)
@@ -144,23 +144,25 @@ class Node:
     def processes(self) -> list[Process]:
         """Return the node's daemons in start order. They are stopped in reverse order."""
         return [
-            ours("manager", "skep.manager.main"),
-            ours("netproxy", "skep.netproxy.main", "--vip", self.vip),
-            ours("agent", "skep.worker.main"),
+            skep_daemon("manager", "skep.manager.main"),
+            skep_daemon("netproxy", "skep.netproxy.main", "--vip", self.vip),
+            skep_daemon("agent", "skep.worker.main"),
         ]
 
 
-def ours(name: str, module: str, *flags: str) -> Process:
+def skep_daemon(name: str, module: str, *flags: str) -> Process:
     """Return a Skep daemon that runs while its configuration file exists."""
     path = ETC / f"{name}.json"
     python = shutil.which("python3") or sys.executable
-    return Process(name, (python, "-P", "-m", module, "--config", str(path), *flags), needs=path)
+    return Process(
+        name, (python, "-P", "-m", module, "--config", str(path), *flags), required_file=path
+    )
 
 
-def skep(*words: str) -> bool:
+def skep(*args: str) -> bool:
     """Run a `skep` command and return whether it succeeded."""
     result = subprocess.run(
-        ("skep", *words), stdin=subprocess.DEVNULL, preexec_fn=hear_signals, check=False
+        ("skep", *args), stdin=subprocess.DEVNULL, preexec_fn=unblock_signals, check=False
     )
     return result.returncode == 0
 
@@ -173,7 +175,7 @@ def run_until_success(*command: str) -> str:
             return subprocess.check_output(
                 command, stdin=subprocess.DEVNULL, text=True, env=environ
             )
-        time.sleep(LOOK_PERIOD_S)
+        time.sleep(POLL_INTERVAL_S)
 
 
 def engine_config() -> dict[str, Any]:
@@ -253,14 +255,14 @@ def start_engine(engine: Sequence[Process]) -> None:
     for process in engine:
         process.start()
     while engine and not DOCKER_SOCKET.is_socket():
-        time.sleep(LOOK_PERIOD_S)
+        time.sleep(POLL_INTERVAL_S)
 
 
 def supervise(processes: Sequence[Process]) -> None:
     """Keep the processes running until SIGTERM, then stop them in reverse order."""
     while True:
         for process in processes:
-            process.look(time.monotonic())
+            process.reconcile(time.monotonic())
         received = signal.sigtimedwait(SIGNALS, RESTART_DELAY_S / 2)
         if received is not None and received.si_signo != signal.SIGCHLD:
             break
@@ -294,9 +296,9 @@ def main() -> None:
     prepare()
     engine = node.engine()
     start_engine(engine)
-    node.enter_cluster()
+    node.init_or_join()
     if node.address == node.founder and os.fork() == 0:
-        node.invite()
+        node.publish_credentials()
         os._exit(0)
     supervise([*engine, *node.processes()])
 

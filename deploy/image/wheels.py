@@ -33,7 +33,7 @@ PLATFORMS = (
     "manylinux_2_34",
 )
 # Sources of the Skep wheel.
-OWN = ("skep", "manager", "worker", "netproxy", "pyproject.toml", "README.md", "MANIFEST.in")
+SOURCES = ("skep", "manager", "worker", "netproxy", "pyproject.toml", "README.md", "MANIFEST.in")
 # If this file exists, it is included in every artifact.
 LICENSE = ROOT / "LICENSE"
 
@@ -66,7 +66,7 @@ def needed_at_run_time(constraints: str, roots: list[str]) -> dict[str, str]:
     return {package: pins[package] for package in sorted(required)}
 
 
-def pip(*words: str, text: str = "") -> None:
+def pip(*args: str, text: str = "") -> None:
     """Run pip with `text` as a requirements file, using pip's configured package index."""
     with tempfile.NamedTemporaryFile("w", suffix=".txt") as requirements:
         requirements.write(text)
@@ -74,7 +74,7 @@ def pip(*words: str, text: str = "") -> None:
         requirement_args = ("-r", requirements.name) if text else ()
         command = (sys.executable, "-m", "pip", "-qq", "--disable-pip-version-check")
         # The modes of modules in built wheels depend on the umask.
-        subprocess.run((*command, *words, *requirement_args), check=True, umask=0o022)
+        subprocess.run((*command, *args, *requirement_args), check=True, umask=0o022)
 
 
 def _pins() -> dict[str, str]:
@@ -83,13 +83,17 @@ def _pins() -> dict[str, str]:
     return needed_at_run_time((ROOT / "constraints.txt").read_text(), project["dependencies"])
 
 
-def download(folder: Path, arch: str, python: str) -> None:
+def download(directory: Path, arch: str, python: str) -> None:
     """Download the wheels for an architecture and a Python version into a directory."""
     machine = MACHINES[arch]
     target = [f"--platform={platform}_{machine}" for platform in PLATFORMS]
     target += ["--only-binary=:all:", "--implementation=cp", f"--python-version={python}"]
-    text = "".join(pin for name, pin in _pins().items() if name not in SOURCE_ONLY)
-    pip("download", "--no-deps", "--require-hashes", *target, f"--dest={folder}", text=text)
+    text = "".join(
+        render_requirements
+        for name, render_requirements in _pins().items()
+        if name not in SOURCE_ONLY
+    )
+    pip("download", "--no-deps", "--require-hashes", *target, f"--dest={directory}", text=text)
 
 
 def add_license(target: Path) -> None:
@@ -98,14 +102,16 @@ def add_license(target: Path) -> None:
         shutil.copyfile(LICENSE, target)
 
 
-def build(folder: Path) -> None:
+def build(directory: Path) -> None:
     """Build pure-Python wheels for Skep and the source-only packages."""
-    wheel_args = ("wheel", "--no-deps", "--no-build-isolation", f"--wheel-dir={folder}")
-    text = "".join(pin for name, pin in _pins().items() if name in SOURCE_ONLY)
+    wheel_args = ("wheel", "--no-deps", "--no-build-isolation", f"--wheel-dir={directory}")
+    text = "".join(
+        render_requirements for name, render_requirements in _pins().items() if name in SOURCE_ONLY
+    )
     pip(*wheel_args, "--require-hashes", text=text)
     with tempfile.TemporaryDirectory() as copy:
         # Keep build files out of the working tree.
-        for name in OWN:
+        for name in SOURCES:
             if (ROOT / name).is_dir():
                 ignore = shutil.ignore_patterns("__pycache__")
                 shutil.copytree(ROOT / name, Path(copy, name), symlinks=True, ignore=ignore)
@@ -117,10 +123,10 @@ def build(folder: Path) -> None:
         pip(*wheel_args, copy)
 
 
-def pin(folder: Path) -> str:
+def render_requirements(directory: Path) -> str:
     """Return a requirements.txt that pins every wheel in the directory."""
     lines = []
-    for wheel in sorted(folder.glob("*.whl")):
+    for wheel in sorted(directory.glob("*.whl")):
         name, version, *_, platform = wheel.stem.split("-")
         if name.lower() in SOURCE_ONLY and platform != "any":
             raise SystemExit(f"{wheel.name} is specific to {platform}; it must be pure Python")
@@ -132,18 +138,18 @@ def pin(folder: Path) -> str:
 def main() -> None:
     """Build the wheelhouse in an empty directory."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0] if __doc__ else None)
-    parser.add_argument("folder", type=Path)
+    parser.add_argument("directory", type=Path)
     parser.add_argument("--arch", choices=MACHINES, required=True)
     parser.add_argument(
         "--python", default="3.11", help="Python version in the image (default: %(default)s)"
     )
     options = parser.parse_args()
-    options.folder.mkdir(parents=True, exist_ok=True)
-    if any(options.folder.glob("*.whl")):
-        raise SystemExit(f"{options.folder} already contains wheels; specify an empty directory")
-    download(options.folder, options.arch, options.python)
-    build(options.folder)
-    (options.folder / "requirements.txt").write_text(pin(options.folder))
+    options.directory.mkdir(parents=True, exist_ok=True)
+    if any(options.directory.glob("*.whl")):
+        raise SystemExit(f"{options.directory} already contains wheels; specify an empty directory")
+    download(options.directory, options.arch, options.python)
+    build(options.directory)
+    (options.directory / "requirements.txt").write_text(render_requirements(options.directory))
 
 
 if __name__ == "__main__":

@@ -61,9 +61,9 @@ Section: admin
 Priority: optional
 Depends: python3 (>= {oldest}), python3 (<< {after}), libnftables1, passwd
 Suggests: docker.io | podman, wireguard-go
-Description: container orchestrator in the spirit of Docker Swarm
- Skep runs services across machines and keeps them running. This package has the
- command, the manager, and a worker's agent and netproxy.
+Description: container orchestrator inspired by Docker Swarm
+ Skep runs services across machines and keeps them running. This package
+ contains the command-line client, the manager, the agent and netproxy.
 """
 COMMAND = """\
 #!/opt/skep/bin/python3 -P
@@ -75,9 +75,9 @@ sys.exit(main())
 """
 
 
-def unpack(folder: Path, site: Path, arch: str) -> None:
+def unpack(directory: Path, site: Path, arch: str) -> None:
     """Unpack the wheels for this architecture and the pure-Python wheels into `site`."""
-    for path in sorted(folder.glob("*.whl")):
+    for path in sorted(directory.glob("*.whl")):
         if not path.stem.endswith(("-any", wheels.MACHINES[arch])):
             continue
         with zipfile.ZipFile(path) as wheel:
@@ -120,7 +120,7 @@ def write(path: Path, text: str, mode: int = 0o644) -> None:
     path.chmod(mode)
 
 
-def manual() -> str:
+def render_man_page() -> str:
     """Generate the skep(1) man page from `skep --help`."""
     commands = command_line.build()._subparsers
     assert commands is not None
@@ -134,17 +134,17 @@ def manual() -> str:
         ".SH NAME\nskep \\- run services across machines, and keep them running\n"
         ".SH SYNOPSIS\n.B skep\n.I COMMAND\n[\\fIARGUMENT\\fR...]\n"
         f".SH COMMANDS\n{rows}"
-        ".PP\n.B skep\n.I COMMAND\n.B \\-\\-help\nshows what a command takes.\n"
-        ".SH FILES\n.TP\n.I /etc/skep\nthe configuration of manager, agent and netproxy\n"
-        ".TP\n.I /var/lib/skep-manager, /var/lib/skep-agent, /var/lib/skep-netproxy\ntheir state\n"
-        ".TP\n.I /usr/share/doc/skep\nthe documentation\n"
+        ".PP\n.B skep\n.I COMMAND\n.B \\-\\-help\nshows the usage of a command.\n"
+        ".SH FILES\n.TP\n.I /etc/skep\nconfiguration of the manager, agent and netproxy\n"
+        ".TP\n.I /var/lib/skep-manager, /var/lib/skep-agent, /var/lib/skep-netproxy\nstate directories\n"
+        ".TP\n.I /usr/share/doc/skep\ndocumentation\n"
     )
 
 
-def fill(tree: Path, folder: Path, arch: str) -> None:
+def fill(tree: Path, directory: Path, arch: str) -> None:
     """Populate `tree` with the package's files at their installed paths."""
     skep, share = tree / "opt/skep", tree / "usr/share"
-    unpack(folder, skep / "lib/site", arch)
+    unpack(directory, skep / "lib/site", arch)
     add_terminal(skep / "lib/site")
     for python in PYTHONS:
         (skep / f"lib/python{python}").mkdir()
@@ -163,7 +163,7 @@ def fill(tree: Path, folder: Path, arch: str) -> None:
     # Omit the timestamp to keep the build reproducible.
     page = share / "man/man1/skep.1.gz"
     page.parent.mkdir(parents=True)
-    page.write_bytes(gzip.compress(manual().encode(), mtime=0))
+    page.write_bytes(gzip.compress(render_man_page().encode(), mtime=0))
     (tree / "etc/skep").mkdir(parents=True)
 
 
@@ -247,7 +247,7 @@ def main() -> None:
         choices=wheels.MACHINES,
         help="architecture to build for (default: all)",
     )
-    parser.add_argument("--folder", type=Path, default=ROOT / "dist")
+    parser.add_argument("--folder", dest="directory", type=Path, default=ROOT / "dist")
     args = parser.parse_args()
     commit_time = subprocess.run(
         ("git", "-C", ROOT, "log", "-1", "--format=%ct"),
@@ -257,7 +257,7 @@ def main() -> None:
     )
     os.environ.setdefault("SOURCE_DATE_EPOCH", commit_time.stdout.strip() or "0")
     try:
-        build(args.arch or wheels.MACHINES, args.folder)
+        build(args.arch or wheels.MACHINES, args.directory)
     except Unavailable as error:
         sys.exit(f"build.py: {error}")
 

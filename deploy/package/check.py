@@ -64,10 +64,10 @@ def run(*command: object, check: bool = True) -> str:
     return result.stdout
 
 
-def until(what: str, holds: Callable[[], object]) -> None:
+def wait_until(what: str, condition: Callable[[], object]) -> None:
     """Poll until `condition` returns a true value."""
     deadline = time.monotonic() + DEADLINE_S
-    while not holds():
+    while not condition():
         if time.monotonic() > deadline:
             raise SystemExit(f"timed out after {DEADLINE_S:g} s waiting until {what}")
         time.sleep(0.2)
@@ -88,7 +88,7 @@ def bare_root(suite: str) -> Path:
 
 
 @contextlib.contextmanager
-def copy_of(root: Path) -> Iterator[Path]:
+def mount_overlay(root: Path) -> Iterator[Path]:
     """Mount an overlay on top of `root`, and discard the changes on exit."""
     with tempfile.TemporaryDirectory(dir=CACHE) as work:
         upper, overlay_work, merged = (Path(work, name) for name in ("top", "work", "machine"))
@@ -123,9 +123,9 @@ class Machine:
             stderr=subprocess.DEVNULL,
         )
         children = Path(f"/proc/{self._nspawn.pid}/task/{self._nspawn.pid}/children")
-        until("the machine starts", lambda: self._is_init(children.read_text().split()))
+        wait_until("the machine starts", lambda: self._is_init(children.read_text().split()))
         self._init = children.read_text().split()[-1]
-        until("the machine has booted", lambda: re.search("running|degraded", self._state()))
+        wait_until("the machine has booted", lambda: re.search("running|degraded", self._state()))
 
     @staticmethod
     def _is_init(pids: list[str]) -> bool:
@@ -135,14 +135,14 @@ class Machine:
         return self("systemctl", "is-system-running", check=False)
 
     @property
-    def entering(self) -> tuple[str, ...]:
+    def command_prefix(self) -> tuple[str, ...]:
         """The command prefix that runs a command inside the machine."""
         variables = ("PATH=/usr/sbin:/usr/bin:/sbin:/bin", "HOME=/root")
         return ("nsenter", "--all", "--target", self._init, "env", "-i", *variables)
 
     def __call__(self, *command: object, check: bool = True) -> str:
         """Run a command inside the machine and return its output."""
-        return run(*self.entering, *command, check=check)
+        return run(*self.command_prefix, *command, check=check)
 
     def add_address(self) -> None:
         """Configure the network with the host's `ip` command, which the minimal system lacks."""
@@ -160,7 +160,7 @@ class Machine:
         self._nspawn.wait()
 
 
-def next_release(package: Path, release: str, work: Path) -> Path:
+def repackage(package: Path, release: str, work: Path) -> Path:
     """Create a copy of the package with a different version."""
     tree = work / release
     run("dpkg-deb", "--raw-extract", package, tree)
@@ -177,14 +177,14 @@ def next_release(package: Path, release: str, work: Path) -> Path:
 
 def check_suite(suite: str, package: Path) -> None:
     """Test the package's full lifecycle on one Debian release."""
-    with copy_of(bare_root(suite)) as root, tempfile.TemporaryDirectory(dir=CACHE) as work:
+    with mount_overlay(bare_root(suite)) as root, tempfile.TemporaryDirectory(dir=CACHE) as work:
         shutil.copy2(package, root / "root/skep.deb")
         chroot = ("chroot", root, "env", "DEBIAN_FRONTEND=noninteractive")
         run(*chroot, "apt-get", "-qq", "update")
         run(*chroot, "apt-get", "-y", "--no-install-recommends", "install", "/root/skep.deb")
         releases = ("900.1", "900.2")
         for release in releases:
-            shutil.copy2(next_release(package, release, Path(work)), root / "root")
+            shutil.copy2(repackage(package, release, Path(work)), root / "root")
         machine = Machine(root)
         try:
             check_machine(machine, releases)
@@ -204,7 +204,7 @@ def check_machine(machine: Machine, releases: tuple[str, str]) -> None:
     machine("skep", "init", "--name", "n1", "--advertise-addr", ADDRESS)
     command = ("--engine", "process", "--", *TASK)
     machine("skep", "service", "create", "--name", "web", *command)
-    until("the task is running", task_pid)
+    wait_until("the task is running", task_pid)
     task, before = task_pid(), machine.pids()
     first, second = releases
 
@@ -213,7 +213,7 @@ def check_machine(machine: Machine, releases: tuple[str, str]) -> None:
     assert all(after[unit] not in ("0", before[unit]) for unit in UNITS), (before, after)
     assert machine("skep", "version") == f"skep {first}\n"
 
-    until(
+    wait_until(
         "a leader is elected", lambda: "ready" in machine("skep", "node", "ls", check=False).lower()
     )
     output = machine("skep", "upgrade", f"/root/skep_{second}.deb", "--all")
@@ -232,7 +232,7 @@ def check_machine(machine: Machine, releases: tuple[str, str]) -> None:
     assert not task_pid(), "the task is still running"
     # After a reinstall, the machine resumes as the same node from its retained state.
     machine("dpkg", "--install", f"/root/skep_{first}.deb")
-    until("the task is running again", task_pid)
+    wait_until("the task is running again", task_pid)
     machine("apt-get", "-y", "remove", "skep")
     assert not task_pid(), "the task is still running"
     machine(

@@ -1,8 +1,9 @@
 # Scrape jobs for a cluster. Every process serves its metrics at the address in its configuration file
-# ("metrics"). Replace the targets by your own nodes, or use file_sd_configs.
+# ("metrics"). Replace the targets with your own nodes, or use file_sd_configs.
 #
-# Beyond loopback, give each job the identity of a viewer: `skep user create prometheus --role viewer`, then
-# `skep context import prometheus.skep`, whose folder `skep context show` prints. Certificates of nodes name no host:
+# To scrape over anything but loopback, give each job a viewer identity: run `skep user create prometheus --role viewer`
+# and `skep context import prometheus.skep`. `skep context show` prints the identity's directory. Node certificates
+# contain no host names, so verification must be skipped:
 #     scheme: https
 #     tls_config: {ca_file: ca.pem, cert_file: cert.pem, key_file: key.pem, insecure_skip_verify: true}
 global:

@@ -1,4 +1,4 @@
-# Alerts for operators. Each names a first thing to check.
+# Alerts for operators. The `action` annotation suggests what to check first.
 groups:
   - name: skep
     rules:
@@ -7,7 +7,7 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.job }} on {{ $labels.instance }} doesn't answer"
+          summary: "{{ $labels.job }} on {{ $labels.instance }} is not responding"
           action: "On that node: systemctl status {{ $labels.job }}"
 
       - alert: SkepCertificateExpires
@@ -16,22 +16,22 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The certificate of {{ $labels.job }} on {{ $labels.instance }} expires within a week"
-          action: "It should have been renewed: look for 'not renewed' in journalctl -u {{ $labels.job }}"
+          action: "Automatic renewal has not succeeded. Search for 'not renewed' in journalctl -u {{ $labels.job }}"
 
       - alert: SkepNoLeader
         expr: absent(skep_raft_is_leader == 1)
         for: 15s
         labels: {severity: critical}
         annotations:
-          summary: No manager leads. Services continue, but nothing can be changed or replaced
-          action: Check that a majority of the managers runs, and that they reach each other's Raft port
+          summary: The cluster has no leader. Services keep running, but changes are rejected and failed tasks are not replaced
+          action: Check that a majority of the managers are running and can reach each other's Raft port
 
       - alert: SkepManagerLocked
         expr: skep_manager_locked == 1
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "Manager {{ $labels.instance }} has restarted and waits for the unlock key"
+          summary: "Manager {{ $labels.instance }} has restarted and is waiting for the unlock key"
           action: "On that machine: skep unlock"
 
       - alert: SkepManagerBehind
@@ -39,8 +39,8 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "Manager {{ $labels.instance }} is behind the others"
-          action: "Its disk or its link may be slow: see 'Disk syncs' in the dashboard"
+          summary: "Manager {{ $labels.instance }} is lagging behind the other managers"
+          action: "Its disk or network may be slow. See 'Disk syncs' in the dashboard"
 
       - alert: SkepSlowCommits
         expr: histogram_quantile(0.99, sum by (le) (rate(skep_raft_commit_seconds_bucket[5m]))) > 0.5
@@ -48,7 +48,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: Commits take more than half a second
-          action: "A slow disk may delay all of them: see 'Disk syncs' in the dashboard"
+          action: "A slow disk can delay every commit. See 'Disk syncs' in the dashboard"
 
       - alert: SkepManagerDiskFills
         expr: skep_raft_disk_free_bytes < 1e9
@@ -56,7 +56,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "The disk of manager {{ $labels.instance }} is nearly full"
-          action: "Below 128 MB it accepts no changes: free some space"
+          action: "Free up disk space. The manager rejects changes when less than 128 MB is available"
 
       - alert: SkepNodeDown
         expr: max by (role, state) (skep_nodes{state="down"}) > 0
@@ -72,14 +72,14 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $value }} tasks have no suitable node"
-          action: skep service ps shows why
+          action: Run 'skep service ps' to see the reason
 
       - alert: SkepServiceShort
         expr: max by (service) (skep_service_tasks_desired - skep_service_tasks_running) > 0
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.service }} lacks {{ $value }} tasks"
+          summary: "{{ $labels.service }} is missing {{ $value }} tasks"
           action: "skep service why {{ $labels.service }}"
 
       - alert: SkepAgentWithoutLeader
@@ -88,21 +88,21 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The agent on {{ $labels.instance }} has no session with a leader"
-          action: Check that it reaches the managers' control port
+          action: Check that the agent can reach the managers' control port
 
       - alert: SkepNodeDiskFills
         expr: skep_node_disk_warning > 0
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "A disk of {{ $labels.instance }} is nearly full"
+          summary: "A disk on {{ $labels.instance }} is nearly full"
           action: skep node ls
 
       - alert: SkepAgentDisk
         expr: increase(skep_worker_save_failures_total[10m]) > 0
         labels: {severity: critical}
         annotations:
-          summary: "The agent on {{ $labels.instance }} can't write to its disk"
+          summary: "The agent on {{ $labels.instance }} cannot write to its disk"
           action: Check whether the disk is full
 
       - alert: SkepNetworkNotApplied
@@ -110,7 +110,7 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $value }} network changes can't be applied on {{ $labels.instance }}"
+          summary: "{{ $value }} network changes could not be applied on {{ $labels.instance }}"
           action: skep network doctor
 
       - alert: SkepNetworkBehind
@@ -118,7 +118,7 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "The netproxy on {{ $labels.instance }} is connected to no manager and outdated"
+          summary: "The netproxy on {{ $labels.instance }} is out of date and not connected to a manager"
           action: skep network doctor
 
       - alert: SkepActorRestarts
@@ -126,7 +126,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.actor }} on {{ $labels.instance }} crashes repeatedly"
-          action: Its log has the reason; attach it to a bug report
+          action: Check the process's log for the cause, and attach it to a bug report
 
       - alert: SkepStalls
         expr: rate(skep_loop_stall_seconds_total[5m]) > 0.2

@@ -38,9 +38,9 @@ _NO_LICENSE = "Skep does not have a license yet"
 _COMMIT = re.compile(r"^Commit `([0-9a-f]{40})`", re.MULTILINE)
 
 
-def git(*words: str) -> str:
+def git(*args: str) -> str:
     """Run a git command in this repository and return its output."""
-    command = ("git", "-C", ROOT, *words)
+    command = ("git", "-C", ROOT, *args)
     return subprocess.run(command, check=True, capture_output=True, text=True).stdout
 
 
@@ -49,7 +49,7 @@ def make(*targets: str) -> None:
     subprocess.run(("make", "-C", ROOT, "--no-print-directory", *targets, "ARGS="), check=True)
 
 
-def changes() -> dict[str, str]:
+def changelog_sections() -> dict[str, str]:
     """Return the sections of CHANGELOG.md by version, latest first."""
     sections = re.split(r"^## ", (ROOT / "CHANGELOG.md").read_text(), flags=re.MULTILINE)
     return {section.partition("\n")[0]: section for section in sections[1:]}
@@ -61,7 +61,7 @@ def earlier_commits() -> dict[str, str]:
     The commit is "" if CHANGELOG.md does not list one. Upgrade tests build the previous release
     from its commit.
     """
-    matches = {version: _COMMIT.search(text) for version, text in changes().items()}
+    matches = {version: _COMMIT.search(text) for version, text in changelog_sections().items()}
     matches.pop(__version__, None)
     return {version: line[1] if line else "" for version, line in matches.items()}
 
@@ -75,7 +75,7 @@ def problems(version: str) -> Iterator[str]:
         yield f"skep/__init__.py has version {__version__}, not {version}"
     if "version" in tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]:
         yield "pyproject.toml sets its own version; remove it"
-    if "\n- " not in changes().get(version, ""):
+    if "\n- " not in changelog_sections().get(version, ""):
         yield f"CHANGELOG.md is missing a '## {version}' section that lists the changes"
     for earlier, commit in earlier_commits().items():
         if not commit:
@@ -87,20 +87,20 @@ def problems(version: str) -> Iterator[str]:
             yield f"{path.relative_to(ROOT)}: {match[0]}: use skep_*, which matches any version"
 
 
-def build(folder: Path, archs: list[str]) -> None:
+def build(directory: Path, archs: list[str]) -> None:
     """Build the packages, the tarballs, the wheel, the source archive and the website."""
-    package = (sys.executable, ROOT / "deploy/package/build.py", f"--folder={folder}")
+    package = (sys.executable, ROOT / "deploy/package/build.py", f"--folder={directory}")
     subprocess.run((*package, *(f"--arch={arch}" for arch in archs)), check=True)
     with tempfile.TemporaryDirectory() as work:
         wheels.build(Path(work))
         [wheel] = Path(work).glob("skep-*.whl")
-        shutil.copy2(wheel, folder)
+        shutil.copy2(wheel, directory)
     name = f"skep-{__version__}"
-    git("archive", f"--prefix={name}/", f"--output={folder / f'{name}.tar.gz'}", "HEAD")
+    git("archive", f"--prefix={name}/", f"--output={directory / f'{name}.tar.gz'}", "HEAD")
     make("site")
-    shutil.copytree(ROOT / "build/site", folder / "site")
-    for directory in (folder, folder / "site"):
-        wheels.add_license(directory / wheels.LICENSE.name)
+    shutil.copytree(ROOT / "build/site", directory / "site")
+    for target in (directory, directory / "site"):
+        wheels.add_license(target / wheels.LICENSE.name)
 
 
 def digest(path: Path) -> str:
@@ -109,41 +109,41 @@ def digest(path: Path) -> str:
         return hashlib.file_digest(file, "sha256").hexdigest()
 
 
-def index(folder: Path, epoch: int) -> None:
+def index(directory: Path, epoch: int) -> None:
     """Write the apt index: Packages lists the .deb files, and Release holds its checksums."""
     entries, archs = [], set()
-    for path in sorted(folder.glob("*.deb")):
+    for path in sorted(directory.glob("*.deb")):
         control = subprocess.run(("dpkg-deb", "-f", path), check=True, capture_output=True).stdout
         fields = control.decode().strip()
         archs.update(re.findall(r"^Architecture: (.*)", fields, re.MULTILINE))
         size = path.stat().st_size
         file_fields = f"Filename: ./{path.name}\nSize: {size}\nSHA256: {digest(path)}\n"
         entries.append(f"{fields}\n{file_fields}")
-    packages = folder / "Packages"
+    packages = directory / "Packages"
     packages.write_text("\n".join(entries))
-    compressed = folder / "Packages.gz"
+    compressed = directory / "Packages.gz"
     compressed.write_bytes(gzip.compress(packages.read_bytes(), mtime=0))
     sums = "".join(f" {digest(p)} {p.stat().st_size} {p.name}\n" for p in (packages, compressed))
-    (folder / "Release").write_text(
+    (directory / "Release").write_text(
         f"Origin: Skep\nLabel: Skep\nArchitectures: {' '.join(sorted(archs))}\n"
         f"Date: {email.utils.formatdate(epoch, usegmt=True)}\nSHA256:\n{sums}"
     )
 
 
-def add_sums(folder: Path) -> None:
+def add_sums(directory: Path) -> None:
     """Write the checksums of all files in sha256sum format."""
-    paths = sorted(path for path in folder.rglob("*") if path.is_file())
-    lines = [f"{digest(path)}  {path.relative_to(folder)}\n" for path in paths]
-    (folder / SUMS).write_text("".join(lines))
+    paths = sorted(path for path in directory.rglob("*") if path.is_file())
+    lines = [f"{digest(path)}  {path.relative_to(directory)}\n" for path in paths]
+    (directory / SUMS).write_text("".join(lines))
 
 
-def sign(folder: Path, key: str) -> None:
+def sign(directory: Path, key: str) -> None:
     """Sign the apt repository and the checksums, and export the public key."""
     gpg = ("gpg", "--batch", "--yes", "--armor", "--local-user", key)
-    release, sums = folder / "Release", folder / SUMS
-    subprocess.run((*gpg, "--output", folder / "InRelease", "--clearsign", release), check=True)
+    release, sums = directory / "Release", directory / SUMS
+    subprocess.run((*gpg, "--output", directory / "InRelease", "--clearsign", release), check=True)
     subprocess.run((*gpg, "--output", f"{sums}.asc", "--detach-sign", sums), check=True)
-    subprocess.run((*gpg, "--output", folder / KEY, "--export", key), check=True)
+    subprocess.run((*gpg, "--output", directory / KEY, "--export", key), check=True)
 
 
 def main() -> None:
@@ -158,7 +158,9 @@ def main() -> None:
         choices=wheels.MACHINES,
         help="architecture to build for (default: all)",
     )
-    parser.add_argument("--folder", type=Path, help="output directory (default: dist/VERSION)")
+    parser.add_argument(
+        "--folder", dest="directory", type=Path, help="output directory (default: dist/VERSION)"
+    )
     args = parser.parse_args()
     errors = list(problems(args.version))
     if git("status", "--porcelain"):
@@ -176,15 +178,15 @@ def main() -> None:
         # The ui suite re-records this file, but a release must contain the committed version.
         git("checkout", "--", "docs/ui.webp")
     epoch = os.environ.setdefault("SOURCE_DATE_EPOCH", git("log", "-1", "--format=%ct").strip())
-    folder = (args.folder or ROOT / "dist" / args.version).resolve()
-    shutil.rmtree(folder, ignore_errors=True)
-    folder.mkdir(parents=True)
-    build(folder, args.arch or [])
-    index(folder, int(epoch))
-    add_sums(folder)
+    directory = (args.directory or ROOT / "dist" / args.version).resolve()
+    shutil.rmtree(directory, ignore_errors=True)
+    directory.mkdir(parents=True)
+    build(directory, args.arch or [])
+    index(directory, int(epoch))
+    add_sums(directory)
     if args.key:
-        sign(folder, args.key)
-    print(f"{folder}: {sum(1 for path in folder.iterdir())} files and directories")
+        sign(directory, args.key)
+    print(f"{directory}: {sum(1 for path in directory.iterdir())} files and directories")
     if not wheels.LICENSE.exists():
         print("the license is missing, so this release cannot be redistributed; add a LICENSE file")
     commit = git("rev-parse", "HEAD").strip()

@@ -15,8 +15,8 @@ from skep.swarmimport.convert import Found, FoundStack, references
 SCRIPT = "prepare.sh"
 _HEAD = """\
 #!/bin/sh
-# Creates what the stacks of a Docker Swarm shared, and labels the nodes. Run it before you deploy
-# the stacks, and again when more nodes have joined. What exists stays as it is.
+# Creates the objects that the Swarm's stacks shared, and labels the nodes. Run it before deploying
+# the stacks, and again after more nodes join. Existing objects are left unchanged.
 cd "$(dirname "$0")" || exit
 failed=
 failed() {
@@ -27,7 +27,7 @@ failed() {
 _TAIL = """
 if [ -n "$failed" ]; then
   echo "
-These have failed, for the reasons above; run this script again:$failed" >&2
+The following steps failed (see the errors above); run this script again:$failed" >&2
   exit 1
 fi
 """

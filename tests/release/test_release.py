@@ -48,7 +48,7 @@ def test_a_debian_gets_a_cluster_by_the_first_page(release_of: Release, installe
         page = source.extractfile(f"skep-{__version__}/deploy/site/index.md")
         assert page is not None
         steps = list(text.steps(page.read().decode()))
-    with check.copy_of(check.bare_root("bookworm")) as root:
+    with check.mount_overlay(check.bare_root("bookworm")) as root:
         subprocess.run(("cp", "-r", release, f"{root}{FOLDER}"), check=True)
         (root / "etc/apt/apt.conf.d/yes").write_text('APT::Get::Assume-Yes "true";\n')
         # A bare machine has no network here, so its packages are installed before it boots.
@@ -66,7 +66,7 @@ def test_a_debian_gets_a_cluster_by_the_first_page(release_of: Release, installe
             player.play([step for step in steps if isinstance(step, text.Command)])
             assert not player.problems, player.problems
             machine = check.Machine(root)
-            shell = Shell(machine.entering, folder=FOLDER)
+            shell = Shell(machine.command_prefix, folder=FOLDER)
             player = Player(Scene(), shell, lambda step: step.startswith(("apt-get", "file 1")))
             player.play(steps)
             assert not player.problems, "\n".join(player.problems)

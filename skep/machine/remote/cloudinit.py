@@ -17,8 +17,8 @@ from skep.errors import ErrorKind, OperationError
 _FOLDER = "/etc/skep"
 _HEAD = """\
 #cloud-config
-# By this token any machine can join the cluster, and any program on this one can read it from the
-# cloud's metadata service: 'skep join-token {role} --rotate' voids it once all have joined.
+# Anyone with this token can join the cluster, and any process on this machine can read it from the
+# metadata service. After all machines have joined, revoke it: 'skep join-token {role} --rotate'.
 """
 _UNIT = f"""\
 [Unit]

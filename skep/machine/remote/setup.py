@@ -26,10 +26,10 @@ folder=$(mktemp -d /var/tmp/skep.XXXXXX)
 trap 'rm -rf "$folder"' EXIT
 cat >"$folder/skep.deb"
 if [ "$(wc -c <"$folder/skep.deb")" -ne "$1" ]; then
-    echo "the package didn't arrive whole; repeat this" >&2
+    echo "the package upload was incomplete; try again" >&2
     exit 1
 fi
-# apt reads it as a user of its own.
+# apt reads the package as an unprivileged user.
 chmod 0755 "$folder"
 run() { "$@" >"$folder/log" 2>&1 </dev/null; }
 install() {
@@ -37,7 +37,7 @@ install() {
         install "$folder/skep.deb"
 }
 run dpkg --configure -a || true
-# Fresh machines have no lists of packages yet.
+# A new machine has no package lists yet.
 install || { run apt-get -q update && install; } || {
     grep -E '^(E:|dpkg: error| skep : )' "$folder/log" | tail -n 3 >&2
     exit 1

@@ -99,7 +99,7 @@ def test_the_blocking_example_prints_problems(
     cluster.agents.script("web", Exit(1, error="exit 1"), slot=1)
     with sync.connect(ADDRESSES, env=cluster.env) as sdk:
         sdk.services.create(SPEC)
-        load("release").Teller()((sdk.services.get("web"),))
+        load("release").ProgressPrinter()((sdk.services.get("web"),))
     assert capsys.readouterr().out == "  1/2 at rest exit 1\n"
 
 
