@@ -136,7 +136,8 @@ def render_man_page() -> str:
         f".SH COMMANDS\n{rows}"
         ".PP\n.B skep\n.I COMMAND\n.B \\-\\-help\nshows the usage of a command.\n"
         ".SH FILES\n.TP\n.I /etc/skep\nconfiguration of the manager, agent and netproxy\n"
-        ".TP\n.I /var/lib/skep-manager, /var/lib/skep-agent, /var/lib/skep-netproxy\nstate directories\n"
+        ".TP\n.I /var/lib/skep-manager, /var/lib/skep-agent, /var/lib/skep-netproxy\n"
+        "state directories\n"
         ".TP\n.I /usr/share/doc/skep\ndocumentation\n"
     )
 

@@ -83,9 +83,9 @@ def _stopped(stack: FoundStack) -> Iterator[str]:
         if service.spec.mode is ServiceMode.REPLICATED and service.spec.task.run.mounts
     ]
     if with_mounts:
-        # The previous command returns while the tasks are still in their stop grace period.
+        # Scaling returns before the tasks have stopped and released their files.
         ps = f"docker service ps -f desired-state=remove {' '.join(with_mounts)}"
-        yield f"{ps}    # repeat until no tasks are listed, so that their files are released"
+        yield f"{ps}    # repeat until no tasks are listed"
 
 
 def _changed(stack: FoundStack, *, is_stopped: bool) -> Iterator[str]:

@@ -91,7 +91,7 @@ def shop(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shop]:
 
 def sent_bytes(output: str) -> float:
     """How much of the image was sent."""
-    found = re.search(r"([\d.]+) (bytes|KiB|MiB) of it sent", output)
+    found = re.search(r"([\d.]+) (bytes|KiB|MiB) uploaded", output)
     assert found is not None, output
     return float(found[1]) * {"bytes": 1, "KiB": 2**10, "MiB": 2**20}[found[2]]
 

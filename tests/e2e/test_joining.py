@@ -61,7 +61,7 @@ def refuse_false_tokens(manager: Machine, machine: Machine) -> None:
         assert problem in done.stderr
     for port in (7411, 7412):
         done = machine.run("join", *own, old, f"{manager.address}:{port}")
-        assert "managers usually have it at port 7410" in done.stderr
+        assert "managers usually listen on port 7410" in done.stderr
     assert not machine.config("agent").exists()
 
 

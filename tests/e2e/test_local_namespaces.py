@@ -134,8 +134,8 @@ def test_a_firewall_that_lets_nothing_out_is_named(
     machine.run("nft", f"table inet own {{ chain everything {chain}; }}")
     machine.make()
     said = capsys.readouterr().err
-    assert "(chain everything of table inet own) drops what is forwarded" in said
-    assert f"let pass what enters by skep{BLOCK}," in said
+    assert "(chain everything of table inet own) drops forwarded traffic" in said
+    assert f"allow traffic from skep{BLOCK} and" in said
     assert machine.seen_outside() == ""
 
 

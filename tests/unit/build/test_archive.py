@@ -86,7 +86,7 @@ def test_a_layer_that_an_image_has_twice_is_a_link() -> None:
 def test_an_archive_without_a_layer_is_no_image() -> None:
     # Some engines write one, and report success.
     files = {name: data for name, data in NEWER.items() if data != CHANGE}
-    with pytest.raises(BrokenArchive, match="lacks blobs/sha256/"):
+    with pytest.raises(BrokenArchive, match="is missing blobs/sha256/"):
         archive.read(saved(files), {digest(BASE)})
     with pytest.raises(BrokenArchive):
         archive.read(io.BytesIO(b""), ())

@@ -108,14 +108,14 @@ def test_without_compose_the_engine_builds(programs: Programs, tmp_path: Path) -
         f"--platform linux/arm64 --file {tmp_path}/web/D {tmp_path}/web"
     )
     found = builds("services: {web: {build: {context: ., sbom: true}}}", tmp_path)
-    with pytest.raises(OperationError, match=r"a.yml:1:25: 'sbom' needs Docker Compose"):
+    with pytest.raises(OperationError, match=r"a.yml:1:25: 'sbom' requires Docker Compose"):
         programs.build("podman", found)
 
 
 def test_a_failed_build_has_its_output_and_its_code(
     programs: Programs, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    with pytest.raises(OperationError, match=r"a.yml:3:16: .* 'web', 'db' .*exit code 17"):
+    with pytest.raises(OperationError, match=r"a.yml:3:16: .* 'web', 'db': .*exited with code 17"):
         programs.build("docker", builds(TEXT, tmp_path), CODE="17")
     assert "no space" in caplog.text
 
@@ -124,7 +124,7 @@ def test_a_folder_without_a_dockerfile_is_reported_before_anything(tmp_path: Pat
     text = "services: {a: {build: gone}, b: {build: .}, c: {build: 'https://example.com/x.git'}}"
     with pytest.raises(OperationError) as caught:
         check_folders(builds(text, tmp_path))
-    assert str(caught.value) == f"a.yml:1:23: there is no folder {tmp_path}/gone"
-    assert "there is no Dockerfile in" in caught.value.others[0]
+    assert str(caught.value) == f"a.yml:1:23: build context directory {tmp_path}/gone not found"
+    assert "Dockerfile not found in" in caught.value.others[0]
     (tmp_path / "Containerfile").touch()
     check_folders(builds("services: {b: {build: .}}", tmp_path))

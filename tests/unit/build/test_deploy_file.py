@@ -91,7 +91,7 @@ def test_failed_build_logs_its_output_and_deploys_nothing(
     project: Project, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setenv("BUILD_EXIT_CODE", "17")
-    with pytest.raises(BuildFailed, match="exit code 17"):
+    with pytest.raises(BuildFailed, match="exited with code 17"):
         project.deploy_file()
     assert "step 1 of 1" in caplog.text
     project.deploy.assert_not_called()

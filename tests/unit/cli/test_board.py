@@ -350,7 +350,7 @@ def test_the_cluster_that_was_started_last_is_in_use(
     assert up._is_meant(Home("lab"))
     assert in_use() == "context lab"
     assert shell.skep("node ls") == 2
-    assert "there is no cluster 'lab'" in shell.err
+    assert "cluster 'lab' not found" in shell.err
     up._use(Home("default"))
     assert in_use() == "local cluster default"
     # Another cluster has the name.

@@ -55,7 +55,7 @@ def without(*names: str) -> Given:
             Given(env_context="lab"),
             Target(managers=LAB.managers, context="lab", why="$SKEP_CONTEXT"),
         ),
-        (Given(), Target(managers=PROD.managers, context="prod", why="the context in use")),
+        (Given(), Target(managers=PROD.managers, context="prod", why="the current context")),
         (Given(context="default"), Target(why="--context")),
     ],
 )
@@ -80,7 +80,7 @@ def test_the_file_is_not_read_where_it_does_not_matter() -> None:
 
 
 def test_two_clusters_at_once_are_refused() -> None:
-    with pytest.raises(OperationError, match="name two clusters"):
+    with pytest.raises(OperationError, match="cannot be used together"):
         choose(Given(context="lab", cluster="tools"), lambda: CONFIG)
 
 
@@ -91,12 +91,15 @@ def test_the_file_survives_the_way_to_the_disk() -> None:
 @pytest.mark.parametrize(
     ("data", "says"),
     [
-        (b"", "/c.json: not a file of contexts: "),
-        (b"[]", "/c.json: not a file of contexts: "),
+        (b"", "/c.json: invalid contexts file: "),
+        (b"[]", "/c.json: invalid contexts file: "),
         (b'{"contexts": {}}', "missing required field `format`"),
         (b'{"format": 1, "contexts": {"a": {"managers": 3}}}', "$.contexts[...].managers"),
-        (b'{"format": 2, "unheard": "of"}', "written by a newer skep (format 2, this one knows 1)"),
-        (b'{"format": 1, "current": "a"}', "the context in use, 'a', is not in it"),
+        (
+            b'{"format": 2, "unheard": "of"}',
+            "written by a newer version of skep (format 2; this version supports 1)",
+        ),
+        (b'{"format": 1, "current": "a"}', "current context 'a' not found"),
     ],
 )
 def test_a_broken_file_is_one_clear_error(data: bytes, says: str) -> None:
@@ -158,9 +161,9 @@ def test_a_context_from_birth_to_death(shell: Shell, config: Path) -> None:
         ["prod *", ", ".join(ADDRESSES)],
     ]
     assert shell.skep("context show") == 0
-    assert shell.out.startswith("context prod (from the context in use)\n  127.32.0.1:4000\n")
+    assert shell.out.startswith("context prod (from the current context)\n  127.32.0.1:4000\n")
     assert shell.skep("context rm prod") == 5
-    assert "is in use; use another one first: skep context use default" in shell.err
+    assert "is in use; switch to another one first: skep context use default" in shell.err
     assert shell.skep("context use default") == 0
     assert shell.skep("context rm prod") == 0
     assert [row["name"] for row in shell.rows("context ls")] == ["default"]
@@ -169,7 +172,7 @@ def test_a_context_from_birth_to_death(shell: Shell, config: Path) -> None:
 def test_contexts_are_removed_all_or_none(shell: Shell, config: Path) -> None:
     shell.skep("context create a --managers-address h:1")
     assert shell.skep("context rm a nope") == 2
-    assert "there is no context 'nope'; there are default, a" in shell.err
+    assert "context 'nope' not found; available contexts: default, a" in shell.err
     assert shell.skep("context ls -q") == 0
     assert shell.out.split() == ["default", "a"]
 
@@ -177,14 +180,14 @@ def test_contexts_are_removed_all_or_none(shell: Shell, config: Path) -> None:
 @pytest.mark.parametrize(
     ("line", "code", "says"),
     [
-        ("create a --managers-address h:1", 5, "there is a context 'a' already"),
-        ("create default --managers-address h:1", 5, "is the local cluster"),
-        ("create a/b --managers-address h:1", 2, "can't be a context's name"),
-        ("create b --managers-address h", 2, "'h' is not an address"),
+        ("create a --managers-address h:1", 5, "context 'a' already exists"),
+        ("create default --managers-address h:1", 5, "reserved for the local cluster"),
+        ("create a/b --managers-address h:1", 2, "invalid context name"),
+        ("create b --managers-address h", 2, "invalid address 'h'"),
         ("create b", 2, "--managers-address"),
-        ("use b", 2, "there is no context 'b'"),
-        ("rm default", 5, "always there"),
-        ("show --context nope", 2, "there is no context 'nope' (from --context)"),
+        ("use b", 2, "context 'b' not found"),
+        ("rm default", 5, "it is the built-in context"),
+        ("show --context nope", 2, "context 'nope' not found (from --context)"),
     ],
 )
 def test_what_is_refused(shell: Shell, config: Path, line: str, code: int, says: str) -> None:
@@ -205,7 +208,7 @@ def test_a_broken_file_is_named(shell: Shell, config: Path) -> None:
     config.parent.mkdir()
     config.write_text("{")
     assert shell.skep("node ls") == 1
-    assert shell.err.startswith(f"skep: error: {config}: not a file of contexts: ")
+    assert shell.err.startswith(f"skep: error: {config}: invalid contexts file: ")
     assert shell.skep("context create a --managers-address h:1") == 1
     assert config.read_text() == "{"
 

@@ -50,10 +50,14 @@ from tests.support.inprocess.shell import STACK, Shell
         ("service scale x=99999999999999999999", 2, "is too large"),
         ("service rm x --timeout 0s", 2, "--timeout must be greater than 0; use --detach"),
         ("up --managers x", 2, "invalid value 'x': must be a non-negative integer"),
-        ("local ls", 2, "there is no cluster 'default' in"),
-        ("node ls --context nope", 2, "there is no context 'nope' (from --context); there are def"),
+        ("local ls", 2, "cluster 'default' not found in"),
+        (
+            "node ls --context nope",
+            2,
+            "context 'nope' not found (from --context); available contexts: def",
+        ),
         ("service ps nope_web.1", 1, "list the service's tasks: skep service ps nope_web"),
-        ("node ls --managers-address nowhere", 2, "'nowhere' is not an address"),
+        ("node ls --managers-address nowhere", 2, "invalid address 'nowhere'"),
         ("up /nowhere.yml", 2, "/nowhere.yml: No such file"),
     ],
 )
@@ -161,7 +165,7 @@ def test_without_a_cluster_the_next_step_is_told(
 ) -> None:
     monkeypatch.delenv("SKEP_ADDRESS")
     assert shell.skep("node ls") == 2
-    assert "there is none at all; start one with 'skep up'" in shell.err
+    assert "there are no local clusters; start one with 'skep up'" in shell.err
     assert shell.skep("down") == 0
     assert "nothing to stop" in shell.out
 
@@ -196,7 +200,7 @@ def test_a_local_cluster_without_managers_is_told_at_once(
     with local.opened(home.Home("default"), core.Wanted(2, 0)):
         pass
     assert shell.skep("node ls") == 4
-    assert shell.err.endswith("is running; start them: skep local start m1 m2\n")
+    assert shell.err.endswith("is running; start the managers with: skep local start m1 m2\n")
     assert shell.skep("local ls") == 0
     assert [line.split()[1] for line in shell.out.splitlines()[1:]] == ["stopped", "stopped"]
     assert shell.skep("local kill m1") == 1

@@ -69,7 +69,7 @@ def test_a_node_without_its_configuration_leaves(shell: Shell, data: Path) -> No
     made.rename(data / "skep-agent/identity")
     assert shell.skep(f"init {PLACE}") == 5
     assert shell.skep("leave") == 4
-    assert "run on a manager: skep node rm n1-id" in shell.err
+    assert "run this on a manager: skep node rm n1-id" in shell.err
     assert shell.skep("leave --force") == 0, shell.err
     assert shell.skep(f"init {PLACE}") == 0, shell.err
 
@@ -131,8 +131,8 @@ def test_joining_at_another_port_names_the_usual_one(shell: Shell, data: Path) -
     identity = Identities(shell.folder / "made").make(Role.MANAGER, "m1")
     with tls_listener(identity) as address:
         assert shell.skep(f"join {PLACE} {TOKEN} {address}") == 4
-    assert f"no manager's control API answers at {address}" in shell.err
-    assert "managers usually have it at port 7410" in shell.err
+    assert f"cannot connect to a manager at {address}" in shell.err
+    assert "managers usually listen on port 7410" in shell.err
 
 
 def test_no_task_can_keep_a_machine_from_being_changed(tmp_path: Path) -> None:

@@ -221,7 +221,7 @@ def test_a_local_manager_joins_with_the_first_name_and_address_that_are_free() -
 
 
 @pytest.mark.parametrize(
-    ("name", "says"), [("w1", "has a node 'w1' already"), ("../x", "can't be a local manager's")]
+    ("name", "says"), [("w1", "node 'w1' already exists"), ("../x", "invalid manager name")]
 )
 def test_names_that_a_local_manager_can_not_have(name: str, says: str) -> None:
     ids = RandomIds(random.Random("ids"))

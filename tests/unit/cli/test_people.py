@@ -53,7 +53,7 @@ def test_a_user_gets_a_file_and_a_context_of_it(
     assert (folder / "cert.pem").read_bytes() != before
     assert desk.skep("user create bob --role viewer") == 0
     assert desk.skep("context import bob.skep anna") == 5
-    assert "choose another name for this one: skep context import FILE NAME" in desk.err
+    assert "choose another name: skep context import FILE NAME" in desk.err
     assert read_note(folder).identity == identity
     # It goes on to another machine, and away.
     assert desk.skep("context export anna --file again.skep") == 0

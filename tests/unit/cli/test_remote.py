@@ -60,7 +60,7 @@ def test_a_bare_machine_becomes_a_node_and_nothing_is_done_twice(
     assert add(shell, machine, "--package", deb, "--name", "w1", "--yes") == 0, shell.err
     assert shell.out == "w1 (127.32.0.4) is ready as a worker.\n"
     assert machine.host_key.get_fingerprint() in shell.err
-    assert "no Skep yet" in shell.err
+    assert "Skep not installed" in shell.err
     assert (machine.root / "skep.deb").read_bytes() == Path(deb).read_bytes()
     assert machine.read("joined") == f"join - 127.0.0.1:{machine.port} --name w1\n"
     assert machine.read("token") == f"{TOKEN[:-1]}w\n"
@@ -92,13 +92,13 @@ def test_passwords_go_to_ssh_and_sudo_and_not_into_the_input_of_commands(
     machine.write("release", "0.9")
     machine.write("uid", "1000")
     assert add(shell, machine, "--yes", user=USER, by_key=False) == 5
-    assert "refused every key for ada, and there is no terminal to ask" in shell.err
+    assert "rejected every key for ada, and there is no terminal to prompt" in shell.err
 
     answers: list[str] = []
     monkeypatch.setattr(remote, "_ask_password", lambda question: answers.pop(0))
     answers[:] = ["wrong", "wrong", "wrong"]
     assert add(shell, machine, "--yes", user=USER, by_key=False) == 5
-    assert "refused every password for ada" in shell.err
+    assert "rejected every password for ada" in shell.err
 
     answers[:] = ["mistyped", PASSWORD, "wrong"]
     assert add(shell, machine, "--yes", user=USER, by_key=False) == 5
@@ -123,7 +123,7 @@ def test_an_unknown_key_is_asked_about_and_a_changed_one_refused(
     line = f"[127.0.0.1]:{machine.port} {new_key().export_public_key().decode()}"
     known.write_text(line)
     assert add(shell, machine, "--yes") == 5
-    assert "127.0.0.1 has another key than" in shell.err
+    assert "the host key of 127.0.0.1 does not match" in shell.err
     assert f"ssh-keygen -R '[127.0.0.1]:{machine.port}'" in shell.err
     assert known.read_text() == line
     assert not machine.commands
@@ -136,10 +136,10 @@ def test_all_that_is_in_the_way_is_shown_before_anything_is_changed(
     machine.write("arch", "arm64")
     deb = package(tmp_path / "skep.deb")
     assert add(shell, machine, "--yes", "--package", deb) == 5
-    assert "systemd doesn't run there" in shell.err
-    assert "it is arm64, and the package is for amd64" in shell.err
+    assert "systemd is not running" in shell.err
+    assert "the machine is arm64, but the package is for amd64" in shell.err
     assert add(shell, machine) == 5
-    assert "Skep isn't installed there; name its package" in shell.err
+    assert "Skep is not installed; specify a package" in shell.err
     assert not machine.read("joined")
     assert len(machine.commands) == 2
 
@@ -155,11 +155,11 @@ def test_a_node_of_another_cluster_is_left_alone(shell: Shell, machine: Machine)
 
 def test_what_cant_be_reached_or_understood(shell: Shell, machine: Machine, tmp_path: Path) -> None:
     assert shell.skep("machine add root@127.0.0.1:22") == 2
-    assert "the port goes apart: root@127.0.0.1 --port 22" in shell.err
+    assert "specify the port separately: root@127.0.0.1 --port 22" in shell.err
     assert shell.skep("machine add root@127.0.0.1 --identity-file nowhere") == 2
     assert shell.skep("machine add root@127.0.0.1", "--package", shell.file("no package")) == 2
     assert shell.skep("machine add root@127.0.0.1 --port 1") == 4
-    assert "no SSH with 127.0.0.1" in shell.err
+    assert "cannot connect to 127.0.0.1 over SSH" in shell.err
 
 
 @pytest.mark.parametrize(("clock_s", "ahead_s"), [(99, 0), (102, 0), (90, -9), (500, 397)])
@@ -193,4 +193,4 @@ def test_user_data_joins_by_the_first_manager_that_takes_it(
     assert not (machine.root / "join-token").exists()
 
     assert shell.skep("machine cloud-init --package-url http://example.org/skep.deb") == 2
-    assert "http can't protect the package" in shell.err
+    assert "http does not protect the package" in shell.err

@@ -145,5 +145,5 @@ def test_no_third_user_touches_a_manager_s_disk(
     os.chown(folder, 1, 1)
     monkeypatch.setattr(os, "geteuid", lambda: 2)
     assert shell.skep(f"cluster {line.format(file=file)} --config {config(shell)}") == 5
-    assert "run this as that one: sudo -u daemon" in shell.err
+    assert "run this command as that user: sudo -u daemon" in shell.err
     assert not list(folder.iterdir())

@@ -25,18 +25,18 @@ from tests.support.inprocess.shell import Shell
 
 RECORDED = json.loads(Path(__file__).with_name("swarm.json").read_text())
 SHOP = """\
-# Stack 'shop', as it was in a Docker Swarm. To move it:
+# Stack 'shop', imported from Docker Swarm. To migrate it:
 #   docker service scale shop_db=0 shop_web=0
 #   docker service update -d --constraint-add node.id==none shop_agent
-#   docker service ps -f desired-state=remove shop_db    # until it lists none, for its files
+#   docker service ps -f desired-state=remove shop_db    # repeat until no tasks are listed
 #   skep stack deploy -c shop.yaml
-# And back:
+# To revert:
 #   skep stack rm shop
 #   docker service scale shop_db=1 shop_web=2
 #   docker service update -d --constraint-rm node.id==none shop_agent
 #
 # Note:
-#   shop_db: the data of volume shop_data is on srv2, so it runs there
+#   shop_db: the data of volume shop_data is on srv2, so the service is constrained to that node
 """
 
 
@@ -136,8 +136,8 @@ not supported by Skep, and omitted:
 nodes that have them, and add a constraint such as node.labels.gpu == true
 
 note:
-  shop_db: the data of volume shop_data is on srv2, so it runs there
-  once: it is a job, and deploying it runs it again
+  shop_db: the data of volume shop_data is on srv2, so the service is constrained to that node
+  once: this is a job, so deploying it runs it again
 
 networks shared by several stacks, which must be migrated together to stay connected:
   front: shop, cache
@@ -258,8 +258,8 @@ def test_what_nothing_creates_is_named_before_a_stack_is_deployed(
     refused = shell.out.partition("must be fixed before 'skep stack deploy' accepts the files:\n")[
         2
     ]
-    assert "cache.yaml: nothing creates the config shared.conf; create it, or" in refused
-    assert "shop.yaml: nothing creates the secret shared-key; create it, or" in refused
+    assert "cache.yaml: nothing creates the config shared.conf; create it manually" in refused
+    assert "shop.yaml: nothing creates the secret shared-key; create it manually" in refused
 
 
 def test_secrets_are_copied_only_on_request_and_never_shown(shell: Shell, swarm: Swarm) -> None:
@@ -320,7 +320,7 @@ def test_everything_unsupported_is_listed_at_once(shell: Shell, swarm: Swarm) ->
         "shop_web: TaskTemplate.ContainerSpec.Privileges.CredentialSpec",
         "shop_web: TaskTemplate.ContainerSpec.Mounts[0].Type: mount type 'npipe' is not supported",
         "shop_web: EndpointSpec.Ports[0].Protocol: ",
-        "service once, as a whole: it runs a plugin of the engine",
+        "service once was skipped: it runs an engine plugin",
         "network front: EnableIPv6: only IPv4 is supported\n",
         "constraints: 'node.colour == red': unknown key",
     ):
@@ -341,8 +341,8 @@ def test_names_that_are_taken_or_would_be_paths(shell: Shell, swarm: Swarm) -> N
     swarm.service("shop")["TaskTemplate"]["ContainerSpec"]["Configs"][0]["ConfigName"] = "../y"
     out = shell.folder / "out"
     assert shell.skep("import swarm", str(out)) == 0, shell.err
-    assert "service hostnet, as a whole: '../../x_hostnet' is not a valid service name" in shell.out
-    assert "config '../y': this can't be a name in Skep" in shell.out
+    assert "service hostnet was skipped: '../../x_hostnet' is not a valid service name" in shell.out
+    assert "config '../y': not a valid name in Skep" in shell.out
     assert {path.name for path in out.glob("*.yaml")} == {"shop.yaml", "shop-2.yaml"}
     assert "\n  once:\n" in (out / "shop.yaml").read_text()
 
@@ -362,9 +362,9 @@ def _skep(swarm: Swarm) -> None:
 @pytest.mark.parametrize(
     ("change", "problem"),
     [
-        (_worker, "is a worker of its Swarm, and only managers can be asked; run this on one of "),
-        (_alone, "is in no Swarm; --host names another one"),
-        (_skep, "is a cluster of Skep's; name the engine of a Swarm's manager by --host"),
+        (_worker, "is a Swarm worker, not a manager; run this command on a manager "),
+        (_alone, "is not part of a Swarm; use --host to specify another engine"),
+        (_skep, "is a Skep cluster; use --host to specify a Swarm manager"),
     ],
 )
 def test_other_engines_are_refused(
@@ -378,9 +378,9 @@ def test_other_engines_are_refused(
 def test_engines_that_cant_be_reached(shell: Shell) -> None:
     for host in ("npipe:////x", "tcp://host:port", "unix://", "host"):
         assert shell.skep("import swarm --host", host) == 2
-        assert "write unix:///SOCKET, tcp://HOST:PORT or ssh://USER@HOST" in shell.err
+        assert "must be unix:///SOCKET, tcp://HOST:PORT or ssh://USER@HOST" in shell.err
     assert shell.skep("import swarm --host", f"unix://{shell.folder}/none") == 4
-    assert "no Docker engine answers at unix://" in shell.err
+    assert "cannot connect to the Docker engine at unix://" in shell.err
 
 
 FAKE_SSH = """\

@@ -199,10 +199,10 @@ def test_a_package_says_what_it_is(tmp_path: Path) -> None:
 @pytest.mark.parametrize("data", [b"", b"!<arch>\n", b"PK\x03\x04" + bytes(100)])
 def test_anything_else_is_refused(data: bytes, tmp_path: Path) -> None:
     (tmp_path / "a.deb").write_bytes(data)
-    with pytest.raises(OperationError, match="no Debian package of Skep"):
+    with pytest.raises(OperationError, match="is not a Skep Debian package"):
         read_package(tmp_path / "a.deb")
     other = package(tmp_path / "b.deb", "Package: bash\nVersion: 1\nArchitecture: amd64\n")
-    with pytest.raises(OperationError, match="no Debian package of Skep"):
+    with pytest.raises(OperationError, match="is not a Skep Debian package"):
         read_package(other)
 
 
@@ -222,5 +222,5 @@ def test_a_package_that_python_can_t_unpack_is_read_by_dpkg(
     assert read_package(file)[:2] == ("9.9", "amd64")
     if sys.version_info < (3, 14):
         monkeypatch.setattr(shutil, "which", lambda _: None)
-        with pytest.raises(OperationError, match="as by zstd, and there is no dpkg-deb here"):
+        with pytest.raises(OperationError, match="such as zstd, and dpkg-deb is not installed"):
             read_package(file)

@@ -62,9 +62,9 @@ def test_the_example_of_a_deploy(
         row = cluster.service("shop_web")
         assert row.spec.task.run.args == ("serve",)
     out = capsys.readouterr().out
-    assert out.startswith("shop: this is revision 1\nshop: runs\nshop: this is revision 2\n")
+    assert out.startswith("shop: deploying revision 1\nshop: running\nshop: deploying revision 2\n")
     assert "not updated after 5 s: shop_web" in out
-    assert out.endswith("shop: revision 3 is as 1 was\n")
+    assert out.endswith("shop: rolled back to 1 as revision 3\n")
 
 
 def test_a_file_s_errors_have_their_place(cluster: InProcessCluster, tmp_path: Path) -> None:
@@ -90,7 +90,10 @@ def test_the_blocking_example(
         assert example.release(sdk, "web", "web:2")
         assert sdk.services.get("web").service.spec.task.run.image == "web:2"
     out = capsys.readouterr().out
-    assert out == "web: revision 2 is web:2\n  2/2 updating\n  2/2 completed\nweb: web:2 runs\n"
+    assert (
+        out
+        == "web: revision 2 uses web:2\n  2/2 updating\n  2/2 completed\nweb: web:2 is running\n"
+    )
 
 
 def test_the_blocking_example_prints_problems(
@@ -100,7 +103,7 @@ def test_the_blocking_example_prints_problems(
     with sync.connect(ADDRESSES, env=cluster.env) as sdk:
         sdk.services.create(SPEC)
         load("release").ProgressPrinter()((sdk.services.get("web"),))
-    assert capsys.readouterr().out == "  1/2 at rest exit 1\n"
+    assert capsys.readouterr().out == "  1/2 idle exit 1\n"
 
 
 def test_the_blocking_example_when_the_release_is_bad(
@@ -112,7 +115,7 @@ def test_the_blocking_example_when_the_release_is_bad(
         sdk.services.create(SPEC)
         assert not example.release(sdk, "web", "web:2")
     out = capsys.readouterr().out
-    assert out.startswith("web: revision 2 is web:2\n")
+    assert out.startswith("web: revision 2 uses web:2\n")
     assert re.search(
         r"^web: .*task web\.1 .*: exit 1.*; rolled back from revision 2", out, re.MULTILINE
     )

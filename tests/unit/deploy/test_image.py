@@ -86,7 +86,7 @@ def test_wheels_are_what_skep_needs_and_no_more() -> None:
 
 
 def test_a_package_that_is_not_pinned_is_told() -> None:
-    with pytest.raises(SystemExit, match="lacks requests"):
+    with pytest.raises(SystemExit, match="is missing requests"):
         load("wheels").needed_at_run_time("grpcio==1 \\\n    --hash=sha256:00\n", ["requests>=2"])
 
 

@@ -74,7 +74,9 @@ def test_the_same_sources_give_the_same_package_whenever_they_were_checked_out(
 def test_a_file_for_an_unknown_place_is_refused(build: ModuleType, tmp_path: Path) -> None:
     with zipfile.ZipFile(tmp_path / "b-1-py3-none-any.whl", "w") as wheel:
         wheel.writestr("b-1.data/headers/b.h", "")
-    with pytest.raises(SystemExit, match=r"b-1\.data/headers/b\.h belongs somewhere else"):
+    with pytest.raises(
+        SystemExit, match=r"unsupported install location for b-1\.data/headers/b\.h"
+    ):
         build.unpack(tmp_path, tmp_path / "lib/site", "amd64")
 
 
@@ -131,9 +133,9 @@ def test_a_purge_takes_only_skep_s_runtime_out_of_docker_s_configuration(
     before = file.read_text() if others else None
     assert setup.configure(file, setup.FOLDER / setup.PROGRAM)
     script = (PACKAGE / "debian/postrm").read_text()
-    function = re.search(r"^take_out_runtime\(\) \{$.*?^\}$", script, re.MULTILINE | re.DOTALL)
+    function = re.search(r"^remove_runtime\(\) \{$.*?^\}$", script, re.MULTILINE | re.DOTALL)
     assert function is not None
-    line = f"{function[0]}\ntake_out_runtime {file}"
+    line = f"{function[0]}\nremove_runtime {file}"
     subprocess.run(("sh", "-ec", line), check=True, timeout=60.0)
     assert (file.read_text() if file.exists() else None) == before
     if others:

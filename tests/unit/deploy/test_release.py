@@ -45,7 +45,7 @@ def test_this_version_can_be_released_and_no_other(release: ModuleType) -> None:
     assert list(release.problems(__version__)) == []
     assert list(release.problems("9.9.9")) == [
         f"skep/__init__.py has version {__version__}, not 9.9.9",
-        "CHANGELOG.md lacks a section '## 9.9.9' with what is new",
+        "CHANGELOG.md is missing a '## 9.9.9' section that lists the changes",
     ]
 
 
@@ -64,9 +64,11 @@ def test_earlier_releases_must_name_their_commits(
     release: ModuleType, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     assert all(release.earlier_commits().values())
-    monkeypatch.setattr(release, "changes", lambda: {__version__: "\n- New.", "0.0.9": "\n- Old."})
+    monkeypatch.setattr(
+        release, "changelog_sections", lambda: {__version__: "\n- New.", "0.0.9": "\n- Old."}
+    )
     assert list(release.problems(__version__)) == [
-        "CHANGELOG.md: section 0.0.9 lacks the line 'Commit `ID`.' of that release"
+        "CHANGELOG.md: section 0.0.9 is missing the line 'Commit `ID`.'"
     ]
 
 

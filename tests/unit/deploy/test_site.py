@@ -96,7 +96,7 @@ def test_the_client_is_there_with_all_methods(references: ModuleType) -> None:
     [
         "| missing unit in duration 'TEXT' | use 'TEXTs' for seconds |",
         "| still on revision REVISION | the update is paused |",
-        "| 'ADDRESS' is not an address | write HOST:PORT |",
+        "| context 'NAME' already exists | remove it first: skep context rm NAME |",
     ],
 )
 def test_messages_have_their_cures(row: str) -> None:

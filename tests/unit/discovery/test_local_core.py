@@ -57,7 +57,11 @@ def test_a_cluster_file_survives_the_disk() -> None:
 
 @pytest.mark.parametrize(
     ("data", "says"),
-    [(b"{", "not a cluster file"), (b"[]", "not a cluster file"), (b"\xff", "not a cluster file")],
+    [
+        (b"{", "invalid cluster file"),
+        (b"[]", "invalid cluster file"),
+        (b"\xff", "invalid cluster file"),
+    ],
 )
 def test_a_bad_cluster_file(data: bytes, says: str) -> None:
     with pytest.raises(Rejected, match=says):
@@ -66,13 +70,13 @@ def test_a_bad_cluster_file(data: bytes, says: str) -> None:
 
 def test_a_newer_cluster_file_is_left_alone() -> None:
     data = json_file(plan()).replace(b'"format": 1', b'"format": 9')
-    with pytest.raises(Rejected, match="newer skep"):
+    with pytest.raises(Rejected, match="newer version of skep"):
         core.read_cluster(data)
 
 
 @pytest.mark.parametrize(
     ("managers", "workers", "says"),
-    [(0, 3, "at least one manager"), (3, 29, "up to 31 nodes"), (1, -1, "not possible")],
+    [(0, 3, "at least one manager"), (3, 29, "at most 31 nodes"), (1, -1, "cannot create")],
 )
 def test_impossible_sizes(managers: int, workers: int, says: str) -> None:
     with pytest.raises(Rejected, match=says):
@@ -173,5 +177,7 @@ def test_names_of_processes() -> None:
     cluster = plan()
     assert [p.name for p in core.named(cluster, ["w2", "m1"])] == ["m1", "w2.agent", "w2.netproxy"]
     assert [p.name for p in core.named(cluster, ["w1.netproxy"])] == ["w1.netproxy"]
-    with pytest.raises(Rejected, match="no process 'w9' in cluster 'demo'; there are m1, m2"):
+    with pytest.raises(
+        Rejected, match="process 'w9' not found in cluster 'demo'; available processes: m1, m2"
+    ):
         core.named(cluster, ["w9"])

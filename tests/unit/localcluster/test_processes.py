@@ -109,7 +109,7 @@ def test_a_cluster_is_planned_once(of: home.Home) -> None:
     assert [state.found for state in processes.states(of, first)] == [None] * 5
     assert (of.folder / "nodes/w2/agent.json").stat().st_mode & 0o777 == 0o600
     with (
-        pytest.raises(OperationError, match=r"runs with --managers 1; leave --managers out"),
+        pytest.raises(OperationError, match=r"was created with --managers 1; omit --managers"),
         local.opened(of, core.Wanted(3, None)),
     ):
         pass
@@ -131,7 +131,7 @@ def test_a_block_that_another_command_is_about_to_use_is_passed_over(of: home.Ho
         with home.reserved(cluster.block) as is_free_too:
             assert not is_free_too
         with (
-            pytest.raises(OperationError, match=r"are in use by another one"),
+            pytest.raises(OperationError, match=r"are in use by another cluster"),
             local.opened(of, core.Wanted(1, 0)),
         ):
             pass
@@ -176,13 +176,13 @@ def test_a_lock_on_a_file_that_was_removed_meanwhile_is_none(
 
 
 def test_what_is_not_there(of: home.Home) -> None:
-    with pytest.raises(OperationError, match="there is no cluster 'demo'"):
+    with pytest.raises(OperationError, match="cluster 'demo' not found"):
         of.require()
     of.folder.mkdir()
     (of.folder / "cluster.json").write_text("{}")
-    with pytest.raises(OperationError, match=r"cluster\.json: not a cluster file"):
+    with pytest.raises(OperationError, match=r"cluster\.json: invalid cluster file"):
         of.require()
-    with pytest.raises(OperationError, match="can't be a cluster's name"):
+    with pytest.raises(OperationError, match="invalid cluster name"):
         home.Home("../x")
 
 
@@ -193,7 +193,7 @@ def test_the_last_words_of_a_process(of: home.Home) -> None:
     of.logs.mkdir()
     of.log(process).write_text("x" * 9000 + "\nlast one \n\n")
     assert processes.last_words(of, process) == "last one"
-    with pytest.raises(OperationError, match=r"m1 has ended: last one; see .*m1\.log"):
+    with pytest.raises(OperationError, match=r"m1 has exited: last one; see .*m1\.log"):
         processes.check_alive(of, cluster)
 
 
@@ -215,7 +215,7 @@ def test_going_down_says_whose_tasks_take_long(
     monkeypatch.setattr(procs, "SLOW_S", 0.4)
     output: list[str] = []
     local.take_down(of, cluster, output.append)
-    assert output == ["waiting for tasks of w2 to end; each has its stop grace period"]
+    assert output == ["waiting for tasks on w2 to stop (up to their stop grace period)"]
     assert not of.folder.exists()
 
 
@@ -259,5 +259,5 @@ def test_slow_programs_are_reported_and_killed(monkeypatch: pytest.MonkeyPatch) 
     slow: list[int] = []
     commands = [("/bin/sleep", "1234.7")]
     (done,) = procs.run_together(commands, timeout_s=0.5, on_slow=slow.append)
-    assert (done.returncode, procs.last_word(done)) == (-9, "no reason was given")
+    assert (done.returncode, procs.last_word(done)) == (-9, "no error output")
     assert slow == [0]
