@@ -1,8 +1,8 @@
-"""Audit entries that no transaction writes with its own changes: refused calls, and calls that
-change nothing in the database, such as running a program in a task.
+"""Buffers and writes the audit entries that are not part of a transaction.
 
-They are collected and written together, similar ones as one entry with a count: being refused must
-neither cause many writes nor push other calls out of the log. A manager that doesn't lead sends its
+These cover denied calls and calls that do not modify the database, such as executing a command in a
+task. Entries are written in batches, and similar entries are merged into one with a count, so that
+denials can neither cause many writes nor evict other calls from the log. Followers send their
 entries to the leader.
 """
 
@@ -23,14 +23,14 @@ from skep.runtime.env import CallHandler, Env
 log = logging.getLogger(__name__)
 
 METHOD = "skep.v1.People/ReportAudit"
-# Calls of one moment, then at most so many entries every few seconds.
+# Wait briefly to batch concurrent calls, then write a bounded batch every few seconds.
 GATHER_S = 0.2
 PAUSE_S = 5.0
 REFUSED_LIMIT = 32
-# Beyond, entries of one caller and call are one, whatever they were about.
+# Above this limit, entries with the same caller and method are merged regardless of subject.
 DONE_LIMIT = 256
 SEVERAL = "(several)"
-# There are a few such calls, and so many users at a time.
+# Leaves room for the merged entries, which are bounded by the few methods and active users.
 REPORT_LIMIT = REFUSED_LIMIT + 2 * DONE_LIMIT
 CALL_DEADLINE_S = 5.0
 
@@ -39,12 +39,12 @@ _Key = tuple[str, str, str, bool]
 
 
 def _key(of: AuditEntry) -> _Key:
-    """The fields that similar entries share; for calls that were made, also the subject."""
+    """Return the key by which entries are merged. It includes the subject for allowed calls."""
     return of.caller, of.call, "" if of.refusal else of.subject, bool(of.refusal)
 
 
 class AuditLog:
-    """The entries of one manager."""
+    """Buffers the audit entries of one manager and writes them in batches."""
 
     def __init__(self, env: Env, store: Store, leader: LeaderClient) -> None:
         self._env = env
@@ -54,32 +54,34 @@ class AuditLog:
         self._is_writing = False
 
     def handlers(self) -> dict[str, CallHandler]:
-        """The call by which other managers send their entries."""
+        """Return the handler that receives entries from other managers."""
         return {METHOD: self._report}
 
     def note(self, method: str, subject: str = "", refusal: str = "") -> None:
-        """Log a call of the present caller soon. Never waits or fails."""
+        """Queue an entry for the current caller. This never blocks or fails."""
         caller = current_caller.get()
         if caller is not None:
             self.note_of(caller, method, subject, refusal)
 
     def refused(self, caller: Caller, method: str, request: bytes, why: str) -> None:
-        """Log a call that was refused before it was read."""
+        """Queue an entry for a call that was denied before its request was decoded."""
         self.note_of(caller, method, audit.subject_in(method, request), why)
 
     def note_of(self, caller: Caller, method: str, subject: str, refusal: str) -> None:
-        """Log a call of this caller soon."""
+        """Queue an entry for the given caller."""
         entry = audit.entry(caller, method, subject, refusal)
         if _key(entry) not in self._waiting:
-            alike = sum(bool(each.refusal) is bool(refusal) for each in self._waiting.values())
-            if refusal and alike >= REFUSED_LIMIT:
+            count = sum(
+                bool(pending.refusal) is bool(refusal) for pending in self._waiting.values()
+            )
+            if refusal and count >= REFUSED_LIMIT:
                 return
-            if not refusal and alike >= DONE_LIMIT:
+            if not refusal and count >= DONE_LIMIT:
                 entry = replace(entry, subject=SEVERAL)
-        known = self._waiting.get(_key(entry))
-        if known is not None:
-            subject = known.subject if entry.subject == known.subject else SEVERAL
-            entry = replace(known, count=known.count + 1, subject=subject)
+        existing = self._waiting.get(_key(entry))
+        if existing is not None:
+            subject = existing.subject if entry.subject == existing.subject else SEVERAL
+            entry = replace(existing, count=existing.count + 1, subject=subject)
         self._waiting[_key(entry)] = entry
         if not self._is_writing:
             self._is_writing = True
@@ -95,20 +97,29 @@ class AuditLog:
                     for entry in entries:
                         self._written(entry)
                 except (Retryable, CallError) as error:
-                    log.debug("audit entries=%d not written yet why=%s", len(entries), error)
+                    log.debug(
+                        "failed to write audit log, will retry entries=%d why=%s",
+                        len(entries),
+                        error,
+                    )
                 await self._env.clock.sleep(PAUSE_S)
         finally:
             self._is_writing = False
 
     def _written(self, entry: AuditEntry) -> None:
-        """Remove a written entry, but keep the calls that came meanwhile."""
+        """Dequeue a written entry, keeping any calls that arrived during the write."""
         key = _key(entry)
-        more = self._waiting.pop(key).count - entry.count
-        if more:
-            self._waiting[key] = replace(entry, count=more)
+        remaining = self._waiting.pop(key).count - entry.count
+        if remaining:
+            self._waiting[key] = replace(entry, count=remaining)
 
     async def _write(self, entries: tuple[AuditEntry, ...]) -> None:
-        """Raises Retryable, CallError."""
+        """Write entries to the store, or send them to the leader.
+
+        Raises:
+            Retryable: The write failed temporarily.
+            CallError: There is no leader, or the call to it failed.
+        """
         if self._leader.is_here:
             new_id = self._env.ids.new_id
             await self._store.update(lambda tx: audit.add(tx, entries, new_id))
@@ -121,7 +132,7 @@ class AuditLog:
             )
 
     async def _report(self, data: bytes) -> bytes:
-        """Write the entries of another manager."""
+        """Write the entries reported by another manager."""
         if not self._leader.is_here:
             raise no_leader()
         await self._write(codec.decode(AuditReport, data).entries[:REPORT_LIMIT])

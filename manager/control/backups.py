@@ -1,4 +1,4 @@
-"""Backups: sends the database as of one moment, while it goes on changing."""
+"""Streams a point-in-time backup of the database without blocking writes."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ class Backups:
     release: str
 
     def streams(self, leader: LeaderClient) -> dict[str, StreamHandler]:
-        """Handlers by method name."""
+        """Return the stream handlers, by method name."""
         return leader.streams(METHOD, self._serve)
 
     async def _serve(self, stream: Stream, frame: bytes, _: object) -> None:
@@ -40,9 +40,9 @@ class Backups:
             wall_ns=self.store.wall_ns,
             release=self.release,
         )
-        # It stays what it is now, however slowly the client takes its pieces.
-        pieces = (BackupPart(piece=piece) for piece in self.store.snapshot())
-        for part in itertools.chain((BackupPart(head=head),), pieces, (BackupPart(is_last=True),)):
+        # The snapshot stays consistent, no matter how slowly the client reads it.
+        chunks = (BackupPart(piece=piece) for piece in self.store.snapshot())
+        for part in itertools.chain((BackupPart(head=head),), chunks, (BackupPart(is_last=True),)):
             await stream.send(codec.encode(part))
-            # A client that is as fast as this loop would keep it for itself.
+            # Yield, so that a fast client cannot monopolize the event loop.
             await self.env.clock.sleep(0)

@@ -1,7 +1,7 @@
-"""The service `skep.v1.Identity`, which the leader answers.
+"""Implements the `skep.v1.Identity` service, which runs on the leader.
 
-Certificates are signed before the transaction that records them: a transaction may depend on
-nothing but the database.
+Certificates are signed before the transaction that records them, because a transaction may depend
+only on the database.
 """
 
 from __future__ import annotations
@@ -57,19 +57,19 @@ from skep.runtime.env import CallHandler, Env
 log = logging.getLogger(__name__)
 
 SERVICE = "skep.v1.Identity"
-# Time to log in to a machine and paste the command.
+# Enough time to log in to a machine and paste the join command.
 SHORTEST_TOKEN_S = 60
 
 Q = TypeVar("Q", bound=Struct)
 
 
-# They are frequent, and change nothing that an audit would ask about.
+# These calls are frequent and change nothing relevant to an audit.
 _UNLOGGED = frozenset(("Renew", "GetOwnNode", "GetAuthority", "CheckLeave"))
 
 
 @dataclass(eq=False)
 class IdentityService:
-    """Handlers by method name; see proto/skep/v1/identity.proto."""
+    """Handlers for the Identity service (see proto/skep/v1/identity.proto)."""
 
     env: Env
     store: Store
@@ -79,7 +79,7 @@ class IdentityService:
     note: Note = discard
 
     def handlers(self) -> dict[str, CallHandler]:
-        """Every method, and its twin for what was forwarded."""
+        """Return the handlers for all methods and their forwarded variants."""
         return {
             **self._method("Join", JoinRequest, self._join),
             **self._method("BecomeManager", BecomeManagerRequest, self._become_manager),
@@ -101,14 +101,17 @@ class IdentityService:
         async def handle(data: bytes) -> bytes:
             caller = current_caller.get()
             if caller is None:
-                raise CallError(Code.PERMISSION_DENIED, "a certificate of this cluster is needed")
+                raise CallError(
+                    Code.PERMISSION_DENIED,
+                    "a client certificate issued by this cluster is required",
+                )
             try:
                 request = codec.decode(kind, data)
                 await catch_up(self.store)
-                found = await answer(request, caller)
+                response = await answer(request, caller)
                 if name not in _UNLOGGED:
                     self.note(method, subject_of(request), "")
-                return codec.encode(found)
+                return codec.encode(response)
             except NotLeading:
                 raise CallError(Code.UNAVAILABLE, "leadership has just changed") from None
 
@@ -118,7 +121,7 @@ class IdentityService:
 
     async def _join(self, request: JoinRequest, caller: Caller) -> JoinResponse:
         if len(request.address) > joining.ADDRESS_LIMIT or not is_plain_ip(request.address):
-            raise Rejected("address: this is no node's address", field="address")
+            raise Rejected("address: invalid node IP address", field="address")
         key = certificates.key_digest(request.public_key)
         node_id = joining.node_id_of(key)
         joining.check_new(self.store.tables, node_id, request.name)
@@ -151,7 +154,8 @@ class IdentityService:
         node = self._node_of(caller)
         if node.desired_role is not NodeRole.MANAGER:
             raise failed_precondition(
-                f"node {node.name} is to be a worker; on a manager: skep node promote {node.name}"
+                f"node {node.name} has not been promoted; run this on a manager: skep node "
+                f"promote {node.name}"
             )
         key = certificates.key_digest(request.public_key)
         raft_id = joining.raft_id_of(key)
@@ -180,18 +184,21 @@ class IdentityService:
         )
 
     async def _check_wanted(self, node_id: NodeId, raft_id: int) -> None:
-        """Remove a new manager again if its node was demoted or removed meanwhile. Raises
-        CallError."""
+        """Remove a new member and raise CallError if its node has since been demoted or removed."""
         node = self.store.tables.get(Node, node_id)
-        is_refused = joining.is_revoked(self.store.tables, Role.MANAGER, node_id)
-        if node is None or node.desired_role is not NodeRole.MANAGER or is_refused:
+        is_revoked = joining.is_revoked(self.store.tables, Role.MANAGER, node_id)
+        if node is None or node.desired_role is not NodeRole.MANAGER or is_revoked:
             await self._remove_member(raft_id)
-            raise failed_precondition("this node is to be no manager any more")
+            raise failed_precondition(
+                "this node was demoted or removed while it was being promoted"
+            )
 
     async def _renew(self, request: RenewRequest, caller: Caller) -> IssuedIdentity:
         key = certificates.key_digest(request.public_key)
         if caller.key != key:
-            raise CallError(Code.INVALID_ARGUMENT, "public_key: it isn't that of the certificate")
+            raise CallError(
+                Code.INVALID_ARGUMENT, "public_key: does not match the client certificate"
+            )
         role = caller.identity.role.renews or caller.identity.role
         if role.is_node:
             self._node_of(caller)
@@ -208,9 +215,12 @@ class IdentityService:
         return issued
 
     async def _own_node(self, request: GetOwnNodeRequest, caller: Caller) -> Node:
-        """The row of the calling node, with the role that it has at this moment."""
+        """Return the calling node with its current role, according to Raft membership."""
         node = self._node_of(caller)
-        member = next((each for each in self.raft.members.members if each.node_id == node.id), None)
+        member = next(
+            (candidate for candidate in self.raft.members.members if candidate.node_id == node.id),
+            None,
+        )
         if member is None:
             return replace(node, role=NodeRole.WORKER, control_address="")
         return replace(node, role=NodeRole.MANAGER, control_address=member.control_address)
@@ -226,21 +236,21 @@ class IdentityService:
         node = self.store.tables.get(Node, caller.identity.name)
         if node is not None and node.id in self._managers():
             raise failed_precondition(
-                f"node {node.name} is a manager; first: skep node demote {node.name}"
+                f"node {node.name} is a manager; demote it first: skep node demote {node.name}"
             )
 
         def write(tx: Transaction) -> None:
-            if (found := tx.get(Node, caller.identity.name)) is not None:
-                check_is_node(found, request.machine, tx.now_ns)
-                check_content(tx, found, is_forced=request.is_forced)
-                forget(tx, found, "has left the cluster")
-            joining.revoke(tx, NodeId(caller.identity.name), (Role.WORKER,), "it has left")
+            if (current := tx.get(Node, caller.identity.name)) is not None:
+                check_is_node(current, request.machine, tx.now_ns)
+                check_content(tx, current, is_forced=request.is_forced)
+                forget(tx, current, "has left the cluster")
+            joining.revoke(tx, NodeId(caller.identity.name), (Role.WORKER,), "it left the cluster")
 
         await self.store.update(write)
         return LeaveResponse()
 
     def _node_of(self, caller: Caller) -> Node:
-        """The row of the calling node. Raises CallError if it was removed."""
+        """Return the calling node. Raise CallError if it has been removed."""
         node = self.store.tables.get(Node, caller.identity.name)
         role = caller.identity.role.renews or caller.identity.role
         if node is None or (role is Role.MANAGER and node.id not in self._managers()):
@@ -250,7 +260,7 @@ class IdentityService:
         return node
 
     def _managers(self) -> set[str]:
-        """The ids of the nodes that are managers now; their rows may be behind."""
+        """Return the node IDs of the current Raft members. The node rows may lag behind."""
         return {member.node_id for member in self.raft.members.members}
 
     # -------------------------------------------------------------------------------- admins
@@ -259,18 +269,21 @@ class IdentityService:
         self, request: GetJoinTokenRequest, caller: Caller
     ) -> GetJoinTokenResponse:
         role = Role.MANAGER if request.role is NodeRole.MANAGER else Role.WORKER
-        present = self._authority().join_key(role)
-        life_s = present.life_s if request.life_s is None else request.life_s
-        if not request.is_rotated and life_s != present.life_s:
-            raise Rejected("life_s: only a new token has another life", field="life_s")
+        current_key = self._authority().join_key(role)
+        life_s = current_key.life_s if request.life_s is None else request.life_s
+        if not request.is_rotated and life_s != current_key.life_s:
+            raise Rejected(
+                "life_s: the lifetime can be changed only when rotating the token", field="life_s"
+            )
         if life_s and life_s < SHORTEST_TOKEN_S:
             raise Rejected(
-                f"life_s: a token is valid for at least {SHORTEST_TOKEN_S} seconds", field="life_s"
+                f"life_s: the token lifetime must be at least {SHORTEST_TOKEN_S} seconds",
+                field="life_s",
             )
-        if request.is_rotated or _end_ns(present) <= self.env.wall():
-            life, ids = Lifetime(self.store.wall_ns, life_s), self.env.ids
+        if request.is_rotated or _end_ns(current_key) <= self.env.wall():
+            lifetime, ids = Lifetime(self.store.wall_ns, life_s), self.env.ids
             await self._change_authority(
-                lambda authority: authorities.with_new_join_key(authority, role, life, ids)
+                lambda authority: authorities.with_new_join_key(authority, role, lifetime, ids)
             )
         authority = self._authority()
         key = authority.join_key(role)
@@ -289,14 +302,14 @@ class IdentityService:
         def write(tx: Transaction) -> Node:
             changed = joining.desire_role(tx, node.id, request.role)
             if request.role is NodeRole.WORKER:
-                joining.revoke(tx, node.id, (Role.MANAGER,), "it is a manager no more")
-                # Its next step, such as leaving the cluster, may follow immediately.
+                joining.revoke(tx, node.id, (Role.MANAGER,), "it is no longer a manager")
+                # The node's next step, such as leaving the cluster, may follow immediately.
                 remove_manager_role(tx, node.id)
             return tx.get(Node, node.id) or changed
 
         changed = await self.store.update(write)
         if request.role is NodeRole.WORKER:
-            # It may have asked to become a manager just before that was written.
+            # The node may have requested Raft membership just before the write.
             await self._remove_members(node.id)
         return changed
 
@@ -341,7 +354,7 @@ class IdentityService:
     def _authority(self) -> Authority:
         authority = self.store.tables.get(Authority, self.cluster_id)
         if authority is None:
-            raise CallError(Code.UNAVAILABLE, "the cluster is just being founded; try again")
+            raise CallError(Code.UNAVAILABLE, "the cluster is still being initialized; try again")
         return authority
 
     def _issue(self, public: bytes, role: Role, name: str) -> IssuedIdentity:
@@ -354,23 +367,26 @@ class IdentityService:
 
         def write(tx: Transaction) -> None:
             if tx.get(Authority, before.id) != before:
-                raise CallError(Code.UNAVAILABLE, "it has just been changed; try again")
+                raise CallError(
+                    Code.UNAVAILABLE,
+                    "the certificate authority was modified concurrently; try again",
+                )
             tx.update(changed)
 
         await self.store.update(write)
 
     async def _remove_stale(self, node_id: NodeId, raft_id: int) -> None:
-        """Remove earlier memberships of a node that never came as a manager, or lost its key."""
+        """Remove stale Raft members of a node that never finished its promotion or lost its key."""
         for member in self.raft.members.members:
             if member.node_id == node_id and member.raft_id != raft_id:
                 if member.is_voter:
                     raise failed_precondition(
-                        f"{member.name} is a manager already, with another key; if its disk is "
-                        f"lost: skep node demote {member.name}, then promote it again"
+                        f"{member.name} is already a manager with a different key; if its disk "
+                        f"was lost, run: skep node demote {member.name}, then promote it again"
                     )
                 await self._remove_member(member.raft_id)
 
 
 def _end_ns(key: JoinKey) -> int:
-    """The wall time at which a join token ends."""
+    """Return the wall-clock time at which a join token expires."""
     return certificates.expires_ns(key.certificate)

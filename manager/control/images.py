@@ -1,5 +1,7 @@
-"""Resolves names of images to digests, by the Docker engines of nodes: managers have none, and may
-not even reach a registry."""
+"""Resolves image names to digests through the Docker engines on nodes.
+
+Managers have no engine, and may not be able to reach a registry.
+"""
 
 from __future__ import annotations
 
@@ -22,19 +24,19 @@ from skep.runtime.env import Env
 
 log = logging.getLogger(__name__)
 
-# The client waits for it, and calls another manager after 4 s without an answer. A node gives its
-# registry half a second less.
+# The client is waiting, and tries another manager after 4 s without a response. The node's own
+# registry timeout is half a second shorter than this.
 ANSWER_DEADLINE_S = 2.5
-# A node whose session has just ended, or a new leader's first one, takes about a second.
+# A node takes about a second to reconnect after its session closes or the leader changes.
 LOOK_PERIOD_S = 0.1
-# A node takes four times as many; a stack rarely has as many images.
+# A node accepts four times as many, and a stack rarely has this many images.
 QUESTIONS_LIMIT = 64
-# Nodes may differ in what they reach, but usually don't.
+# Nodes may differ in which registries they can reach, but usually do not.
 NODES_LIMIT = 3
 
 
 class Images:
-    """Resolves the images that a request names."""
+    """Resolves the images in a request to digests."""
 
     def __init__(self, env: Env, store: Store, leader: LeaderClient) -> None:
         self._env = env
@@ -46,11 +48,20 @@ class Images:
     async def pins(
         self, request: Struct, authorize: Callable[[], None]
     ) -> Mapping[str, Pin] | None:
-        """The digests and problems to write for a request's images, by the services' names. Each
-        image is resolved once, all at the same time, within `ANSWER_DEADLINE_S`. None for a request
-        whose id was used before, which must not run again. `authorize` is called on up-to-date
-        state before any image is looked up. Raises CallError without a quorum, and whatever
-        `authorize` raises."""
+        """Resolve a request's images concurrently, each once, within `RESOLVE_DEADLINE_S`.
+
+        Args:
+            request: The request that contains the service specs.
+            authorize: Called on up-to-date state before any image is looked up. Its errors
+                propagate.
+
+        Returns:
+            The digest or problem for each service, by name. None if the request ID was used before,
+                in which case the request must not run again.
+
+        Raises:
+            CallError: The cluster has no quorum.
+        """
         if not any(map(image_of, specs_of(request))):
             return {spec.name: Pin() for spec in specs_of(request)}
         # A leader that is new may not have seen yet what the services were.
@@ -58,20 +69,20 @@ class Images:
         if self._store.tables.get(Request, getattr(request, "request_id", "")) is not None:
             return None
         authorize()
-        found = image_lookups(self._store.tables, request)
-        images = dict.fromkeys((each.image, each.stack) for each in found if each.is_asked)
-        works = {
+        lookups = image_lookups(self._store.tables, request)
+        images = dict.fromkeys((item.image, item.stack) for item in lookups if item.is_asked)
+        tasks = {
             (image, stack): self._env.spawn(f"image/{image}", self._ask_in_time(image, stack))
             for image, stack in images
         }
         try:
-            if works:
-                await asyncio.wait(works.values())
+            if tasks:
+                await asyncio.wait(tasks.values())
         finally:
-            for work in works.values():
-                work.cancel()
-        answers = {each: work.result() for each, work in works.items()}
-        return {lookup.spec.name: lookup.pin(answers) for lookup in found}
+            for task in tasks.values():
+                task.cancel()
+        results = {item: task.result() for item, task in tasks.items()}
+        return {lookup.spec.name: lookup.pin(results) for lookup in lookups}
 
     async def _ask_in_time(self, image: str, stack: str) -> Pin:
         failed: dict[NodeId, Pin] = {}
@@ -79,46 +90,51 @@ class Images:
             work = self._ask(image, stack, failed)
             pin = await self._env.clock.within(ANSWER_DEADLINE_S, work)
         except TimeoutError:
-            problem = f'image "{image}": no node answered within {ANSWER_DEADLINE_S:g} s'
+            problem = f'image "{image}": no node responded within {ANSWER_DEADLINE_S:g} s'
             pin = next(iter(failed.values()), Pin(problem=problem))
         log.info("image=%s digest=%s why=%s", image, pin.digest or "unknown", pin.problem)
         return pin
 
     async def _ask(self, image: str, stack: str, failed: dict[NodeId, Pin]) -> Pin:
-        """The answer of a node that can ask the registry, or else of the first that `failed`."""
+        """Return the result from a node that can reach the registry, or else the first failure."""
         async with self._slots:
             while all_nodes := self._nodes():
                 nodes = [node for node in all_nodes if node.id not in failed]
                 if not nodes or len(failed) == NODES_LIMIT:
                     return next(iter(failed.values()))
                 self._turn += 1
-                # One that hangs must not be the one that is asked each time.
+                # Rotate through the nodes, so that a hung node is not picked every time.
                 node = nodes[self._turn % len(nodes)]
                 sessions = self._leader.dispatcher
-                question = ImageRequest(
+                request = ImageRequest(
                     request_id=self._env.ids.new_id(),
                     image=image,
                     login=Dependencies(self._store.tables).login(registry_of(image), stack),
                 )
                 try:
                     if sessions is not None:
-                        answer = await sessions.ask_image(node.id, question)
-                        if not answer.is_local:
-                            return Pin(answer.digest, answer.error)
-                        failed[node.id] = Pin(problem=answer.error)
+                        response = await sessions.ask_image(node.id, request)
+                        if not response.is_local:
+                            return Pin(response.digest, response.error)
+                        failed[node.id] = Pin(problem=response.error)
                         continue
                 except Retryable as error:
-                    log.info("image=%s node=%s no answer why=%s", image, node.name, error)
+                    log.info("image=%s node=%s did not respond why=%s", image, node.name, error)
                 await self._env.clock.sleep(LOOK_PERIOD_S)
-        return Pin(problem=f'image "{image}": no node with a Docker engine is there to ask for it')
+        return Pin(
+            problem=f'image "{image}": no node with a Docker engine is available to resolve it'
+        )
 
     def _nodes(self) -> list[Node]:
-        """The nodes that can ask a registry; after a leader change they have yet to register. Where
-        managers' machines can, only they are asked: the question contains a login, which other
-        nodes get only for tasks of theirs, and the answer decides what all nodes run."""
-        able = [
+        """Return the nodes that can query a registry. After an election they must first reconnect.
+
+        Manager nodes are used exclusively if any qualify. The request contains credentials, which
+        other nodes receive only for their own tasks, and the response determines what all nodes
+        run.
+        """
+        candidates = [
             node
             for node in self._store.tables.all(Node)
             if node.state is NodeState.READY and DOCKER in node.description.engines
         ]
-        return [node for node in able if node.control_address] or able
+        return [node for node in candidates if node.control_address] or candidates

@@ -1,7 +1,7 @@
-"""Calls about managers: who they are, how each one is, and changes of the membership.
+"""Handles calls that list managers, report their status, and change Raft membership.
 
-The leader knows best how managers are; but people ask most urgently when there is none. Then the
-manager that is asked reports what it finds itself.
+The leader has the best view of the managers, but users need the list most when there is no leader.
+In that case, the manager that receives the call reports its own view.
 """
 
 from __future__ import annotations
@@ -45,24 +45,24 @@ from skep.runtime.env import CallHandler, Env
 
 CONTROL = "skep.v1.Control"
 FIGURES = "skep.v1.Managers/Figures"
-# A manager that lives answers within milliseconds; one that doesn't must not hold the others' up.
+# A healthy manager responds within milliseconds. An unresponsive one must not delay the list.
 FIGURES_DEADLINE_S = 1.0
 FORWARD_DEADLINE_S = 3.0
-# Each is done within a second where a majority answers. Clients ask again for as long as they like.
+# With a quorum, a change completes within a second. Clients can retry for as long as they like.
 CHANGE_DEADLINE_S = 2.5
-# A busy cluster syncs some hundred times a second, an idle one every few seconds.
+# A busy cluster syncs a few hundred times per second, an idle one every few seconds.
 SYNCS_KEPT = 1000
 
 Q = TypeVar("Q", bound=Struct)
 
 Sizes = Callable[[], tuple[int, int]]
-"""Bytes of the log and of the snapshot, on disk."""
+"""Callback that returns the on-disk sizes of the Raft log and the snapshot, in bytes."""
 
 
 class Managers:
-    """Handlers by method name; see proto/skep/v1/control.proto."""
+    """Handlers for the manager-related calls (see proto/skep/v1/control.proto)."""
 
-    def __init__(  # noqa: PLR0913 - what it shows and changes is in as many places
+    def __init__(  # noqa: PLR0913 - each argument is a separate dependency
         self,
         env: Env,
         store: Store,
@@ -84,8 +84,8 @@ class Managers:
         raft.stats.on_fsync_s = self._syncs.append
 
     def handlers(self) -> dict[str, CallHandler]:
-        """The clients' calls, each with its forwarded twin, and the one between managers."""
-        found: dict[str, CallHandler] = {
+        """Return the handlers for client calls, their forwarded variants, and the metrics call."""
+        handlers: dict[str, CallHandler] = {
             f"{CONTROL}/ListManagers": self._list,
             f"{FORWARDED}{CONTROL}/ListManagers": self._list_own,
             FIGURES: self._report_figures,
@@ -93,9 +93,9 @@ class Managers:
             **self._change("RemoveManager", RemoveManagerRequest, self._remove),
             **self._change("TransferLeadership", TransferLeadershipRequest, self._transfer),
         }
-        return found
+        return handlers
 
-    # ------------------------------------------------------------------------------- looking
+    # --------------------------------------------------------------------------------- reads
 
     async def _list(self, data: bytes) -> bytes:
         if not self._leader.is_here:
@@ -108,20 +108,20 @@ class Managers:
     async def _list_own(self, data: bytes) -> bytes:
         codec.decode(ListManagersRequest, data)
         raft, members = self._raft, self._raft.members
-        others = [member for member in members.members if member.raft_id != raft.me]
-        work = [self._env.spawn("figures", self._ask_figures(each)) for each in others]
-        if work:
-            await asyncio.wait(work)
-        figures = {raft.me: self._figures()}
-        for member, done in zip(others, work, strict=True):
-            if (answer := done.result()) is not None:
-                figures[member.raft_id] = answer
+        peers = [member for member in members.members if member.raft_id != raft.me]
+        tasks = [self._env.spawn("figures", self._ask_figures(peer)) for peer in peers]
+        if tasks:
+            await asyncio.wait(tasks)
+        metrics = {raft.me: self._figures()}
+        for member, task in zip(peers, tasks, strict=True):
+            if (response := task.result()) is not None:
+                metrics[member.raft_id] = response
         progress = raft.progress() if raft.is_leader else None
-        # A manager that doesn't answer isn't shown as the leader.
-        leader = raft.leader if raft.leader in figures else None
+        # An unresponsive manager is not shown as the leader.
+        leader = raft.leader if raft.leader in metrics else None
         return codec.encode(
             ListManagersResponse(
-                managers=manager_views(members, leader, figures, progress),
+                managers=manager_views(members, leader, metrics, progress),
                 leader_id=None if leader is None else self._leader.node_id,
                 term=raft.term,
             )
@@ -130,10 +130,10 @@ class Managers:
     async def _ask_figures(self, member: Member) -> ManagerFigures | None:
         request = codec.encode(FiguresRequest())
         try:
-            answer = await self._leader.call(
+            response = await self._leader.call(
                 member.control_address, FIGURES, request, deadline_s=FIGURES_DEADLINE_S
             )
-            return codec.decode(ManagerFigures, answer)
+            return codec.decode(ManagerFigures, response)
         except (CallError, Rejected):
             return None
 
@@ -163,7 +163,7 @@ class Managers:
             disk_problem=raft.stats.disk_problem,
         )
 
-    # ------------------------------------------------------------------------------ changing
+    # ------------------------------------------------------------------------------- changes
 
     def _change(
         self, name: str, kind: type[Q], do: Callable[[Q], Awaitable[None]]
@@ -187,13 +187,13 @@ class Managers:
                 raise CallError(Code.INVALID_ARGUMENT, text, {"field": field}) from None
         if not request.name or request.raft_id <= 0:
             raise CallError(Code.INVALID_ARGUMENT, "name, raft_id: both are required")
-        twin = self._store.tables.named(Node, request.name)
-        if twin is not None and twin.id != request.node_id:
-            if not self._is_former_manager(twin):
+        existing = self._store.tables.named(Node, request.name)
+        if existing is not None and existing.id != request.node_id:
+            if not self._is_former_manager(existing):
                 raise already_exists(
-                    f"a node named {request.name!r} exists already; choose another name"
+                    f"a node named {request.name!r} already exists; choose another name"
                 )
-            former = twin.id
+            former = existing.id
             await self._store.update(lambda tx: remove_manager_role(tx, former))
         member = Member(
             request.raft_id,
@@ -209,8 +209,10 @@ class Managers:
             await self._store.update(lambda tx: welcome_back(tx, node_id))
 
     def _is_former_manager(self, node: Node) -> bool:
-        """Whether the row is only that of a manager which is no longer a member, as after `cluster
-        recover`, and which the leader has yet to remove."""
+        """Return whether the row is left over from a manager that is no longer a Raft member.
+
+        This happens after `cluster recover`, until the leader removes the row.
+        """
         members = {member.node_id for member in self._raft.members.members}
         return bool(node.control_address) and not node.runs_tasks and node.id not in members
 
@@ -222,7 +224,7 @@ class Managers:
         node_id = NodeId(member.node_id)
 
         def write(tx: Transaction) -> None:
-            # At once: its name is free for another one from now on.
+            # Do this right away, so that the name can be reused immediately.
             remove_manager_role(tx, node_id)
             if any(tx.all(Authority)):
                 demote(tx, node_id, "it was removed from this cluster")
@@ -235,16 +237,22 @@ class Managers:
             return
         member = None if to is None else self._raft.members.get(to)
         if member is not None and not self._raft.progress()[member.raft_id].is_reachable:
-            raise Rejected(f"{member.name} can't be reached, and so can't lead")
+            raise Rejected(
+                f"cannot transfer leadership to {member.name}: the manager is unreachable"
+            )
         await self._raft.transfer_leadership(to, deadline_s=CHANGE_DEADLINE_S)
 
 
 async def change_members(change: Awaitable[None]) -> None:
-    """Wait for a change of Raft's members or leader. Raises CallError."""
+    """Wait for a Raft membership or leadership change.
+
+    Raises:
+        CallError: The change was rejected, or its outcome is unknown.
+    """
     try:
         await change
     except Rejected as error:
-        # The request is valid, but not with the managers that there are.
+        # The request is valid, but not for the current set of managers.
         raise failed_precondition(str(error)) from None
     except ProposalUnknown as error:
         raise CallError(Code.UNKNOWN, str(error)) from None

@@ -1,7 +1,7 @@
-"""Links by which browsers log in to the web page of the managers.
+"""Single-use login links for the web UI.
 
-The leader keeps them in memory, so that each is good once, whatever manager it is opened at. A new
-leader knows none of them: users ask for another one.
+The leader keeps the links in memory, so each works only once, regardless of which manager serves
+it. Links do not survive a leader change; users must request a new one.
 """
 
 from __future__ import annotations
@@ -15,14 +15,14 @@ from skep.manager.leader.client import LeaderClient
 from skep.runtime.env import CallHandler, Env
 
 CREATE, USE = "skep.v1.People/CreatePageLink", "skep.v1.People/UsePageLink"
-# Time to carry it to another device, and too short for what is found in a history later.
+# Long enough to copy the link to another device, too short to reuse it from a history later.
 LIFE_S = 5 * 60
-# Of one user. Beyond, the oldest one is of no use any more.
+# Per user. Above this limit, the oldest link is invalidated.
 LINKS_LIMIT = 100
 
 
 class PageLinks:
-    """Handlers by method name; see proto/skep/v1/people.proto."""
+    """Handlers that create and redeem login links (see proto/skep/v1/people.proto)."""
 
     def __init__(self, env: Env, leader: LeaderClient, note: Note = discard) -> None:
         self._env = env
@@ -31,7 +31,7 @@ class PageLinks:
         self._links: dict[str, tuple[float, Caller]] = {}
 
     def handlers(self) -> dict[str, CallHandler]:
-        """Both calls, and their twins for forwarded ones."""
+        """Return the handlers for both calls and their forwarded variants."""
         return {
             **self._leader.calls(CREATE, self._create),
             **self._leader.calls(USE, self._use),
@@ -41,22 +41,26 @@ class PageLinks:
         codec.decode(CreatePageLinkRequest, data)
         caller = current_caller.get()
         if caller is None:
-            raise CallError(Code.PERMISSION_DENIED, "a certificate of this cluster is needed")
+            raise CallError(
+                Code.PERMISSION_DENIED, "a client certificate issued by this cluster is required"
+            )
         token = self._env.ids.new_id()
         identity, now = caller.identity, self._env.now()
         self._links = {key: link for key, link in self._links.items() if link[0] > now}
-        own = [key for key, (_, maker) in self._links.items() if maker.identity == identity]
-        if len(own) >= LINKS_LIMIT:
-            del self._links[own[0]]
+        user_tokens = [
+            key for key, (_, creator) in self._links.items() if creator.identity == identity
+        ]
+        if len(user_tokens) >= LINKS_LIMIT:
+            del self._links[user_tokens[0]]
         self._links[token] = (now + LIFE_S, caller)
         self._note(CREATE, "", "")
         return codec.encode(PageLink(token=token, life_s=LIFE_S))
 
     async def _use(self, data: bytes) -> bytes:
         token = codec.decode(UsePageLinkRequest, data).token
-        ends_at, caller = self._links.pop(token, (0.0, None))
-        if caller is None or ends_at <= self._env.now():
-            raise CallError(Code.NOT_FOUND, "this link was used, or is too old")
+        expires_at, caller = self._links.pop(token, (0.0, None))
+        if caller is None or expires_at <= self._env.now():
+            raise CallError(Code.NOT_FOUND, "this login link has expired or was already used")
         login = PageLogin(
             uri=caller.identity.uri,
             serial=caller.serial,

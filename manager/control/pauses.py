@@ -1,4 +1,7 @@
-"""Lets other work run during long reads. A leader that is busy for half a second loses its lead."""
+"""Yields to the event loop during long reads.
+
+A leader that blocks for half a second loses leadership.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +16,7 @@ LONGEST_BUSY_S = 0.02
 
 
 def with_pauses(env: Env, items: Iterable[T]) -> AsyncIterator[T]:
-    """Yield items, and pause whenever producing and consuming them has taken `LONGEST_BUSY_S`.
+    """Yield items, pausing whenever producing and consuming them has taken `MAX_BUSY_S`.
 
     The store can change during a pause, so `items` must not iterate over one of its tables.
     """
@@ -21,7 +24,10 @@ def with_pauses(env: Env, items: Iterable[T]) -> AsyncIterator[T]:
 
 
 class _Pausing(AsyncIterator[T]):
-    """Not a generator: the loop would start a task to close one that its caller abandons."""
+    """The iterator behind `with_pauses`.
+
+    It is not a generator, because the event loop would start a task to close an abandoned one.
+    """
 
     def __init__(self, env: Env, items: Iterable[T]) -> None:
         self._env = env

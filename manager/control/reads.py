@@ -1,4 +1,4 @@
-"""Answers the reads of the control API from one manager's store."""
+"""Serves the control API's read calls from the local store."""
 
 from __future__ import annotations
 
@@ -44,7 +44,10 @@ Read = Callable[[Any], Struct | Awaitable[Struct]]
 
 
 class Reads:
-    """One method for each read, named like it, whose annotation gives the type of the request."""
+    """Handlers for read calls.
+
+    Each method is named after its RPC, and its annotation determines the request type.
+    """
 
     def __init__(
         self,
@@ -61,11 +64,11 @@ class Reads:
         self._owners = owners
         self._services = Followed(store, ServiceViews, starts_empty=True)
         self._listing = asyncio.Lock()
-        # The lists that haven't begun, by stack.
+        # List operations that have not started yet, by stack.
         self._next_lists: dict[str | None, asyncio.Task[control.ListServicesResponse]] = {}
 
     def by_service(self) -> Mapping[str, tuple[Read, ...]]:
-        """The methods by the gRPC service that they belong to."""
+        """Return the handlers, grouped by gRPC service."""
         return {
             "skep.v1.Control": (
                 self._get_cluster,
@@ -96,7 +99,9 @@ class Reads:
         }
 
     async def redact(self, response: S) -> S:
-        """Return a response as the caller may see it. Lists are redacted with pauses."""
+        """Redact a response for the current caller, yielding to the event loop during long
+        lists.
+        """
         redactor = Redactor(self._tables, current_caller.get())
         if redactor.scope is None or not get_wire_name(type(response)).startswith("List"):
             return redactor.apply(response)
@@ -117,17 +122,17 @@ class Reads:
         return self._store.version
 
     def _rows(self, kind: type[Any], stack: str | None = None) -> tuple[Any, ...]:
-        """Rows by name, all or those of one stack."""
+        """Return rows sorted by name, optionally filtered by stack."""
         rows = sorted(self._tables.all(kind), key=lambda row: (row.name, row.id))
         stack_id = None if stack is None else find(self._tables, Stack, stack).id
         return tuple(row for row in rows if stack is None or row.stack_id == stack_id)
 
-    # ---------------------------------------------------------------------- the cluster
+    # -------------------------------------------------------------------------- cluster
 
     def _get_cluster(self, request: control.GetClusterRequest) -> control.GetClusterResponse:
         cluster = next(iter(self._tables.all(Cluster)), None)
         if cluster is None:
-            raise CallError(Code.UNAVAILABLE, "the cluster is just being founded; try again")
+            raise CallError(Code.UNAVAILABLE, "the cluster is still being initialized; try again")
         return control.GetClusterResponse(
             cluster=cluster,
             leader_id=self._leader.node_id,
@@ -166,7 +171,7 @@ class Reads:
             return permissions.rights_to_service(self._tables, caller, service)
         return permissions.rights_to_stack(self._tables, caller, request.stack)
 
-    # -------------------------------------------------------------------- what runs on it
+    # -------------------------------------------------------------------------- workloads
 
     def _get_service(self, request: control.GetRequest) -> control.ServiceView:
         return self._view(self._services.now(), find(self._tables, Service, request.ref))
@@ -176,7 +181,7 @@ class Reads:
     ) -> control.ListServicesResponse:
         if not request.include_stacks:
             return await self._shared_list(request.stack)
-        # Read the stacks first: an update that has ended must not be paired with older services.
+        # Read the stacks first, so that a finished update is never paired with stale services.
         ref = request.stack
         stacks = self._rows(Stack) if ref is None else (find(self._tables, Stack, ref),)
         response = await self._shared_list(ref)
@@ -188,34 +193,45 @@ class Reads:
         return replace(response, stacks=tuple(views))
 
     async def _shared_list(self, stack: str | None) -> control.ListServicesResponse:
-        """All who ask while one list is made share the next one: it begins after their calls."""
+        """List services, sharing the work between concurrent callers.
+
+        Callers that arrive while a list is being built share the next one, which starts after their
+        calls.
+        """
         if stack not in self._next_lists:
-            making = self._env.spawn("reads/services", self._next_list(stack))
-            self._next_lists[stack] = making
+            task = self._env.spawn("reads/services", self._next_list(stack))
+            self._next_lists[stack] = task
         return await asyncio.shield(self._next_lists[stack])
 
     async def _next_list(self, stack: str | None) -> control.ListServicesResponse:
-        """Works a little at a time: a leader that did nothing else for half a second would lose the
-        lead. What changes meanwhile may be in the answer, and comes after its version as well."""
+        """Build a service list, yielding regularly so that the leader does not lose leadership.
+
+        Concurrent changes may be included in the response even though they are newer than its
+        version.
+        """
         async with self._listing:
             del self._next_lists[stack]
-            version, found = self._version, []
+            version, views = self._version, []
             async for row in with_pauses(self._env, self._rows(Service, stack)):
                 service = self._tables.get(Service, row.id)
                 if service is not None:
-                    found.append(self._view(self._services.now(), service))
-        return control.ListServicesResponse(services=tuple(found), version=version)
+                    views.append(self._view(self._services.now(), service))
+        return control.ListServicesResponse(services=tuple(views), version=version)
 
     def _view(self, views: ServiceViews, service: Service) -> control.ServiceView:
-        """A service, converged only if every netproxy has its endpoints and its ports open."""
+        """Return a service's status.
+
+        A service is converged only once every netproxy has applied its endpoints and opened its
+        ports.
+        """
         view, dispatcher = views.of(self._tables, service), self._leader.dispatcher
         if at_risk := registry.images_at_risk(self._tables, service):
             view = replace(view, problems=(*view.problems, *at_risk))
         if dispatcher is None:
             return view
         if problems := dispatcher.ingress_problems(service.name):
-            found = replace(view, is_converged=False, problems=(*problems, *view.problems))
-            return with_phase(found)
+            degraded = replace(view, is_converged=False, problems=(*problems, *view.problems))
+            return with_phase(degraded)
         if view.is_converged and not dispatcher.is_applied_everywhere(service.id):
             return with_phase(replace(view, is_converged=False))
         return view
@@ -251,15 +267,15 @@ class Reads:
             downgrades=() if target is None else downgraded_services(self._tables, stack, target),
         )
 
-    # --------------------------------------------------------------------- what tasks use
+    # -------------------------------------------------------------------------- resources
 
     def _get_network(self, request: control.GetRequest) -> control.NetworkView:
-        [found] = networks.network_views(self._tables, [find(self._tables, Network, request.ref)])
-        return found
+        [view] = networks.network_views(self._tables, [find(self._tables, Network, request.ref)])
+        return view
 
     def _list_networks(self, request: control.ListNetworksRequest) -> control.ListNetworksResponse:
-        found = networks.network_views(self._tables, self._rows(Network, request.stack))
-        return control.ListNetworksResponse(networks=found, version=self._version)
+        views = networks.network_views(self._tables, self._rows(Network, request.stack))
+        return control.ListNetworksResponse(networks=views, version=self._version)
 
     def _get_config(self, request: control.GetRequest) -> filecalls.ConfigView:
         row = find(self._tables, Config, request.ref)
@@ -267,22 +283,22 @@ class Reads:
 
     def _list_configs(self, request: filecalls.ListConfigsRequest) -> filecalls.ListConfigsResponse:
         rows = files.of_stack(self._tables, Config, request.stack)
-        found = files.config_views(self._tables, rows)
-        return filecalls.ListConfigsResponse(configs=found, version=self._version)
+        views = files.config_views(self._tables, rows)
+        return filecalls.ListConfigsResponse(configs=views, version=self._version)
 
     def _get_secret(self, request: control.GetRequest) -> filecalls.SecretView:
         return files.secret_view(self._tables, find(self._tables, Secret, request.ref))
 
     def _list_secrets(self, request: filecalls.ListSecretsRequest) -> filecalls.ListSecretsResponse:
         rows = files.of_stack(self._tables, Secret, request.stack)
-        found = files.secret_views(self._tables, rows)
-        return filecalls.ListSecretsResponse(secrets=found, version=self._version)
+        views = files.secret_views(self._tables, rows)
+        return filecalls.ListSecretsResponse(secrets=views, version=self._version)
 
     def _list_registries(
         self, request: filecalls.ListRegistriesRequest
     ) -> filecalls.ListRegistriesResponse:
-        found = files.registry_views(self._tables)
-        return filecalls.ListRegistriesResponse(registries=found, version=self._version)
+        views = files.registry_views(self._tables)
+        return filecalls.ListRegistriesResponse(registries=views, version=self._version)
 
     def _list_images(self, request: ListImagesRequest) -> ListImagesResponse:
         redactor = Redactor(self._tables, current_caller.get())
@@ -291,8 +307,8 @@ class Reads:
         return ListImagesResponse(images=tuple(images), version=self._version)
 
     def _get_volume(self, request: control.GetRequest) -> filecalls.VolumeView:
-        [found] = volumes.volume_views(self._tables, [find(self._tables, Volume, request.ref)])
-        return found
+        [view] = volumes.volume_views(self._tables, [find(self._tables, Volume, request.ref)])
+        return view
 
     async def _list_volumes(
         self, request: filecalls.ListVolumesRequest

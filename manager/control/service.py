@@ -1,6 +1,7 @@
-"""The services `skep.v1.Control` and `skep.v1.People`: changes as transactions, and reads.
+"""Implements the `skep.v1.Control` and `skep.v1.People` services: mutations and reads.
 
-The leader answers. Other managers forward calls to it, except reads that may be stale.
+The leader serves all calls. Other managers forward calls to it, except for reads that allow stale
+data.
 """
 
 from __future__ import annotations
@@ -43,14 +44,14 @@ from skep.manager.store.core.transaction import Transaction
 from skep.manager.store.store import NotLeading, Store
 from skep.runtime.env import CallHandler, Env
 
-# Reads that are logged like changes, since a secret goes out with them.
+# Reads that are audited like mutations, because they return a secret.
 REVEALING = frozenset(("skep.v1.Control/GetUnlockKey",))
 PLAN = "skep.v1.Control/PlanStack"
 
 T = TypeVar("T")
 S = TypeVar("S", bound=Struct)
 _Change = Callable[[Transaction, User | None, quotas.Count | None], T]
-"""Gets a transaction and, if the caller is a limited user, that user and its usage."""
+"""A mutation. It receives the transaction and, for a limited user, that user and their usage."""
 
 MUTATIONS: Mapping[str, tuple[Callable[..., Any], ...]] = {
     "skep.v1.Control": (
@@ -93,16 +94,20 @@ MUTATIONS: Mapping[str, tuple[Callable[..., Any], ...]] = {
         users.remove_user,
     ),
 }
-"""Each function is the method that is named like it: `update_node` is UpdateNode. Its annotations
-give the types of request and answer, and whether it takes a source of ids or of unlock keys."""
+"""The mutation functions of each service. A function's name determines its RPC: `update_node`
+implements UpdateNode. Its annotations define the request and response types, and whether it takes
+an ID or unlock key generator.
+"""
 
 
 class _MustWait(Exception):
-    """A transaction was not run, because its user has run up debt since it was queued."""
+    """The transaction did not run, because its user went over their time budget while it was
+    queued.
+    """
 
 
 class Control:
-    """Handlers by method name; see proto/skep/v1/control.proto and people.proto."""
+    """Handlers for the control API (see proto/skep/v1/control.proto and people.proto)."""
 
     def __init__(  # noqa: PLR0913
         self,
@@ -126,20 +131,20 @@ class Control:
         self._reads = Reads(env, store, leader, release, self._owners)
 
     def handlers(self) -> dict[str, CallHandler]:
-        """Every method, and its twin for forwarded calls."""
-        found: dict[str, CallHandler] = {}
+        """Return the handlers for all methods and their forwarded variants."""
+        handlers: dict[str, CallHandler] = {}
         for service, changes in MUTATIONS.items():
             for change in changes:
                 method = f"{service}/{_method_name(change)}"
-                found.update(self._audit_denials(method, self._mutation(method, change)))
-        found.update(self._audit_denials(PLAN, self._plan))
+                handlers.update(self._audit_denials(method, self._mutation(method, change)))
+        handlers.update(self._audit_denials(PLAN, self._plan))
         for service, reads in self._reads.by_service().items():
             for read in reads:
-                found.update(self._read(f"{service}/{_method_name(read)}", read))
-        return found
+                handlers.update(self._read(f"{service}/{_method_name(read)}", read))
+        return handlers
 
     def _audit_denials(self, method: str, handler: CallHandler) -> dict[str, CallHandler]:
-        """Return the handlers of a call at the leader, which write denials to the audit log."""
+        """Return the leader's handlers for a call, wrapped to record denials in the audit log."""
 
         async def handle(data: bytes) -> bytes:
             try:
@@ -155,13 +160,14 @@ class Control:
     def _mutation(self, method: str, change: Callable[..., Any]) -> CallHandler:
         hints = _hints(change)
         sources = {"new_id": self._env.ids.new_id, "new_key": self._new_unlock_key}
-        given = {name: source for name, source in sources.items() if name in hints}
+        generators = {name: source for name, source in sources.items() if name in hints}
         has_images = digests.has_specs(hints["request"])
 
         async def handle(data: bytes) -> bytes:
             request = self._decode(hints["request"], data)
             check_request_id(request)
-            # Transactions of several callers run in one task, whose caller is another one.
+            # Capture the caller now: transactions of several callers run together in a different
+            # task.
             caller = current_caller.get()
             if caller is not None and caller.identity.role.is_limited:
                 size = len(data) + self._size_of(getattr(request, "ref", ""))
@@ -172,24 +178,24 @@ class Control:
             def authorize() -> None:
                 self._check_early(caller, method, request)
 
-            # It may take seconds, for which no transaction could wait.
+            # This can take seconds, so it must happen outside the transaction.
             pins = await self._images.pins(request, authorize) if has_images else {}
 
             def run(tx: Transaction, user: User | None, had: quotas.Count | None) -> Any:
                 def write() -> Any:
                     if pins is None:
-                        # Its images have not been checked.
-                        raise CallError(Code.UNAVAILABLE, "the request id has expired; try again")
-                    answer = change(tx, digests.pinned(tx, request, pins), **given)
-                    answer = with_disk_alerts(tx, digests.noted(tx, answer, pins))
+                        # The request's images were not resolved or checked.
+                        raise CallError(Code.UNAVAILABLE, "the request ID has expired; try again")
+                    response = change(tx, digests.pinned(tx, request, pins), **generators)
+                    response = with_disk_alerts(tx, digests.noted(tx, response, pins))
                     if change is not users.renew_user:
                         writes.check_writes(tx, user, had)
                     quotas.set_owner(tx, "" if user is None else user.id)
-                    if isinstance(answer, DeployStackResponse) and not request.is_rollback:
-                        stack = tx.get(Stack, answer.stack.id)
-                        assert stack is not None, answer
-                        return replace(answer, stack=stack_updates.hold_back(tx, stack))
-                    return answer
+                    if isinstance(response, DeployStackResponse) and not request.is_rollback:
+                        stack = tx.get(Stack, response.stack.id)
+                        assert stack is not None, response
+                        return replace(response, stack=stack_updates.hold_back(tx, stack))
+                    return response
 
                 if not is_own_retry(tx, request):
                     quotas.check_request(tx, user, request)
@@ -201,7 +207,7 @@ class Control:
         return handle
 
     def _check_early(self, caller: Caller | None, method: str, request: Struct) -> None:
-        """Check permission and quota before any image is resolved. Raises CallError."""
+        """Check permissions and quota before any image is resolved. Raise CallError if denied."""
         tables = self._store.tables
         quotas.check_request(tables, permissions.limited_user(tables, caller), request)
         check_targets(tables, caller, method, request)
@@ -210,7 +216,7 @@ class Control:
         return self._meter.run_limited(functools.partial(codec.decode, kind, data))
 
     async def _commit(self, caller: Caller | None, request: Struct, change: _Change[T]) -> T:
-        """Commit a change in its user's turn."""
+        """Commit a change, waiting first if its user is being throttled."""
 
         def run(tx: Transaction) -> T:
             if self._meter.must_wait(caller):
@@ -224,7 +230,7 @@ class Control:
             except _MustWait:
                 await self._meter.wait()
             except NotLeading:
-                # Nothing was done; the client tries again, and by then there is a leader.
+                # Nothing was written. By the time the client retries, there will be a leader.
                 raise CallError(Code.UNAVAILABLE, "leadership has just changed") from None
             except Retryable as error:
                 details = {"retry-after-ms": "200"}
@@ -243,7 +249,7 @@ class Control:
         return run() if adds_no_spec(tx, request) else self._meter.run_limited_for(caller, run)
 
     async def _plan(self, data: bytes) -> bytes:
-        """Answer with what a deploy would do, or why it would be refused."""
+        """Return the changes that a deploy would make, or fail as the deploy would."""
         request = self._decode(PlanStackRequest, data)
         await catch_up(self._store)
         await self._meter.wait()
@@ -272,21 +278,23 @@ class Control:
             if method in REVEALING:
                 self._note(method, "", "")
             await self._meter.wait()
-            answer = read(request)
-            answer = answer if isinstance(answer, Struct) else await answer
-            return codec.encode(await self._reads.redact(answer))
+            response = read(request)
+            response = response if isinstance(response, Struct) else await response
+            return codec.encode(await self._reads.redact(response))
 
         at_leader = self._leader.calls(method, handle)
 
-        async def called(data: bytes) -> bytes:
+        async def dispatch(data: bytes) -> bytes:
             is_stale = getattr(codec.decode(kind, data), "is_stale", False)
             return await (handle if is_stale else at_leader[method])(data)
 
-        return {**at_leader, method: called}
+        return {**at_leader, method: dispatch}
 
     def _size_of(self, ref: str) -> int:
-        """The size of a service, if that is what a request names: a few bytes, such as those that
-        pause a job, may write all of it again."""
+        """Return the encoded size of the service spec that a request refers to, or 0.
+
+        A tiny request, such as pausing a job, can rewrite the whole spec.
+        """
         try:
             return len(encode(find(self._store.tables, Service, ref).spec))
         except CallError:
@@ -296,8 +304,7 @@ class Control:
         return format_unlock_key(self._env.rng.randbytes(KEY_BYTES))
 
     def _fresh(self, answer: Struct) -> Struct:
-        """The answer with its object as it is now: with the version and times of this commit, which
-        the transaction could not know."""
+        """Reload the response's object, to include the version and timestamps set by the commit."""
         view = self._store.tables
         match answer:
             case DeployStackResponse():
@@ -319,5 +326,5 @@ def _method_name(function: Callable[..., Any]) -> str:
 
 @functools.cache
 def _hints(function: Callable[..., Any]) -> Mapping[str, Any]:
-    """The types of a function's parameters and of its result."""
+    """Return a function's parameter and return types."""
     return get_type_hints(function)

@@ -1,7 +1,7 @@
-"""The watch stream: changes in commit order, from any manager, resumable by version.
+"""Serves the watch stream: changes in commit order, from any manager, resumable by version.
 
-Nothing is queued for a slow watcher: its position is a version, and the store's window holds the
-changes. A watcher whose position has left the window must resync.
+Nothing is queued for a slow watcher. Its position is a version, and the changes are read from the
+store's window. A watcher that falls out of the window must resync.
 """
 
 from __future__ import annotations
@@ -34,30 +34,32 @@ KINDS = {
     for name in ("node", "service", "task", "stack", "network", "config", "secret")
 }
 SIGN_OF_LIFE_S = 5.0
-# The most events in a message: encoding them holds up everything else.
+# Limits the size of a message, because encoding it blocks the event loop.
 EVENTS_AT_ONCE = 200
-# gRPC takes some 0.3 ms to send to a watcher. Writes would have to wait for all, so these are
-# woken a few at a time. On a busy machine that takes longer, and so do the pauses: watchers never
-# take much of a manager's time.
+# Sending to a watcher over gRPC takes about 0.3 ms. Watchers are woken in small batches so that
+# writes do not have to wait for all of them. The pauses grow when the machine is busy, so watchers
+# never use much of a manager's time.
 WOKEN_AT_ONCE = 5
 WAKE_PAUSE_S = 0.02
 LATENESS_FACTOR = 4
 LONGEST_WAKE_PAUSE_S = 0.5
-# The last frames are kept encoded. Most watchers take the same ones, one after the other.
+# Recent frames are cached in encoded form, because most watchers send the same frames in turn.
 FRAMES_KEPT = 32
 
 
 @dataclass(eq=False, slots=True)
 class _Watcher:
-    """The kinds of rows that one watcher wants, and the version of which it has everything. `place`
-    counts the watchers that its user had before it."""
+    """The state of one watch stream."""
 
     kinds: frozenset[type[Object]]
+    """The row types being watched."""
     is_batched: bool
     position: int
+    """The version up to which all changes have been sent."""
     wake: asyncio.Event
     user: str
     place: int
+    """How many watchers the same user already had when this one started."""
 
 
 class Watches:
@@ -67,13 +69,13 @@ class Watches:
         self._env = env
         self._store = store
         self._watchers: set[_Watcher] = set()
-        # Those that a commit concerns, and that are still to be woken.
+        # Watchers that are affected by a commit and have not been woken yet.
         self._due: dict[_Watcher, None] = {}
         self._frames: dict[Hashable, tuple[Change, bytes]] = {}
         store.subscribe(self._changed)
 
     async def serve(self, stream: Stream) -> None:
-        """Serve one watcher until it goes away."""
+        """Serve one watcher until it disconnects."""
         frame = await stream.receive()
         if frame is None:
             return
@@ -81,18 +83,18 @@ class Watches:
         unknown = [kind for kind in request.kinds if kind not in KINDS]
         if unknown:
             raise Rejected(
-                f"kinds: {unknown[0]!r} can't be watched; known are {', '.join(KINDS)}",
+                f"kinds: cannot watch {unknown[0]!r}: must be one of {', '.join(KINDS)}",
                 field="kinds",
             )
         if request.from_version is not None and request.from_version < 0:
-            raise Rejected("from_version: can't be negative", field="from_version")
+            raise Rejected("from_version: must not be negative", field="from_version")
         kinds = frozenset(KINDS[kind] for kind in request.kinds or KINDS)
         position = self._store.version if request.from_version is None else request.from_version
         user = _limited_user()
-        place = sum(each.user == user for each in self._watchers) if user else 0
+        rank = sum(existing.user == user for existing in self._watchers) if user else 0
         wake = asyncio.Event()
-        watcher = _Watcher(kinds, request.is_batched, position, wake, user, place)
-        # It may lack changes from before.
+        watcher = _Watcher(kinds, request.is_batched, position, wake, user, rank)
+        # The watcher may need to catch up on earlier changes.
         watcher.wake.set()
         self._watchers.add(watcher)
         try:
@@ -102,7 +104,7 @@ class Watches:
             self._due.pop(watcher, None)
 
     def _changed(self, changes: list[Change]) -> None:
-        """Wake those whom a commit concerns, soon. The others have seen it."""
+        """Schedule the watchers affected by a commit, and advance the position of the rest."""
         are_waking = bool(self._due)
         kinds = {type(change.row) for change in changes}
         for watcher in self._watchers:
@@ -116,9 +118,11 @@ class Watches:
             self._wake_some(self._env.now())
 
     def _wake_some(self, due_at: float) -> None:
-        """Wake the next ones, and those of users with few watchers first. The others look by
-        themselves when they send their next sign of life."""
-        for watcher in nsmallest(WOKEN_AT_ONCE, self._due, key=lambda each: each.place):
+        """Wake the next batch of watchers, starting with users that have few watchers.
+
+        The remaining watchers also check for changes whenever they send a heartbeat.
+        """
+        for watcher in nsmallest(WOKEN_AT_ONCE, self._due, key=lambda candidate: candidate.place):
             del self._due[watcher]
             watcher.wake.set()
         if self._due:
@@ -136,8 +140,8 @@ class Watches:
                 if changes is None:
                     await stream.send(codec.encode(WatchEvent(version=version, is_resync=True)))
                     continue
-                wanted = (change for change in changes if type(change.row) in watcher.kinds)
-                batches = _batches(wanted, EVENTS_AT_ONCE if watcher.is_batched else 1)
+                matching = (change for change in changes if type(change.row) in watcher.kinds)
+                batches = _batches(matching, EVENTS_AT_ONCE if watcher.is_batched else 1)
                 async for batch in with_pauses(self._env, batches):
                     await stream.send(self._frame(watcher, batch))
                 continue
@@ -148,10 +152,10 @@ class Watches:
 
     def _frame(self, watcher: _Watcher, batch: Sequence[Change]) -> bytes:
         redactor = Redactor(self._store.tables, current_caller.get())
-        # A command may change a row twice.
+        # One command may change the same row twice.
         key = id(batch[0]), len(batch), watcher.kinds, redactor.scope
-        known, frame = self._frames.get(key, (None, b""))
-        if known is not batch[0]:
+        first_change, frame = self._frames.get(key, (None, b""))
+        if first_change is not batch[0]:
             event, *more = map(_event, batch)
             frame = codec.encode(redactor.apply(replace(event, more=tuple(more))))
             self._frames[key] = batch[0], frame
@@ -161,20 +165,23 @@ class Watches:
 
 
 def _limited_user() -> str:
-    """The caller's name; "" for one without a quota."""
+    """Return the caller's name, or "" if the caller has no quota."""
     caller = current_caller.get()
     is_limited = caller is not None and caller.identity.role.is_limited
     return caller.identity.name if caller is not None and is_limited else ""
 
 
 def pause_s(late_s: float) -> float:
-    """The pause before the next watchers are woken, if a manager came to the last ones so late."""
+    """Return the pause before the next batch, given how late the previous batch was woken."""
     return min(WAKE_PAUSE_S + LATENESS_FACTOR * late_s, LONGEST_WAKE_PAUSE_S)
 
 
 def _batches(changes: Iterable[Change], size: int) -> Iterator[tuple[Change, ...]]:
-    """Put changes together: those of a commit, since what fits into a command fits into a message,
-    and small ones of several commits."""
+    """Group changes into batches of at most `size`.
+
+    Changes from one commit can always share a batch, because whatever fits in a command fits in a
+    message. Changes from different commits share a batch only if they are small.
+    """
     batch: list[Change] = []
     has_large = False
     for change in changes:

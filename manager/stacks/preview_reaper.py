@@ -1,4 +1,4 @@
-"""Removes previews at the end of their time, on the leader."""
+"""Removes expired previews. Runs on the leader."""
 
 from __future__ import annotations
 
@@ -23,18 +23,20 @@ from skep.runtime.env import Env
 
 log = logging.getLogger(__name__)
 
-# Tasks end within seconds, as a rule.
+# Tasks usually exit within seconds.
 RECHECK_S = 5.0
 # A user has to change the other stack first.
 IN_USE_RECHECK_S = 60.0
 
 DeleteFiles = Callable[[Volume], Awaitable[None]]
-"""Deletes the files of a shared volume. Raises CallError, StreamBroken."""
+"""Callback that deletes the data of a shared volume. It may raise CallError or StreamBroken."""
 
 
 class Expiry(Reconciler):
-    """Removes previews whose time is over, and their volumes once no task uses them. Its keys are
-    the ids of both."""
+    """Removes expired previews, and their volumes once no task uses them.
+
+    Its keys are stack IDs and volume IDs.
+    """
 
     kinds: ClassVar[frozenset[type[Object]]] = frozenset((Stack, Volume))
 
@@ -50,13 +52,13 @@ class Expiry(Reconciler):
         self._delete_files = delete_files
 
     def all_keys(self) -> tuple[Hashable, ...]:
-        """All previews, and the volumes of those that are gone."""
+        """Return the IDs of all previews and expired volumes."""
         tables = self.store.tables
         stacks = (row.id for row in tables.all(Stack) if row.expires_ns is not None)
         return (*stacks, *(row.id for row in tables.all(Volume) if row.is_expired))
 
     def keys_for(self, change: Change) -> tuple[Hashable, ...]:
-        """A preview, also if it has got a volume; or an expired volume."""
+        """Return the ID of the changed preview or expired volume, or of a volume's preview."""
         row = change.row
         if type(row) is Volume:
             if row.is_expired:
@@ -65,13 +67,13 @@ class Expiry(Reconciler):
         return (row.id,) if type(row) is Stack and row.expires_ns is not None else ()
 
     async def reconcile(self, key: Hashable) -> None:
-        """Remove a preview or a volume, if it is time."""
+        """Remove a preview or volume if it has expired."""
         stack = self.store.tables.get(Stack, str(key))
         volume = self.store.tables.get(Volume, str(key))
         if stack is not None and stack.expires_ns is not None:
-            left_s = (stack.expires_ns - self.store.wall_ns) / 1e9
-            if left_s > 0:
-                self.requeue_after(key, left_s)
+            remaining_s = (stack.expires_ns - self.store.wall_ns) / 1e9
+            if remaining_s > 0:
+                self.requeue_after(key, remaining_s)
             else:
                 await self._expire(stack)
         elif volume is not None and volume.is_expired:
@@ -93,17 +95,19 @@ class Expiry(Reconciler):
             await self.update_if_due(write)
         except CallError as error:
             # Another stack uses one of its networks, configs or secrets.
-            log.info("stack=%s not removed yet why=%s", stack.name, error)
+            log.info(
+                "stack=%s failed to remove expired preview, will retry why=%s", stack.name, error
+            )
             self.requeue_after(stack.id, IN_USE_RECHECK_S)
             return
-        log.info("stack=%s removed, since its time is over", stack.name)
+        log.info("stack=%s removed expired preview", stack.name)
 
     async def _remove(self, volume: Volume) -> None:
         if volume.driver == SHARED:
             try:
                 await self._delete_files(volume)
             except CallError as error:
-                log.info("volume=%s files not deleted yet why=%s", volume.name, error)
+                log.info("volume=%s failed to delete data, will retry why=%s", volume.name, error)
                 self.requeue_after(volume.id, RECHECK_S)
                 return
 

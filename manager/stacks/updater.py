@@ -1,4 +1,4 @@
-"""Continues the updates of stacks, on the leader."""
+"""Drives stack updates, rollbacks and removals. Runs on the leader."""
 
 from __future__ import annotations
 
@@ -16,22 +16,24 @@ from skep.manager.store.core.transaction import Transaction
 
 log = logging.getLogger(__name__)
 
-# Nodes that come and go change how services are as well.
+# Node changes also affect service status, but do not trigger a reconcile.
 RECHECK_S = 5.0
 
 
 class StackUpdater(Reconciler):
-    """Gives the services of a stack their new specs in order, and takes all of them back after a
-    failure. Its keys are the ids of stacks."""
+    """Updates a stack's services in dependency order, and rolls them all back on failure.
+
+    Its keys are stack IDs.
+    """
 
     kinds: ClassVar[frozenset[type[Object]]] = frozenset((Stack, Service, Task))
 
     def all_keys(self) -> tuple[Hashable, ...]:
-        """The stacks whose update is under way."""
+        """Return the IDs of the stacks that are being updated or removed."""
         return tuple(stack.id for stack in self.store.tables.all(Stack) if _is_active(stack))
 
     def keys_for(self, change: Change) -> tuple[Hashable, ...]:
-        """The stack that a row belongs to, while its update is under way."""
+        """Return the ID of the changed row's stack, if it is being updated or removed."""
         row, view = change.row, self.store.tables
         if type(row) is Task:
             row = view.get(Service, row.service_id) or row
@@ -40,12 +42,12 @@ class StackUpdater(Reconciler):
         return (row.id,) if type(row) is Stack and _is_active(row) else ()
 
     async def reconcile(self, key: Hashable) -> None:
-        """Continue the update of one stack."""
-        stack_id, again_ns = str(key), list[int | None]()
+        """Advance the update of one stack."""
+        stack_id, next_check = str(key), list[int | None]()
 
         def write(tx: Transaction) -> None:
             stack = tx.get(Stack, stack_id)
-            again_ns[:] = [continue_stack(tx, stack_id, self.env.ids.new_id)]
+            next_check[:] = [continue_stack(tx, stack_id, self.env.ids.new_id)]
             if not tx.is_empty and stack is not None:
                 quotas.set_owner(tx, stack.owner)
 
@@ -55,7 +57,7 @@ class StackUpdater(Reconciler):
             if stack is not None and stack.update is not None:
                 log.info("stack=%s update=%s", stack.name, stack.update.message)
             return
-        due_s = [RECHECK_S, *((at - self.store.wall_ns) / 1e9 for at in again_ns if at)]
+        due_s = [RECHECK_S, *((at_ns - self.store.wall_ns) / 1e9 for at_ns in next_check if at_ns)]
         self.requeue_after(key, min(due_s))
 
 

@@ -21,10 +21,13 @@ from skep.manager.store.core.tables import View
 
 
 def check_ports(view: View, user: User, before: Object | None, after: Service) -> None:
-    """Reject a service that newly publishes a reserved port, or one outside the user's ranges.
+    """Reject a service that newly publishes a reserved port or a port outside the user's ranges.
 
-    `before` is the service before the change, or None for a new one. `view` may include the change.
-    Raises CallError (PERMISSION_DENIED).
+    `before` is the service before the change, or None for a new service. `view` may already include
+    the change.
+
+    Raises:
+        CallError: PERMISSION_DENIED if a port is not allowed.
     """
     allowed = parse_ranges(user.ports)
     restricted = [
@@ -39,7 +42,7 @@ def check_ports(view: View, user: User, before: Object | None, after: Service) -
     if not restricted:
         return
     held = {(p.published, p.protocol, p.host_ip) for p in _list_held_ports(view, before, after)}
-    # A port that is held on one address does not extend to the others.
+    # Holding a port on one address does not grant it on other addresses.
     denied = [
         (index, number, port.protocol)
         for index, number, port in restricted
@@ -50,11 +53,13 @@ def check_ports(view: View, user: User, before: Object | None, after: Service) -
 
 
 def _explain_denial(user: User, service: str, denied: list[tuple[int, int, Protocol]]) -> CallError:
-    """Describe denied ports, each given as its index in the spec, number and protocol. A reserved
-    port comes first, because no command makes that spec acceptable."""
+    """Build the error for denied ports, each given as (index in the spec, number, protocol).
+
+    A reserved port is reported first, because an admin cannot allow it.
+    """
     index, number, protocol = next((p for p in denied if find_reservation(*p[1:])), denied[0])
     if reservation := find_reservation(number, protocol):
-        reason = f"Skep itself needs {reservation.description}; publish another port"
+        reason = f"Skep reserves {reservation.description}; publish a different port"
     else:
         missing = format_ranges(number for _, number, _ in denied)
         allowed = f"only ports {user.ports}" if user.ports else "no fixed ports"
@@ -64,14 +69,17 @@ def _explain_denial(user: User, service: str, denied: list[tuple[int, int, Proto
         )
     return CallError(
         Code.PERMISSION_DENIED,
-        f"spec.ports[{index}].published: service {service!r} can't publish port "
+        f"spec.ports[{index}].published: service {service!r} cannot publish port "
         f"{number}/{protocol.value}: {reason}",
     )
 
 
 def _list_held_ports(view: View, before: Object | None, after: Service) -> Iterator[Port]:
-    """Yield the ports that a service keeps: its own, those of its earlier revisions, and those that
-    it takes over within its stack."""
+    """Yield the ports that a service may keep.
+
+    These are its current ports, the ports of its earlier revisions, and the ports that it takes
+    over within its stack.
+    """
     if isinstance(before, Service):
         yield from before.spec.ports
         yield from before.shown_ports
@@ -85,11 +93,11 @@ def _list_held_ports(view: View, before: Object | None, after: Service) -> Itera
 
 
 def _list_inherited_ports(view: View, stack: Stack, name: str) -> Iterator[Port]:
-    """Yield the ports that the service `name` had in earlier revisions of its stack, and those that
-    other services of the stack have given up.
+    """Yield the ports that service `name` inherits from its stack.
 
-    The history is needed because the previous holder may be gone: a renamed service can wait for a
-    dependency, and a rollback can restore a pruned one.
+    These are its ports in earlier stack revisions, and the ports that other services of the stack
+    have released. The history is needed because the previous holder may be gone: a renamed service
+    can wait for a dependency, and a rollback can restore a pruned service.
     """
     ports: list[Port] = []
     for revision in revisions_of(view, stack):
@@ -118,14 +126,18 @@ def _list_inherited_ports(view: View, stack: Stack, name: str) -> Iterator[Port]
 def change_allowed_ports(user: User, added: str, removed: str) -> User:
     """Return the user with ports added and removed, both given as lists such as "80,8000-8099".
 
-    Raises Rejected if the user is not a deployer, a list is invalid, a port is in both lists, an
-    added range has only reserved ports, or the result has too many ranges.
+    Raises:
+        Rejected: The user is not a deployer, a list is invalid, a port is in both lists, an added
+            range has only reserved ports, or the result has too many ranges.
     """
     if not added and not removed:
         return user
     field = "ports_added" if added else "ports_removed"
     if user.role is not UserRole.DEPLOYER:
-        raise Rejected(f"ref: {user.id!r} is not a deployer, and publishes no ports", field="ref")
+        raise Rejected(
+            f"ref: user {user.id!r} is not a deployer; only deployers have allowed ports",
+            field="ref",
+        )
     to_add, to_remove = _parse(added, "ports_added"), _parse(removed, "ports_removed")
     if both := to_add & to_remove:
         raise Rejected(f"{field}: port {min(both)} is both added and removed", field=field)
@@ -137,7 +149,7 @@ def change_allowed_ports(user: User, added: str, removed: str) -> User:
 
 
 def _reject_reserved(numbers: range) -> None:
-    """Reject a range of which nothing could be published. Wider ones may span reserved ports."""
+    """Reject a range that contains only reserved ports. Wider ranges may include them."""
     reservation = None
     for number in numbers:
         for protocol in Protocol:
@@ -145,7 +157,7 @@ def _reject_reserved(numbers: range) -> None:
                 return
     assert reservation is not None
     raise Rejected(
-        f"ports_added: deployers can never publish {format_ranges(numbers)}: Skep itself needs "
+        f"ports_added: deployers can never publish {format_ranges(numbers)}: Skep reserves "
         f"{reservation.description}",
         field="ports_added",
     )

@@ -1,5 +1,7 @@
-"""Entries of the audit log: who called what, when, and from where. They hold names, never
-secrets."""
+"""Audit log entries: who called which method, when, and from where.
+
+Entries contain names, never secrets.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +18,7 @@ from skep.errors import CallError, Code, Rejected
 from skep.manager.store.core.tables import View
 from skep.manager.store.core.transaction import Transaction
 
-# A user who is refused again and again must not push out what others have done.
+# Repeated denials must not evict other users' entries from the log.
 REFUSALS_LIMIT = 1_000
 TEXT_LIMIT = 300
 # A denied request is decoded only to log its subject, which must not take long.
@@ -24,17 +26,18 @@ DENIED_LIMIT_BYTES = 32 * 1024
 
 
 Note = Callable[[str, str, str], None]
-"""Logs a call of the present caller: its method, what it was about, and why it was refused ("" for
-one that was not)."""
+"""Callback that records a call by the current caller. Its arguments are the method, the subject,
+and the reason for the denial ("" if the call was allowed).
+"""
 
 
 def discard(method: str, subject: str, refusal: str) -> None:
-    """Logs nothing."""
+    """Ignore an audit entry."""
 
 
 @contextlib.contextmanager
 def note_denials(note: Note, method: str, subject: str) -> Iterator[None]:
-    """Log a PERMISSION_DENIED error that leaves the block. The error is raised again."""
+    """Record and re-raise any PERMISSION_DENIED error raised in the block."""
     try:
         yield
     except CallError as error:
@@ -44,7 +47,7 @@ def note_denials(note: Note, method: str, subject: str) -> Iterator[None]:
 
 
 def entry(caller: Caller, method: str, subject: str = "", refusal: str = "") -> AuditEntry:
-    """A call that was made or refused. The entry gets its id when it is written."""
+    """Build the audit entry for an allowed or denied call. The ID is assigned on write."""
     identity = caller.identity
     return AuditEntry(
         id="",
@@ -57,14 +60,14 @@ def entry(caller: Caller, method: str, subject: str = "", refusal: str = "") -> 
 
 
 def subject_of(request: object) -> str:
-    """The name of what a request is about."""
+    """Return the name of the object that a request refers to."""
     spec = getattr(getattr(request, "deploy", request), "spec", None)
     names = (getattr(spec, "name", ""), getattr(request, "ref", ""), getattr(request, "name", ""))
     return str(next(filter(None, names), ""))
 
 
 def subject_in(method: str, request: bytes) -> str:
-    """The same for a call that is refused before it is read."""
+    """Return the subject of a request that was denied before it was decoded."""
     types = METHODS.get(method.removeprefix(FORWARDED))
     if types is not None and len(request) <= DENIED_LIMIT_BYTES:
         with contextlib.suppress(Rejected):
@@ -73,20 +76,20 @@ def subject_in(method: str, request: bytes) -> str:
 
 
 def add(tx: Transaction, entries: Iterable[AuditEntry], new_id: Callable[[], str]) -> None:
-    """Write collected entries, and remove the oldest refusals."""
-    for each in entries:
-        tx.create(replace(each, id=new_id()))
-    refusals = [row for row in tx.all(AuditEntry) if row.refusal]
-    for row in refusals[:-REFUSALS_LIMIT]:
+    """Write buffered entries and remove the oldest denials."""
+    for audit_entry in entries:
+        tx.create(replace(audit_entry, id=new_id()))
+    denials = [row for row in tx.all(AuditEntry) if row.refusal]
+    for row in denials[:-REFUSALS_LIMIT]:
         tx.remove(AuditEntry, row.id)
 
 
 def listed(view: View, request: ListAuditRequest, version: int) -> ListAuditResponse:
-    """The entries that a request asks for."""
-    found: Sequence[AuditEntry] = [
+    """Return the audit entries that match a request."""
+    entries: Sequence[AuditEntry] = [
         row for row in view.all(AuditEntry) if row.version > request.after
     ]
-    found = sorted(found, key=lambda row: row.version)
+    entries = sorted(entries, key=lambda row: row.version)
     if request.limit > 0:
-        found = found[-request.limit :]
-    return ListAuditResponse(entries=tuple(found), version=version)
+        entries = entries[-request.limit :]
+    return ListAuditResponse(entries=tuple(entries), version=version)

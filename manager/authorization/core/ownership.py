@@ -31,7 +31,7 @@ from skep.manager.store.core.transaction import Transaction
 
 
 class Owners:
-    """Which stack a row belongs to, also if the stack is removed in the same transaction."""
+    """Resolves the stack that owns a row, even if the same transaction removes that stack."""
 
     def __init__(self, view: View) -> None:
         self._view = view
@@ -45,7 +45,9 @@ class Owners:
                     self._names[row.id] = row.name
 
     def of(self, row: Object) -> str | None:
-        """The stack's name, "" for a row of no stack, None for one that belongs to the cluster."""
+        """Return the owning stack's name, "" if the row has no stack, or None if it is
+        cluster-wide.
+        """
         match row:
             case Stack():
                 return row.name
@@ -54,7 +56,7 @@ class Owners:
             case Image():
                 return stack_of(row.name)
             case Registry():
-                # A pattern, for which `User.covers` is made as well.
+                # This may be a pattern, which `User.covers` also accepts.
                 return row.name.rpartition("@")[0] or None
             case Service() | Network():
                 if row.stack_id is None:
@@ -74,20 +76,22 @@ class Owners:
         return self._names[stack_id]
 
     def other_named(self, name: str, own: str | None, user: User) -> str:
-        """The stack that isn't the user's, and whose volumes and the like have such names; "" if
-        there is none. "shop_bank_data" is of the stack "shop_bank", and not of `own`, "shop"."""
+        """Return a stack outside the user's scope whose name prefix matches `name`, or "".
+
+        For example, "shop_bank_data" belongs to stack "shop_bank", even if `own_stack` is "shop".
+        """
         is_own = name.startswith(f"{own}_")
         if user.stacks not in self._foreign_stacks:
             self._foreign_stacks[user.stacks] = [
                 row for row in self._stacks if not user.covers(row)
             ]
-        found = (
+        matches = (
             stack
             for stack in self._foreign_stacks[user.stacks]
             if (not is_own or stack.startswith(f"{own}_"))
             and may_become(name, f"{stack}_", is_prefix=True)
         )
-        return next(found, "")
+        return next(matches, "")
 
     def list_foreign_volumes(self, user: User) -> Sequence[Volume]:
         """Return the volumes outside a user's stacks, as of the first call."""
@@ -100,7 +104,7 @@ class Owners:
 
     @cached_property
     def services_by_host(self) -> Mapping[str, Sequence[Service]]:
-        """The services that want each host name, as of the first call."""
+        """The services that claim each hostname, cached on first access."""
         services: dict[str, list[Service]] = {}
         for service in self._view.all(Service):
             for host in hosts_of(service.spec):
@@ -109,20 +113,22 @@ class Owners:
 
     @cached_property
     def admin_volumes(self) -> Mapping[str, str]:
-        """The `admin_volumes` of all services, as of the first call."""
+        """The `admin_volumes` of all services, cached on first access."""
         services = (row for row in self._view.all(Service) if row.spec.task.run.mounts)
         return {name: what for row in services for name, what in admin_volumes(row, self.of(row))}
 
     @cached_property
     def _stacks(self) -> list[str]:
-        found = {stack.name for stack in self._view.all(Stack)}
-        found |= {self.of(each) or "" for each in self._view.all(Service)}
-        return sorted(found - {""})
+        names = {stack.name for stack in self._view.all(Stack)}
+        names |= {self.of(service) or "" for service in self._view.all(Service)}
+        return sorted(names - {""})
 
 
 def named_volumes(service: Service, stack: str | None) -> Iterator[tuple[str, Mount]]:
-    """Yield a service's volume mounts with their names. Templates remain in a name unless they
-    stand for the stack or the service."""
+    """Yield a service's volume mounts with their names.
+
+    Only the templates for the stack name and the service name are expanded.
+    """
     for mount in service.spec.task.run.mounts:
         if mount.kind is MountKind.VOLUME and mount.source:
             name = mount.source.replace("{{.Stack.Name}}", stack or "")
@@ -130,52 +136,53 @@ def named_volumes(service: Service, stack: str | None) -> Iterator[tuple[str, Mo
 
 
 def engine_volumes(service: Service, stack: str | None) -> Iterator[tuple[str, Mount]]:
-    """Yield those `named_volumes` that a container engine looks up by name."""
+    """Yield the `named_volumes` that a container engine looks up by name."""
     if service.spec.task.engine != PROCESS:
         yield from (use for use in named_volumes(service, stack) if use[1].driver != SHARED)
 
 
 def admin_volumes(service: Service, stack: str | None) -> Iterator[tuple[str, str]]:
-    """Yield the name of each engine volume that a service defines with a driver or options for
-    admins, and a description of these."""
+    """Yield (name, description) for each engine volume with an admin-only driver or option."""
     for name, mount in engine_volumes(service, stack):
-        if what := mounted_of_node(mount):
-            yield name, what
+        if description := mounted_of_node(mount):
+            yield name, description
 
 
 def check_row(user: User, row: Object, owners: Owners) -> None:
-    """Raise CallError (PERMISSION_DENIED) if the row is not of the user's stacks."""
+    """Raise CallError (PERMISSION_DENIED) if the row is outside the user's stacks."""
     stack = owners.of(row)
     if stack is None or not user.covers(stack):
-        raise denied(f"{describe_limits(user)}, which exclude {describe_row(row, stack)}")
+        raise denied(f"{describe_limits(user)} and cannot access {describe_row(row, stack)}")
 
 
 def check_name(user: User, row: Service | Network | Config | Secret, owners: Owners) -> None:
-    """Refuse a name that another stack would give. Its next deployment would find this instead, and
-    use it or fail."""
-    own = owners.of(row)
-    if stack := owners.other_named(row.name, own, user):
+    """Reject a name that has another stack's prefix.
+
+    That stack's next deployment would find this object, and either use it or fail.
+    """
+    own_stack = owners.of(row)
+    if stack := owners.other_named(row.name, own_stack, user):
         raise denied(
-            f"{describe_limits(user)}; {KINDS[type(row)]} {row.name!r} is named like those of "
-            f"stack {stack!r}: begin its name with '{own}_'"
+            f"{describe_limits(user)}; the name of {KINDS[type(row)]} {row.name!r} has the prefix "
+            f"of stack {stack!r}: use a name that starts with '{own_stack}_'"
         )
 
 
 def describe_row(row: Object, stack: str | None) -> str:
-    """Such as "service 'bank_web' of stack 'bank'"."""
-    what = f"{KINDS[type(row)]} {getattr(row, 'name', row.id)!r}"
+    """Describe a row for an error message, such as "service 'bank_web' of stack 'bank'"."""
+    description = f"{KINDS[type(row)]} {getattr(row, 'name', row.id)!r}"
     if stack is None or isinstance(row, Stack):
-        return what
-    return f"{what} of stack {stack!r}" if stack else f"{what} of no stack"
+        return description
+    return f"{description} of stack {stack!r}" if stack else f"{description} (not in a stack)"
 
 
 def describe_limits(user: User) -> str:
-    """Such as "deployer anna is limited to the stacks shop*"."""
+    """Describe a user's scope, such as "deployer anna is limited to the stacks shop*"."""
     return f"{describe_user(user)} is limited to the stacks {', '.join(user.stacks) or '*'}"
 
 
 def describe_user(user: User) -> str:
-    """Such as "deployer anna"."""
+    """Describe a user for an error message, such as "deployer anna"."""
     return f"{user.role.value} {user.id}"
 
 

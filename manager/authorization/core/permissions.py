@@ -1,8 +1,9 @@
-"""Checks a user's rights, in the transaction that makes the change.
+"""Checks a user's permissions in the transaction that makes the change.
 
-Deployers change what belongs to their stacks, and use configs, secrets, networks and volumes of
-these stacks; configs and networks of no stack are for everyone. Some options of services are for
-admins (`skep.domain.options`). Stacks may also be Docker's, which are labels.
+Deployers can modify the objects in their stacks, and can use the configs, secrets, networks and
+volumes of those stacks. Configs and networks that belong to no stack are available to everyone.
+Some service options are restricted to admins (see `skep.domain.options`). The same rules apply to
+stacks deployed with Docker, which exist only as labels.
 """
 
 from __future__ import annotations
@@ -53,27 +54,33 @@ from skep.manager.services.revisions import same_tasks
 from skep.manager.store.core.tables import View
 from skep.manager.store.core.transaction import Transaction
 
-# What the store writes with each change.
+# Rows that are written as a side effect of other changes.
 _ATTENDANT = (Request, Revision, StackRevision, AuditEntry)
 
 
 def limited_user(view: View, caller: Caller | None) -> User | None:
-    """The user that makes a call, if there are limits to what the user may touch; None for admins,
-    managers and the process itself. Raises CallError for a removed user."""
+    """Return the calling user if their role is limited.
+
+    Returns:
+        The user, or None for admins, managers and internal calls.
+
+    Raises:
+        CallError: The user has been removed.
+    """
     if caller is None or not caller.identity.role.is_limited:
         return None
     user = view.get(User, caller.identity.name)
     if user is None:
-        raise denied(f"there is no user {caller.identity.name!r} any more")
+        raise denied(f"user {caller.identity.name!r} no longer exists")
     return user
 
 
 def check_writes(tx: Transaction, user: User) -> None:
-    """Refuse a transaction that touches what isn't the user's. Raises CallError."""
+    """Raise CallError if a transaction modifies anything outside the user's permissions."""
     owners = Owners(tx)
     for before, after in tx.rows():
         if only_loses_volumes(before, after):
-            continue  # The volumes' own rows are checked.
+            continue  # The volume rows are checked separately.
         for row in (before, after):
             if row is not None and not isinstance(row, _ATTENDANT):
                 check_row(user, row, owners)
@@ -92,8 +99,10 @@ def check_writes(tx: Transaction, user: User) -> None:
 def check_service(
     view: View, user: User, before: Object | None, after: Service, owners: Owners | None = None
 ) -> None:
-    """Reject a spec that the user may not give a service. `before` is the service's previous row,
-    or None for a new service. Raises CallError."""
+    """Raise CallError if the user may not apply this spec to a service.
+
+    `before` is the service's previous row, or None for a new service.
+    """
     owners = owners or Owners(view)
     if before is None:
         check_name(user, after, owners)
@@ -103,13 +112,16 @@ def check_service(
 
 
 def stack_deployer(stack: str) -> User:
-    """Return a deployer of this stack only, who stands in for the unknown author of a spec."""
+    """Return a deployer limited to `stack`, to stand in for the unknown author of a spec."""
     return User(id=UNKNOWN_USER, role=UserRole.DEPLOYER, stacks=(stack,))
 
 
 def _find_stored_specs(tx: Transaction) -> Iterator[tuple[Service | None, Service]]:
-    """Yield the specs that a transaction stores in stacks without giving them to a service, each as
-    the existing service and the service that it would become."""
+    """Yield the specs that a transaction stores in a stack without applying them to a service.
+
+    Each item is a pair of the existing service, if any, and the service that the spec would
+    produce.
+    """
     stored: dict[ServiceSpec, StackId] = {}
     for before, after in tx.rows():
         if isinstance(after, Stack):
@@ -124,8 +136,10 @@ def _find_stored_specs(tx: Transaction) -> Iterator[tuple[Service | None, Servic
 
 
 def check_processes(tx: Transaction) -> None:
-    """Refuse a service that needs the engine for processes, if that is switched off. What runs
-    already may stay as it is. Raises CallError."""
+    """Raise CallError if a service needs the process engine and that engine is disabled.
+
+    Existing services are allowed as long as their tasks do not change.
+    """
     if process_use(tx) is not ProcessUse.OFF:
         return
     for before, after in tx.rows():
@@ -133,71 +147,85 @@ def check_processes(tx: Transaction) -> None:
             continue
         if not isinstance(before, Service) or not same_tasks(before.spec, after.spec):
             raise denied(
-                f"spec.task.engine: service {after.name!r} needs a container, since this cluster "
-                "runs no other processes (skep cluster update --processes)"
+                f"spec.task.engine: service {after.name!r} must run in a container because the "
+                "process engine is disabled in this cluster (see skep cluster update --processes)"
             )
 
 
 def check_rows(view: View, user: User, rows: Iterable[Object]) -> None:
-    """Raise CallError (PERMISSION_DENIED) for the first row that is not of the user's stacks."""
+    """Raise CallError (PERMISSION_DENIED) for the first row outside the user's stacks."""
     owners = Owners(view)
     for row in rows:
         check_row(user, row, owners)
 
 
 def check_program(view: View, user: User, task: Task) -> None:
-    """Refuse to run a program in a task that isn't the user's, or that has something from admins.
-    Raises CallError."""
+    """Raise CallError unless the user may execute commands in a task.
+
+    The task must be in one of the user's stacks and must not use admin-only options.
+    """
     check_row(user, task, Owners(view))
-    if what := given_by_admins(view, task.service_id, task.revision):
-        raise denied(f"task {task.name} has {what}, so that only admins may run programs in it")
+    if option := given_by_admins(view, task.service_id, task.revision):
+        raise denied(
+            f"only admins may execute commands in task {task.name} because it has {option}"
+        )
 
 
 def check_volume(view: View, user: User, volume: Volume) -> None:
-    """Refuse the files of a volume that isn't the user's, or that is a folder of its node. Raises
-    CallError."""
+    """Raise CallError unless the user may access a volume's files.
+
+    The volume must be in one of the user's stacks and must not be backed by a host directory.
+    """
     owners = Owners(view)
     check_row(user, volume, owners)
     _check_options(user, volume, owners.admin_volumes.get(volume.name, ""))
 
 
 def rights_to_service(view: View, caller: Caller | None, service: Service) -> Rights:
-    """The caller's rights to a service, by the checks above. Raises CallError for a removed
-    user."""
-    kept = tuple(view.revisions_of(service.id))
-    of_tasks = {row.task_revision or row.number for row in kept}
+    """Return the caller's permissions on a service.
+
+    Raises:
+        CallError: The user has been removed.
+    """
+    stored = tuple(view.revisions_of(service.id))
+    task_revisions = {row.task_revision or row.number for row in stored}
     user = limited_user(view, caller)
     if user is None:
-        numbers = tuple(row.number for row in kept)
-        return Rights(can_read_output=True, revisions=numbers, program_revisions=tuple(of_tasks))
+        numbers = tuple(row.number for row in stored)
+        return Rights(
+            can_read_output=True, revisions=numbers, program_revisions=tuple(task_revisions)
+        )
     owners = Owners(view)
-    limits = _refusal(partial(check_row, user, service, owners))
-    refusal = limits or _refusal(partial(_check_role, caller, "UpdateService"))
-    if refusal:
-        return Rights(can_read_output=not limits, refusal=refusal)
+    scope_denial = _refusal(partial(check_row, user, service, owners))
+    denial = scope_denial or _refusal(partial(_check_role, caller, "UpdateService"))
+    if denial:
+        return Rights(can_read_output=not scope_denial, refusal=denial)
 
     def check(row: Revision) -> None:
-        # Changes of the present spec come on top of what it has.
+        # Updating the current spec keeps the options that it already has.
         before = None if row.number == service.revision else service
         check_spec(view, user, before, replace(service, spec=row.spec), owners)
 
     return Rights(
         can_read_output=True,
-        revisions=tuple(row.number for row in kept if not _refusal(partial(check, row))),
+        revisions=tuple(row.number for row in stored if not _refusal(partial(check, row))),
         program_revisions=tuple(
-            number for number in of_tasks if not given_by_admins(view, service.id, number)
+            number for number in task_revisions if not given_by_admins(view, service.id, number)
         ),
     )
 
 
 def rights_to_stack(view: View, caller: Caller | None, name: str) -> Rights:
-    """The caller's rights to the stack of a name, whether it exists or not. Raises CallError for a
-    removed user."""
+    """Return the caller's permissions on the named stack, which need not exist.
+
+    Raises:
+        CallError: The user has been removed.
+    """
     user = limited_user(view, caller)
     if user is None:
         return Rights(can_read_output=True)
     if not user.covers(name):
-        return Rights(refusal=f"{describe_limits(user)}, which exclude stack {name!r}")
+        return Rights(refusal=f"{describe_limits(user)} and cannot access stack {name!r}")
     return Rights(
         can_read_output=True, refusal=_refusal(partial(_check_role, caller, "DeployStack"))
     )
@@ -209,7 +237,7 @@ def _check_role(caller: Caller | None, call: str) -> None:
 
 
 def _refusal(check: Callable[[], None]) -> str:
-    """Why a check refuses; "" if it doesn't."""
+    """Run a check and return its error message, or "" if it passes."""
     try:
         check()
     except CallError as error:
@@ -218,15 +246,18 @@ def _refusal(check: Callable[[], None]) -> str:
 
 
 def _check_certificate(user: User, secret: Secret) -> None:
-    """Refuse a certificate for the ingress router, which may be for others' hosts."""
+    """Reject an ingress router certificate, because it could cover other users' hosts."""
     labels = (name for name, _ in secret.spec.labels if name.startswith(INGRESS_LABELS))
     if not user.covers("") and (label := next(labels, "")):
         raise denied(f"{describe_limits(user)}; secret {secret.name!r} has the label {label!r}")
 
 
 def _check_options(user: User, volume: Volume, defined_with: str = "") -> None:
-    """Refuse a volume that is a folder of its node: its files can be saved and replaced.
-    `defined_with` describes options for admins that a service gives it, which its row lacks."""
+    """Reject a volume backed by a host directory, because its files can be read and replaced.
+
+    `defined_with` describes any admin-only options that a service sets for the volume but that are
+    missing from its row.
+    """
     mount = Mount(
         kind=MountKind.VOLUME,
         source=volume.name,
@@ -234,7 +265,7 @@ def _check_options(user: User, volume: Volume, defined_with: str = "") -> None:
         driver=volume.driver,
         driver_options=volume.driver_options,
     )
-    if what := mounted_of_node(mount) or defined_with:
+    if description := mounted_of_node(mount) or defined_with:
         raise denied(
-            f"volume {volume.name!r}: only admins may have {what}, not {describe_user(user)}"
+            f"volume {volume.name!r}: only admins may use {description}, not {describe_user(user)}"
         )

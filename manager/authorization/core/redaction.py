@@ -1,12 +1,12 @@
-"""Removes from responses what a limited user may not know about other stacks.
+"""Redacts information about other stacks from the responses to limited users.
 
 A task's error can quote the output of a health check, hook or process, and the status messages of
-services, jobs and stacks repeat it. Those texts therefore need the same permission as logs. They
-are replaced as a whole, because nothing marks where a quote starts.
+services, jobs and stacks repeat it. These messages therefore require the same permission as logs.
+They are replaced entirely, because nothing marks where a quote starts.
 
-An image's digests can open it in an engine's layer cache, so they are removed from every text that
-is not the caller's. This depends only on who owns a row, never on which digests exist: a response
-cannot confirm a guess, and the caller's own specs can be written back unchanged.
+An image's digests give access to it in an engine's layer cache, so they are stripped from all text
+that the caller does not own. This depends only on who owns a row, never on which digests exist: a
+response cannot confirm a guess, and the caller's own specs can be written back unchanged.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ _PLAIN_MESSAGES = FIXED_TASK_MESSAGES | {"", *(state.value for state in TaskStat
 
 
 class Redactor:
-    """Redacts messages for one caller, by the current state of `view`. Use it for one response."""
+    """Redacts the messages of a single response for one caller, based on the state in `view`."""
 
     def __init__(self, view: View, caller: Caller | None) -> None:
         self._view = view
@@ -52,34 +52,35 @@ class Redactor:
         self._is_covered: dict[str, bool] = {}
         self._user: User | None = None
         self.scope: tuple[str, ...] | None = None
-        """Equal for callers who see the same: their stack patterns, or None if nothing is
-        hidden."""
+        """The caller's stack patterns, or None if nothing is hidden. Callers with equal scopes see
+        the same data.
+        """
         if caller is not None and caller.identity.role.is_limited:
             self._user = view.get(User, caller.identity.name)
             self.scope = () if self._user is None else self._user.stacks or None
 
     def apply(self, message: M) -> M:
-        """Return a row or a response as the caller may see it; the same object if that is all."""
+        """Return a row or response as the caller may see it. It may be the original object."""
         return self.hide_digests(self.hide_errors(message))
 
     def hide_errors(self, message: M) -> M:
-        """Like `apply`, but only for errors and status messages."""
+        """Redact only errors and status messages."""
         if self.scope is None:
             return message
         redacted: M = self._redact(message)
         return redacted
 
     def hide_digests(self, message: M) -> M:
-        """Like `apply`, but only for digests."""
+        """Redact only image digests."""
         return message if self.scope is None else cast("M", self._strip(message))
 
     def may_see_digests(self, value: Struct) -> bool:
-        """Whether the caller may see the digests in a row, or in the view of a row."""
+        """Return whether the caller may see the digests in a row or in a view of a row."""
         if self.scope is None:
             return True
         match value:
             case Image() if not self._owners.of(value):
-                return True  # Everyone may run the images of no stack.
+                return True  # Everyone may run images that belong to no stack.
             case ServiceView():
                 return self._is_own(value.service)
             case Revision():
@@ -120,7 +121,7 @@ class Redactor:
                 hidden = hide(message)
                 return message if hidden == message else hidden
             case ServiceView() if message.problems and not self._is_own(message.service):
-                # Problems are grouped by their text, so even their number depends on it.
+                # Problems are grouped by text, so even their number would leak information.
                 message = replace(message, problems=(Problem(text=HIDDEN),))
             case Mark() if message.service and not self._is_own_mark(message):
                 return replace(message, text=message.what)
@@ -143,7 +144,10 @@ class Redactor:
         return self._is_covered[stack]
 
     def _is_own_mark(self, mark: Mark) -> bool:
-        """A mark outlives its service, whose name another stack may have taken since."""
+        """Return whether the caller owns the service that an annotation refers to.
+
+        An annotation outlives its service, and another stack may have reused the name.
+        """
         service = self._view.named(Service, mark.service)
         if service is None or mark.at_s < service.created_ns // SECOND_NS:
             return False

@@ -28,8 +28,8 @@ from skep.manager.services.revisions import stack_name
 from skep.manager.store.core.tables import View
 from skep.manager.store.core.transaction import PENDING_VERSION, Transaction
 
-_VALIDATED = "validation limits it for everyone"
-_NOT_READ = "managers only copy it; the size of the spec limits it"
+_VALIDATED = "validation limits it for all users"
+_NOT_READ = "managers only copy it; the spec size limit applies"
 
 LIST_LIMITS: Mapping[str, int | str] = {
     "ports": 20_000,
@@ -55,36 +55,42 @@ LIST_LIMITS: Mapping[str, int | str] = {
     "task.run.mounts.labels": _NOT_READ,
     "task.run.mounts.driver_options": 32,
 }
-"""For each list in a service's spec, the most items, or the reason why it needs no limit here. "*"
-stands for all lists directly in a struct. A test fails for a list that is missing."""
+"""The maximum length of each list in a service spec, or the reason why it needs no limit here. "*"
+matches all lists directly in a struct. A test fails if a list is missing.
+"""
 
 STACK_LIST_LIMITS: Mapping[str, int | str] = {
     "dependencies": 5_000,
-    "services": "the quota of objects limits it",
-    "networks": "the quota of objects limits it",
+    "services": "the object quota limits it",
+    "networks": "the object quota limits it",
     "networks.*": _VALIDATED,
     "preview_allow": _VALIDATED,
     "replicas_kept": 5_000,
     "omitted": 5_000,
 }
-"""The same for a stack's spec."""
+"""The maximum length of each list in a stack spec, in the same format as `LIST_LIMITS`."""
 
-# Long rules take time to read even if they have few alternatives.
+# Long rules are slow to parse even if they have few alternatives.
 _LABEL_BYTES_PER_ROUTE = 1024
 
 
 class Limit(NamedTuple):
-    """The most `unit` that `measure` may find in a service's spec. `field` is the path to blame."""
+    """A limit on one measure of a service spec."""
 
     field: str
+    """Path of the field to report in the error."""
     unit: str
+    """What is measured, for the error message."""
     most: int
     measure: Callable[[ServiceSpec], int]
 
 
 class Total(NamedTuple):
-    """A limit for the sum of `measure` over a user's services. It is `factor` times the user's
-    quota of objects or, if it `is_per_task`, of tasks; each task then counts."""
+    """A limit on the sum of `measure` over all of a user's services.
+
+    The limit is `factor` times the user's object quota. If `is_per_task` is set, each task is
+    counted and the task quota is used instead.
+    """
 
     unit: str
     factor: int
@@ -93,7 +99,7 @@ class Total(NamedTuple):
 
 
 def _count_items(path: str, spec: ServiceSpec | StackSpec) -> int:
-    """The length of a list; the longest if the path leads through another list."""
+    """Return the length of the list at `path`, or the longest if it is nested in another list."""
     parent, _, name = path.rpartition(".")
     holder = value_at(spec, parent)
     holders = holder if isinstance(holder, tuple) else (holder,)
@@ -107,14 +113,14 @@ def _measure_router_labels(spec: ServiceSpec) -> int:
 
 
 def _list_templated_names(spec: ServiceSpec) -> list[str]:
-    """The templates that managers expand for each task."""
+    """Return the templates that managers expand for each task."""
     run = spec.task.run
     names = (run.container.hostname, *(mount.source for mount in run.mounts))
     return [name for name in names if "{{" in name]
 
 
 def _count_global_rules(spec: ServiceSpec) -> int:
-    """The rules that are evaluated on all nodes whenever a service's status is read."""
+    """Count the rules that are evaluated against every node when a service's status is read."""
     placement = spec.task.placement
     return 0 if spec.mode.is_counted else len(placement.constraints) + len(placement.platforms)
 
@@ -129,7 +135,7 @@ SERVICE_LIMITS = (
         for path, most in LIST_LIMITS.items()
         if isinstance(most, int)
     ),
-    Limit("labels", "characters of routes and labels for Traefik", 32_768, _measure_router_labels),
+    Limit("labels", "characters in routes and Traefik labels", 32_768, _measure_router_labels),
     Limit("ports", "addresses", 16, lambda spec: len({port.host_ip for port in spec.ports})),
     Limit(
         "task.run",
@@ -165,7 +171,7 @@ TOTAL_LIMITS = (
     # Each task's node gets a copy of the spec, and each router a copy of the labels for each task.
     Total("bytes of specs in all tasks", 32_768, True, lambda spec: len(encode(spec))),
     Total(
-        "bytes of routing in all tasks",
+        "bytes of routing labels in all tasks",
         2_048,
         True,
         lambda spec: sum(len(key) + len(value) for key, value in routing_of(spec).labels),
@@ -174,10 +180,13 @@ TOTAL_LIMITS = (
 
 
 def check_sizes(tx: Transaction, user: User | None) -> None:
-    """Reject a transaction that makes a spec larger than the limits for one spec.
+    """Reject a transaction in which a spec exceeds the per-spec limits.
 
-    `user` is its author, if that is a limited user. Otherwise only previews are checked.
-    Raises CallError (PERMISSION_DENIED).
+    `user` is the transaction's author, if that is a limited user. Otherwise only previews are
+    checked.
+
+    Raises:
+        CallError: PERMISSION_DENIED if a limit is exceeded.
     """
     for before, after in tx.rows():
         if isinstance(after, Stack) and (user is not None or after.expires_ns is not None):
@@ -193,12 +202,12 @@ def _check_stack(view: View, before: Object | None, stack: Stack) -> None:
     old = before.spec if isinstance(before, Stack) else None
     if old == stack.spec:
         return
-    for path, most in STACK_LIST_LIMITS.items():
-        if isinstance(most, int) and (count := _count_items(path, stack.spec)) > most:
+    for path, maximum in STACK_LIST_LIMITS.items():
+        if isinstance(maximum, int) and (count := _count_items(path, stack.spec)) > maximum:
             history = (row.spec for row in revisions_of(view, stack) if row.number < stack.revision)
             if all(count > _count_items(path, spec) for spec in (old, *history) if spec):
-                raise _explain_size(path, f"stack {stack.name!r}", f"{count} items", most)
-    # A rollback stores specs without giving them to a service.
+                raise _explain_size(path, f"stack {stack.name!r}", f"{count} items", maximum)
+    # A rollback stores specs without applying them to a service.
     for spec in stack.spec.services:
         service = view.named(Service, spec.name)
         if service is None or service.spec != spec:
@@ -233,16 +242,18 @@ def _list_earlier_specs(
 
 def _explain_size(field: str, subject: str, amount: str, most: int) -> CallError:
     return denied(
-        f"spec.{field}: {subject} has {amount}, and the limit for deployers and previews is "
-        f"{most}; use fewer, or ask an admin to deploy it"
+        f"spec.{field}: {subject} has {amount}, but the limit for deployers and previews is "
+        f"{most}; reduce the number or ask an admin to deploy it"
     )
 
 
 def check_totals(tx: Transaction, user: User) -> None:
-    """Reject a transaction that takes a user's services beyond one of the `TOTAL_LIMITS`.
+    """Reject a transaction that makes a user's services exceed one of the `TOTAL_LIMITS`.
 
-    A user who is beyond a limit already may still scale, within the quota of tasks, and roll back.
-    Raises CallError (PERMISSION_DENIED).
+    A user who is already over a limit may still roll back, and scale within the task quota.
+
+    Raises:
+        CallError: PERMISSION_DENIED if a limit is exceeded.
     """
     changed = {
         after.id: (before if isinstance(before, Service) else None, after)
@@ -251,7 +262,9 @@ def check_totals(tx: Transaction, user: User) -> None:
     }
     if not changed:
         return
-    others = [row.spec for row in tx.all(Service) if row.owner == user.id and row.id not in changed]
+    unchanged_specs = [
+        row.spec for row in tx.all(Service) if row.owner == user.id and row.id not in changed
+    ]
     for total in TOTAL_LIMITS:
         weigh = partial(_weigh, total, tx.count(Node))
         new = sum(weigh(after.spec) for _, after in changed.values())
@@ -259,14 +272,19 @@ def check_totals(tx: Transaction, user: User) -> None:
         if new <= old:
             continue
         option = "tasks" if total.is_per_task else "objects"
-        most, unchanged = total.factor * getattr(user.quota, option), sum(map(weigh, others))
-        if unchanged + new <= most:
+        maximum, unchanged = (
+            total.factor * getattr(user.quota, option),
+            sum(map(weigh, unchanged_specs)),
+        )
+        if unchanged + new <= maximum:
             continue
-        if unchanged + old > most and all(_has_had(tx, total, *rows) for rows in changed.values()):
+        if unchanged + old > maximum and all(
+            _has_had(tx, total, *rows) for rows in changed.values()
+        ):
             continue
         raise denied(
-            f"{describe_user(user)} would have {unchanged + new} {total.unit}, and the limit is "
-            f"{most}, {total.factor} times the quota of {option}; an admin can change it: "
+            f"{describe_user(user)} would have {unchanged + new} {total.unit}, but the limit is "
+            f"{maximum} ({total.factor} times the quota for {option}); an admin can change it: "
             f"skep user limit {user.id} --{option} N"
         )
 
@@ -277,7 +295,7 @@ def _weigh(total: Total, node_count: int, spec: ServiceSpec) -> int:
 
 
 def _has_had(view: View, total: Total, before: Service | None, after: Service) -> bool:
-    """Whether a service has had as much before, whatever its number of replicas."""
+    """Return whether an earlier spec of the service used at least as much per replica."""
     amount = total.measure(replace(after.spec, replicas=1))
     earlier = _list_earlier_specs(view, before, after.name, None)
     return any(amount <= total.measure(replace(spec, replicas=1)) for spec in earlier)

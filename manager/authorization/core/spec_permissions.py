@@ -1,5 +1,8 @@
-"""Checks what a service's spec asks for: admin-only options, host names, and the secrets, configs,
-networks, images and volumes that it uses."""
+"""Authorizes the contents of a service spec.
+
+This covers admin-only options, hostnames, and the secrets, configs, networks, images and volumes
+that the service uses.
+"""
 
 from __future__ import annotations
 
@@ -43,18 +46,22 @@ from skep.manager.store.core.tables import KINDS, View
 def check_spec(
     view: View, user: User, before: Object | None, after: Service, owners: Owners
 ) -> None:
-    """Refuse a spec that uses more than the user has. What the service has already may stay as long
-    as its tasks don't change."""
+    """Reject a spec that uses options or objects that the user has no permission for.
+
+    A service may keep what it already uses as long as its tasks do not change.
+    """
     old = before.spec if isinstance(before, Service) else None
-    kept = set(_for_admins(view, old)) if old is not None and same_tasks(old, after.spec) else None
-    allowed = (kept or set()) | _find_former_targets(view, before, after.spec)
-    for field, what in _for_admins(view, after.spec):
-        if (field, what) not in allowed:
+    existing = (
+        set(_for_admins(view, old)) if old is not None and same_tasks(old, after.spec) else None
+    )
+    allowed = (existing or set()) | _find_former_targets(view, before, after.spec)
+    for field, description in _for_admins(view, after.spec):
+        if (field, description) not in allowed:
             raise denied(
-                f"spec.{field}: service {after.name!r} asks for {what}, which only admins may give "
-                f"it, and not {describe_user(user)}"
+                f"spec.{field}: service {after.name!r} requests {description}, which only admins "
+                f"may use, not {describe_user(user)}"
             )
-    if kept is not None:
+    if existing is not None:
         return
     _check_volume_names(view, user, after, owners)
     _check_reused_volumes(user, before, after, owners)
@@ -70,30 +77,33 @@ def check_spec(
 
 
 def check_hosts(user: User, before: Object | None, after: Service, owners: Owners) -> None:
-    """Refuse host names that others' stacks have. Those that the service has already may stay: an
-    admin may have let it share them."""
+    """Reject hostnames that are in use by other users' stacks.
+
+    A service may keep its existing hostnames, because an admin may have allowed it to share them.
+    """
     if user.covers(""):
         return
     new = hosts_of(after.spec) - (hosts_of(before.spec) if isinstance(before, Service) else set())
     if ALL_HOSTS in new:
         raise denied(
-            f"{describe_limits(user)}; service {after.name!r} asks for requests of all hosts"
+            f"{describe_limits(user)}; service {after.name!r} has a route that matches all hosts"
         )
     for host in sorted(new):
-        for other in owners.services_by_host.get(host, ()):
-            stack = owners.of(other)
+        for service in owners.services_by_host.get(host, ()):
+            stack = owners.of(service)
             if stack is None or not user.covers(stack):
                 raise denied(
-                    f"{describe_limits(user)}; service {after.name!r} asks for the host {host}, "
-                    f"which {describe_row(other, stack)} has: use another name, or ask an admin"
+                    f"{describe_limits(user)}; service {after.name!r} requests the host {host}, "
+                    f"which is in use by {describe_row(service, stack)}: use another name or ask "
+                    "an admin"
                 )
 
 
 def given_by_admins(view: View, service_id: str, task_revision: int) -> str:
-    """What only admins may give a task revision's tasks; "" if they have nothing of it."""
+    """Describe the first admin-only option in a task revision, or return "" if it has none."""
     spec = revisions.spec_of(view, service_id, task_revision)
-    found = () if spec is None else _for_admins(view, spec)
-    return next((what for field, what in found if field.startswith("task.")), "")
+    options = () if spec is None else _for_admins(view, spec)
+    return next((description for field, description in options if field.startswith("task.")), "")
 
 
 def process_use(view: View) -> ProcessUse:
@@ -102,7 +112,7 @@ def process_use(view: View) -> ProcessUse:
 
 
 def _for_admins(view: View, spec: ServiceSpec) -> Iterator[tuple[str, str]]:
-    """The settings of a service that only admins may use: paths and descriptions."""
+    """Yield the field path and description of each admin-only option in a spec."""
     yield from for_admins(spec)
     if spec.task.engine == PROCESS and process_use(view) is not ProcessUse.DEPLOYERS:
         yield "task.engine", "a process without a container"
@@ -112,15 +122,18 @@ def _for_admins(view: View, spec: ServiceSpec) -> Iterator[tuple[str, str]]:
 def _find_unsafe_targets(spec: ServiceSpec) -> Iterator[tuple[str, str]]:
     if spec.task.engine == PROCESS:
         for mount in spec.task.run.mounts:
-            if what := find_unsafe_process_target(mount.target):
-                yield "task.run.mounts", what
+            if description := find_unsafe_process_target(mount.target):
+                yield "task.run.mounts", description
 
 
 def _find_former_targets(
     view: View, before: Object | None, spec: ServiceSpec
 ) -> set[tuple[str, str]]:
-    """The admin-only targets of a spec's volumes, if it returns the service to a revision that an
-    admin or release 0.2.0 has stored. Nodes accept those."""
+    """Return the admin-only volume targets that are allowed because the spec is a rollback.
+
+    This applies if the spec restores a revision stored by an admin or by Skep 0.2.0. Nodes accept
+    such revisions.
+    """
     targets = set(_find_unsafe_targets(spec))
     if not targets or not isinstance(before, Service):
         return set()
@@ -130,7 +143,7 @@ def _find_former_targets(
 
 
 def _is_offered(view: View, service: Service, owner: str, kind: str, name: str) -> bool:
-    """Whether stack `owner` offers an object to the preview that `service` belongs to."""
+    """Return whether stack `owner` offers an object to the preview that `service` belongs to."""
     mounts = service.spec.task.run.mounts
     is_written = any(can_write(mount) and may_become(mount.source, name) for mount in mounts)
     suffix = READ_ONLY if kind == "volume" and not is_written else ""
@@ -138,8 +151,11 @@ def _is_offered(view: View, service: Service, owner: str, kind: str, name: str) 
 
 
 def _used(view: View, user: User, of: Service, owners: Owners) -> Iterator[Object]:
-    """The configs, secrets, networks, images and volumes that a service's tasks use. Templates
-    are compared only with volumes that are not the user's, of which few have the same prefix."""
+    """Yield the configs, secrets, networks, images and volumes that a service's tasks use.
+
+    A templated volume name is matched only against other users' volumes, few of which share its
+    prefix.
+    """
     spec = of.spec
     for kind, use in revisions.files_of(spec):
         file: Any = view.get(kind, use.id)
@@ -149,57 +165,68 @@ def _used(view: View, user: User, of: Service, owners: Owners) -> Iterator[Objec
         view.named(Network, use.network) for use in spec.task.networks
     )
     yield from (network for network in networks if network is not None)
-    images = (view.get(Image, image_id(each.repository, each.digest)) for each in own_images(spec))
+    images = (
+        view.get(Image, image_id(own_image.repository, own_image.digest))
+        for own_image in own_images(spec)
+    )
     yield from (image for image in images if image is not None)
     for source in _volumes(of, owners.of(of)):
         if "{{" in source:
-            start = source.partition("{{")[0].rstrip()
+            prefix = source.partition("{{")[0].rstrip()
             yield from (
                 volume
                 for volume in owners.list_foreign_volumes(user)
-                if volume.name.startswith(start) and may_become(source, volume.name)
+                if volume.name.startswith(prefix) and may_become(source, volume.name)
             )
         elif (named := view.named(Volume, source)) is not None:
             yield named
 
 
 def _volumes(of: Service, stack: str | None) -> list[str]:
-    """The names of a service's volumes, which may contain templates whose values aren't known
-    here."""
+    """Return the names of a service's volumes. They may contain unexpanded templates."""
     return [name for name, _ in named_volumes(of, stack)]
 
 
 def _check_reused_volumes(
     user: User, before: Object | None, after: Service, owners: Owners
 ) -> None:
-    """Reject the name of a volume that a service defines with options for admins: a container
-    engine reuses the existing volume. Agents have the last word, since only they know all."""
+    """Reject a volume name that any service defines with admin-only options.
+
+    The container engine would reuse the existing volume. Agents make the final check, because only
+    they know all volumes.
+    """
     names = [name for name, _ in engine_volumes(after, owners.of(after))]
     if not names:
         return
     former = dict(admin_volumes(before, owners.of(before))) if isinstance(before, Service) else {}
     for name in names:
-        if what := former.get(name) or owners.admin_volumes.get(name):
+        if description := former.get(name) or owners.admin_volumes.get(name):
             raise denied(
-                f"spec.task.run.mounts: volume {name!r} of service {after.name!r} was defined with "
-                f"{what}, which only admins may use, and not {describe_user(user)}; use a volume "
-                "with another name"
+                f"spec.task.run.mounts: volume {name!r} of service {after.name!r} was defined "
+                f"with {description}, which only admins may use, not {describe_user(user)}; use a "
+                "different volume name"
             )
 
 
 def _check_volume_names(view: View, user: User, of: Service, owners: Owners) -> None:
-    """Refuse volumes that aren't named like the service's stack, unless a row says whose they are:
-    nodes keep files of stacks that were removed, and have some that aren't the cluster's."""
+    """Reject volumes that have neither the stack's prefix nor a row that records their owner.
+
+    Nodes keep the data of removed stacks, and may have volumes that the cluster does not manage.
+    """
     if user.covers(""):
         return
-    own = owners.of(of)
-    for source in _volumes(of, own):
-        why = ""
-        if stack := owners.other_named(source, own, user):
+    own_stack = owners.of(of)
+    for source in _volumes(of, own_stack):
+        reason = ""
+        if stack := owners.other_named(source, own_stack, user):
             if "{{" not in source and _is_offered(view, of, stack, "volume", source):
                 continue
-            why = f"volume {source!r} of service {of.name!r} may be of stack {stack!r}"
-        elif not source.startswith(f"{own}_") and view.named(Volume, source) is None:
-            why = f"nodes may have others' files in volume {source!r} of service {of.name!r}"
-        if why:
-            raise denied(f"{describe_limits(user)}; {why}: begin its name with '{own}_'")
+            reason = f"volume {source!r} of service {of.name!r} may belong to stack {stack!r}"
+        elif not source.startswith(f"{own_stack}_") and view.named(Volume, source) is None:
+            reason = (
+                f"volume {source!r} of service {of.name!r} may already contain other users' data"
+            )
+        if reason:
+            raise denied(
+                f"{describe_limits(user)}; {reason}: use a name that starts with '{own_stack}_'"
+            )

@@ -1,8 +1,8 @@
 """The target of every mutation and plan, and the permission check that precedes the call.
 
 `permissions.check_writes` sees only what a call writes. Whether a call writes, and how it fails,
-can depend on what the caller must not know: storing a password that is already stored writes
-nothing. So a limited user must own a call's targets before the call looks at anything else.
+can leak information: for example, storing a password that is already stored writes nothing. A
+limited user must therefore own a call's targets before the call reads anything else.
 
 A target is a row. For an object that may not exist yet, it is a placeholder that is never stored.
 """
@@ -86,7 +86,7 @@ def _new_file(kind: Callable[..., Config | Secret]) -> FindTargets:
 
 
 def _stacks(*names: str) -> Iterator[Stack]:
-    """Placeholders for the stacks that a request names in optional fields."""
+    """Yield placeholders for the stacks that a request names in optional fields."""
     for name in filter(None, names):
         yield Stack(id=StackId(""), name=name, spec=StackSpec(name=name))
 
@@ -100,7 +100,7 @@ def _deployed_stack(view: View, request: DeployStackRequest) -> Iterator[Object]
 
 
 def _is_offered(view: View, request: DeployStackRequest, image: Image) -> bool:
-    """Whether the request deploys a preview of the image's stack, which offers that image."""
+    """Return whether the request deploys a preview of a stack that offers this image."""
     stack = view.named(Stack, request.spec.name)
     preview = request.preview or (None if stack is None else stack.preview)
     return (
@@ -115,7 +115,7 @@ def _new_service(view: View, request: CreateServiceRequest) -> Iterator[Object]:
     spec = request.spec
     if not request.stack:
         yield Service(id=ServiceId(""), name=spec.name, spec=spec)
-    # The label selects the registry login with which the image is resolved.
+    # The label selects the registry credentials used to resolve the image.
     yield from _stacks(request.stack, labelled_stack(spec.labels))
     yield from _named_by_spec(view, spec)
 
@@ -129,20 +129,22 @@ def _updated_service(view: View, request: UpdateServiceRequest) -> Iterator[Obje
 
 
 def _named_by_spec(view: View, spec: ServiceSpec) -> Iterator[Object]:
-    # An existing service with this name selects the registry login, too.
+    # An existing service with this name also selects the registry credentials.
     if (service := view.named(Service, spec.name)) is not None:
         yield service
     yield from _images_by_digest(view, spec)
 
 
 def _images_by_digest(view: View, spec: ServiceSpec) -> Iterator[Image]:
-    """Placeholders for the stacks' images that a spec newly names by digest. Whether a digest
-    exists says something about an image's contents."""
+    """Yield placeholders for the stack-owned images that a spec newly references by digest.
+
+    Revealing whether a digest exists would leak information about an image's contents.
+    """
     service = view.named(Service, spec.name)
     in_use = () if service is None else own_images(service.spec)
-    known = {(name.repository, name.digest) for name in in_use}
+    existing = {(name.repository, name.digest) for name in in_use}
     for name in own_images(spec):
-        is_new = name.digest and (name.repository, name.digest) not in known
+        is_new = name.digest and (name.repository, name.digest) not in existing
         if is_new and stack_of(name.repository):
             yield Image(id="", name=name.repository, digest=name.digest)
 
@@ -169,7 +171,7 @@ def _removed_login(view: View, request: RemoveRequest) -> Iterator[Object]:
 
 
 def _removed_image(view: View, request: RemoveRequest) -> Iterator[Object]:
-    """The name decides before the digest is looked at: prefixes would reveal it digit by digit."""
+    """Yield the image by name first, so that prefixes cannot reveal a digest digit by digit."""
     name = request.ref.partition("@")[0]
     yield from [image for image in view.all(Image) if image.name == name][:1]
     yield find(view, Image, request.ref)
@@ -231,4 +233,4 @@ TARGETS: Mapping[str, FindTargets] = {
     for service, calls in _BY_SERVICE.items()
     for name, find_targets in calls.items()
 }
-"""How to find the targets of each mutation and of PlanStack, by the call's full name."""
+"""The function that finds the targets of each mutation and of PlanStack, by full method name."""

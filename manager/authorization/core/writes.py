@@ -1,8 +1,8 @@
-"""Authorizes writes: those of API calls, and those that the leader makes later for their author.
+"""Authorizes writes made by API calls, and deferred writes that the leader makes for a caller.
 
-Both pass through `check_writes`. A deferred write is checked against the state at that moment, so
-it fails if its author has since been removed or has run out of quota. Two kinds are exempt, because
-they must work in any case: returning to a spec that has already run, and finishing a removal.
+Both go through `check_writes`. A deferred write is checked against the state at that time, so it
+fails if its author has since been removed or has run out of quota. Two kinds are exempt because
+they must always succeed: returning to a spec that has already run, and finishing a removal.
 """
 
 from __future__ import annotations
@@ -22,12 +22,12 @@ from skep.manager.store.core.transaction import Transaction
 
 
 def check_writes(tx: Transaction, user: User | None, usage: quotas.Count | None) -> None:
-    """Reject a transaction that exceeds its author's permissions or quota, or a cluster's policy.
+    """Reject a transaction that exceeds its author's permissions or quota, or a cluster policy.
 
     Args:
         tx: The transaction, after all of its writes.
         user: Its author, if that is a limited user.
-        usage: What that user had before the transaction.
+        usage: That user's resource usage before the transaction.
 
     Raises:
         CallError: A write is not allowed.
@@ -69,8 +69,11 @@ def _check_as(step: Transaction, before: View, user: User | None) -> None:
 
 
 def _check_rollback(step: Transaction, before: View, stack: Stack, caller: Caller) -> None:
-    """A spec that has never run may come from a revision that was never checked. It needs the
-    author's permissions, and gets no more than those of the stack's deployer."""
+    """Authorize the specs in a rollback that have never run.
+
+    Such a spec may come from a revision that was never checked. It must be allowed both for the
+    author and for a deployer of the stack.
+    """
     assert stack.update is not None, stack.id
     for old, new in step.rows():
         if not isinstance(new, Service):
@@ -85,7 +88,7 @@ def _check_rollback(step: Transaction, before: View, stack: Stack, caller: Calle
 
 
 def _find_user(view: View, caller: Caller, stack: Stack) -> User | None:
-    """Return the author if it is a limited user. Raises CallError if it has been removed."""
+    """Return the author if it is a limited user. Raise CallError if the user has been removed."""
     role, name = caller.identity.role, caller.identity.name
     if name == UNKNOWN_USER:
         return permissions.stack_deployer(stack.name)

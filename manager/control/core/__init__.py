@@ -1,1 +1,1 @@
-"""The transactions of mutations, and the answers of reads."""
+"""Transactions for mutations, and responses for reads."""

@@ -1,4 +1,4 @@
-"""Autolock: whether managers that start need the unlock key, and which one."""
+"""Manages autolock, which makes managers require an unlock key at startup."""
 
 from __future__ import annotations
 
@@ -16,12 +16,16 @@ ROW_ID = "unlock-key"
 def set_autolock(
     tx: Transaction, request: SetAutolockRequest, new_key: Callable[[], str]
 ) -> AutolockSet:
-    """Turn autolock on or off, or replace the key. Raises Rejected."""
+    """Enable or disable autolock, or rotate the unlock key.
+
+    Raises:
+        Rejected: A rotation was requested while autolock is off.
+    """
     row = tx.get(UnlockKey, ROW_ID)
     is_on = row is not None and bool(row.key)
     if request.is_rotated and not (is_on and request.is_on):
         raise Rejected(
-            "autolock is off, so there is no unlock key to rotate; turn it on: skep cluster "
+            "cannot rotate the unlock key because autolock is off; enable it with: skep cluster "
             "autolock on",
             field="is_rotated",
         )
@@ -32,6 +36,6 @@ def set_autolock(
 
 
 def unlock_key(view: View) -> UnlockKeyView:
-    """The present key."""
+    """Return the current unlock key, which is empty if autolock is off."""
     row = view.get(UnlockKey, ROW_ID)
     return UnlockKeyView(unlock_key="" if row is None else row.key)

@@ -1,4 +1,4 @@
-"""The cluster's own settings."""
+"""Updates cluster-wide settings."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from skep.manager.store.core.transaction import Transaction
 
 
 def update_cluster(tx: Transaction, request: UpdateClusterRequest) -> Cluster:
-    """Change the settings."""
+    """Update the cluster's settings and return the new row."""
     [cluster] = tx.all(Cluster)
     tx.update(replace(cluster, processes=request.processes))
     [changed] = tx.all(Cluster)

@@ -16,8 +16,10 @@ NODES_LIMIT = 5
 
 
 def with_disk_alerts(view: View, response: R) -> R:
-    """Add the disk alerts of nodes that run the deployed stack or could get its new services.
-    Responses to other requests are returned unchanged."""
+    """Add the disk alerts of nodes that run the deployed stack or could run its new services.
+
+    Responses to other requests are returned unchanged.
+    """
     if not isinstance(response, DeployStackResponse):
         return response
     services = {spec.name for spec in response.stack.spec.services}

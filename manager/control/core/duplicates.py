@@ -1,4 +1,4 @@
-"""Administrators' decisions about the duplicates of a node."""
+"""Accepts or dismisses duplicates, which are other machines that use a node's identity."""
 
 from __future__ import annotations
 
@@ -17,12 +17,11 @@ from skep.manager.store.core.transaction import Transaction
 def accept_duplicate(
     tx: Transaction, request: AcceptDuplicateRequest, new_id: Callable[[], str]
 ) -> Node:
-    """Make a duplicate the node, and lock out the machine that has been the node.
+    """Accept a duplicate as the node, and lock out the node's previous machine.
 
     Raises:
-        CallError: The node or the duplicate does not exist, the node is not down, a task that must
-            never run twice may still run there, or the node stores shared volumes and `force` is
-            not set.
+        CallError: The node or the duplicate does not exist, the node is not down, an exclusive task
+            may still be running on it, or it stores shared volumes and `force` is not set.
     """
     node = find(tx, Node, request.ref)
     duplicate = _select(node, request.duplicate)
@@ -34,8 +33,8 @@ def accept_duplicate(
         )
     if (task := machines.find_unfenced_task(tx, node)) is not None:
         raise failed_precondition(
-            f"{task.name} must never run twice, and may still run at {address}; try again once it "
-            f"has certainly stopped (skep service why {task.service_name})"
+            f"exclusive task {task.name} may still be running at {address}; try again once it is "
+            f"known to have stopped (skep service why {task.service_name})"
         )
     if node.storage_role and not request.force:
         raise failed_precondition(
@@ -49,7 +48,7 @@ def accept_duplicate(
 
 
 def dismiss_duplicate(tx: Transaction, request: DismissDuplicateRequest) -> Node:
-    """Delete the record of a duplicate. Raises CallError if the node or the record is not found."""
+    """Delete the record of a duplicate. Raise CallError if the node or record is not found."""
     node = find(tx, Node, request.ref)
     dismissed = _select(node, request.duplicate)
     remaining = tuple(duplicate for duplicate in node.duplicates if duplicate != dismissed)
@@ -59,7 +58,7 @@ def dismiss_duplicate(tx: Transaction, request: DismissDuplicateRequest) -> Node
 
 
 def _select(node: Node, ref: str) -> Duplicate:
-    """Return the duplicate with this address or ID prefix; for "", the only duplicate."""
+    """Return the duplicate with this address or ID prefix, or the only one if `ref` is empty."""
     if not node.duplicates:
         raise CallError(Code.NOT_FOUND, f"node {node.name!r} has no duplicate")
     matches = [duplicate for duplicate in node.duplicates if duplicate.machine.address == ref] or [
@@ -73,5 +72,6 @@ def _select(node: Node, ref: str) -> Duplicate:
             f"node {node.name!r} has several duplicates; specify one by ID: {choices}"
         )
     raise CallError(
-        Code.NOT_FOUND, f"node {node.name!r} has no duplicate {ref!r}; it has {choices}"
+        Code.NOT_FOUND,
+        f"node {node.name!r} has no duplicate {ref!r}; its duplicates are: {choices}",
     )

@@ -1,4 +1,4 @@
-"""Runs each mutation once: its answer is kept, and a retry gets it again."""
+"""Makes mutations idempotent by storing each response and replaying it for retries."""
 
 from __future__ import annotations
 
@@ -20,45 +20,55 @@ A = TypeVar("A", bound=Struct)
 def once(
     tx: Transaction, method: str, request: Any, answer_kind: type[A], run: Callable[[], A]
 ) -> A:
-    """Run a mutation unless its request id was answered before."""
-    done = tx.get(Request, request.request_id)
+    """Run a mutation, or return the stored response if its request ID has been seen before.
+
+    Raises:
+        Rejected: The request ID was used for a different request or by another user.
+    """
+    record = tx.get(Request, request.request_id)
     digest = hashlib.sha256(encode(request)).hexdigest()
-    if done is not None:
-        if _is_of_other_user(tx, done) or (done.method, done.digest) != (method, digest):
+    if record is not None:
+        if _is_of_other_user(tx, record) or (record.method, record.digest) != (method, digest):
             raise Rejected(
-                f"request_id: {request.request_id!r} was used for another request, a {done.method}",
+                f"request_id: {request.request_id!r} was already used for a different request "
+                f"({record.method})",
                 field="request_id",
             )
-        return msgspec.msgpack.decode(done.answer, type=answer_kind)
-    answer = run()
-    # The row is an entry of the audit log as well, where anything has changed.
+        return msgspec.msgpack.decode(record.answer, type=answer_kind)
+    response = run()
+    # If anything changed, the row also serves as an audit log entry.
     caller = None if tx.is_empty else tx.caller
     entry = None if caller is None else audit.entry(caller, method, audit.subject_of(request))
     row = Request(
         id=request.request_id,
         method=method,
         digest=digest,
-        answer=msgspec.msgpack.encode(answer),
+        answer=msgspec.msgpack.encode(response),
         caller="" if entry is None else entry.caller,
         subject="" if entry is None else entry.subject,
         address="" if entry is None else entry.address,
     )
     tx.create(row)
-    return answer
+    return response
 
 
 def is_own_retry(tx: Transaction, request: Any) -> bool:
-    """Whether the caller has already changed something under this request's id. `once` does not run
-    such a request again, and its target may be gone by now."""
-    done = tx.get(Request, request.request_id)
-    if done is None or tx.caller is None:
+    """Return whether the caller has already made a change with this request ID.
+
+    `run_once` does not run such a request again, and its target may no longer exist.
+    """
+    record = tx.get(Request, request.request_id)
+    if record is None or tx.caller is None:
         return False
-    return done.caller == audit.entry(tx.caller, done.method).caller
+    return record.caller == audit.entry(tx.caller, record.method).caller
 
 
 def _is_of_other_user(tx: Transaction, done: Request) -> bool:
-    """Whether a limited user presents someone else's request id. Requests that changed nothing do
-    not record their caller; only the owners of their targets get this far."""
+    """Return whether a limited user is presenting someone else's request ID.
+
+    Requests that changed nothing do not record their caller, but only the owners of their targets
+    get this far.
+    """
     if tx.caller is None or not tx.caller.identity.role.is_limited:
         return False
     return done.caller not in ("", audit.entry(tx.caller, done.method).caller)

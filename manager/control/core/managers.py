@@ -1,4 +1,4 @@
-"""Answers about managers: their rows, and how long their disks take to sync."""
+"""Builds the manager list and its fsync latency percentiles."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ from skep.manager.raft.core.model import Progress
 
 
 def percentile_ns(seconds: Iterable[float], share: float) -> int:
-    """The time that this share of them didn't exceed, in nanoseconds; 0 without any."""
+    """Return a quantile (0 to 1) of durations in nanoseconds, or 0 if there are no samples."""
     ordered = sorted(seconds)
-    place = min(int(share * len(ordered)), len(ordered) - 1)
-    return int(ordered[place] * SECOND_NS) if ordered else 0
+    index = min(int(share * len(ordered)), len(ordered) - 1)
+    return int(ordered[index] * SECOND_NS) if ordered else 0
 
 
 def manager_views(
@@ -23,14 +23,24 @@ def manager_views(
     figures: Mapping[int, ManagerFigures],
     progress: Mapping[int, Progress] | None,
 ) -> tuple[ManagerView, ...]:
-    """Rows by name. `figures` are those of the managers that answered; `progress` is known to the
-    leader alone."""
-    newest = max((each.last_index for each in figures.values()), default=0)
+    """Return a view of each manager, sorted by name.
+
+    `metrics` covers the managers that responded. `progress` is available only on the leader.
+    """
+    latest_index = max(
+        (manager_metrics.last_index for manager_metrics in figures.values()), default=0
+    )
 
     def view(member: Member) -> ManagerView:
-        own = figures.get(member.raft_id)
-        known = None if progress is None else progress.get(member.raft_id)
-        held = own.last_index if own is not None else 0 if known is None else known.matched_index
+        reported = figures.get(member.raft_id)
+        peer = None if progress is None else progress.get(member.raft_id)
+        index = (
+            reported.last_index
+            if reported is not None
+            else 0
+            if peer is None
+            else peer.matched_index
+        )
         return ManagerView(
             node_id=NodeId(member.node_id),
             name=member.name,
@@ -38,10 +48,10 @@ def manager_views(
             role=_role(member, leader),
             control_address=member.control_address,
             raft_address=member.address,
-            is_reachable=own is not None and (known is None or known.is_reachable),
-            # A new leader knows nothing yet of those that it has never reached.
-            lag=max(0, newest - held) if held else None,
-            figures=own,
+            is_reachable=reported is not None and (peer is None or peer.is_reachable),
+            # A new leader does not know the index of members that it has not reached yet.
+            lag=max(0, latest_index - index) if index else None,
+            figures=reported,
         )
 
     return tuple(sorted(map(view, members.members), key=lambda row: (row.name, row.raft_id)))

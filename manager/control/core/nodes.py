@@ -1,4 +1,4 @@
-"""Administrators' changes of nodes."""
+"""Updates and removes nodes."""
 
 from __future__ import annotations
 
@@ -28,7 +28,12 @@ from skep.manager.store.core.transaction import Transaction
 
 
 def update_node(tx: Transaction, request: UpdateNodeRequest) -> Node:
-    """Change availability and labels. Raises CallError, Rejected."""
+    """Update a node's availability and labels.
+
+    Raises:
+        CallError: The node does not exist, or the request's version is outdated.
+        Rejected: A label or the job deadline is invalid.
+    """
     node = find(tx, Node, request.ref)
     check_version(node, request.version)
     check_labels(request.labels_set, "labels_set")
@@ -52,12 +57,16 @@ def update_node(tx: Transaction, request: UpdateNodeRequest) -> Node:
 def jobs_end_ns(
     node: Node, availability: Availability, deadline_ns: int | None, now_ns: int
 ) -> int | None:
-    """Until when tasks of jobs may go on there; None if the node isn't drained."""
+    """Return the time until which job tasks may run on a drained node, or None if not drained."""
     if deadline_ns is not None and deadline_ns < 0:
-        raise refuse("job_deadline_ns", "a time to wait can't be negative")
+        raise refuse("job_deadline_ns", "must not be negative")
     if availability is not Availability.DRAIN:
         if deadline_ns is not None:
-            raise refuse("job_deadline_ns", f"{node.name} isn't drained: drain it as well")
+            raise refuse(
+                "job_deadline_ns",
+                f"node {node.name} is not drained; a job deadline applies only with "
+                "--availability drain",
+            )
         return None
     if deadline_ns is None and node.availability is Availability.DRAIN:
         return node.jobs_end_ns
@@ -65,31 +74,37 @@ def jobs_end_ns(
 
 
 def remove_node(tx: Transaction, request: RemoveNodeRequest) -> RemoveResponse:
-    """Remove a worker that is down, or any with `is_forced`, and refuse it from now on. Its tasks
-    are lost."""
+    """Remove a worker and revoke its identity. Its tasks become orphaned.
+
+    Raises:
+        CallError: The node is a manager or may still be running an exclusive task. Unless the
+            request is forced, also if the node is not down or data would be lost.
+    """
     node = find(tx, Node, request.ref)
     if node.role is NodeRole.MANAGER:
         raise failed_precondition(
-            f"node {node.name!r} is a manager; first: skep node demote {node.name}"
+            f"node {node.name!r} is a manager; demote it first: skep node demote {node.name}"
         )
     if node.state is not NodeState.DOWN and not request.is_forced:
         raise failed_precondition(
-            f"node {node.name!r} is {node.state.value}; run 'skep leave' on it, or remove it once "
-            "it is down; --force shuts it out at once"
+            f"node {node.name!r} is {node.state.value}; run 'skep leave' on it, wait until it is "
+            "down, or use --force to remove it immediately"
         )
     check_content(tx, node, is_forced=request.is_forced)
     for task in tx.tasks_of_node(node.id):
         spec = spec_of(tx, task.service_id, task.revision)
         if not task.is_terminal and spec is not None and spec.task.is_exclusive:
             advice = (
-                "its worker stops it, and managers know when that is over; try again then "
-                f"(skep service why {task.service_name})"
+                "try again once its worker is known to have stopped it (skep service why "
+                f"{task.service_name})"
                 if node.state is NodeState.DOWN
-                else f"first: skep node update --availability drain --wait {node.name}"
+                else (
+                    "drain the node first: skep node update --availability drain --wait "
+                    f"{node.name}"
+                )
             )
             raise failed_precondition(
-                f"node {node.name!r} may still run {task.name}, which must never run twice: "
-                f"{advice}"
+                f"node {node.name!r} may still be running exclusive task {task.name}: {advice}"
             )
     forget(tx, node, "was removed")
     revoke(tx, node.id, (Role.WORKER, Role.MANAGER), "it was removed from this cluster")
@@ -97,31 +112,31 @@ def remove_node(tx: Transaction, request: RemoveNodeRequest) -> RemoveResponse:
 
 
 def check_content(view: View, node: Node, *, is_forced: bool) -> None:
-    """Raise CallError if content of volumes, or images, would go with a node, however it is
-    removed."""
-    why = (
+    """Raise CallError if removing a node would lose volume data or images, unless forced."""
+    reason = (
         why_needed_for_storage(view, node)
         or why_needed_for_volumes(view, node)
         or why_needed_for_images(view, node)
     )
-    if why and not is_forced:
-        raise failed_precondition(why)
+    if reason and not is_forced:
+        raise failed_precondition(reason)
 
 
 def check_jobs(view: View, node: Node, *, is_forced: bool) -> None:
-    """Raise CallError if a job that is running on a node would have to begin again."""
+    """Raise CallError if removing a node would restart a running job, unless forced."""
     tasks = view.tasks_of_node(node.id)
     name = next((task.name for task in tasks if task.is_at_work), None)
     if name is not None and not is_forced:
         raise failed_precondition(
-            f"node {node.name!r} runs {name}, a job that would begin again elsewhere; let it end "
-            f"first (skep node update {node.name} --availability drain --wait), or use --force"
+            f"node {node.name!r} is running job task {name}, which would restart on another node; "
+            f"wait for it to finish (skep node update {node.name} --availability drain --wait) or "
+            "use --force"
         )
 
 
 def forget(tx: Transaction, node: Node, what: str) -> None:
-    """Remove a node's row. What existed only on that node is lost."""
-    # By its tasks' states, which change below, it is known what was used.
+    """Delete a node's row, mark its volumes as lost, and orphan its tasks."""
+    # Do this first: it uses the task states, which change below, to tell which volumes were used.
     lose_volumes(tx, node)
     for task in tx.tasks_of_node(node.id):
         if not task.is_terminal:

@@ -44,7 +44,12 @@ NewId = Callable[[], str]
 
 
 def create_service(tx: Transaction, request: CreateServiceRequest, new_id: NewId) -> Service:
-    """Create a service. Raises Rejected, or CallError when the name is taken."""
+    """Create a service.
+
+    Raises:
+        Rejected: The spec is invalid.
+        CallError: The name or a published port is already in use.
+    """
     check_service(request.spec)
     check_uses(tx, {"spec": request.spec})
     check_published(tx, {"spec": request.spec})
@@ -56,14 +61,17 @@ def create_service(tx: Transaction, request: CreateServiceRequest, new_id: NewId
 
 
 def update_service(tx: Transaction, request: UpdateServiceRequest, new_id: NewId) -> Service:
-    """Give a service a new spec. Raises Rejected, or CallError for a conflict."""
+    """Update a service's spec.
+
+    Raises:
+        Rejected: The spec is invalid.
+        CallError: The service does not exist, or the update conflicts with the current state.
+    """
     check_service(request.spec)
     service = find(tx, Service, request.ref)
     check_version(service, request.version)
     if request.spec.name != service.name:
-        raise Rejected(
-            f"spec.name: a service can't be renamed (it is {service.name!r})", field="spec.name"
-        )
+        raise Rejected(f"spec.name: cannot rename service {service.name!r}", field="spec.name")
     check_uses(tx, {"spec": request.spec})
     check_published(tx, {"spec": request.spec})
     spec = with_kept(request.spec, service.spec)
@@ -79,8 +87,10 @@ def update_service(tx: Transaction, request: UpdateServiceRequest, new_id: NewId
 
 
 def _with_fencing(tx: Transaction, spec: ServiceSpec, current: ServiceSpec) -> ServiceSpec:
-    """Decide about default fencing anew only for a release. Scaling must not replace tasks, and a
-    restart is not a deploy."""
+    """Re-evaluate default fencing only for a release or a changed opt-out.
+
+    Scaling must not replace tasks, and a restart is not a deploy.
+    """
     old, new = without_default_fencing(current), without_default_fencing(spec)
     is_release = revisions.needs_new_tasks(with_kept(old, new), new)
     has_new_opt_out = (old.fencing, old.update.order) != (new.fencing, new.update.order)
@@ -90,7 +100,7 @@ def _with_fencing(tx: Transaction, spec: ServiceSpec, current: ServiceSpec) -> S
 
 
 def remove_service(tx: Transaction, request: RemoveRequest, new_id: NewId) -> RemoveResponse:
-    """Mark a service for removal: its tasks are stopped first, and then it is deleted."""
+    """Mark a service for removal. It is deleted once its tasks have stopped."""
     service = find(tx, Service, request.ref)
     if request.stack and not service.is_removing:
         forget_service(tx, request.stack, service, new_id)
@@ -100,31 +110,41 @@ def remove_service(tx: Transaction, request: RemoveRequest, new_id: NewId) -> Re
 
 
 def remove_task(tx: Transaction, request: RemoveRequest) -> RemoveResponse:
-    """Stop one task; its slot gets a new one. Of an ended task the row is deleted, unless the
-    orchestrator has yet to react to its end."""
+    """Stop a task so that its slot gets a replacement.
+
+    A terminated task is deleted instead, unless the orchestrator has not yet handled its exit.
+    """
     task = find(tx, Task, request.ref)
     is_live = task.node_id is not None and not task.is_terminal
-    # A live one stays in its slot until it has stopped, so that the next one waits for it.
-    wanted = DesiredState.SHUTDOWN if is_live else DesiredState.REMOVE
+    # A live task keeps its slot until it has stopped, so that its replacement waits for it.
+    desired = DesiredState.SHUTDOWN if is_live else DesiredState.REMOVE
     is_done = task.is_terminal and task.is_wanted
-    if not is_done and desired_order(task.desired_state) < desired_order(wanted):
-        tx.update(replace(task, desired_state=wanted))
+    if not is_done and desired_order(task.desired_state) < desired_order(desired):
+        tx.update(replace(task, desired_state=desired))
     return RemoveResponse(id=task.id, name=task.name)
 
 
 def restart_task(tx: Transaction, request: RestartTaskRequest, new_id: NewId) -> Task:
-    """Replace one task. If it serves, its successor gets ready first, and then takes its place (see
-    `continue_restart`). Returns the successor, or the task itself if it is stopped at once."""
+    """Replace a task.
+
+    For a running task, the replacement is prepared first and then takes over the slot (see
+    `continue_restart`).
+
+    Returns:
+        The replacement, or the original task if it is stopped immediately.
+    """
     task = find(tx, Task, request.ref)
     service = tx.get(Service, task.service_id)
-    of_service = tx.tasks_of_service(task.service_id)
-    wanted = in_order(each for each in of_service if each.slot == task.slot and each.is_wanted)
+    tasks = tx.tasks_of_service(task.service_id)
+    slot_tasks = in_order(
+        candidate for candidate in tasks if candidate.slot == task.slot and candidate.is_wanted
+    )
     is_job = service is None or service.spec.mode.is_job
-    if is_running(task) and not is_job and wanted[-1].id != task.id:
-        # It is being replaced already.
-        return wanted[-1]
-    if not is_running(task) or is_job or len(wanted) > 1:
-        # In the last case, the slot's previous task hasn't been stopped yet.
+    if is_running(task) and not is_job and slot_tasks[-1].id != task.id:
+        # The task is already being replaced.
+        return slot_tasks[-1]
+    if not is_running(task) or is_job or len(slot_tasks) > 1:
+        # In the last case, the slot's previous task has not been stopped yet.
         remove_task(tx, RemoveRequest(request_id=request.request_id, ref=task.id))
         return task
     new = Task(
@@ -145,7 +165,7 @@ def restart_task(tx: Transaction, request: RestartTaskRequest, new_id: NewId) ->
 def add_service(
     tx: Transaction, spec: ServiceSpec, new_id: NewId, stack_id: StackId | None, field: str
 ) -> Service:
-    """Write a service that does not exist yet."""
+    """Store a new service and its first revision."""
     check_name_free(tx, Service, spec.name, field)
     service = Service(id=ServiceId(new_id()), name=spec.name, spec=spec, stack_id=stack_id)
     revisions.first(tx, service)
@@ -160,22 +180,32 @@ def change_service(
     *,
     begins_run: bool = True,
 ) -> Service:
-    """Write a new spec. One that says the same changes nothing, or resumes a paused update. A job
-    runs with it if it `begins_run`. Raises CallError."""
+    """Store a new spec for a service.
+
+    An identical spec changes nothing, except that it resumes a paused update. For a job,
+    `start_run` also starts a run.
+
+    Raises:
+        CallError: The service is being removed, or the spec changes its mode.
+    """
     if service.is_removing:
         raise failed_precondition(f"service {service.name!r} is being removed")
     if spec.mode is not service.spec.mode:
         raise failed_precondition(
-            f"service {service.name!r} is in mode '{service.spec.mode.value}', which can't be "
-            f"changed to '{spec.mode.value}'; remove the service first, then create it again",
+            f"cannot change the mode of service {service.name!r} from '{service.spec.mode.value}' "
+            f"to '{spec.mode.value}'; remove the service and create it again",
             f"{field}.mode",
         )
     return revisions.change(tx, service, spec, begins_run=begins_run)
 
 
 def rollback_service(tx: Transaction, request: RollbackServiceRequest) -> Service:
-    """Return to the spec of an earlier revision. Raises CallError if there is none, or if its ports
-    are published by another service or something that it uses is gone."""
+    """Roll a service back to the spec of an earlier revision.
+
+    Raises:
+        CallError: The revision does not exist or matches the current spec, another service
+            publishes one of its ports, or an object that it uses has been removed.
+    """
     service = find(tx, Service, request.ref)
     check_version(service, request.version)
     if service.is_removing:
@@ -185,47 +215,64 @@ def rollback_service(tx: Transaction, request: RollbackServiceRequest) -> Servic
         number = service.previous_revision
     if number is None:
         raise failed_precondition(
-            f"service {service.name!r} has no spec before the present one to go back to; its "
-            "history lists those that are kept: name one of them"
+            f"service {service.name!r} has no previous spec to roll back to; specify a revision "
+            "from its history"
         )
     row = tx.get(Revision, revision_id(service.id, number))
     if row is None:
-        kept = sorted(each.number for each in tx.revisions_of(service.id))
+        available = sorted(revision.number for revision in tx.revisions_of(service.id))
         raise CallError(
             Code.NOT_FOUND,
-            f"service {service.name!r} has no revision {number}; kept are "
-            f"{', '.join(map(str, kept))}",
+            f"service {service.name!r} has no revision {number}; available revisions: "
+            f"{', '.join(map(str, available))}",
             {"field": "revision"},
         )
     if row.spec == service.spec:
         raise failed_precondition(
-            f"revision {number} of service {service.name!r} says what the present one says"
+            f"revision {number} of service {service.name!r} is identical to the current spec"
         )
     check_uses(tx, {"revision": row.spec})
     check_files(tx, {"revision": row.spec})
     check_published(tx, {"revision": row.spec})
-    back = revisions.roll_back(tx, service, row, "manually requested rollback", is_automatic=False)
+    rolled_back = revisions.roll_back(
+        tx, service, row, "manually requested rollback", is_automatic=False
+    )
     restart_dependents(tx, service)
-    return back
+    return rolled_back
 
 
 def check_published(
     tx: Transaction, specs: Mapping[str, ServiceSpec], besides: Iterable[str] = ()
 ) -> None:
-    """Refuse specs, by the field they come in, that publish a port of another service, but for
-    those in `besides`. Specs in one request may pass ports on to each other. Raises CallError."""
-    taken = revisions.find_publishers(tx, specs.values(), besides)
+    """Reject specs that publish a port that another service already uses.
+
+    Specs in the same request may hand ports over to each other.
+
+    Args:
+        tx: The transaction to check against.
+        specs: The specs, keyed by their field path in the request.
+        ignored: Names of services whose ports count as free.
+
+    Raises:
+        CallError: A port is already in use.
+    """
+    publishers = revisions.find_publishers(tx, specs.values(), besides)
     for field, spec in specs.items():
-        clash = revisions.find_clash(spec, taken)
-        if clash is not None:
-            where = f"{field}.ports[{clash[0]}].published"
-            raise already_exists(f"{where}: {clash[1]}", where)
+        conflict = revisions.find_clash(spec, publishers)
+        if conflict is not None:
+            path = f"{field}.ports[{conflict[0]}].published"
+            raise already_exists(f"{path}: {conflict[1]}", path)
 
 
 def run_job(tx: Transaction, request: RunJobRequest) -> RunJobResponse:
-    """Begin a run now. If the job allows only one at a time, it replaces one that gets nowhere;
-    while another one gets on, that of an exclusive job waits for its end, and others are refused.
-    Raises CallError."""
+    """Start a run of a job now.
+
+    If the job forbids concurrent runs, the new run replaces a stuck run. If an active run is making
+    progress, an exclusive job queues the new run, and any other job rejects it.
+
+    Raises:
+        CallError: The service is not a job, is being removed, or has a conflicting active run.
+    """
     service, job = _job(tx, request.ref)
     schedule = service.spec.schedule
     overlap = schedule.overlap if schedule is not None else Overlap.FORBID
@@ -235,8 +282,8 @@ def run_job(tx: Transaction, request: RunJobRequest) -> RunJobResponse:
     for run in job.active if overlap is Overlap.FORBID else ():
         if is_under_way(run, [task for task in tasks if task.run == run.number], tx.now_ns):
             raise failed_precondition(
-                f"run {run.number} of job {service.name!r} has not ended; wait for it, or "
-                f"replace it: skep service update --force {service.name}"
+                f"run {run.number} of job {service.name!r} is still active; wait for it to "
+                f"finish, or replace it: skep service update --force {service.name}"
             )
     if overlap is not Overlap.ALLOW:
         service = replaced(service, tx.now_ns)
@@ -244,14 +291,18 @@ def run_job(tx: Transaction, request: RunJobRequest) -> RunJobResponse:
 
 
 def _run_of(tx: Transaction, service: Service) -> RunJobResponse:
-    """Write a job with its next run."""
+    """Store a job with its new run and return the response."""
     assert service.job is not None
     tx.update(service)
     return RunJobResponse(service_id=service.id, name=service.name, run=service.job.runs[-1].number)
 
 
 def pause_job(tx: Transaction, request: PauseJobRequest) -> Service:
-    """Pause a schedule or resume it. Active runs go on. Raises CallError without a schedule."""
+    """Pause or resume a job's schedule without affecting active runs.
+
+    Raises:
+        CallError: The service is not a scheduled job.
+    """
     service, job = _job(tx, request.ref)
     if service.spec.schedule is None:
         raise failed_precondition(f"job {service.name!r} has no schedule")
@@ -265,7 +316,7 @@ def _job(tx: Transaction, ref: str) -> tuple[Service, JobStatus]:
     service = find(tx, Service, ref)
     if not service.spec.mode.is_job:
         raise failed_precondition(
-            f"service {service.name!r} is no job: it is in mode '{service.spec.mode.value}'"
+            f"service {service.name!r} is not a job: its mode is '{service.spec.mode.value}'"
         )
     if service.is_removing:
         raise failed_precondition(f"job {service.name!r} is being removed")

@@ -1,4 +1,4 @@
-"""Deploys and removes stacks, each in one transaction, so that nothing is ever half deployed."""
+"""Deploys and removes stacks. Each operation is one transaction, so it is never half applied."""
 
 from __future__ import annotations
 
@@ -53,12 +53,15 @@ from skep.manager.store.core.transaction import Transaction
 def deploy_stack(
     tx: Transaction, request: DeployStackRequest, new_id: NewId
 ) -> DeployStackResponse:
-    """Deploy a stack. Services that its spec no longer names are removed only if pruning was asked
-    for, and listed in the answer otherwise; so are networks, if nothing needs them. Unused configs
-    and secrets of earlier files are removed.
+    """Deploy a stack.
 
-    This writes all specs at once, so that everything about them is checked. `hold_back` is for
-    services that have to wait for others."""
+    Services that are no longer in the spec are removed if pruning was requested, and are listed in
+    the response otherwise. Pruning also removes unused networks. Unused configs and secrets from
+    earlier deploys are removed.
+
+    All specs are written at once so that they are fully validated. `hold_back` then defers the
+    services that must wait for their dependencies.
+    """
     check_stack(request.spec)
     request, preview_notes = previews.isolate(tx, request)
     old = docker_stacks.adopted(tx, request.spec.name, new_id)
@@ -69,43 +72,43 @@ def deploy_stack(
     for stored in unchecked:
         _check_unchecked_jobs(tx, stored)
     request = replace(request, spec=_completed(tx, request))
-    specs = {f"spec.services[{place}]": spec for place, spec in enumerate(request.spec.services)}
-    gone = _no_longer_named(tx, request.spec)
-    # Those that are pruned pass their ports on, for instance to a service with a new name.
-    check_published(tx, specs, besides=[each.name for each in gone if request.is_prune])
+    specs = {f"spec.services[{index}]": spec for index, spec in enumerate(request.spec.services)}
+    orphans = _no_longer_named(tx, request.spec)
+    # Pruned services release their ports, for example to a renamed service.
+    check_published(tx, specs, besides=[service.name for service in orphans if request.is_prune])
     if old is not None and old.is_removing:
         raise failed_precondition(f"stack {old.name!r} is still being removed; try again shortly")
-    names = tuple(sorted(service.name for service in gone))
+    names = tuple(sorted(service.name for service in orphans))
     steps = _steps(old)
     removed = tuple(name for name in names if request.is_prune or name in steps)
     if not request.is_rollback:
         renames.reject_circular_handovers(tx, request.spec)
-    renamed = renames.find_renames(tx, request.spec, gone)
+    renamed = renames.find_renames(tx, request.spec, orphans)
     renamed = renames.apply_renames(tx, request.spec, renamed, removed)
     stack = _write_stack(tx, old, request, new_id, is_checked=not unchecked)
     is_changed = stack is not old
     stack = previews.prolonged(tx, stack, request)
     networks_created = deploy_networks(tx, request.spec, stack, new_id)
     check_uses(tx, specs)
-    found = _Services(tx, stack, request, new_id)
-    for place, spec in enumerate(request.spec.services):
-        found.write(spec, f"spec.services[{place}]")
-    if is_changed or found.before or removed or _is_unfinished(stack):
+    writer = _Services(tx, stack, request, new_id)
+    for index, spec in enumerate(request.spec.services):
+        writer.write(spec, f"spec.services[{index}]")
+    if is_changed or writer.before or removed or _is_unfinished(stack):
         for spec in request.spec.services:
             stack_changes.pass_ports_on(tx, spec, removed)
-        update = stack_updates.begun(tx, stack, found.before, removed, request)
+        update = stack_updates.begun(tx, stack, writer.before, removed, request)
         stack = replace(stack, update=update)
         tx.update(stack)
     return DeployStackResponse(
         stack=stack,
-        created=tuple(found.created),
-        updated=tuple(found.updated),
-        unchanged=tuple(found.unchanged),
+        created=tuple(writer.created),
+        updated=tuple(writer.updated),
+        unchanged=tuple(writer.unchanged),
         removed=removed,
         kept=tuple(name for name in names if name not in removed),
         networks_created=tuple(networks_created),
-        scaled_down=tuple(found.scaled_down),
-        jobs_kept=tuple(found.jobs_kept),
+        scaled_down=tuple(writer.scaled_down),
+        jobs_kept=tuple(writer.jobs_kept),
         preview_notes=preview_notes,
         renamed=pairs((rename.new.name, rename.old.name) for rename in renamed),
     )
@@ -117,20 +120,25 @@ def _find_unchecked_specs(
     """Return the stored specs that a rollback restores and that may never have been authorized."""
     if old is None or not request.is_rollback:
         return []
-    wanted = _without_digests(request.spec)
+    target = _without_digests(request.spec)
     unchecked = (row.spec for row in revisions_of(tx, old) if not row.is_checked)
-    return [spec for spec in unchecked if _without_digests(spec) == wanted]
+    return [spec for spec in unchecked if _without_digests(spec) == target]
 
 
 def _without_digests(stack: StackSpec) -> StackSpec:
-    """The manager replaces the digests of a request, so they do not identify a revision."""
+    """Clear image digests, which the manager replaces and which cannot identify a revision."""
     services = (with_value(spec, "task.run.image_digest", "") for spec in stack.services)
     return replace(stack, services=tuple(services))
 
 
 def _check_unchecked_jobs(tx: Transaction, stack: StackSpec) -> None:
-    """Reject a job's spec that has never run and needs more than a deployer's permissions. An admin
-    who rolls back to it has not written it. Raises CallError."""
+    """Reject a job spec that has never run and needs more than a deployer's permissions.
+
+    An admin who rolls back to such a spec is not its author.
+
+    Raises:
+        CallError: A deployer of the stack may not use the spec.
+    """
     deployer = permissions.stack_deployer(stack.name)
     for spec in stack.services:
         job = tx.named(Service, spec.name)
@@ -139,15 +147,20 @@ def _check_unchecked_jobs(tx: Transaction, stack: StackSpec) -> None:
 
 
 def _is_unfinished(stack: Stack) -> bool:
-    """Whether an earlier update has ended with a failure. A deploy of the same spec tries again, or
-    says that what runs since the rollback is what is wanted."""
+    """Return whether the stack's last update failed.
+
+    Deploying the same spec then retries the update, or accepts the rolled-back state as the desired
+    state.
+    """
     state = None if stack.update is None else stack.update.state
     return state is UpdateState.ROLLBACK_COMPLETED or (state is not None and state.is_paused)
 
 
 class _Services:
-    """Writes the services of a stack, and notes what became of each. `before` has the revisions of
-    those that change, None for new ones."""
+    """Writes the services of a stack and records the outcome for each.
+
+    `before` maps each changed service to its previous revision, or to None if it is new.
+    """
 
     def __init__(
         self, tx: Transaction, stack: Stack, request: DeployStackRequest, new_id: NewId
@@ -171,10 +184,10 @@ class _Services:
         }
 
     def write(self, spec: ServiceSpec, field: str) -> None:
-        """Create or change a service."""
+        """Create or update a service."""
         service = self._tx.named(Service, spec.name)
         if spec.name in self._waiting:
-            # The same deploy again, which only waits for the first.
+            # This repeats a deploy that is still in progress, so just wait for it.
             (self.created if service is None else self.updated).append(spec.name)
         elif service is None and self._is_rollback and spec.mode.is_job:
             self.jobs_kept.append(spec.name)
@@ -197,9 +210,9 @@ class _Services:
             self.jobs_kept.append(spec.name)
         if is_run and changed is service:
             tasks = self._tx.tasks_of_service(service.id)
-            if (again := retried(service, self._tx.now_ns, tasks)) is not None:
-                self._tx.update(again)
-                changed = again
+            if (retry := retried(service, self._tx.now_ns, tasks)) is not None:
+                self._tx.update(retry)
+                changed = retry
         if changed is service:
             self.unchanged.append(spec.name)
         else:
@@ -208,8 +221,11 @@ class _Services:
 
 
 def remove_stack(tx: Transaction, request: RemoveRequest) -> RemoveResponse:
-    """Remove a stack with its services, configs and secrets, and its networks once their tasks have
-    ended. Services that others depend on stop after these."""
+    """Remove a stack with its services, configs, secrets and networks.
+
+    A service stops after the services that depend on it. Networks are removed once their tasks have
+    terminated.
+    """
     stack = find(tx, Stack, request.ref)
     previews.mark_volumes(tx, stack)
     removal.remove(tx, stack)
@@ -217,37 +233,42 @@ def remove_stack(tx: Transaction, request: RemoveRequest) -> RemoveResponse:
 
 
 def _completed(tx: Transaction, request: DeployStackRequest) -> StackSpec:
-    """The spec with what the cluster knows: ids of configs and secrets, drivers of volumes, default
-    fencing, and of existing services the number of replicas and the count of forced updates."""
+    """Return the request's spec, filled in from the cluster state.
+
+    This adds config and secret IDs, volume drivers and default fencing. Existing services also keep
+    their replica count and force-update counter.
+    """
     spec, services = request.spec, []
     nodes = tx.all(Node)
-    for place, each in enumerate(spec.services):
-        service = tx.named(Service, each.name)
+    for index, service_spec in enumerate(spec.services):
+        service = tx.named(Service, service_spec.name)
         if service is not None:
-            each = with_kept(each, service.spec, spec.replicas_kept)
-        field = f"spec.services[{place}]"
-        each = with_drivers(tx, with_ids(tx, each, field), field, spec.name)
-        # A rollback restores a spec as it was, also one from before this default existed.
-        services.append(each if request.is_rollback else with_default_fencing(each, nodes))
+            service_spec = with_kept(service_spec, service.spec, spec.replicas_kept)
+        field = f"spec.services[{index}]"
+        service_spec = with_drivers(tx, with_ids(tx, service_spec, field), field, spec.name)
+        # A rollback restores the spec unchanged, even if it predates this default.
+        services.append(
+            service_spec if request.is_rollback else with_default_fencing(service_spec, nodes)
+        )
     return replace(spec, services=tuple(services))
 
 
 def _steps(stack: Stack | None) -> frozenset[str]:
-    """The jobs of a stack that belong to its other services, and go with their definition."""
+    """Return the names of the step jobs, which are removed with the service that defines them."""
     services = () if stack is None else stack.spec.services
     return frozenset(job.name for service in services for job in step_jobs(service))
 
 
 def _no_longer_named(tx: Transaction, spec: StackSpec) -> list[Service]:
-    """The stack's services that its new spec doesn't name."""
+    """Return the stack's services that are missing from its new spec."""
     stack = tx.named(Stack, spec.name)
     if stack is None:
         return []
-    named = {each.name for each in spec.services}
+    names = {service_spec.name for service_spec in spec.services}
     return [
         service
         for service in tx.all(Service)
-        if service.stack_id == stack.id and service.name not in named and not service.is_removing
+        if service.stack_id == stack.id and service.name not in names and not service.is_removing
     ]
 
 
@@ -266,14 +287,14 @@ def _write_stack(
         return stack
     if old.spec == request.spec:
         return old
-    kept = revisions_of(tx, old)
-    if not kept:
-        # An earlier release kept none.
+    history = revisions_of(tx, old)
+    if not history:
+        # Earlier releases did not store stack revisions.
         add_revision(tx, old)
     old = docker_stacks.with_completion(tx, old)
     stack = replace(old, spec=request.spec, revision=old.revision + 1)
     tx.update(stack)
-    numbers = (row.number for row in kept if row.spec == stack.spec)
+    numbers = (row.number for row in history if row.spec == stack.spec)
     number = next(numbers, None) if request.is_rollback else None
     add_revision(
         tx, stack, "" if number is None else f"rollback to {number}", is_checked=is_checked

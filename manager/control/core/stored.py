@@ -1,7 +1,7 @@
-"""Recognizes requests that only operate on specs that are already stored.
+"""Recognizes requests that operate only on specs that are already stored.
 
-They are exempt from the time limit: whatever runs must keep scaling, restarting and rolling back,
-and must be removable, also if an admin or an earlier release stored it.
+They are exempt from the time limit: it must always be possible to scale, restart, roll back and
+remove a running service, even if an admin or an earlier release stored its spec.
 """
 
 from __future__ import annotations
@@ -32,8 +32,7 @@ _BY_REFERENCE = (
 
 
 def adds_no_spec(view: View, request: Struct) -> bool:
-    """Whether a request removes, scales, restarts or rolls back something, and does nothing
-    else."""
+    """Return whether a request only removes, scales, restarts or rolls back an object."""
     match request:
         case UpdateServiceRequest(spec=spec) if service := view.named(Service, spec.name):
             restarted = with_value(service.spec, "task.force_update", spec.task.force_update)

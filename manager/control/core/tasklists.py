@@ -1,4 +1,4 @@
-"""Lists of tasks, whole or in pages: a big cluster's would hold up the leader for a second."""
+"""Lists tasks, with pagination: a full list would block a large cluster's leader for a second."""
 
 from __future__ import annotations
 
@@ -16,12 +16,16 @@ Position = tuple[str, int, int, str]
 
 
 def list_tasks(view: View, request: ListTasksRequest, version: int) -> ListTasksResponse:
-    """The tasks asked for, by service name and slot, the newest first. Raises Rejected."""
+    """Return the matching tasks, sorted by service name and slot, newest first.
+
+    Raises:
+        Rejected: The page size or page token is invalid.
+    """
     if request.page_size < 0:
-        raise Rejected("page_size: can't be negative", field="page_size")
+        raise Rejected("page_size: must not be negative", field="page_size")
     after = _read(request.page_token) if request.page_token else None
     node_id = None if request.node is None else find(view, Node, request.node).id
-    found: list[Task] = []
+    results: list[Task] = []
     for service in sorted(_services(view, request), key=lambda service: service.name):
         if after is not None and service.name < after[0]:
             continue
@@ -32,12 +36,12 @@ def list_tasks(view: View, request: ListTasksRequest, version: int) -> ListTasks
             and node_id in (None, task.node_id)
             and (after is None or _position(task) > after)
         ]
-        found += sorted(tasks, key=_position)
-        if 0 < request.page_size < len(found):
-            tasks = found[: request.page_size]
+        results += sorted(tasks, key=_position)
+        if 0 < request.page_size < len(results):
+            tasks = results[: request.page_size]
             token = "/".join(map(str, _position(tasks[-1])))
             return ListTasksResponse(tasks=tuple(tasks), version=version, next_page_token=token)
-    return ListTasksResponse(tasks=tuple(found), version=version)
+    return ListTasksResponse(tasks=tuple(results), version=version)
 
 
 def _services(view: View, request: ListTasksRequest) -> Iterable[Service]:
@@ -59,4 +63,7 @@ def _read(token: str) -> Position:
         name, slot, created, id_ = token.split("/")
         return name, int(slot), int(created), id_
     except ValueError:
-        raise Rejected("page_token: not one of an earlier page", field="page_token") from None
+        raise Rejected(
+            "page_token: invalid token; use the token returned with the previous page",
+            field="page_token",
+        ) from None

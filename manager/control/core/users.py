@@ -1,4 +1,4 @@
-"""Users of a cluster and their certificates."""
+"""Manages users and their certificates."""
 
 from __future__ import annotations
 
@@ -28,21 +28,26 @@ from skep.manager.rpc.errors import already_exists, failed_precondition
 from skep.manager.store.core.tables import View
 from skep.manager.store.core.transaction import Transaction
 
-# What a certificate's common name can hold.
+# Maximum length of a certificate's common name.
 NAME_LIMIT = 64
 PATTERNS_LIMIT = 32
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._@-]*")
 
 
 def create_user(tx: Transaction, request: CreateUserRequest) -> UserCertificate:
-    """Create a user. Raises Rejected, or CallError when the name is taken."""
+    """Create a user and issue their first certificate.
+
+    Raises:
+        Rejected: The name or a pattern is invalid.
+        CallError: The user already exists.
+    """
     _check_name(request.name)
     _check_patterns(request.role, "stacks", request.stacks)
     _check_patterns(request.role, "images", request.images)
     if tx.get(User, request.name) is not None:
         raise already_exists(
-            f"name: there is a user {request.name!r} already; `skep user rotate {request.name}` "
-            "makes another certificate",
+            f"name: user {request.name!r} already exists; run `skep user rotate {request.name}` "
+            "to issue a new certificate",
             "name",
         )
     user = User(id=request.name, role=request.role, stacks=request.stacks, images=request.images)
@@ -53,13 +58,19 @@ def create_user(tx: Transaction, request: CreateUserRequest) -> UserCertificate:
 
 
 def rotate_user(tx: Transaction, request: RotateUserRequest) -> UserCertificate:
-    """Replace all certificates of a user by a new one. Raises Rejected, CallError."""
+    """Revoke all of a user's certificates and issue a new one.
+
+    Raises:
+        Rejected: The public key is invalid.
+        CallError: The user does not exist or is the caller.
+    """
     user, caller = find_user(tx, request.ref), tx.caller
     if caller is not None and caller.identity.role.is_person and caller.identity.name == user.id:
-        # This call would end with the certificate, before the answer with the new one.
+        # Revoking the certificate would abort this call before the new one is delivered.
         raise failed_precondition(
-            f"{user.id!r} can't revoke the certificate that this call is made with; let another "
-            "admin do it, or root on a manager's machine. `skep user renew` extends your own"
+            f"{user.id!r} cannot revoke the certificate used for this call; ask another admin, or "
+            "run the command as root on a manager. To extend your own certificate, run `skep user "
+            "renew`"
         )
     issued = _issue(tx, user, request.public_key)
     record_certificate(tx, issued, key_digest(request.public_key))
@@ -68,13 +79,18 @@ def rotate_user(tx: Transaction, request: RotateUserRequest) -> UserCertificate:
 
 
 def set_quota(tx: Transaction, request: SetQuotaRequest) -> User:
-    """Replace a user's quota, and change the allowed ports. Raises Rejected, CallError."""
+    """Replace a user's quota and update their allowed ports.
+
+    Raises:
+        Rejected: The user is an admin, or the quota or port lists are invalid.
+        CallError: The user does not exist.
+    """
     user = find_user(tx, request.ref)
     if user.role is UserRole.ADMIN:
-        raise Rejected(f"ref: {user.id!r} is an admin, and has no quota", field="ref")
+        raise Rejected(f"ref: user {user.id!r} is an admin, and admins have no quota", field="ref")
     for attribute, name in get_wire_fields(request.quota):
         if getattr(request.quota, attribute) < 0:
-            raise Rejected(f"quota.{name}: can't be negative", field=f"quota.{name}")
+            raise Rejected(f"quota.{name}: must not be negative", field=f"quota.{name}")
     user = change_allowed_ports(user, request.ports_added, request.ports_removed)
     user = replace(user, quota=request.quota)
     tx.update(user)
@@ -82,25 +98,35 @@ def set_quota(tx: Transaction, request: SetQuotaRequest) -> User:
 
 
 def renew_user(tx: Transaction, request: RenewUserRequest) -> UserCertificate:
-    """Issue another certificate for the caller. The present one stays valid, since the answer may
-    get lost. Raises Rejected, CallError."""
+    """Issue a new certificate for the caller.
+
+    The current certificate stays valid, because the response may be lost.
+
+    Raises:
+        Rejected: The public key does not match the caller's certificate.
+        CallError: The caller is not a user.
+    """
     caller = tx.caller
     if caller is None or not caller.identity.role.is_person:
-        raise CallError(Code.PERMISSION_DENIED, "only users renew their own certificates")
+        raise CallError(Code.PERMISSION_DENIED, "only users can renew a user certificate")
     user, key = find_user(tx, caller.identity.name), key_digest(request.public_key)
     if caller.key not in ("", key):
-        raise Rejected("public_key: it isn't that of the certificate", field="public_key")
+        raise Rejected("public_key: does not match the client certificate", field="public_key")
     issued = _issue(tx, user, request.public_key)
-    # Who has had the root's key can sign certificates, but has no user's key.
+    # Someone who has obtained the root key can sign certificates, but does not have the user's key.
     record_certificate(tx, issued, key)
     tx.update(_with(user, issued, caller.serial))
     return _certificate(tx, user, issued)
 
 
 def remove_user(tx: Transaction, request: RemoveRequest) -> RemoveResponse:
-    """Remove a user and refuse the user's certificates from now on. Raises CallError."""
+    """Remove a user and revoke their certificates.
+
+    Raises:
+        CallError: The user does not exist or is the only admin.
+    """
     user = find_user(tx, request.ref)
-    if [each for each in tx.all(User) if each.role is UserRole.ADMIN] == [user]:
+    if [row for row in tx.all(User) if row.role is UserRole.ADMIN] == [user]:
         raise failed_precondition(
             f"{user.id!r} is the only admin; create another one first: "
             "skep user create NAME --role admin"
@@ -113,18 +139,18 @@ def remove_user(tx: Transaction, request: RemoveRequest) -> RemoveResponse:
 
 
 def find_user(view: View, name: str) -> User:
-    """A user by the exact name. Raises CallError."""
+    """Return the user with this exact name. Raise CallError if there is none."""
     user = view.get(User, name)
     if user is None:
-        raise CallError(Code.NOT_FOUND, f"there is no user {name[:NAME_LIMIT]!r}")
+        raise CallError(Code.NOT_FOUND, f"user {name[:NAME_LIMIT]!r} not found")
     return user
 
 
 def _check_name(name: str) -> None:
     if not _NAME.fullmatch(name) or len(name) > NAME_LIMIT:
         raise Rejected(
-            f"name: {name[:NAME_LIMIT]!r} can't be a user's name; use at most {NAME_LIMIT} "
-            "letters, digits and '.', '_', '@' or '-'",
+            f"name: invalid user name {name[:NAME_LIMIT]!r}: must be at most {NAME_LIMIT} "
+            "characters and contain only letters, digits, '.', '_', '@' or '-'",
             field="name",
         )
 
@@ -137,23 +163,27 @@ _PATTERNS = {
 
 def _check_patterns(role: UserRole, field: str, patterns: tuple[str, ...]) -> None:
     if role is UserRole.ADMIN and patterns:
-        raise Rejected(f"{field}: an admin has all {field}; leave it out", field=field)
+        raise Rejected(
+            f"{field}: must be empty for an admin, who has access to all {field}", field=field
+        )
     if len(patterns) > PATTERNS_LIMIT:
-        raise Rejected(f"{field}: at most {PATTERNS_LIMIT} patterns", field=field)
-    known, such = _PATTERNS[field]
-    for place, pattern in enumerate(patterns):
-        if not known.fullmatch(pattern):
+        raise Rejected(f"{field}: must have at most {PATTERNS_LIMIT} patterns", field=field)
+    regex, examples = _PATTERNS[field]
+    for index, pattern in enumerate(patterns):
+        if not regex.fullmatch(pattern):
             raise Rejected(
-                f"{field}[{place}]: {pattern[:NAME_LIMIT]!r} is no pattern of {field}' names, such "
-                f"as {such}",
-                field=f"{field}[{place}]",
+                f"{field}[{index}]: invalid pattern {pattern[:NAME_LIMIT]!r}: expected a name or "
+                f"pattern such as {examples}",
+                field=f"{field}[{index}]",
             )
 
 
 def _issue(tx: Transaction, user: User, public_key: bytes) -> IssuedIdentity:
     issuer = next(iter(tx.all(Authority)), None)
     if issuer is None:
-        raise failed_precondition("this cluster has no certificate authority, and so no users")
+        raise failed_precondition(
+            "cannot manage users because this cluster has no certificate authority"
+        )
     identity = Identity(cluster_id=ClusterId(issuer.id), role=user.role.certified, name=user.id)
     return authority.issue(issuer, public_key, identity, tx.now_ns)
 

@@ -1,7 +1,8 @@
-"""Configs and secrets, which never change.
+"""Manages configs, secrets and registry credentials.
 
-When a stack file gives a config another content, the stack gets another config of the same family:
-tasks of the earlier spec keep theirs, and a rollback finds it.
+Configs and secrets are immutable. When a stack file changes a config's content, the stack gets a
+new config in the same family. Tasks of the earlier spec keep the old config, and a rollback can
+still find it.
 """
 
 from __future__ import annotations
@@ -45,121 +46,149 @@ F = TypeVar("F", Config, Secret)
 
 
 def create_config(tx: Transaction, request: CreateConfigRequest, new_id: NewId) -> ConfigView:
-    """Create a config, or with `is_versioned` return the stack's present one if it is the same.
-    Raises Rejected, or CallError when the name is taken."""
+    """Create a config.
+
+    For a versioned request, the stack's existing config is returned if its content is identical.
+
+    Raises:
+        Rejected: The spec is invalid.
+        CallError: The name is already in use.
+    """
     check_config(request.spec)
     row = _made(tx, Config, request, new_id)
-    # No service can use a new one yet.
+    # No service can be using a new config yet.
     return config_view(tx, row) if request.is_versioned else ConfigView(config=without_data(row))
 
 
 def create_secret(tx: Transaction, request: CreateSecretRequest, new_id: NewId) -> SecretView:
-    """Create a secret in the same way."""
+    """Create a secret.
+
+    For a versioned request, the stack's existing secret is returned if its content is identical.
+
+    Raises:
+        Rejected: The spec is invalid.
+        CallError: The name is already in use.
+    """
     check_secret(request.spec)
     row = _made(tx, Secret, request, new_id)
     return secret_view(tx, row) if request.is_versioned else shown(row)
 
 
 def remove_config(tx: Transaction, request: RemoveRequest) -> RemoveResponse:
-    """Remove a config that no service uses. A spec to which only a manual rollback would return
-    doesn't keep it; that rollback is refused then."""
+    """Remove a config that no service uses.
+
+    A spec that only a manual rollback would restore does not prevent removal. That rollback is
+    rejected afterward.
+    """
     return _remove(tx, Config, request)
 
 
 def remove_secret(tx: Transaction, request: RemoveRequest) -> RemoveResponse:
-    """Remove a secret in the same way."""
+    """Remove a secret that no service uses, under the same rules as `remove_config`."""
     return _remove(tx, Secret, request)
 
 
-# ----------------------------------------------------------------------------- what specs mean
+# ---------------------------------------------------------------------------- spec references
 
 
 def with_ids(view: View, spec: ServiceSpec, field: str) -> ServiceSpec:
-    """Fill in the ids of the configs and secrets that a spec names. Those that a spec has already,
-    since it was read from the cluster, stay. Raises Rejected for what doesn't exist."""
+    """Fill in the IDs of the configs and secrets that a spec references.
+
+    IDs that are already set, because the spec was read from the cluster, are preserved.
+
+    Raises:
+        Rejected: A referenced config or secret does not exist.
+    """
     run = spec.task.run
     if not run.configs and not run.secrets:
         return spec
-    where = f"{field}.task.run"
+    path = f"{field}.task.run"
     run = replace(
         run,
-        configs=_identified(view, Config, run.configs, f"{where}.configs"),
-        secrets=_identified(view, Secret, run.secrets, f"{where}.secrets"),
+        configs=_identified(view, Config, run.configs, f"{path}.configs"),
+        secrets=_identified(view, Secret, run.secrets, f"{path}.secrets"),
     )
     return replace(spec, task=replace(spec.task, run=run))
 
 
 def check_files(view: View, specs: Mapping[str, ServiceSpec]) -> None:
-    """Refuse earlier specs, by the field they come in, whose configs or secrets are gone. Raises
-    CallError."""
+    """Raise CallError if an earlier spec references a config or secret that was removed.
+
+    `specs` is keyed by field path in the request.
+    """
     for field, spec in specs.items():
-        why = revisions.missing_file(view, spec)
-        if why:
+        reason = revisions.missing_file(view, spec)
+        if reason:
             raise failed_precondition(
-                f"{field}: {why}; update the service to a spec with an existing one", field
+                f"{field}: {reason}; update the service to use one that exists", field
             )
 
 
 def _identified(
     view: View, kind: type[Config] | type[Secret], uses: tuple[FileReference, ...], field: str
 ) -> tuple[FileReference, ...]:
-    found = []
-    for place, use in enumerate(uses):
-        where, what = f"{field}[{place}]", KINDS[kind]
+    resolved = []
+    for index, use in enumerate(uses):
+        path, kind_name = f"{field}[{index}]", KINDS[kind]
         row = view.get(kind, use.id) if use.id else view.named(kind, use.name)
         if row is not None and row.name == use.name:
-            found.append(replace(use, id=row.id))
+            resolved.append(replace(use, id=row.id))
         elif use.id:
             raise Rejected(
-                f"{where}.id: there is no {what} {use.name!r} with the id {use.id!r}; leave the id "
-                "out to take the one of that name",
-                field=f"{where}.id",
+                f"{path}.id: {kind_name} {use.name!r} with ID {use.id!r} not found; omit the ID "
+                "to look it up by name",
+                field=f"{path}.id",
             )
         else:
             raise Rejected(
-                f"{where}.name: there is no {what} {use.name!r}; create it with "
-                f"`skep {what} create {use.name} FILE`",
-                field=f"{where}.name",
+                f"{path}.name: {kind_name} {use.name!r} not found; create it with `skep "
+                f"{kind_name} create {use.name} FILE`",
+                field=f"{path}.name",
             )
-    return tuple(found)
+    return tuple(resolved)
 
 
 # ------------------------------------------------------------------------------------- stacks
 
 
 def collect_files(tx: Transaction, stack: Stack) -> None:
-    """Remove configs and secrets of the stack's families that no service uses, neither in its
-    present spec nor in one that is kept.
+    """Remove the stack's versioned configs and secrets that no current or stored spec uses.
 
     Files uploaded since the stack's last deploy are not removed: clients upload them before they
-    send the next deploy, and the previous update can finish in between."""
+    send the next deploy, and the previous update can finish in between.
+    """
     deploys = (row for row in revisions_of(tx, stack) if not row.is_automatic)
     deployed_at_ns = next((row.created_ns for row in deploys), tx.now_ns)
-    left = [
+    candidates = [
         row
         for row in _all(tx)
         if row.stack == stack.name and row.family and row.created_ns <= deployed_at_ns
     ]
-    if not left:
+    if not candidates:
         return
     specs = [service.spec for service in tx.all(Service)]
     specs += [row.spec for row in tx.all(Revision)]
-    specs += [each for row in tx.all(StackRevision) for each in row.spec.services]
+    specs += [service_spec for row in tx.all(StackRevision) for service_spec in row.spec.services]
     used = {use.id for spec in specs for _, use in revisions.files_of(spec)}
-    for row in left:
+    for row in candidates:
         if row.id not in used:
             tx.remove(type(row), row.id)
 
 
 def remove_stack_files(tx: Transaction, stack: Stack) -> None:
-    """Remove a stack's configs and secrets, after its services. Tasks that are still stopping have
-    theirs. Raises CallError, which keeps the whole stack, where another service uses one."""
+    """Remove a stack's configs and secrets, after its services have been removed.
+
+    Tasks that are still stopping already have their copies.
+
+    Raises:
+        CallError: Another service uses one of them. This aborts the removal of the stack.
+    """
     rows = [row for row in _all(tx) if row.stack == stack.name]
     specs = list_needed_specs(tx) if rows else ()
     used = {use.id for spec in specs for _, use in revisions.files_of(spec)}
     for row in rows:
-        if row.id in used and (why := _why_used(tx, row)):
-            raise failed_precondition(f"stack {stack.name!r}: {why}")
+        if row.id in used and (reason := _why_used(tx, row)):
+            raise failed_precondition(f"stack {stack.name!r}: {reason}")
         tx.remove(type(row), row.id)
 
 
@@ -171,15 +200,15 @@ def _all(view: View) -> list[Config | Secret]:
 
 
 def config_view(view: View, row: Config, *, has_data: bool = False) -> ConfigView:
-    """A config and the services that use it."""
-    [found] = config_views(view, [row], has_data=has_data)
-    return found
+    """Return a config with the services that use it."""
+    [result] = config_views(view, [row], has_data=has_data)
+    return result
 
 
 def config_views(
     view: View, rows: Iterable[Config], *, has_data: bool = False
 ) -> tuple[ConfigView, ...]:
-    """Configs and the services that use them."""
+    """Return configs with the services that use them."""
     users = _users(view)
     return tuple(
         ConfigView(
@@ -190,19 +219,19 @@ def config_views(
 
 
 def secret_view(view: View, row: Secret) -> SecretView:
-    """A secret without its content, and the services that use it."""
-    [found] = secret_views(view, [row])
-    return found
+    """Return a secret's metadata and the services that use it."""
+    [result] = secret_views(view, [row])
+    return result
 
 
 def secret_views(view: View, rows: Iterable[Secret]) -> tuple[SecretView, ...]:
-    """Secrets without their content, and the services that use them."""
+    """Return the metadata of secrets and the services that use them."""
     users = _users(view)
     return tuple(shown(row, tuple(users.get(row.id, ()))) for row in rows)
 
 
 def shown(row: Secret, services: tuple[str, ...] = ()) -> SecretView:
-    """A secret without its content."""
+    """Convert a secret to a view, which omits its content."""
     return SecretView(
         id=row.id,
         name=row.name,
@@ -217,14 +246,17 @@ def shown(row: Secret, services: tuple[str, ...] = ()) -> SecretView:
 
 
 def without_data(row: F) -> F:
-    """A config or secret without its content."""
+    """Return a copy of a config or secret without its content."""
     bare: Any = replace(row.spec, data=b"")
     return replace(row, spec=bare)
 
 
 def of_stack(view: View, kind: type[F], stack: str | None) -> list[F]:
-    """Configs or secrets by name, all or those of one stack. Raises CallError if neither such a
-    stack nor anything made for it exists."""
+    """Return configs or secrets sorted by name, optionally filtered by stack.
+
+    Raises:
+        CallError: The stack does not exist and no files were created for it.
+    """
     rows = [row for row in view.all(kind) if stack is None or row.stack == stack]
     if stack is not None and not rows:
         name = find(view, Stack, stack).name
@@ -240,7 +272,7 @@ def _users(view: View) -> dict[str, list[str]]:
     return users
 
 
-# ------------------------------------------------------------------------------------ the rest
+# ------------------------------------------------------------------------------------ helpers
 
 
 def _made(
@@ -253,13 +285,13 @@ def _made(
     if request.stack or request.is_versioned:
         check_stack_name(request.stack, "stack")
     if request.is_versioned:
-        same = _same(tx, kind, request)
-        if same is not None:
-            return same
+        existing = _same(tx, kind, request)
+        if existing is not None:
+            return existing
         name = _free_name(tx, kind, name)
     elif tx.named(kind, name) is not None:
         raise already_exists(
-            f"spec.name: a {KINDS[kind]} called {name!r} already exists, and can't be changed; "
+            f"spec.name: a {KINDS[kind]} named {name!r} already exists and cannot be modified; "
             "choose another name",
             "spec.name",
         )
@@ -278,47 +310,50 @@ def _made(
 def _same(
     tx: Transaction, kind: type[F], request: CreateConfigRequest | CreateSecretRequest
 ) -> F | None:
-    """The newest one of the family with the same content, with the labels of the request: those
-    change nothing for services that use it."""
-    fits = [
+    """Return the latest file in the family with the same content, if any.
+
+    Its labels are updated to match the request, since labels do not affect the services that use
+    it.
+    """
+    matches = [
         row
         for row in tx.all(kind)
         if (row.stack, row.family) == (request.stack, request.spec.name)
         and row.spec.data == request.spec.data
         and row.spec.is_template == request.spec.is_template
     ]
-    if not fits:
+    if not matches:
         return None
-    newest = max(fits, key=lambda row: (row.created_ns, row.id))
-    if newest.spec.labels == request.spec.labels:
-        return newest
-    spec: Any = replace(newest.spec, labels=request.spec.labels)
-    relabelled = replace(newest, spec=spec)
-    tx.update(relabelled)
-    return relabelled
+    latest = max(matches, key=lambda row: (row.created_ns, row.id))
+    if latest.spec.labels == request.spec.labels:
+        return latest
+    spec: Any = replace(latest.spec, labels=request.spec.labels)
+    relabeled = replace(latest, spec=spec)
+    tx.update(relabeled)
+    return relabeled
 
 
 def _free_name(view: View, kind: type[F], name: str) -> str:
-    """The name, or the first free one with a number at its end."""
-    found, number = name, 1
-    while view.named(kind, found) is not None:
+    """Return `name` if it is free, or else the first free name with a numeric suffix."""
+    candidate, number = name, 1
+    while view.named(kind, candidate) is not None:
         number += 1
-        end = f"-{number}"
-        found = name[: NAME_LIMIT - len(end)] + end
-    return found
+        suffix = f"-{number}"
+        candidate = name[: NAME_LIMIT - len(suffix)] + suffix
+    return candidate
 
 
 def _remove(tx: Transaction, kind: type[F], request: RemoveRequest) -> RemoveResponse:
     row = find(tx, kind, request.ref)
-    why = _why_used(tx, row)
-    if why:
-        raise failed_precondition(why)
+    reason = _why_used(tx, row)
+    if reason:
+        raise failed_precondition(reason)
     tx.remove(kind, row.id)
     return RemoveResponse(id=row.id, name=row.name)
 
 
 def _why_used(view: View, row: Config | Secret) -> str:
-    """Which services keep a config or secret from being removed; empty if none does."""
+    """Explain which services prevent the removal of a config or secret, or return ""."""
     return why_needed(
         view,
         f"{KINDS[type(row)]} {row.name!r}",
@@ -327,7 +362,7 @@ def _why_used(view: View, row: Config | Secret) -> str:
 
 
 def set_registry(tx: Transaction, request: SetRegistryRequest, new_id: NewId) -> RegistryView:
-    """Set the login to a registry. Raises Rejected."""
+    """Store the credentials for a registry. Raise Rejected if the request is invalid."""
     check_registry(request)
     name = registry_name(request.name)
     old = tx.named(Registry, name)
@@ -347,19 +382,19 @@ def set_registry(tx: Transaction, request: SetRegistryRequest, new_id: NewId) ->
 
 
 def remove_registry(tx: Transaction, request: RemoveRequest) -> RemoveResponse:
-    """Remove the login to a registry."""
+    """Remove the credentials for a registry."""
     row = find(tx, Registry, registry_name(request.ref) if request.ref else "")
     tx.remove(Registry, row.id)
     return RemoveResponse(id=row.id, name=row.name)
 
 
 def registry_views(view: View) -> tuple[RegistryView, ...]:
-    """All logins without passwords, by name."""
+    """Return all registry credentials without their passwords, sorted by name."""
     return tuple(map(registry_view, sorted(view.all(Registry), key=lambda row: row.name)))
 
 
 def registry_view(row: Registry) -> RegistryView:
-    """A login without its password."""
+    """Convert registry credentials to a view, which omits the password."""
     return RegistryView(
         id=row.id,
         name=row.name,

@@ -1,6 +1,7 @@
-"""Finds objects by what people type: an id, a name, or a unique prefix of an id.
+"""Looks up objects by ID, name or unique ID prefix.
 
-Services of a stack, and their tasks, are also found without the stack's prefix if only one fits.
+A stack's services and their tasks can also be found without the stack prefix, if the match is
+unique.
 """
 
 from __future__ import annotations
@@ -15,18 +16,21 @@ from skep.manager.store.core.tables import KINDS, NAMED, View
 
 R = TypeVar("R", bound=Object)
 
-# What messages show of an ambiguous or a very long name.
+# Limits on the number of matches and the length of a name in error messages.
 SHOWN_LIMIT = 5
 SHOWN_CHARACTERS = 80
 
 
 def find(view: View, kind: type[R], ref: str) -> R:
-    """The object that `ref` names. Raises CallError: NOT_FOUND, or INVALID_ARGUMENT when several
-    fit."""
-    what = KINDS[kind]
+    """Return the object that `ref` refers to.
+
+    Raises:
+        CallError: NOT_FOUND if nothing matches; INVALID_ARGUMENT if `ref` is empty or ambiguous.
+    """
+    kind_name = KINDS[kind]
     if not ref:
         raise CallError(
-            Code.INVALID_ARGUMENT, f"ref: the {what}'s name or id is required", {"field": "ref"}
+            Code.INVALID_ARGUMENT, f"ref: the {kind_name} name or ID is required", {"field": "ref"}
         )
     exact = view.get(kind, ref)
     if exact is not None:
@@ -35,22 +39,23 @@ def find(view: View, kind: type[R], ref: str) -> R:
         named = view.named(kind, ref)
         if named is not None:
             return named
-    fits = [row for row in view.all(kind) if row.id.startswith(ref)]
+    matches = [row for row in view.all(kind) if row.id.startswith(ref)]
     if kind is Service:
-        fits = [row for row in view.all(kind) if _is_short(row, ref)] or fits
-    if kind is Task and not fits:
-        fits = cast("list[R]", _tasks_named(view, ref))
-    if len(fits) == 1:
-        return fits[0]
-    if fits:
-        names = sorted(str(getattr(row, "name", row.id)) for row in fits)
+        matches = [row for row in view.all(kind) if _is_short(row, ref)] or matches
+    if kind is Task and not matches:
+        matches = cast("list[R]", _tasks_named(view, ref))
+    if len(matches) == 1:
+        return matches[0]
+    if matches:
+        names = sorted(str(getattr(row, "name", row.id)) for row in matches)
         shown = ", ".join(names[:SHOWN_LIMIT]) + (", ..." if len(names) > SHOWN_LIMIT else "")
         raise CallError(
             Code.INVALID_ARGUMENT,
-            f"{what} {ref!r} may be any of {shown}; give the full name, or more of the id",
+            f"{kind_name} {ref!r} is ambiguous: it matches {shown}; use the full name or a longer "
+            "ID prefix",
             {"field": "ref"},
         )
-    raise CallError(Code.NOT_FOUND, f"there is no {what} {ref[:SHOWN_CHARACTERS]!r}")
+    raise CallError(Code.NOT_FOUND, f"{kind_name} {ref[:SHOWN_CHARACTERS]!r} not found")
 
 
 def _is_short(row: Object, ref: str) -> bool:
@@ -60,8 +65,10 @@ def _is_short(row: Object, ref: str) -> bool:
 
 
 def _tasks_named(view: View, ref: str) -> list[Task]:
-    """The wanted tasks with this name, or else with the stack's prefix before it. Their services
-    are found first: to look at the names of all tasks would hold up a manager."""
+    """Return the current tasks with this name, trying the stack prefix if there are none.
+
+    Services are matched first, because scanning the names of all tasks would block the manager.
+    """
     name, _, slot = ref.rpartition(".")
     services = list(view.all(Service)) if name else []
 
@@ -69,6 +76,6 @@ def _tasks_named(view: View, ref: str) -> list[Task]:
         tasks = (task for service in found for task in view.tasks_of_service(service.id))
         return [task for task in tasks if task.slot_name == slot and task.is_wanted]
 
-    return tasks_of(each for each in services if each.name == name) or tasks_of(
-        each for each in services if each.name.endswith(f"_{name}")
+    return tasks_of(candidate for candidate in services if candidate.name == name) or tasks_of(
+        candidate for candidate in services if candidate.name.endswith(f"_{name}")
     )

@@ -1,7 +1,8 @@
-"""Storage that is lost with a node or a cluster, and the operator's decision about it.
+"""Tracks storage that is lost with a node or cluster, and the operator's decision about it.
 
-A task never starts empty where there was data. Its slot is recorded in `Volume.lost`, and the
-scheduler holds it back until an operator restores the files or accepts what a node has.
+A task never silently starts with an empty volume where there used to be data. Its slot is recorded
+in `Volume.lost`, and the scheduler holds it back until an operator restores the files or accepts a
+node's current contents.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ _LOST_AS_A_WHOLE = (LostPlace(service_name="", slot=0, node_name=""),)
 
 
 def why_needed_for_volumes(view: View, node: Node) -> str:
-    """Why a node can't be removed because of data that is only there; empty if it can."""
+    """Explain which volume data would be lost by removing a node, or return "" if none."""
     users: dict[str, set[str]] = {}
     for volume, place in _only_copies_on(view, node):
         users.setdefault(volume.name, set()).add(place.service_name)
@@ -37,16 +38,19 @@ def why_needed_for_volumes(view: View, node: Node) -> str:
         return ""
     names = ", ".join(sorted(users)[:NAMES_LIMIT])
     # A renamed service keeps its entry for a rollback, but its successor has the files.
-    owners = ({name for name in own if view.named(Service, name)} or own for own in users.values())
+    owners = (
+        {name for name in service_names if view.named(Service, name)} or service_names
+        for service_names in users.values()
+    )
     services = ", ".join(sorted(set[str]().union(*owners))[:NAMES_LIMIT])
-    start = "start the node again, and " if node.state is NodeState.DOWN else ""
+    start = "restart the node and " if node.state is NodeState.DOWN else ""
     first = min(users)
-    how = f"skep volume backup {first} {first}.tar --node {node.name}"
+    command = f"skep volume backup {first} {first}.tar --node {node.name}"
     return (
-        f"node {node.name!r} has the only content of the volumes {names} of {services}; {start}"
-        f"save it first ({f'copy {first} from the node' if first.startswith('/') else how}), or "
-        "lose it by --force: the tasks then wait until you restore a backup or accept an empty "
-        "volume"
+        f"node {node.name!r} has the only copy of volumes {names} (used by {services}); "
+        f"{start}back up the data first "
+        f"({f'copy {first} from the node' if first.startswith('/') else command}), or use --force "
+        "to discard it: the tasks then wait until you restore a backup or accept an empty volume"
     )
 
 
@@ -60,12 +64,14 @@ def lose_volumes(tx: Transaction, node: Node) -> None:
         for place in volume.places:
             if place.node_id != node.id:
                 places.append(place)
-            elif (other := _other_network_node(tx, volume, place)) is not None:
-                places.append(replace(place, node_id=other))
+            elif (other_node := _other_network_node(tx, volume, place)) is not None:
+                places.append(replace(place, node_id=other_node))
         changed = replace(
             volume,
             places=tuple(places),
-            former_places=tuple(at for at in volume.former_places if at.node_id != node.id),
+            former_places=tuple(
+                former for former in volume.former_places if former.node_id != node.id
+            ),
             lost=(*volume.lost, *lost.get(volume.id, ())),
             partly_restored_on=without_node(volume, node.id),
         )
@@ -83,7 +89,7 @@ def restore_database(old: Database, cluster_id: ClusterId, block: int, now_ns: i
     tx = Transaction(old.tables, old.wall_ns)
     ids = (f"restored-{old.version}-{number}" for number in itertools.count())
     for service in tx.all(Service):
-        # A backup of an earlier release does not list bind mounts.
+        # Backups from earlier releases do not list bind mounts.
         record_storage(tx, service.id, ids.__next__)
         _lose_external_volumes(tx, service, ids)
     names = {node.id: node.name for node in tx.all(Node)}
@@ -99,11 +105,11 @@ def restore_database(old: Database, cluster_id: ClusterId, block: int, now_ns: i
 
 
 def resolve_loss(tx: Transaction, volume: Volume, node: Node | None) -> Volume:
-    """Let slots that have lost a volume continue, and return the changed row.
+    """Unblock slots that have lost a volume, and return the updated row.
 
-    With a `node`, the slots of one lost node continue with the files that `node` has: those of the
-    node with the same name if there was one, else those of the first. Slots that had separate
-    copies are never given the same files. Without a node, all slots start wherever they fit.
+    If `node` is given, the slots of one lost node continue with the files on `node`. That is the
+    lost node with the same name if there is one, and otherwise the first. Slots that had separate
+    copies never get the same files. Without a node, all slots can be scheduled anywhere.
     """
     if node is None or volume.lost == _LOST_AS_A_WHOLE:
         volume = replace(volume, lost=())
@@ -122,13 +128,15 @@ def resolve_loss(tx: Transaction, volume: Volume, node: Node | None) -> Volume:
 
 
 def is_lost_as_a_whole(volume: Volume) -> bool:
-    """Whether a shared volume awaits a decision after a cluster restore."""
+    """Return whether a shared volume awaits a decision after a cluster restore."""
     return volume.lost == _LOST_AS_A_WHOLE
 
 
 def _lose_external_volumes(tx: Transaction, service: Service, ids: Iterator[str]) -> None:
-    """Hold back a fenced service with a volume on NFS or a plugin. The new cluster cannot know when
-    the old task has stopped."""
+    """Hold back a fenced service that uses an NFS or plugin volume.
+
+    The new cluster cannot know when the old task has stopped.
+    """
     for storage in writable_storage_of(service.spec) if service.spec.task.is_exclusive else ():
         if storage.kind is not StorageKind.SHARED or "{{" in storage.name:
             continue
@@ -151,7 +159,7 @@ def _as_lost(place: VolumePlace, node_name: str) -> LostPlace:
 
 
 def _only_copies_on(view: View, node: Node) -> Iterator[tuple[Volume, VolumePlace]]:
-    """The volumes whose content is only on this node, for each slot that used them."""
+    """Yield the volume and location for each slot whose data exists only on this node."""
     for volume in view.all(Volume):
         for place in volume.places:
             if (
@@ -164,16 +172,18 @@ def _only_copies_on(view: View, node: Node) -> Iterator[tuple[Volume, VolumePlac
 
 
 def _other_network_node(view: View, volume: Volume, place: VolumePlace) -> NodeId | None:
-    """Another node that has the files of a bind mount on a network file system."""
-    others = (node for node in view.all(Node) if place.is_network and node.id != place.node_id)
-    mounting = (n.id for n in others if filesystem_of(n, volume.name) is not Filesystem.LOCAL)
+    """Return another node that can access a bind mount's files over a network file system."""
+    other_nodes = (node for node in view.all(Node) if place.is_network and node.id != place.node_id)
+    mounting = (n.id for n in other_nodes if filesystem_of(n, volume.name) is not Filesystem.LOCAL)
     return next(mounting, None)
 
 
 def _needs_data(view: View, volume: Volume, place: VolumePlace) -> bool:
-    """Whether a slot would miss its data, now or when its service is scaled up or deployed again.
-    Global services have a volume on each node, and movable ones may start empty. For the host path
-    behind a volume, the decision about that volume is enough."""
+    """Return whether a slot needs its data, now or after a later scale-up or deploy.
+
+    Global services have a volume on each node, and movable volumes may start empty. A host path
+    that backs a volume is covered by the decision about that volume.
+    """
     service = view.named(Service, place.service_name)
     if service is None:
         return True
@@ -185,19 +195,21 @@ def _needs_data(view: View, volume: Volume, place: VolumePlace) -> bool:
 
 
 def _was_used(view: View, volume: Volume, place: VolumePlace) -> bool:
-    """Whether a task of a slot may have started with its volume. The remaining tasks can rule that
-    out only if they go back to the volume's creation."""
+    """Return whether any task of a slot may have started with the volume.
+
+    The task history can rule that out only if it reaches back to the volume's creation.
+    """
     service = view.named(Service, place.service_name)
     tasks = () if service is None else view.tasks_of_service(service.id)
-    of_slot = [task for task in tasks if task.slot == place.slot]
-    if not of_slot or min(task.created_ns for task in of_slot) > volume.created_ns:
+    slot_tasks = [task for task in tasks if task.slot == place.slot]
+    if not slot_tasks or min(task.created_ns for task in slot_tasks) > volume.created_ns:
         return True
-    # These rows may be younger than the data.
+    # These rows may have been created later than the data.
     if volume.is_bind or volume.anonymous is not None:
         return True
     return any(
         order(task.status.state) >= order(TaskState.STARTING)
         and task.status.state is not TaskState.REJECTED
-        for task in of_slot
+        for task in slot_tasks
         if task.node_id == place.node_id
     )

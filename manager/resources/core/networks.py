@@ -43,34 +43,48 @@ NewId = Callable[[], str]
 
 
 def create_network(tx: Transaction, request: CreateNetworkRequest, new_id: NewId) -> Network:
-    """Create a network. Raises Rejected, or CallError when the name is taken, or when it is to be
-    encrypted and no node can encrypt."""
+    """Create a network.
+
+    Raises:
+        Rejected: The spec is invalid.
+        CallError: The name is in use, the subnet contains a node's address, or encryption was
+            requested and no node supports it.
+    """
     check_network(request.spec)
     return _add(tx, request.spec, new_id, None, "spec")
 
 
 def update_network(tx: Transaction, request: UpdateNetworkRequest) -> Network:
-    """Give a network further subnets; running tasks reach them. Raises Rejected, and CallError for
-    subnets that others have who must be reachable from there."""
+    """Add subnets to a network. Running tasks can reach them without a restart.
+
+    Raises:
+        Rejected: A subnet is invalid.
+        CallError: The network cannot be extended, or a subnet overlaps with addresses that its
+            tasks must reach.
+    """
     network = find(tx, Network, request.ref)
     if network.is_removing or network.is_ingress:
-        why = "is being removed" if network.is_removing else "grows by itself"
-        raise failed_precondition(f"network {network.name!r} {why}")
+        reason = "is being removed" if network.is_removing else "is extended automatically"
+        raise failed_precondition(f"network {network.name!r} {reason}")
     if outdated := outdated_nodes(tx):
         raise failed_precondition(
-            f"networks have one subnet until all nodes run this release of Skep: upgrade {outdated}"
+            f"cannot add subnets until all nodes run this release of Skep: upgrade {outdated}"
         )
     subnets = known_subnets(network)
-    for place, subnet in enumerate(request.subnets_added):
-        field = f"subnets_added[{place}]"
+    for index, subnet in enumerate(request.subnets_added):
+        field = f"subnets_added[{index}]"
         check_subnet(subnet, field)
         _check_nodes_outside(tx, subnet, field)
-        if clash := next((each for each in subnets if do_overlap(each, subnet)), None):
-            raise _misused(field, f"{subnet} overlaps with {clash}, which the network has already")
+        if conflict := next(
+            (existing for existing in subnets if do_overlap(existing, subnet)), None
+        ):
+            raise _misused(
+                field, f"{subnet} overlaps with the network's existing subnet {conflict}"
+            )
         subnets += (subnet,)
     if len(subnets) > SUBNETS_LIMIT:
-        why = f"a network can have {SUBNETS_LIMIT} subnets; add a wider one"
-        raise _misused("subnets_added", why)
+        reason = f"a network can have at most {SUBNETS_LIMIT} subnets; add a larger subnet instead"
+        raise _misused("subnets_added", reason)
     changed = replace(network, more_subnets=(*network.more_subnets, *request.subnets_added))
     tx.update(changed)
     for service in tx.all(Service):
@@ -80,77 +94,95 @@ def update_network(tx: Transaction, request: UpdateNetworkRequest) -> Network:
 
 
 def remove_network(tx: Transaction, request: RemoveRequest) -> RemoveResponse:
-    """Mark a network that no service needs: it is deleted once no task is on it. A spec to which
-    only a manual rollback would return doesn't keep it; that rollback is refused then."""
+    """Mark an unused network for removal. It is deleted once no task is attached to it.
+
+    A spec that only a manual rollback would restore does not prevent removal. That rollback is
+    rejected afterward.
+    """
     network = find(tx, Network, request.ref)
     if network.is_ingress:
         raise failed_precondition(
-            f"network {network.name!r} can't be removed: published ports are reached by it"
+            f"cannot remove network {network.name!r}: it is required for published ports"
         )
-    why = _why_needed(tx, network)
-    if why:
-        raise failed_precondition(why)
+    reason = _why_needed(tx, network)
+    if reason:
+        raise failed_precondition(reason)
     mark_removed(tx, network)
     return RemoveResponse(id=network.id, name=network.name)
 
 
 def check_uses(view: View, specs: Mapping[str, ServiceSpec]) -> None:
-    """Refuse specs, by the field they come in, that name missing networks, or networks whose
-    addresses overlap. Raises CallError."""
+    """Validate the networks that specs reference. `specs` is keyed by field path in the request.
+
+    Raises:
+        CallError: A network does not exist, or the subnets of two networks overlap.
+        Rejected: A spec references the ingress network.
+    """
     ingress = ingress_of(view)
     for field, spec in specs.items():
         missing = revisions.missing_network(view, spec)
         if missing is not None:
-            place, why = missing
-            raise _misused(f"{field}.task.networks[{place}].network", f"{why}; create it first")
-        others = [ingress] if ingress and is_on_ingress(spec) else []
-        for place, use in enumerate(spec.task.networks):
-            where = f"{field}.task.networks[{place}].network"
+            index, reason = missing
+            raise _misused(f"{field}.task.networks[{index}].network", f"{reason}; create it first")
+        attached = [ingress] if ingress and is_on_ingress(spec) else []
+        for index, use in enumerate(spec.task.networks):
+            path = f"{field}.task.networks[{index}].network"
             network = view.named(Network, use.network)
             assert network is not None
             if network.is_ingress:
-                raise Rejected(f"{where}: {network.name!r} is the cluster's own", field=where)
-            for other in others:
-                for mine, its in itertools.product(known_subnets(network), known_subnets(other)):
-                    if do_overlap(mine, its):
+                raise Rejected(
+                    f"{path}: network {network.name!r} is reserved for the cluster", field=path
+                )
+            for peer in attached:
+                for subnet, peer_subnet in itertools.product(
+                    known_subnets(network), known_subnets(peer)
+                ):
+                    if do_overlap(subnet, peer_subnet):
                         raise _misused(
-                            where,
-                            f"{network.name!r} ({mine}) overlaps with {other.name!r} ({its}), so "
-                            "that no task can be on both; create one of them with another subnet",
+                            path,
+                            f"{network.name!r} ({subnet}) overlaps with {peer.name!r} "
+                            f"({peer_subnet}), so a task cannot attach to both; recreate one of "
+                            "them with a different subnet",
                         )
-            others.append(network)
+            attached.append(network)
 
 
 def deploy_networks(tx: Transaction, spec: StackSpec, stack: Stack, new_id: NewId) -> list[str]:
-    """Create the networks that a stack lacks; returns their names. Raises CallError if another
-    network has such a name."""
+    """Create a stack's missing networks and return their names.
+
+    Raises:
+        CallError: A conflicting network with the same name exists.
+    """
     created = []
-    for place, wanted in enumerate(spec.networks):
-        field = f"spec.networks[{place}]"
-        network = tx.named(Network, wanted.name)
+    for index, desired in enumerate(spec.networks):
+        field = f"spec.networks[{index}]"
+        network = tx.named(Network, desired.name)
         if network is None:
-            _add(tx, wanted, new_id, stack.id, field)
-            created.append(wanted.name)
+            _add(tx, desired, new_id, stack.id, field)
+            created.append(desired.name)
             continue
-        _check_kept(network, wanted, stack, field)
-        if network.spec != wanted:
-            tx.update(replace(network, spec=wanted))
+        _check_kept(network, desired, stack, field)
+        if network.spec != desired:
+            tx.update(replace(network, spec=desired))
     return created
 
 
 def prune_networks(tx: Transaction, stack: Stack, spec: StackSpec) -> None:
-    """Remove the networks that a stack no longer names, unless something needs them."""
-    named = {wanted.name for wanted in spec.networks}
-    left = [row for row in tx.all(Network) if row.stack_id == stack.id and row.name not in named]
-    needed = _find_needed_names(tx) if left else ()
-    for network in left:
+    """Remove the unused networks that are no longer in a stack's spec."""
+    names = {desired.name for desired in spec.networks}
+    orphans = [row for row in tx.all(Network) if row.stack_id == stack.id and row.name not in names]
+    needed = _find_needed_names(tx) if orphans else ()
+    for network in orphans:
         if network.name not in needed:
             mark_removed(tx, network)
 
 
 def remove_stack_networks(tx: Transaction, stack: Stack) -> None:
-    """Remove a stack's networks, after its services. Raises CallError, which keeps the whole stack,
-    where another service uses one."""
+    """Remove a stack's networks, after its services have been removed.
+
+    Raises:
+        CallError: Another service uses one of them. This aborts the removal of the stack.
+    """
     rows = [row for row in tx.all(Network) if row.stack_id == stack.id]
     needed = _find_needed_names(tx) if rows else ()
     for network in rows:
@@ -164,7 +196,7 @@ def _find_needed_names(view: View) -> set[str]:
 
 
 def network_views(view: View, networks: Iterable[Network]) -> tuple[NetworkView, ...]:
-    """Networks and what is on them."""
+    """Return networks with their attached services and task counts."""
     users: dict[str, list[str]] = {}
     for service in view.all(Service):
         for use in service.spec.task.networks:
@@ -200,41 +232,41 @@ def _add(
 
 
 def _check_nodes_outside(view: View, subnet: str, field: str) -> None:
-    """Refuse a subnet that holds a node's address: tasks on it couldn't reach that node."""
+    """Reject a subnet that contains a node's address, which its tasks could then not reach."""
     for node in view.all(Node):
         address = node.description.address
         if IPV4.fullmatch(address) and do_overlap(f"{address}/32", subnet):
             raise failed_precondition(
-                f"{field}: {subnet} holds the address of node {node.name}, {address}; "
-                "choose an unused subnet",
+                f"{field}: {subnet} contains the address of node {node.name} ({address}); choose "
+                "an unused subnet",
                 field,
             )
 
 
 def _check_encryption(view: View, field: str) -> None:
-    """Refuse an encrypted network if no node can encrypt, with the nodes' reasons."""
+    """Reject an encrypted network if no node supports encryption, listing each node's reason."""
     reasons: dict[str, None] = {}
-    is_known = False
+    has_workers = False
     for node in view.all(Node):
         note = lookup(node.description.notes, ENCRYPTION_NOTE)
-        is_known |= bool(node.runs_tasks)
+        has_workers |= bool(node.runs_tasks)
         if note is None:
             continue
         if can_encrypt(node.description.notes):
             return
         _, reason = wire_text.split_note(note)
-        reasons[f"{node.name}: {reason or 'for an unknown reason'}"] = None
-    why = "no node has joined yet"
+        reasons[f"{node.name}: {reason or 'unknown reason'}"] = None
+    message = "no node has joined yet"
     if reasons:
-        why = f"no node can encrypt ({'; '.join(list(reasons)[:NAMES_LIMIT])})"
-    elif is_known:
-        why = "no node reports that it can encrypt"
+        message = f"no node supports encryption ({'; '.join(list(reasons)[:NAMES_LIMIT])})"
+    elif has_workers:
+        message = "no node reports support for encryption"
     raise failed_precondition(
-        f"{field}: {why}; leave it out, or enable encryption on a node", field
+        f"{field}: {message}; remove this option or enable encryption on a node", field
     )
 
 
-# Fields of a network's spec whose keys in stack files are called otherwise.
+# Network spec fields that have a different key in stack files.
 _STACK_KEYS = {
     "is_internal": "'internal'",
     "is_attachable": "'attachable'",
@@ -244,7 +276,7 @@ _STACK_KEYS = {
 
 
 def _as_written(value: str | bool | Pairs) -> str:
-    """A value as a stack file has it."""
+    """Format a value as it would appear in a stack file."""
     if isinstance(value, bool):
         return str(value).lower()
     if isinstance(value, tuple):
@@ -253,25 +285,25 @@ def _as_written(value: str | bool | Pairs) -> str:
 
 
 def _check_kept(network: Network, wanted: NetworkSpec, stack: Stack, field: str) -> None:
-    """Refuse a stack's network if one of that name exists and is different."""
+    """Reject a stack's network if a network with that name exists with different settings."""
     check_of_stack(network, stack, field)
-    # Labels change nothing for the tasks on it.
+    # Labels do not affect attached tasks.
     differing = [
-        f"{_STACK_KEYS.get(name, name)} (it is {_as_written(getattr(network.spec, name))})"
+        f"{_STACK_KEYS.get(name, name)} (currently {_as_written(getattr(network.spec, name))})"
         for name in NetworkSpec.__struct_fields__
         if name != "labels" and getattr(network.spec, name) != getattr(wanted, name)
     ]
     if differing:
         raise failed_precondition(
-            f"{field}: network {network.name!r} exists with another {', '.join(differing)}, and "
-            "networks can't be changed; disconnect its services and remove it first, or choose "
-            "another name",
+            f"{field}: network {network.name!r} already exists with a different "
+            f"{', '.join(differing)}, and networks cannot be modified; disconnect its services "
+            "and remove it first, or choose another name",
             field,
         )
 
 
 def _why_needed(view: View, network: Network) -> str:
-    """Which services keep a network from being removed; empty if none does."""
+    """Explain which services prevent the removal of a network, or return ""."""
     return why_needed(
         view,
         f"network {network.name!r}",

@@ -1,7 +1,7 @@
-"""Counts what deployers have, and refuses changes beyond their quotas.
+"""Tracks each deployer's resource usage and rejects changes that exceed their quota.
 
-An object counts for the deployer who changed it last, whose name is written into its row in the
-same transaction. After a change by an administrator it counts for no one.
+An object is charged to the deployer who last modified it, whose name is written to its row in the
+same transaction. Once an admin modifies it, it is not charged to anyone.
 """
 
 from __future__ import annotations
@@ -57,53 +57,54 @@ _WORDS = {
     "tasks": "{} tasks",
     "objects": "{} services, networks, volumes, configs and other objects",
     "data_bytes": "{} bytes of configs, secrets and specs",
-    "log_bytes": "{} bytes of log for each task",
+    "log_bytes": "{} bytes of logs per task",
 }
-# Each file of a log counts as this at least, since many small ones take a node's time.
+# Minimum size charged per log file, because many small files are expensive for a node.
 _LOG_FILE_BYTES = 1 << 20
 
 
 class Count(NamedTuple):
-    """The share of objects in a quota. Services that are `everywhere` have a task on each node."""
+    """The amount of quota that a set of objects uses."""
 
     tasks: int = 0
     everywhere: int = 0
+    """Tasks of global services, which are charged once per node."""
     objects: int = 0
     data_bytes: int = 0
 
     def plus(self, other: Count, sign: int = 1) -> Count:
-        """The sum; the difference with a `sign` of -1."""
-        return Count(*(mine + sign * more for mine, more in zip(self, other, strict=True)))
+        """Return the sum of two counts, or their difference if `sign` is -1."""
+        return Count(*(value + sign * delta for value, delta in zip(self, other, strict=True)))
 
 
 _NOTHING = Count()
 
 
 class Owners:
-    """An index of what each deployer has; see `skep.manager.reconciler.index`."""
+    """An index of each deployer's resource usage (see `skep.manager.reconciler.index`)."""
 
     kinds = OWNED
 
     def __init__(self) -> None:
         self._totals: dict[str, Count] = {}
-        # By kind and id: the store's changes lack the content of configs and secrets.
+        # Cached by kind and ID, because the store's changes omit config and secret content.
         self._known: dict[tuple[type[Object], str], tuple[str, Count]] = {}
 
     def of(self, user: str) -> Count:
-        """The usage of one deployer."""
+        """Return the usage of one deployer."""
         return self._totals.get(user, _NOTHING)
 
     def usages(self, view: View) -> Iterator[Usage]:
-        """The usage of every deployer who has anything."""
+        """Yield the usage of every deployer who owns at least one object."""
         for user, count in sorted(self._totals.items()):
             yield Usage(user=user, **_numbers(view, count))
 
     def change(self, view: View, old: Object | None, new: Object | None) -> None:
         changed: Any = new or old
         key = type(changed), changed.id
-        known = self._known.pop(key, None)
-        if known is not None:
-            self._add(*known, -1)
+        charge = self._known.pop(key, None)
+        if charge is not None:
+            self._add(*charge, -1)
         elif not changed.owner:
             return
         row = view.get(*key)
@@ -120,15 +121,15 @@ class Owners:
         return True
 
     def check(self, view: View) -> None:
-        other = Owners()
+        rebuilt = Owners()
         for kind in self.kinds:
             for row in view.all(kind):
-                other.change(view, None, row)
-        assert self._totals == other._totals, f"{self._totals} is {other._totals}"
+                rebuilt.change(view, None, row)
+        assert self._totals == rebuilt._totals, f"{self._totals} != {rebuilt._totals}"
 
 
 def count_usage(view: View, user: User) -> Count:
-    """Count what a user has, without an index. This reads every row that can have an owner."""
+    """Compute a user's usage without an index, by reading every row that can have an owner."""
     total = _NOTHING
     for kind in OWNED:
         for row in view.all(kind):
@@ -138,7 +139,7 @@ def count_usage(view: View, user: User) -> Count:
 
 
 def count_of(view: View, row: Object | None) -> Count:
-    """The share of a quota that an object uses."""
+    """Return the amount of quota that an object uses."""
     match row:
         case Service():
             times = _runs_at_once(row)
@@ -146,8 +147,8 @@ def count_of(view: View, row: Object | None) -> Count:
                 return Count(everywhere=times, objects=1)
             runs = () if row.job is None else row.job.active
             in_runs = sum(run.wanted for run in runs if not run.is_waiting)
-            wanted = max(row.spec.replicas * times, in_runs, _after_rollback(view, row))
-            return Count(tasks=wanted, objects=1)
+            tasks = max(row.spec.replicas * times, in_runs, _after_rollback(view, row))
+            return Count(tasks=tasks, objects=1)
         case Revision() | StackRevision():
             return Count(data_bytes=len(encode(row.spec)))
         case Stack():
@@ -164,14 +165,16 @@ def count_of(view: View, row: Object | None) -> Count:
 
 
 def _runs_at_once(service: Service) -> int:
-    """The most runs that a job's schedule has at a time. No user's change begins them, so that no
-    quota would be asked then."""
+    """Return the maximum number of concurrent runs that a job's schedule allows.
+
+    They are charged up front, because scheduled runs start without a quota check.
+    """
     schedule = service.spec.schedule
     return 1 if schedule is None or schedule.overlap is not Overlap.ALLOW else ACTIVE_LIMIT
 
 
 def _after_rollback(view: View, service: Service) -> int:
-    """The replicas that an update which fails brings back, when no quota is asked either."""
+    """Return the replicas that an automatic rollback would restore without a quota check."""
     update = service.update
     if update is None or not update.state.is_on_trial:
         return 0
@@ -186,8 +189,13 @@ def _size(pairs: Pairs) -> int:
 
 
 def check_request(view: View, user: User | None, request: object) -> None:
-    """Reject a growing stack that alone exceeds its user's quota, before any work is spent on it.
-    `check_quota` does the exact count. Raises CallError."""
+    """Reject a growing stack that by itself exceeds the user's quota, before any work is done.
+
+    `check_quota` does the exact count.
+
+    Raises:
+        CallError: The stack has more services than the object quota allows.
+    """
     request = getattr(request, "deploy", request)
     if user is None or not isinstance(request, DeployStackRequest):
         return
@@ -197,30 +205,38 @@ def check_request(view: View, user: User | None, request: object) -> None:
 
 
 def check_quota(tx: Transaction, user: User, had: Count) -> None:
-    """Refuse a transaction with which a user would have more than the quota, unless it adds nothing
-    to that. `had` is what the user had before. Raises CallError."""
+    """Reject a transaction that increases a user's usage beyond their quota.
+
+    `usage` is the user's usage before the transaction.
+
+    Raises:
+        CallError: PERMISSION_DENIED if a limit is exceeded.
+    """
     total, added = had, _NOTHING
     for before, after in tuple(tx.rows()):
-        was, now = count_of(tx, before), count_of(tx, after)
+        old, new = count_of(tx, before), count_of(tx, after)
         if isinstance(after, Service):
-            coming = _coming_volumes(tx, before, after, user.quota.objects)
-            now = now.plus(Count(objects=coming))
-        added = added.plus(now).plus(was, -1)
-        total = total.plus(now)
+            pending = _coming_volumes(tx, before, after, user.quota.objects)
+            new = new.plus(Count(objects=pending))
+        added = added.plus(new).plus(old, -1)
+        total = total.plus(new)
         if getattr(before, "owner", "") == user.id:
-            total = total.plus(was, -1)
+            total = total.plus(old, -1)
         if (log_bytes := _log_bytes(after)) > _log_bytes(before):
             _check(user, "log_bytes", log_bytes)
     _check_subnets(tx, user)
-    more = _numbers(tx, added)
+    increase = _numbers(tx, added)
     for name, number in _numbers(tx, total).items():
-        if more[name] > 0:
+        if increase[name] > 0:
             _check(user, name, number)
 
 
 def _coming_volumes(view: View, before: Object | None, service: Service, limit: int) -> int:
-    """The volumes that get their rows when a service's new tasks are placed, when no quota is
-    asked. Those beyond the limit aren't counted."""
+    """Count the volume rows that will be created when a service's new tasks are scheduled.
+
+    They are charged up front, because scheduling has no quota check. Counting stops once `limit` is
+    exceeded.
+    """
     spec, mounts = service.spec, service.spec.task.run.mounts
     if not mounts or service.is_removing:
         return 0
@@ -228,31 +244,31 @@ def _coming_volumes(view: View, before: Object | None, service: Service, limit: 
     is_same = old is not None and (old.task.run.mounts, old.labels) == (mounts, spec.labels)
     if is_same and old is not None and old.replicas >= spec.replicas:
         return 0
-    stack, found = stack_name(view, service), set[str]()
+    stack, pending = stack_name(view, service), set[str]()
     last: dict[Mount, str] = {}
     for task in _slots(view, service):
         named = {
             mount: name
-            for which in (is_node_local, is_named_late)
-            for name, mount in slot_volumes(spec, task, stack, which)
+            for predicate in (is_node_local, is_named_late)
+            for name, mount in slot_volumes(spec, task, stack, predicate)
         }
-        found.update(name for name in named.values() if view.named(Volume, name) is None)
-        # The others have the same names in all slots. This must not take long.
+        pending.update(name for name in named.values() if view.named(Volume, name) is None)
+        # For speed, drop the mounts that have the same name in every slot.
         mounts = tuple(
             mount
             for mount, name in named.items()
             if "{{" in mount.source and name != last.get(mount)
         )
         last = named
-        if not mounts or len(found) > limit:
+        if not mounts or len(pending) > limit:
             break
         run = replace(spec.task.run, mounts=mounts)
         spec = replace(spec, task=replace(spec.task, run=run))
-    return len(found)
+    return len(pending)
 
 
 def _slots(view: View, service: Service) -> Iterator[Task]:
-    """A task for each slot of a service."""
+    """Yield a placeholder task for each slot of a service."""
     task = Task(id=TaskId(""), service_id=service.id, service_name=service.name, revision=0, slot=1)
     if service.spec.mode.is_counted:
         yield from (replace(task, slot=slot + 1) for slot in range(service.spec.replicas))
@@ -261,24 +277,24 @@ def _slots(view: View, service: Service) -> Iterator[Task]:
 
 
 def _check_subnets(tx: Transaction, user: User) -> None:
-    """Refuse subnets that leave too few addresses for others' networks."""
+    """Reject subnets that would leave too few addresses for other users' networks."""
     changed = {
         after.id: after
         for before, after in tx.rows()
         if isinstance(after, Network)
         and (not isinstance(before, Network) or before.more_subnets != after.more_subnets)
     }
-    mine = (row for row in tx.all(Network) if row.owner == user.id or row.id in changed)
-    if pools_part(tx, changed.values()) and pools_part(tx, mine) > DEPLOYERS_PART:
+    owned = (row for row in tx.all(Network) if row.owner == user.id or row.id in changed)
+    if pools_part(tx, changed.values()) and pools_part(tx, owned) > DEPLOYERS_PART:
         raise CallError(
             Code.PERMISSION_DENIED,
-            f"the subnets of {user.role.value} {user.id} would take more than {DEPLOYERS_PART:.0%} "
-            "of the cluster's addresses for networks; choose narrower ones, or none at all",
+            f"the subnets of {user.role.value} {user.id} would use more than {DEPLOYERS_PART:.0%} "
+            "of the cluster's network address pool; use smaller subnets or omit them",
         )
 
 
 def set_owner(tx: Transaction, owner: str) -> None:
-    """Write into each changed row whose quota it counts to."""
+    """Set the owner of each changed row, which determines whose quota it is charged to."""
     for _, changed in tuple(tx.rows()):
         row: Any = changed
         if type(row) in OWNED and row.owner != owner:
@@ -286,22 +302,24 @@ def set_owner(tx: Transaction, owner: str) -> None:
 
 
 def _log_bytes(row: Object | None) -> int:
-    """The room for the log of each of a service's tasks."""
+    """Return the maximum log size of each of a service's tasks."""
     if not isinstance(row, Service):
         return 0
     run = row.spec.task.run
-    # Docker's clients send options of the engine's own drivers.
+    # Docker clients send the options of Docker's built-in log drivers.
     size = lookup(run.container.log_options, "max-size")
     count = lookup(run.container.log_options, "max-file")
     try:
-        each = run.log.max_bytes if size is None else size_bytes(size)
-        return max(each, _LOG_FILE_BYTES) * (run.log.max_files if count is None else int(count))
+        file_bytes = run.log.max_bytes if size is None else size_bytes(size)
+        return max(file_bytes, _LOG_FILE_BYTES) * (
+            run.log.max_files if count is None else int(count)
+        )
     except ValueError:
-        return INT64_MAX  # The engine may understand it.
+        return INT64_MAX  # The engine may accept a format that Skep cannot parse.
 
 
 def _numbers(view: View, count: Count) -> dict[str, int]:
-    """A count by the names of a quota."""
+    """Convert a count to values keyed by quota field name."""
     tasks = count.tasks + count.everywhere * view.count(Node)
     return {"tasks": tasks, "objects": count.objects, "data_bytes": count.data_bytes}
 
@@ -312,6 +330,6 @@ def _check(user: User, name: str, number: int) -> None:
         option = name.removesuffix("_bytes")
         raise CallError(
             Code.PERMISSION_DENIED,
-            f"{user.role.value} {user.id} would have {_WORDS[name].format(number)}, and the limit "
+            f"{user.role.value} {user.id} would have {_WORDS[name].format(number)}, but the limit "
             f"is {limit}; an admin can change it: skep user limit {user.id} --{option} N",
         )

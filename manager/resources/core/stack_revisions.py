@@ -1,4 +1,4 @@
-"""The earlier specs of stacks."""
+"""Stores the revision history of stacks."""
 
 from __future__ import annotations
 
@@ -21,7 +21,10 @@ def add_revision(  # noqa: PLR0913 - the fields of the row
     is_checked: bool = False,
     is_automatic: bool = False,
 ) -> None:
-    """Keep the present spec of a stack, and as many before it as `REVISIONS_KEPT` says."""
+    """Store a stack's current spec as a revision, and prune old revisions.
+
+    The latest `REVISION_HISTORY_LIMIT` revisions and the last complete revision are retained.
+    """
     row_id = stack_revision_id(stack.id, stack.revision)
     tx.create(
         StackRevision(
@@ -42,7 +45,7 @@ def add_revision(  # noqa: PLR0913 - the fields of the row
 
 
 def _find_confined(tx: Transaction, stack: Stack) -> tuple[str, ...]:
-    """Return the names of the services in a stack's spec that a deployer chose."""
+    """Return the names of the services in a stack's spec that were written by a deployer."""
     earlier = revisions_of(tx, stack)
     return tuple(
         spec.name
@@ -53,9 +56,9 @@ def _find_confined(tx: Transaction, stack: Stack) -> tuple[str, ...]:
 
 
 def revisions_of(view: View, stack: Stack) -> list[StackRevision]:
-    """The specs that are kept of a stack, the newest first."""
-    # No more than one is removed at a time.
+    """Return the stored revisions of a stack, newest first."""
+    # At most one revision is pruned at a time.
     oldest = max(0, stack.revision - REVISIONS_KEPT - 1)
     numbers = dict.fromkeys((*range(stack.revision, oldest, -1), stack.complete_revision))
-    found = (view.get(StackRevision, stack_revision_id(stack.id, number)) for number in numbers)
-    return [row for row in found if row is not None]
+    rows = (view.get(StackRevision, stack_revision_id(stack.id, number)) for number in numbers)
+    return [row for row in rows if row is not None]

@@ -1,5 +1,7 @@
-"""Services for reads: how each is, which is worked out here alone. `skep.explain.state` has the
-words."""
+"""Computes the status of services.
+
+This is the only place that decides a service's status. `skep.explain.state` formats it for display.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +33,7 @@ from skep.manager.scheduler.core.place import why_unplaceable
 from skep.manager.scheduler.core.requirements import Demands
 from skep.manager.store.core.tables import View
 
-# Different problems of one service that are worth showing, and slots to name for each.
+# Maximum number of distinct problems per service, and of slots listed per problem.
 PROBLEMS_LIMIT = 5
 SLOTS_LIMIT = 5
 
@@ -49,7 +51,7 @@ _RUNS = {
 
 
 def with_phase(view: ServiceView) -> ServiceView:
-    """The view with the phase that follows from the rest of it."""
+    """Return the view with its phase derived from its other fields."""
     return replace(view, phase=_phase(view))
 
 
@@ -59,95 +61,106 @@ def _phase(view: ServiceView) -> Phase:
         return Phase.REMOVING
     if service.spec.mode.is_job:
         run = service.newest_run
-        has_begun = run is not None and not (run.is_active and run.is_waiting)
-        return _RUNS.get(run.state, Phase.WAITING) if run and has_begun else Phase.WAITING
+        has_started = run is not None and not (run.is_active and run.is_waiting)
+        return _RUNS.get(run.state, Phase.WAITING) if run and has_started else Phase.WAITING
     if update is not None and update.state in _UPDATES:
         return _UPDATES[update.state]
     if view.is_converged and service.is_rolled_back:
         return Phase.ROLLED_BACK
     if view.is_converged:
         return Phase.COMPLETED if view.completed and not view.running else Phase.CONVERGED
-    # While other slots still start, the service may yet get further.
+    # The service can still make progress while other slots are starting.
     is_stuck = view.running + view.given_up + view.completed >= view.desired
     return Phase.GAVE_UP if view.given_up and is_stuck else Phase.STARTING
 
 
 def service_view(view: View, service: Service) -> ServiceView:
-    """A service and how far its tasks are."""
-    every = tuple(view.tasks_of_service(service.id))
+    """Compute a service's status from its tasks."""
+    all_tasks = tuple(view.tasks_of_service(service.id))
     if service.spec.mode.is_job:
-        return _job_view(view, service, every)
+        return _job_view(view, service, all_tasks)
     snapshot = read_snapshot(view, service, now_ns=0)
-    count, away = _aim(snapshot)
-    tasks = tuple(task for task in every if task.slot not in away)
-    # A slot that is handing over has two tasks, but counts once.
-    up = {task.slot for task in every if is_running(task)}
-    right = {task.id for task in tasks if is_right(snapshot, task)}
-    has_leftovers = any(_is_reachable(snapshot, task) for task in tasks if task.id not in right)
-    # What failed in a slot that is well again, or still is, is no problem.
-    well = {task.slot for task in tasks if task.id in right}
-    tasks = tuple(task for task in tasks if task.slot not in well or not is_given_up(task))
-    newest = [each for each in _newest(tasks).values() if each.revision == service.task_revision]
-    done = {task.slot for task in newest if is_done(snapshot, task)}
-    vipless, update = _networks_without_vip(view, service), service.update
-    sick = (*_problems(service, tasks), *_nowhere(view, snapshot, count), *vipless)
-    problems = (*sick, *_not_yet_there(snapshot, away.values()), *_killed(tasks))
-    found = ServiceView(
+    count, unavailable = _aim(snapshot)
+    tasks = tuple(task for task in all_tasks if task.slot not in unavailable)
+    # A slot has two tasks during a handover, but counts once.
+    running_slots = {task.slot for task in all_tasks if is_running(task)}
+    up_to_date = {task.id for task in tasks if is_right(snapshot, task)}
+    has_leftovers = any(
+        _is_reachable(snapshot, task) for task in tasks if task.id not in up_to_date
+    )
+    # Ignore failures in slots that are currently healthy.
+    healthy_slots = {task.slot for task in tasks if task.id in up_to_date}
+    tasks = tuple(task for task in tasks if task.slot not in healthy_slots or not is_given_up(task))
+    latest = [
+        candidate
+        for candidate in _newest(tasks).values()
+        if candidate.revision == service.task_revision
+    ]
+    done = {task.slot for task in latest if is_done(snapshot, task)}
+    missing_vips, update = _networks_without_vip(view, service), service.update
+    errors = (*_problems(service, tasks), *_nowhere(view, snapshot, count), *missing_vips)
+    problems = (*errors, *_not_yet_there(snapshot, unavailable.values()), *_killed(tasks))
+    status = ServiceView(
         service=service,
-        running=len(up),
-        desired=count + len(up & away.keys()),
+        running=len(running_slots),
+        desired=count + len(running_slots & unavailable.keys()),
         is_converged=(
-            len(right) + len(done) == count
+            len(up_to_date) + len(done) == count
             and not has_leftovers
             and not service.is_removing
             and _has_its_ports(service)
-            and not vipless
+            and not missing_vips
             and not (update is not None and (update.state.is_active or update.state.is_paused))
         ),
         problems=problems[:PROBLEMS_LIMIT],
-        given_up=len({task.slot for task in newest if is_given_up(task)} - done),
+        given_up=len({task.slot for task in latest if is_given_up(task)} - done),
         completed=len(done),
     )
-    return with_phase(found)
+    return with_phase(status)
 
 
 def _aim(snapshot: Snapshot) -> tuple[int, Mapping[int, Slot]]:
-    """How many slots are to run now, and those that don't count: slots of a global service whose
-    nodes can't run them at present."""
+    """Return the number of slots that should be running, and the slots that are excluded.
+
+    A global service's slot is excluded while its node cannot run it.
+    """
     if snapshot.service.is_removing:
         return 0, {}
     if snapshot.spec.mode is ServiceMode.REPLICATED:
         return snapshot.spec.replicas, {}
     slots = slots_of(snapshot.tasks, snapshot.service.task_revision)
     desired = desired_slots(snapshot, slots)
-    lasting = slots.keys() - desired.surplus.keys()
+    remaining = slots.keys() - desired.surplus.keys()
     is_served = any(is_right(snapshot, task) for task in snapshot.tasks)
-    away = {
+    unavailable = {
         number: slots[number]
-        for number in lasting
+        for number in remaining
         if number not in desired.kept
         or _is_away(snapshot, slots[number])
         or (is_served and refusal(slots[number]) is not None)
     }
-    return desired.count - len(away.keys() & desired.kept.keys()), away
+    return desired.count - len(unavailable.keys() & desired.kept.keys()), unavailable
 
 
 def _is_away(snapshot: Snapshot, slot: Slot) -> bool:
-    """Whether the only node of a slot is lost, or takes no new task although the slot needs one, or
-    has no room for it while others do."""
+    """Return whether the node of a global slot cannot run it.
+
+    This is the case if the node is lost, does not accept the task that the slot needs, or has no
+    capacity for it while other nodes do.
+    """
     current = slot.current
     if current.node_id is not None:
         return snapshot.loss_reason(current) is not None
     if not takes_tasks(snapshot.nodes[current.pinned_node_id or NodeId("")]):
         return True
-    refusals = {} if current.status.cause is None else dict(current.status.cause.facts)
-    # A node that is active again has yet to be looked at.
-    is_refused = bool(current.status.error) and "ready" not in refusals
-    return is_refused and is_placed_elsewhere(snapshot, current)
+    details = {} if current.status.cause is None else dict(current.status.cause.facts)
+    # A node that has just become active again has not been evaluated yet.
+    is_rejected = bool(current.status.error) and "ready" not in details
+    return is_rejected and is_placed_elsewhere(snapshot, current)
 
 
 def _not_yet_there(snapshot: Snapshot, away: Iterable[Slot]) -> tuple[Problem, ...]:
-    """Why nodes have yet to get a global service, or its release, that others have."""
+    """Explain why some nodes do not yet run a global service, or its latest release."""
     return _on_nodes(
         (
             snapshot.nodes.get(slot.current.pinned_node_id or NodeId("")),
@@ -159,8 +172,10 @@ def _not_yet_there(snapshot: Snapshot, away: Iterable[Slot]) -> tuple[Problem, .
 
 
 def _on_nodes(found: Iterable[tuple[Node | None, Task]]) -> tuple[Problem, ...]:
-    """Different errors of tasks, each with the nodes that have it; without those that take no tasks
-    at all."""
+    """Return each distinct task error with the nodes it occurs on.
+
+    Nodes that do not accept tasks are skipped.
+    """
     causes: dict[str, Cause] = {}
     names: dict[str, list[str]] = {}
     for node, task in found:
@@ -174,52 +189,54 @@ def _on_nodes(found: Iterable[tuple[Node | None, Task]]) -> tuple[Problem, ...]:
 
 
 def _is_reachable(snapshot: Snapshot, task: Task) -> bool:
-    """Whether a task has yet to end, on a node that can report it or none."""
+    """Return whether a task is not terminal, and is unassigned or on a node that is not down."""
     node = None if task.node_id is None else snapshot.nodes.get(task.node_id)
     is_up = node is not None and node.state is not NodeState.DOWN
     return not task.is_terminal and (is_up or task.node_id is None)
 
 
 def _has_its_ports(service: Service) -> bool:
-    """Whether the allocator has filled in the ports of the present spec."""
-    ports, asked = service.ports, service.spec.ports
+    """Return whether the allocator has assigned all ports of the current spec."""
+    ports, requested = service.ports, service.spec.ports
     return (
         ports is not None
-        and len(ports) == len(asked)
+        and len(ports) == len(requested)
         and all(
-            given.published is not None
-            and given == replace(wanted, published=wanted.published or given.published)
-            for given, wanted in zip(ports, asked, strict=True)
+            allocated.published is not None
+            and allocated == replace(desired, published=desired.published or allocated.published)
+            for allocated, desired in zip(ports, requested, strict=True)
         )
     )
 
 
 def _networks_without_vip(view: View, service: Service) -> tuple[Problem, ...]:
-    """Networks on which the service lacks its virtual address, as problems."""
-    has = {vip.network_id for vip in service.vips}
-    lacking = [network for network in vip_networks(view, service) if network.id not in has]
+    """Return a problem for each network on which the service has no virtual IP."""
+    allocated = {vip.network_id for vip in service.vips}
+    missing = [network for network in vip_networks(view, service) if network.id not in allocated]
     return tuple(
         Problem(cause=Cause(code=ProblemCode.NO_ADDRESS, facts=(("network", row.name),)))
-        for row in lacking
+        for row in missing
     )
 
 
 def _nowhere(view: View, snapshot: Snapshot, count: int) -> tuple[Problem, ...]:
-    """Why no node has a task of a global service, nor is to get one."""
+    """Explain why a global service has no task on any node and will not get one."""
     service = snapshot.service
-    is_somewhere = count > 0 or any(task.is_wanted for task in snapshot.tasks)
-    if service.spec.mode is not ServiceMode.GLOBAL or service.is_removing or is_somewhere:
+    has_tasks = count > 0 or any(task.is_wanted for task in snapshot.tasks)
+    if service.spec.mode is not ServiceMode.GLOBAL or service.is_removing or has_tasks:
         return ()
-    demand = Demands(view).of(snapshot.new_task(0, revision_for_new_slots(snapshot)))
+    requirements = Demands(view).of(snapshot.new_task(0, revision_for_new_slots(snapshot)))
     loads = loads_by_node(snapshot.nodes)
-    # A node that is back may take one again as soon as its old task has ended.
-    if demand is None or any(first_refusal(load, demand) is None for load in loads.values()):
+    # A node that has recovered can accept a task as soon as its old task has terminated.
+    if requirements is None or any(
+        first_refusal(load, requirements) is None for load in loads.values()
+    ):
         return ()
-    return (why_unplaceable(demand, loads),)
+    return (why_unplaceable(requirements, loads),)
 
 
 def _killed(tasks: Iterable[Task]) -> tuple[Problem, ...]:
-    """Running tasks of which the kernel has killed processes for memory."""
+    """Return a problem for each running task in which processes were OOM-killed."""
     return tuple(
         Problem(
             cause=Cause(
@@ -234,38 +251,46 @@ def _killed(tasks: Iterable[Task]) -> tuple[Problem, ...]:
 
 
 def _problems(service: Service, tasks: tuple[Task, ...]) -> tuple[Problem, ...]:
-    """The newest error of each slot that isn't well. Errors under an earlier spec don't count, nor
-    those of a slot that runs again, unless it fails again and again."""
-    present = [task for task in tasks if task.revision == service.task_revision]
-    sick = {
+    """Return the latest error of each unhealthy slot.
+
+    Errors from earlier specs are ignored, as are errors of slots that are running again and are not
+    in a restart loop.
+    """
+    current = [task for task in tasks if task.revision == service.task_revision]
+    unhealthy = {
         slot: task
-        for slot, task in _newest(present).items()
+        for slot, task in _newest(current).items()
         if task.steady_after_ns or not is_running(task)
     }
     failed = _newest(
         task
-        for task in present
-        if task.slot in sick and task.is_terminal and _why_replaced(task, sick[task.slot])
+        for task in current
+        if task.slot in unhealthy and task.is_terminal and _why_replaced(task, unhealthy[task.slot])
     )
     return _errors(
         (task, task if task.status.error else failed.get(slot))
-        for slot, task in sorted(sick.items())
+        for slot, task in sorted(unhealthy.items())
     )
 
 
 def _why_replaced(failed: Task | None, by: Task) -> str:
-    """The error of an ended task; "" without one. A restart loop needs none: its program may always
-    end with 0. Nor may it be known any more."""
+    """Return the error of a replaced task, or "" if there is none.
+
+    A restart loop is reported even without an error: the process may always exit with code 0, or
+    the failed task may have been deleted.
+    """
     if failed is None:
-        return "its tasks end again and again" if by.steady_after_ns else ""
+        return "its tasks keep exiting" if by.steady_after_ns else ""
     if by.steady_after_ns and failed.status.state is TaskState.COMPLETE:
-        return f"ended by itself (exit code {failed.status.exit_code or 0})"
+        return f"exited unexpectedly (exit code {failed.status.exit_code or 0})"
     return failed.status.error
 
 
 def _errors(found: Iterable[tuple[Task, Task | None]]) -> tuple[Problem, ...]:
-    """Different errors, each with the first slots that it concerns. The second task of each pair
-    has the error of the first."""
+    """Return each distinct error with the first few slots that it affects.
+
+    Each pair is a slot's current task and the task that holds its error.
+    """
     causes: dict[str, Cause] = {}
     tasks: dict[str, list[Task]] = {}
     for task, failed in found:
@@ -284,108 +309,119 @@ def _errors(found: Iterable[tuple[Task, Task | None]]) -> tuple[Problem, ...]:
 
 
 def _restarts(task: Task) -> int:
-    """How often the tasks before it failed; 0 for a service without a restart loop."""
+    """Return how many predecessors of a task failed, or 0 if it is not in a restart loop."""
     return task.attempt if task.steady_after_ns or task.run else 0
 
 
 def _newest(tasks: Iterable[Task]) -> dict[int, Task]:
-    """The newest task of each slot, except those that are to be removed. Where it was given up in
-    favour of an older one of the same revision, whose node is back, it is the older one."""
-    lasting = [task for task in tasks if task.desired_state is not DesiredState.REMOVE]
-    newest = _last(lasting)
-    if all(task.is_wanted for task in newest.values()):
-        return newest
-    unwanted = {slot: task.revision for slot, task in newest.items() if not task.is_wanted}
-    return newest | _last(
-        task for task in lasting if task.is_wanted and unwanted.get(task.slot) == task.revision
+    """Return the latest task of each slot, ignoring tasks that are marked for removal.
+
+    If that task was abandoned in favor of an older task of the same revision whose node has
+    recovered, the older task is returned instead.
+    """
+    remaining = [task for task in tasks if task.desired_state is not DesiredState.REMOVE]
+    latest = _last(remaining)
+    if all(task.is_wanted for task in latest.values()):
+        return latest
+    unwanted = {slot: task.revision for slot, task in latest.items() if not task.is_wanted}
+    return latest | _last(
+        task for task in remaining if task.is_wanted and unwanted.get(task.slot) == task.revision
     )
 
 
 def _last(tasks: Iterable[Task]) -> dict[int, Task]:
-    found: dict[int, Task] = {}
+    latest: dict[int, Task] = {}
     for task in tasks:
-        known = found.get(task.slot)
-        if known is None or (known.created_ns, known.id) < (task.created_ns, task.id):
-            found[task.slot] = task
-    return found
+        previous = latest.get(task.slot)
+        if previous is None or (previous.created_ns, previous.id) < (task.created_ns, task.id):
+            latest[task.slot] = task
+    return latest
 
 
 # --------------------------------------------------------------------------------------- jobs
 
 
 def _job_view(view: View, service: Service, tasks: tuple[Task, ...]) -> ServiceView:
-    """A job, by its newest run. A scheduled one is converged once its next run is planned, whatever
-    became of its runs. A global one doesn't wait for nodes that have no room, if others had."""
+    """Compute a job's status from its latest run.
+
+    A scheduled job is converged once its next run is planned, regardless of how its runs ended. A
+    global job does not wait for nodes without capacity once it has completed on the other nodes.
+    """
     job = service.job or JobStatus()
     run = service.newest_run
     active = {run.number for run in job.active}
     completed, given_up = _counts(run, tasks)
-    is_over = run is not None and run.completed == run.wanted and not run.is_active
+    is_finished = run is not None and run.completed == run.wanted and not run.is_active
     if run is None and job.runs:
         # A rollback has restored a spec without a run.
-        is_over = True
+        is_finished = True
     if service.spec.schedule is not None:
-        is_over = job.is_paused or job.next_ns is not None
+        is_finished = job.is_paused or job.next_ns is not None
     waiting = _without_room(run, tasks)
     missing = _on_nodes((view.get(Node, task.pinned_node_id or ""), task) for task in waiting)
-    without = {task.id for task in waiting}
-    tasks = tuple(task for task in tasks if task.id not in without)
-    found = ServiceView(
+    waiting_ids = {task.id for task in waiting}
+    tasks = tuple(task for task in tasks if task.id not in waiting_ids)
+    status = ServiceView(
         service=service,
         running=len({task.run_slot for task in tasks if task.run in active and is_running(task)}),
         desired=0 if service.is_removing else _desired(service, run, completed),
-        is_converged=not service.is_removing and (is_over or bool(waiting)),
+        is_converged=not service.is_removing and (is_finished or bool(waiting)),
         problems=(*_job_problems(run, tasks), *missing, *_killed(tasks))[:PROBLEMS_LIMIT],
         completed=completed,
         given_up=given_up,
     )
-    return with_phase(found)
+    return with_phase(status)
 
 
 def _without_room(run: Run | None, tasks: tuple[Task, ...]) -> list[Task]:
-    """The tasks that wait for room on their only node, once all others of a run have completed."""
+    """Return a run's tasks that wait for capacity on their node, if all the rest have completed."""
     if run is None or not run.is_active:
         return []
     live = [task for task in tasks if task.run == run.number and task.is_wanted]
-    left = [task for task in live if task.status.state is not TaskState.COMPLETE]
+    remaining = [task for task in live if task.status.state is not TaskState.COMPLETE]
     is_stuck = all(
         task.pinned_node_id is not None and task.node_id is None and task.status.error
-        for task in left
+        for task in remaining
     )
-    return left if is_stuck and len(left) < len(live) else []
+    return remaining if is_stuck and len(remaining) < len(live) else []
 
 
 def _counts(run: Run | None, tasks: tuple[Task, ...]) -> tuple[int, int]:
-    """The slots of a run that have completed, and those that have failed for good."""
+    """Return how many slots of a run have completed, and how many have failed permanently."""
     if run is None:
         return 0, 0
     if not run.is_active:
         return run.completed, run.wanted - run.completed
-    of_run = [task for task in tasks if task.run == run.number]
-    done = {task.slot for task in of_run if task.status.state is TaskState.COMPLETE}
-    live = {task.slot for task in of_run if task.is_wanted}
-    return len(done), len({task.slot for task in of_run} - done - live)
+    run_tasks = [task for task in tasks if task.run == run.number]
+    done = {task.slot for task in run_tasks if task.status.state is TaskState.COMPLETE}
+    live = {task.slot for task in run_tasks if task.is_wanted}
+    return len(done), len({task.slot for task in run_tasks} - done - live)
 
 
 def _desired(service: Service, run: Run | None, completed: int) -> int:
-    """As in Docker: of a replicated job how many tasks may run at a time, of a global one how many
-    have yet to complete."""
+    """Return a job's desired task count, as Docker reports it.
+
+    This is the maximum concurrency for a replicated job, and the number of incomplete tasks for a
+    global job.
+    """
     if service.spec.mode is ServiceMode.REPLICATED_JOB:
         return min(service.spec.max_concurrent or service.spec.replicas, service.spec.replicas)
     return run.wanted - completed if run is not None and run.is_active else 0
 
 
 def _job_problems(run: Run | None, tasks: tuple[Task, ...]) -> tuple[Problem, ...]:
-    """Why a run waits or has failed, or the newest error of each slot that hasn't completed."""
+    """Return why a run is waiting or has failed, or the latest error of each incomplete slot."""
     if run is None:
         return ()
     if run.message:
         return (Problem(text=f"run {run.number}: {run.message}"),)
-    of_run = sorted((t for t in tasks if t.run == run.number), key=lambda t: (t.created_ns, t.id))
-    newest = {task.slot: task for task in of_run}
-    failed = {task.slot: task for task in of_run if task.is_terminal and task.status.error}
+    run_tasks = sorted(
+        (t for t in tasks if t.run == run.number), key=lambda t: (t.created_ns, t.id)
+    )
+    latest = {task.slot: task for task in run_tasks}
+    failed = {task.slot: task for task in run_tasks if task.is_terminal and task.status.error}
     return _errors(
         (task, task if task.status.error else failed.get(slot))
-        for slot, task in newest.items()
+        for slot, task in latest.items()
         if task.status.state is not TaskState.COMPLETE
     )

@@ -1,6 +1,7 @@
-"""How far services are, worked out again only for those that a change may concern.
+"""Caches service status, and recomputes it only for services that a change may affect.
 
-Clients ask for it all the time: `skep service ls`, the web page, and all who wait for an update.
+Status is requested constantly: by `skep service ls`, the web UI, and every client that waits for an
+update.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from skep.manager.store.core.tables import View
 
 
 class ServiceViews:
-    """The views of services that clients have asked for; see `skep.manager.reconciler.index`."""
+    """A cache of the service views that clients request (see `skep.manager.reconciler.index`)."""
 
     kinds: tuple[type[Object], ...] = (Service, Revision, Task, Node, Network)
 
@@ -23,14 +24,14 @@ class ServiceViews:
         self._views: dict[str, ServiceView] = {}
 
     def of(self, view: View, service: Service) -> ServiceView:
-        """How far a service is."""
-        # One with a task on each node also depends on what all others use on each node.
+        """Return a service's status, from the cache if possible."""
+        # A global service also depends on every other service's resource usage on each node.
         if not service.spec.mode.is_counted:
             return service_view(view, service)
-        found = self._views.get(service.id)
-        if found is None:
-            found = self._views[service.id] = service_view(view, service)
-        return found
+        status = self._views.get(service.id)
+        if status is None:
+            status = self._views[service.id] = service_view(view, service)
+        return status
 
     def change(self, view: View, old: Object | None, new: Object | None) -> None:
         row: Any = new or old
@@ -49,7 +50,7 @@ class ServiceViews:
         return True
 
     def check(self, view: View) -> None:
-        for service_id, found in self._views.items():
+        for service_id, cached in self._views.items():
             service = view.get(Service, service_id)
             assert service is not None
-            assert found == service_view(view, service)
+            assert cached == service_view(view, service)

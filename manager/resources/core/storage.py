@@ -1,4 +1,4 @@
-"""Has the cluster provide shared storage."""
+"""Enables and reports on the cluster's built-in shared storage."""
 
 from __future__ import annotations
 
@@ -23,12 +23,16 @@ INSTALL = "install it with: apt-get install glusterfs-server"
 
 
 def enable_storage(tx: Transaction, request: EnableStorageRequest) -> StorageView:
-    """Begin with the storage on some nodes, or change which nodes may store. Raises CallError."""
+    """Enable shared storage, or change which nodes may hold its replicas.
+
+    Raises:
+        CallError: A node does not exist, exactly two nodes were given, or no node has GlusterFS.
+    """
     allowed = tuple(dict.fromkeys(find(tx, Node, ref).id for ref in request.nodes))
     if len(allowed) == COPIES - 1:
         raise failed_precondition(
-            "two copies alone could become two truths when the nodes lose each other; name one "
-            "node, or three and more",
+            "two nodes risk split-brain during a network partition; specify either one node or at "
+            "least three",
             "nodes",
         )
     nodes = {node.id: node for node in tx.all(Node)}
@@ -39,7 +43,9 @@ def enable_storage(tx: Transaction, request: EnableStorageRequest) -> StorageVie
     if not changed.bricks:
         changed = founded(changed, nodes)
     if not changed.bricks:
-        raise failed_precondition(f"no node has GlusterFS, which stores the files; {INSTALL}")
+        raise failed_precondition(
+            f"GlusterFS is required for shared storage but is not installed on any node; {INSTALL}"
+        )
     if pool is None:
         tx.create(changed)
     elif changed != pool:
@@ -48,41 +54,43 @@ def enable_storage(tx: Transaction, request: EnableStorageRequest) -> StorageVie
 
 
 def view_of(view: View) -> StorageView:
-    """The pool, and what users should know of it. Raises CallError if there is none."""
+    """Return the storage pool and its problems. Raise CallError if storage is not enabled."""
     pool = view.get(StoragePool, POOL_ID)
     if pool is None:
         raise CallError(
             Code.NOT_FOUND,
-            "this cluster provides no shared storage; begin with: skep storage enable",
+            "shared storage is not enabled in this cluster; enable it with: skep storage enable",
         )
     nodes = {node.id: node for node in view.all(Node)}
     return StorageView(pool=pool, problems=tuple(problems(pool, nodes)))
 
 
 def why_needed_for_storage(view: View, node: Node) -> str:
-    """Why a node can't be removed because of its copy of shared volumes; empty if it can."""
+    """Explain why a node's replica of shared volumes prevents its removal, or return ""."""
     pool = view.get(StoragePool, POOL_ID)
     if pool is None or role_of(pool, node.id) != "copy":
         return ""
-    nodes = {each.id: each for each in view.all(Node)}
+    nodes = {row.id: row for row in view.all(Node)}
     if len(pool.bricks) == 1:
         return (
-            f"node {node.name!r} has the only copy of shared volumes; --force removes it with them"
+            f"node {node.name!r} has the only copy of the shared volumes; use --force to remove "
+            "it and lose the data"
         )
-    other = next(brick.node_id for brick in pool.bricks[: COPIES - 1] if brick.node_id != node.id)
-    name = nodes[other].name if other in nodes else "another node"
-    if not is_ready(nodes, other) or other in behind(pool, nodes):
+    peer_id = next(brick.node_id for brick in pool.bricks[: COPIES - 1] if brick.node_id != node.id)
+    name = nodes[peer_id].name if peer_id in nodes else "another node"
+    if not is_ready(nodes, peer_id) or peer_id in behind(pool, nodes):
         return (
-            f"node {node.name!r} has the only whole copy of shared volumes, since {name} is away "
-            "or lacks files (skep storage status); --force removes it with them"
+            f"node {node.name!r} has the only complete copy of the shared volumes, because {name} "
+            "is unavailable or out of sync (skep storage status); use --force to remove it and "
+            "lose the data"
         )
     if node.state is NodeState.DOWN:
-        # Its copy is lost already, and another node takes its place once it is removed.
+        # Its replica is already lost, and another node replaces it once it is removed.
         return ""
-    after = "no other node could take its place"
+    outlook = "no other node can replace it"
     if candidates(pool, nodes):
-        after = "another node then begins to take its place"
+        outlook = "another node will replace it"
     return (
-        f"node {node.name!r} has one of the two copies of shared volumes, and {name} alone has the "
-        f"other; {after}. --force removes it all the same"
+        f"node {node.name!r} has one of the two copies of the shared volumes, and removing it "
+        f"leaves only the copy on {name}; {outlook}. Use --force to remove it anyway"
     )

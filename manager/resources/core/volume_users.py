@@ -1,9 +1,9 @@
-"""Finds the services that may use a volume, at a cost that their specs cannot multiply.
+"""Finds the services that may use a volume, at a bounded cost regardless of their specs.
 
-Within its quota, a deployer can store tens of thousands of templated volume names, and comparing
-one with a name can take a third of a millisecond. So a name is compared in full with at most
-`COMPARISONS_LIMIT` templates. Any further template matches if the name has its literal start and
-end. That errs on the safe side: the volume counts as used, and is not removed.
+A deployer can store tens of thousands of templated volume names within their quota, and matching
+one against a name can take a third of a millisecond. A name is therefore fully matched against at
+most `COMPARISONS_LIMIT` templates. Any further template matches if the name has its literal prefix
+and suffix. This errs on the safe side: the volume counts as used and is not removed.
 """
 
 from __future__ import annotations
@@ -29,12 +29,12 @@ class VolumeMatcher:
         self._results: dict[str, bool] = {}
 
     def is_used_by(self, spec: ServiceSpec) -> bool:
-        """Whether a service's tasks may mount the volume, or write to the host path."""
+        """Return whether a service's tasks may mount the volume or write to the host path."""
         sources = _list_paths(spec) if self._name.startswith("/") else _list_volumes(spec)
         return any(map(self.matches, sources))
 
     def matches(self, source: str) -> bool:
-        """Whether the source of a mount is the name, or a template that may expand to it."""
+        """Return whether a mount source is the name, or a template that may expand to it."""
         if "{{" not in source:
             return source == self._name
         start, end = _find_literal_ends(source)
@@ -46,7 +46,7 @@ class VolumeMatcher:
 
 
 class VolumeUsers:
-    """An index of the mounts of the services that `view` has when this is created."""
+    """An index of the mounts of all services in `view`, as of construction."""
 
     def __init__(self, view: View) -> None:
         self._services = list(view.all(Service))
@@ -65,7 +65,7 @@ class VolumeUsers:
 
 
 class _Index:
-    """Service names by the sources of their mounts, and templates by their literal ends."""
+    """Maps mount sources to service names, and literal prefixes and suffixes to templates."""
 
     def __init__(self, sources_by_service: Iterable[tuple[str, list[str]]]) -> None:
         self._users: dict[str, list[str]] = {}
@@ -98,7 +98,7 @@ class _Index:
 
 
 def _find_literal_ends(template: str) -> tuple[str, str]:
-    """Return the start and the end of all expansions. "{{-" and "-}}" remove adjacent spaces."""
+    """Return a template's literal prefix and suffix. "{{-" and "-}}" trim adjacent spaces."""
     return template.partition("{{")[0].rstrip(), template.rpartition("}}")[2].lstrip()
 
 

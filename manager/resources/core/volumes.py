@@ -1,8 +1,9 @@
-"""Named volumes: creating and removing their rows, and what specs that only name one take from it.
+"""Creates and removes named volumes, and fills in their drivers in service specs.
 
-The files are on nodes. When the row is removed, each node is left with an entry in
-`Node.removed_volumes`, and deletes them as soon as it can. Those of shared volumes are deleted by
-`skep.manager.nodeproxy.volumes`."""
+The data lives on nodes. When a volume's row is removed, each node gets an entry in
+`Node.removed_volumes` and deletes the data as soon as it can. The data of shared volumes is deleted
+by `skep.manager.nodeproxy.volumes`.
+"""
 
 from __future__ import annotations
 
@@ -36,24 +37,29 @@ from skep.manager.store.core.transaction import Transaction
 NewId = Callable[[], str]
 
 REMOVED_LIMIT = 1000
-"""The removed volumes of one deployer whose files a node may have yet to delete. They count to no
-quota any more, and a task that doesn't end can keep them."""
+"""Maximum number of one deployer's removed volumes that may await deletion on a node. They no
+longer count toward any quota, and a task that never exits can block their deletion.
+"""
 
 
 def create_volume(tx: Transaction, request: CreateVolumeRequest, new_id: NewId) -> VolumeView:
-    """Create a volume, or return the present one if it is the same. Raises Rejected, or CallError
-    when the name is taken."""
+    """Create a volume, or return the existing volume if it is identical.
+
+    Raises:
+        Rejected: The name, labels or driver options are invalid.
+        CallError: A different volume with this name exists.
+    """
     if not VOLUME_NAME.fullmatch(request.name):
         raise refuse(
             "name",
-            f"{request.name[:80]!r} can't be a volume's name; use letters, digits, '_', '.' and "
-            "'-'",
+            f"invalid volume name {request.name[:80]!r}: must contain only letters, digits, '_', "
+            "'.' and '-'",
         )
     check_labels(request.labels, "labels")
     check_labels(request.driver_options, "driver_options")
     driver = "" if request.driver == LOCAL else request.driver
     if driver == SHARED and request.driver_options:
-        raise refuse("driver_options", "the driver 'shared' has no options")
+        raise refuse("driver_options", "the 'shared' driver does not accept options")
     row = tx.named(Volume, request.name)
     if row is None:
         row = Volume(
@@ -66,24 +72,29 @@ def create_volume(tx: Transaction, request: CreateVolumeRequest, new_id: NewId) 
         tx.create(row)
     elif (row.driver, row.driver_options) != (driver, request.driver_options):
         raise already_exists(
-            f"name: a volume called {request.name!r} already exists, with {_described(row)}; "
-            "choose another name",
+            f"name: a volume named {request.name!r} already exists with {_described(row)}; choose "
+            "another name",
             "name",
         )
     return next(iter(volume_views(tx, [row])))
 
 
 def with_drivers(tx: Transaction, spec: ServiceSpec, field: str, stack: str = "") -> ServiceSpec:
-    """The spec whose mounts have the drivers of existing volumes that they only name. Shared
-    volumes that it uses first get a row. Raises CallError for one that exists with another
-    driver, or whose files the service's new engine would not find."""
+    """Fill in the drivers of existing volumes that a spec references only by name.
+
+    A row is created for each shared volume on first use.
+
+    Raises:
+        CallError: A volume exists with an incompatible driver, or the service's new engine cannot
+            access its data.
+    """
     run = spec.task.run
     mounts = []
-    for place, mount in enumerate(run.mounts):
+    for index, mount in enumerate(run.mounts):
         if mount.kind is MountKind.VOLUME and mount.source and "{{" not in mount.source:
-            where = f"{field}.task.run.mounts[{place}]"
-            mount = _with_driver(tx, mount, where, stack)
-            _check_engine(tx, spec, mount, where)
+            path = f"{field}.task.run.mounts[{index}]"
+            mount = _with_driver(tx, mount, path, stack)
+            _check_engine(tx, spec, mount, path)
         mounts.append(mount)
     if tuple(mounts) == run.mounts:
         return spec
@@ -94,7 +105,7 @@ def _with_driver(tx: Transaction, mount: Mount, field: str, stack: str) -> Mount
     row = tx.named(Volume, mount.source)
     if row is None:
         if mount.driver == SHARED:
-            # Its files are found by its name, so that needs no other id.
+            # Its data is located by name, so the name doubles as the ID.
             id_ = VolumeId(mount.source)
             labels = mount.labels
             tx.create(Volume(id=id_, name=id_, stack=stack, driver=SHARED, labels=labels))
@@ -103,16 +114,18 @@ def _with_driver(tx: Transaction, mount: Mount, field: str, stack: str) -> Mount
         return replace(mount, driver=row.driver, driver_options=row.driver_options)
     if SHARED in (mount.driver, row.driver) and mount.driver != row.driver:
         raise failed_precondition(
-            f"{field}.source: volume {row.name!r} exists with {_described(row)}, and its files "
-            "can't follow to another; choose another name",
+            f"{field}.source: volume {row.name!r} already exists with {_described(row)}, and its "
+            "data cannot be moved to a different driver; choose another name",
             f"{field}.source",
         )
     return mount
 
 
 def _check_engine(view: View, spec: ServiceSpec, mount: Mount, field: str) -> None:
-    """Each engine stores local volumes separately, so a service that changes its engine would start
-    with an empty one."""
+    """Reject an engine change that would give a service an empty volume.
+
+    Each engine stores its local volumes separately.
+    """
     row, current = view.named(Volume, mount.source), view.named(Service, spec.name)
     if row is None or not is_node_local(mount) or mount.is_movable or mount.driver_options:
         return
@@ -122,10 +135,9 @@ def _check_engine(view: View, spec: ServiceSpec, mount: Mount, field: str) -> No
     engines = {place.engine for place in places if place.service_name == spec.name} - {""}
     if engines and spec.task.engine not in engines:
         raise failed_precondition(
-            f"{field}.source: volume {row.name!r} has the data of engine {min(engines)!r}, which "
-            f"engine {spec.task.engine!r} cannot mount; use another volume, and move the files "
-            "with "
-            "'skep volume backup' and 'skep volume restore'",
+            f"{field}.source: volume {row.name!r} was created by engine {min(engines)!r} and "
+            f"cannot be mounted by engine {spec.task.engine!r}; use another volume and move the "
+            "data with 'skep volume backup' and 'skep volume restore'",
             f"{field}.source",
         )
 
@@ -136,15 +148,18 @@ def _described(row: Volume) -> str:
 
 
 def remove_volume(tx: Transaction, request: RemoveRequest) -> RemoveResponse:
-    """Remove an unused volume, and have all nodes delete the files that they have of it. For a bind
-    mount, this only forgets where its data is. A row with an invalid name has no files or users."""
+    """Remove an unused volume and schedule the deletion of its data on all nodes.
+
+    For a bind mount, only the record of its location is removed. A row with an invalid name has no
+    data or users.
+    """
     row = find(tx, Volume, request.ref)
     if not row.is_bind and why_invalid_name(row.name):
         tx.remove(Volume, row.id)
         return RemoveResponse(id=row.id, name=row.name)
-    why = why_needed(tx, f"volume {row.name!r}", VolumeMatcher(row.name).is_used_by)
-    if why := why or _why_retained(tx, row) or why_locked(row):
-        raise failed_precondition(why)
+    reason = why_needed(tx, f"volume {row.name!r}", VolumeMatcher(row.name).is_used_by)
+    if reason := reason or _why_retained(tx, row) or why_locked(row):
+        raise failed_precondition(reason)
     tx.remove(Volume, row.id)
     if row.is_bind:
         return RemoveResponse(id=row.id, name=row.name)
@@ -160,28 +175,28 @@ def remove_volume(tx: Transaction, request: RemoveRequest) -> RemoveResponse:
         for node in nodes_with_engine_of(tx, place.node_id, place.engine):
             removed.setdefault(node.id, {})[place.engine] = entry
     for node_id, entries in removed.items():
-        if (found := tx.get(Node, node_id)) is not None:
-            _check_removed(found, row.owner)
-            left = (*found.removed_volumes, *entries.values())
-            tx.update(replace(found, removed_volumes=left))
+        if (current := tx.get(Node, node_id)) is not None:
+            _check_removed(current, row.owner)
+            pending = (*current.removed_volumes, *entries.values())
+            tx.update(replace(current, removed_volumes=pending))
     return RemoveResponse(id=row.id, name=row.name, nodes=tuple(removed))
 
 
 def _check_removed(node: Node, owner: str) -> None:
-    if owner and sum(each.owner == owner for each in node.removed_volumes) >= REMOVED_LIMIT:
+    if owner and sum(entry.owner == owner for entry in node.removed_volumes) >= REMOVED_LIMIT:
         raise failed_precondition(
-            f"node {node.name!r} has yet to delete the files of {REMOVED_LIMIT} removed volumes of "
-            f"{owner}; try again when it is up and the tasks that used them have ended"
+            f"node {node.name!r} still has to delete {REMOVED_LIMIT} removed volumes of {owner}; "
+            "try again once the node is up and the tasks that used them have exited"
         )
 
 
 def volume_views(view: View, rows: Iterable[Volume]) -> tuple[VolumeView, ...]:
-    """Volumes and the services that use them."""
+    """Return volumes with the services that use them."""
     return tuple(iterate_volume_views(view, rows))
 
 
 def iterate_volume_views(view: View, rows: Iterable[Volume]) -> Iterator[VolumeView]:
-    """Like `volume_views`, but one at a time, so that the caller can pause between them."""
+    """Yield volume views one at a time, so that the caller can pause between them."""
     users = VolumeUsers(view)
     for row in rows:
         names = users.find(row.name) | {service.name for service in _owners(view, row)}
@@ -189,7 +204,7 @@ def iterate_volume_views(view: View, rows: Iterable[Volume]) -> Iterator[VolumeV
 
 
 def only_loses_volumes(before: Object | None, after: Object | None) -> bool:
-    """Whether nothing of a node changes but the removed volumes whose files it is to delete."""
+    """Return whether a change affects nothing but a node's `removed_volumes`."""
     if not isinstance(before, Node) or not isinstance(after, Node):
         return False
     written = replace(before, version=after.version, updated_ns=after.updated_ns)
@@ -197,14 +212,18 @@ def only_loses_volumes(before: Object | None, after: Object | None) -> bool:
 
 
 def uses(spec: ServiceSpec, volume: str) -> bool:
-    """Whether a service's tasks may mount a volume, or write to a host path: by its name, or by a
-    template that can expand to it. For many specs, use one `VolumeMatcher`."""
+    """Return whether a service's tasks may mount a volume or write to a host path.
+
+    Both literal names and templates are matched. To check many specs, reuse one `VolumeMatcher`.
+    """
     return VolumeMatcher(volume).is_used_by(spec)
 
 
 def why_in_use(view: View, volume: Volume) -> str:
-    """Which tasks have a volume mounted, or are being prepared with it; empty if there are none. A
-    task without a node does not count."""
+    """Describe the tasks that have a volume mounted or are preparing to, or return "".
+
+    Unassigned tasks are ignored.
+    """
     placed = (task for task in view.all(Task) if task.node_id is not None and not task.is_terminal)
     matcher = VolumeMatcher(volume.name)
     users = [task for task in placed if _mounts(view, task, volume, matcher)]
@@ -212,7 +231,7 @@ def why_in_use(view: View, volume: Volume) -> str:
 
 
 def _mounts(view: View, task: Task, volume: Volume, matcher: VolumeMatcher) -> bool:
-    # Once a task is prepared, it is known whether its image still declares the volume.
+    # Only a prepared task reports whether its image still declares the volume.
     is_prepared = order(task.status.state) >= order(TaskState.READY)
     anonymous = task.status.volumes if is_prepared else task.volumes
     if any(name == volume.name for _, name in anonymous):
@@ -222,7 +241,7 @@ def _mounts(view: View, task: Task, volume: Volume, matcher: VolumeMatcher) -> b
 
 
 def _why_retained(view: View, volume: Volume) -> str:
-    """Which tasks have a retained anonymous volume or wait for it; empty if there are none."""
+    """Describe the tasks that use or wait for a retained anonymous volume, or return ""."""
     matcher = VolumeMatcher(volume.name)
     users = [
         task
@@ -234,7 +253,7 @@ def _why_retained(view: View, volume: Volume) -> str:
 
 
 def _owners(view: View, volume: Volume) -> list[Service]:
-    """The services that get a retained anonymous volume."""
+    """Return the services that a retained anonymous volume belongs to."""
     names = () if volume.anonymous is None else volume.anonymous.services
     services = filter(None, (view.named(Service, name) for name in names))
     return [service for service in services if volumes_of_service(view, service, [volume])]
@@ -249,34 +268,38 @@ def _describe_users(volume: Volume, tasks: Iterable[Task]) -> str:
 
 
 def renew_volume(tx: Transaction, request: RenewVolumeRequest) -> VolumeView:
-    """Let the slots go on that have lost a volume, or accept the files of an interrupted restore.
-    Raises CallError if there is nothing to decide."""
+    """Unblock slots that have lost a volume, or accept the result of an interrupted restore.
+
+    Raises:
+        CallError: The volume is neither lost nor partially restored, or is not usable yet.
+    """
     row = find(tx, Volume, request.ref)
     node = find(tx, Node, request.node) if request.node else None
     if request.accepts_partial and row.partly_restored_on and not row.restore_id:
         return next(iter(volume_views(tx, [_accept_partial(tx, row, node)])))
-    if why := why_unusable(row):
-        raise failed_precondition(why)
+    if reason := why_unusable(row):
+        raise failed_precondition(reason)
     if not row.lost:
         raise failed_precondition(
-            f"volume {row.name!r} was not lost with a node; to begin again with an empty one, "
-            "remove its files in a task"
+            f"volume {row.name!r} was not lost with a node; to start over with an empty volume, "
+            "delete its files from within a task"
         )
     return next(iter(volume_views(tx, [resolve_loss(tx, row, node)])))
 
 
 def _accept_partial(tx: Transaction, volume: Volume, node: Node | None) -> Volume:
-    """End an interrupted restore as if it had succeeded, and return the changed row."""
+    """Treat an interrupted restore as successful, and return the updated row."""
     node_id = volume.partly_restored_on[0] if node is None else node.id
     if not why_incomplete(volume, node_id):
         raise failed_precondition(why_unusable(volume))
     volume = release(tx, volume, node_id)
     if node is None and volume.partly_restored_on:
         raise failed_precondition(
-            f"volume {volume.name!r} is partly restored on several nodes; choose one with --node",
+            f"volume {volume.name!r} is partially restored on several nodes; choose one with "
+            "--node",
             "node",
         )
-    # A restore on a node that has a copy of its own was not meant for the lost slots.
+    # A restore on a node that has its own copy was not meant for the lost slots.
     if volume.lost and all(place.node_id != node_id for place in volume.places):
         return resolve_loss(tx, volume, tx.get(Node, node_id))
     return volume

@@ -39,7 +39,7 @@ def continue_stack(tx: Transaction, stack_id: str, new_id: Callable[[], str]) ->
     step = Transaction(tx, tx.now_ns)
     caller = step.caller = act_for(tx, stack.update.author)
     scoped = StackTransaction(step, stack_id)
-    again_ns = advance(scoped, stack_id, new_id)
+    retry_at_ns = advance(scoped, stack_id, new_id)
     step.merge(scoped)
     after = step.get(Stack, stack_id)
     assert after is not None, stack_id
@@ -55,18 +55,18 @@ def continue_stack(tx: Transaction, stack_id: str, new_id: Callable[[], str]) ->
             return None
         audit_deferred(step, action, stack.name)
     tx.merge(step)
-    return again_ns
+    return retry_at_ns
 
 
 def _pause(update: StackUpdate, why: str, now_ns: int) -> StackUpdate:
     reason = f"its next step is not allowed: {why}"
     if update.state.is_rollback:
-        message = f"{update.message}; the rollback is paused, because {reason}"
+        message = f"{update.message}; the rollback is paused because {reason}"
         return replace(update, state=UpdateState.ROLLBACK_PAUSED, ended_ns=now_ns, message=message)
     return replace(
         update,
         state=UpdateState.PAUSED,
         ended_ns=now_ns,
         reason=reason,
-        message=f"paused, because {reason}",
+        message=f"paused because {reason}",
     )

@@ -1,8 +1,8 @@
-"""The order in which the services of a stack change, by `StackSpec.dependencies`.
+"""Orders the changes to a stack's services according to `StackSpec.dependencies`.
 
-A dependency is a gate that a release passes once: before its first task is created. Tasks that are
-replaced, moved or added later wait for nothing, and a closed gate stops nothing: until it opens,
-the service is as it was.
+A release's dependencies are checked once, before its first task is created. Tasks that are
+replaced, rescheduled or added later do not wait. An unmet dependency never stops anything: until it
+is met, the service keeps running unchanged.
 """
 
 from __future__ import annotations
@@ -28,15 +28,15 @@ _NEEDS = {
     Condition.HEALTHY: "to be healthy",
     Condition.COMPLETED: "to complete",
 }
-# A new service may crash until another one is there that isn't named as a dependency.
+# A new service may crash until an undeclared dependency becomes available.
 LOOP_LIMIT_NS = 60 * SECOND_NS
-# Most programs that can't work at all end sooner.
+# Most processes that cannot start at all exit sooner than this.
 NEW_SERVICE_NS = SECOND_NS
 _FAILED = (Phase.PAUSED, Phase.ROLLING_BACK, Phase.ROLLED_BACK, Phase.ROLLBACK_PAUSED)
 
 
 class Progress:
-    """How far the services of a stack are at one time, for its update."""
+    """Evaluates the progress and dependencies of a stack's services at one point in an update."""
 
     def __init__(self, view: View, stack: Stack, update: StackUpdate, now_ns: int) -> None:
         self._view = view
@@ -48,59 +48,64 @@ class Progress:
         for dependency in stack.spec.dependencies:
             self._needs.setdefault(dependency.service, []).append(dependency)
             self._needed_by.setdefault(dependency.on, []).append(dependency)
-        self.specs: Mapping[str, ServiceSpec] = {each.name: each for each in stack.spec.services}
+        self.specs: Mapping[str, ServiceSpec] = {spec.name: spec for spec in stack.spec.services}
         self._changes = {change.name: change for change in update.services}
         self._seen: dict[str, ServiceView | None] = {}
-        # These read all tasks of a service, on which hundreds of others may depend.
+        # Cached, because each check reads all tasks of a service that may have hundreds of
+        # dependents.
         self._closed_gates: dict[tuple[str, Condition, bool], str] = {}
         self._proven: dict[str, int] = {}
 
     def service(self, name: str) -> ServiceView | None:
-        """A service of the stack; None while it doesn't exist."""
+        """Return the status of one of the stack's services, or None if it does not exist."""
         if name not in self._seen:
             row = self._view.named(Service, name)
             self._seen[name] = None if row is None else service_view(self._view, row)
         return self._seen[name]
 
     def forget(self, name: str) -> None:
-        """Read a service again, since it was changed."""
+        """Discard the cached state of a service that has changed."""
         self._seen.pop(name, None)
         self._closed_gates.clear()
         self._proven.pop(name, None)
 
-    # ---------------------------------------------------------------------------- one change
+    # ------------------------------------------------------------------------ service changes
 
     def obstacle(self, change: ServiceChange, old: ServiceSpec | None) -> str:
-        """The reason why a service has to wait; "" if its change may begin. `old` is its spec
-        before that."""
+        """Return why a service must wait, or "" if its change can start.
+
+        `old` is the service's spec before the change.
+        """
         is_same = old is not None and not needs_new_tasks(old, self.specs[change.name])
         if is_same and not change.is_restarted:
-            # More replicas, or other labels, of a release that has passed its gates.
+            # Scaling or relabeling a release whose dependencies were already met.
             return ""
         for dependency in self._of(change.name):
-            if why := self._closed(dependency):
-                return why
+            if reason := self._closed(dependency):
+                return reason
         return ""
 
     def is_done(self, change: ServiceChange) -> bool:
-        """Whether nothing is left to do about a service, or nothing that others need."""
-        found = self.service(change.name)
-        if found is None or change.is_waiting:
+        """Return whether a service's change is finished, or no longer blocks other services."""
+        status = self.service(change.name)
+        if status is None or change.is_waiting:
             return not change.is_waiting
         if self._is_dropped(change):
             return True
-        if self._is_well(found):
-            return self._proven_ns(change, found) <= self._now_ns
+        if self._is_well(status):
+            return self._proven_ns(change, status) <= self._now_ns
         may_fail = change.is_retained or self.is_optional(change.name)
-        return may_fail and bool(self._why_failed(change, found))
+        return may_fail and bool(self._why_failed(change, status))
 
     def retained_failure(self, change: ServiceChange) -> str:
-        """Why a service that the rollback leaves on its new version has failed; "" if it hasn't."""
+        """Return why a service that a rollback left on its new version has failed, or ""."""
         view = self.service(change.name)
         return self._why_failed(change, view) if change.is_retained and view else ""
 
     def _proven_ns(self, change: ServiceChange, found: ServiceView) -> int:
-        """When a new service has run for long enough to count as well; 0 for others."""
+        """Return when a new service has run long enough to count as healthy, or 0 if it is not
+        new.
+        """
         if change.before is not None or found.service.spec.mode.is_job:
             return 0
         name = found.service.name
@@ -111,112 +116,118 @@ class Progress:
         return self._proven[name]
 
     def failure(self) -> tuple[str, str] | None:
-        """The service that the update fails with, and why; None while it may succeed. Services that
-        others can do without don't count."""
+        """Return the service that fails the update and the reason, or None if it may still succeed.
+
+        Optional dependencies are ignored.
+        """
         for change in self._update.services:
-            found = self.service(change.name)
-            is_free = self.is_optional(change.name) or self._is_dropped(change)
-            if change.is_waiting or found is None or is_free:
+            status = self.service(change.name)
+            is_ignored = self.is_optional(change.name) or self._is_dropped(change)
+            if change.is_waiting or status is None or is_ignored:
                 continue
-            if why := self._why_failed(change, found):
-                return change.name, why
+            if reason := self._why_failed(change, status):
+                return change.name, reason
         waiting = (change for change in self._update.services if change.is_waiting)
         return next(filter(None, map(self._waits_in_vain, waiting)), None)
 
     def _is_dropped(self, change: ServiceChange) -> bool:
-        """Whether an earlier update has left a service unfinished that the stack no longer
-        names."""
+        """Return whether a change is left over from an earlier update and no longer in the spec."""
         return self._update.state is UpdateState.UPDATING and change.name not in self.specs
 
     def _why_failed(self, change: ServiceChange, found: ServiceView) -> str:
         update = found.service.update
         if self._is_well(found):
-            is_taken_back = found.service.is_rolled_back
-            return update.reason or update.message if is_taken_back and update else ""
+            is_rolled_back = found.service.is_rolled_back
+            return update.reason or update.message if is_rolled_back and update else ""
         if found.phase in _FAILED and update is not None and not update.is_requested:
             return update.reason or update.message
         if found.phase is Phase.GAVE_UP:
-            return _problems(found) or "its tasks have ended"
+            return _problems(found) or "its tasks have exited"
         if change.before is None and self._is_looping(change, found):
             return _problems(found)
         return self._lateness(change, found)
 
     def _is_looping(self, change: ServiceChange, found: ServiceView) -> bool:
-        """Whether the tasks of a new service have ended again and again for long enough. One for
-        which others wait, or that has a health check, has until its deadline."""
+        """Return whether a new service has been in a restart loop long enough to count as failed.
+
+        A service that has a health check, or that other services are waiting for, gets until its
+        deadline.
+        """
         is_awaited = any(
-            each.is_required and self._is_waiting(each.service)
-            for each in self._needed_by.get(change.name, ())
+            dependency.is_required and self._is_waiting(dependency.service)
+            for dependency in self._needed_by.get(change.name, ())
         )
         has_restarts = any(problem.restarts for problem in found.problems)
-        is_free = found.service.spec.task.run.health is None and not is_awaited
-        return is_free and has_restarts and self._now_ns >= change.since_ns + LOOP_LIMIT_NS
+        is_eligible = found.service.spec.task.run.health is None and not is_awaited
+        return is_eligible and has_restarts and self._now_ns >= change.since_ns + LOOP_LIMIT_NS
 
     def _is_waiting(self, name: str) -> bool:
         change = self._changes.get(name)
         return change is not None and change.is_waiting
 
     def stuck(self, change: ServiceChange) -> str:
-        """Why a service that is taken back doesn't get there; "" if it may."""
-        found = self.service(change.name)
-        if found is None or self.is_done(change):
+        """Return why a service's rollback is stuck, or "" if it can still succeed."""
+        status = self.service(change.name)
+        if status is None or self.is_done(change):
             return change.message if change.is_waiting else ""
-        if found.phase in (Phase.ROLLBACK_PAUSED, Phase.GAVE_UP):
-            return _problems(found) or "its rollback is paused"
-        return self._lateness(change, found)
+        if status.phase in (Phase.ROLLBACK_PAUSED, Phase.GAVE_UP):
+            return _problems(status) or "its rollback is paused"
+        return self._lateness(change, status)
 
     def _is_well(self, found: ServiceView) -> bool:
-        """Whether a service runs as specified, but for slots that no node suits."""
+        """Return whether a service is running as specified, ignoring unschedulable slots."""
         if found.is_converged or _is_updated(found):
             return True
         if found.phase is not Phase.STARTING or not found.running:
             return False
         tasks = self._view.tasks_of_service(found.service.id)
-        late = [
+        pending = [
             task for task in tasks if task.is_wanted and task.status.state is not TaskState.RUNNING
         ]
-        return bool(late) and all(map(_has_no_node, late))
+        return bool(pending) and all(map(_has_no_node, pending))
 
     def is_optional(self, name: str) -> bool:
-        """Whether others depend on a service, and all of them can do without it."""
+        """Return whether a service has dependents and is optional for all of them."""
         return name in self._optional
 
     def next_ns(self, changes: Sequence[ServiceChange]) -> int | None:
-        """When a deadline of these changes ends next."""
-        ends = []
+        """Return the earliest upcoming deadline of these changes, if any."""
+        deadlines = []
         for change in changes:
-            for name in (change.name, *(each.on for each in self._of(change.name))):
-                found, of = self.service(name), self._changes.get(name, change)
-                if found is not None and _has_deadline(found):
-                    ends.append(self._ends_ns(of, found))
-                elif found is not None:
-                    ends.append(self._proven_ns(of, found))
-        return min((at for at in ends if at > self._now_ns), default=None)
+            for name in (change.name, *(dependency.on for dependency in self._of(change.name))):
+                status, related = self.service(name), self._changes.get(name, change)
+                if status is not None and _has_deadline(status):
+                    deadlines.append(self._ends_ns(related, status))
+                elif status is not None:
+                    deadlines.append(self._proven_ns(related, status))
+        return min((deadline for deadline in deadlines if deadline > self._now_ns), default=None)
 
-    # ---------------------------------------------------------------------------- one gate
+    # --------------------------------------------------------------------------- dependencies
 
     def _of(self, name: str) -> list[Dependency]:
         return self._needs.get(name, [])
 
     def _closed(self, dependency: Dependency) -> str:
-        """The reason why a dependency is closed; "" once it is met, or can be done without."""
-        gate = dependency.on, dependency.condition, dependency.is_required
-        if gate not in self._closed_gates:
-            self._closed_gates[gate] = self._explain_gate(dependency)
-        return self._closed_gates[gate]
+        """Return why a dependency is not met, or "" if it is met or can be skipped."""
+        key = dependency.on, dependency.condition, dependency.is_required
+        if key not in self._closed_gates:
+            self._closed_gates[key] = self._explain_gate(dependency)
+        return self._closed_gates[key]
 
     def _explain_gate(self, dependency: Dependency) -> str:
         on, condition = dependency.on, dependency.condition
-        words = f"waits for {on} {_NEEDS[condition]}"
-        change, found = self._changes.get(on), self.service(on)
+        message = f"waiting for {on} {_NEEDS[condition]}"
+        change, status = self._changes.get(on), self.service(on)
         if change is not None and change.is_waiting:
-            return words
-        if found is None:
-            return words if on in self.specs and dependency.is_required else ""
-        if self._is_met(found, condition, is_changed=change is not None):
+            return message
+        if status is None:
+            return message if on in self.specs and dependency.is_required else ""
+        if self._is_met(status, condition, is_changed=change is not None):
             return ""
-        is_lost = found.phase in (*_FAILED, Phase.GAVE_UP) or bool(self._lateness(change, found))
-        return "" if is_lost and not dependency.is_required else words
+        has_failed = status.phase in (*_FAILED, Phase.GAVE_UP) or bool(
+            self._lateness(change, status)
+        )
+        return "" if has_failed and not dependency.is_required else message
 
     def _is_met(self, found: ServiceView, condition: Condition, *, is_changed: bool) -> bool:
         if found.service.spec.mode.is_job:
@@ -228,13 +239,13 @@ class Progress:
         if is_changed and found.service.update is not None:
             return self._is_well(found)
         if self._is_well(found):
-            return True  # Perhaps without any replica.
+            return True  # Possibly with zero replicas.
         if condition is Condition.HEALTHY:
             return not is_changed and found.running > 0
         return found.running > 0 or self._has_started(found)
 
     def _has_started(self, found: ServiceView) -> bool:
-        """Whether a program runs whose health is tested, since its `post_start` is over."""
+        """Return whether a task has finished `post_start` and is awaiting its health check."""
         tasks = self._view.tasks_of_service(found.service.id)
         return any(
             task.is_wanted
@@ -246,31 +257,36 @@ class Progress:
     # ---------------------------------------------------------------------------- deadlines
 
     def _waits_in_vain(self, change: ServiceChange) -> tuple[str, str] | None:
-        """The service that a waiting one needs and won't get, and why. A job is waited for as long
-        as it runs."""
+        """Return a required dependency that can no longer be met and the reason, if any.
+
+        A running job has no deadline.
+        """
         for dependency in self._of(change.name):
-            found, of = self.service(dependency.on), self._changes.get(dependency.on)
+            status, dependency_change = (
+                self.service(dependency.on),
+                self._changes.get(dependency.on),
+            )
             if not dependency.is_required or not self._closed(dependency):
                 continue
-            if found is None or found.phase is Phase.REMOVING:
+            if status is None or status.phase is Phase.REMOVING:
                 if not self._is_waiting(dependency.on):
                     return dependency.on, "it was removed"
                 continue
-            if found.phase is Phase.GAVE_UP:
-                return dependency.on, _problems(found) or "its tasks have ended"
-            if why := self._lateness(of, found):
-                return dependency.on, why
+            if status.phase is Phase.GAVE_UP:
+                return dependency.on, _problems(status) or "its tasks have exited"
+            if reason := self._lateness(dependency_change, status):
+                return dependency.on, reason
         return None
 
     def _lateness(self, change: ServiceChange | None, found: ServiceView) -> str:
-        """Why a service that isn't well has had enough time; "" if it hasn't."""
+        """Return a message if an unhealthy service has missed its deadline, or "" otherwise."""
         if not _has_deadline(found) or self._now_ns < self._ends_ns(change, found):
             return ""
         limit_s = found.service.spec.update.healthy_deadline_ns / SECOND_NS
-        return f"not healthy after {limit_s:g} s ({_problems(found) or 'it still starts'})"
+        return f"not healthy after {limit_s:g} s ({_problems(found) or 'still starting'})"
 
     def _ends_ns(self, change: ServiceChange | None, found: ServiceView) -> int:
-        """When a service must be healthy."""
+        """Return the time by which a service must be healthy."""
         since_ns = change.since_ns if change is not None and change.since_ns else 0
         health, spec = found.service.spec.task.run.health, found.service.spec
         start_ns = 0 if health is None else health.start_bound_ns
@@ -284,8 +300,10 @@ def _has_no_node(task: Task) -> bool:
 
 
 def _is_updated(found: ServiceView) -> bool:
-    """Whether the update to the service's present spec is over. Slots that it was allowed to leave
-    out may still fail."""
+    """Return whether the update to the service's current spec has completed.
+
+    Slots that the update was allowed to skip may still be failing.
+    """
     update, service = found.service.update, found.service
     return (
         update is not None
@@ -295,8 +313,10 @@ def _is_updated(found: ServiceView) -> bool:
 
 
 def _has_deadline(found: ServiceView) -> bool:
-    """Whether a service has to become healthy in time. A job may run for as long as it needs, and
-    an update has deadlines of its own."""
+    """Return whether a service must become healthy by a deadline.
+
+    Jobs may run for as long as they need, and updates have separate deadlines.
+    """
     is_changing = found.phase in (Phase.UPDATING, Phase.ROLLING_BACK)
     return not found.is_converged and not is_changing and not found.service.spec.mode.is_job
 

@@ -1,9 +1,9 @@
-"""Stacks that Docker's clients deploy.
+"""Tracks stacks that are deployed by Docker clients.
 
-Docker has no stacks of its own: its clients create or change one service after the other, and label
-what they make. Here, what they send within a short time is one revision of a stack, which can be
-compared with others and gone back to. As in a Swarm, each service is updated by its own policy, and
-none waits for others, so such a stack has no `StackUpdate`.
+The Docker API has no stack objects: clients create or update services one at a time and label them.
+Changes that arrive within a short window are grouped into one stack revision, which can be compared
+and rolled back to. As in Swarm, each service is updated according to its own policy and does not
+wait for other services, so such a stack has no `StackUpdate`.
 """
 
 from __future__ import annotations
@@ -29,13 +29,16 @@ NewId = Callable[[], str]
 R = TypeVar("R", Service, Network)
 
 NOTE = "by Docker's API"
-# From one service to the next, a client may wait for a registry that doesn't answer.
+# Between two services, a client may be waiting for an unresponsive registry.
 SAME_DEPLOY_NS = 30 * SECOND_NS
 
 
 def adopted(tx: Transaction, name: str, new_id: NewId) -> Stack | None:
-    """The stack of this name, which from now on has all that is labelled as its own. None if there
-    is nothing of it."""
+    """Move all services and networks with a stack's label into that stack, creating it if needed.
+
+    Returns:
+        The stack, or None if it does not exist and nothing has its label.
+    """
     stack = tx.named(Stack, name)
     services = list(_loose(tx, Service, name))
     networks = list(_loose(tx, Network, name))
@@ -56,8 +59,7 @@ def adopted(tx: Transaction, name: str, new_id: NewId) -> Stack | None:
 
 
 def with_completion(view: View, stack: Stack) -> Stack:
-    """The stack. If Docker's clients have sent its present revision, that counts as complete once
-    all services run it."""
+    """Return the stack, with a Docker-deployed revision marked complete if all services run it."""
     if stack.update is not None or stack.complete_revision == stack.revision:
         return stack
     views = [service_view(view, service) for service in _services(view, stack)]
@@ -66,8 +68,12 @@ def with_completion(view: View, stack: Stack) -> Stack:
 
 
 def write_spec(tx: Transaction, name: str, spec: ServiceSpec, new_id: NewId) -> StackId:
-    """Note the spec that a service of this stack is about to get. Raises Rejected for what can't be
-    a stack's name, and CallError."""
+    """Record in a stack the spec that one of its services is about to get.
+
+    Raises:
+        Rejected: The stack name is invalid.
+        CallError: The stack is being removed.
+    """
     check_stack_name(name, "stack")
     stack = adopted(tx, name, new_id)
     if stack is None:
@@ -81,8 +87,11 @@ def write_spec(tx: Transaction, name: str, spec: ServiceSpec, new_id: NewId) -> 
 
 
 def forget_service(tx: Transaction, name: str, service: Service, new_id: NewId) -> None:
-    """Note that a service of this stack is about to be removed. The stack ends with its last one:
-    Docker's clients remove networks, configs and secrets by themselves."""
+    """Record in a stack that one of its services is about to be removed.
+
+    The stack is deleted with its last service. Docker clients remove its networks, configs and
+    secrets themselves.
+    """
     stack = adopted(tx, name, new_id)
     if stack is None or stack.is_removing:
         return
@@ -92,51 +101,56 @@ def forget_service(tx: Transaction, name: str, service: Service, new_id: NewId) 
     for network in tx.all(Network):
         if network.stack_id == stack.id:
             labels = tuple(sorted({**dict(network.spec.labels), STACK_LABEL: name}.items()))
-            labelled = replace(network.spec, labels=labels)
-            tx.update(replace(network, stack_id=None, spec=labelled))
+            labeled = replace(network.spec, labels=labels)
+            tx.update(replace(network, stack_id=None, spec=labeled))
     for revision in revisions_of(tx, stack):
         tx.remove(StackRevision, revision.id)
     tx.remove(Stack, stack.id)
 
 
 def _change(tx: Transaction, stack: Stack, name: str, spec: ServiceSpec | None) -> None:
-    """Write the stack with another spec of a service, None for no such service any more."""
+    """Update a service's spec in the stack, or remove it if `spec` is None."""
     old = _spec_of(stack, name)
     if old is None or spec is None:
         is_same = old is spec
     else:
-        # Scaling is no release. It may happen all the time.
+        # Scaling can be frequent and does not create a revision.
         is_same = replace(old, replicas=spec.replicas) == spec
     if is_same or (stack.update is not None and stack.update.state.is_active):
         return
-    services = [each for each in stack.spec.services if each.name != name]
-    kept = tuple(each for each in stack.spec.replicas_kept if each != name)
+    services = [item for item in stack.spec.services if item.name != name]
+    replicas_kept = tuple(item for item in stack.spec.replicas_kept if item != name)
     if spec is not None:
         services.append(spec)
-        kept += (name,)
-    known = {each.name for each in stack.spec.networks}
+        replicas_kept += (name,)
+    network_names = {item.name for item in stack.spec.networks}
     networks = (row.spec for row in tx.all(Network) if row.stack_id == stack.id)
-    wanted = replace(
+    new_spec = replace(
         stack.spec,
         services=tuple(services),
-        networks=(*stack.spec.networks, *(each for each in networks if each.name not in known)),
-        replicas_kept=kept,
+        networks=(
+            *stack.spec.networks,
+            *(item for item in networks if item.name not in network_names),
+        ),
+        replicas_kept=replicas_kept,
     )
-    present = tx.get(StackRevision, stack_revision_id(stack.id, stack.revision))
-    if present is not None and _is_open(tx, present, name):
-        tx.update(replace(stack, spec=wanted, update=None))
-        tx.update(replace(present, spec=wanted))
+    current = tx.get(StackRevision, stack_revision_id(stack.id, stack.revision))
+    if current is not None and _is_open(tx, current, name):
+        tx.update(replace(stack, spec=new_spec, update=None))
+        tx.update(replace(current, spec=new_spec))
         return
     stack = replace(
-        with_completion(tx, stack), spec=wanted, update=None, revision=stack.revision + 1
+        with_completion(tx, stack), spec=new_spec, update=None, revision=stack.revision + 1
     )
     tx.update(stack)
     add_revision(tx, stack, NOTE)
 
 
 def _is_open(tx: Transaction, present: StackRevision, name: str) -> bool:
-    """Whether a change of this service belongs to the newest revision: a deploy sends each service
-    once."""
+    """Return whether a change to this service is part of the latest revision.
+
+    A deploy sends each service only once.
+    """
     is_recent = tx.now_ns - (present.updated_ns or tx.now_ns) < SAME_DEPLOY_NS
     if present.note != NOTE or not is_recent:
         return False
@@ -149,11 +163,11 @@ def _services(view: View, stack: Stack) -> list[Service]:
 
 
 def _spec_of(row: Stack | StackRevision, name: str) -> ServiceSpec | None:
-    return next((each for each in row.spec.services if each.name == name), None)
+    return next((spec for spec in row.spec.services if spec.name == name), None)
 
 
 def _loose(view: View, kind: type[R], name: str) -> Iterator[R]:
-    """Services or networks with a stack's label that don't belong to it yet."""
+    """Yield the services or networks that have a stack's label but are not yet part of it."""
     for row in view.all(kind):
         if row.stack_id is None and not row.is_removing and labelled_stack(row.spec.labels) == name:
             yield row

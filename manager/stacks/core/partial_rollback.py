@@ -1,4 +1,4 @@
-"""Decides which services a stack rollback would downgrade on their data.
+"""Determines which services a stack rollback would downgrade while keeping their newer data.
 
 An automatic rollback leaves these services on their new version (`plan_rollback`), and the stack's
 next revision describes the resulting mix. A manual rollback needs the user's confirmation
@@ -71,10 +71,10 @@ def plan_rollback(
     ]
     # The pre-start jobs of a service are derived from its spec, so they share its fate.
     for name in (*reasons, *superseded):
-        own = [job.name for job in step_jobs(retained[name].spec)] if name in retained else []
-        retained |= {job: row for job in own if (row := _current_revision(view, job))}
+        job_names = [job.name for job in step_jobs(retained[name].spec)] if name in retained else []
+        retained |= {job: row for job in job_names if (row := _current_revision(view, job))}
         old_jobs = step_jobs(previous[name]) if name in previous else ()
-        superseded += [job.name for job in old_jobs if job.name not in own]
+        superseded += [job.name for job in old_jobs if job.name not in job_names]
     names = _by_name(base.spec.services).keys() - superseded
     restored = {name: spec for name, spec in previous.items() if name in names}
     spec = _merge_specs(view, base.spec, stack.spec, restored, retained)
@@ -87,8 +87,8 @@ def started_writers(view: View, stack: Stack, names: Iterable[str]) -> tuple[Ser
     Only versions that differ from the stack's last complete revision are included. If a rollback
     has to recreate one of these services, it must use this version.
     """
-    kept = revisions_of(view, stack)
-    base = next((row for row in kept if row.number == stack.complete_revision), None)
+    history = revisions_of(view, stack)
+    base = next((row for row in history if row.number == stack.complete_revision), None)
     previous = _by_name(() if base is None else base.spec.services)
     services = (view.named(Service, name) for name in names if name in previous)
     rows = (last_started(view, service) for service in services if service is not None)
@@ -101,13 +101,13 @@ def with_failure(view: View, summary: PartialRollback, name: str, why: str = "")
     service = view.named(Service, name)
     if service is None or name not in summary.services or name in summary.failed:
         return summary
-    state = "has failed" if service.spec.mode.is_job else _availability(view, service)
+    state = "failed" if service.spec.mode.is_job else _availability(view, service)
     message = f"{summary.message}; {name} {state}{f': {why}' if why else ''}"
     return replace(summary, failed=(*summary.failed, name), message=message)
 
 
 def with_rollback_notes(view: View, old: Stack | None, planned: PlannedService) -> PlannedService:
-    """Add to a planned service how rollbacks treat it.
+    """Annotate a planned service with how a rollback would treat it.
 
     Args:
         view: The cluster state after the planned deploy.
@@ -140,7 +140,7 @@ def downgraded_services(view: View, stack: Stack | None, spec: StackSpec) -> tup
     return tuple(
         target.name
         for target in spec.services
-        # A rollback doesn't run jobs, but their schedules do.
+        # A rollback does not run jobs, but their schedules do.
         if (not target.mode.is_job or target.schedule is not None)
         and _is_downgrade(view, target, later)
     )
@@ -154,8 +154,10 @@ def reject_downgrades(view: View, stack: Stack | None, spec: StackSpec) -> None:
 
 
 def _is_downgrade(view: View, target: ServiceSpec, later: StorageHistory) -> bool:
-    """Whether `target` would run on data that another version has written. `later` has the stack's
-    specs that the rollback undoes."""
+    """Return whether `target` would run on data that another version has written.
+
+    `later` holds the stack specs that the rollback undoes.
+    """
     service = view.named(Service, target.name)
     if service is None or service.is_removing:
         # It was removed or renamed, so only the stack's history shows what has used its storage.
@@ -176,7 +178,7 @@ def _is_downgrade(view: View, target: ServiceSpec, later: StorageHistory) -> boo
 def _retained_revision(
     view: View, stack: Stack, change: ServiceChange, base: StackRevision
 ) -> Revision | None:
-    """The revision that a service runs instead of being restored; None if it is restored."""
+    """Return the revision that a service keeps running, or None if it is rolled back."""
     service = view.named(Service, change.name)
     if service is None or service.is_removing:
         return None
@@ -204,8 +206,7 @@ def _retain_conflicting(
     retained: dict[str, Revision],
     reasons: dict[str, str],
 ) -> None:
-    """Add the services that can't be restored, because a retained service now has their published
-    port or their storage."""
+    """Also retain services whose published port or storage now belongs to a retained service."""
     unchecked = list(retained)
     while unchecked:
         owner = retained[unchecked.pop()].spec
@@ -213,10 +214,10 @@ def _retain_conflicting(
             old, current = previous.get(change.name), _current_revision(view, change.name)
             if change.name in retained or old is None or current is None:
                 continue
-            what = _taken_over(old, owner, previous)
-            if what and not _taken_over(current.spec, owner, previous):
+            resource = _taken_over(old, owner, previous)
+            if resource and not _taken_over(current.spec, owner, previous):
                 retained[change.name] = current
-                reasons[change.name] = f"{owner.name} has taken over its {what}"
+                reasons[change.name] = f"{owner.name} has taken over its {resource}"
                 unchecked.append(change.name)
 
 
@@ -226,7 +227,7 @@ def _is_superseded(
     previous: Mapping[str, ServiceSpec],
     retained: Mapping[str, Revision],
 ) -> bool:
-    """Whether a retained service has taken the place of a pruned one, as in a rename."""
+    """Return whether a retained service has replaced a pruned service, as in a rename."""
     is_gone = _current_revision(view, old.name) is None
     return any(
         _taken_over(old, row.spec, previous) or (is_gone and _is_handed_over(view, old, row.spec))
@@ -235,7 +236,7 @@ def _is_superseded(
 
 
 def _taken_over(old: ServiceSpec, owner: ServiceSpec, previous: Mapping[str, ServiceSpec]) -> str:
-    """The resource of another service's spec that `owner` has newly claimed; "" if nothing."""
+    """Return which resource of the `old` spec `owner` has newly claimed, or ""."""
     if any(collide(ours, theirs) for ours in old.ports for theirs in owner.ports):
         return "published port"
     was_shared = owner.name in previous and write_same_storage(old, previous[owner.name])
@@ -243,11 +244,11 @@ def _taken_over(old: ServiceSpec, owner: ServiceSpec, previous: Mapping[str, Ser
 
 
 def _is_handed_over(view: View, one: ServiceSpec, other: ServiceSpec) -> bool:
-    """Whether both services write to the same storage, including an inherited anonymous volume."""
+    """Return whether two services write to the same storage or inherited anonymous volume."""
     names = {one.name, other.name}
     mounts = (volume.anonymous for volume in view.all(Volume) if volume.anonymous is not None)
     return write_same_storage(one, other) or any(
-        names <= {*at.services, *at.former_services} for at in mounts
+        names <= {*mount.services, *mount.former_services} for mount in mounts
     )
 
 
@@ -268,7 +269,7 @@ def _merge_specs(
     restored: Mapping[str, ServiceSpec],
     retained: Mapping[str, Revision],
 ) -> StackSpec:
-    """The `base` spec with the retained services, and their networks and dependencies."""
+    """Return `base` merged with the retained services and their networks and dependencies."""
     if not retained:
         return replace(base, services=tuple(restored.values()))
     services = {**restored, **{name: row.spec for name, row in retained.items()}}
@@ -293,8 +294,10 @@ def _merge_specs(
 def _valid_dependencies(
     dependencies: Iterable[Dependency], names: Collection[str]
 ) -> tuple[Dependency, ...]:
-    """Drop dependencies on missing services, and those that close a cycle: the two revisions may
-    order the same services in opposite ways."""
+    """Drop dependencies on missing services, and dependencies that would form a cycle.
+
+    The two revisions may order the same services in opposite ways.
+    """
     valid: list[Dependency] = []
     for dependency in dependencies:
         if dependency.service not in names or dependency.on not in names:
@@ -320,7 +323,7 @@ def _by_name(specs: Iterable[ServiceSpec]) -> dict[str, ServiceSpec]:
 def _summarize(base: StackRevision, reasons: Mapping[str, str]) -> PartialRollback | None:
     if not reasons:
         return None
-    # A revision in which a retained service is down is of no use as a rollback target.
+    # A revision in which a retained service is down is not a useful rollback target.
     earlier = base.partial if base.partial is not None and base.partial.failed else None
     return PartialRollback(
         services=tuple(reasons),
@@ -332,7 +335,7 @@ def _summarize(base: StackRevision, reasons: Mapping[str, str]) -> PartialRollba
 
 
 def _availability(view: View, service: Service) -> str:
-    """Whether a failed service still serves. Tasks in a crash loop don't count."""
+    """Describe whether a failed service is still serving. Crash-looping tasks do not count."""
     update = service.update
     serving = [
         task
@@ -343,4 +346,4 @@ def _availability(view: View, service: Service) -> str:
     ]
     if not serving:
         return "is down"
-    return f"has failed, with {len(serving)} task{'s' if len(serving) > 1 else ''} still running"
+    return f"failed, with {len(serving)} task{'s' if len(serving) > 1 else ''} still running"

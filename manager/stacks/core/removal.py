@@ -1,4 +1,4 @@
-"""Removes stacks, one service after the other where they depend on each other."""
+"""Removes stacks, stopping their services in reverse dependency order."""
 
 from __future__ import annotations
 
@@ -16,14 +16,19 @@ from skep.manager.store.core.transaction import Transaction
 
 
 def remove(tx: Transaction, stack: Stack) -> None:
-    """Begin to remove a stack: at once what no other service depends on. `go_on` removes the rest.
-    Raises CallError where others use what belongs to the stack."""
+    """Start removing a stack, beginning with the services that nothing depends on.
+
+    `continue_removal` removes the rest.
+
+    Raises:
+        CallError: Another stack or service uses one of the stack's resources.
+    """
     _remove_all(tx, stack)
     _hold_back(tx, stack)
 
 
 def _remove_all(tx: Transaction, stack: Stack) -> None:
-    """Remove a stack at once. Raises CallError where others use what belongs to it."""
+    """Remove a whole stack at once. Raise CallError if its resources are used elsewhere."""
     for service in tx.all(Service):
         if service.stack_id == stack.id:
             mark_removed(tx, service)
@@ -35,7 +40,7 @@ def _remove_all(tx: Transaction, stack: Stack) -> None:
 
 
 def _hold_back(tx: Transaction, stack: Stack) -> None:
-    """Take back the removal of services on which others depend, and of all that they use."""
+    """Undo the removal of services that are still depended on, and of the stack's resources."""
     names = _find_needed(tx, stack)
     needed = [
         service
@@ -53,18 +58,18 @@ def _hold_back(tx: Transaction, stack: Stack) -> None:
 
 
 def go_on(tx: Transaction, stack: Stack) -> None:
-    """Remove the next services of a stack that is being removed, and the stack with the last."""
-    left = [
+    """Remove the services that are no longer needed, and the stack itself with the last one."""
+    remaining = [
         service
         for service in tx.all(Service)
         if service.stack_id == stack.id and not service.is_removing
     ]
     needed = _find_needed(tx, stack)
-    free = [service for service in left if service.name not in needed]
-    if len(free) == len(left):
+    removable = [service for service in remaining if service.name not in needed]
+    if len(removable) == len(remaining):
         _remove_all(tx, stack)
         return
-    for service in free:
+    for service in removable:
         mark_removed(tx, service)
 
 
@@ -76,7 +81,7 @@ def _find_needed(view: View, stack: Stack) -> set[str]:
     pending = [name for name in dependencies if _has_live_tasks(view, name)]
     needed: set[str] = set()
     while pending:
-        # They may need a service by way of a job that ended long ago.
+        # The dependency may be indirect, through a job that finished long ago.
         for name in dependencies.pop(pending.pop(), ()):
             needed.add(name)
             pending.append(name)
@@ -84,7 +89,7 @@ def _find_needed(view: View, stack: Stack) -> set[str]:
 
 
 def _has_live_tasks(view: View, name: str) -> bool:
-    """Tasks on lost nodes do not count."""
+    """Return whether a service has non-terminal tasks, ignoring tasks on lost nodes."""
     service = view.named(Service, name)
     tasks = () if service is None else view.tasks_of_service(service.id)
     return any(not task.is_terminal and _is_reachable(view, task) for task in tasks)

@@ -1,4 +1,4 @@
-"""Renamed services: a deploy drops one service and gives its storage to another.
+"""Handles renamed services, where a deploy drops one service and gives its storage to another.
 
 Both would write to that storage, so the deploy is rejected unless it prunes the old service. The
 new service is then its successor, as in a stop-first update: it inherits the location of the data,
@@ -41,7 +41,7 @@ _NAMES_LIMIT = 16
 
 @dataclass(frozen=True)
 class Rename:
-    """A service that a deploy no longer names, and a new writer of its storage."""
+    """A service that a deploy drops, paired with the new service that writes to its storage."""
 
     old: Service
     new: ServiceSpec
@@ -50,8 +50,9 @@ class Rename:
 
 
 def find_renames(view: View, stack: StackSpec, dropped: Sequence[Service]) -> list[Rename]:
-    """Return the renames in a deploy that has not been written yet. `dropped` are the stack's
-    services that the new spec does not name.
+    """Return the renames in a deploy that has not been written yet.
+
+    `dropped` lists the stack's services that are missing from the new spec.
 
     Raises:
         CallError: It is ambiguous which service takes over an anonymous volume.
@@ -73,8 +74,9 @@ def find_renames(view: View, stack: StackSpec, dropped: Sequence[Service]) -> li
 def apply_renames(
     tx: Transaction, stack: StackSpec, renames: Sequence[Rename], pruned: Collection[str]
 ) -> list[Rename]:
-    """Make each new service the successor of the old one, and return the renames that this applies
-    to. `pruned` are the names of the services that the deploy removes.
+    """Make each new service the successor of the old one, and return the applied renames.
+
+    `pruned` lists the names of the services that the deploy removes.
 
     Raises:
         CallError: An old service is not pruned, and both services would write to the storage.
@@ -83,7 +85,7 @@ def apply_renames(
     for rename in renames:
         old = rename.old
         if old.name in pruned:
-            is_merge = any(other.new.name == rename.new.name for other in applied)
+            is_merge = any(earlier.new.name == rename.new.name for earlier in applied)
             _inherit_volumes(tx, rename, is_merge=is_merge)
             applied.append(rename)
         elif old.name not in stack.omitted and _may_write(old):
@@ -102,24 +104,27 @@ def apply_renames(
 def _undo_rename(
     tx: Transaction, stack: StackSpec, name: str, pruned: Collection[str]
 ) -> tuple[str, ...]:
-    """Handle a deploy that drops a service's successors before they have taken over. They must not
-    start next to it: remove those that are pruned now, and return those that keep waiting."""
+    """Handle a deploy that drops a service's successors before they have taken over.
+
+    They must not start alongside it. Pruned successors are removed immediately, and the names of
+    the rest, which keep waiting, are returned.
+    """
     old = tx.named(Service, name)
     declared = {spec.name for spec in stack.services}
     waiting = []
-    for other in () if old is None else old.successors:
-        new = tx.named(Service, other)
-        if new is None or new.is_removing or other in declared:
+    for successor in () if old is None else old.successors:
+        new = tx.named(Service, successor)
+        if new is None or new.is_removing or successor in declared:
             continue
-        if other in pruned:
+        if successor in pruned:
             mark_removed(tx, new)
         else:
-            waiting.append(other)
+            waiting.append(successor)
     return tuple(waiting)
 
 
 def has_never_started(view: View, service: Service) -> bool:
-    """Whether a service should have tasks, and none of them has been allowed to start."""
+    """Return whether a service should have tasks but none has been allowed to start."""
     return _should_have_tasks(service) and all(
         task.healthy_ns is None and task.desired_state is not DesiredState.RUNNING
         for task in view.tasks_of_service(service.id)
@@ -127,8 +132,11 @@ def has_never_started(view: View, service: Service) -> bool:
 
 
 def reject_circular_handovers(view: View, stack: StackSpec) -> None:
-    """Reject a deploy in which a service gives its storage to a service that it depends on. Each
-    would wait for the other. Raises CallError."""
+    """Reject a deploy in which a service hands its storage to one of its dependencies.
+
+    Raises:
+        CallError: The two services would wait for each other forever.
+    """
     specs = {spec.name: spec for spec in stack.services if writable_storage_of(spec)}
     for giver in stack.services if specs and stack.dependencies else ():
         current = view.named(Service, giver.name)
@@ -146,21 +154,27 @@ def reject_circular_handovers(view: View, stack: StackSpec) -> None:
 
 
 def hand_over(tx: Transaction, update: StackUpdate) -> None:
-    """Remove the pruned services of an update whose successors are prepared and wait for them."""
+    """Remove an update's pruned services once their successors are ready to take over."""
     inactive = {*update.removed, *(change.name for change in update.services if change.is_waiting)}
     for name in update.removed:
         old = tx.named(Service, name)
         if old is None or old.is_removing:
             continue
-        rows = (tx.named(Service, other) for other in old.successors if other not in inactive)
+        rows = (
+            tx.named(Service, successor)
+            for successor in old.successors
+            if successor not in inactive
+        )
         successors = [new for new in rows if new is not None]
         if successors and all(_is_prepared(tx, new, old) for new in successors):
             mark_removed(tx, old)
 
 
 def settle_owners(tx: Transaction, stack: Stack) -> None:
-    """End the joint ownership of inherited anonymous volumes, once a stack's update or rollback is
-    over. A later service with the other name must not get them."""
+    """End the joint ownership of inherited anonymous volumes after an update or rollback.
+
+    A service that later reuses the other name must not get these volumes.
+    """
     for volume in tx.all(Volume):
         mount = volume.anonymous
         if mount is None or len(mount.services) == 1 or volume.stack != stack.name:
@@ -174,14 +188,16 @@ def settle_owners(tx: Transaction, stack: Stack) -> None:
                 replace(
                     volume,
                     anonymous=replace(mount, services=owners, former_services=history),
-                    places=tuple(at for at in volume.places if at.service_name not in former),
-                    lost=tuple(at for at in volume.lost if at.service_name not in former),
+                    places=tuple(
+                        place for place in volume.places if place.service_name not in former
+                    ),
+                    lost=tuple(place for place in volume.lost if place.service_name not in former),
                 )
             )
 
 
 def _dependencies_of(stack: StackSpec, name: str) -> set[str]:
-    """The services that one depends on, directly or indirectly."""
+    """Return the direct and indirect dependencies of a service."""
     names = [name]
     for reached in names:
         edges = (edge for edge in stack.dependencies if edge.service == reached)
@@ -190,14 +206,17 @@ def _dependencies_of(stack: StackSpec, name: str) -> set[str]:
 
 
 def _takes_over(view: View, new: ServiceSpec, old: ServiceSpec) -> bool:
-    """Whether a service starts to write to storage of the old spec with this deploy."""
+    """Return whether this deploy makes a service start writing to the old spec's storage."""
     current = view.named(Service, new.name)
     is_shared = current is not None and write_same_storage(current.spec, old)
     return write_same_storage(new, old) and not is_shared
 
 
 def _is_prepared(view: View, new: Service, old: Service) -> bool:
-    """Whether a successor can take over. One without replicas or runs has nothing to prepare."""
+    """Return whether a successor is ready to take over.
+
+    A successor without replicas or active runs has nothing to prepare.
+    """
     if not _should_have_tasks(new) or (new.job is not None and not new.job.active):
         return True
     tasks = (task for task in view.tasks_of_service(new.id) if task.revision == new.task_revision)
@@ -205,17 +224,21 @@ def _is_prepared(view: View, new: Service, old: Service) -> bool:
 
 
 def _can_take_over(view: View, task: Task, old: Service) -> bool:
-    """Whether a task only waits for the old service: for its exit, or for the resources that it
-    holds. With an explicit start-first order, it does not wait, and must be running."""
+    """Return whether a task is waiting only for the old service to exit or free its resources.
+
+    With an explicit start-first order, the task does not wait and must be running.
+    """
     if task.node_id is not None or not task.status.error:
         is_held = task.desired_state is DesiredState.READY
         return task.status.state is (TaskState.READY if is_held else TaskState.RUNNING)
-    nodes = {other.node_id for other in view.tasks_of_service(old.id) if not other.is_terminal}
+    nodes = {
+        old_task.node_id for old_task in view.tasks_of_service(old.id) if not old_task.is_terminal
+    }
     return any(has_room(view, node, task, instead_of=old.id) for node in nodes if node is not None)
 
 
 def _may_succeed(view: View, new: ServiceSpec, old: Service) -> bool:
-    """Whether a service could take over from the old one, rather than run alongside it already."""
+    """Return whether a service could be a successor, rather than an existing peer, of `old`."""
     if new.mode.is_job is not old.spec.mode.is_job:
         return False
     is_new = view.named(Service, new.name) is None or new.name in old.successors
@@ -223,8 +246,7 @@ def _may_succeed(view: View, new: ServiceSpec, old: Service) -> bool:
 
 
 def _may_write(service: Service) -> bool:
-    """Whether a service can get tasks without a deploy. That includes one that is scaled to
-    zero."""
+    """Return whether a service can get tasks without a deploy, even if it is scaled to zero."""
     job = service.job
     return job is None or service.spec.schedule is not None or bool(job.active)
 
@@ -241,7 +263,7 @@ def _match_heirs(view: View, stack: StackSpec, dropped: Sequence[Service]) -> di
     """Return the name of the service that inherits each dropped service's anonymous volumes.
 
     The most similar pairs are matched first. A tie raises CallError, because a guess could start a
-    database on another one's data, and no match would start it empty.
+    database on another database's data, and no match would start it empty.
     """
     similarity: dict[tuple[str, str], tuple[bool, ...]] = {}
     # Both services of an unfinished rename have the same volumes, so they are not rivals.
@@ -250,8 +272,10 @@ def _match_heirs(view: View, stack: StackSpec, dropped: Sequence[Service]) -> di
         volumes = () if old.name in stack.omitted else _anonymous_volumes(view, old)
         owned[old.name] = {volume.id for volume in volumes}
         for new in stack.services:
-            # Named storage shows whose successor a service is.
-            predecessors = [other for other in dropped if write_same_storage(other.spec, new)]
+            # Named storage identifies a service's predecessor.
+            predecessors = [
+                candidate for candidate in dropped if write_same_storage(candidate.spec, new)
+            ]
             is_free = not predecessors or old in predecessors
             if is_free and _may_succeed(view, new, old) and _may_inherit(view, new, old, volumes):
                 similarity[old.name, new.name] = _compare(new, old, volumes)
@@ -269,8 +293,11 @@ def _match_heirs(view: View, stack: StackSpec, dropped: Sequence[Service]) -> di
 
 
 def _may_inherit(view: View, new: ServiceSpec, old: Service, volumes: Sequence[Volume]) -> bool:
-    """Whether a new service looks like the old one under another name: it runs the same image
-    repository, or declares an anonymous volume at the same target."""
+    """Return whether a new service looks like the old one under a different name.
+
+    That is the case if it runs the same image repository, or declares an anonymous volume at the
+    same target.
+    """
     if not volumes or not may_retain_anonymous_volumes(new):
         return False
     # A service that was scaled up still has the volumes of its single replica. One that is being
@@ -299,13 +326,15 @@ def _compare(new: ServiceSpec, old: Service, volumes: Sequence[Volume]) -> tuple
 
 
 def _has_had(spec: ServiceSpec, volumes: Sequence[Volume]) -> bool:
-    """Whether the volumes have belonged to a service with this name, as before a rollback."""
+    """Return whether a service with this name owned the volumes earlier, as in a rollback."""
     mounts = (volume.anonymous for volume in volumes if volume.anonymous is not None)
     return any(spec.name in (*mount.services, *mount.former_services) for mount in mounts)
 
 
 def _has_same_target(spec: ServiceSpec, volumes: Sequence[Volume]) -> bool:
-    targets = {normalize_path(at.target) for at in spec.task.run.mounts if is_anonymous(at)}
+    targets = {
+        normalize_path(mount.target) for mount in spec.task.run.mounts if is_anonymous(mount)
+    }
     return any(volume.anonymous and volume.anonymous.target in targets for volume in volumes)
 
 
@@ -325,20 +354,22 @@ def _inherit_volumes(tx: Transaction, rename: Rename, *, is_merge: bool) -> None
         is_mounted = any(storage.may_reach(volume.name) for storage in storage_of(rename.new))
         if not is_mounted and volume.id not in inherited:
             continue
-        slots = {at.slot for at in volume.places if at.service_name == old}
-        slots |= {at.slot for at in volume.lost if at.service_name == old}
+        slots = {place.slot for place in volume.places if place.service_name == old}
+        slots |= {place.slot for place in volume.lost if place.service_name == old}
         places = [
-            at
-            for at in volume.places
-            if at.service_name != new or (is_merge and at.slot not in slots)
+            place
+            for place in volume.places
+            if place.service_name != new or (is_merge and place.slot not in slots)
         ]
         lost = [
-            at
-            for at in volume.lost
-            if at.service_name != new or (is_merge and at.slot not in slots)
+            place
+            for place in volume.lost
+            if place.service_name != new or (is_merge and place.slot not in slots)
         ]
-        places += [replace(at, service_name=new) for at in places if at.service_name == old]
-        lost += [replace(at, service_name=new) for at in lost if at.service_name == old]
+        places += [
+            replace(place, service_name=new) for place in places if place.service_name == old
+        ]
+        lost += [replace(place, service_name=new) for place in lost if place.service_name == old]
         changed = replace(volume, places=tuple(places), lost=tuple(lost))
         mount = volume.anonymous
         if mount is not None and volume.id in inherited:
@@ -351,10 +382,10 @@ def _inherit_volumes(tx: Transaction, rename: Rename, *, is_merge: bool) -> None
 def _describe_conflict(rename: Rename) -> str:
     old, new = rename.old, rename.new
     shared = (
-        mine.name
-        for mine in storage_of(new)
-        for theirs in storage_of(old.spec)
-        if mine.overlaps(theirs)
+        new_storage.name
+        for new_storage in storage_of(new)
+        for old_storage in storage_of(old.spec)
+        if new_storage.overlaps(old_storage)
     )
     name = next(shared, "storage")
     if rename.anonymous and not write_same_storage(old.spec, new):
@@ -363,7 +394,7 @@ def _describe_conflict(rename: Rename) -> str:
     else:
         problem, risk = f"takes over {name} from {old.name!r}", "both would write to it"
     return (
-        f"service {new.name!r} {problem}, which the stack no longer names, and {risk}; if this is "
+        f"service {new.name!r} {problem}, which is no longer in the stack, and {risk}; if this is "
         "a rename, deploy with --prune; to run both services, declare both in the stack file"
     )
 
@@ -371,7 +402,7 @@ def _describe_conflict(rename: Rename) -> str:
 def _describe_tie(pairs: Sequence[tuple[str, str]]) -> str:
     old, new = (sorted(set(names)) for names in zip(*pairs, strict=True))
     return (
-        f"it is unclear which of the new services ({', '.join(new)}) takes over the anonymous "
-        f"volumes of which service that the stack no longer names ({', '.join(old)}); rename one "
-        "service per deploy, and add or remove similar services in a separate deploy"
+        f"cannot determine which new service ({', '.join(new)}) takes over the anonymous volumes "
+        f"of which removed service ({', '.join(old)}); rename one service per deploy, and add or "
+        "remove similar services in a separate deploy"
     )

@@ -22,8 +22,9 @@ NewId = Callable[[], str]
 class StackTransaction(Transaction):
     """A transaction in which `named` finds only one stack's services.
 
-    An update refers to its services by name. While one of them does not exist, because it waits or
-    was pruned, another stack may take that name, and must not be mistaken for it.
+    An update refers to its services by name. While a service does not exist, because it is waiting
+    or was pruned, another stack may create a service with the same name. The two must not be
+    confused.
     """
 
     def __init__(self, base: Transaction, stack_id: str) -> None:
@@ -32,7 +33,7 @@ class StackTransaction(Transaction):
         self._stack_id = stack_id
 
     def named(self, kind: type[R], name: str, namespace: str = NAMESPACE) -> R | None:
-        """Return the row with this name, or None if there is none or it is another's service."""
+        """Return the row with this name, or None if it is missing or another stack's service."""
         row = super().named(kind, name, namespace)
         return None if isinstance(row, Service) and row.stack_id != self._stack_id else row
 
@@ -44,7 +45,7 @@ def apply_change(
     change: ServiceChange,
     new_id: NewId,
 ) -> str:
-    """Give a service its new spec. Returns what is in the way, "" if nothing is."""
+    """Apply a service's pending change. Return why it cannot be applied, or "" on success."""
     service = tx.named(Service, change.name)
     if change.is_restarted:
         if service is not None and not service.is_removing:
@@ -55,8 +56,8 @@ def apply_change(
     spec = specs[change.name]
     if service is not None:
         spec = with_kept(spec, service.spec, stack.spec.replicas_kept)
-    elif any(other.name == spec.name for other in tx.all(Service)):
-        return "a service with its name exists and is not of this stack; choose another name"
+    elif any(existing.name == spec.name for existing in tx.all(Service)):
+        return "a service with this name already exists outside this stack; choose another name"
     pass_ports_on(tx, spec, stack.update.removed if stack.update is not None else ())
     if problem := obstacle(tx, spec):
         return problem
@@ -71,32 +72,37 @@ def apply_change(
 
 
 def pass_ports_on(tx: Transaction, spec: ServiceSpec, removed: Iterable[str]) -> None:
-    """Remove those services now whose published ports another one takes over, for instance since
-    the service has a new name. The others go at the end of the update, or, if the other service
-    also takes over their storage, once it is prepared (`hand_over`)."""
-    wanted: dict[tuple[int | None, Protocol], list[Port]] = {}
+    """Immediately remove the pruned services whose published ports `spec` takes over.
+
+    This happens, for example, when a service is renamed. Other pruned services are removed at the
+    end of the update. If `spec` also takes over their storage, they are removed once it is prepared
+    (see `hand_over`).
+    """
+    published: dict[tuple[int | None, Protocol], list[Port]] = {}
     for port in spec.ports:
         if port.published is not None:
-            wanted.setdefault((port.published, port.protocol), []).append(port)
-    for name in removed if wanted else ():
+            published.setdefault((port.published, port.protocol), []).append(port)
+    for name in removed if published else ():
         old = tx.named(Service, name)
         if old is None or spec.name in old.successors:
             continue
         if any(
             collide(port, held)
             for held in old.shown_ports
-            for port in wanted.get((held.published, held.protocol), ())
+            for port in published.get((held.published, held.protocol), ())
         ):
             mark_removed(tx, old)
 
 
 def obstacle(view: Transaction, spec: ServiceSpec) -> str:
-    """Why a spec can't be used any more; "" if it can."""
+    """Return why a spec can no longer be applied, or "" if it can."""
     leaving = _leaving_for(view, spec)
-    clash = revisions.published_clash(view, spec, leaving) or revisions.missing_network(view, spec)
-    return revisions.missing_file(view, spec) if clash is None else clash[1]
+    conflict = revisions.published_clash(view, spec, leaving) or revisions.missing_network(
+        view, spec
+    )
+    return revisions.missing_file(view, spec) if conflict is None else conflict[1]
 
 
 def _leaving_for(view: View, spec: ServiceSpec) -> list[str]:
-    """The services whose ports a spec may publish."""
+    """Return the names of the services whose ports a spec may take over."""
     return [old.name for old in view.all(Service) if old.is_removing or spec.name in old.successors]

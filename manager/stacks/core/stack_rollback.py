@@ -1,7 +1,7 @@
-"""Handles a failed stack update: pauses it, or rolls back all of its services together.
+"""Handles a failed stack update by pausing it or rolling back all of its services together.
 
-Jobs are never rolled back, because the effects of a migration cannot be undone. Nor are services
-that have started a new version on their data (see `partial_rollback`).
+Jobs are never rolled back, because the effects of a migration cannot be undone. Neither are
+services that have started a new version on their data (see `partial_rollback`).
 """
 
 from __future__ import annotations
@@ -25,16 +25,16 @@ from skep.manager.store.core.transaction import Transaction
 
 
 def fail_update(tx: Transaction, stack: Stack, update: StackUpdate, name: str, why: str) -> None:
-    """End an update with the failure of a service: pause it, or take all of it back."""
+    """Fail an update because of service `name`, and either pause it or roll it back."""
     update = replace(update, failed=name, reason=why, ended_ns=tx.now_ns)
-    spec = next((each for each in stack.spec.services if each.name == name), None)
+    spec = next((candidate for candidate in stack.spec.services if candidate.name == name), None)
     is_pausing = spec is not None and spec.update.failure_action is FailureAction.PAUSE
-    # Taking the release back would help no service that it hasn't changed.
+    # A rollback cannot fix a service that the update did not change.
     is_pausing |= all(change.name != name for change in update.services)
     base_id = stack_revision_id(stack.id, update.base_revision or 0)
     base = tx.get(StackRevision, base_id)
     if base is None or update.is_kept or is_pausing:
-        message = f"paused, since {name} has failed: {why}"
+        message = f"paused because {name} failed: {why}"
         paused = replace(update, state=UpdateState.PAUSED, message=message)
         tx.update(replace(stack, update=paused))
         return
@@ -45,20 +45,20 @@ def _start_rollback(
     tx: Transaction, stack: Stack, update: StackUpdate, base: StackRevision
 ) -> None:
     """Roll a failed update back, except for services that must stay on their new version."""
-    name, cause = update.failed, f"since {update.failed} has failed: {update.reason}"
+    name, cause = update.failed, f"because {update.failed} failed: {update.reason}"
     plan = partial_rollback.plan_rollback(tx, stack, update, base)
     for superseded in plan.superseded:
         if (service := tx.named(Service, superseded)) is not None:
             mark_removed(tx, service)
     partial = plan.summary and partial_rollback.with_failure(tx, plan.summary, name)
     if partial is not None and _restores_nothing(tx, update, plan):
-        message = f"paused, {cause}; {partial.message}"
+        message = f"paused {cause}; {partial.message}"
         update = replace(update, state=UpdateState.PAUSED, message=message, partial=partial)
         tx.update(replace(stack, update=update))
         _record_partial(tx, stack, partial)
         return
-    message = f"rolled back to revision {base.number}, {cause}"
-    # An earlier update, which this one has replaced, may have changed those that wait.
+    message = f"rolled back to revision {base.number} {cause}"
+    # Waiting services may have been changed by an earlier update that this one superseded.
     rolled_back = (
         _retain(tx, change, plan.retained[change.name], name, message)
         if change.name in plan.retained
@@ -66,10 +66,10 @@ def _start_rollback(
         for change in update.services
     )
     changes = tuple(change for change in rolled_back if change is not None)
-    # A job that is gone would run once more.
+    # Recreating a removed job would run it again.
     services = {spec.name for spec in plan.spec.services if not spec.mode.is_job}
     changes += tuple(
-        ServiceChange(name=gone, message="comes back")
+        ServiceChange(name=gone, message="being restored")
         for gone in update.removed
         if gone in services and ((row := tx.named(Service, gone)) is None or row.is_removing)
     )
@@ -96,7 +96,7 @@ def _start_rollback(
 def _restores_nothing(
     tx: Transaction, update: StackUpdate, plan: partial_rollback.RollbackPlan
 ) -> bool:
-    """Whether every service of an update stays as it is, so that there is nothing to roll back."""
+    """Return whether a rollback would leave every service of the update unchanged."""
     for change in update.services:
         service, row = tx.named(Service, change.name), plan.retained.get(change.name)
         if service is None or row is None or row.number != service.revision:
@@ -105,7 +105,7 @@ def _restores_nothing(
 
 
 def _record_partial(tx: Transaction, stack: Stack, partial: PartialRollback) -> None:
-    """Show a partial rollback in the history, at the stack's current revision."""
+    """Record a partial rollback in the stack's current revision."""
     row = tx.get(StackRevision, stack_revision_id(stack.id, stack.revision))
     if row is not None:
         tx.update(replace(row, partial=partial))
@@ -114,8 +114,11 @@ def _record_partial(tx: Transaction, stack: Stack, partial: PartialRollback) -> 
 def _retain(
     tx: Transaction, change: ServiceChange, retained: Revision, failed: str, why: str
 ) -> ServiceChange | None:
-    """Leave a service on the `retained` revision, or return it there from a later version that has
-    not started. Returns the change that the rollback waits for, if any."""
+    """Keep a service on the `retained` revision, reverting any later version that never started.
+
+    Returns:
+        The change that the rollback must wait for, if any.
+    """
     service = tx.named(Service, change.name)
     assert service is not None, change
     if retained.number != service.revision:
@@ -128,17 +131,22 @@ def _retain(
 def _roll_back_service(
     tx: Transaction, change: ServiceChange, failed: str, why: str
 ) -> ServiceChange | None:
-    """Return one service to its spec from before the update, which has `failed` with another one or
-    this. None if it stays as it is."""
+    """Roll one service back to its spec from before the update.
+
+    `failed` names the service that caused the rollback, which may be this one.
+
+    Returns:
+        The change that the rollback must wait for, if any.
+    """
     service = tx.named(Service, change.name)
     if service is None or service.is_removing:
         return None
     if change.before is None:
         if service.job is not None and service.job.active:
-            # A migration is never ended half-way.
-            return replace(change, since_ns=tx.now_ns, message="ends its run")
+            # Never interrupt a migration.
+            return replace(change, since_ns=tx.now_ns, message="finishing its run")
         if service.job is None or change.name != failed:
-            # The output of a job that has failed says why.
+            # A failed job is kept, because its logs explain the failure.
             cancel_unstarted(tx, service)
             mark_removed(tx, service)
         return None
@@ -149,20 +157,20 @@ def _roll_back_service(
             cancel_unstarted(tx, service)
         revisions.roll_back(tx, service, row, why, is_automatic=True, since=since)
     elif service.job is not None:
-        return None  # Only its run has failed.
+        return None  # Only its run failed.
     return replace(change, is_waiting=False, since_ns=tx.now_ns, message="")
 
 
 def continue_rollback(
     tx: Transaction, stack: Stack, update: StackUpdate, new_id: NewId
 ) -> int | None:
-    """Advance a rollback. Returns when to check it again, unless an event comes first."""
-    progress = Progress(tx, stack, update, tx.now_ns)
+    """Advance a rollback. Return the time of the next check, unless an event comes first."""
+    checker = Progress(tx, stack, update, tx.now_ns)
     changes: list[ServiceChange] = []
     for change in update.services:
         service = tx.named(Service, change.name)
-        if why := progress.retained_failure(change):
-            update = _with_retained_failure(tx, stack, update, change.name, why)
+        if reason := checker.retained_failure(change):
+            update = _with_retained_failure(tx, stack, update, change.name, reason)
             continue
         is_new = change.before is None and not change.is_retained
         if is_new and not change.is_waiting and service is not None:
@@ -170,12 +178,12 @@ def continue_rollback(
                 mark_removed(tx, service)
                 continue
         elif change.is_waiting and service is None:
-            problem = apply_change(tx, stack, progress.specs, change, new_id)
+            problem = apply_change(tx, stack, checker.specs, change, new_id)
             change = replace(change, is_waiting=False, since_ns=tx.now_ns, message=problem)
-            progress.forget(change.name)
+            checker.forget(change.name)
         changes.append(change)
     changed = replace(update, services=tuple(changes))
-    if all(map(progress.is_done, changes)):
+    if all(map(checker.is_done, changes)):
         changed = replace(changed, state=UpdateState.ROLLBACK_COMPLETED, ended_ns=tx.now_ns)
         stack = replace(stack, update=changed, complete_revision=stack.revision)
         tx.update(stack)
@@ -183,20 +191,20 @@ def continue_rollback(
         collect_files(tx, stack)
         settle_owners(tx, stack)
         return None
-    stuck = {change.name: why for change in changes if (why := progress.stuck(change))}
-    for name, why in stuck.items():
-        message = f"{update.message}; {name} isn't back: {why}"
+    stuck = {change.name: reason for change in changes if (reason := checker.stuck(change))}
+    for name, reason in stuck.items():
+        message = f"{update.message}; failed to roll back {name}: {reason}"
         state = UpdateState.ROLLBACK_PAUSED
         changed = replace(changed, state=state, ended_ns=tx.now_ns, message=message)
     if changed != stack.update:
         tx.update(replace(stack, update=changed))
-    return progress.next_ns(changes)
+    return checker.next_ns(changes)
 
 
 def _with_retained_failure(
     tx: Transaction, stack: Stack, update: StackUpdate, name: str, why: str
 ) -> StackUpdate:
-    """Report that a service has failed after the rollback left it on its new version."""
+    """Record that a service failed after the rollback left it on its new version."""
     assert update.partial is not None, update
     partial = partial_rollback.with_failure(tx, update.partial, name, why)
     _record_partial(tx, stack, partial)

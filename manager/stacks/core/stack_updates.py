@@ -1,10 +1,10 @@
-"""Updates of whole stacks: which service changes when.
+"""Drives stack updates, deciding when each service changes.
 
-A deploy first writes the new specs of all services, so that everything about them is checked at
-once. `hold_back` then returns those to their earlier specs that have to wait for others. `advance`
-does the rest, on the leader, whenever one of the stack's services has changed: it gives a service
-its new spec once its gates are open (see `dependencies`), and completes the update. Failures are
-handled in `stack_rollback`.
+A deploy first writes the new specs of all services, so that they are validated together.
+`hold_back` then reverts the services that must wait for a dependency. The leader calls `advance`
+whenever one of the stack's services changes. It applies each service's new spec once its
+dependencies are met (see `dependencies`), and completes the update. Failures are handled in
+`stack_rollback`.
 """
 
 from __future__ import annotations
@@ -30,8 +30,8 @@ from skep.manager.stacks.core.stack_rollback import continue_rollback, fail_upda
 from skep.manager.store.core.tables import View
 from skep.manager.store.core.transaction import Transaction
 
-# Services that one step releases, since the leader does nothing else meanwhile. The step's own
-# write causes the next one.
+# Maximum number of services released per step, because a step blocks the leader. The step's own
+# write triggers the next step.
 RELEASES_LIMIT = 25
 
 
@@ -42,8 +42,10 @@ def begun(
     removed: Iterable[str],
     request: DeployStackRequest,
 ) -> StackUpdate:
-    """The update that a deploy begins. `before` has the revisions from which its services come,
-    None for new ones. What an earlier update has left unfinished becomes part of it."""
+    """Build the update for a deploy, including any unfinished changes from the previous update.
+
+    `before` maps each changed service to its previous revision, or to None if it is new.
+    """
     old, removed = stack.update, tuple(removed)
     is_unfinished = old is not None and old.state in (UpdateState.UPDATING, UpdateState.PAUSED)
     earlier = {
@@ -87,7 +89,10 @@ def begun(
 def _find_restorable(
     view: View, stack: Stack, removed: Iterable[str], writers: Iterable[ServiceSpec]
 ) -> tuple[str, ...]:
-    """The revisions that show what a service has run are deleted with it, so decide this now."""
+    """Return the removed services that a rollback may restore because their spec has run.
+
+    This must be decided now, because a service's revisions are deleted with it.
+    """
     base = view.get(StackRevision, stack_revision_id(stack.id, stack.complete_revision))
     specs = {spec.name: spec for spec in (*(base.spec.services if base else ()), *writers)}
 
@@ -108,25 +113,27 @@ def _find_restorable(
 def _restarts(
     tx: Transaction, stack: Stack, before: Mapping[str, int | None]
 ) -> list[ServiceChange]:
-    """The services whose tasks are replaced after those of services that they depend on."""
-    found: dict[str, ServiceChange] = {}
-    for each in stack.spec.dependencies:
-        service = tx.named(Service, each.service)
-        if not each.is_restarted or service is None or each.service in before:
+    """Return changes for the services that must restart after a dependency is updated."""
+    restarts: dict[str, ServiceChange] = {}
+    for dependency in stack.spec.dependencies:
+        service = tx.named(Service, dependency.service)
+        if not dependency.is_restarted or service is None or dependency.service in before:
             continue
-        number = before.get(each.on)
-        on = tx.named(Service, each.on)
+        number = before.get(dependency.on)
+        on = tx.named(Service, dependency.on)
         row = None if on is None else tx.get(Revision, revision_id(on.id, number or 0))
         if on is not None and row is not None and revisions.needs_new_tasks(row.spec, on.spec):
-            found[each.service] = ServiceChange(
-                name=each.service, before=service.revision, is_restarted=True
+            restarts[dependency.service] = ServiceChange(
+                name=dependency.service, before=service.revision, is_restarted=True
             )
-    return list(found.values())
+    return list(restarts.values())
 
 
 def restart_dependents(tx: Transaction, old: Service) -> None:
-    """Have those services restarted after the update of one that the stack wants restarted with it,
-    also if the update isn't a deploy of the stack. `old` is that service before its change."""
+    """Schedule restarts of the services that are configured to restart with an updated service.
+
+    This covers updates made outside a stack deploy. `old` is the service before its update.
+    """
     stack = None if old.stack_id is None else tx.get(Stack, old.stack_id)
     if stack is None or stack.is_removing:
         return
@@ -146,13 +153,13 @@ def restart_dependents(tx: Transaction, old: Service) -> None:
         )
     first = ServiceChange(name=old.name, before=old.revision, is_waiting=False, since_ns=tx.now_ns)
     names = {change.name for change in (first, *restarts)}
-    others = tuple(change for change in update.services if change.name not in names)
-    update = replace(update, services=(*others, first, *restarts))
+    other_changes = tuple(change for change in update.services if change.name not in names)
+    update = replace(update, services=(*other_changes, first, *restarts))
     tx.update(replace(stack, update=update))
 
 
 def hold_back(tx: Transaction, stack: Stack) -> Stack:
-    """Take back what a deploy has written about services that have to wait."""
+    """Revert a deploy's writes to the services that must wait for their dependencies."""
     update = stack.update
     if update is None or update.state is not UpdateState.UPDATING:
         return stack
@@ -162,15 +169,15 @@ def hold_back(tx: Transaction, stack: Stack) -> Stack:
         if isinstance(after, Service)
     }
     changes = {change.name: change for change in update.services}
-    progress = Progress(tx, stack, update, tx.now_ns)
-    # Those that depend on a waiting one wait as well.
+    checker = Progress(tx, stack, update, tx.now_ns)
+    # Services that depend on a waiting service must wait too.
     while waiting := [
-        replace(change, is_waiting=True, message=why)
+        replace(change, is_waiting=True, message=reason)
         for change in changes.values()
         if not change.is_waiting
         and change.name in old
-        and change.name in progress.specs
-        and (why := progress.obstacle(change, old[change.name]))
+        and change.name in checker.specs
+        and (reason := checker.obstacle(change, old[change.name]))
     ]:
         for change in waiting:
             service = tx.named(Service, change.name)
@@ -179,27 +186,27 @@ def hold_back(tx: Transaction, stack: Stack) -> Stack:
             tx.take_back(Revision, revision_id(service.id, service.revision))
             changes[change.name] = change
         update = replace(update, services=tuple(changes.values()))
-        progress = Progress(tx, stack, update, tx.now_ns)
+        checker = Progress(tx, stack, update, tx.now_ns)
     if update is stack.update:
         return stack
-    # Services keep their ports until those that take them over may begin.
+    # Pruned services keep their ports until the services that take them over can start.
     for name in update.removed:
-        gone = tx.named(Service, name)
-        # The successor of a rename that was undone stays removed, or it would start now.
-        if gone is not None and not (gone.is_removing and has_never_started(tx, gone)):
-            tx.take_back(Service, gone.id)
-            if gone.successors:
-                tx.update(replace(gone, is_removing=False))
+        pruned = tx.named(Service, name)
+        # The successor of a reverted rename must stay removed, or it would start now.
+        if pruned is not None and not (pruned.is_removing and has_never_started(tx, pruned)):
+            tx.take_back(Service, pruned.id)
+            if pruned.successors:
+                tx.update(replace(pruned, is_removing=False))
     for change in changes.values():
-        if not change.is_waiting and change.name in progress.specs:
-            pass_ports_on(tx, progress.specs[change.name], update.removed)
+        if not change.is_waiting and change.name in checker.specs:
+            pass_ports_on(tx, checker.specs[change.name], update.removed)
     stack = replace(stack, update=update)
     tx.update(stack)
     return stack
 
 
 def advance(tx: Transaction, stack_id: str, new_id: NewId) -> int | None:
-    """Continue the update of a stack. Returns when to look again, if nothing happens before."""
+    """Advance a stack's update. Return the time of the next check, unless an event comes first."""
     stack = tx.get(Stack, stack_id)
     if stack is None or stack.is_removing or stack.update is None:
         return None
@@ -213,37 +220,37 @@ def advance(tx: Transaction, stack_id: str, new_id: NewId) -> int | None:
 def _continue_update(
     tx: Transaction, stack: Stack, update: StackUpdate, new_id: NewId
 ) -> int | None:
-    progress = Progress(tx, stack, update, tx.now_ns)
-    if failure := progress.failure():
+    checker = Progress(tx, stack, update, tx.now_ns)
+    if failure := checker.failure():
         fail_update(tx, stack, update, *failure)
         return None
     changes: list[ServiceChange] = []
     released = 0
     for change in update.services:
         if change.is_waiting and released < RELEASES_LIMIT:
-            present = tx.named(Service, change.name)
-            why = progress.obstacle(change, None if present is None else present.spec)
-            change = replace(change, message=why)
-            if not why:
-                if problem := apply_change(tx, stack, progress.specs, change, new_id):
+            current = tx.named(Service, change.name)
+            reason = checker.obstacle(change, None if current is None else current.spec)
+            change = replace(change, message=reason)
+            if not reason:
+                if problem := apply_change(tx, stack, checker.specs, change, new_id):
                     fail_update(tx, stack, update, change.name, problem)
                     return None
                 change = replace(change, is_waiting=False, since_ns=tx.now_ns)
-                progress.forget(change.name)
+                checker.forget(change.name)
                 released += 1
         changes.append(change)
     changed = replace(update, services=tuple(changes))
     hand_over(tx, changed)
-    if all(map(progress.is_done, changes)):
+    if all(map(checker.is_done, changes)):
         complete(tx, replace(stack, update=changed))
         return None
     if changed != update:
         tx.update(replace(stack, update=changed))
-    return progress.next_ns(changes)
+    return checker.next_ns(changes)
 
 
 def complete(tx: Transaction, stack: Stack) -> None:
-    """End an update whose services are all well, and remove what the stack no longer names."""
+    """Complete an update whose services are all healthy, and remove the pruned resources."""
     update = stack.update
     assert update is not None, stack
     for name in update.removed:

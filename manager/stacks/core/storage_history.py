@@ -11,12 +11,12 @@ from skep.domain.storage import find_storage_roots, write_same_storage
 from skep.manager.orchestrator.core.downgrades import is_same_version
 from skep.manager.store.core.tables import View
 
-# The mounts that one search may look at, which takes about 0.1 s.
+# Maximum number of mounts that one search may inspect, which takes about 0.1 s.
 WORK_LIMIT = 20_000
 
 
 class StorageHistory:
-    """The services of `stacks`, by their storage. Use it for one request."""
+    """An index of the services in `stacks` by storage, valid for a single request."""
 
     def __init__(self, view: View, stacks: Iterable[StackSpec]) -> None:
         self._view = view
@@ -24,8 +24,11 @@ class StorageHistory:
         self._work = sum(len(spec.task.run.mounts) for spec in self._specs)
 
     def has_other_writer(self, target: ServiceSpec) -> bool:
-        """Whether another version has written to the storage of `target`, including an inherited
-        anonymous volume. Beyond `WORK_LIMIT`, this is true for every target that has storage."""
+        """Return whether another version has written to the storage of `target`.
+
+        This includes inherited anonymous volumes. Once `WORK_LIMIT` is exceeded, the result is True
+        for every target that has storage.
+        """
         roots, heirs = find_storage_roots(target), self._heirs.get(target.name, set())
         if self._work > WORK_LIMIT:
             return bool(roots or heirs)

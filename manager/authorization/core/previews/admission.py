@@ -47,13 +47,13 @@ class Access(NamedTuple):
 def check_writes(tx: Transaction, user: User | None = None) -> None:
     """Reject a transaction that gives a preview outside access without an allowance.
 
-    A preview deploy is checked in full. Any other write may keep the access that the object
-    already has, so a running preview can still be scaled, restarted and rolled back. `user` is the
+    A preview deploy is checked in full. Any other write may keep the access that the object already
+    has, so a running preview can still be scaled, restarted and rolled back. `user` is the
     transaction's author, if that is a limited user.
 
     Raises:
-        CallError: An allowance is missing. The message names the missing allowances. Or an
-            allowance is not its author's to give.
+        CallError: An allowance is missing (the message lists which), or the author may not grant
+            it.
     """
     boundaries: dict[str, Boundary] = {}
     denied: dict[str, list[Access]] = {}
@@ -88,7 +88,7 @@ def _check_owner(boundary: Boundary, access: Access, user: User | None) -> None:
 
 
 def _find_preview(view: View, row: Object | None) -> Stack | None:
-    """The preview that a row belongs to."""
+    """Return the preview that a row belongs to, if any."""
     match row:
         case Stack():
             name = row.name
@@ -137,7 +137,7 @@ def _find_access(boundary: Boundary, row: Object | None) -> Iterator[Access]:
 
 
 def _find_service_access(boundary: Boundary, spec: ServiceSpec) -> Iterator[Access]:
-    """Yield everything by which a service reaches outside its preview, whether allowed or not."""
+    """Yield every way in which a service reaches outside its preview, allowed or not."""
     for find in (_find_in_networks, _find_in_storage, _find_in_routing, _find_in_options):
         for allowance, description in find(boundary, spec):
             yield Access(allowance, f"service {spec.name!r} {description}")
@@ -192,7 +192,7 @@ def _find_in_routing(boundary: Boundary, spec: ServiceSpec) -> Iterator[tuple[st
         if host == ALL_HOSTS:
             yield "host:*", "has a Traefik rule without Host(), which matches production's requests"
         elif not boundary.owns_host(host):
-            yield f"host:{host}", f"serves the host {host}, which is not the preview's alone"
+            yield f"host:{host}", f"serves the host {host}, which is not exclusive to the preview"
     for key, value in spec.labels:
         if labels.reaches_outside(boundary.name, key, value):
             yield f"label:{key}", f"has the label {key!r}"
@@ -204,7 +204,7 @@ def _find_in_routing(boundary: Boundary, spec: ServiceSpec) -> Iterator[tuple[st
 def _find_in_options(boundary: Boundary, spec: ServiceSpec) -> Iterator[tuple[str, str]]:
     if spec.task.engine == PROCESS and not boundary.runs_processes_by_default:
         yield PROCESSES, "runs directly on the node, without a container"
-    # Without a user, a process runs as the user of its stack.
+    # A process that specifies no user runs as its stack's user.
     if spec.task.run.user and run_by_node(spec.task):
         yield "option:user", f"runs as the node's user {spec.task.run.user!r}"
     if spec.task.reservations != Resources():

@@ -20,7 +20,7 @@ from skep.manager.services.revisions import stack_name
 from skep.manager.store.core.tables import View
 
 TIME_ZONE_FILES = frozenset(("/etc/localtime", "/etc/timezone"))
-"""Files of the node that any preview may mount read-only."""
+"""Host files that any preview may mount read-only."""
 PROCESSES = "option:x-engine"
 RESERVATIONS = "option:deploy.resources.reservations"
 # A hostname that starts with one of these templates is unique in the cluster.
@@ -41,7 +41,7 @@ class Boundary:
         self._allowances = find_allowances(view, preview)
 
     def allows(self, allowance: str) -> bool:
-        """Whether the caller or the deployed production stack has granted an allowance."""
+        """Return whether the caller or the deployed production stack has granted an allowance."""
         return is_allowed(allowance, self._allowances)
 
     @property
@@ -53,17 +53,19 @@ class Boundary:
         )
 
     def owns_network(self, name: str) -> bool:
-        """Whether the network exists and belongs to the preview."""
+        """Return whether the network exists and belongs to the preview."""
         network = self.view.named(Network, name)
         return network is not None and find_network_stack(self.view, network) == self.name
 
     def owns_hostname(self, hostname: str) -> bool:
-        """Whether no task of another stack is expected to have this container hostname."""
+        """Return whether this container hostname is expected to be unique to the preview."""
         prefixes = (f"{self.name}-", self.prefix, *_UNIQUE_TEMPLATES)
         return not hostname or hostname.startswith(prefixes)
 
     def owns_host(self, host: str) -> bool:
-        """Whether an HTTP host starts with the preview's name, and no other stack serves it."""
+        """Return whether an HTTP host starts with the preview's name and no other stack serves
+        it.
+        """
         first = host.partition(".")[0]
         if self.preview is None:
             is_prefixed = self.name.endswith(f"-{first}")
@@ -72,7 +74,7 @@ class Boundary:
         return is_prefixed and host not in self._hosts_of_others
 
     def owns_volume(self, service: ServiceSpec, source: str) -> bool:
-        """Whether every volume that `source` can expand to belongs to the preview alone."""
+        """Return whether every volume that `source` can expand to is exclusive to the preview."""
         source = source.replace("{{.Stack.Name}}", self.name)
         source = source.replace("{{.Service.Name}}", service.name)
         if not source.startswith(self.prefix):
@@ -87,7 +89,7 @@ class Boundary:
         )
 
     def find_mount_allowance(self, service: ServiceSpec, mount: Mount) -> str:
-        """Return the allowance that a mount needs for its data; "" if the data is the preview's."""
+        """Return the allowance that a mount needs, or "" if the preview owns the data."""
         suffix = "" if can_write(mount) else READ_ONLY
         if mount.kind is MountKind.BIND:
             is_harmless = mount.is_read_only and _is_time_zone_file(mount.source)
@@ -105,24 +107,24 @@ class Boundary:
         return ""
 
     def _is_defined_by_others(self, mount: Mount) -> bool:
-        """Whether the volume, or another stack's mount of it, has this driver and these options."""
+        """Return whether the volume or another stack's mount has the same driver and options."""
         definitions: list[Volume | Mount] = [
-            other
+            definition
             for service in self._other_services
-            for other in service.spec.task.run.mounts
-            if other.source == mount.source
+            for definition in service.spec.task.run.mounts
+            if definition.source == mount.source
         ]
         if (volume := self.view.named(Volume, mount.source)) is not None:
             definitions.append(volume)
         return any(
-            (other.driver or LOCAL, other.driver_options)
+            (definition.driver or LOCAL, definition.driver_options)
             == (mount.driver or LOCAL, mount.driver_options)
-            for other in definitions
+            for definition in definitions
         )
 
     @cached_property
     def _other_services(self) -> list[Service]:
-        # A service that is being removed may have outlived its stack, and with it its name.
+        # A service that is being removed may have outlived its stack and lost the stack name.
         return [
             service
             for service in self.view.all(Service)
@@ -131,7 +133,7 @@ class Boundary:
 
     @cached_property
     def _used_by_others(self) -> set[str]:
-        """Sources of other stacks' mounts that are named like the preview's volumes."""
+        """Mount sources in other stacks that have the preview's name prefix."""
         return {
             mount.source
             for service in self._other_services
@@ -145,13 +147,15 @@ class Boundary:
 
 
 def can_write(mount: Mount) -> bool:
-    """Whether a mount can change its source. An empty volume gets the image's files even if it is
-    mounted read-only."""
+    """Return whether a mount can modify its source.
+
+    An empty volume is populated with the image's files even if it is mounted read-only.
+    """
     return not mount.is_read_only or (mount.kind is MountKind.VOLUME and not mount.is_no_copy)
 
 
 def find_network_stack(view: View, network: Network) -> str:
-    """Return the name of the stack that a network belongs to; "" if there is none."""
+    """Return the name of the stack that a network belongs to, or ""."""
     if network.stack_id is None:
         return labelled_stack(network.spec.labels)
     stack = view.get(Stack, network.stack_id)
@@ -159,13 +163,17 @@ def find_network_stack(view: View, network: Network) -> str:
 
 
 def _is_time_zone_file(source: str) -> bool:
-    """Normalizing can drop a template or a symlink, either of which may lead to any other path."""
+    """Return whether `source` is a literal path to one of the `TIME_ZONE_FILES`.
+
+    Templates and ".." are rejected first: normalizing could drop a template or a symlink that leads
+    to any other path.
+    """
     is_literal = "{{" not in source and ".." not in source
     return is_literal and posixpath.normpath(source) in TIME_ZONE_FILES
 
 
 def _has_external_storage(mount: Mount) -> bool:
-    """Whether a volume's driver or options, rather than its name, determine where its data is."""
+    """Return whether a volume's driver or options, rather than its name, locate its data."""
     if mount.driver not in ("", LOCAL, SHARED):
         return True
     options = dict(mount.driver_options)

@@ -31,23 +31,23 @@ Definitions = Set[tuple[str, str]]
 
 
 def is_reserved(stack: str, key: str, value: str) -> bool:
-    """Whether a label configures the ingress router itself, or claims another stack."""
+    """Return whether a label configures the ingress router itself or claims another stack."""
     return key.startswith(INGRESS_LABELS) or (key == STACK_LABEL and value != stack)
 
 
 def is_traefik(key: str) -> bool:
-    """Whether Traefik reads a label."""
+    """Return whether Traefik reads a label."""
     return key.lower().startswith(LABEL_PREFIX)
 
 
 def is_unscoped(key: str) -> bool:
-    """Whether a Traefik label cannot be limited to a preview, as for a TCP or UDP router."""
+    """Return whether a Traefik label cannot be scoped to a preview, such as a TCP router's."""
     is_local = key.lower().startswith(_LOCAL_SETTINGS)
     return is_traefik(key) and not is_local and not _DEFINITION.fullmatch(key)
 
 
 def reaches_outside(stack: str, key: str, value: str) -> bool:
-    """Whether a service label of the preview `stack` can affect other stacks."""
+    """Return whether a service label of the preview `stack` can affect other stacks."""
     definition = _DEFINITION.fullmatch(key)
     if definition and not definition["name"].startswith(f"{stack}_"):
         return True
@@ -57,7 +57,7 @@ def reaches_outside(stack: str, key: str, value: str) -> bool:
 
 
 def _owns_backend(stack: str, reference: str) -> bool:
-    """Whether a reference to a Traefik service sends requests nowhere outside the preview."""
+    """Return whether a reference to a Traefik service keeps requests inside the preview."""
     name, _, provider = reference.partition("@")
     is_own = name.startswith(f"{stack}_") and provider in _LABEL_PROVIDERS
     return is_own or reference in ("", "noop@internal")

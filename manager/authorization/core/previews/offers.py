@@ -1,5 +1,7 @@
-"""Decides who may give a preview something: a stack offers only what is its own, and only an admin
-can take what a stack has not offered."""
+"""Decides who may grant an allowance to a preview.
+
+A stack can offer only its own resources, and only an admin can grant what a stack has not offered.
+"""
 
 from __future__ import annotations
 
@@ -20,9 +22,9 @@ from skep.manager.store.core.tables import View
 
 
 def find_unwilling_owner(boundary: Boundary, needed: str, *, is_admin: bool) -> str:
-    """Return a stack that owns what the allowance `needed` names and has not offered it, or "".
+    """Return a stack that owns the resource in allowance `needed` but has not offered it, or "".
 
-    An admin's own allowance overrides the owner.
+    An allowance granted by an admin overrides the owner.
     """
     preview = boundary.preview
     if preview is None or (is_admin and is_allowed(needed, preview.allow)):
@@ -47,14 +49,15 @@ def _find_owners(view: View, needed: str) -> set[str]:
         return set()
     source = name.removesuffix(READ_ONLY)
     owners = {volume.stack for volume in view.all(Volume) if may_become(source, volume.name)}
-    # A name with a stack's prefix is that stack's, even before the volume exists.
+    # A name with a stack's prefix belongs to that stack, even before the volume exists.
     stacks = (stack.name for stack in view.all(Stack))
     return owners | {stack for stack in stacks if may_become(source, f"{stack}_", is_prefix=True)}
 
 
 def check_offers(user: User, before: Object | None, after: Stack) -> None:
-    """Reject a limited user's new offer of something that the user could not use either. It would
-    take effect as soon as an admin deploys a preview.
+    """Reject a new offer of a resource that the limited user may not use.
+
+    The offer would take effect as soon as an admin deploys a preview.
 
     Raises:
         CallError: Only an admin may make the offer.

@@ -85,7 +85,7 @@ class _Isolator:
         }
 
     def isolate_service(self, spec: ServiceSpec) -> ServiceSpec:
-        """Return a service without the outside access that has a private replacement."""
+        """Return a service spec with outside resources replaced by private ones where possible."""
         mounts = tuple(self._isolate_mount(spec, mount) for mount in spec.task.run.mounts)
         spec = with_value(spec, "task.run.mounts", mounts)
         spec = self._isolate_labels(self._isolate_hostname(self._isolate_networks(spec)))
@@ -107,7 +107,9 @@ class _Isolator:
 
     def _isolate_networks(self, spec: ServiceSpec) -> ServiceSpec:
         """Move the service's aliases to a private network, even if it may join the external one.
-        Its own `db` must keep resolving to the preview rather than to production."""
+
+        A name such as `db` must keep resolving to the preview rather than to production.
+        """
         uses: list[NetworkUse] = []
         for use in spec.task.networks:
             if not self._is_external(use.network):
@@ -138,7 +140,7 @@ class _Isolator:
         return name
 
     def _isolate_hostname(self, spec: ServiceSpec) -> ServiceSpec:
-        """A hostname resolves on all networks of its task. Keep it on the private ones only."""
+        """Restrict a hostname to the private networks. By default it resolves on all networks."""
         hostname, uses = spec.task.run.container.hostname, spec.task.networks
         private = [use for use in uses if use.network in self.networks]
         if len(private) == len(uses) or self._boundary.owns_hostname(hostname):
@@ -164,7 +166,7 @@ class _Isolator:
         return "" if not allowance or self._boundary.allows(allowance) else allowance
 
     def _should_replace(self, spec: ServiceSpec, mount: Mount) -> bool:
-        """Whether an empty volume can stand in for a mount: only if the service writes to it."""
+        """Return whether to replace a mount with an empty volume. Only writable mounts qualify."""
         if mount.is_read_only or not self._find_missing_allowance(spec, mount):
             return False
         if mount.kind is not MountKind.BIND:
@@ -197,7 +199,11 @@ class _Isolator:
         )
 
     def _name_volume(self, source: str) -> str:
-        """Never reuse the original name: an engine may have that volume with its old options."""
+        """Return the name of the volume that replaces `source`.
+
+        The original name is never reused, because an engine may have that volume with its old
+        options.
+        """
         if not source:
             return ""
         stem = source.removeprefix(self._boundary.prefix).replace(_SLOT, "")
@@ -206,13 +212,17 @@ class _Isolator:
         return f"{self._boundary.prefix}{stem}-{_hash(source)}{slot}"
 
     def _isolate_labels(self, spec: ServiceSpec) -> ServiceSpec:
-        own = labels.prefix_names(spec.labels, self._boundary.prefix, self._definitions)
+        service_labels = labels.prefix_names(spec.labels, self._boundary.prefix, self._definitions)
         container = spec.task.run.container.labels
-        own = self._drop_labels(own, [key for key, _ in own if labels.is_unscoped(key)])
+        service_labels = self._drop_labels(
+            service_labels, [key for key, _ in service_labels if labels.is_unscoped(key)]
+        )
         container = self._drop_labels(
             container, [key for key, _ in container if labels.is_traefik(key)]
         )
-        return with_value(replace(spec, labels=own), "task.run.container.labels", container)
+        return with_value(
+            replace(spec, labels=service_labels), "task.run.container.labels", container
+        )
 
     def _drop_labels(self, pairs: Pairs, keys: list[str]) -> Pairs:
         dropped = {key for key in keys if not self._boundary.allows(f"label:{key}")}
@@ -223,7 +233,7 @@ class _Isolator:
 
 
 def _identify_source(mount: Mount) -> str:
-    """A volume name or a normalized host path. Only paths start with a slash."""
+    """Return a volume name or a normalized host path. Only paths start with a slash."""
     return posixpath.normpath(mount.source) if mount.kind is MountKind.BIND else mount.source
 
 

@@ -1,4 +1,4 @@
-"""Previews: stacks that are removed at the end of their time, with their volumes."""
+"""Manages the lifetime of previews, which are removed with their volumes when they expire."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from skep.manager.store.core.transaction import Transaction
 
 
 def check_request(request: DeployStackRequest) -> None:
-    """Validate the `preview` field of a deploy. Raises Rejected."""
+    """Validate the `preview` field of a deploy. Raise Rejected if it is invalid."""
     preview = request.preview
     assert preview is not None, request.spec.name
     if request.lifetime_ns is None:
@@ -38,7 +38,7 @@ def check(view: View, old: Stack | None, request: DeployStackRequest) -> None:
     if request.lifetime_ns is None:
         return
     if request.lifetime_ns <= 0:
-        raise refuse("lifetime_ns", "a preview needs some time")
+        raise refuse("lifetime_ns", "the preview's lifetime must be positive")
     if conflict := _find_conflict(view, old, request):
         raise already_exists(
             f"spec.name: {conflict}; choose another name for the preview", "spec.name"
@@ -59,8 +59,11 @@ def _find_conflict(view: View, old: Stack | None, request: DeployStackRequest) -
 
 
 def prolonged(tx: Transaction, stack: Stack, request: DeployStackRequest) -> Stack:
-    """A stack that was just deployed, with the end of its time if it is a preview. Volumes of an
-    earlier one by its name are kept, since it uses them again."""
+    """Return a newly deployed stack, with its expiry time reset if it is a preview.
+
+    Volumes left by an earlier preview with the same name are unmarked, because the stack reuses
+    them.
+    """
     for volume in _volumes(tx, stack.name):
         if volume.is_expired or volume.is_from_preview:
             tx.update(replace(volume, is_expired=False, is_from_preview=False))
@@ -72,14 +75,16 @@ def prolonged(tx: Transaction, stack: Stack, request: DeployStackRequest) -> Sta
 
 
 def mark_volumes(tx: Transaction, stack: Stack) -> None:
-    """Record that the volumes of a stack that is being removed came from a preview, if they did.
-    A later preview with the same name may then reuse them."""
+    """Mark the volumes of a preview that is being removed. Do nothing for other stacks.
+
+    A later preview with the same name may then reuse them.
+    """
     for volume in () if stack.expires_ns is None else _volumes(tx, stack.name):
         tx.update(replace(volume, is_from_preview=True))
 
 
 def expire(tx: Transaction, stack: Stack) -> None:
-    """Remove a preview whose time is over, and mark its volumes."""
+    """Remove a preview if it has expired, and mark its volumes as expired."""
     if stack.expires_ns is None or stack.expires_ns > tx.now_ns:
         return
     for volume in _volumes(tx, stack.name):
@@ -90,11 +95,13 @@ def expire(tx: Transaction, stack: Stack) -> None:
 
 
 def why_kept(view: View, volume: Volume) -> str:
-    """Why an expired volume has to wait; "" if it can be removed."""
-    what = f"volume {volume.name!r}"
-    return why_needed(view, what, VolumeMatcher(volume.name).is_used_by) or why_in_use(view, volume)
+    """Return why an expired volume cannot be removed yet, or "" if it can."""
+    subject = f"volume {volume.name!r}"
+    return why_needed(view, subject, VolumeMatcher(volume.name).is_used_by) or why_in_use(
+        view, volume
+    )
 
 
 def _volumes(view: View, stack: str) -> list[Volume]:
-    """The volumes that are named like a stack. Others may have been there before it."""
+    """Return the volumes that have a stack's name prefix. Other volumes may predate the stack."""
     return [row for row in view.all(Volume) if row.stack == stack and row.is_of_its_stack]
