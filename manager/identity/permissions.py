@@ -136,7 +136,8 @@ def check(method: str, caller: Caller) -> None:
     if caller.identity.role not in roles:
         # Omit the "manager" role, which root has on a manager's machine: it means nothing to users.
         user_roles = [role for role in roles if role.is_person]
-        allowed = " and ".join(sorted(f"{role.value}s" for role in user_roles or roles))
+        *leading, last = sorted(f"{role.value}s" for role in user_roles or roles)
+        allowed = f"{', '.join(leading)} and {last}" if leading else last
         raise _refused(f"{method.rpartition('/')[2]} is restricted to {allowed}", caller)
 
 

@@ -140,7 +140,9 @@ def test_scoped_deployer_has_buttons_only_for_allowed_stacks(
         window.click("Stacks")
         window.click("Deploy a stack file")
         window.type("Stack file", file.format("bank"))
-        window.sees("limited to the stacks shop*, which exclude stack 'bank'", within=".problems")
+        window.sees(
+            "limited to the stacks shop* and cannot access stack 'bank'", within=".problems"
+        )
         window.type("Stack file", file.format("shop"))
         window.click("Deploy shop")
         window.sees("shop_web", "1/1", "Change it", within="main")

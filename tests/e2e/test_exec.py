@@ -67,7 +67,7 @@ def test_a_variable_by_its_name_is_the_one_here(cluster: LocalCluster) -> None:
 @pytest.mark.parametrize(
     ("words", "code", "output"),
     [
-        (("nobody.1", "true"), 1, b"there is no task 'nobody.1'"),
+        (("nobody.1", "true"), 1, b"task 'nobody.1' not found"),
         (("web.1", "no-such-program"), 127, b"no-such-program"),
         (("-u", "nobody", "web.1", "true"), 5, b"as the task's own user"),
         (("-w", "/no/such/folder", "web.1", "true"), 125, b"can't cd to /no/such/folder"),

@@ -167,7 +167,7 @@ def keep_the_only_content(manager: Machine, worker: Machine, folder: str) -> Non
     Path(folder).rmdir()
     refused = worker.run("leave")
     assert refused.returncode == 5
-    assert "has the only content of the volumes data of db" in refused.stderr
+    assert "has the only copy of volumes data (used by db)" in refused.stderr
     assert nodes(manager)[worker.name] == "ready"
     manager.skep("service", "scale", "db=0")
 

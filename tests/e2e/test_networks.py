@@ -260,7 +260,7 @@ def test_what_an_encrypted_network_carries_is_not_seen_between_nodes(net: Net) -
     notes = [dict(net.sdk.nodes.get(name).description.notes) for name in net.workers]
     lacks = [each["network.encryption"] for each in notes if "network.wireguard-key" not in each]
     if lacks:
-        with pytest.raises(ClientError, match="no node can encrypt"):
+        with pytest.raises(ClientError, match="no node supports encryption"):
             net.network("secret", is_encrypted=True)
         pytest.skip(lacks[0])
     front = net.network("secret", is_encrypted=True)

@@ -17,7 +17,7 @@ def test_no_node_claims_to_encrypt_and_encrypted_networks_are_refused(
         assert "doesn't isolate networks" in notes["network.plane"]
     refused = cluster.run("network", "create", "secret", "--encrypted")
     assert refused.returncode != 0
-    assert "no node can encrypt" in refused.stderr
+    assert "no node supports encryption" in refused.stderr
 
 
 def test_a_node_that_is_in_use_is_not_cleaned_up(cluster: LocalCluster) -> None:

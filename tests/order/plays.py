@@ -158,7 +158,7 @@ def a_failed_job(on: Deployer) -> None:
         "'exit", "'echo no such table; exit"
     )
     assert on.deploy() == Exit.ERROR
-    assert "s_job has failed" in on.said
+    assert "s_job failed" in on.said
     assert "recent logs of s_job.0" in on.said
     on.sleep(600.0)
     assert on.events() == ["job.0 starts", "job.0 ends 3"]
@@ -173,7 +173,7 @@ def an_endless_job(on: Deployer) -> None:
 @case("g15")
 def a_failed_job_that_is_not_required(on: Deployer) -> None:
     assert on.deploy() == Exit.OK
-    assert "warning: optional dependency s_job has failed" in on.said
+    assert "warning: optional dependency s_job failed" in on.said
     assert on.events() == ["job.0 starts", "job.0 ends 3", "app.1 starts"]
     assert on.deploy() == Exit.OK
     assert on.events() == ["job.0 starts", "job.0 ends 3"]
@@ -218,7 +218,7 @@ def one_of_two_fails(on: Deployer) -> None:
 @case("g79")
 def the_dependency_always_crashes(on: Deployer) -> None:
     assert on.deploy() == Exit.ERROR
-    assert f"s_db has failed: not healthy after {on.deadline_s:g} s" in on.said
+    assert f"s_db failed: not healthy after {on.deadline_s:g} s" in on.said
     assert "app.1 starts" not in on.events()
 
 
@@ -289,7 +289,7 @@ def a_later_migration_fails(on: Deployer) -> None:
     on.events()
     assert on.deploy(V="2") == Exit.ERROR
     assert on.events() == ["job.0 starts", "job.0 ends 1"]
-    assert "rolled back to revision 1, since s_job has failed" in on.said
+    assert "rolled back to revision 1 because s_job failed" in on.said
     on.deploy()
     assert not any(event.startswith("app") for event in on.events())
     assert on.running() == {"app": 1}
@@ -474,7 +474,7 @@ def as_in_the_task(on: Deployer) -> None:
 @case("g48")
 def post_start_fails(on: Deployer) -> None:
     assert on.deploy() == Exit.ERROR
-    assert "s_app has failed" in on.said
+    assert "s_app failed" in on.said
     assert "post_start" in on.said
     assert on.running().keys() <= {"app"}
     assert len(on.hooks()) > 1

@@ -75,7 +75,7 @@ def test_seven_services_stay_or_go_back_together(cluster: LocalCluster, tmp_path
                 version += 1
                 code, said = await asyncio.to_thread(deploy, version)
                 assert code == Exit.ROLLED_BACK, said
-                assert f"{NAME}_{FAILING} has failed" in said
+                assert f"{NAME}_{FAILING} failed" in said
                 assert f"no licence for {version}" in said
         print(f"{version - 1} releases of {len(SERVICES)} services under load: {load.report}")
         return load.report

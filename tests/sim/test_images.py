@@ -141,7 +141,7 @@ def test_a_registry_that_never_answers_delays_a_deployment_only_briefly() -> Non
         service = await stage.create("web")
         assert stage.world.now() - began < 3.0
         assert (digest(service), len(stage.registry.asked_by)) == ("", 1)
-        assert "no node answered within" in service.image_problem
+        assert "no node responded within" in service.image_problem
 
     on_stage(body)
 

@@ -110,7 +110,7 @@ def test_a_gate_opens_for_its_author_and_is_audited(stage: Stage, user: User) ->
     [
         (ANNA, None, "deployer anna has been removed"),
         (ROOT, None, "admin root has been removed"),
-        (ANNA, replace(ANNA, quota=Quota(tasks=1)), "and the limit is 1"),
+        (ANNA, replace(ANNA, quota=Quota(tasks=1)), "but the limit is 1"),
         (ANNA, replace(ANNA, stacks=("bank",)), "is limited to the stacks bank"),
     ],
 )
@@ -247,5 +247,5 @@ def test_a_gate_does_not_overwrite_another_stack_s_service_of_the_same_name(
     run(stage)
     paused = stage.store.tables.named(Stack, "shop").update
     assert (paused.state, paused.failed) == (UpdateState.PAUSED, "web")
-    assert "is not of this stack" in paused.message
+    assert "already exists outside this stack" in paused.message
     _assert_unchanged(stage, other)

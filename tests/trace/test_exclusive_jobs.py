@@ -264,7 +264,7 @@ def test_its_node_can_not_be_removed_before(stage: Stage) -> None:
     old = begin(stage, migration(1))
     stage.mark_down(str(old.node_id))
     stage.run()
-    with pytest.raises(CallError, match="must never run twice"):
+    with pytest.raises(CallError, match="may still be running exclusive task"):
         stage.remove_node(str(old.node_id))
     is_certain(stage, str(old.node_id))
     stage.remove_node(str(old.node_id))

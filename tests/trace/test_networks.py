@@ -360,7 +360,10 @@ def test_a_network_with_a_chosen_subnet_gets_another_on_request() -> None:
         return stage.store.commit(lambda tx: update_network(tx, request))
 
     for subnet, why in (
-        ("10.1.0.0/28", r"10\.1\.0\.0/28 overlaps with 10\.1\.0\.0/29, which the network has"),
+        (
+            "10.1.0.0/28",
+            r"10\.1\.0\.0/28 overlaps with the network's existing subnet 10\.1\.0\.0/29",
+        ),
         ("10.1.0.9/28", "is not in canonical form; use"),
         ("10.2.0.0/28", r"service 'web'.*'other' \(10\.2\.0\.0/24\) overlaps with 'back'"),
     ):

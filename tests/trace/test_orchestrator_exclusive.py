@@ -125,7 +125,7 @@ def test_its_node_is_removed_once_a_lost_task_has_ended(stage: Stage) -> None:
     begin(stage, once())
     stage.mark_down("n1")
     stage.run()
-    with pytest.raises(CallError, match=r"may still run web\.1, which must never run twice"):
+    with pytest.raises(CallError, match=r"may still be running exclusive task web\.1"):
         stage.remove_node("n1")
     silent_for(stage, "n1", 26.0)
     stage.remove_node("n1")

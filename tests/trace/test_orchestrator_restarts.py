@@ -283,7 +283,7 @@ def test_a_program_that_ends_without_an_error_is_restarted_as_often(stage: Stage
     stage.run()
     for _ in range(3):
         live(stage, 3.0, TaskState.COMPLETE)
-    assert state(stage) == "Converging: web.1: ended by itself (exit code 0), restarted 3 times"
+    assert state(stage) == "Converging: web.1: exited unexpectedly (exit code 0), restarted 3 times"
 
 
 def test_a_restart_loop_is_one_without_its_history(stage: Stage) -> None:
@@ -295,7 +295,7 @@ def test_a_restart_loop_is_one_without_its_history(stage: Stage) -> None:
         stage.remove_task(task.id)
     stage.run()
     assert len(stage.tasks()) == 1
-    assert state(stage) == ("Converging: web.1: its tasks end again and again, restarted 3 times")
+    assert state(stage) == ("Converging: web.1: its tasks keep exiting, restarted 3 times")
     stage.advance(6.1)
     assert state(stage) == "Converged"
 

@@ -418,7 +418,7 @@ def test_with_nothing_to_restore_the_update_pauses(running: Stage) -> None:
 def test_a_database_with_a_serving_replica_is_not_reported_down(stage: Stage) -> None:
     deploy(stage, db(1, replicas=2))
     deploy(stage, db(CRASHING, replicas=2))
-    assert update(stage).message.endswith("db has failed, with 1 task still running")
+    assert update(stage).message.endswith("db failed, with 1 task still running")
 
 
 def test_the_rollback_waits_for_a_retained_service_and_reports_its_failure(running: Stage) -> None:

@@ -65,14 +65,14 @@ def test_a_new_service_that_crashes_takes_the_deploy_back() -> None:
     on = deployed("services: {web: {image: box}}")
     edit(on, "web: {", "new: {image: box, command: sh -c 'exit 3'}, web: {scale: 2, ")
     assert on.deploy() == Exit.ROLLED_BACK
-    assert "s_new has failed: s_new.1: task: non-zero exit (3)" in on.said
+    assert "s_new failed: s_new.1: task: non-zero exit (3)" in on.said
     assert on.running() == {"web": 1}
 
 
 def test_a_new_service_that_ends_at_once_completes_no_release() -> None:
     on = cluster("services: {web: {image: box, command: sh -c 'sleep 0.5; exit 3'}}")
     assert on.deploy() == Exit.ERROR
-    assert "s_web has failed" in on.said
+    assert "s_web failed" in on.said
     assert on.stack.complete_revision == 0
 
 
@@ -195,7 +195,7 @@ STEPS = """
 def test_a_failed_step_leaves_nothing_done() -> None:
     on = deployed(STEPS)
     assert on.deploy(V="2", E="1") == Exit.ERROR
-    assert "s_app-pre-start-1 has failed" in on.said
+    assert "s_app-pre-start-1 failed" in on.said
     assert "its effects are not" not in on.said
     assert on.running() == {"app": 1}
 
@@ -224,7 +224,7 @@ def test_a_release_is_paused_while_what_it_needs_is_unhealthy() -> None:
     on.execute("db", "rm", "/ok")
     on.sleep(5.0)
     assert on.deploy(V="2") == Exit.PAUSED
-    assert "s_db has failed: not healthy after 300 s" in on.said
+    assert "s_db failed: not healthy after 300 s" in on.said
     assert not any(event.startswith("app") for event in on.events())
     assert on.running()["app"] == 1
     on.execute("db", "rm", "/s/bad")
@@ -239,7 +239,7 @@ def test_a_migration_that_is_removed_has_failed() -> None:
     on.stage.remove("s_job")
     on.sleep(60.0)
     assert on.events() == ["job.0 starts", "job.0 gets its stop signal", "job.0 ends 0"]
-    assert "s_job has failed: it was removed" in on.update.message
+    assert "s_job failed: it was removed" in on.update.message
 
 
 def test_a_lost_migration_is_tried_again_once_it_has_certainly_ended() -> None:

@@ -441,11 +441,13 @@ def test_after_an_automatic_rollback_another_one_needs_an_explicit_revision(stag
     stage.fail("web.1")
     stage.run()
     assert status_of(stage).state is UpdateState.ROLLBACK_STARTED
-    with pytest.raises(CallError, match="has no spec before the present one"):
+    with pytest.raises(CallError, match="has no previous spec"):
         stage.roll_back("web")
-    with pytest.raises(CallError, match="has no revision 9; kept are 1, 2, 3"):
+    with pytest.raises(CallError, match="has no revision 9; available revisions: 1, 2, 3"):
         stage.roll_back("web", 9)
-    with pytest.raises(CallError, match="revision 1 of service 'web' says what the present one"):
+    with pytest.raises(
+        CallError, match="revision 1 of service 'web' is identical to the current spec"
+    ):
         stage.roll_back("web", 1)
     stage.roll_back("web", 2)
     assert stage.service().spec.task.run.image == "v2"

@@ -196,7 +196,9 @@ def test_a_job_is_run_by_hand(stage: Stage) -> None:
     stage.create(job("0 3 * * *"))
     assert stage.run_job() == 1
     stage.run()
-    with pytest.raises(CallError, match="run 1 of job 'web' has not ended; wait for it, or"):
+    with pytest.raises(
+        CallError, match="run 1 of job 'web' is still active; wait for it to finish, or"
+    ):
         stage.run_job()
     pass_time(stage, 10)
     assert stage.run_job() == 2

@@ -86,7 +86,7 @@ def publish(count: int) -> tuple[Port, ...]:
         ({"placement": Placement(preferences=("node.labels.a",) * 9)}, "preferences: .* 9 items"),
         ({"placement": Placement(platforms=(Platform(os="linux"),) * 33)}, "platforms: .* 33"),
         ({"routes": route(257)}, "routes: .* 257 items"),
-        ({"labels": (("traefik.x", "a" * 33_000),)}, "labels for Traefik"),
+        ({"labels": (("traefik.x", "a" * 33_000),)}, "Traefik labels"),
         ({"mounts": mount("{{.Task.Slot}}" * 9)}, "9 templates"),
     ],
 )
@@ -135,7 +135,7 @@ def test_a_service_beyond_a_limit_scales_and_rolls_back_but_does_not_grow(stage:
 @pytest.mark.parametrize(
     ("changes", "message"),
     [
-        ({"routes": route(31)}, "31 routes, and the limit is 30.*--objects"),
+        ({"routes": route(31)}, "31 routes, but the limit is 30.*--objects"),
         ({"ports": publish(301)}, "301 published and exposed ports,"),
         ({"ports": publish(101), "replicas": 10}, "1010 published .*--tasks"),
         ({"mounts": mount("a", "b", "c"), "replicas": 7}, "21 mounts"),

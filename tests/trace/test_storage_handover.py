@@ -347,7 +347,7 @@ def test_a_stack_is_placed_as_a_whole(stage: Stage) -> None:
 
 def test_a_service_cannot_leave_its_volume_behind_with_its_engine(stage: Stage) -> None:
     deploy(stage, db(1))
-    with pytest.raises(CallError, match="has the data of engine 'docker'"):
+    with pytest.raises(CallError, match="was created by engine 'docker'"):
         stage.update(db(2, engine=PROCESS, image=""))
 
 

@@ -182,11 +182,11 @@ def test_a_full_node_does_not_keep_a_job_from_the_other_nodes(stage: Stage) -> N
 @pytest.mark.parametrize("schedule", [None, DAILY])
 def test_a_run_by_hand_replaces_one_that_waits(stage: Stage, schedule: Schedule | None) -> None:
     begin(stage, job(schedule, restart=RestartPolicy(max_attempts=0)))
-    with pytest.raises(CallError, match="has not ended"):
+    with pytest.raises(CallError, match="is still active"):
         stage.run_job()
     pass_time(stage, 60)
     assert stage.run_job() == 2
-    with pytest.raises(CallError, match="run 2 of job 'web' has not ended"):
+    with pytest.raises(CallError, match="run 2 of job 'web' is still active"):
         stage.run_job()
     stage.run()
     assert states(stage) == [RunState.REPLACED, RunState.RUNNING]

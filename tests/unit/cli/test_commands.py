@@ -129,7 +129,7 @@ def test_draining_has_an_end_that_names_what_is_left(shell: Shell) -> None:
 
 def test_a_node_is_forgotten_only_when_it_is_down(shell: Shell) -> None:
     assert shell.skep("node rm w1") == 5
-    assert shell.err.startswith("skep: error: node 'w1' is ready; run 'skep leave' on it, or")
+    assert shell.err.startswith("skep: error: node 'w1' is ready; run 'skep leave' on it, wait")
     shell.cluster.kill_node("w1")
     assert shell.skep("node rm w1") == 0
     assert shell.out == "w1\n"

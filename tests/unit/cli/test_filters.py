@@ -88,7 +88,7 @@ def test_tasks_by_what_is_wanted_of_them(lists: Shell) -> None:
         ("service ps web -f label=x", 2, "must be one of name=, id=, node=, desired-state="),
         ("stack ps shop -f desired-state=up", 2, "'up': must be one of ready, running, shutdown"),
         ("node ps w1 -f colour=red", 2, "must be one of name="),
-        ("service ps api -f node=nope", 1, "no node 'nope'"),
+        ("service ps api -f node=nope", 1, "node 'nope' not found"),
     ],
 )
 def test_mistakes(lists: Shell, line: str, code: int, says: str) -> None:

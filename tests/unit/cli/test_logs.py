@@ -272,7 +272,7 @@ def test_who_follows_is_told_of_a_node_once_until_it_is_back(shell: Shell, reade
     ("line", "words"),
     [
         ("service logs nope", "service, stack or task 'nope' not found"),
-        ("stack logs nope", "no stack 'nope'"),
+        ("stack logs nope", "stack 'nope' not found"),
         (
             "stack logs shop web db",
             "service 'db' not found in stack shop; available services: clock, web",

@@ -96,7 +96,7 @@ def test_a_network_from_birth_to_death(shell: Shell) -> None:
     assert shell.out == "iotd-net\n"
     assert [row["name"] for row in shell.rows("network ls")] == ["ingress"]
     assert shell.skep("network rm iotd-net") == 1
-    assert "no network 'iotd-net'" in shell.err
+    assert "network 'iotd-net' not found" in shell.err
 
 
 def test_a_network_gets_more_addresses(shell: Shell) -> None:

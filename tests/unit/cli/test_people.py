@@ -75,9 +75,9 @@ def test_an_admin_changes_a_quota(desk: Shell) -> None:
     assert desk.skep("user limit anna") == 2
     assert "specify a limit, such as --tasks 100" in desk.err
     assert desk.skep("user limit admin --tasks 1") == 2
-    assert "is an admin, and has no quota" in desk.err
+    assert "is an admin, and admins have no quota" in desk.err
     assert desk.skep("user limit bob --tasks 1") == 1
-    assert "there is no user 'bob'" in desk.err
+    assert "user 'bob' not found" in desk.err
 
 
 def test_an_admin_changes_the_allowed_ports(desk: Shell) -> None:
@@ -116,11 +116,11 @@ def test_a_rotation_replaces_the_user_s_file_and_no_other(desk: Shell) -> None:
             2,
             "there already exists; choose another file",
         ),
-        ("user create a/b --role viewer", 2, "'a/b' can't be a user's name"),
-        ("user create eve --role admin --stacks x", 2, "an admin has all stacks"),
-        ("user create eve --role deployer --stacks a,b", 2, "'a,b' is no pattern"),
+        ("user create a/b --role viewer", 2, "invalid user name 'a/b'"),
+        ("user create eve --role admin --stacks x", 2, "has access to all stacks"),
+        ("user create eve --role deployer --stacks a,b", 2, "invalid pattern 'a,b'"),
         ("user create admin --role admin", 5, "`skep user rotate admin` makes another"),
-        ("user rotate nobody", 1, "there is no user 'nobody'"),
+        ("user rotate nobody", 1, "user 'nobody' not found"),
         ("user rm admin", 5, "'admin' is the only admin"),
         ("context import there", 2, "there is not a credentials file from 'skep user create'"),
         ("context import nowhere", 1, "nowhere: No such file"),
@@ -160,7 +160,7 @@ def test_a_certificate_s_end_is_told_in_time(desk: Shell, monkeypatch: pytest.Mo
 def test_the_only_admin_does_not_revoke_the_certificate_in_use(desk: Shell) -> None:
     """The answer with the new one would never arrive."""
     assert desk.skep("user rotate admin") == 5
-    assert "let another admin do it, or root on a manager's machine" in desk.err
+    assert "ask another admin, or run the command as root on a manager" in desk.err
     assert not (desk.folder / "admin.skep").exists()
 
 

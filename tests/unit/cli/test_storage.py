@@ -82,7 +82,7 @@ def test_one_from_birth_to_death(shell: Shell, kind: str) -> None:
     assert row.spec.labels == (("a", "b"), ("team", "shop"))
     assert not row.spec.is_template
     assert shell.skep(f"{kind} create hello {path}") == 5
-    assert f"a {kind} called 'hello' already exists, and can't be changed" in shell.err
+    assert f"a {kind} named 'hello' already exists and cannot be modified" in shell.err
     assert shell.skep(f"{kind} ls") == 0
     head, found = shell.out.splitlines()
     assert columns(head) == ["ID", "NAME", "CREATED", "UPDATED", "SERVICES"]
@@ -92,7 +92,7 @@ def test_one_from_birth_to_death(shell: Shell, kind: str) -> None:
     assert shell.out == f"{row.id}\n"
     use(shell, using(configs=("hello",)) if kind == "config" else using(secrets=("hello",)))
     assert shell.skep(f"{kind} rm hello") == 5
-    assert f"{kind} 'hello' is used by service web; remove that service, or" in shell.err
+    assert f"{kind} 'hello' is used by service web; remove or update that service" in shell.err
     assert shell.rows(f"{kind} ls")[0]["services"] == 1
     assert shell.skep("service rm web") == 0
     assert shell.skep(f"{kind} rm {row.id[:6]}") == 0
@@ -139,7 +139,7 @@ def test_lists_are_narrowed(shell: Shell, kind: str) -> None:
     assert names("-f label=tier") == ["db", "web-a"]
     assert names("-f label=tier=2 -f name=web") == []
     assert shell.skep(f"{kind} ls -f stack=nosuch") == 1
-    assert "there is no stack 'nosuch'" in shell.err
+    assert "stack 'nosuch' not found" in shell.err
     assert shell.skep(f"{kind} ls -f tier=2") == 2
     assert "must be one of name=, id=, label=, stack=" in shell.err
 
@@ -223,7 +223,7 @@ def test_a_login_from_birth_to_death(shell: Shell, monkeypatch: pytest.MonkeyPat
     assert shell.skep("registry logout") == 0
     assert shell.out == "docker.io\n"
     assert shell.skep("registry logout") == 1
-    assert "there is no registry 'docker.io'" in shell.err
+    assert "registry 'docker.io' not found" in shell.err
 
 
 def test_a_password_is_asked_for_without_being_shown(
@@ -407,7 +407,7 @@ def test_a_stacks_files_are_written_first_and_named_in_its_services(
 ) -> None:
     assert deploy(shell, monkeypatch, stack_of(b"1")) == 2
     assert (
-        "shop.yml:2:3: service 'shop_web': there is no config 'extra'; create it with "
+        "shop.yml:2:3: service 'shop_web': config 'extra' not found; create it with "
         "`skep config create extra FILE`"
     ) in shell.err
     shell.skep(f"config create extra {shell.file('x')}")
@@ -437,9 +437,9 @@ def test_a_stacks_files_are_written_first_and_named_in_its_services(
 
 
 def test_a_managers_word_on_a_file_has_the_place_in_the_stack_file() -> None:
-    message = "spec.services[0].task.run.secrets[0].name: there is no secret 'x'; create it"
+    message = "spec.services[0].task.run.secrets[0].name: secret 'x' not found; create it"
     output = placed(message, stack_of(b"1"))
-    assert output == "shop.yml:2:3: service 'shop_web': there is no secret 'x'; create it"
+    assert output == "shop.yml:2:3: service 'shop_web': secret 'x' not found; create it"
 
 
 # -------------------------------------------------------------------------- events, completion
@@ -447,7 +447,7 @@ def test_a_managers_word_on_a_file_has_the_place_in_the_stack_file() -> None:
 
 def test_volumes_are_created_and_shared_ones_removed_after_a_question(shell: Shell) -> None:
     assert shell.skep("volume create -d shared -o a=b media") == 2
-    assert "the driver 'shared' has no options" in shell.err
+    assert "the 'shared' driver does not accept options" in shell.err
     assert shell.skep("volume create -d shared --label team=a media") == 0
     assert shell.out == "media\n"
     assert shell.skep("volume rm media") == 2
@@ -509,7 +509,7 @@ def test_what_managers_say_of_a_stack_s_files_names_the_line_of_the_stack_file(
     path = shell.file(text.replace("a b", "a"))
     assert shell.skep(f"stack deploy -c {path}") == 2
     assert shell.err == (
-        f"skep: error: {path}:7:3: service 'shop_web': there is no secret 'there'; create it with "
+        f"skep: error: {path}:7:3: service 'shop_web': secret 'there' not found; create it with "
         "`skep secret create there FILE`\n"
     )
 

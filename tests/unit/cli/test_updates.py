@@ -170,7 +170,7 @@ def test_a_rollback_goes_to_the_revision_that_is_named(release: Release) -> None
     assert (shell.out, shell.err) == ("web\n", "")
     assert release.row.spec.task.run.image == "v1"
     assert shell.skep("service rollback web --to 9") == 1
-    assert "no revision 9; kept are 1, 2, 3, 4" in shell.err
+    assert "no revision 9; available revisions: 1, 2, 3, 4" in shell.err
     assert shell.skep("service update web --rollback --image v4") == 2
     assert "cannot be combined with --rollback" in shell.err
     assert shell.skep("service rollback web --to x") == 2
@@ -340,7 +340,7 @@ def test_a_deploy_ends_with_what_became_of_its_own_revisions(shell: Shell) -> No
 
     cluster.transport.edit("DeployStack", DeployStackResponse, delay)
     assert shell.skep(f"stack deploy -c {bad}") == 6
-    assert "shop: rolled back to revision 1, since shop_web has failed: " in shell.err
+    assert "shop: rolled back to revision 1 because shop_web failed: " in shell.err
     assert shell.skep("service ls") == 0
     status = columns(shell.out.splitlines()[2])[-1]
     assert status.startswith(

@@ -353,7 +353,7 @@ def test_a_service_that_failed_after_a_detached_deploy_fails_the_wait(shell: She
     assert shell.skep("stack deploy -d -c", file) == 0
     shell.cluster.advance(30.0)
     assert shell.skep("stack wait shop") == 6
-    assert "shop: rolled back to revision 1, since shop_web has failed: " in shell.err
+    assert "shop: rolled back to revision 1 because shop_web failed: " in shell.err
     assert shell.skep("service wait shop_db") == 0
     assert shell.skep("service wait shop_db shop_web") == 6
     assert "rolled back from revision 2" in shell.err

@@ -275,7 +275,7 @@ def test_nodes_are_updated(cluster: InProcessCluster) -> None:
         )
         assert (node.availability, node.labels) == (Availability.DRAIN, (("disk", "ssd"),))
         assert (await sdk.nodes.update("w1", labels_removed=("disk",))).labels == ()
-        with pytest.raises(Refused, match="remove it once it is down"):
+        with pytest.raises(Refused, match="wait until it is down"):
             await sdk.nodes.remove("w1")
         assert (await sdk.info()).leader_id == "m1-id"
 

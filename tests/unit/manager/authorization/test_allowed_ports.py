@@ -46,9 +46,9 @@ def test_privileged_ports_need_an_admins_permission(mode: PortMode, protocol: Pr
     world = World()
     service = publish(1024, 80, 443, 1023, None, mode=mode, protocol=protocol)
     message = (
-        f"spec.ports[1].published: service 'shop_web' can't publish port 80/{protocol.value}: "
-        "deployer anna may publish only ports 1024-65535; an admin can change that: "
-        "skep user limit anna --ports-add 80,443,1023"
+        f"spec.ports[1].published: service 'shop_web' cannot publish port 80/{protocol.value}: "
+        "deployer anna may publish only ports 1024-65535; an admin can change that: skep user "
+        "limit anna --ports-add 80,443,1023"
     )
     assert world.refused(update_service, updated(service)) == message
     assert world.refused(deploy_stack, pruning(service)) == message
@@ -65,7 +65,7 @@ def test_privileged_ports_need_an_admins_permission(mode: PortMode, protocol: Pr
 def test_no_range_allows_a_reserved_port(number: int, protocol: Protocol) -> None:
     world, service = World(), publish(number, protocol=protocol)
     message = world.refused(deploy_stack, pruning(service), replace(ANNA, ports="1-65535"))
-    assert "Skep itself needs" in message
+    assert "Skep reserves" in message
     assert "user limit" not in message
     world.deploy(service, name="shop")  # Admins may.
     world.as_user(deploy_stack, pruning(replace(service, replicas=2)))

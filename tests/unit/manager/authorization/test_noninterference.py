@@ -321,7 +321,7 @@ def test_denials_are_audited_and_missing_objects_are_not_found() -> None:
         await manager.respond("DeployStack", deploy)
         await manager.ask_gateway("POST", "/secrets/bank_key/update", {})
         missing = await manager.respond("RemoveSecret", RemoveRequest(request_id="r", ref="none"))
-        assert missing == (Code.NOT_FOUND, "there is no secret 'none'")
+        assert missing == (Code.NOT_FOUND, "secret 'none' not found")
         assert manager.denials == [
             ("PlanStack", "bank"),
             ("DeployStack", "bank"),
@@ -392,7 +392,7 @@ def test_only_its_author_can_retry_a_request_and_its_target_may_be_gone() -> Non
         assert await manager.call("RemoveSecret", removal) == first
         await manager.create(replace(ANNA, id="bob"))
         act_as(Role.DEPLOYER, "bob")
-        with pytest.raises(Rejected, match="another request"):
+        with pytest.raises(Rejected, match="a different request"):
             await manager.call("CreateSecret", upload)
 
     with_manager(body)

@@ -210,7 +210,7 @@ def test_hosts_of_other_stacks_are_theirs() -> None:
         ),
     ):
         message = world.refused(deploy_stack, deployment("shop", other))
-        assert "the host bank.org, which service 'bank_web' of stack 'bank' has" in message
+        assert "the host bank.org, which is in use by service 'bank_web' of stack 'bank'" in message
         world.as_user(deploy_stack, deployment("shop", other), EVERYWHERE)
         # What somebody with more rights has shared with the service may stay.
         world.as_user(deploy_stack, deployment("shop", replace(other, replicas=2)))
@@ -223,7 +223,7 @@ def test_hosts_of_other_stacks_are_theirs() -> None:
         "nonsense",
     ):
         wanted = deployment("shop", asking("shop_web", "shop.org", rule=rule, priority="9"))
-        assert "requests of all hosts" in world.refused(deploy_stack, wanted)
+        assert "matches all hosts" in world.refused(deploy_stack, wanted)
 
 
 def test_certificates_of_the_ingress_router_are_for_all_hosts() -> None:
@@ -277,7 +277,7 @@ def test_what_gives_a_task_its_node_is_for_admins(run: dict[str, Any], expected:
     world.refused(update_service, updated(replace(again, labels=(("folder", "etc"),))))
     row = replace(task(), service_id=world.service("shop_web").id, revision=1)
     row = replace(row, revision=world.service("shop_web").task_revision)
-    with pytest.raises(CallError, match="only admins may run programs in it"):
+    with pytest.raises(CallError, match="only admins may execute commands in task"):
         permissions.check_program(world.tables, EVERYWHERE, row)
 
 
@@ -372,7 +372,7 @@ def test_an_administrator_decides_who_may_run_processes() -> None:
     assert "a process without a container" in world.refused(update_service, updated(other))
     world.as_user(update_service, updated(replace(job, replicas=2)))
     row = replace(task(), service_id=world.service("shop_job").id, revision=1)
-    with pytest.raises(CallError, match="only admins may run programs in it"):
+    with pytest.raises(CallError, match="only admins may execute commands in task"):
         permissions.check_program(world.tables, ANNA, row)
 
     allow(ProcessUse.OFF)
@@ -382,7 +382,7 @@ def test_an_administrator_decides_who_may_run_processes() -> None:
         permissions.check_processes(tx)
 
     world.do(lambda tx: by_admin(tx, replace(job, replicas=3)))
-    with pytest.raises(CallError, match="this cluster runs no other processes"):
+    with pytest.raises(CallError, match="the process engine is disabled in this cluster"):
         world.do(lambda tx: by_admin(tx, other))
 
 
@@ -395,7 +395,7 @@ def test_a_volume_that_is_a_folder_of_the_node_is_for_admins() -> None:
         return CreateVolumeRequest(request_id="r", name="shop_x", driver_options=options)
 
     refused = world.refused(create_volume, create("/", "none"), EVERYWHERE)
-    assert "only admins may have a volume backed by a host directory or disk" in refused
+    assert "only admins may use a volume backed by a host directory or disk" in refused
     # Nor may they save the files of one that an admin has created.
     options = pairs({"type": "none", "o": "bind", "device": "/"})
     volume = Volume(id=VolumeId("v"), name="all", driver_options=options)

@@ -58,7 +58,7 @@ def test_a_deployer_changes_his_stacks_and_no_others() -> None:
     world.as_user(deploy_stack, deployment("shop", replace(spec("shop_web"), replicas=4)))
     world.as_user(update_service, updated(replace(spec("shop_web"), replicas=5)))
     message = world.refused(deploy_stack, deployment("bank", replace(spec("bank_web"), replicas=4)))
-    assert message == "deployer anna is limited to the stacks shop*, which exclude stack 'bank'"
+    assert message == "deployer anna is limited to the stacks shop* and cannot access stack 'bank'"
     assert "bank" in world.refused(deploy_stack, deployment("bank2", spec("bank2_web")))
     world.refused(update_service, updated(replace(spec("bank_web"), replicas=5)))
     world.refused(remove_service, named("bank_web"))
@@ -70,11 +70,11 @@ def test_a_deployer_changes_his_stacks_and_no_others() -> None:
 def test_what_is_of_no_stack_is_for_those_who_have_all() -> None:
     world = World()
     request = CreateServiceRequest(request_id="r", spec=spec("web"))
-    assert "of no stack" in world.refused(create_service, request)
+    assert "not in a stack" in world.refused(create_service, request)
     world.as_user(create_service, request, EVERYWHERE)
     world.refused(remove_service, named("web"))
     network = CreateNetworkRequest(request_id="r", spec=NetworkSpec(name="n"))
-    assert "of no stack" in world.refused(create_network, network)
+    assert "not in a stack" in world.refused(create_network, network)
     world.as_user(create_network, network, EVERYWHERE)
 
 
@@ -114,7 +114,7 @@ def test_nothing_is_named_like_what_another_stack_will_have() -> None:
         (deploy_stack, DeployStackRequest(request_id="r", spec=networks)),
         (deploy_stack, deployment("shop", spec("bank_api"))),
     ):
-        assert "named like those of stack 'bank'" in world.refused(how, request)
+        assert "has the prefix of stack 'bank'" in world.refused(how, request)
     world.as_user(create_config, replace(config, spec=ConfigSpec(name="conf", data=b"x")))
     # A stack whose own name begins like another one's.
     longer = replace(ANNA, stacks=("bank_eu",))
@@ -176,7 +176,7 @@ def test_docker_s_stacks_are_labels() -> None:
     assert "network 'bank2_default' of stack 'bank2'" in world.refused(
         create_service, service_of("shop3", "bank2_default", "shop3_data")
     )
-    assert "may be of stack 'bank2'" in world.refused(
+    assert "may belong to stack 'bank2'" in world.refused(
         create_service, service_of("shop3", "shop2_default", "bank2_data")
     )
     # Nobody gives away or takes what is of a stack by changing its label.
@@ -263,7 +263,7 @@ def test_files_that_no_row_knows_are_nobodys_to_take() -> None:
         return deployment("shop", spec("shop_web", mounts=(mount,)))
 
     for source in ("gone_data", "data"):
-        assert "begin its name with 'shop_'" in world.refused(deploy_stack, using(source))
+        assert "use a name that starts with 'shop_'" in world.refused(deploy_stack, using(source))
     known: Any = Volume(id="v", name="data", stack="shop")  # type: ignore[arg-type]
     world.do(lambda tx: tx.create(known))
     world.as_user(deploy_stack, using("data"))
@@ -272,7 +272,7 @@ def test_files_that_no_row_knows_are_nobodys_to_take() -> None:
     world.deploy(spec("shop_bank_web"), name="shop_bank")
     only = replace(ANNA, stacks=("shop",))
     world.as_user(deploy_stack, using("shop_data"), only)
-    assert "of stack 'shop_bank'" in world.refused(deploy_stack, using("shop_bank_data"), only)
+    assert "to stack 'shop_bank'" in world.refused(deploy_stack, using("shop_bank_data"), only)
 
 
 def test_deployers_have_logins_at_registries_for_their_own_stacks() -> None:
@@ -318,19 +318,19 @@ def test_users_learn_their_rights_before_they_are_refused() -> None:
     # The second revision has its node; the first one is allowed.
     mine = Rights(can_read_output=True, revisions=(1,), program_revisions=(1,))
     assert of(anna, "shop_web") == mine
-    limits = "deployer anna is limited to the stacks shop*, which exclude service 'bank_web' of"
+    limits = "deployer anna is limited to the stacks shop* and cannot access service 'bank_web' of"
     assert of(anna, "bank_web") == Rights(refusal=f"{limits} stack 'bank'")
     watched = of(vera, "shop_web")
     assert (watched.can_read_output, watched.revisions) == (True, ())
-    assert "not for viewer vera" in watched.refusal
+    assert "permission denied for viewer vera" in watched.refusal
     assert not of(vera, "bank_web").can_read_output
 
     def of_stack(who: Caller, name: str) -> str:
         return permissions.rights_to_stack(world.tables, who, name).refusal
 
     assert of_stack(anna, "shop-new") == ""
-    assert "exclude stack 'bank'" in of_stack(anna, "bank")
-    assert "not for viewer vera" in of_stack(vera, "shop")
+    assert "cannot access stack 'bank'" in of_stack(anna, "bank")
+    assert "permission denied for viewer vera" in of_stack(vera, "shop")
 
 
 def test_admins_managers_and_the_process_itself_have_no_limits() -> None:
@@ -342,5 +342,5 @@ def test_admins_managers_and_the_process_itself_have_no_limits() -> None:
     found = permissions.limited_user(world.tables, caller(Role.DEPLOYER, "anna"))
     assert found is not None
     assert found.stacks == ("shop*",)
-    with pytest.raises(CallError, match="no user 'bob'"):
+    with pytest.raises(CallError, match="user 'bob' no longer exists"):
         permissions.limited_user(world.tables, caller(Role.DEPLOYER, "bob"))

@@ -41,7 +41,7 @@ def test_the_key_changes_only_when_it_is_rotated_or_autolock_was_off() -> None:
 
 def test_without_autolock_there_is_no_key_to_rotate() -> None:
     async def body(setup: Setup) -> None:
-        with pytest.raises(Rejected, match="turn it on: skep cluster autolock on"):
+        with pytest.raises(Rejected, match="enable it with: skep cluster autolock on"):
             await turned(setup, "r1", is_on=True, is_rotated=True)
 
     with_setup(body)

@@ -68,7 +68,7 @@ def test_a_request_id_is_not_used_for_another_request() -> None:
         return once(tx, "m", request, Node, node)
 
     assert ask("n1") == ask("n1")
-    with pytest.raises(Rejected, match="another request"):
+    with pytest.raises(Rejected, match="a different request"):
         ask("n2")
     assert tx.get(Request, "r") is not None
 

@@ -157,7 +157,7 @@ def test_an_error_is_not_kept_so_a_retry_may_succeed() -> None:
 def test_a_request_id_belongs_to_one_intention() -> None:
     async def body(setup: Setup) -> None:
         await setup.create("r1")
-        with pytest.raises(Rejected, match="was used for") as caught:
+        with pytest.raises(Rejected, match="was already used for") as caught:
             await setup.ask(
                 "RemoveService", RemoveRequest(request_id="r1", ref="web"), RemoveResponse
             )

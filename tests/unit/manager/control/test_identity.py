@@ -145,7 +145,7 @@ def test_a_join_token_with_a_life_ends_and_is_replaced_when_it_is_asked_for() ->
         assert (await token()).expires_ns is None
         with pytest.raises(Rejected, match="at least 60 seconds"):
             await token(is_rotated=True, life_s=59)
-        with pytest.raises(Rejected, match="only a new token"):
+        with pytest.raises(Rejected, match="only when rotating the token"):
             await token(life_s=DAY_S)
         first = await token(is_rotated=True, life_s=DAY_S)
         assert first.expires_ns is not None
@@ -173,7 +173,7 @@ def test_a_node_that_is_demoted_while_it_becomes_a_manager_is_none() -> None:
         demote = SetNodeRoleRequest(ref="n2", role=NodeRole.WORKER)
         await manager.call(Role.ADMIN, "admin", "SetNodeRole", demote)
         manager.raft.let_in.set()
-        with pytest.raises(CallError, match="no manager any more"):
+        with pytest.raises(CallError, match="demoted or removed while it was being promoted"):
             await becoming
         assert names(manager.raft.members) == ["n1"]
         assert manager.store.tables.get(Revocation, "manager/n2") is not None
@@ -259,7 +259,7 @@ def test_a_node_takes_the_only_content_of_a_volume_along_by_force_alone() -> Non
         volume = Volume(id=VolumeId("v1"), name="data", places=(place,))
         await manager.store.update(lambda tx: tx.create(volume))
         for method in ("CheckLeave", "Leave"):
-            with pytest.raises(CallError, match="only content of the volumes data of db"):
+            with pytest.raises(CallError, match="only copy of volumes data \\(used by db\\)"):
                 await manager.call(Role.WORKER, "n2", method, LeaveRequest())
         await manager.call(Role.WORKER, "n2", "CheckLeave", LeaveRequest(is_forced=True))
         assert manager.store.tables.get(Node, "n2") is not None
@@ -280,7 +280,7 @@ def test_a_node_interrupts_a_running_job_by_force_alone() -> None:
         web = task("t2", TaskState.RUNNING, node_id=NodeId("n2"))
         await manager.store.update(lambda tx: tx.create(job))
         await manager.store.update(lambda tx: tx.create(web))
-        with pytest.raises(CallError, match=r"runs web\.1, a job that would begin again"):
+        with pytest.raises(CallError, match=r"is running job task web\.1, which would restart"):
             await manager.call(Role.WORKER, "n2", "CheckLeave", LeaveRequest())
         await manager.call(Role.WORKER, "n2", "CheckLeave", LeaveRequest(is_forced=True))
         await manager.store.update(lambda tx: tx.remove(Task, "t1"))

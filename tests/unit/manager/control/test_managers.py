@@ -216,7 +216,7 @@ def test_only_a_reachable_manager_is_made_the_leader() -> None:
         why = await setup.refused("TransferLeadership", TransferLeadershipRequest(raft_id=2))
         assert (why.code, why.message) == (
             Code.FAILED_PRECONDITION,
-            "m2 can't be reached, and so can't lead",
+            "cannot transfer leadership to m2: the manager is unreachable",
         )
         for to in (1, 3, None):
             await setup.call("TransferLeadership", TransferLeadershipRequest(raft_id=to))

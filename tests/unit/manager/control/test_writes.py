@@ -111,7 +111,7 @@ def test_a_change_of_an_older_version_is_a_conflict() -> None:
     store = MemoryStore()
     store.create(service_spec())
     store.update(service_spec(replicas=2), version=1)
-    with pytest.raises(CallError, match=r"is at version 2, not 1\)") as caught:
+    with pytest.raises(CallError, match=r"current version is 2, not 1\)") as caught:
         store.update(service_spec(replicas=3), version=1)
     assert caught.value.code is Code.ABORTED
     store.update(service_spec(replicas=3), version=2)
@@ -120,7 +120,7 @@ def test_a_change_of_an_older_version_is_a_conflict() -> None:
 def test_a_service_can_not_be_renamed_or_changed_while_it_goes() -> None:
     store = MemoryStore()
     store.create(service_spec())
-    with pytest.raises(Rejected, match="can't be renamed") as caught:
+    with pytest.raises(Rejected, match="cannot rename service") as caught:
         store.update(service_spec("shop"), ref="web")
     assert caught.value.field == "spec.name"
     store.remove(remove_service, "web")
@@ -137,7 +137,7 @@ def test_the_mode_of_a_service_stays() -> None:
     store.deploy(service_spec())
     everywhere = service_spec(mode=ServiceMode.GLOBAL)
     for change, field in ((store.update, "spec.mode"), (store.deploy, "spec.services[0].mode")):
-        with pytest.raises(CallError, match="remove the service first") as caught:
+        with pytest.raises(CallError, match="remove the service and create it again") as caught:
             change(everywhere)
         assert caught.value.details == {"field": field}
 
@@ -239,9 +239,9 @@ def test_labels_and_availability_change_and_what_is_absent_stays() -> None:
 def test_a_deadline_for_jobs_is_for_drained_nodes() -> None:
     store = MemoryStore(node())
     for availability, deadline_ns, says in (
-        (None, 5, "isn't drained: drain it as well"),
-        (Availability.PAUSE, 5, "isn't drained: drain it as well"),
-        (Availability.DRAIN, -1, "can't be negative"),
+        (None, 5, "is not drained; a job deadline applies only"),
+        (Availability.PAUSE, 5, "is not drained; a job deadline applies only"),
+        (Availability.DRAIN, -1, "must not be negative"),
     ):
         with pytest.raises(Rejected, match=says) as refused:
             change(store, availability=availability, job_deadline_ns=deadline_ns)

@@ -239,6 +239,14 @@ def test_a_refused_user_learns_which_roles_may_do_it(method: str, says: str) -> 
     run(test)
 
 
+def test_denial_lists_three_roles_with_commas() -> None:
+    async def test() -> None:
+        denial = Manager(*ROWS).lets(LET_IN["worker"], "skep.v1.People/GetRights")
+        assert denial.endswith("GetRights is restricted to admins, deployers and viewers")
+
+    run(test)
+
+
 @pytest.mark.parametrize("kind", SHUT_OUT)
 def test_refused_callers_may_make_no_call_at_all(kind: str) -> None:
     who, why = SHUT_OUT[kind]

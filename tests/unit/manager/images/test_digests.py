@@ -330,7 +330,7 @@ def test_a_node_that_says_nothing_is_waited_for_once() -> None:
             found.append((digest(service), took < 0.5, took < ANSWER_DEADLINE_S + 0.5))
         # They are asked in turn: one that hangs doesn't spoil every deploy.
         assert sorted(found) == [("", False, True)] * 2 + [("sha256:a", True, True)] * 2
-        assert "no node answered within 2.5 s" in "".join(
+        assert "no node responded within 2.5 s" in "".join(
             row.image_problem for row in setup.store.tables.all(Service)
         )
 

@@ -149,7 +149,7 @@ def test_an_image_is_removed_when_no_service_runs_it_or_could_go_back_to_it() ->
         remove("shop/web")
     remove("shop/db")
     assert [each.name for each in store.tables.all(Image)] == ["shop/web"]
-    with pytest.raises(CallError, match="no image"):
+    with pytest.raises(CallError, match=r"image .* not found"):
         remove("shop/db")
 
 

@@ -334,7 +334,7 @@ def test_output_that_a_node_has_lost_is_a_problem_if_there_was_any() -> None:
 
 def test_requests_are_checked() -> None:
     case = Case()
-    with pytest.raises(CallError, match="there is no service"):
+    with pytest.raises(CallError, match=r"service .* not found"):
         select(case.tables, LogsRequest(services=("nope",)))
     for request in (
         LogsRequest(),

@@ -257,7 +257,7 @@ def test_a_client_that_goes_takes_its_program_along() -> None:
 @pytest.mark.parametrize(
     ("ref", "argv", "kind", "expected"),
     [
-        ("t9", "echo", NotFound, "no task 't9'"),
+        ("t9", "echo", NotFound, "task 't9' not found"),
         ("t2", "echo", Refused, "is complete"),
         ("t3", "echo", Refused, "node w2 is not connected"),
         ("t1", "vi", Refused, "vi can't be run"),
@@ -358,7 +358,7 @@ def test_a_package_reaches_its_node_whole(address: str) -> None:
 @pytest.mark.parametrize(
     ("node_name", "release", "kind", "expected"),
     [
-        ("w9", "2", NotFound, "no node 'w9'"),
+        ("w9", "2", NotFound, "node 'w9' not found"),
         ("w2", "2", Refused, "node w2 is not connected"),
         ("w1", "0", Refused, "there is no dpkg"),
     ],

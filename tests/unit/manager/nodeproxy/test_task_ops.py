@@ -54,7 +54,7 @@ def test_a_job_reaches_the_node_of_its_task(address: str) -> None:
         (task_ops.COPY, "t1", TaskAction.USAGE, "usage must be sent to skep.v1.Execution/Observe"),
         (task_ops.COPY, "t1", TaskAction.READ, "path: a path is required"),
         (task_ops.OBSERVE, "t2", TaskAction.USAGE, "is complete; it must be running"),
-        (task_ops.OBSERVE, "t9", TaskAction.USAGE, "no task 't9'"),
+        (task_ops.OBSERVE, "t9", TaskAction.USAGE, "task 't9' not found"),
     ],
 )
 def test_a_job_that_can_t_be_done_is_refused(

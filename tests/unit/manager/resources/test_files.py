@@ -98,7 +98,7 @@ def test_a_config_is_created_once() -> None:
     assert (made.id, made.name, made.spec.labels) == ("id1", "conf", (("tier", "web"),))
     [row] = store.tables.all(Config)
     assert (row.spec.data, row.stack, row.family) == (b"some", "", "")
-    with pytest.raises(CallError, match="a config called 'conf' already exists, and can't be"):
+    with pytest.raises(CallError, match="a config named 'conf' already exists and cannot be"):
         config(store)
     secret(store, "conf")
 
@@ -206,7 +206,7 @@ def test_a_stacks_configs_are_listed_also_before_there_is_a_stack() -> None:
     rows = of_stack(store.tables, Config, "shop")
     assert [row.name for row in rows] == ["a", "b"]
     assert len(of_stack(store.tables, Config, None)) == 3
-    with pytest.raises(CallError, match="there is no stack 'nosuch'"):
+    with pytest.raises(CallError, match="stack 'nosuch' not found"):
         of_stack(store.tables, Config, "nosuch")
     deploy(store, using("shop_web", ("a", "b")))
     assert of_stack(store.tables, Secret, "shop") == []
@@ -230,13 +230,15 @@ def test_what_is_not_there_is_refused_with_its_place() -> None:
         deploy(store, using("shop_web", configs=("a", "x")))
     assert caught.value.field == "spec.services[0].task.run.configs[1].name"
     assert str(caught.value) == (
-        "spec.services[0].task.run.configs[1].name: there is no config 'x'; create it with "
-        "`skep config create x FILE`"
+        "spec.services[0].task.run.configs[1].name: config 'x' not found; create it with `skep "
+        "config create x FILE`"
     )
-    with pytest.raises(Rejected, match=r"^spec\.task\.run\.secrets\[0\]\.name: there is no secret"):
+    with pytest.raises(
+        Rejected, match=r"^spec\.task\.run\.secrets\[0\]\.name: secret '.*' not found"
+    ):
         store.create(using(secrets=("a",)))
     store.create(using())
-    with pytest.raises(Rejected, match="there is no secret 'a'"):
+    with pytest.raises(Rejected, match="secret 'a' not found"):
         store.update(using(secrets=("a",)))
 
 
@@ -260,7 +262,7 @@ def test_another_object_of_the_same_name_is_a_change() -> None:
     store.settle_update()
     store.remove(remove_config, "conf")
     second = config(store).config
-    with pytest.raises(Rejected, match=r"configs\[0\]\.id: there is no config 'conf' with the id "):
+    with pytest.raises(Rejected, match=r"configs\[0\]\.id: config 'conf' with ID "):
         store.update(spec)
     again = store.update(using(configs=("conf",)))
     assert ids(again) == [second.id] != [first.id]
@@ -277,7 +279,7 @@ def test_what_is_used_stays() -> None:
     store.create(using("web", ("conf",), ("key",)))
     store.create(using("api", ("conf",)))
     with pytest.raises(
-        CallError, match="config 'conf' is used by services api, web; remove those"
+        CallError, match="config 'conf' is used by services api, web; remove or update those"
     ) as e:
         store.remove(remove_config, "conf")
     assert e.value.code is Code.FAILED_PRECONDITION
@@ -343,7 +345,7 @@ def test_a_rollback_has_the_very_objects_of_that_time() -> None:
 def test_what_does_not_exist_can_not_be_removed() -> None:
     store = MemoryStore()
     secret(store)
-    with pytest.raises(CallError, match="there is no config 'key'"):
+    with pytest.raises(CallError, match="config 'key' not found"):
         store.remove(remove_config, "key")
     assert store.remove(remove_secret, "id1").name == "key"
 

@@ -68,7 +68,7 @@ def test_a_network_is_created_once() -> None:
     store = MemoryStore()
     of = make(store, subnet="10.1.0.0/24")
     assert (of.id, of.name, of.vni, of.subnet, of.stack_id) == ("id1", "back", None, "", None)
-    with pytest.raises(CallError, match="a network called 'back' already exists; choose") as e:
+    with pytest.raises(CallError, match="a network named 'back' already exists; choose") as e:
         make(store)
     assert (e.value.code, e.value.details) == (Code.ALREADY_EXISTS, {"field": "spec.name"})
     make(store, "other", subnet="10.1.0.0/24")
@@ -76,10 +76,10 @@ def test_a_network_is_created_once() -> None:
 
 ENCRYPTION: list[tuple[list[str | None], str]] = [
     ([], "no node has joined yet"),
-    ([None], "no node reports that it can encrypt"),
+    ([None], "no node reports support for encryption"),
     (["none: no such key type in this kernel"], "n0: no such key type in this kernel"),
-    (["none: a", "none: b"], r"n0: a; n1: b\); leave it out"),
-    (["none"], "n0: for an unknown reason"),
+    (["none: a", "none: b"], r"n0: a; n1: b\); remove this option"),
+    (["none"], "n0: unknown reason"),
     ([None, "none: a", "wireguard"], ""),
 ]
 
@@ -187,7 +187,9 @@ def test_a_network_in_use_stays_and_it_is_said_by_whom() -> None:
 def test_the_ingress_network_stays() -> None:
     store = MemoryStore()
     add_ingress(store)
-    with pytest.raises(CallError, match="can't be removed: published ports are reached by it"):
+    with pytest.raises(
+        CallError, match=r"cannot remove network .*: it is required for published ports"
+    ):
         store.remove(remove_network, "ingress")
 
 
@@ -251,7 +253,7 @@ def test_a_network_of_a_stack_is_never_changed_or_taken_over() -> None:
     deploy(store, NetworkSpec(name="shop_back", subnet="10.1.0.0/24"))
     changed = NetworkSpec(name="shop_back", subnet="10.2.0.0/24", is_internal=True)
     with pytest.raises(
-        CallError, match=r"another subnet \(it is 10\.1.*'internal' \(it is false\)"
+        CallError, match=r"a different subnet \(currently 10\.1.*'internal' \(currently false\)"
     ):
         deploy(store, changed)
     make(store, "other")

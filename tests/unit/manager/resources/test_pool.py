@@ -26,11 +26,11 @@ def enable(store: MemoryStore, *nodes: str) -> StorageView:
 
 def test_it_needs_a_node_that_can_store_and_not_two_alone() -> None:
     store = MemoryStore(node("n1"), storing("n2"), storing("n3"))
-    with pytest.raises(CallError, match="begin with: skep storage enable"):
+    with pytest.raises(CallError, match="enable it with: skep storage enable"):
         view_of(store.tables)
-    with pytest.raises(CallError, match="no node has GlusterFS"):
+    with pytest.raises(CallError, match="is not installed on any node"):
         enable(store, "n1")
-    with pytest.raises(CallError, match="two copies alone could become two truths"):
+    with pytest.raises(CallError, match="two nodes risk split-brain"):
         enable(store, "n2", "n3")
     view = enable(store)
     assert [brick.node_id for brick in view.pool.bricks] == ["n2"]
@@ -73,7 +73,7 @@ def test_a_node_with_the_only_copy_is_removed_by_force_alone() -> None:
     assert row is not None
     assert row.storage_role == "copy"
     store.do(lambda tx: tx.update(replace(row, state=NodeState.DOWN)))
-    with pytest.raises(CallError, match="has the only copy of shared volumes"):
+    with pytest.raises(CallError, match="has the only copy of the shared volumes"):
         store.remove(remove_node, "n1", RemoveNodeRequest)
 
 
@@ -89,12 +89,15 @@ def test_a_node_with_one_of_two_copies_is_removed_by_force_alone() -> None:
         assert found is not None
         return why_needed_for_storage(store.tables, found)
 
-    assert "has one of the two copies of shared volumes, and n2 alone has the other" in why("n1")
-    assert "another node then begins to take its place" in why("n1")
-    assert "no other node could take its place" in why("n1", n4=NodeState.DOWN)
+    assert (
+        "has one of the two copies of the shared volumes, and removing it leaves only the copy on "
+        "n2" in why("n1")
+    )
+    assert "another node will replace it" in why("n1")
+    assert "no other node can replace it" in why("n1", n4=NodeState.DOWN)
     # The arbiter has no files, and neither has a node beside the storage.
     assert why("n3") == why("n4") == ""
-    assert "has the only whole copy of shared volumes, since n2 is away" in why(
+    assert "has the only complete copy of the shared volumes, because n2 is unavailable" in why(
         "n1", n2=NodeState.DOWN
     )
     # What it had is lost already, and its removal lets another one take its place.

@@ -136,7 +136,7 @@ def test_tasks_are_counted_before_there_are_any(monkeypatch: pytest.MonkeyPatch)
         await desk.create("dora", "web", replicas=8)
         await refused(
             desk.create("dora", "api", replicas=3),
-            "deployer dora would have 11 tasks, and the limit is 10",
+            "deployer dora would have 11 tasks, but the limit is 10",
             "skep user limit dora --tasks N",
         )
         await refused(desk.update("dora", "web", replicas=11), "11 tasks")
@@ -304,7 +304,7 @@ def test_one_deployers_networks_leave_addresses_to_others(monkeypatch: pytest.Mo
             wanted = NetworkSpec(name=name, subnet=subnet)
             await desk.call(user, "CreateNetwork", CreateNetworkRequest, spec=wanted)
 
-        await refused(network("dora", "all", "10.0.0.0/8"), "deployer dora", "25%", "narrower")
+        await refused(network("dora", "all", "10.0.0.0/8"), "deployer dora", "25%", "smaller")
         await network("dora", "one", "10.64.0.0/11")
         await network("dora", "two", "10.96.0.0/11")
         await refused(network("dora", "three", "10.1.0.0/24"), "25%")

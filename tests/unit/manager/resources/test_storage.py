@@ -259,7 +259,7 @@ def test_a_login_takes_the_place_of_the_one_before() -> None:
     login(store, "reg.example.com")
     assert store.remove(remove_registry, "index.docker.io").name == "docker.io"
     assert store.remove(remove_registry, "reg.example.com").name == "reg.example.com"
-    with pytest.raises(CallError, match=r"there is no registry 'reg\.example\.com'"):
+    with pytest.raises(CallError, match=r"registry 'reg\.example\.com' not found"):
         store.remove(remove_registry, "reg.example.com")
 
 
@@ -306,7 +306,9 @@ def test_a_volume_is_forgotten_once_it_is_unused() -> None:
     store.create(mounting("data"))
     [view] = volume_views(store.tables, store.tables.all(Volume))
     assert (view.volume.places, view.services) == ((place,), ("web",))
-    with pytest.raises(CallError, match="volume 'data' is used by service web; remove that s") as e:
+    with pytest.raises(
+        CallError, match="volume 'data' is used by service web; remove or update that s"
+    ) as e:
         store.remove(remove_volume, "data")
     assert e.value.code is Code.FAILED_PRECONDITION
     store.update(mounting())
@@ -366,7 +368,7 @@ def test_one_deployer_can_not_leave_nodes_with_ever_more_files_to_delete() -> No
         ),
     )
     store.remove(remove_volume, "a")
-    with pytest.raises(CallError, match="has yet to delete the files of 1000 removed volumes of d"):
+    with pytest.raises(CallError, match="still has to delete 1000 removed volumes of d"):
         store.remove(remove_volume, "b")
     for other in ("c", "d"):
         store.remove(remove_volume, other)
@@ -398,7 +400,7 @@ def test_a_spec_that_names_a_volume_gets_its_driver() -> None:
     assert drivers == [("shared", ()), ("", options), ("", ())]
     # The same spec changes nothing.
     assert store.update(mounting("media", "old", "new")).revision == 1
-    with pytest.raises(CallError, match="already exists, with the driver 'shared'; choose"):
+    with pytest.raises(CallError, match="already exists with the driver 'shared'; choose"):
         store.do(
             lambda tx: create_volume(
                 tx, CreateVolumeRequest(request_id="r", name="media"), store.new_id
@@ -419,7 +421,9 @@ def test_a_shared_volume_is_known_from_its_first_use() -> None:
     row = store.tables.named(Volume, "data")
     assert row is not None
     assert (row.driver, row.stack) == ("shared", "shop")
-    with pytest.raises(CallError, match="'local' exists with the driver 'local', and its files"):
+    with pytest.raises(
+        CallError, match="'local' already exists with the driver 'local', and its data"
+    ):
         store.update(sharing("local"))
 
 

@@ -331,7 +331,7 @@ def test_a_node_with_the_only_content_of_a_volume_is_not_removed_by_mistake(
         if row is not None:
             tables.put(row)
     if is_refused:
-        with pytest.raises(CallError, match="only content of the volumes data of web"):
+        with pytest.raises(CallError, match="only copy of volumes data \\(used by web\\)"):
             removed(tables)
     tx = removed(tables, is_forced=is_refused)
     assert [each.name for each in tx.all(Node)] == ["n1"]

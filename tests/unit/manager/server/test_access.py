@@ -96,7 +96,7 @@ def test_each_kind_of_caller_gets_what_is_its_own(tmp_path: Path) -> None:
                     "done",
                     "CreateService is restricted to",
                 ),
-                (await stage.user("dora", UserRole.DEPLOYER), "done", "only admins may give it"),
+                (await stage.user("dora", UserRole.DEPLOYER), "done", "which only admins may use"),
                 (n2, "done", "done"),
                 (
                     made.credentials(Role.MANAGER, "n3"),
@@ -156,7 +156,9 @@ def test_users_come_are_renewed_rotated_and_go_and_the_log_has_it_all(tmp_path: 
             public = certificates.public_key(vera.present.key)
             other = certificates.public_key(certificates.new_key())
             renew = RenewUserRequest(request_id="1", public_key=other)
-            assert "that of the certificate" in await stage.said(vera, f"{PEOPLE}/RenewUser", renew)
+            assert "does not match the client certificate" in await stage.said(
+                vera, f"{PEOPLE}/RenewUser", renew
+            )
             # Renewed by herself: both certificates are good.
             data = await stage.call(
                 vera, f"{PEOPLE}/RenewUser", RenewUserRequest(request_id="2", public_key=public)

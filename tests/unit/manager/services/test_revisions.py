@@ -281,16 +281,16 @@ def test_a_rollback_that_can_not_be_is_refused_and_changes_nothing() -> None:
     store = MemoryStore()
     store.create(release("v1", ports=(Port(target=80, published=8080),)))
     refusals: list[tuple[int | None, dict[str, Any], Code, str]] = [
-        (None, {}, Code.FAILED_PRECONDITION, "no spec before the present one"),
-        (7, {}, Code.NOT_FOUND, "no revision 7; kept are 1"),
-        (1, {}, Code.FAILED_PRECONDITION, "says what the present one says"),
+        (None, {}, Code.FAILED_PRECONDITION, "has no previous spec"),
+        (7, {}, Code.NOT_FOUND, "no revision 7; available revisions: 1"),
+        (1, {}, Code.FAILED_PRECONDITION, "is identical to the current spec"),
     ]
     for revision, more, code, text in refusals:
         with pytest.raises(CallError, match=text) as caught:
             roll_back(store, revision, **more)
         assert caught.value.code is code
     store.update(release("v2"))
-    with pytest.raises(CallError, match="changed meanwhile") as caught:
+    with pytest.raises(CallError, match="has been modified") as caught:
         roll_back(store, version=1)
     assert caught.value.code is Code.ABORTED
     store.create(service_spec("other", ports=(Port(target=80, published=8080),)))
