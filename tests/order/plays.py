@@ -173,7 +173,7 @@ def an_endless_job(on: Deployer) -> None:
 @case("g15")
 def a_failed_job_that_is_not_required(on: Deployer) -> None:
     assert on.deploy() == Exit.OK
-    assert "warning: optional dependency s_job failed" in on.said
+    assert "warning: optional dependency s_job has failed" in on.said
     assert on.events() == ["job.0 starts", "job.0 ends 3", "app.1 starts"]
     assert on.deploy() == Exit.OK
     assert on.events() == ["job.0 starts", "job.0 ends 3"]

@@ -24,7 +24,7 @@ from tests.support.inprocess.shell import STACK, Shell
 @pytest.mark.parametrize(
     ("line", "code", "says"),
     [
-        ("service ps nope", 1, "there is no service 'nope'"),
+        ("service ps nope", 1, "service 'nope' not found"),
         (
             "service frob",
             2,

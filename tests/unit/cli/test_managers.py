@@ -148,7 +148,7 @@ def test_leadership_is_handed_to_whom_one_says(shell: Shell) -> None:
     assert shell.out == "m3\n"
     shell.cluster.kill_node("m2")
     assert shell.skep("cluster transfer-leader m2") == 5
-    assert "m2 can't be reached" in shell.err
+    assert "m2: the manager is unreachable" in shell.err
     assert shell.skep("cluster transfer-leader m9") == 1
     assert "manager 'm9' not found; available managers: m1, m2, m3" in shell.err
 

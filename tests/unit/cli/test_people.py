@@ -119,7 +119,7 @@ def test_a_rotation_replaces_the_user_s_file_and_no_other(desk: Shell) -> None:
         ("user create a/b --role viewer", 2, "invalid user name 'a/b'"),
         ("user create eve --role admin --stacks x", 2, "has access to all stacks"),
         ("user create eve --role deployer --stacks a,b", 2, "invalid pattern 'a,b'"),
-        ("user create admin --role admin", 5, "`skep user rotate admin` makes another"),
+        ("user create admin --role admin", 5, "`skep user rotate admin` to issue a new"),
         ("user rotate nobody", 1, "user 'nobody' not found"),
         ("user rm admin", 5, "'admin' is the only admin"),
         ("context import there", 2, "there is not a credentials file from 'skep user create'"),

@@ -99,7 +99,7 @@ def test_one_from_birth_to_death(shell: Shell, kind: str) -> None:
     assert shell.out == "hello\n"
     assert shell.rows(f"{kind} list") == []
     assert shell.skep(f"{kind} remove hello") == 1
-    assert f"there is no {kind} 'hello'" in shell.err
+    assert f"{kind} 'hello' not found" in shell.err
 
 
 def test_content_may_come_from_stdin(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:

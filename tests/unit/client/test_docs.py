@@ -85,7 +85,7 @@ def test_the_session(capsys: pytest.CaptureFixture[str]) -> None:
     session({}, lambda place: said.append(capsys.readouterr().out))
     whole = "".join(said)
     assert re.search(r"^guide\.1 running 127\.\S+ \d+$", whole, re.MULTILINE)
-    assert "was changed" in whole
+    assert "has been modified" in whole
     assert re.search("^guide: .*; rolled back from revision 4 to revision 3", whole, re.MULTILINE)
     assert "3 two" in whole
     assert re.search(r"^\d+ guide\.4 runs$", whole, re.MULTILINE)

@@ -257,7 +257,9 @@ def test_a_network_of_a_stack_is_never_changed_or_taken_over() -> None:
     ):
         deploy(store, changed)
     make(store, "other")
-    with pytest.raises(CallError, match="is not of this stack; choose another name, or say"):
+    with pytest.raises(
+        CallError, match="is not part of this stack; choose another name, or declare"
+    ):
         deploy(store, NetworkSpec(name="other"))
     store.remove(remove_network, "shop_back")
     with pytest.raises(CallError, match="still being removed; try again shortly"):
