@@ -79,5 +79,5 @@ def test_the_documented_table_is_the_tested_one() -> None:
     section = STORAGE_PAGE.read_text().partition(HEADING)[2].partition("\n## ")[0]
     lines = (line for line in section.splitlines() if line.startswith("| "))
     heading, *rows = ([text.strip() for text in line.strip("|").split("|")] for line in lines)
-    assert heading[1:] == [kind.value for kind in Kind]
+    assert heading[1:] == [kind.value[0].upper() + kind.value[1:] for kind in Kind]
     assert rows == [[way, *(outcome.value for outcome in TABLE[way])] for way in WAYS]
