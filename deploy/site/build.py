@@ -1,8 +1,8 @@
-"""Skep's site: the pages of docs/, and references made from the code, for a browser.
+"""Builds the documentation site from docs/ and the generated reference pages.
 
-    python deploy/site/build.py [FOLDER]
+    python deploy/site/build.py [DIRECTORY]
 
-The folder, by default build/site, needs no server: open its index.html.
+The output directory defaults to build/site. Open its index.html in a browser; no server is needed.
 """
 
 from __future__ import annotations
@@ -20,65 +20,65 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parents[2]
 sys.path[:0] = [str(ROOT), str(ROOT / "deploy/site")]
 
-import messages  # noqa: E402
 import references  # noqa: E402
-from sections import sections  # noqa: E402
+from sections import read_sections  # noqa: E402
 
 REFERENCES = {
     "reference-commands.md": references.commands,
     "reference-keys.md": references.stack_keys,
     "reference-client.md": references.python_client,
-    "reference-messages.md": messages.page,
 }
-# Sphinx's own search finds only pages that have all words of a question.
+# Sphinx's built-in search only finds pages that contain every word of the query.
 SEARCH = "minisearch@7.2.0"
 SEARCH_SHA256 = "cb3b8126a3ea65d6b387787294f0792b0ea4a40b70f8f37688066a5638e0218a"
 _LINK = re.compile(r"\[([^]]*)\]\(\.\./([^)]*)\)")
 
 
-def write_sources(folder: Path) -> None:
-    """Write all pages in Markdown. Files outside docs/ that they link to are copied."""
-    shutil.copytree(ROOT / "docs", folder, dirs_exist_ok=True)
-    shutil.copy2(ROOT / "deploy/site/index.md", folder)
-    for name, make in REFERENCES.items():
-        (folder / name).write_text(make())
-    for page in folder.glob("*.md"):
-        page.write_text(_LINK.sub(lambda link: _copied(link, folder), page.read_text()))
+def write_sources(directory: Path) -> None:
+    """Write all Markdown pages, and copy the files outside docs/ that they link to."""
+    shutil.copytree(ROOT / "docs", directory, dirs_exist_ok=True)
+    shutil.copy2(ROOT / "deploy/site/index.md", directory)
+    for name, render in REFERENCES.items():
+        (directory / name).write_text(render())
+    for page in directory.glob("*.md"):
+        text = _LINK.sub(lambda link: _copy_linked_file(link, directory), page.read_text())
+        page.write_text(text)
 
 
-def _copied(link: re.Match[str], folder: Path) -> str:
-    """The link to a copy of the file; the text alone for a folder."""
+def _copy_linked_file(link: re.Match[str], directory: Path) -> str:
+    """Copy a linked file and return a link to the copy, or only the link text for a directory."""
     text, name = link.groups()
     if not (ROOT / name).is_file():
         return text
-    target = folder / "files" / name
+    target = directory / "files" / name
     target.parent.mkdir(parents=True, exist_ok=True)
     shutil.copy2(ROOT / name, target)
     return f"[{text}](files/{name})"
 
 
 def build(target: Path) -> None:
-    """Replace the site in this folder."""
+    """Build the site in `target`, replacing any existing content."""
     shutil.rmtree(target, ignore_errors=True)
-    with tempfile.TemporaryDirectory() as work:
-        write_sources(Path(work, "pages"))
+    with tempfile.TemporaryDirectory() as work_dir:
+        write_sources(Path(work_dir, "pages"))
         command = ("-m", "sphinx", "-q", "-W", "--keep-going", "-c", ROOT / "deploy/site")
-        folders = ("-d", Path(work, "cache"), Path(work, "pages"), target)
-        subprocess.run((sys.executable, *command, *folders), check=True)
+        directories = ("-d", Path(work_dir, "cache"), Path(work_dir, "pages"), target)
+        subprocess.run((sys.executable, *command, *directories), check=True)
     (target / ".buildinfo").unlink(missing_ok=True)
     (target / "searchindex.js").unlink()
-    (target / "_static/minisearch.js").write_bytes(_search_library())
-    found = json.dumps(list(sections(target)), ensure_ascii=False)
-    (target / "_static/sections.js").write_text(f"const SECTIONS = {found};\n")
+    (target / "_static/minisearch.js").write_bytes(_download_search_library())
+    index = json.dumps(list(read_sections(target)), ensure_ascii=False)
+    (target / "_static/sections.js").write_text(f"const SECTIONS = {index};\n")
 
 
-def _search_library() -> bytes:
-    with tempfile.TemporaryDirectory() as folder:
+def _download_search_library() -> bytes:
+    """Download and verify the search library, and return its script."""
+    with tempfile.TemporaryDirectory() as directory:
         fetch = ("npm", "pack", "--silent", SEARCH)
-        subprocess.run(fetch, cwd=folder, check=True, capture_output=True)
-        [package] = Path(folder).iterdir()
+        subprocess.run(fetch, cwd=directory, check=True, capture_output=True)
+        [package] = Path(directory).iterdir()
         if hashlib.sha256(package.read_bytes()).hexdigest() != SEARCH_SHA256:
-            raise SystemExit(f"{SEARCH} isn't the package that is expected here")
+            raise SystemExit(f"checksum mismatch for {SEARCH}: expected SHA-256 {SEARCH_SHA256}")
         with tarfile.open(package) as archive:
             file = archive.extractfile("package/dist/umd/index.js")
             assert file is not None

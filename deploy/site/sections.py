@@ -1,4 +1,4 @@
-"""The sections of the site's pages, for its search."""
+"""Extracts the sections of the built pages for the search index."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from html.parser import HTMLParser
 from pathlib import Path
 
-# People ask about what they use more often than about how it is made.
+# Rank the guides above internals, references, and troubleshooting, which mentions every topic.
 WEIGHTS = {
     "architecture": 0.3,
     "benchmarks": 0.3,
@@ -17,57 +17,57 @@ WEIGHTS = {
     "reference-client": 0.4,
     "reference-commands": 0.4,
     "reference-keys": 0.5,
-    "reference-messages": 0.3,
+    "troubleshooting": 0.4,
 }
-NO_PAGES = ("genindex", "search")
+EXCLUDED_PAGES = ("genindex", "search")
 _HEADINGS = ("h1", "h2", "h3", "h4")
 
 
-class _Reader(HTMLParser):
+class _SectionParser(HTMLParser):
     """Collects the title and the text of each section of a page."""
 
     def __init__(self) -> None:
         super().__init__()
-        self.found: list[dict[str, str]] = []
+        self.sections: list[dict[str, str]] = []
         self._depth = 0
-        self._part = "text"
-        self._is_mark = False
+        self._field = "text"
+        self._in_permalink = False
 
     def handle_starttag(self, tag: str, attrs: list[tuple[str, str | None]]) -> None:
-        given = dict(attrs)
+        attributes = dict(attrs)
         if tag == "section":
             self._depth += 1
-            self.found.append({"id": given.get("id") or "", "title": "", "text": ""})
+            self.sections.append({"id": attributes.get("id") or "", "title": "", "text": ""})
         elif tag in _HEADINGS:
-            self._part = "title"
-        # The sign behind a heading.
-        self._is_mark = tag == "a" and given.get("class") == "headerlink"
+            self._field = "title"
+        # Skip the permalink symbol that follows a heading.
+        self._in_permalink = tag == "a" and attributes.get("class") == "headerlink"
 
     def handle_endtag(self, tag: str) -> None:
         if tag == "section":
             self._depth -= 1
         elif tag in _HEADINGS:
-            self._part = "text"
-        self._is_mark = False
+            self._field = "text"
+        self._in_permalink = False
 
     def handle_data(self, data: str) -> None:
-        if self._depth and not self._is_mark:
-            self.found[-1][self._part] += data
+        if self._depth and not self._in_permalink:
+            self.sections[-1][self._field] += data
 
 
-def sections(site: Path) -> Iterator[dict[str, object]]:
-    """All sections, each with its address, its page's title and a weight for its rank."""
+def read_sections(site: Path) -> Iterator[dict[str, object]]:
+    """Yield each section with its URL, page title and ranking weight."""
     for path in sorted(site.glob("*.html")):
-        if path.stem in NO_PAGES:
+        if path.stem in EXCLUDED_PAGES:
             continue
-        reader = _Reader()
-        reader.feed(path.read_text())
-        for each in reader.found:
+        parser = _SectionParser()
+        parser.feed(path.read_text())
+        for section in parser.sections:
             yield {
-                "id": f"{path.stem}#{each['id']}",
-                "address": f"{path.name}#{each['id']}",
-                "page": reader.found[0]["title"],
-                "title": each["title"],
-                "text": re.sub(r"\s+", " ", each["text"]).strip(),
+                "id": f"{path.stem}#{section['id']}",
+                "url": f"{path.name}#{section['id']}",
+                "page": parser.sections[0]["title"],
+                "title": section["title"],
+                "text": re.sub(r"\s+", " ", section["text"]).strip(),
                 "weight": WEIGHTS.get(path.stem, 1.0),
             }

@@ -89,15 +89,3 @@ def test_the_client_is_there_with_all_methods(references: ModuleType) -> None:
     for of in (client.Cluster, type(client.Cluster(None).services)):  # type: ignore[arg-type]
         methods = [name for name, _ in inspect.getmembers(of, inspect.isfunction) if name[0] != "_"]
         assert [name for name in methods if f"}} {name}(" not in text] == []
-
-
-@pytest.mark.parametrize(
-    "row",
-    [
-        "| missing unit in duration 'TEXT' | use 'TEXTs' for seconds |",
-        "| still on revision REVISION | the update is paused |",
-        "| context 'NAME' already exists | remove it first: skep context rm NAME |",
-    ],
-)
-def test_messages_have_their_cures(row: str) -> None:
-    assert row in loaded("messages").page()
