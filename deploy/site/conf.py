@@ -1,4 +1,4 @@
-"""Sphinx's settings for the site: see build.py."""
+"""Sphinx configuration for the documentation site. See build.py."""
 
 from skep import __version__
 
@@ -7,10 +7,10 @@ release = version = __version__
 html_title = f"Skep {__version__}"
 
 extensions = ["myst_parser"]
-# The pages link to headings as GitHub names them.
+# Links use GitHub-style heading anchors.
 myst_heading_anchors = 4
 highlight_language = "none"
-# They would turn the two hyphens of an option into a dash.
+# Smart quotes would turn the "--" of an option into a dash.
 smartquotes = False
 
 html_theme = "furo"
@@ -19,7 +19,7 @@ templates_path = ["templates"]
 html_css_files = ["tables.css"]
 html_copy_source = False
 html_show_copyright = False
-# Furo's own mark, with a link to Sphinx, is enough.
+# Furo's footer already links to Sphinx.
 html_show_sphinx = False
-# The files are opened without a server, where a page can't read another one to quote from it.
+# Search summaries fetch other pages, which browsers do not allow for file:// URLs.
 html_show_search_summary = False

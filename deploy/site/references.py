@@ -1,7 +1,6 @@
-"""Pages of the site that are made from the code: commands, keys of stack files, the Python client.
+"""Generates the reference pages for commands, stack file keys and the Python client.
 
-Each function returns a page in Markdown. The client's pages have the directives by which Sphinx
-indexes Python.
+Pages are returned as Markdown. The client reference uses Sphinx's Python domain directives.
 """
 
 from __future__ import annotations
@@ -26,40 +25,41 @@ if TYPE_CHECKING:
     from skep.client.calls import Caller
 
 
-def table(head: tuple[str, ...], rows: Iterable[tuple[str, ...]]) -> str:
-    """A table, or "" without rows."""
-    lines = [" | ".join(each.replace("|", r"\|") for each in row) for row in rows]
-    rule = " | ".join("---" for _ in head)
-    return "\n".join(f"| {line} |" for line in (" | ".join(head), rule, *lines) if lines)
+def table(headers: tuple[str, ...], rows: Iterable[tuple[str, ...]]) -> str:
+    """Return a Markdown table, or "" if there are no rows."""
+    lines = [" | ".join(cell.replace("|", r"\|") for cell in row) for row in rows]
+    rule = " | ".join("---" for _ in headers)
+    return "\n".join(f"| {line} |" for line in (" | ".join(headers), rule, *lines) if lines)
 
 
 # --------------------------------------------------------------------------------------- commands
 
 
 def commands() -> str:
-    """All commands, with what they take."""
+    """Return the reference page for all commands and their options."""
     parts = [
-        "# Commands and options",
-        "What `skep COMMAND --help` prints, for all commands. [Here](cli.md) are examples.",
-        *_commands(command_line.build(), 2),
+        "# Command reference",
+        "This page lists every command and its options, as shown by `skep COMMAND --help`. For "
+        "common tasks, see [Command-line interface](cli.md).",
+        *_render_subcommands(command_line.build(), 2),
     ]
     return "\n\n".join(part for part in parts if part) + "\n"
 
 
-def _commands(parser: argparse.ArgumentParser, level: int) -> Iterator[str]:
+def _render_subcommands(parser: argparse.ArgumentParser, level: int) -> Iterator[str]:
     for action in parser._actions:
         if isinstance(action, argparse._SubParsersAction):
             for choice in action._choices_actions:
-                below = action.choices[choice.dest]
-                yield f"{'#' * level} {below.prog}"
-                others = [name for name, each in action.choices.items() if each is below][1:]
-                yield f"Also called {', '.join(f'`{name}`' for name in others)}." if others else ""
-                yield from _command(below)
-                yield from _commands(below, level + 1)
+                command = action.choices[choice.dest]
+                yield f"{'#' * level} {command.prog}"
+                aliases = [name for name, child in action.choices.items() if child is command][1:]
+                yield f"Aliases: {', '.join(f'`{name}`' for name in aliases)}" if aliases else ""
+                yield from _render_command(command)
+                yield from _render_subcommands(command, level + 1)
 
 
-def _command(parser: argparse.ArgumentParser) -> Iterator[str]:
-    """The description of a command, its usage, arguments and options."""
+def _render_command(parser: argparse.ArgumentParser) -> Iterator[str]:
+    """Yield a command's description, usage, options and examples."""
     yield f"{parser.description}."
     formatter = parser._get_formatter()
     rows, words = [], []
@@ -79,161 +79,167 @@ def _command(parser: argparse.ArgumentParser) -> Iterator[str]:
             words.append(name)
         rows.append((f"`{name}`", text))
     if parser.get_default("run"):
-        optional = ["[OPTION]..."] if any(each[0].startswith("`-") for each in rows) else []
+        optional = ["[OPTION]..."] if any(row[0].startswith("`-") for row in rows) else []
         yield f"    {' '.join([parser.prog, *optional, *words])}"
-    yield table(("option", "meaning"), rows)
-    if found := examples(parser.prog):
-        lines = textwrap.dedent(found.partition("examples:\n")[2])
+    yield table(("Option", "Description"), rows)
+    if epilog := examples(parser.prog):
+        lines = textwrap.dedent(epilog.partition("examples:\n")[2])
         yield f"Examples:\n\n{textwrap.indent(lines, '    ')}".rstrip()
 
 
 # ------------------------------------------------------------------------------------------- keys
 
-_FORMS = {
-    Shape.LIST: "a list",
-    Shape.ONE_OR_MORE: "a text or a list",
-    Shape.MAP: "names with values",
-    Shape.ITEMS: "a list of maps",
+_TYPE_NAMES = {
+    Shape.LIST: "list",
+    Shape.ONE_OR_MORE: "string or list",
+    Shape.MAP: "map",
+    Shape.ITEMS: "list of maps",
 }
-# Those that Compose writes in another way than as a list of maps, and where their items' keys are.
-_OWN_FORMS = {
-    "blkio_config": ("a map", ""),
-    "networks": ("names, or a map of them", ".NAME."),
+# Keys that Compose does not write as a list of maps: their type, and the path to their nested keys.
+_SPECIAL_TYPES = {
+    "blkio_config": ("map", ""),
+    "networks": ("list of names, or map by name", ".NAME."),
     "platform": ("`os/arch`", ""),
-    "ulimits": ("a map of names", ".NAME."),
+    "ulimits": ("map by name", ".NAME."),
 }
 
 
 def stack_keys() -> str:
-    """All keys of stack files."""
-    known = keys.SERVICE.supported | keys.SERVICE.container
-    found = [row for option in SERVICE if _is_key(option) for row in _key(option, "", PLAIN)]
-    covered = {re.split(r"[`.\[]", name)[1] for name, *_ in found}
-    apart = ", ".join(f"`{key}`" for key in sorted(known - covered))
+    """Return the reference page for stack file keys."""
+    supported = keys.SERVICE.supported | keys.SERVICE.container
+    service_rows = [
+        row for option in SERVICE if _is_key(option) for row in _key_rows(option, "", PLAIN)
+    ]
+    covered = {re.split(r"[`.\[]", name)[1] for name, *_ in service_rows}
+    remaining = ", ".join(f"`{key}`" for key in sorted(supported - covered))
     sections = {
-        each.name: each
-        for each in (*vars(keys).values(), *keys.SECTIONS.values())
-        if isinstance(each, keys.Section)
+        value.name: value
+        for value in (*vars(keys).values(), *keys.SECTIONS.values())
+        if isinstance(value, keys.Section)
     }
     rows = [
-        (name, ", ".join(f"`{key}`" for key in sorted(each.supported | each.container)))
-        for name, each in sorted(sections.items())
-        if each is not keys.SERVICE_WITH_VOLUMES
+        (name, ", ".join(f"`{key}`" for key in sorted(section.supported | section.container)))
+        for name, section in sorted(sections.items())
+        if section is not keys.SERVICE_WITH_VOLUMES
     ]
     return f"""\
-# Keys of stack files
+# Stack file key index
 
-[Stack files](stack-files.md) explains them. Those for containers have no meaning for processes,
-and those for admins are refused to [deployers](user-rights.md#options-for-admins). Defaults are in
-parentheses.
+This page lists every supported key. For an introduction, see [Stack files](stack-files.md). Keys
+restricted to containers do not apply to the `process` engine, and keys restricted to admins cannot
+be set by [deployers](user-rights.md#options-for-admins). Default values are in parentheses.
 
-## Of a service
+## Service keys
 
-{table(("key", "value", "meaning", "for"), found)}
+{table(("Key", "Type", "Description", "Restricted to"), service_rows)}
 
-Read in ways of their own: {apart}.
+Services also support these keys: {remaining}.
 
-## By section
+## Keys by section
 
-{table(("section", "keys"), rows)}
+{table(("Section", "Keys"), rows)}
 """
 
 
 def _is_key(option: Option) -> bool:
-    """Whether stack files have the option."""
+    """Return whether the option can be set in a stack file."""
     path, _, name = option.key.rpartition(".")
     section = keys.SECTIONS.get(path)
     return bool(option.key) and (not section or name in section.supported | section.container)
 
 
-def _key(option: Option, within: str, plain: Struct | None) -> Iterator[tuple[str, ...]]:
-    """The rows of an option, and of those that its items have."""
-    of, flag = option.type, option.flag
-    value, below = _OWN_FORMS.get(option.key, (_FORMS.get(of.shape), "[]."))
-    if of.shape is Shape.TRUTH:
+def _key_rows(option: Option, prefix: str, plain: Struct | None) -> Iterator[tuple[str, ...]]:
+    """Yield the table rows for an option and its nested options."""
+    kind, flag = option.type, option.flag
+    value, suffix = _SPECIAL_TYPES.get(option.key, (_TYPE_NAMES.get(kind.shape), "[]."))
+    if kind.shape is Shape.TRUTH:
         value = "`true`, `false`"
-    if of.choices:
-        value = ", ".join(f"`{each}`" for each in of.choices)
-    # Of lists, the text is about the short form of one item, as the command reads it.
-    text = flag.help.partition(";")[0] if flag and of.shape is Shape.ITEMS else flag and flag.help
-    only = ["containers"] if option.field.startswith(ONLY_CONTAINERS) else []
-    only += ["admins"] if option.reserved is None else []
-    value = value or {"": "text", "N": "number"}.get(of.metavar, of.metavar.lower())
+    if kind.choices:
+        value = ", ".join(f"`{choice}`" for choice in kind.choices)
+    # For lists, keep only the first clause of the help. The rest describes the flag's syntax.
+    text = flag.help if flag else ""
+    if kind.shape is Shape.ITEMS:
+        text = text.partition(";")[0]
+    restrictions = ["containers"] if option.field.startswith(ONLY_CONTAINERS) else []
+    restrictions += ["admins"] if option.reserved is None else []
+    value = value or {"": "string", "N": "number"}.get(kind.metavar, kind.metavar.lower())
     default = _default(option, plain)
-    # What has no flag is passed on as it is.
-    passed = f"`{name}` in Docker's API" if (name := option.docker or option.engine) else ""
+    # Options without a flag are fallback to the engine unchanged.
+    fallback = f"`{name}` in Docker's API" if (name := option.docker or option.engine) else ""
     yield (
-        f"`{within}{option.key}`",
+        f"`{prefix}{option.key}`",
         f"{value} ({default})" if default else value,
-        text or passed,
-        ", ".join(only),
+        text or fallback,
+        ", ".join(restrictions),
     )
-    for each in of.options:
-        if each.key and below and (below, each.key) != (".NAME.", "name"):
-            yield from _key(each, f"{within}{option.key}{below}", None)
+    for nested in kind.options:
+        if nested.key and suffix and (suffix, nested.key) != (".NAME.", "name"):
+            yield from _key_rows(nested, f"{prefix}{option.key}{suffix}", None)
 
 
 def _default(option: Option, plain: Struct | None) -> str:
     if option.flag and option.flag.default:
         return option.flag.default
     value = value_at(plain, option.field) if plain else None
-    found = None if value in (None, "", ()) else option.type.write(value)
-    return "" if found is None else f"`{str(found).lower() if found in (True, False) else found}`"
+    default = None if value in (None, "", ()) else option.type.write(value)
+    if default is None:
+        return ""
+    return f"`{str(default).lower() if default in (True, False) else default}`"
 
 
 # ----------------------------------------------------------------------------------------- client
 
 
 def python_client() -> str:
-    """The classes of the Python client, with their docstrings."""
+    """Return the reference page for the Python client, built from its docstrings."""
     cluster = client.Cluster(cast("Caller", None))
     parts = {name: type(part) for name, part in vars(cluster).items() if name[0] != "_"}
-    errors = [getattr(client, name) for name in client.__all__]
-    errors = [each for each in errors if inspect.isclass(each) and issubclass(each, Exception)]
+    exports = [getattr(client, name) for name in client.__all__]
+    errors = [cls for cls in exports if inspect.isclass(cls) and issubclass(cls, Exception)]
     return "\n\n".join(
         [
-            "# Classes of the Python client",
-            "[The client](client.md) has examples. `skep.client.sync` has the same classes, whose "
-            "methods block.",
+            "# Python client reference",
+            "For examples, see [Python client](client.md). `skep.client.sync` provides the same "
+            "classes with blocking methods.",
             "## Connecting",
-            _described("function", "skep.client.connect", client.connect),
-            _class(client.Cluster, "skep.client.Cluster"),
+            _render_function("function", "skep.client.connect", client.connect),
+            _render_class(client.Cluster, "skep.client.Cluster"),
             *(
-                f"## cluster.{name}\n\n{_class(part, f'{part.__module__}.{part.__name__}')}"
+                f"## cluster.{name}\n\n{_render_class(part, f'{part.__module__}.{part.__name__}')}"
                 for name, part in parts.items()
             ),
             "## Errors",
-            *(_class(each, f"skep.client.{each.__name__}") for each in errors),
+            *(_render_class(error, f"skep.client.{error.__name__}") for error in errors),
             "",
         ]
     )
 
 
-def _class(of: type, name: str) -> str:
-    """A class with its own public methods and properties."""
+def _render_class(cls: type, name: str) -> str:
+    """Return the directive for a class and the public methods and properties that it defines."""
     members = []
-    for member, value in vars(of).items():
+    for member, value in vars(cls).items():
         if isinstance(value, property):
-            members.append(_described("property", member, value.fget))
+            members.append(_render_function("property", member, value.fget))
         elif inspect.isfunction(value) and member[0] != "_":
-            members.append(_described("method", member, value))
-    text = inspect.getdoc(of) or ""
+            members.append(_render_function("method", member, value))
+    text = inspect.getdoc(cls) or ""
     return _directive("class", name, "\n\n".join([text, *members]), fence="`````")
 
 
-def _described(kind: str, name: str, function: object) -> str:
-    """A function, method or property, with its signature as it is written."""
-    [of] = ast.parse(textwrap.dedent(inspect.getsource(function))).body  # type: ignore[arg-type]
-    assert isinstance(of, ast.FunctionDef | ast.AsyncFunctionDef)
-    options = ":async:\n" if isinstance(of, ast.AsyncFunctionDef) else ""
-    result = ast.unparse(of.returns) if of.returns else "None"
+def _render_function(kind: str, name: str, function: object) -> str:
+    """Return the directive for a function, method or property, using its source signature."""
+    [node] = ast.parse(textwrap.dedent(inspect.getsource(function))).body  # type: ignore[arg-type]
+    assert isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)
+    options = ":async:\n" if isinstance(node, ast.AsyncFunctionDef) else ""
+    result = ast.unparse(node.returns) if node.returns else "None"
     if kind == "property":
         options = f":type: {result}\n"
     else:
         if kind == "method":
-            of.args.args = of.args.args[1:]
-        name = f"{name}({ast.unparse(of.args)}) -> {result}"
-    return _directive(kind, name, f"{options}\n{ast.get_docstring(of) or ''}", fence="````")
+            node.args.args = node.args.args[1:]
+        name = f"{name}({ast.unparse(node.args)}) -> {result}"
+    return _directive(kind, name, f"{options}\n{ast.get_docstring(node) or ''}", fence="````")
 
 
 def _directive(kind: str, name: str, content: str, fence: str) -> str:

@@ -48,5 +48,5 @@ def window() -> Iterator[Browser]:
 @pytest.mark.parametrize("question", QUESTIONS)
 def test_the_answer_is_on_one_of_the_first_pages(window: Browser, question: str) -> None:
     window.open(f"{SITE.as_uri()}/search.html?q={quote(question)}")
-    window.sees("Pages about", within=".search-summary")
+    window.sees("Results for", within=".search-summary")
     assert QUESTIONS[question] in window.run(FOUND)[:FIRST]

@@ -1,15 +1,14 @@
-// The site's search: a question in anyone's words, and the pages that answer it best.
+// Full-text search for the documentation site. Queries can be natural-language questions.
 
-const RESULTS = 10;
-const SECTIONS_OF_PAGE = 3;
-const QUOTED = 160;
-// Words that say nothing about the topic.
-const EMPTY = new Set("a an and another are as at be by can do does for from have how i if in is it its my not of on one or own should s so t that the them then there this to use used using want what when where which who why will with you your".split(" "));
-// Each page is about them, so they hardly say which one is meant.
+const MAX_RESULTS = 10;
+const SECTIONS_PER_PAGE = 3;
+const EXCERPT_LENGTH = 160;
+const STOP_WORDS = new Set("a an and another are as at be by can do does for from have how i if in is it its my not of on one or own should s so t that the them then there this to use used using want what when where which who why will with you your".split(" "));
+// These terms appear on nearly every page, so they get a lower weight.
 const COMMON = /^(cluster|container|service|skep)s?$/;
 const COMMON_WEIGHT = 0.4;
-// Words of users, and those of these pages.
-const SAME = {
+// Maps the words that users search for to the terms in the documentation.
+const SYNONYMS = {
   server: ["node", "machine"],
   servers: ["nodes", "machines"],
   computer: ["machine"],
@@ -26,21 +25,21 @@ const SAME = {
   monitoring: ["metrics"],
 };
 
-const words = (text) => text.toLowerCase().match(/[\p{L}\p{N}]+/gu) ?? [];
+const tokenize = (text) => text.toLowerCase().match(/[\p{L}\p{N}]+/gu) ?? [];
 
-function index() {
-  const made = new MiniSearch({
+function buildIndex() {
+  const index = new MiniSearch({
     fields: ["title", "page", "text"],
-    storeFields: ["address", "title", "page", "text", "weight"],
-    tokenize: words,
-    processTerm: (term) => (EMPTY.has(term) ? null : term),
+    storeFields: ["url", "title", "page", "text", "weight"],
+    tokenize,
+    processTerm: (term) => (STOP_WORDS.has(term) ? null : term),
   });
-  made.addAll(SECTIONS);
-  return made;
+  index.addAll(SECTIONS);
+  return index;
 }
 
-function find(question) {
-  const asked = words(question).filter((each) => !EMPTY.has(each));
+function find(query) {
+  const terms = tokenize(query).filter((term) => !STOP_WORDS.has(term));
   const options = {
     boost: { title: 3, page: 2 },
     prefix: (term) => term.length > 3,
@@ -48,47 +47,47 @@ function find(question) {
     boostDocument: (id, term, { weight }) => weight,
     boostTerm: (term) => (COMMON.test(term) ? COMMON_WEIGHT : 1),
   };
-  const also = asked.flatMap((each) => SAME[each] ?? []);
-  return index().search({ combineWith: "OR", queries: [asked.join(" "), { queries: [also.join(" ")], boostDocument: (id, term, { weight }) => weight / 2 }] }, options);
+  const synonyms = terms.flatMap((term) => SYNONYMS[term] ?? []);
+  return buildIndex().search({ combineWith: "OR", queries: [terms.join(" "), { queries: [synonyms.join(" ")], boostDocument: (id, term, { weight }) => weight / 2 }] }, options);
 }
 
-/** The best sections, by the pages that they are on. A page with several good ones comes first. */
-function byPage(found) {
+/** Group the matching sections by page. Pages with several good matches rank higher. */
+function groupByPage(matches) {
   const pages = new Map();
-  for (const each of found) {
-    const address = each.address.split("#")[0];
-    if (!pages.has(address)) pages.set(address, []);
-    pages.get(address).push(each);
+  for (const section of matches) {
+    const url = section.url.split("#")[0];
+    if (!pages.has(url)) pages.set(url, []);
+    pages.get(url).push(section);
   }
-  const score = (sections) => sections.reduce((sum, each, place) => sum + each.score / 2 ** place, 0);
-  return [...pages.values()].sort((a, b) => score(b) - score(a)).slice(0, RESULTS);
+  const score = (sections) => sections.reduce((sum, section, rank) => sum + section.score / 2 ** rank, 0);
+  return [...pages.values()].sort((a, b) => score(b) - score(a)).slice(0, MAX_RESULTS);
 }
 
-function linked(tag, section, text) {
-  const link = Object.assign(document.createElement("a"), { href: section.address, textContent: text });
+function createLink(tag, section, text) {
+  const link = Object.assign(document.createElement("a"), { href: section.url, textContent: text });
   const element = document.createElement(tag);
   element.append(link);
   return element;
 }
 
-function show(question) {
-  const room = document.getElementById("search-results");
-  const pages = byPage(find(question));
+function show(query) {
+  const results = document.getElementById("search-results");
+  const pages = groupByPage(find(query));
   const summary = Object.assign(document.createElement("p"), { className: "search-summary" });
-  summary.textContent = pages.length ? `Pages about "${question}":` : `No page is about "${question}".`;
+  summary.textContent = pages.length ? `Results for "${query}":` : `No results for "${query}".`;
   const list = document.createElement("ol");
   for (const sections of pages) {
-    const item = linked("li", sections[0], sections[0].page);
-    for (const each of sections.slice(0, SECTIONS_OF_PAGE)) {
-      const line = linked("p", each, each.title);
-      line.append(`: ${each.text.slice(0, QUOTED)} …`);
+    const item = createLink("li", sections[0], sections[0].page);
+    for (const section of sections.slice(0, SECTIONS_PER_PAGE)) {
+      const line = createLink("p", section, section.title);
+      line.append(`: ${section.text.slice(0, EXCERPT_LENGTH)} …`);
       item.append(line);
     }
     list.append(item);
   }
-  room.replaceChildren(summary, list);
+  results.replaceChildren(summary, list);
 }
 
-const asked = new URLSearchParams(location.search).get("q") ?? "";
-for (const field of document.querySelectorAll("input[name=q]")) field.value = asked;
-if (asked) show(asked);
+const initialQuery = new URLSearchParams(location.search).get("q") ?? "";
+for (const field of document.querySelectorAll("input[name=q]")) field.value = initialQuery;
+if (initialQuery) show(initialQuery);
