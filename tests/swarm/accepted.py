@@ -8,8 +8,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 PAGE = Path(__file__).parents[2] / "docs/docker-api.md"
-HEADING = "| request | in the answer | why |"
-ANY = "any"
+HEADING = "| Request | Response field | Reason |"
+ANY = "Any"
 _CODE = re.compile(r"`([^`]+)`")
 
 
