@@ -127,7 +127,7 @@ def stack_keys() -> str:
 
 This page lists every supported key. For an introduction, see [Stack files](stack-files.md). Keys
 restricted to containers do not apply to the `process` engine, and keys restricted to admins cannot
-be set by [deployers](user-rights.md#options-for-admins). Default values are in parentheses.
+be set by [deployers](user-rights.md#admin-only-options). Default values are in parentheses.
 
 ## Service keys
 
