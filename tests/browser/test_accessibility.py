@@ -10,24 +10,24 @@ from tests.clients.programs import node_packages
 AXE = "axe-core@4.14.1"
 # Maps each path to text that appears once the page has loaded.
 PAGES = {
-    "/": "Everything runs",
-    "/wall": "Everything runs",
+    "/": "All services are healthy",
+    "/wall": "All services are healthy",
     "/service/demo_web": "serving on",
-    "/stack/demo": "Its file",
-    "/node/w1": "Processors",
+    "/stack/demo": "Stack file",
+    "/node/w1": "CPUs",
     "/nodes": "w1",
     "/stacks": "demo",
     "/networks": "demo_default",
     "/files": "Create a secret",
-    "/volumes": "There are none",
-    "/images": "There are none",
+    "/volumes": "Nothing to display",
+    "/images": "Nothing to display",
     "/deploy": "Deploy",
 }
 GO = "history.pushState(null, '', arguments[0]); dispatchEvent(new PopStateEvent('popstate'))"
 CHECK = """
 const found = await axe.run(document, { resultTypes: ["violations"] });
-return found.violations.map((each) =>
-    `${each.id}: ${each.help}: ${each.nodes.slice(0, 3).map((node) => node.html).join(" ")}`);
+return found.violations.map((item) =>
+    `${item.id}: ${item.help}: ${item.nodes.slice(0, 3).map((node) => node.html).join(" ")}`);
 """
 
 

@@ -64,7 +64,7 @@ def test_slow_release_is_diagnosed_and_rolled_back(page: Browser, shared: LocalC
     with visitors(str(shared.workers()[0]["address"])):
         page.sees(HOST, within=".list")
         page.click("slow")
-        page.sees("99 % answered within", within_s=WITHIN_S)
+        page.sees("Latency (p99)", within_s=WITHIN_S)
 
         def has_baseline() -> bool:
             response = shared.sdk.history.get(HistoryOf.HOSTS, "slow", since_s=60, step_s=10)
@@ -94,7 +94,7 @@ def test_service_filter_matches_substring(page: Browser, shared: LocalCluster) -
     page.sees("green", within=".services")
     eventually(lambda: "demo_web" not in page.text(".services"), 10)
     page.type("Filter services by name or stack", "none such")
-    page.sees("No service fits.", within=".services")
+    page.sees("No matching services.", within=".services")
     page.type("Filter services by name or stack", "")
     page.sees("demo_web", "red", within=".services")
     for name in ("red", "green"):

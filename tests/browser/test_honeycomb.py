@@ -14,15 +14,15 @@ const animate = Element.prototype.animate;
 const nodeAt = (transform) => {
   const origin = document.querySelector(".motion").getBoundingClientRect();
   const [x, y] = transform.match(/[-\\d.]+(?=px)/g).map(Number);
-  return [...document.querySelectorAll(".hive li")].find((each) => {
-    const { left, right, top, bottom } = each.getBoundingClientRect();
+  return [...document.querySelectorAll(".hive li")].find((item) => {
+    const { left, right, top, bottom } = item.getBoundingClientRect();
     const [across, down] = [origin.left + x, origin.top + y];
     return across >= left && across <= right && down >= top && down <= bottom;
   })?.querySelector(".name").textContent;
 };
 window.moves = [];
 Element.prototype.animate = function (steps, ...rest) {
-  window.moves.push(steps.map((each) => nodeAt(each.transform)));
+  window.moves.push(steps.map((item) => nodeAt(item.transform)));
   return animate.call(this, steps, ...rest);
 };
 """
@@ -92,10 +92,10 @@ def test_replay_includes_changes_before_page_load(
     drained_at = drain(shared, node)
     shared.sdk.wait_converged(["demo_web"], timeout_s=60)
     page.open(address)
-    page.sees("Everything runs as specified", "demo_web")
+    page.sees("All services are healthy", "demo_web")
     page.run(WATCH)
-    page.click("Watch it again")
-    page.sees("as it was at", within=".hour")
+    page.click("Replay")
+    page.sees("as of", within=".hour")
     eventually(lambda: any(a == node != b for a, b in moves(page)), 60, "a moving cell")
     eventually(lambda: page.text(".hour output") == "now", 60)
     page.run(GO_BACK, drained_at)

@@ -63,17 +63,17 @@ def test_ui_is_usable_with_keyboard_only(page: Browser, shared: LocalCluster) ->
     user.find("demo_timecheck")
 
     # The heading appears first. Tabbing before the links load would skip them.
-    page.sees("Output", within=".parts")
-    user.go_to("Output")
+    page.sees("Logs", within=".parts")
+    user.go_to("Logs")
     user.press(ENTER)
     page.sees("App version", within=".lines")
-    user.go_to("Output")
+    user.go_to("Logs")
     user.press(UP + UP)
     line = page.run("return document.activeElement.closest('.lines > div').innerText")
     assert "App version" in line
 
     user.find("demo_timecheck")
-    page.sees("Image and environment")
+    page.sees("Edit")
     user.go_to("Restart")
     user.press(ENTER)
     page.sees("skep service restart demo_timecheck", within="dialog")
@@ -99,7 +99,7 @@ def test_ui_is_usable_with_keyboard_only(page: Browser, shared: LocalCluster) ->
     user.press(ENTER + "door")
     user.go_to("Content")
     page.keys("open sesame")
-    user.go_to("See what changes")
+    user.go_to("Review changes")
     user.press(ENTER)
     page.sees("skep secret create door -", within="dialog")
     user.press(ENTER)
@@ -107,7 +107,7 @@ def test_ui_is_usable_with_keyboard_only(page: Browser, shared: LocalCluster) ->
     assert user.focused() == "Create a secret"
     shared.sdk.secrets.remove("door")
 
-    user.find("Overview", "Everything runs as specified")
+    user.find("Overview", "All services are healthy")
     user.go_to("demo_web")
     user.press(ENTER)
     page.sees("3 of 3 run", within="main")

@@ -20,8 +20,8 @@ SNEAKY = "<img src=x onerror=alert(1)>"
 
 
 def test_overview_shows_example_stack(page: Browser) -> None:
-    page.sees("Everything runs as specified", "demo_timecheck", "2/2", "demo_web", "3/3", "8080")
-    page.sees("w1", "w2", "w3", "leads", within=".nodes")
+    page.sees("All services are healthy", "demo_timecheck", "2/2", "demo_web", "3/3", "8080")
+    page.sees("w1", "w2", "w3", "leader", within=".nodes")
 
 
 def test_scale_shows_plan_and_applies_it(page: Browser, shared: LocalCluster) -> None:
@@ -58,10 +58,10 @@ def test_open_page_offers_resume_when_update_pauses(page: Browser, shared: Local
         return replace(spec, task=replace(spec.task, run=run), update=update)
 
     shared.sdk.services.change("demo_timecheck", break_it)
-    page.sees("Resume the update", "paused", within="main")
+    page.sees("Resume update", "paused", within="main")
     page.click("Roll back")
     page.click("Roll back", "dialog button")
-    eventually(lambda: "Resume the update" not in page.text("main"), 30)
+    eventually(lambda: "Resume update" not in page.text("main"), 30)
     page.sees("2 of 2 run", within="main")
 
 
@@ -83,7 +83,7 @@ def test_ui_survives_leader_failure(page: Browser, shared: LocalCluster) -> None
     shared.kill(lost)
     eventually(lambda: shared.leader() not in ("", lost), 30)
     shared.sdk.services.scale("demo_web", 4)
-    page.sees("4/4", f"{shared.leader()} leads", within="main", within_s=60)
+    page.sees("4/4", f"leader: {shared.leader()}", within="main", within_s=60)
     assert page.run("return window.mark") == "not loaded again"
     shared.start(lost)
     shared.sdk.services.scale("demo_web", 3)
@@ -117,7 +117,7 @@ def test_viewers_have_no_buttons(window: Browser, shared: LocalCluster, tmp_path
         window.open(address)
         window.sees("vera, viewer", "demo_web")
         window.click("demo_web")
-        window.sees("demo_web.1", "3 of 3 run", "Output")
+        window.sees("demo_web.1", "3 of 3 run", "Logs")
         assert buttons(window) == set()
 
 
@@ -132,11 +132,11 @@ def test_scoped_deployer_has_buttons_only_for_allowed_stacks(
         window.click("demo_web")
         window.sees("demo_web.1", "3 of 3 run")
         assert buttons(window) == set()
-        assert "Output" not in window.text("main")
+        assert "Logs" not in window.text("main")
         window.click("Stacks")
         window.click("demo")
-        window.sees("Its file", within="main")
-        assert "Change it" not in window.text("main")
+        window.sees("Stack file", within="main")
+        assert "Edit" not in window.text("main")
         window.click("Stacks")
         window.click("Deploy a stack file")
         window.type("Stack file", file.format("bank"))
@@ -145,10 +145,10 @@ def test_scoped_deployer_has_buttons_only_for_allowed_stacks(
         )
         window.type("Stack file", file.format("shop"))
         window.click("Deploy shop")
-        window.sees("shop_web", "1/1", "Change it", within="main")
+        window.sees("shop_web", "1/1", "Edit", within="main")
         window.click("shop_web")
         window.sees("1 of 1 run", "it runs", "Terminal", within="main")
-        assert buttons(window) == {"Scale", "Image and environment", "Restart", "Remove"}
+        assert buttons(window) == {"Scale", "Edit", "Restart", "Remove"}
         window.type("Replicas", "2")
         window.click("Scale")
         window.click("Scale to 2 replicas")
@@ -184,7 +184,7 @@ def test_unknown_path_shows_not_found(page: Browser) -> None:
     go = "history.pushState(null, '', arguments[0]); dispatchEvent(new PopStateEvent('popstate'))"
     for address in ("/100%", "/constructor"):
         page.run(go, address)
-        page.sees("There is no such page", within="main")
+        page.sees("Page not found", within="main")
         page.click("Go to the overview")
         page.sees("demo_web", within="main")
 
@@ -256,7 +256,7 @@ def test_record_readme_animation(page: Browser, shared: LocalCluster, tmp_path: 
     record(lambda: "w3 is down" in page.text("h1"))
     record(lambda: page.text("h1") == "w3 is down" and not updated_slots())
     shared.start("w3")
-    record(lambda: "Everything runs" in page.text("h1"))
+    record(lambda: "All services are healthy" in page.text("h1"))
     record(lambda: len(frames) % 4 == 0)
     speed = ("-lossy", "-q", "70", "-d", str(int(FRAME_S * 600)))
     subprocess.run(("img2webp", *speed, *frames[:-1], "-o", PICTURE), check=True)

@@ -22,7 +22,7 @@ def test_stack_file_is_validated_and_deployed(page: Browser, shared: LocalCluste
     page.sees("hello_web will be created", "skep stack deploy -c stack.yml hello", within=".plan")
     page.click("Deploy hello")
     page.sees("hello_web", "2/2", "Converged", within="main")
-    page.click("Change it")
+    page.click("Edit")
     page.sees("no service will change", within=".plan")
     shared.sdk.stacks.remove("hello")
     # The browser logs the request for the rejected file.
@@ -40,12 +40,12 @@ def test_service_form_adds_service_to_file(page: Browser) -> None:
     for label, value in {
         "Name": "admin",
         "Image": "adminer:5",
-        "Port in the container": "8080",
+        "Container port": "8080",
         "Published port": "8081",
-        "Environment, a KEY=VALUE on each line": "ADMINER_DEFAULT_SERVER=postgres",
+        "Environment (one KEY=VALUE per line)": "ADMINER_DEFAULT_SERVER=postgres",
     }.items():
         page.type(label, value)
-    page.click("Add it to the file")
+    page.click("Add to file")
     written = yaml.safe_load(page.run(text))
     assert written["services"].keys() == {"postgres", "admin"}
     assert written["services"]["admin"] == {
@@ -70,10 +70,10 @@ def test_stack_rollback_restores_all_services(
     page.sees("again", "Converged", within="main")
     page.click("again")
     page.sees("again_db: command", "again_web: command", "release two", within="main")
-    page.click("Go back")
+    page.click("Restore")
     page.sees("again will be rolled back to revision 1", "skep stack rollback again --to 1")
-    page.click("Go back to revision 1")
-    page.sees("Its file, revision 3", "release one", within="main")
+    page.click("Roll back to revision 1")
+    page.sees("Stack file (revision 3)", "release one", within="main")
     shared.sdk.stacks.wait("again", timeout_s=60)
     shared.sdk.stacks.remove("again")
 
@@ -83,7 +83,7 @@ def test_create_and_remove_secret(page: Browser) -> None:
     page.click("Create a secret")
     page.type("Name", "door")
     page.type("Content", "open sesame")
-    page.click("See what changes")
+    page.click("Review changes")
     page.sees("only tasks that use it can read it", "skep secret create door -", within="dialog")
     page.click("Create a secret", "dialog button")
     page.click("door")
@@ -111,7 +111,7 @@ def test_suggested_fix_can_be_applied_with_button(page: Browser, shared: LocalCl
     )
     page.click("learner")
     page.click("Label a node gpu=true")
-    page.click("See what changes")
+    page.click("Review changes")
     page.sees("w1 will get the label gpu=true", "skep node update w1 --label-add", within="dialog")
     page.click("Label a node", "dialog button")
     page.sees("1 of 1 run", within="main")
@@ -165,25 +165,25 @@ def test_terminal_runs_shell_in_task(page: Browser) -> None:
     page.keys(f"echo $((6*7)) in $TERM{ENTER}")
     page.sees("42 in xterm-256color", within=".xterm-rows")
     page.keys(f"exit 3{ENTER}")
-    page.sees("Ended with exit code 3", within="main")
+    page.sees("Exited with code 3", within="main")
 
 
 def test_manager_hosted_ui_survives_leader_failure(window: Browser, shared: LocalCluster) -> None:
     link = shared.skep("ui", "--link").strip()
     window.open("about:blank")
     window.open(link)
-    window.sees("Everything runs as specified", "admin")
+    window.sees("All services are healthy", "admin")
     window.run("window.mark = 'not loaded again'")
     lost = shared.leader()
     shared.kill(lost)
     eventually(lambda: shared.leader() not in ("", lost), 30)
-    window.sees(f"{shared.leader()} leads", f"{lost} can't be reached", within="main")
+    window.sees(f"leader: {shared.leader()}", f"{lost} unreachable", within="main")
     shared.start(lost)
-    window.sees("Everything runs as specified")
+    window.sees("All services are healthy")
     assert window.run("return window.mark") == "not loaded again"
     # Simulate another browser that opens the same link later.
     window.run("localStorage.clear()")
     window.open("about:blank")
     window.open(link)
-    window.sees("Please log in", "This link is invalid or has expired", "skep ui --link")
+    window.sees("Login required", "This link is invalid or has expired", "skep ui --link")
     window.errors()

@@ -37,8 +37,8 @@ _FLAGS = (
 # Finds the first visible, enabled element with the given text or accessible name.
 _FIND = """
 const [selector, text] = arguments;
-return [...document.querySelectorAll(selector)].find((each) => each.checkVisibility()
-  && !each.disabled && (each.innerText.trim() === text || each.ariaLabel === text));
+return [...document.querySelectorAll(selector)].find((item) => item.checkVisibility()
+  && !item.disabled && (item.innerText.trim() === text || item.ariaLabel === text));
 """
 
 

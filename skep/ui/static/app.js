@@ -1,7 +1,7 @@
-// The page as a whole: logging in, the bar at the top, and the view that the address names.
+// Application shell: login, the navigation bar, and routing.
 
 import { deploy } from "./deploy.js";
-import { el, fill, focusHeading, focusOn, focusSign, say } from "./dom.js";
+import { el, fill, focusHeading, restoreFocus, focusKey, setText } from "./dom.js";
 import { Live } from "./live.js";
 import { logIn } from "./login.js";
 import { home } from "./home.js";
@@ -14,9 +14,8 @@ import { terminal } from "./terminal.js";
 import { wall } from "./wall.js";
 
 /**
- * Views by the first part of their address. Each is called with its element, the live state and the
- * rest of the address, and returns a function that takes the changes of each batch. That may have a
- * `close`, for when the view is left.
+ * Views by first path segment. Each is called with its container, the live state and the remaining segments.
+ * It returns an update function that receives each batch of changes and may have a `close` method for cleanup.
  */
 const VIEWS = {
   "": home,
@@ -44,12 +43,12 @@ const notice = document.getElementById("notice");
 let update = () => {};
 let isShown = false;
 
-function askForLink({ problem, command }) {
-  fill(main, el("section", { class: "card narrow" }, el("h1", {}, "Please log in"), el("p", {}, `${problem}:`), el("pre", {}, command)));
+function showLoginPrompt({ problem, command }) {
+  fill(main, el("section", { class: "card narrow" }, el("h1", {}, "Login required"), el("p", {}, `${problem}:`), el("pre", {}, command)));
 }
 
-/** A part of an address as text, also if someone has typed a "%" into it. */
-function decoded(part) {
+/** Decodes a path segment, or returns it unchanged if it contains an invalid escape. */
+function decodeSegment(part) {
   try {
     return decodeURIComponent(part);
   } catch {
@@ -57,9 +56,9 @@ function decoded(part) {
   }
 }
 
-/** Shows the view of the present address. */
+/** Renders the view for the current URL. */
 function show() {
-  const [, kind = "", ...rest] = location.pathname.split("/").map(decoded);
+  const [, kind = "", ...rest] = location.pathname.split("/").map(decodeSegment);
   const view = Object.hasOwn(VIEWS, kind) ? VIEWS[kind] : null;
   const close = update.close;
   update = () => {};
@@ -73,14 +72,14 @@ function show() {
   main.replaceChildren();
   main.dataset.view = kind || "home";
   if (view) update = view(main, live, ...rest) ?? update;
-  else fill(main, el("p", {}, "There is no such page. ", el("a", { href: "/" }, "Go to the overview")));
+  else fill(main, el("p", {}, "Page not found. ", el("a", { href: "/" }, "Go to the overview")));
 }
 
-/** Opens an address of this page without loading it again. */
-export function open(address) {
-  // For when the user comes back.
-  history.replaceState({ focus: focusSign() }, "");
-  if (address !== location.pathname) history.pushState(null, "", address);
+/** Navigates to a path without reloading the page. */
+export function open(path) {
+  // Save the focus so that it can be restored on back navigation.
+  history.replaceState({ focus: focusKey() }, "");
+  if (path !== location.pathname) history.pushState(null, "", path);
   show();
   focusHeading(main);
   scrollTo(0, 0);
@@ -90,59 +89,59 @@ document.addEventListener("click", (event) => {
   const link = event.target.closest?.("a[href^='/'], a[href^='#']");
   if (!link || event.defaultPrevented || link.target || event.ctrlKey || event.metaKey || event.shiftKey || event.button) return;
   event.preventDefault();
-  const place = link.getAttribute("href");
-  if (place.startsWith("/")) {
-    open(place);
+  const href = link.getAttribute("href");
+  if (href.startsWith("/")) {
+    open(href);
     return;
   }
-  const part = document.querySelector(place);
-  if (!part) return;
-  focusHeading(part);
-  part.scrollIntoView();
+  const target = document.querySelector(href);
+  if (!target) return;
+  focusHeading(target);
+  target.scrollIntoView();
 });
 addEventListener("popstate", ({ state }) => {
   show();
-  focusOn(state?.focus ?? "");
+  restoreFocus(state?.focus ?? "");
   document.activeElement.scrollIntoView({ block: "nearest" });
 });
-// A new link in the same tab doesn't load the page by itself.
+// Opening a login link in the same tab changes only the hash, which does not reload the page.
 addEventListener("hashchange", () => location.hash.startsWith("#login=") && location.reload());
-// Pictures are drawn in the colours of the theme.
+// Canvases must be redrawn when the theme changes.
 addEventListener("themed", () => {
   if (!isShown) return;
-  const sign = focusSign();
+  const key = focusKey();
   show();
-  if (document.activeElement === document.body) focusOn(sign);
+  if (document.activeElement === document.body) restoreFocus(key);
 });
 addEventListener("goto", (event) => open(event.detail));
 
 function showBar() {
   const name = el("span", { class: "cluster" });
-  const who = el("span", { class: "who" });
+  const identity = el("span", { class: "who" });
   fill(
     bar,
     el("a", { href: "/", class: "brand" }, el("img", { src: "/page/skep.svg", alt: "", width: 22, height: 22 }), "Skep"),
     name,
-    el("nav", { "aria-label": "Things" }, Object.entries(MENU).map(([href, text]) => el("a", { href }, text))),
+    el("nav", { "aria-label": "Main" }, Object.entries(MENU).map(([href, text]) => el("a", { href }, text))),
     search(live, MENU, open),
-    who,
+    identity,
   );
   return () => {
-    say(name, live.named("cluster", "cluster")?.name ?? "");
-    say(who, [...new Set([live.me.user, live.me.role])].join(", "));
+    setText(name, live.named("cluster", "cluster")?.name ?? "");
+    setText(identity, [...new Set([live.me.user, live.me.role])].join(", "));
   };
 }
 
 function showNotice() {
-  const trouble = live.isConnected ? live.named("cluster", "cluster")?.trouble : "Connecting …";
-  notice.hidden = !trouble;
-  say(notice, trouble ? (live.isConnected ? `This may be outdated: ${trouble}` : trouble) : "");
+  const warning = live.isConnected ? live.named("cluster", "cluster")?.trouble : "Connecting…";
+  notice.hidden = !warning;
+  setText(notice, warning ? (live.isConnected ? `Data may be out of date: ${warning}` : warning) : "");
 }
 
 async function start() {
-  const missing = await logIn();
-  if (missing) {
-    askForLink(missing);
+  const loginError = await logIn();
+  if (loginError) {
+    showLoginPrompt(loginError);
     return;
   }
   const updateBar = showBar();
@@ -156,7 +155,7 @@ async function start() {
       update(changes);
     }
   });
-  // Nothing that this user saw stays behind.
+  // Reload on logout to clear everything that this user could see.
   live.connect(() => location.reload());
 }
 

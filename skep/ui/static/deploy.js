@@ -1,107 +1,107 @@
-// Deploying a stack file: an editor that shows errors at their lines, and what would change.
+// The deploy page: a stack file editor with inline errors and a preview of the plan.
 
-import { ask, copyButton, send } from "./ask.js";
-import { counted, el, fill, say } from "./dom.js";
+import { query, copyButton, send } from "./api.js";
+import { pluralize, el, fill, setText } from "./dom.js";
 import { editor } from "./editor.js";
-import { examples, serviceForm } from "./writing.js";
+import { examples, serviceForm } from "./examples.js";
 
 const CHECK_DELAY_MS = 400;
-const WORDS = {
-  new: "new",
-  changed: "changes",
-  restarted: "is restarted",
-  run: "runs",
-  unchanged: "stays as it is",
-  kept: "isn't in the file, and stays",
-  removed: "is removed",
+const CHANGE_LABELS = {
+  new: "will be created",
+  changed: "will be updated",
+  restarted: "will be restarted",
+  run: "will run",
+  unchanged: "is unchanged",
+  kept: "is not in the file and will keep running",
+  removed: "will be removed",
 };
 
 export function deploy(main, live, ref) {
   const file = editor("Stack file", changed);
-  const beside = filesBeside(file, changed);
+  const uploads = fileUploads(file, changed);
   const plan = el("div", { class: "plan", "aria-live": "polite" });
-  const name = el("input", { placeholder: "from the file", "aria-label": "Name of the stack", value: ref ?? "", disabled: Boolean(ref), on: { input: changed } });
+  const name = el("input", { placeholder: "from the file", "aria-label": "Stack name", value: ref ?? "", disabled: Boolean(ref), on: { input: changed } });
   const prune = el("input", { type: "checkbox", on: { change: changed } });
-  const go = el("button", { class: "main", disabled: true, on: { click: run } }, "Deploy");
+  const deployButton = el("button", { class: "main", disabled: true, on: { click: run } }, "Deploy");
   let timer = 0;
-  let asked = 0;
+  let lastRequested = 0;
 
   fill(
     main,
-    el("h1", {}, ref ? `Change stack ${ref}` : "Deploy a stack file"),
-    el("div", { class: "buttons" }, el("label", {}, "Stack ", name), beside.button, el("label", {}, prune, " Remove services that aren't in the file")),
-    beside.element,
+    el("h1", {}, ref ? `Edit stack ${ref}` : "Deploy a stack file"),
+    el("div", { class: "buttons" }, el("label", {}, "Stack ", name), uploads.button, el("label", {}, prune, " Remove services that aren't in the file")),
+    uploads.element,
     el(
       "div",
       { class: "deploy" },
       file.element,
-      el("section", { "aria-label": "What will change" }, serviceForm(file), file.problems, plan, el("div", { class: "buttons" }, go)),
+      el("section", { "aria-label": "Planned changes" }, serviceForm(file), file.problems, plan, el("div", { class: "buttons" }, deployButton)),
     ),
   );
 
-  const given = () => ({ file: file.value, name: name.value.trim(), is_prune: prune.checked, files: beside.contents() });
+  const params = () => ({ file: file.value, name: name.value.trim(), is_prune: prune.checked, files: uploads.contents() });
 
   async function check() {
-    const turn = (asked += 1);
+    const requestId = (lastRequested += 1);
     if (!file.value.trim()) {
       file.show([]);
-      fill(plan, el("p", { class: "summary" }, "Write a file, open one, or drop it here. Or begin with one of these:"), el("div", { class: "buttons" }, examples((text) => (file.value = text))));
+      fill(plan, el("p", { class: "summary" }, "Write, open or drop a stack file, or start from an example:"), el("div", { class: "buttons" }, examples((text) => (file.value = text))));
       return;
     }
     try {
-      const found = await send("deploy", given());
-      if (turn !== asked) return;
-      file.show((found.details.warnings ?? []).map((each) => ({ ...each, isWarning: true })));
+      const result = await send("deploy", params());
+      if (requestId !== lastRequested) return;
+      file.show((result.details.warnings ?? []).map((warning) => ({ ...warning, isWarning: true })));
       fill(
         plan,
-        found.effects.map((each) => el("p", {}, each)),
-        found.details.services.map(serviceChange),
-        el("div", { class: "command" }, el("code", {}, found.command), copyButton(found.command)),
+        result.effects.map((effect) => el("p", {}, effect)),
+        result.details.services.map(serviceChange),
+        el("div", { class: "command" }, el("code", {}, result.command), copyButton(result.command)),
       );
-      say(go, `Deploy ${found.details.stack}`);
-      go.dataset.stack = found.details.stack;
-      go.classList.toggle("danger", found.is_dangerous);
-      go.disabled = false;
+      setText(deployButton, `Deploy ${result.details.stack}`);
+      deployButton.dataset.stack = result.details.stack;
+      deployButton.classList.toggle("danger", result.is_dangerous);
+      deployButton.disabled = false;
     } catch (error) {
-      if (turn === asked) refuse(error);
+      if (requestId === lastRequested) showErrors(error);
     }
   }
 
-  function refuse(error) {
-    const found = error.problems?.length ? error.problems : [{ text: error.message }];
-    file.show(found);
-    fill(plan, el("p", { class: "problem" }, found.length > 1 ? `${counted(found.length, "problem")} to solve first` : "One problem to solve first"));
+  function showErrors(error) {
+    const problems = error.problems?.length ? error.problems : [{ text: error.message }];
+    file.show(problems);
+    fill(plan, el("p", { class: "problem" }, `Fix ${pluralize(problems.length, "error")} before deploying`));
   }
 
   function changed() {
-    asked += 1;
-    go.disabled = true;
+    lastRequested += 1;
+    deployButton.disabled = true;
     clearTimeout(timer);
     timer = setTimeout(check, CHECK_DELAY_MS);
   }
 
   async function run() {
-    const turn = asked;
-    go.disabled = true;
+    const requestId = lastRequested;
+    deployButton.disabled = true;
     try {
-      await send("deploy", { ...given(), is_confirmed: true });
-      // The user may be elsewhere by now.
-      if (go.isConnected) dispatchEvent(new CustomEvent("goto", { detail: `/stack/${encodeURIComponent(go.dataset.stack)}` }));
+      await send("deploy", { ...params(), is_confirmed: true });
+      // Do not navigate if the user has already left this page.
+      if (deployButton.isConnected) dispatchEvent(new CustomEvent("goto", { detail: `/stack/${encodeURIComponent(deployButton.dataset.stack)}` }));
     } catch (error) {
-      if (turn !== asked) return;
-      refuse(error);
-      // What isn't about the file may be over soon, such as the change of a leader.
-      go.disabled = Boolean(error.problems?.length);
+      if (requestId !== lastRequested) return;
+      showErrors(error);
+      // Allow a retry unless the file is invalid: other errors, such as a leader election, may be transient.
+      deployButton.disabled = Boolean(error.problems?.length);
     }
   }
 
   main.ondragover = (event) => event.preventDefault();
   main.ondrop = (event) => {
     event.preventDefault();
-    beside.take([...event.dataTransfer.files]);
+    uploads.addFiles([...event.dataTransfer.files]);
   };
 
-  if (ref) ask("stack", { ref }).then((found) => (file.value = found.file), refuse);
+  if (ref) query("stack", { ref }).then((stack) => (file.value = stack.file), showErrors);
   else check();
   const update = () => {};
   update.close = () => {
@@ -111,17 +111,17 @@ export function deploy(main, live, ref) {
   return update;
 }
 
-/** The files that a stack file refers to, and the button that opens them and the stack file itself. */
-function filesBeside(stackFile, changed) {
+/** Manages uploads of the stack file and the files that it references. */
+function fileUploads(stackFile, changed) {
   const files = new Map();
   const element = el("ul", { class: "beside" });
-  const pick = el("input", { type: "file", multiple: true, hidden: true });
-  pick.addEventListener("change", () => take([...pick.files]).then(() => (pick.value = "")));
+  const picker = el("input", { type: "file", multiple: true, hidden: true });
+  picker.addEventListener("change", () => addFiles([...picker.files]).then(() => (picker.value = "")));
 
-  /** Takes a YAML file as the stack's, unless the present one refers to it, as it may to others. */
-  async function take(picked) {
-    const isBeside = (file) => !/\.ya?ml$/i.test(file.name) || stackFile.value.includes(file.name);
-    const stack = picked.find((file) => !isBeside(file));
+  /** Adds files. A YAML file replaces the stack file, unless the current stack file references it. */
+  async function addFiles(picked) {
+    const isReferenced = (file) => !/\.ya?ml$/i.test(file.name) || stackFile.value.includes(file.name);
+    const stack = picked.find((file) => !isReferenced(file));
     for (const file of picked) if (file !== stack) files.set(file.name, await base64(file));
     show();
     if (stack) stackFile.value = await stack.text();
@@ -142,14 +142,14 @@ function filesBeside(stackFile, changed) {
 
   return {
     element,
-    button: [el("button", { type: "button", on: { click: () => pick.click() } }, "Open files …"), pick],
-    take,
+    button: [el("button", { type: "button", on: { click: () => picker.click() } }, "Open files…"), picker],
+    addFiles,
     contents: () => Object.fromEntries(files),
   };
 }
 
 function serviceChange({ name, what, lines = [] }) {
-  const title = [el("strong", {}, name), ` ${WORDS[what]}`];
+  const title = [el("strong", {}, name), ` ${CHANGE_LABELS[what]}`];
   if (!lines.length) return el("p", {}, title);
   return el(
     "details",

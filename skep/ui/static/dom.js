@@ -1,97 +1,100 @@
-// Elements, and the words and numbers in them. Text never becomes markup: everything that users or
-// programs wrote goes through `el`, which makes text nodes.
+// DOM and formatting helpers. To prevent HTML injection, all untrusted text goes through `el`, which only
+// creates text nodes.
 
 /**
- * An element with attributes and children. `on` holds listeners, `data` data attributes; a property
- * that is null, undefined or false is left out. Children are elements, text, or lists of both.
+ * Creates an element. In `attributes`, `on` holds event listeners and `data` holds data attributes; null,
+ * undefined and false values are skipped. Children can be elements, strings, or nested arrays of either.
  */
-export function el(tag, given = {}, ...children) {
-  const made = document.createElement(tag);
-  for (const [name, value] of Object.entries(given)) {
+export function el(tag, attributes = {}, ...children) {
+  const element = document.createElement(tag);
+  for (const [name, value] of Object.entries(attributes)) {
     if (value === null || value === undefined || value === false) continue;
     if (name === "on") {
-      for (const [type, listener] of Object.entries(value)) made.addEventListener(type, listener);
+      for (const [type, listener] of Object.entries(value)) element.addEventListener(type, listener);
     } else if (name === "data") {
-      Object.assign(made.dataset, value);
+      Object.assign(element.dataset, value);
     } else if (name === "href") {
-      made.setAttribute("href", safe(String(value)));
+      element.setAttribute("href", safeUrl(String(value)));
     } else {
-      made.setAttribute(name, value === true ? "" : String(value));
+      element.setAttribute(name, value === true ? "" : String(value));
     }
   }
-  made.append(...children.flat(Infinity).filter((each) => each !== null && each !== undefined && each !== false));
-  return made;
+  element.append(...children.flat(Infinity).filter((child) => child !== null && child !== undefined && child !== false));
+  return element;
 }
 
-/** An address that can't run a script: a path of this page, or http(s). */
-function safe(address) {
-  return /^(\/(?![/\\])|#|https?:\/\/)/.test(address) ? address : "#";
+/**
+ * Returns the URL if it is a local path, a fragment or http(s), and "#" otherwise, so that it cannot run a
+ * script.
+ */
+function safeUrl(url) {
+  return /^(\/(?![/\\])|#|https?:\/\/)/.test(url) ? url : "#";
 }
 
-/** Sets an element's text where it has changed, which keeps selections and spares the browser work. */
-export function say(element, text) {
+/** Sets an element's text only if it differs, which preserves the selection and avoids a reflow. */
+export function setText(element, text) {
   if (element.textContent !== text) element.textContent = text;
 }
 
-/** Replaces all children. The focus stays on what it was on, also if that is made again. */
+/** Replaces all children and preserves focus, even if the focused element is recreated. */
 export function fill(element, ...children) {
-  const back = element.contains(document.activeElement) ? keepFocus(element) : null;
-  element.replaceChildren(...children.flat(Infinity).filter((each) => each !== null && each !== undefined && each !== false));
-  back?.();
+  const restore = element.contains(document.activeElement) ? saveFocus(element) : null;
+  element.replaceChildren(...children.flat(Infinity).filter((child) => child !== null && child !== undefined && child !== false));
+  restore?.();
 }
 
 const FOCUSABLE = "a[href], button, input, select, textarea, summary, [tabindex]";
 
-/** Distinguishes what has the focus from the rest of the page: by its text, and by the row that it is in. */
-export function focusSign(element = document.activeElement) {
+/** Returns a key that identifies the focused element across renders, based on its text and its row. */
+export function focusKey(element = document.activeElement) {
   if (element === document.body) return "";
   const row = element.closest("tr, li, .finding");
   return [element.tagName, element.ariaLabel ?? element.textContent, element.getAttribute("href"), row?.firstElementChild.textContent].join("\n");
 }
 
-/** Gives the focus to what has this sign, or else to the heading that it was below. */
-export function focusOn(sign, room = document.getElementById("main")) {
-  const found = [...room.querySelectorAll(FOCUSABLE)].find((each) => focusSign(each) === sign);
-  if (found) found.focus({ preventScroll: true });
-  else focusHeading(room);
+/** Focuses the element with this key, or the section's heading if there is none. */
+export function restoreFocus(key, container = document.getElementById("main")) {
+  const target = [...container.querySelectorAll(FOCUSABLE)].find((element) => focusKey(element) === key);
+  if (target) target.focus({ preventScroll: true });
+  else focusHeading(container);
 }
 
-export function focusHeading(room) {
-  const heading = room.closest("section, main")?.querySelector("h1, h2") ?? document.querySelector("main h1");
+export function focusHeading(container) {
+  const heading = container.closest("section, main")?.querySelector("h1, h2") ?? document.querySelector("main h1");
   if (!heading) return;
   heading.tabIndex = -1;
   heading.focus({ preventScroll: true });
 }
 
-/** Remembers the focus. What it returns gives it back if it is lost by then. */
-export function keepFocus(room) {
+/** Saves the focus and returns a function that restores it if it has been lost. */
+export function saveFocus(container) {
   const focused = document.activeElement;
-  const sign = focusSign(focused);
+  const key = focusKey(focused);
   return () => {
     if (document.activeElement !== document.body) return;
     if (focused.isConnected) focused.focus({ preventScroll: true });
-    if (document.activeElement === document.body) focusOn(sign, room);
+    if (document.activeElement === document.body) restoreFocus(key, container);
   };
 }
 
-/** A table with heads. On phones each row is a card, whose cells name their heads; see the styles. */
-export function table(heads, body) {
-  const row = el("tr", {}, heads.map((each) => (each ? el("th", { scope: "col" }, each) : el("td"))));
-  const made = el("table", { class: "list" }, el("thead", {}, row), body);
-  heads.forEach((each, place) => each && made.style.setProperty(`--head-${place + 1}`, JSON.stringify(each)));
-  return el("div", { class: "scroll" }, made);
+/** Creates a table with column headers. On small screens, CSS turns each row into a card with labeled cells. */
+export function table(headers, body) {
+  const row = el("tr", {}, headers.map((header) => (header ? el("th", { scope: "col" }, header) : el("td"))));
+  const element = el("table", { class: "list" }, el("thead", {}, row), body);
+  headers.forEach((header, index) => header && element.style.setProperty(`--head-${index + 1}`, JSON.stringify(header)));
+  return el("div", { class: "scroll" }, element);
 }
 
-/** Compares names, by the numbers in them: "w2" comes before "w10". */
+/** Compares names in natural order, so that "w2" sorts before "w10". */
 export const byName = new Intl.Collator("en", { numeric: true }).compare;
 
-/** "1 task", "3 tasks", "2 registries". */
-export function counted(number, noun) {
-  const several = noun.endsWith("ry") ? `${noun.slice(0, -1)}ies` : `${noun}s`;
-  return `${number.toLocaleString("en")} ${number === 1 ? noun : several}`;
+/** Formats a count with its noun: "1 task", "3 tasks", "2 registries". */
+export function pluralize(number, noun) {
+  const plural = noun.endsWith("ry") ? `${noun.slice(0, -1)}ies` : `${noun}s`;
+  return `${number.toLocaleString("en")} ${number === 1 ? noun : plural}`;
 }
 
-/** How long ago a Unix time was: "12 s", "5 min", "3 h", "4 days". */
+/** Formats the time elapsed since a Unix time: "12 s", "5 min", "3 h", "4 days". */
 export function age(time, now = Date.now() / 1000) {
   const seconds = Math.max(0, now - time);
   if (seconds < 60) return `${Math.floor(seconds)} s`;
@@ -100,12 +103,12 @@ export function age(time, now = Date.now() / 1000) {
   return `${Math.floor(seconds / 86400)} days`;
 }
 
-/** A time of day on this machine's clock. */
+/** Formats a Unix time as the local time of day. */
 export function clock(time) {
   return new Date(time * 1000).toLocaleTimeString("en-GB");
 }
 
-/** An amount of memory or disk: "1.5 GiB". */
+/** Formats a size in bytes: "1.5 GiB". */
 export function size(bytes) {
   let amount = bytes;
   for (const unit of ["B", "KiB", "MiB", "GiB"]) {

@@ -1,41 +1,41 @@
-// An editor for a file, with numbered lines and a list of problems that leads to their places.
+// A text editor with line numbers and a list of problems that link to their positions.
 
 import { el, fill } from "./dom.js";
 
 /**
- * `changed` is called after each change of the text. Problems are {text, line, column, isWarning}, where
- * line and column count from 1, and 0 stands for the file as a whole.
+ * Creates an editor that calls `onChange` after every edit. Problems are {text, line, column, isWarning}.
+ * Lines and columns start at 1, and line 0 refers to the whole file.
  */
-export function editor(label, changed) {
+export function editor(label, onChange) {
   const text = el("textarea", { wrap: "off", spellcheck: "false", autocapitalize: "off", "aria-label": label, "aria-describedby": "problems" });
   const numbers = el("div", { class: "numbers", "aria-hidden": "true" });
   const problems = el("ol", { id: "problems", class: "problems", "aria-live": "polite" });
 
-  /** Numbers the lines, and marks those with problems. */
-  function number(found = []) {
-    const marks = new Map(found.map((each) => [each.line, each]));
+  /** Renders the line numbers and highlights lines with problems. */
+  function renderLineNumbers(items = []) {
+    const marks = new Map(items.map((problem) => [problem.line, problem]));
     const count = text.value.split("\n").length;
     text.rows = count;
     fill(
       numbers,
-      Array.from({ length: count }, (_, place) => {
-        const mark = marks.get(place + 1);
-        return el("div", mark ? { class: lookOf(mark), title: mark.text } : {}, String(place + 1));
+      Array.from({ length: count }, (_, index) => {
+        const mark = marks.get(index + 1);
+        return el("div", mark ? { class: severityClass(mark), title: mark.text } : {}, String(index + 1));
       }),
     );
   }
 
-  function show(found) {
-    number(found);
+  function show(items) {
+    renderLineNumbers(items);
     fill(
       problems,
-      found.map((each) =>
+      items.map((problem) =>
         el(
           "li",
-          { class: lookOf(each) },
-          each.line ? el("button", { class: "small", type: "button", on: { click: () => goTo(each) } }, `Line ${each.line}`) : null,
+          { class: severityClass(problem) },
+          problem.line ? el("button", { class: "small", type: "button", on: { click: () => goTo(problem) } }, `Line ${problem.line}`) : null,
           " ",
-          each.text,
+          problem.text,
         ),
       ),
     );
@@ -49,11 +49,11 @@ export function editor(label, changed) {
   }
 
   text.addEventListener("input", () => {
-    number();
-    changed();
+    renderLineNumbers();
+    onChange();
   });
   text.addEventListener("keydown", indent);
-  number();
+  renderLineNumbers();
   return {
     element: el("div", { class: "editor" }, numbers, text),
     problems,
@@ -61,22 +61,22 @@ export function editor(label, changed) {
     get value() {
       return text.value;
     },
-    /** Replaces the text, which is a change as well. */
+    /** Replaces the text and calls `onChange`. */
     set value(value) {
       text.value = value;
-      number();
-      changed();
+      renderLineNumbers();
+      onChange();
     },
   };
 }
 
-const lookOf = ({ isWarning }) => (isWarning ? "warning" : "bad");
+const severityClass = ({ isWarning }) => (isWarning ? "warning" : "bad");
 
-/** A new line begins below the text of the one before. */
+/** Indents a new line to match the previous one, or deeper after a colon. */
 function indent(event) {
   if (event.key !== "Enter" || event.isComposing) return;
-  const { value, selectionStart: at } = event.target;
-  const line = value.slice(value.lastIndexOf("\n", at - 1) + 1, at);
+  const { value, selectionStart: cursor } = event.target;
+  const line = value.slice(value.lastIndexOf("\n", cursor - 1) + 1, cursor);
   event.preventDefault();
   // Unlike setRangeText, this can be undone.
   document.execCommand("insertText", false, `\n${/^ */.exec(line)[0]}${/:\s*$/.test(line) ? "  " : ""}`);

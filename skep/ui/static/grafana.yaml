@@ -1,4 +1,4 @@
-# Dashboards, on port 3000 of every node. Log in as admin, with the password below.
+# Grafana on port 3000 of every node. Log in as admin with the password below.
 name: grafana
 
 services:

@@ -1,169 +1,169 @@
-// Lists of all things of a kind, and the pages of those that have little to say.
+// List pages, and the simple detail pages for networks, configs and secrets.
 
-import { READ_PERIOD_MS, action, ask, change, edit, reader } from "./ask.js";
-import { inOrder } from "./cells.js";
-import { age, byName, el, fill, say, size, table } from "./dom.js";
-import { census, stateOf } from "./nodes.js";
+import { REFRESH_DELAY_MS, action, query, change, edit, createLoader } from "./api.js";
+import { sortTasks } from "./cells.js";
+import { age, byName, el, fill, setText, size, table } from "./dom.js";
+import { summarizeTasks, nodeStatus } from "./nodes.js";
 
-/** A table of rows of cells; the first cell of each row is its head. */
-export function cells(heads, rows) {
-  const row = (each) => el("tr", {}, each.map((cell, place) => (place ? el("td", {}, cell) : el("th", { scope: "row" }, cell))));
+/** Creates a table from rows of cells. The first cell of each row is its header. */
+export function dataTable(heads, rows) {
+  const row = (values) => el("tr", {}, values.map((cell, index) => (index ? el("td", {}, cell) : el("th", { scope: "row" }, cell))));
   return table(heads, el("tbody", {}, rows.map(row)));
 }
 
-/** A link to a thing's page. */
+/** Returns a link to an object's detail page. */
 export function linkTo(kind, name, text = name) {
   return name ? el("a", { href: `/${kind}/${encodeURIComponent(name)}` }, text) : "";
 }
 
-/** By their names in addresses. What a row shows of other kinds of things is in `parts`. */
+/** List definitions by path. `parts` names the other kinds of objects that the rows depend on. */
 const LISTS = {
   nodes: {
     title: "Nodes",
     kind: "node",
     parts: ["task"],
     heads: ["Node", "State", "Tasks", "Address", "Labels"],
-    row: (live, each) => [
-      linkTo("node", each.name),
-      stateOf(each).text || "ready",
-      each.runs_tasks === false ? "manager" : census(inOrder(live.tasksOf("node", each.id).values())),
-      each.address ?? "",
-      Object.entries(each.labels ?? {}).map((label) => label.join("=")).join(", "),
+    row: (live, node) => [
+      linkTo("node", node.name),
+      nodeStatus(node).text || "ready",
+      node.runs_tasks === false ? "manager" : summarizeTasks(sortTasks(live.tasksOf("node", node.id).values())),
+      node.address ?? "",
+      Object.entries(node.labels ?? {}).map((label) => label.join("=")).join(", "),
     ],
   },
   stacks: {
     title: "Stacks",
     kind: "stack",
-    heads: ["Stack", "State", "Services", "Revision", "Changed"],
-    row: (live, each) => [
-      linkTo("stack", each.name),
-      el("span", { data: { look: each.look } }, el("span", { class: "words" }, each.words)),
-      String(each.services ?? 0),
-      String(each.revision ?? 1),
-      `${age(each.updated)} ago`,
+    heads: ["Stack", "State", "Services", "Revision", "Updated"],
+    row: (live, stack) => [
+      linkTo("stack", stack.name),
+      el("span", { data: { look: stack.look } }, el("span", { class: "words" }, stack.words)),
+      String(stack.services ?? 0),
+      String(stack.revision ?? 1),
+      `${age(stack.updated)} ago`,
     ],
   },
   networks: {
     title: "Networks",
     kind: "network",
-    heads: ["Network", "Stack", "Subnet", "About"],
-    row: (live, each) => [
-      linkTo("network", each.name),
-      linkTo("stack", each.stack),
-      each.subnet ?? "",
-      [each.is_ingress && "for published ports", each.is_encrypted && "encrypted", each.message].filter(Boolean).join(", "),
+    heads: ["Network", "Stack", "Subnet", "Details"],
+    row: (live, network) => [
+      linkTo("network", network.name),
+      linkTo("stack", network.stack),
+      network.subnet ?? "",
+      [network.is_ingress && "ingress", network.is_encrypted && "encrypted", network.message].filter(Boolean).join(", "),
     ],
   },
   files: {
     title: "Configs and secrets",
     kind: "file",
     heads: ["Name", "Kind", "Stack", "Created"],
-    row: (live, each) => [linkTo("file", each.name), each.is_secret ? "secret" : "config", linkTo("stack", each.stack), `${age(each.created)} ago`],
+    row: (live, file) => [linkTo("file", file.name), file.is_secret ? "secret" : "config", linkTo("stack", file.stack), `${age(file.created)} ago`],
   },
 };
 
-const creator = (may, title, given) => {
+const createButton = (may, title, params) => {
   const fields = [
     { name: "name", label: "Name" },
     { name: "data", label: "Content", rows: 6 },
   ];
-  return action(may, title, "create-file", () => edit(title, "create-file", given, fields));
+  return action(may, title, "create-file", () => edit(title, "create-file", params, fields));
 };
-/** What is above the lists, to add something to them. */
-const MAKERS = {
+/** The create buttons shown above each list. */
+const CREATE_BUTTONS = {
   stacks: (may) => (may.includes("deploy") ? el("a", { href: "/deploy" }, "Deploy a stack file") : null),
-  files: (may) => [creator(may, "Create a config", {}), creator(may, "Create a secret", { is_secret: true })],
+  files: (may) => [createButton(may, "Create a config", {}), createButton(may, "Create a secret", { is_secret: true })],
 };
 
-/** The view of a list. */
+/** Returns the view for a list of live objects. */
 export function list(what) {
   const { title, kind, parts = [], heads, row } = LISTS[what];
   return (main, live) => {
     const body = el("section");
-    fill(main, el("h1", {}, title), el("div", { class: "buttons" }, MAKERS[what]?.(live.me.may)), body);
+    fill(main, el("h1", {}, title), el("div", { class: "buttons" }, CREATE_BUTTONS[what]?.(live.me.may)), body);
     let timer = 0;
     const show = () => {
       timer = 0;
-      const rows = [...live.all(kind).values()].sort((a, b) => byName(a.name, b.name)).map((each) => row(live, each));
-      fill(body, rows.length ? cells(heads, rows) : el("p", { class: "summary" }, "There are none."));
+      const rows = [...live.all(kind).values()].sort((a, b) => byName(a.name, b.name)).map((item) => row(live, item));
+      fill(body, rows.length ? dataTable(heads, rows) : el("p", { class: "summary" }, "Nothing to display."));
     };
     show();
     const update = (changes) => {
-      if (changes.some((each) => each.kind === kind || parts.includes(each.kind))) timer ||= setTimeout(show, READ_PERIOD_MS);
+      if (changes.some((update) => update.kind === kind || parts.includes(update.kind))) timer ||= setTimeout(show, REFRESH_DELAY_MS);
     };
     update.close = () => clearTimeout(timer);
     return update;
   };
 }
 
-/** The view of all things of a kind that the cluster's changes don't include. */
-function readList(title, what, heads, row) {
+/** Returns the view for a list that is fetched once because it is not part of the live state. */
+function fetchedList(title, what, heads, row) {
   return (main) => {
     const body = el("section", {}, "…");
     fill(main, el("h1", {}, title), body);
-    ask(what).then(
-      (found) => fill(body, found.length ? cells(heads, found.map(row)) : el("p", { class: "summary" }, "There are none.")),
-      (error) => say(body, error.message),
+    query(what).then(
+      (items) => fill(body, items.length ? dataTable(heads, items.map(row)) : el("p", { class: "summary" }, "Nothing to display.")),
+      (error) => setText(body, error.message),
     );
   };
 }
 
-export const volumes = readList("Volumes", "volumes", ["Volume", "Stack", "On", "Used by"], (each) => [
-  each.name,
-  linkTo("stack", each.stack),
-  each.nodes.join(", "),
-  linksTo("service", each.services),
+export const volumes = fetchedList("Volumes", "volumes", ["Volume", "Stack", "Nodes", "Used by"], (volume) => [
+  volume.name,
+  linkTo("stack", volume.stack),
+  volume.nodes.join(", "),
+  linksTo("service", volume.services),
 ]);
 
-export const images = readList("Images that the cluster keeps", "images", ["Image", "Digest", "Size", "Sent", "On", "Used by"], (each) => [
-  each.name,
-  each.digest.slice(0, 19),
-  size(each.size),
-  `${age(each.pushed)} ago`,
-  each.nodes.join(", ") || "no node",
-  linksTo("service", each.services),
+export const images = fetchedList("Images in the built-in registry", "images", ["Image", "Digest", "Size", "Pushed", "Nodes", "Used by"], (image) => [
+  image.name,
+  image.digest.slice(0, 19),
+  size(image.size),
+  `${age(image.pushed)} ago`,
+  image.nodes.join(", ") || "none",
+  linksTo("service", image.services),
 ]);
 
 function linksTo(kind, names) {
-  return (names ?? []).flatMap((name, place) => [place ? ", " : "", linkTo(kind, name)]);
+  return (names ?? []).flatMap((name, index) => [index ? ", " : "", linkTo(kind, name)]);
 }
 
-/** A page that reads its thing once, and again when that changes. */
-function page(kind, title, read) {
+/** Returns a detail view that fetches its object and refetches it after changes. */
+function detailPage(kind, title, read) {
   return (main, live, ref) => {
     const body = el("section", { class: "page" }, "…");
-    fill(main, el("nav", { "aria-label": "Path" }, el("a", { href: `/${kind}s` }, title)), el("h1", {}, ref), body);
-    const reading = reader(
+    fill(main, el("nav", { "aria-label": "Breadcrumb" }, el("a", { href: `/${kind}s` }, title)), el("h1", {}, ref), body);
+    const loader = createLoader(
       () => read(live, ref),
       (parts) => fill(body, parts),
       (error) => fill(body, el("p", { class: "problem" }, error.message)),
     );
     const update = (changes) => {
-      if (changes.some((each) => each.kind === kind && (each.now ?? each.before).name === ref)) reading.again();
+      if (changes.some((update) => update.kind === kind && (update.now ?? update.before).name === ref)) loader.refresh();
     };
-    update.close = reading.close;
+    update.close = loader.close;
     return update;
   };
 }
 
-export const network = page("network", "Networks", async (live, ref) => {
-  const found = await ask("network", { ref });
+export const network = detailPage("network", "Networks", async (live, ref) => {
+  const details = await query("network", { ref });
   return [
-    el("p", {}, "Used by ", found.services.length ? linksTo("service", found.services) : "no service"),
-    el("h2", {}, found.is_well ? "All nodes agree with the managers" : "Nodes differ from the managers"),
-    (found.details ?? []).map((each) => el("p", { class: "problem" }, each)),
-    cells(["Node", "Data plane", "State", "Facts"], found.nodes.map((each) => [linkTo("node", each.node), each.plane, each.status, each.facts.join(", ")])),
+    el("p", {}, "Used by ", details.services.length ? linksTo("service", details.services) : "no service"),
+    el("h2", {}, details.is_well ? "All nodes are in sync" : "Some nodes are out of sync"),
+    (details.details ?? []).map((detail) => el("p", { class: "problem" }, detail)),
+    dataTable(["Node", "Data plane", "State", "Details"], details.nodes.map((node) => [linkTo("node", node.node), node.plane, node.status, node.facts.join(", ")])),
   ];
 });
 
-export const file = page("file", "Configs and secrets", async (live, ref) => {
+export const file = detailPage("file", "Configs and secrets", async (live, ref) => {
   const { is_secret: isSecret } = live.named("file", ref) ?? {};
-  const found = await ask("file", isSecret ? { ref, is_secret: 1 } : { ref });
+  const details = await query("file", isSecret ? { ref, is_secret: 1 } : { ref });
   return [
-    el("p", {}, "Used by ", found.services.length ? linksTo("service", found.services) : "no service"),
-    found.services.length ? null : el("div", { class: "buttons" }, action(live.me.may, "Remove", "remove-file", () => change("Remove", "remove-file", { ref, is_secret: isSecret }))),
+    el("p", {}, "Used by ", details.services.length ? linksTo("service", details.services) : "no service"),
+    details.services.length ? null : el("div", { class: "buttons" }, action(live.me.may, "Remove", "remove-file", () => change("Remove", "remove-file", { ref, is_secret: isSecret }))),
     isSecret
       ? el("p", { class: "summary" }, "Only tasks that use this secret can read it.")
-      : [el("h2", {}, `Content, ${size(found.size)}`), el("pre", { class: "file", tabindex: 0 }, found.content)],
+      : [el("h2", {}, `Content (${size(details.size)})`), el("pre", { class: "file", tabindex: 0 }, details.content)],
   ];
 });

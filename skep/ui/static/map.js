@@ -1,22 +1,21 @@
-// Many nodes as one picture: a tile for each, with its tasks. What changes is drawn again, tile by
-// tile.
+// A canvas map for large clusters, with one tile per node. Only tiles that change are redrawn.
 
-import { SQRT3, cell, colours, inOrder } from "./cells.js";
-import { byName, counted, el, fill, say } from "./dom.js";
-import { census, nodeGrid, stateOf } from "./nodes.js";
+import { SQRT3, cell, themeColors, sortTasks } from "./cells.js";
+import { byName, pluralize, el, fill, setText } from "./dom.js";
+import { summarizeTasks, nodeGrid, nodeStatus } from "./nodes.js";
 
-// Browsers need too long to lay out more boxes.
+// Above this number of nodes, laying out DOM boxes is too slow.
 const BOXES_LIMIT = 80;
 const PADDING = 2;
 const GAP = 2;
-// Cells are as large as the window allows, within these radii.
+// Cells use the largest radius in this range that fits the window.
 const [SMALLEST, LARGEST, STEP] = [1.8, 6, 0.2];
 const SHARE_OF_WINDOW = 0.72;
 
-/** Boxes or a map, whatever fits the number of nodes. On a wall, cells of few nodes are large. */
-export function nodePicture(live, isWall = false) {
+/** Shows nodes as boxes or as a map, depending on their number. The wall display uses larger cells. */
+export function nodeView(live, isWall = false) {
   const element = el("div");
-  let shown;
+  let view;
   let isMap;
   let focused = "";
 
@@ -25,37 +24,37 @@ export function nodePicture(live, isWall = false) {
     update(changes) {
       const hasMany = live.all("node").size > BOXES_LIMIT;
       if (isMap === hasMany) {
-        shown.update(changes);
+        view.update(changes);
         return;
       }
       isMap = hasMany;
-      shown = isMap ? nodeMap(live) : nodeGrid(live, isWall);
-      fill(element, shown.element);
-      shown.focus(focused);
-      shown.update(null);
+      view = isMap ? nodeMap(live) : nodeGrid(live, isWall);
+      fill(element, view.element);
+      view.focus(focused);
+      view.update(null);
     },
-    /** Shows where the tasks of one service are; "" for all. */
+    /** Highlights the tasks of one service, or of all services if `id` is "". */
     focus(id) {
       focused = id;
-      shown.focus(id);
+      view.focus(id);
     },
   };
 }
 
 function nodeMap(live) {
   const canvas = el("canvas", { role: "img" });
-  const link = el("a", { href: "/nodes" }, "All nodes as a list");
-  const words = el("span", { "aria-hidden": "true" });
-  const element = el("div", { class: "map" }, el("p", {}, words, link), canvas);
-  const places = new Map();
-  const due = new Set();
+  const link = el("a", { href: "/nodes" }, "View as list");
+  const caption = el("span", { "aria-hidden": "true" });
+  const element = el("div", { class: "map" }, el("p", {}, caption, link), canvas);
+  const positions = new Map();
+  const dirty = new Set();
   let order = [];
   let tile;
   let focused = "";
   let frame = 0;
-  let isNew = true;
+  let needsLayout = true;
 
-  /** The size of tiles, and the place of each node. */
+  /** Computes the tile size and the position of each node. */
   function arrange() {
     const width = element.clientWidth;
     const tasks = Math.max(4, ...order.map((id) => live.tasksOf("node", id).size));
@@ -77,59 +76,59 @@ function nodeMap(live) {
     canvas.height = Math.round(tile.all * scale);
     canvas.style.setProperty("height", `${tile.all}px`);
     canvas.getContext("2d").setTransform(scale, 0, 0, scale, 0, 0);
-    order.forEach((id, number) => {
-      const column = number % tile.columns;
-      places.set(id, [column * (tile.width + GAP), Math.floor(number / tile.columns) * (tile.height + GAP)]);
+    order.forEach((id, index) => {
+      const column = index % tile.columns;
+      positions.set(id, [column * (tile.width + GAP), Math.floor(index / tile.columns) * (tile.height + GAP)]);
     });
   }
 
   function paint() {
     frame = 0;
     if (!element.clientWidth) return;
-    if (isNew) {
-      isNew = false;
-      places.clear();
+    if (needsLayout) {
+      needsLayout = false;
+      positions.clear();
       order = [...live.all("node").values()]
-        .filter((each) => each.runs_tasks !== false)
+        .filter((node) => node.runs_tasks !== false)
         .sort((a, b) => byName(a.name, b.name))
-        .map((each) => each.id);
+        .map((node) => node.id);
       arrange();
-      for (const id of order) due.add(id);
+      for (const id of order) dirty.add(id);
     }
-    const on = canvas.getContext("2d");
-    for (const id of due) if (places.has(id)) paintNode(on, id);
-    due.clear();
-    canvas.setAttribute("aria-label", `${counted(order.length, "node")} with their tasks`);
+    const ctx = canvas.getContext("2d");
+    for (const id of dirty) if (positions.has(id)) paintNode(ctx, id);
+    dirty.clear();
+    canvas.setAttribute("aria-label", `${pluralize(order.length, "node")} with their tasks`);
   }
 
-  function paintNode(on, id) {
-    const [left, top] = places.get(id);
-    const { look } = stateOf(live.all("node").get(id));
-    const theme = colours();
-    on.globalAlpha = 1;
-    on.clearRect(left - 1, top - 1, tile.width + 2, tile.height + 2);
-    on.fillStyle = look === "bad" ? theme.badGround : theme.surface;
-    on.strokeStyle = { bad: theme.bad, busy: theme.busy }[look] ?? theme.line;
-    on.lineWidth = 1;
-    on.setLineDash(look === "busy" ? [2, 2] : []);
-    on.beginPath();
-    on.rect(left + 0.5, top + 0.5, tile.width - 1, tile.height - 1);
-    on.fill();
-    on.stroke();
-    inOrder(live.tasksOf("node", id).values()).forEach((task, number) => {
-      const row = Math.floor(number / tile.across);
-      const x = left + PADDING + ((number % tile.across) + 0.5 + (row % 2) / 2) * SQRT3 * tile.radius;
+  function paintNode(ctx, id) {
+    const [left, top] = positions.get(id);
+    const { look } = nodeStatus(live.all("node").get(id));
+    const theme = themeColors();
+    ctx.globalAlpha = 1;
+    ctx.clearRect(left - 1, top - 1, tile.width + 2, tile.height + 2);
+    ctx.fillStyle = look === "bad" ? theme.badBackground : theme.surface;
+    ctx.strokeStyle = { bad: theme.bad, busy: theme.busy }[look] ?? theme.line;
+    ctx.lineWidth = 1;
+    ctx.setLineDash(look === "busy" ? [2, 2] : []);
+    ctx.beginPath();
+    ctx.rect(left + 0.5, top + 0.5, tile.width - 1, tile.height - 1);
+    ctx.fill();
+    ctx.stroke();
+    sortTasks(live.tasksOf("node", id).values()).forEach((task, index) => {
+      const row = Math.floor(index / tile.across);
+      const x = left + PADDING + ((index % tile.across) + 0.5 + (row % 2) / 2) * SQRT3 * tile.radius;
       const y = top + PADDING + (1 + 1.5 * row) * tile.radius;
       if (y > top + tile.height) return;
-      on.globalAlpha = focused && task.service !== focused ? 0.12 : 1;
-      cell(on, [x, y], tile.radius, task.look, theme.services[live.all("service").get(task.service)?.colour ?? 0]);
+      ctx.globalAlpha = focused && task.service !== focused ? 0.12 : 1;
+      cell(ctx, [x, y], tile.radius, task.look, theme.services[live.all("service").get(task.service)?.colour ?? 0]);
     });
   }
 
-  const later = () => (frame ||= requestAnimationFrame(paint));
-  const again = () => {
-    isNew = true;
-    later();
+  const schedulePaint = () => (frame ||= requestAnimationFrame(paint));
+  const scheduleLayout = () => {
+    needsLayout = true;
+    schedulePaint();
   };
 
   function nodeAt(event) {
@@ -140,31 +139,31 @@ function nodeMap(live) {
 
   canvas.addEventListener("mousemove", (event) => {
     const node = tile && nodeAt(event);
-    say(words, node ? [node.name, stateOf(node).text, census([...live.tasksOf("node", node.id).values()])].filter(Boolean).join(", ") : "");
+    setText(caption, node ? [node.name, nodeStatus(node).text, summarizeTasks([...live.tasksOf("node", node.id).values()])].filter(Boolean).join(", ") : "");
   });
-  canvas.addEventListener("mouseleave", () => say(words, ""));
+  canvas.addEventListener("mouseleave", () => setText(caption, ""));
   canvas.addEventListener("click", (event) => {
     const node = nodeAt(event);
     if (node) dispatchEvent(new CustomEvent("goto", { detail: `/node/${encodeURIComponent(node.name)}` }));
   });
-  new ResizeObserver(again).observe(element);
+  new ResizeObserver(scheduleLayout).observe(element);
 
   return {
     element,
     update(changes) {
-      if (changes === null) again();
+      if (changes === null) scheduleLayout();
       for (const { kind, id, now, before } of changes ?? []) {
-        if (kind === "node" && !(now && before)) again();
-        if (kind === "node") due.add(id);
-        if (kind === "task") for (const each of [now, before]) if (each?.node) due.add(each.node);
+        if (kind === "node" && !(now && before)) scheduleLayout();
+        if (kind === "node") dirty.add(id);
+        if (kind === "task") for (const task of [now, before]) if (task?.node) dirty.add(task.node);
       }
-      if (due.size) later();
+      if (dirty.size) schedulePaint();
     },
     focus(id) {
       if (id === focused) return;
       focused = id;
-      for (const each of order) due.add(each);
-      later();
+      for (const nodeId of order) dirty.add(nodeId);
+      schedulePaint();
     },
   };
 }

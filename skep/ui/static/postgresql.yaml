@@ -1,4 +1,4 @@
-# A database for services on the network "database". Its files stay on the node that runs it.
+# PostgreSQL for services on the "database" network. Data is stored on the node that runs it.
 name: database
 
 services:

@@ -1,76 +1,76 @@
-// Finds anything by its name. "/" jumps here.
+// Search by name. Press "/" to focus the search box.
 
-import { ask } from "./ask.js";
-import { byName, el, fill, keepFocus } from "./dom.js";
+import { query } from "./api.js";
+import { byName, el, fill, saveFocus } from "./dom.js";
 
-const FOUND_LIMIT = 12;
+const MAX_RESULTS = 12;
 const KINDS = ["service", "node", "stack", "network", "file", "task"];
 
-/** The field in the bar. `pages` are those of the menu: titles by address. */
+/** Creates the search box. `pages` maps the menu's paths to their titles. */
 export function search(live, pages, open) {
   const input = el("input", {
     type: "search",
-    placeholder: "Find by name",
-    "aria-label": "Find by name",
+    placeholder: "Search by name",
+    "aria-label": "Search by name",
     role: "combobox",
     "aria-expanded": "false",
     "aria-controls": "found",
     autocomplete: "off",
   });
   const list = el("ul", { id: "found", role: "listbox", hidden: true });
-  let found = [];
-  // They aren't part of the live state.
+  let results = [];
+  // Volumes are not part of the live state, so they are fetched on focus.
   let volumes = [];
-  let chosen = 0;
-  let back = () => {};
+  let selected = 0;
+  let restore = () => {};
   const menu = Object.entries(pages).map(([address, name]) => ({ name, address, kind: "page" }));
 
   function show() {
-    const wanted = input.value.trim().toLowerCase();
-    found = wanted ? matches([...menu, ...KINDS.flatMap((kind) => [...live.all(kind).values()]), ...volumes], wanted) : [];
-    chosen = Math.min(chosen, Math.max(0, found.length - 1));
-    list.hidden = !found.length;
+    const text = input.value.trim().toLowerCase();
+    results = text ? matches([...menu, ...KINDS.flatMap((kind) => [...live.all(kind).values()]), ...volumes], text) : [];
+    selected = Math.min(selected, Math.max(0, results.length - 1));
+    list.hidden = !results.length;
     input.setAttribute("aria-expanded", String(!list.hidden));
     fill(
       list,
-      found.map((each, place) =>
+      results.map((item, index) =>
         el(
           "li",
-          { role: "option", id: `found-${place}`, "aria-selected": String(place === chosen), on: { mousedown: () => go(each) } },
-          el("span", {}, each.name),
-          el("small", {}, each.kind === "file" ? (each.is_secret ? "secret" : "config") : each.kind),
+          { role: "option", id: `found-${index}`, "aria-selected": String(index === selected), on: { mousedown: () => navigate(item) } },
+          el("span", {}, item.name),
+          el("small", {}, item.kind === "file" ? (item.is_secret ? "secret" : "config") : item.kind),
         ),
       ),
     );
-    if (found.length) input.setAttribute("aria-activedescendant", `found-${chosen}`);
+    if (results.length) input.setAttribute("aria-activedescendant", `found-${selected}`);
     else input.removeAttribute("aria-activedescendant");
   }
 
-  function go(thing) {
+  function navigate(item) {
     input.value = "";
     show();
-    open(addressOf(live, thing));
+    open(pathOf(live, item));
   }
 
   input.addEventListener("focus", async () => {
-    const all = await ask("volumes").catch(() => []);
+    const all = await query("volumes").catch(() => []);
     volumes = all.map(({ name }) => ({ name, kind: "volume" }));
   });
   input.addEventListener("input", () => {
-    chosen = 0;
+    selected = 0;
     show();
   });
   input.addEventListener("blur", () => {
     list.hidden = true;
   });
   input.addEventListener("keydown", (event) => {
-    if (event.key === "Enter" && found[chosen]) go(found[chosen]);
+    if (event.key === "Enter" && results[selected]) navigate(results[selected]);
     else if (event.key === "Escape") {
       input.value = "";
       input.blur();
-      back();
-    } else if (event.key === "ArrowDown") chosen = Math.min(chosen + 1, found.length - 1);
-    else if (event.key === "ArrowUp") chosen = Math.max(chosen - 1, 0);
+      restore();
+    } else if (event.key === "ArrowDown") selected = Math.min(selected + 1, results.length - 1);
+    else if (event.key === "ArrowUp") selected = Math.max(selected - 1, 0);
     else return;
     event.preventDefault();
     show();
@@ -78,26 +78,26 @@ export function search(live, pages, open) {
   addEventListener("keydown", (event) => {
     if (event.key !== "/" || event.target.closest("input, textarea, select, .terminal")) return;
     event.preventDefault();
-    back = keepFocus(document.getElementById("main"));
+    restore = saveFocus(document.getElementById("main"));
     input.focus();
   });
   return el("div", { class: "search" }, input, list);
 }
 
-/** Things whose name has the text in it: first the one that is called so, then those that begin with it. */
-function matches(things, wanted) {
-  const found = [];
-  for (const each of things) {
-    const at = each.name.toLowerCase().indexOf(wanted);
-    if (at >= 0) found.push([each.name.length === wanted.length ? -1 : Math.sign(at), each]);
+/** Returns the items with names that contain the text: exact matches first, then prefix matches. */
+function matches(items, text) {
+  const results = [];
+  for (const item of items) {
+    const offset = item.name.toLowerCase().indexOf(text);
+    if (offset >= 0) results.push([item.name.length === text.length ? -1 : Math.sign(offset), item]);
   }
-  return found.sort((a, b) => a[0] - b[0] || byName(a[1].name, b[1].name)).slice(0, FOUND_LIMIT).map((each) => each[1]);
+  return results.sort((a, b) => a[0] - b[0] || byName(a[1].name, b[1].name)).slice(0, MAX_RESULTS).map((result) => result[1]);
 }
 
-/** The address of a thing's page. */
-function addressOf(live, thing) {
-  if (thing.address) return thing.address;
-  if (thing.kind === "task") return `/service/${encodeURIComponent(live.all("service").get(thing.service)?.name ?? thing.service)}`;
-  if (thing.kind === "volume") return "/volumes";
-  return `/${thing.kind}/${encodeURIComponent(thing.name)}`;
+/** Returns the path of an item's page. */
+function pathOf(live, item) {
+  if (item.address) return item.address;
+  if (item.kind === "task") return `/service/${encodeURIComponent(live.all("service").get(item.service)?.name ?? item.service)}`;
+  if (item.kind === "volume") return "/volumes";
+  return `/${item.kind}/${encodeURIComponent(item.name)}`;
 }

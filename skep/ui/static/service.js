@@ -1,157 +1,157 @@
-// One service: why it is as it is, its tasks, its output, and its revisions.
+// The service detail page: diagnosis, tasks, logs and revisions.
 
 import { finding } from "./advice.js";
-import { action, ask, change, edit, reader, showLines } from "./ask.js";
-import { LOOKS } from "./cells.js";
-import { age, counted, el, fill, say, size, table } from "./dom.js";
-import { curves } from "./curves.js";
+import { action, query, change, edit, createLoader, showLines } from "./api.js";
+import { STATE_LABELS } from "./cells.js";
+import { age, pluralize, el, fill, setText, size, table } from "./dom.js";
+import { charts } from "./charts.js";
 import { portLinks } from "./home.js";
 import { linkTo } from "./lists.js";
-import { output } from "./output.js";
+import { logView } from "./logs.js";
 
 const RETRY_MS = 3000;
-// Slowness shows with time, without a change.
+// Poll as well, because a slowdown shows up in metrics without any change event.
 const PERIOD_MS = 15_000;
-// More of the tasks that have ended are shown on demand.
-const ENDED_SHOWN = 3;
+// Additional finished tasks are collapsed.
+const MAX_FINISHED_TASKS = 3;
 
 export function service(main, live, ref) {
   const title = el("h1", {}, ref);
-  const words = el("p", { class: "summary" });
+  const status = el("p", { class: "summary" });
   const actions = el("div", { class: "buttons" });
-  const why = el("section", { "aria-label": "Why" });
+  const findings = el("section", { "aria-label": "Diagnosis" });
   const tasks = el("tbody");
   const older = el("details", {}, el("summary"), el("div"));
   const revisions = el("tbody");
   const problem = el("p", { class: "problem", role: "alert" });
-  const room = el("div");
-  const facts = el("dl", { class: "facts" });
+  const logContainer = el("div");
+  const attributes = el("dl", { class: "facts" });
   const settings = el("pre", { class: "file", tabindex: 0, "aria-label": "Settings" });
-  const parts = el("nav", { "aria-label": "Parts of this page", class: "parts" });
-  const used = curves([["services", ref], ["hosts", ref], ["ports", ref]]);
+  const parts = el("nav", { "aria-label": "On this page", class: "parts" });
+  const usage = charts([["services", ref], ["hosts", ref], ["ports", ref]]);
   fill(
     main,
-    el("section", { class: "headline" }, title, words, actions, problem, parts),
-    why,
-    el("section", { "aria-label": "What it is" }, facts),
-    used.element,
+    el("section", { class: "headline" }, title, status, actions, problem, parts),
+    findings,
+    el("section", { "aria-label": "Details" }, attributes),
+    usage.element,
     el("section", { id: "tasks" }, el("h2", {}, "Tasks"), table(TASK_HEADS, tasks), older),
-    room,
+    logContainer,
     el("section", { id: "revisions" }, el("h2", {}, "Revisions"), table(["Revision", "Created", "Image", "Changes", ""], revisions)),
-    el("section", { id: "settings" }, el("h2", {}, "Settings, as in a stack file"), settings),
+    el("section", { id: "settings" }, el("h2", {}, "Settings (stack file format)"), settings),
   );
-  let written;
-  let shown = "";
+  let logs;
+  let renderedKey = "";
 
-  function show(story) {
-    reading.again(PERIOD_MS);
+  function show(details) {
+    loader.refresh(PERIOD_MS);
     fill(problem);
-    say(words, story.summary.replace(`${story.name}: `, "").replace(/; but:$/, ""));
-    const is = live.named("service", ref);
-    showActions(actions, is, story);
-    // What is the same stays in place, and so does the focus.
-    const now = JSON.stringify({ ...story, summary: "", ports: is?.ports });
-    if (now === shown) return;
-    shown = now;
-    fill(why, story.findings.map((each) => finding(live, each, [...story.may, ...live.me.may], story.name)));
-    fill(facts, factsOf(live, is, story.spec));
-    say(settings, story.settings);
-    const ended = story.tasks.filter(hasEnded).sort((a, b) => b.since - a.since);
-    const later = ended.splice(ENDED_SHOWN);
-    fill(tasks, [...story.tasks.filter((each) => !hasEnded(each)), ...ended].map((each) => taskRow(story.may, each)));
-    older.hidden = !later.length;
-    say(older.firstChild, counted(later.length, "earlier task"));
-    fill(older.lastChild, table(TASK_HEADS, el("tbody", {}, later.map((each) => taskRow(story.may, each)))));
-    fill(revisions, story.revisions.map((each) => revisionRow(ref, each)));
-    const shownParts = { tasks: "Tasks", output: story.may.includes("output") && "Output", revisions: "Revisions", settings: "Settings" };
+    setText(status, details.summary.replace(`${details.name}: `, "").replace(/; but:$/, ""));
+    const doc = live.named("service", ref);
+    showActions(actions, doc, details);
+    // Skip rendering if nothing has changed, which also preserves focus.
+    const renderKey = JSON.stringify({ ...details, summary: "", ports: doc?.ports });
+    if (renderKey === renderedKey) return;
+    renderedKey = renderKey;
+    fill(findings, details.findings.map((item) => finding(live, item, [...details.may, ...live.me.may], details.name)));
+    fill(attributes, renderAttributes(live, doc, details.spec));
+    setText(settings, details.settings);
+    const finished = details.tasks.filter(isFinished).sort((a, b) => b.since - a.since);
+    const collapsed = finished.splice(MAX_FINISHED_TASKS);
+    fill(tasks, [...details.tasks.filter((task) => !isFinished(task)), ...finished].map((task) => taskRow(details.may, task)));
+    older.hidden = !collapsed.length;
+    setText(older.firstChild, pluralize(collapsed.length, "earlier task"));
+    fill(older.lastChild, table(TASK_HEADS, el("tbody", {}, collapsed.map((task) => taskRow(details.may, task)))));
+    fill(revisions, details.revisions.map((revision) => revisionRow(ref, revision)));
+    const shownParts = { tasks: "Tasks", output: details.may.includes("output") && "Logs", revisions: "Revisions", settings: "Settings" };
     fill(parts, Object.entries(shownParts).map(([id, text]) => text && el("a", { href: `#${id}` }, text)));
-    if (!written && story.may.includes("output")) {
-      written = output(live, { service: ref });
-      fill(room, written.element);
+    if (!logs && details.may.includes("output")) {
+      logs = logView(live, { service: ref });
+      fill(logContainer, logs.element);
     }
   }
 
-  const reading = reader(
-    () => ask("service", { ref }),
+  const loader = createLoader(
+    () => query("service", { ref }),
     show,
     (error) => {
-      if (shown && !live.named("service", ref)) {
+      if (renderedKey && !live.named("service", ref)) {
         fill(main, el("h1", {}, ref), el("p", { class: "summary" }, "This service was removed."));
         return;
       }
       fill(problem, error.message);
-      reading.again(RETRY_MS);
+      loader.refresh(RETRY_MS);
     },
   );
   const update = (changes) => {
     const id = live.named("service", ref)?.id;
-    const isOurs = (each) => each.id === id || (each.kind === "task" && (each.now ?? each.before).service === id);
-    if (changes.some(isOurs)) reading.again();
+    const isRelevant = (update) => update.id === id || (update.kind === "task" && (update.now ?? update.before).service === id);
+    if (changes.some(isRelevant)) loader.refresh();
   };
   update.close = () => {
-    reading.close();
-    used.close();
-    written?.close();
+    loader.close();
+    usage.close();
+    logs?.close();
   };
   return update;
 }
 
-/** What the user may do with a service now. Fields stay as they are until that changes. */
-function showActions(actions, is, { name: ref, may, spec }) {
-  const isPaused = Boolean(is?.update?.state.endsWith("paused"));
-  const shown = [is?.revision, isPaused, ...may].join();
-  if (actions.dataset.shown === shown) return;
-  actions.dataset.shown = shown;
-  const isJob = is?.mode?.endsWith("job");
-  const make = (text, what) => action(may, text, what, () => change(text, what, { ref }));
+/** Renders the available actions. They are rebuilt only when they change, to preserve form input. */
+function showActions(actions, doc, { name: ref, may, spec }) {
+  const isPaused = Boolean(doc?.update?.state.endsWith("paused"));
+  const renderKey = [doc?.revision, isPaused, ...may].join();
+  if (actions.dataset.shown === renderKey) return;
+  actions.dataset.shown = renderKey;
+  const isJob = doc?.mode?.endsWith("job");
+  const actionButton = (text, what) => action(may, text, what, () => change(text, what, { ref }));
   fill(
     actions,
-    may.includes("scale") && is?.mode === "replicated" ? scaleForm(ref, is) : null,
-    action(may, "Image and environment", "edit", () => edit("Change the service", "edit", { ref }, fieldsOf(spec))),
-    isPaused ? make("Resume the update", "resume") : null,
-    isJob ? null : [make("Roll back", "rollback"), make("Restart", "restart-service")],
-    isJob ? [make("Run now", "start"), spec.schedule ? [make("Pause", "pause"), make("Resume", "resume")] : null] : null,
-    make("Remove", "remove"),
+    may.includes("scale") && doc?.mode === "replicated" ? scaleForm(ref, doc) : null,
+    action(may, "Edit", "edit", () => edit("Update service", "edit", { ref }, fieldsOf(spec))),
+    isPaused ? actionButton("Resume update", "resume") : null,
+    isJob ? null : [actionButton("Roll back", "rollback"), actionButton("Restart", "restart-service")],
+    isJob ? [actionButton("Run now", "start"), spec.schedule ? [actionButton("Pause", "pause"), actionButton("Resume", "resume")] : null] : null,
+    actionButton("Remove", "remove"),
   );
 }
 
-/** What a service is: its stack, its addresses, and the settings that people look for. */
-function factsOf(live, is, spec) {
+/** Renders a service's stack, addresses and main settings. */
+function renderAttributes(live, doc, spec) {
   const run = spec.task?.run ?? {};
-  const most = spec.task?.limits ?? {};
-  const mounts = (run.mounts ?? []).map((each) => `${each.source || "temporary"} at ${each.target}`);
-  const hosts = (spec.routes ?? []).map((each) => each.host);
+  const specLimits = spec.task?.limits ?? {};
+  const mounts = (run.mounts ?? []).map((mount) => `${mount.source || "temporary"} at ${mount.target}`);
+  const hosts = (spec.routes ?? []).map((route) => route.host);
   const limits = [
-    most.cpu_nano ? counted(most.cpu_nano / 1e9, "processor") : "",
-    most.memory_bytes ? size(most.memory_bytes) : "",
+    specLimits.cpu_nano ? pluralize(specLimits.cpu_nano / 1e9, "CPU") : "",
+    specLimits.memory_bytes ? size(specLimits.memory_bytes) : "",
   ];
-  const said = {
-    Stack: is?.stack ? linkTo("stack", is.stack) : "",
-    Ports: is?.ports?.length ? portLinks(live, is) : "",
-    "Host names": hosts.map((each) => el("a", { href: `http://${each}/`, target: "_blank", rel: "noreferrer" }, each)),
+  const attributes = {
+    Stack: doc?.stack ? linkTo("stack", doc.stack) : "",
+    Ports: doc?.ports?.length ? portLinks(live, doc) : "",
+    Hostnames: hosts.map((host) => el("a", { href: `http://${host}/`, target: "_blank", rel: "noreferrer" }, host)),
     Image: run.image,
     Command: [...(run.command ?? []), ...(run.args ?? [])].join(" "),
     Limits: limits.filter(Boolean).join(", "),
     Placement: (spec.task?.placement?.constraints ?? []).join(", "),
-    Files: mounts.join(", "),
-    Networks: (spec.task?.networks ?? []).map((each) => each.network).join(", "),
+    Mounts: mounts.join(", "),
+    Networks: (spec.task?.networks ?? []).map((attachment) => attachment.network).join(", "),
   };
-  return Object.entries(said)
+  return Object.entries(attributes)
     .filter(([, value]) => (Array.isArray(value) ? value.length : value))
     .map(([name, value]) => el("div", {}, el("dt", {}, name), el("dd", {}, value)));
 }
 
 function fieldsOf(spec) {
   const run = spec.task?.run ?? {};
-  const env = (run.env ?? []).map((each) => each.join("="));
+  const env = (run.env ?? []).map((pair) => pair.join("="));
   return [
     { name: "image", label: "Image", value: run.image },
-    { name: "env", label: "Environment, a KEY=VALUE on each line", value: env.join("\n"), rows: Math.min(12, env.length + 2) },
+    { name: "env", label: "Environment (one KEY=VALUE per line)", value: env.join("\n"), rows: Math.min(12, env.length + 2) },
   ];
 }
 
 const TASK_HEADS = ["Task", "State", "Node", "Revision", "Since", "Message", ""];
-const hasEnded = (task) => ["failed", "done"].includes(task.look);
+const isFinished = (task) => ["failed", "done"].includes(task.look);
 
 function taskRow(may, task) {
   const restart = () => change("Restart", "restart", { ref: task.id });
@@ -159,7 +159,7 @@ function taskRow(may, task) {
     "tr",
     { data: { look: task.look } },
     el("th", { scope: "row" }, task.name),
-    el("td", {}, el("span", { class: `look ${task.look}` }, LOOKS[task.look])),
+    el("td", {}, el("span", { class: `look ${task.look}` }, STATE_LABELS[task.look])),
     el("td", {}, task.node ? el("a", { href: `/node/${encodeURIComponent(task.node)}` }, task.node) : ""),
     el("td", {}, String(task.revision)),
     el("td", {}, age(task.since)),
@@ -168,33 +168,33 @@ function taskRow(may, task) {
       "td",
       {},
       task.has_terminal ? [el("a", { href: `/terminal/${task.id}` }, "Terminal"), " "] : null,
-      !hasEnded(task) && may.includes("restart") ? el("button", { class: "small", on: { click: restart } }, "Restart") : null,
+      !isFinished(task) && may.includes("restart") ? el("button", { class: "small", on: { click: restart } }, "Restart") : null,
     ),
   );
 }
 
 function revisionRow(ref, revision) {
-  const back = () => change(`Go back to revision ${revision.number}`, "rollback", { ref, revision: revision.number });
+  const rollBack = () => change(`Roll back to revision ${revision.number}`, "rollback", { ref, revision: revision.number });
   const compare = async () => {
-    const { old, new: number, lines } = await ask("diff", { ref, new: revision.number });
-    showLines(`Revision ${old} to ${number}`, lines.length ? lines : ["There is no difference."]);
+    const { old, new: number, lines } = await query("diff", { ref, new: revision.number });
+    showLines(`Revision ${old} to ${number}`, lines.length ? lines : ["No differences."]);
   };
   return el(
     "tr",
     {},
-    el("th", { scope: "row" }, String(revision.number), revision.is_present ? el("span", { class: "tag" }, "runs") : null),
+    el("th", { scope: "row" }, String(revision.number), revision.is_present ? el("span", { class: "tag" }, "current") : null),
     el("td", {}, `${age(revision.created)} ago`),
     el("td", {}, revision.image),
     el("td", {}, revision.what),
-    el("td", {}, revision.number > 1 ? el("button", { class: "small", on: { click: compare } }, "Compare") : null, " ", revision.can_return ? el("button", { class: "small", on: { click: back } }, "Go back") : null),
+    el("td", {}, revision.number > 1 ? el("button", { class: "small", on: { click: compare } }, "Compare") : null, " ", revision.can_return ? el("button", { class: "small", on: { click: rollBack } }, "Restore") : null),
   );
 }
 
-function scaleForm(ref, is) {
-  const input = el("input", { type: "number", min: 0, value: is.desired ?? 0, "aria-label": "Replicas" });
+function scaleForm(ref, doc) {
+  const input = el("input", { type: "number", min: 0, value: doc.desired ?? 0, "aria-label": "Replicas" });
   const scale = (event) => {
     event.preventDefault();
-    change(`Scale to ${counted(Number(input.value), "replica")}`, "scale", { ref, replicas: Number(input.value) });
+    change(`Scale to ${pluralize(Number(input.value), "replica")}`, "scale", { ref, replicas: Number(input.value) });
   };
   return el("form", { on: { submit: scale } }, input, el("button", {}, "Scale"));
 }

@@ -1,5 +1,5 @@
-// Loads the page. Browsers drop what they are loading when the machine's network changes, which it does
-// with each container that starts.
+// Loads the application and retries on failure. Browsers abort pending requests when the host's network
+// configuration changes, which happens whenever a container starts.
 
 const RETRY_MS = 1000;
 

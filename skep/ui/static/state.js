@@ -1,4 +1,4 @@
-// The documents of a cluster at one time, by kind and id.
+// A snapshot of the cluster's documents, indexed by kind and ID.
 
 export class State {
   constructor() {
@@ -6,29 +6,29 @@ export class State {
     this.tasks = { node: new Map(), service: new Map() };
   }
 
-  /** All documents of a kind, by id. */
+  /** Returns all documents of a kind, by ID. */
   all(kind) {
-    let found = this.kinds.get(kind);
-    if (!found) this.kinds.set(kind, (found = new Map()));
-    return found;
+    let docs = this.kinds.get(kind);
+    if (!docs) this.kinds.set(kind, (docs = new Map()));
+    return docs;
   }
 
-  /** The tasks of a node or a service, by id. */
+  /** Returns the tasks of a node or service, by ID. */
   tasksOf(owner, id) {
     return this.tasks[owner].get(id) ?? new Map();
   }
 
-  /** Takes a batch of the server; returns what has changed, each as {kind, id, now, before}. */
-  take({ is_whole: isWhole, put = [], gone = [] }) {
+  /** Applies a batch from the server and returns the changes as {kind, id, now, before}. */
+  apply({ is_whole: isWhole, put = [], gone = [] }) {
     const changes = [];
     const dropped = new Set(gone);
     if (isWhole) {
-      const kept = new Set(put.map((each) => each.id));
-      for (const of of this.kinds.values()) for (const id of of.keys()) if (!kept.has(id)) dropped.add(id);
+      const retained = new Set(put.map((doc) => doc.id));
+      for (const docs of this.kinds.values()) for (const id of docs.keys()) if (!retained.has(id)) dropped.add(id);
     }
     for (const id of dropped) {
-      for (const [kind, of] of this.kinds) {
-        if (of.has(id)) changes.push(this.set(kind, id, undefined));
+      for (const [kind, docs] of this.kinds) {
+        if (docs.has(id)) changes.push(this.set(kind, id, undefined));
       }
     }
     for (const now of put) changes.push(this.set(now.kind, now.id, now));
@@ -37,33 +37,33 @@ export class State {
 
   /** Replaces a document, or removes it if `now` is undefined. */
   set(kind, id, now) {
-    const of = this.all(kind);
-    const before = of.get(id);
-    if (now) of.set(id, now);
-    else of.delete(id);
+    const docs = this.all(kind);
+    const before = docs.get(id);
+    if (now) docs.set(id, now);
+    else docs.delete(id);
     if (kind === "task") for (const owner of ["node", "service"]) this.index(owner, before, now);
     return { kind, id, now, before };
   }
 
   index(owner, before, now) {
-    const of = this.tasks[owner];
-    const was = before && (before[owner] ?? "");
-    const is = now && (now[owner] ?? "");
-    if (was !== undefined && was !== is) {
-      const left = of.get(was);
-      left?.delete(before.id);
-      if (left?.size === 0) of.delete(was);
+    const byOwner = this.tasks[owner];
+    const oldOwner = before && (before[owner] ?? "");
+    const newOwner = now && (now[owner] ?? "");
+    if (oldOwner !== undefined && oldOwner !== newOwner) {
+      const remaining = byOwner.get(oldOwner);
+      remaining?.delete(before.id);
+      if (remaining?.size === 0) byOwner.delete(oldOwner);
     }
-    if (is !== undefined) {
-      if (!of.has(is)) of.set(is, new Map());
-      of.get(is).set(now.id, now);
+    if (newOwner !== undefined) {
+      if (!byOwner.has(newOwner)) byOwner.set(newOwner, new Map());
+      byOwner.get(newOwner).set(now.id, now);
     }
   }
 
-  /** The state before these changes, the newest of which come last. Events stay, since they are past. */
+  /** Returns a copy with these changes, given oldest first, undone. Events are retained. */
   without(changes) {
     const past = new State();
-    for (const [kind, of] of this.kinds) for (const [id, each] of of) past.set(kind, id, each);
+    for (const [kind, docs] of this.kinds) for (const [id, doc] of docs) past.set(kind, id, doc);
     for (const { kind, id, before } of changes.toReversed()) if (kind !== "event") past.set(kind, id, before);
     return past;
   }

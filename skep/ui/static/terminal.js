@@ -1,17 +1,17 @@
-// A terminal in a task, by xterm.js.
+// An interactive terminal in a task, using xterm.js.
 
-import { copyButton } from "./ask.js";
-import { el, fill, say } from "./dom.js";
+import { copyButton } from "./api.js";
+import { el, fill, setText } from "./dom.js";
 import { linkTo } from "./lists.js";
 import { connect } from "./login.js";
 
 const SHELL = "sh";
 
 /**
- * xterm.js writes style sheets and style attributes as text, which the page's Content-Security-Policy
- * forbids, since text may come from others. The same through the objects is allowed.
+ * xterm.js sets style sheets and style attributes as text, which the Content Security Policy forbids. Redirect
+ * those writes to the CSSOM, which it allows.
  */
-function allowItsStyles() {
+function patchStyleApis() {
   const sheets = new WeakMap();
   Object.defineProperty(HTMLStyleElement.prototype, "textContent", {
     configurable: true,
@@ -32,7 +32,7 @@ function allowItsStyles() {
 let library;
 async function load() {
   if (!library) {
-    allowItsStyles();
+    patchStyleApis();
     document.head.append(el("link", { rel: "stylesheet", href: "/library/xterm.css" }));
     library = await import("/library/xterm.js");
   }
@@ -44,7 +44,7 @@ export function terminal(main, live, ref) {
   const input = el("input", { value: SHELL, "aria-label": "Command", spellcheck: "false", autocapitalize: "off" });
   const state = el("span", { class: "summary", role: "status" });
   const command = el("div", { class: "command" });
-  const again = (event) => {
+  const onSubmit = (event) => {
     event.preventDefault();
     run();
   };
@@ -52,34 +52,34 @@ export function terminal(main, live, ref) {
   const service = task && live.all("service").get(task.service)?.name;
   fill(
     main,
-    el("nav", { "aria-label": "Path" }, linkTo("service", service)),
-    el("section", { class: "headline" }, el("h1", {}, task?.name ?? ref), el("form", { class: "buttons", on: { submit: again } }, input, el("button", {}, "Run"), state)),
+    el("nav", { "aria-label": "Breadcrumb" }, linkTo("service", service)),
+    el("section", { class: "headline" }, el("h1", {}, task?.name ?? ref), el("form", { class: "buttons", on: { submit: onSubmit } }, input, el("button", {}, "Run"), state)),
     screen,
     command,
   );
   let close = () => {};
-  let turn = 0;
+  let generation = 0;
 
   function end() {
-    turn += 1;
+    generation += 1;
     close();
     close = () => {};
   }
 
   async function run() {
     end();
-    const ours = turn;
-    const program = input.value.trim() || SHELL;
-    const line = `skep exec -it${live.me.at} ${task?.name ?? ref} ${program}`;
+    const runId = generation;
+    const commandLine = input.value.trim() || SHELL;
+    const line = `skep exec -it${live.me.at} ${task?.name ?? ref} ${commandLine}`;
     fill(command, el("code", {}, line), copyButton(line));
-    say(state, "Starts …");
+    setText(state, "Starting…");
     try {
-      const found = await load();
-      // Meanwhile, the user may have left, or run another program.
-      if (ours === turn) close = open(found, screen, { ref, command: program }, (text) => say(state, text));
+      const xterm = await load();
+      // The user may have left or started another command while the library was loading.
+      if (runId === generation) close = open(xterm, screen, { ref, command: commandLine }, (text) => setText(state, text));
     } catch {
-      const why = await fetch("/library/xterm.js");
-      say(state, why.ok ? "xterm.js can't be loaded" : (await why.json()).problem);
+      const response = await fetch("/library/xterm.js");
+      setText(state, response.ok ? "Failed to load xterm.js" : (await response.json()).problem);
     }
   }
 
@@ -89,10 +89,10 @@ export function terminal(main, live, ref) {
   return update;
 }
 
-/** Runs a program on a new terminal; returns what ends both. */
-function open({ Terminal, FitAddon, WebLinksAddon }, screen, query, tell) {
+/** Runs a command in a new terminal and returns a function that closes both. */
+function open({ Terminal, FitAddon, WebLinksAddon }, screen, params, setStatus) {
   const style = getComputedStyle(screen);
-  const shown = new Terminal({
+  const term = new Terminal({
     fontFamily: style.fontFamily,
     fontSize: 14,
     cursorBlink: true,
@@ -100,37 +100,37 @@ function open({ Terminal, FitAddon, WebLinksAddon }, screen, query, tell) {
     theme: { background: style.backgroundColor, foreground: style.color },
   });
   const fit = new FitAddon();
-  shown.loadAddon(fit);
-  shown.loadAddon(new WebLinksAddon());
+  term.loadAddon(fit);
+  term.loadAddon(new WebLinksAddon());
   fill(screen);
-  shown.open(screen);
+  term.open(screen);
   fit.fit();
-  shown.focus();
-  const socket = connect(`/exec?${new URLSearchParams({ ...query, rows: shown.rows, columns: shown.cols })}`);
+  term.focus();
+  const socket = connect(`/exec?${new URLSearchParams({ ...params, rows: term.rows, columns: term.cols })}`);
   socket.binaryType = "arraybuffer";
   const encoder = new TextEncoder();
   const send = (data) => socket.readyState === WebSocket.OPEN && socket.send(data);
-  let end;
-  socket.onopen = () => tell("");
+  let exit;
+  socket.onopen = () => setStatus("");
   socket.onmessage = ({ data }) => {
-    if (typeof data === "string") end = JSON.parse(data);
-    else shown.write(new Uint8Array(data));
+    if (typeof data === "string") exit = JSON.parse(data);
+    else term.write(new Uint8Array(data));
   };
   socket.onclose = () => {
-    shown.options.disableStdin = true;
-    shown.options.cursorBlink = false;
-    if (end?.problem) tell(end.problem);
-    else tell(end ? `Ended with exit code ${end.exit_code}` : "The connection is lost, and with it the program");
+    term.options.disableStdin = true;
+    term.options.cursorBlink = false;
+    if (exit?.problem) setStatus(exit.problem);
+    else setStatus(exit ? `Exited with code ${exit.exit_code}` : "Connection lost; the command was terminated");
   };
-  shown.onData((text) => send(encoder.encode(text)));
-  shown.onBinary((text) => send(Uint8Array.from(text, (each) => each.charCodeAt(0))));
-  shown.onResize(({ rows, cols }) => send(JSON.stringify({ rows, columns: cols })));
+  term.onData((text) => send(encoder.encode(text)));
+  term.onBinary((text) => send(Uint8Array.from(text, (char) => char.charCodeAt(0))));
+  term.onResize(({ rows, cols }) => send(JSON.stringify({ rows, columns: cols })));
   const watcher = new ResizeObserver(() => fit.fit());
   watcher.observe(screen);
   return () => {
     watcher.disconnect();
     socket.onclose = null;
     socket.close();
-    shown.dispose();
+    term.dispose();
   };
 }

@@ -1,4 +1,4 @@
-# A page of your own, on port 8080 of every node. Change its text below.
+# A static web page on port 8080 of every node. Edit its content below.
 name: hello
 
 services:
@@ -17,4 +17,4 @@ configs:
     content: |
       <!doctype html>
       <title>Hello</title>
-      <h1>It runs.</h1>
+      <h1>It works!</h1>

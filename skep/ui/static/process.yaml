@@ -1,4 +1,4 @@
-# A program that the nodes have, without a container.
+# Runs a command that is installed on the nodes, without a container.
 name: hello
 
 services:

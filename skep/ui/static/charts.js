@@ -1,0 +1,195 @@
+// Resource usage charts for services and nodes, annotated with events such as releases and crashes.
+
+import { query, createLoader } from "./api.js";
+import { resetCanvas } from "./cells.js";
+import { clock, el, fill, setText, size } from "./dom.js";
+
+const PERIOD_MS = 10_000;
+const RANGES = { "5 minutes": [300, 5], "1 hour": [3600, 60], "1 day": [86400, 900], "14 days": [1209600, 7200] };
+// Number of recent points that determine the current value.
+const RECENT_POINTS = 3;
+const MAX_ANNOTATIONS = 8;
+const MIN_POINTS = 6;
+
+const percent = (value) => `${Math.round(value * 100)}%`;
+const rate = (value) => `${value < 10 ? value.toFixed(1) : Math.round(value)}/s`;
+const duration = (value) => (value < 1 ? `${Math.round(value * 1000)} ms` : `${value.toFixed(1)} s`);
+/** The title and value formatter of each metric. */
+const MEASURES = {
+  cpu: ["CPU", (value) => value.toFixed(2)],
+  memory: ["Memory", size],
+  throttled: ["CPU throttling", percent],
+  requests: ["Requests", rate],
+  errors: ["Errors", rate],
+  p50: ["Latency (p50)", duration],
+  p99: ["Latency (p99)", duration],
+  connections: ["Connections", rate],
+  bytes: ["Traffic", (value) => `${size(value)}/s`],
+  refused: ["Refused connections", rate],
+  received: ["Received", (value) => `${size(value)}/s`],
+  sent: ["Sent", (value) => `${size(value)}/s`],
+  read: ["Disk reads", (value) => `${size(value)}/s`],
+  written: ["Disk writes", (value) => `${size(value)}/s`],
+  disk: ["Disk", size],
+};
+// These metrics are shown even if they are always zero.
+const ALWAYS_SHOWN = ["cpu", "memory"];
+
+/** Returns the median of the latest points, or null if they are all missing. */
+function currentValue(points) {
+  const values = points.slice(-RECENT_POINTS).filter((point) => point !== null);
+  return values.length ? values.sort((a, b) => a - b)[Math.floor((values.length - 1) / 2)] : null;
+}
+
+/** Creates the charts for one object. `sources` is a list of [kind, name]; annotations come from the first. */
+export function charts(sources) {
+  // Reserve the height while loading to avoid a layout shift.
+  const grid = el("div", { class: "curves awaited" });
+  const marks = el("ol", { class: "events marks" });
+  const problem = el("p", { class: "summary" });
+  let [since, step] = RANGES["1 hour"];
+  let isChosen = false;
+  const buttons = Object.entries(RANGES).map(([text, span]) => {
+    const choose = () => {
+      [since, step] = span;
+      isChosen = true;
+      for (const button of buttons) button.setAttribute("aria-pressed", String(button.textContent === text));
+      loader.refresh(0);
+    };
+    return el("button", { class: "small", "aria-pressed": String(span[0] === since), on: { click: choose } }, text);
+  });
+  const head = el("div", { class: "heading" }, el("h2", {}, "Resource usage"), el("div", { class: "buttons" }, buttons));
+  const element = el("section", {}, head, problem, grid, marks);
+  const chartsByKey = new Map();
+
+  function show(responses) {
+    grid.classList.remove("awaited");
+    const [primary] = responses;
+    // Default to the shortest range for a new object, which has too little data to fill an hour.
+    const pointCount = Math.max(0, ...Object.values(primary.curves).map(({ cpu = [] }) => cpu.filter((point) => point !== null).length));
+    if (!isChosen && pointCount < MIN_POINTS) {
+      buttons[0].click();
+      return;
+    }
+    isChosen = true;
+    const visibleKeys = new Set();
+    for (const { first, step: seriesStep, curves: series } of responses) {
+      for (const [name, measures] of Object.entries(series)) {
+        for (const [measure, points] of Object.entries(measures)) {
+          if (!points.some((point) => point) && !(ALWAYS_SHOWN.includes(measure) && points.some((point) => point !== null))) continue;
+          const key = `${name} ${measure}`;
+          visibleKeys.add(key);
+          if (!chartsByKey.has(key)) chartsByKey.set(key, createChart(measure, name === primary.of ? "" : name.replace(`${primary.of}:`, "")));
+          chartsByKey.get(key).show(points, first, seriesStep, primary.marks);
+        }
+      }
+    }
+    for (const key of chartsByKey.keys()) if (!visibleKeys.has(key)) chartsByKey.delete(key);
+    fill(grid, [...chartsByKey.values()].map((chart) => chart.element));
+    for (const chart of chartsByKey.values()) chart.paint();
+    setText(problem, visibleKeys.size ? "" : "No data in this time range. Metrics appear about 10 seconds after a task starts.");
+    fill(marks, primary.marks.slice(-MAX_ANNOTATIONS).map(annotationItem));
+    loader.refresh(PERIOD_MS);
+  }
+
+  const loader = createLoader(
+    () => Promise.all(sources.map(async ([kind, ref]) => ({ ...(await query("history", { of: kind, ref, since, step })), of: ref }))),
+    show,
+    (error) => {
+      grid.classList.remove("awaited");
+      setText(problem, `Failed to load metrics: ${error.message}`);
+      loader.refresh(PERIOD_MS);
+    },
+  );
+  return { element, close: () => loader.close() };
+}
+
+function annotationItem(mark) {
+  const isBad = ["crash", "lost", "rollback"].includes(mark.what);
+  return el(
+    "li",
+    { class: isBad ? "bad" : null },
+    el("time", {}, clock(mark.at_s)),
+    el("span", { class: "what" }, `${mark.what}${mark.node ? ` on ${mark.node}` : ""}: ${mark.text}`),
+  );
+}
+
+/** Creates one chart with its title and current value. */
+function createChart(measure, label) {
+  const [title, format] = MEASURES[measure] ?? [measure, String];
+  const caption = label ? `${title}, ${label}` : title;
+  const value = el("strong");
+  const maximum = el("small");
+  const canvas = el("canvas", { "aria-hidden": "true" });
+  const element = el("figure", {}, el("figcaption", {}, el("span", { title: caption }, caption), value, maximum), canvas);
+  let drawn = [];
+  return {
+    element,
+    show(points, first, step, marks) {
+      const now = currentValue(points);
+      const top = Math.max(...points.map((point) => point ?? 0));
+      setText(value, now === null ? "–" : format(now));
+      setText(maximum, `max ${format(top)}`);
+      drawn = [points, marks.map((mark) => [(mark.at_s - first) / step, mark.what])];
+    },
+    paint: () => drawChart(canvas, ...drawn),
+  };
+}
+
+const SVG = "http://www.w3.org/2000/svg";
+
+/**
+ * Creates a sparkline for a table row. It uses SVG because browsers allocate a layer for each canvas, and
+ * hundreds of layers slow down every animation on the page.
+ */
+export function sparkline() {
+  const path = document.createElementNS(SVG, "path");
+  const element = document.createElementNS(SVG, "svg");
+  element.setAttribute("class", "curve");
+  element.setAttribute("viewBox", "0 0 100 20");
+  element.setAttribute("preserveAspectRatio", "none");
+  element.setAttribute("aria-hidden", "true");
+  element.setAttribute("hidden", "");
+  element.append(path);
+  return {
+    element,
+    show(points = []) {
+      element.toggleAttribute("hidden", !points.length);
+      const top = Math.max(...points.map((point) => point ?? 0)) || 1;
+      const step = 100 / Math.max(1, points.length - 1);
+      let isPenDown = false;
+      const segments = points.map((point, index) => {
+        const at = `${isPenDown ? "L" : "M"}${(index * step).toFixed(1)} ${(19 - ((point ?? 0) / top) * 18).toFixed(1)}`;
+        isPenDown = point !== null;
+        return isPenDown ? at : "";
+      });
+      path.setAttribute("d", segments.join(""));
+    },
+  };
+}
+
+/** Draws a line chart scaled to its maximum, with annotations as vertical lines. */
+function drawChart(canvas, points, marks) {
+  const { ctx, width, height, style } = resetCanvas(canvas);
+  if (!width) return;
+  const top = Math.max(...points.map((point) => point ?? 0)) || 1;
+  const toX = (index) => (index / Math.max(1, points.length - 1)) * width;
+  for (const [index, what] of marks) {
+    ctx.fillStyle = style.getPropertyValue(["crash", "lost"].includes(what) ? "--bad" : "--muted");
+    ctx.fillRect(toX(index), 0, 1, height);
+  }
+  ctx.strokeStyle = style.color;
+  ctx.lineWidth = 1.5;
+  ctx.beginPath();
+  let isPenDown = false;
+  points.forEach((point, index) => {
+    const at = [toX(index), height - 1 - ((point ?? 0) / top) * (height - 3)];
+    if (point === null) isPenDown = false;
+    else if (isPenDown) ctx.lineTo(...at);
+    else {
+      ctx.moveTo(...at);
+      isPenDown = true;
+    }
+  });
+  ctx.stroke();
+}
