@@ -92,7 +92,7 @@ def test_ui_is_usable_with_keyboard_only(page: Browser, shared: LocalCluster) ->
         return len(now) == 2 and not now & before
 
     eventually(is_restarted, 60)
-    page.sees("2 of 2 run", within="main")
+    page.sees("2 of 2 running", within="main")
 
     user.find("Configs", "Configs and secrets")
     user.go_to("Create a secret")
@@ -110,7 +110,7 @@ def test_ui_is_usable_with_keyboard_only(page: Browser, shared: LocalCluster) ->
     user.find("Overview", "All services are healthy")
     user.go_to("demo_web")
     user.press(ENTER)
-    page.sees("3 of 3 run", within="main")
+    page.sees("3 of 3 running", within="main")
     page.back()
     page.sees("demo_timecheck", within="main")
     assert user.focused() == "demo_web"

@@ -30,10 +30,10 @@ def test_scale_shows_plan_and_applies_it(page: Browser, shared: LocalCluster) ->
     page.click("Scale")
     page.sees("2 tasks will be started", "skep service scale demo_timecheck=4", within="dialog")
     page.click("Scale to 4 replicas")
-    page.sees("4 of 4 run")
+    page.sees("4 of 4 running")
     page.sees("demo_timecheck.4", within="main")
     shared.sdk.services.scale("demo_timecheck", 2)
-    page.sees("2 of 2 run")
+    page.sees("2 of 2 running")
 
 
 def test_failed_release_shows_rollback_and_reason(page: Browser, shared: LocalCluster) -> None:
@@ -50,7 +50,7 @@ def test_failed_release_shows_rollback_and_reason(page: Browser, shared: LocalCl
 
 def test_open_page_offers_resume_when_update_pauses(page: Browser, shared: LocalCluster) -> None:
     page.click("demo_timecheck")
-    page.sees("2 of 2 run", within="main")
+    page.sees("2 of 2 running", within="main")
 
     def break_it(spec: ServiceSpec) -> ServiceSpec:
         run = replace(spec.task.run, command=("sh", "-c", "exit 4"), args=())
@@ -62,7 +62,7 @@ def test_open_page_offers_resume_when_update_pauses(page: Browser, shared: Local
     page.click("Roll back")
     page.click("Roll back", "dialog button")
     eventually(lambda: "Resume update" not in page.text("main"), 30)
-    page.sees("2 of 2 run", within="main")
+    page.sees("2 of 2 running", within="main")
 
 
 def test_logs_continue_across_update(page: Browser, shared: LocalCluster) -> None:
@@ -117,7 +117,7 @@ def test_viewers_have_no_buttons(window: Browser, shared: LocalCluster, tmp_path
         window.open(address)
         window.sees("vera, viewer", "demo_web")
         window.click("demo_web")
-        window.sees("demo_web.1", "3 of 3 run", "Logs")
+        window.sees("demo_web.1", "3 of 3 running", "Logs")
         assert buttons(window) == set()
 
 
@@ -130,7 +130,7 @@ def test_scoped_deployer_has_buttons_only_for_allowed_stacks(
         window.open("about:blank")
         window.open(address)
         window.click("demo_web")
-        window.sees("demo_web.1", "3 of 3 run")
+        window.sees("demo_web.1", "3 of 3 running")
         assert buttons(window) == set()
         assert "Logs" not in window.text("main")
         window.click("Stacks")
@@ -147,12 +147,12 @@ def test_scoped_deployer_has_buttons_only_for_allowed_stacks(
         window.click("Deploy shop")
         window.sees("shop_web", "1/1", "Edit", within="main")
         window.click("shop_web")
-        window.sees("1 of 1 run", "it runs", "Terminal", within="main")
+        window.sees("1 of 1 running", "it runs", "Terminal", within="main")
         assert buttons(window) == {"Scale", "Edit", "Restart", "Remove"}
         window.type("Replicas", "2")
         window.click("Scale")
         window.click("Scale to 2 replicas")
-        window.sees("2 of 2 run")
+        window.sees("2 of 2 running")
         window.click("Terminal")
         window.sees("$", within=".xterm-rows")
         window.keys("id -un\ue007")

@@ -17,7 +17,7 @@ def test_stack_file_is_validated_and_deployed(page: Browser, shared: LocalCluste
     page.click("Deploy a stack file")
     # The editor indents new lines automatically.
     page.type("Stack file", "name: hello\nservices:\nweb:\ncommand: sleep 1000\nscale: two")
-    page.sees("Line 5", "'two' is not a whole number", within=".problems")
+    page.sees("Line 5", "'two' is not an integer", within=".problems")
     page.type("Stack file", "name: hello\nservices:\nweb:\ncommand: sleep 1000\nscale: 2")
     page.sees("hello_web will be created", "skep stack deploy -c stack.yml hello", within=".plan")
     page.click("Deploy hello")
@@ -114,7 +114,7 @@ def test_suggested_fix_can_be_applied_with_button(page: Browser, shared: LocalCl
     page.click("Review changes")
     page.sees("w1 will get the label gpu=true", "skep node update w1 --label-add", within="dialog")
     page.click("Label a node", "dialog button")
-    page.sees("1 of 1 run", within="main")
+    page.sees("1 of 1 running", within="main")
     page.click("Overview")
     shared.sdk.services.remove("learner")
     shared.skep("node", "update", "w1", "--label-rm", "gpu")

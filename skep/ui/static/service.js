@@ -46,7 +46,7 @@ export function service(main, live, ref) {
   function show(details) {
     loader.refresh(PERIOD_MS);
     fill(problem);
-    setText(status, details.summary.replace(`${details.name}: `, "").replace(/; but:$/, ""));
+    setText(status, details.summary.replace(`${details.name}: `, ""));
     const doc = live.named("service", ref);
     showActions(actions, doc, details);
     // Skip rendering if nothing has changed, which also preserves focus.
