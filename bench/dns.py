@@ -24,7 +24,7 @@ from pathlib import Path
 from bench.report import Effort, Row, at_most, run
 from tests.unit.netproxy.dns.support import (
     LOOPBACK,
-    bound_pair,
+    bind_udp_and_tcp,
     dns_process,
     eventually,
     query,
@@ -164,7 +164,7 @@ def _dnsmasq() -> Iterator[int | None]:
     with tempfile.TemporaryDirectory() as folder:
         hosts = Path(folder) / "hosts"
         hosts.write_text("".join(f"10.0.{n // 250}.{n % 250 + 1} s{n}\n" for n in range(SERVICES)))
-        udp, tcp = bound_pair()
+        udp, tcp = bind_udp_and_tcp()
         port = udp.getsockname()[1]
         udp.close()
         tcp.close()

@@ -31,15 +31,15 @@ from skep.domain.messages.history import (
     GetHistoryResponse,
     HistoryOf,
     HistoryReport,
-    Moment,
-    Reading,
+    Sample,
+    SampleBatch,
     Subject,
 )
 from skep.manager.leader.client import LeaderClient
 from skep.manager.store.store import Store
-from skep.manager.timeseries.adapters.database import HistoryFile
+from skep.manager.timeseries.adapters.database import ThreadedDatabase
 from skep.manager.timeseries.core.retention import HOUR_S
-from skep.manager.timeseries.service import GET, PERIOD_S, REPORT, History
+from skep.manager.timeseries.service import GET, PERIOD_S, REPORT, TimeSeriesService
 from skep.rpc.transport import GrpcTransport
 from skep.runtime.disk import RealDisk
 from skep.runtime.env import LoopClock, Monotonic, WallNs, real_env
@@ -113,15 +113,15 @@ async def _manager(effort: Effort) -> AsyncGenerator[Row, None]:
         clock = SteppedClock()
         env = dataclasses.replace(real_env("m1", GrpcTransport(), disk), clock=clock)
         before_mb = machine.memory_mb("self")["Rss"]
-        file = HistoryFile(Path(name, "history.db"))
-        history = History(env, Store(env), LeaderClient(env, is_here=True), "m1", file)
+        file = ThreadedDatabase(Path(name, "history.db"))
+        history = TimeSeriesService(env, Store(env), LeaderClient(env, is_leader=True), "m1", file)
         running, calls = env.spawn("history", history.run()), history.handlers()
         # Answers have whole minutes only.
         for _ in range(int(effort.of(HOUR_S, HOUR_S, 180) / PERIOD_S)):
             await clock.step(PERIOD_S)
             for node in range(NODES):
                 identity = Identity(cluster_id=ClusterId("c"), role=Role.WORKER, name=f"w{node}")
-                current_caller.set(Caller(identity=identity, serial="1", expires_ns=0))
+                current_caller.set(Caller(identity=identity, serial="1", expires_at_ns=0))
                 await calls[REPORT](codec.encode(_report(node, env.wall() // SECOND_NS)))
         grown_mb = machine.memory_mb("self")["Rss"] - before_mb
         yield at_most("a manager's memory for the history of 1,000 tasks", "MB", grown_mb, 15)
@@ -130,7 +130,7 @@ async def _manager(effort: Effort) -> AsyncGenerator[Row, None]:
             began = time.perf_counter()
             answer = codec.decode(GetHistoryResponse, await calls[GET](request))
             times_ms.append(1000 * (time.perf_counter() - began))
-            assert len({curve.name for curve in answer.curves}) == SERVICES
+            assert len({curve.name for curve in answer.series}) == SERVICES
         label = f"the last hour of {SERVICES} services, by minutes: median of {len(times_ms)}"
         yield at_most(label, "ms", statistics.median(times_ms), 100)
         running.cancel()
@@ -140,15 +140,15 @@ async def _manager(effort: Effort) -> AsyncGenerator[Row, None]:
 def _report(node: int, now_s: int) -> HistoryReport:
     """Two moments of a node's tasks, whose values don't repeat."""
 
-    def reading(task: int) -> Reading:
+    def reading(task: int) -> Sample:
         values = (*(random.random() for _ in range(6)), 0.0)
         service, slot = f"shop_web{task // REPLICAS}", str(task % REPLICAS + 1)
-        return Reading(subject=Subject.TASK, service=service, name=slot, values=values)
+        return Sample(subject=Subject.TASK, service=service, name=slot, values=values)
 
     tasks = range(node, SERVICES * REPLICAS, NODES)
     times = (now_s - STEP_S, now_s)
-    moments = (Moment(at_s=at_s, readings=tuple(map(reading, tasks))) for at_s in times)
-    return HistoryReport(now_s=now_s, moments=tuple(moments))
+    moments = (SampleBatch(at_s=at_s, samples=tuple(map(reading, tasks))) for at_s in times)
+    return HistoryReport(now_s=now_s, batches=tuple(moments))
 
 
 def _agents(

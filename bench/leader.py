@@ -23,7 +23,7 @@ import msgspec
 from bench import managers
 from skep.domain.base import NodeId
 from skep.manager.control.core.services import create_service
-from skep.manager.raft.core.members import in_order
+from skep.manager.raft.core.members import sorted_members
 from skep.manager.raft.core.model import Settings
 
 CPU_NANO, MEMORY_BYTES = 16 * 10**9, 64 << 30
@@ -72,7 +72,7 @@ def main() -> None:
 
 
 async def _run(folder: Path, asked: dict[str, Any]) -> None:
-    members = in_order(
+    members = sorted_members(
         msgspec.structs.replace(managers.member(number), address=address)
         for number, address in enumerate(asked["addresses"], start=1)
     )

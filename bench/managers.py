@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from skep.manager.raft.core.codec import FRAME_LIMIT_BYTES
-from skep.manager.raft.core.members import Member, Members, in_order
+from skep.manager.raft.core.members import Member, Members, sorted_members
 from skep.manager.raft.core.model import Settings
 from skep.manager.raft.node import RaftNode
 from skep.manager.store.store import Store
@@ -81,7 +81,7 @@ async def start(folder: Path, me: Member, founding: Members, settings: Settings)
 
 async def found(folder: Path, numbers: range, settings: Settings) -> list[Manager]:
     """Start the managers of a new database; the leader comes first."""
-    founding = in_order(map(member, numbers))
+    founding = sorted_members(map(member, numbers))
     managers = [await start(folder, me, founding, settings) for me in founding.members]
     await until(lambda: any(manager.raft.is_leader for manager in managers))
     return sorted(managers, key=lambda manager: not manager.raft.is_leader)

@@ -38,7 +38,7 @@ from bench.report import Row, at_most, percentile, run
 from skep.cli.context import userfile
 from skep.client import ClientError, Cluster, connect
 from skep.client.errors import AlreadyExists, NotFound, OutcomeUnknown, Unavailable
-from skep.domain.address import page_url
+from skep.domain.address import web_ui_url
 from skep.identity import certificates
 from tests.support.local_cluster import LocalCluster, eventually, local_cluster
 
@@ -148,9 +148,11 @@ def attacked(kind: str, span_s: float, nodes: int, divisor: int) -> None:
             patterns = (f"{name}*",)
             public = certificates.public_key(key)
             role = UserRole.VIEWER if name == VIEWER else UserRole.DEPLOYER
-            made = cluster.sdk.people.create(name, role, public, stacks=patterns)
+            made = cluster.sdk.users.create(name, role, public, stacks=patterns)
             folders[name] = Path(home) / name
-            userfile.put(folders[name], userfile.of_issued(managers, made.issued(), key))
+            userfile.install_identity(
+                folders[name], userfile.from_issued(managers, made.to_issued_identity(), key)
+            )
         eventually(lambda: len(cluster.workers()) == nodes, within_s=60.0)
         address = ",".join(managers)
         found = asyncio.run(_victim(managers, str(folders[VICTIM]), min(QUIET_S, span_s)))
@@ -181,7 +183,7 @@ def attacked(kind: str, span_s: float, nodes: int, divisor: int) -> None:
 def _term(cluster: LocalCluster) -> int:
     """The term that any manager knows, whether one leads or not; 0 if none answers in time."""
     with contextlib.suppress(ClientError):
-        return int(cluster.sdk.info(is_stale=True).term)
+        return int(cluster.sdk.info(allow_stale=True).term)
     return 0
 
 
@@ -226,7 +228,7 @@ async def attack(managers: tuple[str, ...], identity: str, divisor: int) -> None
             return _first(cluster.watch())
 
         def read() -> Awaitable[Receive]:
-            return _first(cluster.logs((SLEEPER,), is_follow=True))
+            return _first(cluster.logs((SLEEPER,), follow=True))
 
         async def program() -> Receive:
             spec = ExecSpec(argv=("/bin/sleep", "1000"))
@@ -327,10 +329,10 @@ async def send_expensive_requests(managers: tuple[str, ...], home: str, divisor:
         for manager, user in itertools.product(managers, (ATTACKER, VIEWER)):
             client = connect([manager], identity=f"{home}/{user}", deadline_s=DEADLINE_S)
             cluster = await stack.enter_async_context(client)
-            base = page_url(manager.rpartition(":")[0])
+            base = web_ui_url(manager.rpartition(":")[0])
             http = await stack.enter_async_context(aiohttp.ClientSession(base))
             http.headers["Origin"] = base
-            token = (await cluster.people.page_link()).token
+            token = (await cluster.users.create_login_link()).token
             async with http.post("/login", json={"token": token}) as response:
                 http.headers["Authorization"] = f"Bearer {(await response.json())['key']}"
             sends += [partial(_upload, http, body) for body in _uploads(divisor)]

@@ -74,7 +74,7 @@ class Rollout:
     running_s: float
     completed_s: float
     fewest: int
-    most: int
+    maximum: int
 
 
 class Follower:
@@ -159,7 +159,7 @@ def _updates(client: sync.Cluster, order: UpdateOrder, effort: Effort) -> Iterat
     )
     missing = replicas - min(each.fewest for each in rollouts)
     yield at_most(f"{name}: missing at once, most", "tasks", missing, MISSING_AIM[order])
-    extra = max(each.most for each in rollouts) - replicas
+    extra = max(each.maximum for each in rollouts) - replicas
     yield Row(f"{name}: extra at once, most", "tasks", extra)
 
 
@@ -223,7 +223,10 @@ def _killed_task(client: sync.Cluster, trials: int) -> Iterator[Row]:
                     continue
                 if task.id == victim.id and task.is_terminal and len(noticed) == trial:
                     noticed.append(at - began)
-                if task.created_ns > victim.created_ns and task.status.state is TaskState.RUNNING:
+                if (
+                    task.created_at_ns > victim.created_at_ns
+                    and task.status.state is TaskState.RUNNING
+                ):
                     times.append(at - began)
                     break
     peer = Recorded(SWARM_KILLED_S, SWARM)

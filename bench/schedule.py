@@ -58,7 +58,7 @@ SMALL_CASES = tuple(replace(case, replicas=1, nodes=1) for case in CASES)
 class Figures:
     """One measurement: seconds on the clock, and the leader's processor time."""
 
-    clock_s: float
+    clock_skew_s: float
     cpu_s: float
 
 
@@ -84,15 +84,15 @@ def measure(commit: str | None, effort: Effort) -> Iterator[Row]:
         cpu_s = [each.cpu_s for each in ten]
         row = at_most(f"{name}: processor time", "s", percentile(cpu_s, 0.5), 0.9)
         yield _beside(row, cpu_s, [each.cpu_s for each in ten_before], commit)
-        clock_s = [each.clock_s for each in ten]
+        clock_s = [each.clock_skew_s for each in ten]
         row = Row(f"{name}: on the clock", "s", percentile(clock_s, 0.5))
-        yield _beside(row, clock_s, [each.clock_s for each in ten_before], commit)
+        yield _beside(row, clock_s, [each.clock_skew_s for each in ten_before], commit)
         thirty = [_figures(ROOT, more).cpu_s / more.tasks for _ in ten]
         row = at_most("30 services: processor time of a task, beside 10", "", 0, 1.2)
         ratios = [many / less.cpu_s * few.tasks for many, less in zip(thirty, ten, strict=True)]
         ratio = percentile(ratios, 0.5)
         yield replace(row, skep=ratio, is_ok=ratio <= 1.2)
-        three = [_figures(ROOT, replace(few, managers=3)).clock_s for _ in ten]
+        three = [_figures(ROOT, replace(few, managers=3)).clock_skew_s for _ in ten]
         yield at_most("10 services, three managers: on the clock", "s", percentile(three, 0.5), 1.5)
         # Earlier commits took far too long to be compared.
         waiting = _figures(ROOT, nowhere)

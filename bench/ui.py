@@ -26,7 +26,7 @@ from bench.report import Effort, Row, at_most, percentile, run, skipped
 from skep.api import codec
 from skep.domain.base import ClusterId, NodeId, ServiceId, Struct, TaskId, replace
 from skep.domain.messages import control
-from skep.domain.messages.calls import CONTROL, METHOD, AnswerBatch, CallAnswer, CallBatch
+from skep.domain.messages.calls import CONTROL, METHOD, CallBatch, CallResponse, ResponseBatch
 from skep.domain.messages.control import ServiceView, WatchAction, WatchEvent
 from skep.domain.messages.history import GetHistoryRequest
 from skep.domain.messages.managers import ListManagersResponse, ManagerRole, ManagerView
@@ -83,13 +83,13 @@ class LoadGenerator:
             task = Task(
                 id=TaskId(f"task{number:021}"),
                 version=1,
-                created_ns=now_ns,
+                created_at_ns=now_ns,
                 service_id=of.id,
                 service_name=of.name,
                 revision=1,
                 slot=number // services + 1,
                 node_id=self._workers[number % nodes].id,
-                healthy_ns=now_ns,
+                healthy_at_ns=now_ns,
                 status=TaskStatus(state=TaskState.RUNNING),
             )
             self.tasks[task.id] = task
@@ -159,20 +159,20 @@ class LoadGenerator:
         while not is_seen:
             task = self.tasks[rng.choice(ids)]
             status = replace(task.status, is_healthy=not task.status.is_healthy)
-            yield self._write(replace(task, status=status, healthy_ns=time.time_ns()))
+            yield self._write(replace(task, status=status, healthy_at_ns=time.time_ns()))
         for number in itertools.count():
             old = self.tasks.pop(ids.pop(rng.randrange(len(ids))))
             starting = TaskStatus(state=TaskState.STARTING)
             new = replace(
                 old,
                 id=TaskId(f"new{number:022}"),
-                created_ns=time.time_ns(),
+                created_at_ns=time.time_ns(),
                 node_id=rng.choice(self._workers).id,
                 status=starting,
             )
             ids.append(new.id)
             yield self._write(new, WatchAction.CREATE)
-            yield self._write(replace(new, status=old.status, healthy_ns=time.time_ns()))
+            yield self._write(replace(new, status=old.status, healthy_at_ns=time.time_ns()))
             old = replace(old, desired_state=DesiredState.SHUTDOWN)
             yield self._write(old)
             yield self._write(old, WatchAction.REMOVE)
@@ -217,8 +217,8 @@ async def serve(nodes: int, services: int, replicas: int) -> None:
         """All but a client's first call come together."""
         while (frame := await stream.receive()) is not None:
             asked = codec.decode(CallBatch, frame).calls
-            answers = (CallAnswer(id=q.id, data=generator.serve(q.method, q.data)) for q in asked)
-            await stream.send(codec.encode(AnswerBatch(answers=tuple(answers))))
+            answers = (CallResponse(id=q.id, data=generator.serve(q.method, q.data)) for q in asked)
+            await stream.send(codec.encode(ResponseBatch(responses=tuple(answers))))
 
     served = Served(
         calls={f"{CONTROL}{name}": answering(name) for name in METHODS.split()},

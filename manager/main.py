@@ -25,10 +25,10 @@ from skep import __version__, telemetry
 from skep.domain.address import (
     DOCKER_PORT,
     DOCKER_SOCKET,
-    PAGE_PORT,
+    WEB_UI_PORT,
+    format_address,
     is_loopback,
     parse_address,
-    show_address,
 )
 from skep.domain.base import ClusterId, NodeId
 from skep.domain.checks.service import check_address_pools
@@ -36,12 +36,12 @@ from skep.domain.rows.objects import DEFAULT_SUBNET_PREFIX
 from skep.domain.spec.service import ENGINES, PROCESS
 from skep.errors import Fatal, Rejected
 from skep.identity.adapters.credentials import Credentials
-from skep.identity.adapters.privatekey import protect_private_key, readable_key, serve_key
+from skep.identity.adapters.privatekey import decrypt_private_key, protect_private_key, serve_key
 from skep.identity.adapters.tls import browser_context
 from skep.manager.adapters import metrics, unlocking
-from skep.manager.adapters.authority import follow_authority, read_founding_authority
+from skep.manager.adapters.authority import read_bootstrap_ca, watch_ca
 from skep.manager.adapters.metrics import database_bytes
-from skep.manager.adapters.renewal import keep_manager_renewed
+from skep.manager.adapters.renewal import run_certificate_renewal
 from skep.manager.certificates.adapters.authority import AcmeAuthority
 from skep.manager.dockerapi.adapters.http import HttpServer
 from skep.manager.dockerapi.adapters.registry import attempt_login
@@ -49,13 +49,13 @@ from skep.manager.dockerapi.adapters.tls import ServerCertificate
 from skep.manager.identity.permissions import SERVICES
 from skep.manager.leader.bootstrap import ManagerConfig
 from skep.manager.raft.core.guard import LogBroken
-from skep.manager.raft.core.members import Member, Members, in_order
+from skep.manager.raft.core.members import Member, Members, sorted_members
 from skep.manager.raft.core.model import DiskFailed, RemovedFromCluster
 from skep.manager.raft.replica import StateFailed
 from skep.manager.raft.storage.keystore import KeyStore
 from skep.manager.server.node import ManagerNode
-from skep.manager.timeseries.adapters.database import HistoryFile
-from skep.manager.webui.adapters.listener import OwnCertificates, PageListener
+from skep.manager.timeseries.adapters.database import ThreadedDatabase
+from skep.manager.webui.adapters.listener import CustomCertificates, WebUiListener
 from skep.rpc.datagrams import UdpSockets
 from skep.rpc.eventloop import read_all_events
 from skep.rpc.server import MESSAGE_LIMIT_BYTES
@@ -64,13 +64,13 @@ from skep.rpc.transport import GrpcTransport
 from skep.runtime import fastloop
 from skep.runtime.disk import RealDisk
 from skep.runtime.env import Env, real_env
-from skep.runtime.processlog import write_log
+from skep.runtime.processlog import configure_logging
 from skep.runtime.sandbox import ProcessSandbox
 
 log = logging.getLogger("skep.manager")
 
 # More than the number of connections that can arrive within the handshake timeout.
-FILES = 65_536
+MAX_OPEN_FILES = 65_536
 # Time allowed for a graceful shutdown to transfer leadership and sync the journal.
 STOP_DEADLINE_S = 5.0
 
@@ -123,8 +123,8 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog="skep-manager", description=__doc__)
     parser.add_argument("--config", required=True, type=Path, help="manager.json")
     arguments = parser.parse_args()
-    write_log()
-    _allow_connections()
+    configure_logging()
+    _raise_open_file_limit()
     try:
         config = msgspec.json.decode(arguments.config.read_bytes(), type=ConfigFile)
         check_address_pools(config.address_pools, config.subnet_prefix)
@@ -146,27 +146,27 @@ def main() -> None:
     sys.exit(code)
 
 
-def _allow_connections() -> None:
+def _raise_open_file_limit() -> None:
     """Raise the open file limit.
 
     Unauthenticated connections stay open until their handshake fails, and must not use up the file
     descriptors that the database needs.
     """
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    desired = FILES if hard == resource.RLIM_INFINITY else min(FILES, hard)
+    desired = MAX_OPEN_FILES if hard == resource.RLIM_INFINITY else min(MAX_OPEN_FILES, hard)
     resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, desired), hard))
 
 
 # Allocations between garbage collections. With the default of 700, most objects of a large update
 # are still live at each collection, which caused a full collection every ten seconds (0.1 s for
 # 30,000 tasks).
-COLLECT_AFTER = 20_000
+GC_THRESHOLD = 20_000
 
 # A frame between managers may contain the largest message that a client can send or receive.
 LINK_FRAME_BYTES = 2 * MESSAGE_LIMIT_BYTES
 
 # Errors that a restart would not fix.
-LASTING = (RemovedFromCluster, LogBroken, StateFailed)
+PERMANENT_ERRORS = (RemovedFromCluster, LogBroken, StateFailed)
 
 
 async def _run(config: ConfigFile, disk: RealDisk) -> int:
@@ -176,7 +176,7 @@ async def _run(config: ConfigFile, disk: RealDisk) -> int:
     def fatal(error: BaseException) -> None:
         log.critical("manager=%s exiting why=%s", config.name, error, exc_info=error)
         if not exit_code.done():
-            exit_code.set_result(2 if isinstance(error, LASTING) else 1)
+            exit_code.set_result(2 if isinstance(error, PERMANENT_ERRORS) else 1)
 
     def stop() -> None:
         if not exit_code.done():
@@ -189,11 +189,11 @@ async def _run(config: ConfigFile, disk: RealDisk) -> int:
         # The identity's private key is locked too, so metrics can only be served on loopback for
         # now.
         is_serving_metrics = telemetry.serve(config.metrics, None)
-        if not await _unlocked(config, keys, exit_code):
+        if not await _wait_for_unlock(config, keys, exit_code):
             return await exit_code
     await keys.open()
     identity, secret = Path(config.identity), keys.identity_secret
-    credentials = Credentials(identity, partial(readable_key, secret=secret))
+    credentials = Credentials(identity, partial(decrypt_private_key, secret=secret))
     env = real_env(config.name, GrpcTransport(SERVICES, credentials), disk, UdpSockets())
     env = dataclasses.replace(env, clock=fastloop.PreciseClock(), sandbox=ProcessSandbox())
     node = ManagerNode(
@@ -203,20 +203,22 @@ async def _run(config: ConfigFile, disk: RealDisk) -> int:
         sizes=partial(database_bytes, Path(config.data_dir)),
         keys=keys,
         protect_identity=lambda is_locked: protect_private_key(
-            identity / "key.pem", secret, is_encrypted=is_locked
+            identity / "key.pem", secret, encrypt=is_locked
         ),
-        history=HistoryFile(Path(config.data_dir) / HISTORY_FILE),
+        history=ThreadedDatabase(Path(config.data_dir) / HISTORY_FILE),
         on_fatal=fatal,
     )
     node.components.authority = AcmeAuthority()
-    node.components.keeps_storage = True
-    follow_authority(node.store, config.cluster_id, credentials)
-    env.spawn("identity", credentials.follow(env))
-    env.spawn("identity/key", serve_key(credentials.folder, lambda: credentials.present.key))
+    node.components.manages_storage = True
+    watch_ca(node.store, config.cluster_id, credentials)
+    env.spawn("identity", credentials.watch(env))
+    env.spawn(
+        "identity/key", serve_key(credentials.directory, lambda: credentials.tls_material.key)
+    )
     await node.start()
     docker_api = _serve_docker_api(env, node, config, credentials)
-    web_ui = _serve_page(env, node, config, credentials)
-    renewal = keep_manager_renewed(env, node.store, credentials, node.address)
+    web_ui = _serve_web_ui(env, node, config, credentials)
+    renewal = run_certificate_renewal(env, node.store, credentials, node.address)
     env.spawn("identity/renewal", renewal)
     metrics.register(node)
     if not is_serving_metrics:
@@ -226,7 +228,7 @@ async def _run(config: ConfigFile, disk: RealDisk) -> int:
     telemetry.watch_gc()
     gc.collect()
     gc.freeze()
-    gc.set_threshold(COLLECT_AFTER, 10, 10)
+    gc.set_threshold(GC_THRESHOLD, 10, 10)
     log.info("manager=%s control=%s raft=%s", config.name, node.address, config.raft)
     code = await exit_code
     try:
@@ -247,8 +249,8 @@ def _serve_docker_api(
     If the port is in use, log a warning and continue, because the manager's other work is more
     important.
     """
-    node.gateway.try_logins_by(attempt_login)
-    server = HttpServer(env, node.gateway.answer, credentials.identity)
+    node.gateway.enable_logins(attempt_login)
+    server = HttpServer(env, node.gateway.serve, credentials.identity)
     path = Path(config.data_dir) / DOCKER_SOCKET
     advertised = parse_address(config.control)[0]
     tls = ServerCertificate(env, node.store, credentials, _hosts(config))
@@ -257,20 +259,20 @@ def _serve_docker_api(
         server.listen_unix(path)
         server.listen_tls(listening, tls.context())
     except OSError as error:
-        log.warning("docker-api=%s failed to listen why=%s", show_address(listening), error)
+        log.warning("docker-api=%s failed to listen why=%s", format_address(listening), error)
     return server
 
 
-def _serve_page(
+def _serve_web_ui(
     env: Env, node: ManagerNode, config: ConfigFile, credentials: Credentials
-) -> PageListener:
+) -> WebUiListener:
     """Serve the web UI. If the port is in use, log a warning and continue without it."""
-    listener = PageListener(node.page(credentials.identity), credentials)
+    listener = WebUiListener(node.web_ui_context(credentials.identity), credentials)
     advertised = parse_address(config.control)[0]
-    listening = (config.listen or advertised, PAGE_PORT)
+    listening = (config.listen or advertised, WEB_UI_PORT)
     tls = None
     if not is_loopback(advertised):
-        find = OwnCertificates(node.store, credentials).find
+        find = CustomCertificates(node.store, credentials).find
         certificate = ServerCertificate(
             env, node.store, credentials, _hosts(config), make=browser_context, find=find
         )
@@ -278,7 +280,7 @@ def _serve_page(
     try:
         listener.listen(listening, tls)
     except OSError as error:
-        log.warning("page=%s failed to listen why=%s", show_address(listening), error)
+        log.warning("page=%s failed to listen why=%s", format_address(listening), error)
     return listener
 
 
@@ -287,7 +289,9 @@ def _hosts(config: ConfigFile) -> tuple[str, ...]:
     return (parse_address(config.control)[0], config.name, "localhost", "127.0.0.1")
 
 
-async def _unlocked(config: ConfigFile, keys: KeyStore, ended: asyncio.Future[int]) -> bool:
+async def _wait_for_unlock(
+    config: ConfigFile, keys: KeyStore, exit_code: asyncio.Future[int]
+) -> bool:
     """Wait for the unlock key. Return False if the process must exit before it arrives."""
     log.warning(
         "manager=%s is locked and inactive: run 'skep unlock' on this machine with the unlock key "
@@ -297,7 +301,7 @@ async def _unlocked(config: ConfigFile, keys: KeyStore, ended: asyncio.Future[in
     )
     metrics.LOCKED.set(1)
     unlock_task = asyncio.ensure_future(unlocking.wait_for_key(Path(config.data_dir), keys))
-    await asyncio.wait((unlock_task, ended), return_when=asyncio.FIRST_COMPLETED)
+    await asyncio.wait((unlock_task, exit_code), return_when=asyncio.FIRST_COMPLETED)
     if not unlock_task.done():
         unlock_task.cancel()
         return False
@@ -313,18 +317,18 @@ def _manager_config(config: ConfigFile) -> ManagerConfig:
         node_id=NodeId(config.node_id),
         block=config.block,
         raft_id=config.raft_id,
-        founding=founding(config),
+        initial_members=initial_members(config),
         listen=config.listen,
         address_pools=config.address_pools,
         default_engine=config.default_engine,
         subnet_prefix=config.subnet_prefix,
-        authority=read_founding_authority(Path(config.identity)),
+        authority=read_bootstrap_ca(Path(config.identity)),
         release=__version__,
         is_local=config.is_local,
     )
 
 
-def founding(config: ConfigFile) -> Members:
+def initial_members(config: ConfigFile) -> Members:
     """Return the Raft members with which a new database is initialized.
 
     A joining manager lists only itself and learns the other members from the leader.
@@ -343,7 +347,7 @@ def founding(config: ConfigFile) -> Members:
         Member(int(raft_id), peer.raft, True, peer.node_id, peer.name, peer.control)
         for raft_id, peer in config.peers.items()
     )
-    return in_order((me, *peers))
+    return sorted_members((me, *peers))
 
 
 if __name__ == "__main__":

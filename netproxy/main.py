@@ -24,12 +24,12 @@ from prometheus_client import REGISTRY
 from skep import telemetry
 from skep.domain.address import parse_host
 from skep.domain.base import ClusterId, NodeId, Pairs
-from skep.domain.messages.attach import TrafficCount, router_folder
+from skep.domain.messages.attach import TrafficCount, router_directory
 from skep.errors import Rejected, Retryable
 from skep.identity.adapters.credentials import Credentials
 from skep.identity.adapters.tls import open_identity
 from skep.netproxy.adapters import workercalls
-from skep.netproxy.adapters.cleanup import clean, opened_disk
+from skep.netproxy.adapters.cleanup import clean, open_state_dir
 from skep.netproxy.adapters.metrics import Metrics
 from skep.netproxy.adapters.options import (
     Options,
@@ -44,7 +44,7 @@ from skep.netproxy.core.dataplane import Dataplane
 from skep.netproxy.core.stats import Stats
 from skep.netproxy.dns.adapters.client import DnsClient
 from skep.netproxy.endpoint_watcher.actor import (
-    FollowActor,
+    EndpointWatcher,
     Identity,
     Message,
     Progress,
@@ -61,7 +61,7 @@ from skep.netproxy.router.adapters.server import RouterServer
 from skep.rpc.transport import GrpcTransport
 from skep.runtime import quarantine
 from skep.runtime.env import Env, Listener, Service, real_env
-from skep.runtime.processlog import write_log
+from skep.runtime.processlog import configure_logging
 from skep.runtime.supervisor import Child, Supervisor
 
 log = logging.getLogger("skep.netproxy")
@@ -86,15 +86,15 @@ async def _open_plane(env: Env, options: Options, relay: Relay) -> _Plane:
     if options.plane == "kernel":
         # Imported here because it takes 0.1 s and 13 MB to load.
         from skep.netproxy.kernel.adapters.plane import KernelPlane
-        from skep.netproxy.kernel.wireguard.adapters.device import prepared
+        from skep.netproxy.kernel.wireguard.adapters.device import prepare_encryption
 
-        encryption = await prepared(env)
+        encryption = await prepare_encryption(env)
         log.info("encryption=%r", encryption.note)
         kernel = KernelPlane(env, node_config(options), NodeId(options.node_id), relay, encryption)
-        await kernel.open(options.vip, options.ports, counts_traffic=options.vip_traffic)
-        notes = workercalls.kernel_notes(kernel.means, encryption.notes())
+        await kernel.open(options.vip, options.ports, count_traffic=options.vip_traffic)
+        notes = workercalls.kernel_notes(kernel.mode_descriptions, encryption.notes())
         return _Plane(kernel, notes, stats=kernel.stats)
-    port = DNS_PORT if _may_bind_low_ports() else HIGH_DNS_PORT
+    port = DNS_PORT if _can_bind_privileged_ports() else HIGH_DNS_PORT
     plane = RelayPlane(relay, *options.loopback, port)
     return _Plane(plane, workercalls.relay_notes(), plane.dns_address)
 
@@ -112,7 +112,7 @@ async def serve(options: Options) -> int:
         stop.set()
 
     credentials = open_identity(Path(options.identity))
-    disk = opened_disk(options.state_dir)
+    disk = open_state_dir(options.state_dir)
     env: Env = real_env(options.name or options.node_id, GrpcTransport((), credentials), disk)
     relay = Relay(env, _relay_config(options))
     plane = await _open_plane(env, options, relay)
@@ -125,9 +125,9 @@ async def serve(options: Options) -> int:
     def post(message: Message) -> None:
         env.spawn("post", mailbox.put(message))
 
-    env.spawn("identity", credentials.follow(env, partial(post, RootDropped())))
+    env.spawn("identity", credentials.watch(env, partial(post, RootDropped())))
     watcher = Child(
-        "follow", mailbox, lambda: FollowActor(env, mailbox, identity, network, progress)
+        "follow", mailbox, lambda: EndpointWatcher(env, mailbox, identity, network, progress)
     )
     supervisor = Supervisor(env, "netproxy", (watcher,), on_failure)
     metrics = Metrics(progress, relay, supervisor, plane.stats)
@@ -137,12 +137,15 @@ async def serve(options: Options) -> int:
     supervisor.start()
     router = await _serve_router(options, network, plane.dataplane.addressing, metrics)
 
-    network.checks.on_new = partial(post, RetryReached())
-    background = (env.spawn("audit", network.audit()), env.spawn("losses", network.losses.run()))
-    handlers = _answering(
+    network.checks.on_drift_changed = partial(post, RetryReached())
+    background = (
+        env.spawn("audit", network.audit()),
+        env.spawn("losses", network.dead_nodes.run()),
+    )
+    handlers = _add_handlers(
         env, options, worker_calls(network, ids[1], plane.dataplane), plane, network
     )
-    handlers = workercalls.answering_traffic(
+    handlers = workercalls.add_traffic_handler(
         handlers, partial(_traffic, plane.stats, relay), partial(_requests, router)
     )
     calls = await _listen(env, options.attach, handlers)
@@ -169,14 +172,14 @@ async def serve(options: Options) -> int:
     return 1 if failures else 0
 
 
-def _answering(
+def _add_handlers(
     env: Env, options: Options, calls: Service, plane: _Plane, network: NodeNetwork
 ) -> Service:
     """Return `calls` with the handlers for node attributes and ingress router ports."""
-    calls = workercalls.answering_facts(calls, plane.notes, Path(options.state_dir))
+    calls = workercalls.add_facts_handler(calls, plane.notes, Path(options.state_dir))
     router_host = "" if options.plane == "kernel" else parse_host(options.address)
     ports = workercalls.RouterPorts(env, router_host, lambda: network.service_ports)
-    return workercalls.answering_ports(calls, ports)
+    return workercalls.add_router_ports_handler(calls, ports)
 
 
 def _traffic(stats: Callable[[], Stats], relay: Relay) -> Iterator[TrafficCount]:
@@ -184,7 +187,7 @@ def _traffic(stats: Callable[[], Stats], relay: Relay) -> Iterator[TrafficCount]
         key: (totals.connections, sum(totals.errors.values()), sum(totals.received))
         for key, totals in tuple(relay.totals.services.items())
     }
-    return itertools.chain(traffic.in_kernel(stats()), traffic.in_relay(relayed))
+    return itertools.chain(traffic.kernel_counts(stats()), traffic.relay_counts(relayed))
 
 
 async def _requests(router: RouterServer | None) -> tuple[TrafficCount, ...]:
@@ -212,7 +215,7 @@ async def _serve_router(
     options: Options, network: NodeNetwork, addressing: Addressing, metrics: Metrics
 ) -> RouterServer | None:
     """Start the server for the node's ingress router, if one is configured."""
-    directory = router_folder(options.attach)
+    directory = router_directory(options.attach)
     if not directory:
         return None
     host = parse_host(options.address)
@@ -221,16 +224,16 @@ async def _serve_router(
         await router.start()
     except OSError as error:
         # Everything in the directory is regenerated, so it must not block other services' traffic.
-        quarantine.set_aside(Path(directory).parent, Path(directory), error)
+        quarantine.quarantine_path(Path(directory).parent, Path(directory), error)
         router = RouterServer(Path(directory), addressing, host)
         await router.start()
-    metrics.requests = lambda: router.counted
+    metrics.requests = lambda: router.request_counts
     network.on_applied = router.update
-    network.on_router_files = router.take
+    network.on_router_files = router.set_files
     return router
 
 
-def _may_bind_low_ports() -> bool:
+def _can_bind_privileged_ports() -> bool:
     first = Path("/proc/sys/net/ipv4/ip_unprivileged_port_start")
     return os.geteuid() == 0 or (first.exists() and int(first.read_text()) <= DNS_PORT)
 
@@ -248,7 +251,7 @@ async def _listen(env: Env, address: str, service: Service) -> Listener | None:
             f"invalid --attach {address}: socket path must be at most {SOCKET_PATH_LIMIT_BYTES} "
             "bytes; use a shorter directory"
         )
-    quarantine.make_way(path)
+    quarantine.quarantine_if_directory(path)
     # The directory's permissions keep other users out until the mode is set.
     listener = await env.transport.listen(address, service)
     os.chmod(path, 0o600)
@@ -257,7 +260,7 @@ async def _listen(env: Env, address: str, service: Service) -> Listener | None:
 
 def main(arguments: list[str] | None = None) -> int:
     """Parse the options, run the netproxy, and return the exit status."""
-    write_log()
+    configure_logging()
     try:
         options = parse_options(sys.argv[1:] if arguments is None else arguments)
         with asyncio.Runner(loop_factory=_loop_factory(options.loop)) as runner:

@@ -101,6 +101,6 @@ class CallError(Exception):
         self.details = dict(details or {})
 
 
-def refuse(field: str, problem: str) -> Rejected:
+def invalid_field(field: str, problem: str) -> Rejected:
     """Return a validation error for the spec field at the given path."""
     return Rejected(f"{field}: {problem}", field=field)

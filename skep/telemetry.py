@@ -25,13 +25,13 @@ from prometheus_client.exposition import MetricsHandler
 from skep.domain.address import parse_address
 from skep.domain.base import SECOND_NS
 from skep.identity.adapters.credentials import Credentials
-from skep.identity.adapters.tls import Contexts, peer_of
+from skep.identity.adapters.tls import TlsContexts, identify_peer
 from skep.runtime.env import Env
 
 # Four checks per second cost almost nothing. A check that is more than STALL_S late is a stall.
-LOOK_PERIOD_S = 0.25
+CHECK_INTERVAL_S = 0.25
 STALL_S = 0.05
-SILENCE_S = 10.0
+IDLE_TIMEOUT_S = 10.0
 # Far more than the expected number of scrapers.
 CONNECTIONS_LIMIT = 64
 
@@ -56,7 +56,7 @@ class _Server(socketserver.ThreadingMixIn, socketserver.TCPServer):
         """
         # Iterate over a copy, because exiting threads remove their connections concurrently.
         for oldest in list(self._open)[: 1 - CONNECTIONS_LIMIT]:
-            self._let_go(oldest)
+            self._evict(oldest)
         self._open[request] = None
         super().process_request(request, client_address)
 
@@ -65,7 +65,7 @@ class _Server(socketserver.ThreadingMixIn, socketserver.TCPServer):
         self._open.pop(request, None)
         super().shutdown_request(request)
 
-    def _let_go(self, request: socket.socket) -> None:
+    def _evict(self, request: socket.socket) -> None:
         self._open.pop(request, None)
         with contextlib.suppress(OSError):
             # The connection's thread sees EOF and closes the socket.
@@ -82,15 +82,15 @@ class _Server6(_Server):
 class _Handler(MetricsHandler):
     registry = REGISTRY
     # An idle connection occupies a thread.
-    timeout = SILENCE_S
+    timeout = IDLE_TIMEOUT_S
 
     def do_GET(self) -> None:  # noqa: N802 - name required by http.server
         """Serve a scrape. Certificates that are only valid for joining or renewal are rejected."""
         # Plaintext connections are local and have no certificate.
         certificate = getattr(self.connection, "getpeercert", None)
         if certificate is not None:
-            role = peer_of(certificate(True)).identity.role
-            if not (role.is_node or role.is_person):
+            role = identify_peer(certificate(True)).identity.role
+            if not (role.is_node or role.is_user):
                 self.send_error(
                     HTTPStatus.FORBIDDEN, f"role {role.value} is not allowed to read metrics"
                 )
@@ -122,7 +122,7 @@ def serve(address: str, credentials: Credentials | None) -> bool:
     if credentials is not None and not is_local:
         # The handshake happens in the connection's thread, on the handler's first read.
         server.socket = (
-            Contexts(credentials)
+            TlsContexts(credentials)
             .server()
             .wrap_socket(server.socket, server_side=True, do_handshake_on_connect=False)
         )
@@ -137,7 +137,7 @@ def watch_certificate(credentials: Credentials) -> None:
         "skep_certificate_expiry_timestamp_seconds",
         "Expiration time of this process's certificate. It is normally renewed well in advance.",
     )
-    gauge.set_function(lambda: credentials.note.expires_ns / SECOND_NS)
+    gauge.set_function(lambda: credentials.metadata.expires_ns / SECOND_NS)
 
 
 def watch_records(count: Callable[[], int]) -> None:
@@ -149,7 +149,7 @@ def watch_records(count: Callable[[], int]) -> None:
     gauge.set_function(count)
 
 
-def watch_loop(env: Env, period_s: float = LOOK_PERIOD_S) -> asyncio.Task[None]:
+def watch_loop(env: Env, period_s: float = CHECK_INTERVAL_S) -> asyncio.Task[None]:
     """Start a task that records the number and duration of event loop stalls.
 
     Stalls shorter than `period_s` are detected only by chance.
@@ -186,14 +186,14 @@ def watch_gc() -> None:
     totals = [seconds.labels(str(generation)) for generation in range(3)]
     started_s = longest_s = 0.0
 
-    def observe(phase: str, about: dict[str, int]) -> None:
+    def observe(phase: str, info: dict[str, int]) -> None:
         nonlocal started_s, longest_s
         if phase == "start":
             started_s = time.perf_counter()
             return
         pause_s = time.perf_counter() - started_s
-        counts[about["generation"]].inc()
-        totals[about["generation"]].inc(pause_s)
+        counts[info["generation"]].inc()
+        totals[info["generation"]].inc(pause_s)
         if pause_s > longest_s:
             longest_s = pause_s
             longest.set(pause_s)

@@ -61,7 +61,7 @@ class Run:
 
     def play(self) -> Iterator[Ended]:
         """Run all to their ends, and say how each ended."""
-        while self._start_some() or self._running:
+        while self._start_ready() or self._running:
             pid, status, usage = os.wait4(-1, 0)
             if pid in self._running:
                 group, began = self._running.pop(pid)
@@ -69,7 +69,7 @@ class Run:
                 code = os.waitstatus_to_exitcode(status)
                 yield Ended(group, code, time.monotonic() - began, used_s)
 
-    def _start_some(self) -> bool:
+    def _start_ready(self) -> bool:
         """Start those whose turn it is; whether there were any."""
         patient = [group for group in self._waiting if group.is_patient]
         light = [group for group in self._waiting if group.is_light]

@@ -20,7 +20,7 @@ import signal
 import socket
 
 from skep.errors import Rejected
-from skep.runtime.processlog import write_log
+from skep.runtime.processlog import configure_logging
 from skep.runtime.rejections import LINE_LIMIT, create_rejection_log
 from skep.worker.engine.process.adapters import programs
 
@@ -32,7 +32,7 @@ def main() -> None:
         os.dup2(devnull.fileno(), 0)
     # Let the kernel reap the forked helpers.
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)
-    write_log()
+    configure_logging()
     # Children send their rejections here, since only this process can count them all.
     log = create_rejection_log("skep.worker.launcher")
     rejections, reporting = socket.socketpair(type=socket.SOCK_DGRAM)
@@ -68,7 +68,7 @@ def serve(connection: socket.socket, reporting: socket.socket) -> None:
         programs.send_error(connection, errno.EINVAL)
         return
     try:
-        pid = programs.begin(program, files)
+        pid = programs.spawn(program, files)
     except OSError as error:
         programs.send_error(connection, error.errno or errno.EIO)
         return

@@ -27,9 +27,9 @@ from prometheus_client import REGISTRY
 from skep import __version__, telemetry
 from skep.domain.address import IMAGES_PORT
 from skep.domain.base import SECOND_NS, ClusterId, NodeId, Pairs
-from skep.domain.messages.attach import router_folder
+from skep.domain.messages.attach import router_directory
 from skep.domain.messages.session import NodeDirective
-from skep.domain.rows.nodes import BOOT_NOTE, RELEASE_NOTE, NodeDescription, NodeRole
+from skep.domain.rows.nodes import BOOT_ATTRIBUTE, RELEASE_ATTRIBUTE, NodeDescription, NodeRole
 from skep.domain.spec.service import PROCESS
 from skep.errors import Fatal, Rejected
 from skep.identity.adapters.credentials import Credentials
@@ -39,35 +39,35 @@ from skep.rpc.transport import GrpcTransport
 from skep.runtime import quarantine
 from skep.runtime.disk import RealDisk
 from skep.runtime.env import Env, real_env
-from skep.runtime.processlog import write_log
-from skep.worker.adapters.description import NodeDescriber, StorageWatch
+from skep.runtime.processlog import configure_logging
+from skep.worker.adapters.description import NodeDescriber, StorageMonitor
 from skep.worker.adapters.engines import Engines, EngineSettings
 from skep.worker.adapters.fingerprint import read_fingerprint
-from skep.worker.adapters.installation import begin_installation
+from skep.worker.adapters.installation import start_installation
 from skep.worker.adapters.membership import Membership
-from skep.worker.adapters.memory import MemoryWatch
+from skep.worker.adapters.memory import OomMonitor
 from skep.worker.adapters.meter import Meter
 from skep.worker.adapters.metrics import (
     AgentMetrics,
     DiskMetrics,
     NodeMetrics,
-    Sessions,
+    SessionUsageReader,
     TaskMetrics,
-    read_machine,
+    read_host_stats,
 )
-from skep.worker.adapters.pool import PoolKeeper
+from skep.worker.adapters.pool import PoolReconciler
 from skep.worker.adapters.reclaimer import Leftovers, Reclaimer, read_usage
 from skep.worker.adapters.recorder import Recorder
 from skep.worker.adapters.removals import VolumeRemovals
-from skep.worker.adapters.task_ops import TaskJobs, Usages
-from skep.worker.adapters.volumes import VolumeWork
-from skep.worker.adapters.watchdog import Guards
+from skep.worker.adapters.task_ops import TaskOperations, Usages
+from skep.worker.adapters.volumes import VolumeOperations
+from skep.worker.adapters.watchdog import FencingWatchdogs
 from skep.worker.agent.actor import AgentConfig
 from skep.worker.agent.agent import Agent
 from skep.worker.core.agent import AgentCore
 from skep.worker.core.diskspace import DEFAULT_DISK_PERCENT
 from skep.worker.engine.adapters import kernelfiles
-from skep.worker.engine.adapters.work import Work
+from skep.worker.engine.adapters.work import BackgroundWork
 from skep.worker.engine.docker.adapters.cgroups import UsageReader
 from skep.worker.engine.docker.core.cleanup import CleanupPolicy
 from skep.worker.engine.process.adapters.proc import read_boot_id
@@ -75,11 +75,11 @@ from skep.worker.engine.process.adapters.programs import Program, start
 from skep.worker.engine.protocol import TaskLeftovers
 from skep.worker.images.adapters.node import ImageSettings, NodeImages
 from skep.worker.images.adapters.peers import node_links
-from skep.worker.images.managers import ManagerCalls
-from skep.worker.purge import end_tasks, saved_assignments
+from skep.worker.images.managers import ManagerClient
+from skep.worker.purge import purge_tasks, saved_assignments
 from skep.worker.session import manager_addresses
 from skep.worker.session.actor import NodeRemoved
-from skep.worker.storage.adapters.confined import Confined
+from skep.worker.storage.adapters.confined import ConfinedGluster
 from skep.worker.storage.adapters.gluster import MOUNTS, Gluster
 
 log = logging.getLogger("skep.worker")
@@ -142,7 +142,7 @@ def main() -> None:
     parser.add_argument("--config", required=True, type=Path, help="agent.json")
     parser.add_argument("--launcher", default="", help="socket of skep-launcher")
     arguments = parser.parse_args()
-    write_log()
+    configure_logging()
     try:
         config = msgspec.json.decode(arguments.config.read_bytes(), type=ConfigFile)
         if not config.managers:
@@ -171,23 +171,23 @@ async def _run(config: ConfigFile, disk: RealDisk, credentials: Credentials, lau
 
     env = real_env(config.name, GrpcTransport((), credentials), disk, UdpSockets())
     engines = Engines(env, _engine_settings(config, launcher))
-    managers = ManagerCalls(env, lambda: _managers(disk, config))
-    images = _images(env, config, managers, credentials)
+    managers = ManagerClient(env, lambda: _managers(disk, config))
+    images = _create_images(env, config, managers, credentials)
     engines.use_images(images)
     storage_dir = Path(config.data_dir).parent / "storage"
-    pool = PoolKeeper(
+    pool = PoolReconciler(
         env,
         Gluster(
             NodeId(config.node_id),
             storage_dir,
-            Path(shared_folder(config)),
+            Path(shared_directory(config)),
             Path(config.identity),
             _create_confined(config, storage_dir, launcher),
         ),
-        lambda reason: agent.fail_sharing(reason),
+        lambda reason: agent.fail_shared_volume_tasks(reason),
         lambda key: membership.certify_storage(key),
     )
-    storage = StorageWatch(env, engines.storage.why_not_ready, pool)
+    storage = StorageMonitor(env, engines.storage.why_not_ready, pool)
     base = _description(config, (*engines.process.notes, *await images.start()))
     describer = NodeDescriber(env, base, config.netproxy, engines.docker, storage)
     describer.records = (*engines.records, storage_dir)
@@ -197,35 +197,35 @@ async def _run(config: ConfigFile, disk: RealDisk, credentials: Credentials, lau
     )
 
     def on_directive(directive: NodeDirective) -> None:
-        membership.directed(directive)
-        pool.directed(directive)
-        removals.directed(directive)
-        images.directed(directive)
+        membership.apply_directive(directive)
+        pool.apply_directive(directive)
+        removals.apply_directive(directive)
+        images.apply_directive(directive)
 
-    volumes = VolumeWork(env, engines.storage, engines.docker, launcher)
+    volumes = VolumeOperations(env, engines.storage, engines.docker, launcher)
     removals = VolumeRemovals(
         env, volumes.remove, lambda: agent.view.core, lambda deleted: agent.report_volume(deleted)
     )
     usages = _usages(engines)
-    reclaimer = _reclaimer(env, config, engines, images, lambda: agent.view.core)
+    reclaimer = _create_reclaimer(env, config, engines, images, lambda: agent.view.core)
     runtime = replace(
-        engines.equipment,
-        guard=Guards(Path(config.data_dir)).keep,
-        directed=on_directive,
-        install=partial(begin_installation, Path(config.data_dir, "upgrade")),
-        volumes=volumes.begin,
-        tasks=TaskJobs(env, lambda: agent.tasks, usages, engines.docker).begin,
-        images=images.take,
-        task_changed=reclaimer.measure_soon,
+        engines.runtime,
+        ensure_watchdogs=FencingWatchdogs(Path(config.data_dir)).reconcile,
+        on_directive=on_directive,
+        install=partial(start_installation, Path(config.data_dir, "upgrade")),
+        volumes=volumes.start,
+        tasks=TaskOperations(env, lambda: agent.tasks, usages, engines.docker).start,
+        images=images.receive_push,
+        on_task_change=reclaimer.measure_soon,
     )
     agent_config = AgentConfig(
         name=config.name,
         node_id=NodeId(config.node_id),
         cluster_id=ClusterId(config.cluster_id),
-        description=await describer.begin(),
+        description=await describer.describe(),
         managers=config.managers,
         role=config.role,
-        router=router_folder(config.netproxy),
+        router=router_directory(config.netproxy),
         fingerprint=read_fingerprint(Path(config.data_dir)),
     )
     agent = Agent(env, agent_config, runtime, on_escalate)
@@ -237,15 +237,18 @@ async def _run(config: ConfigFile, disk: RealDisk, credentials: Credentials, lau
     if not config.shared_dir:
         env.spawn("storage/pool", agent.run_once_confirmed(pool.run))
     for name, work in (
-        ("identity", credentials.follow(env)),
+        ("identity", credentials.watch(env)),
         ("identity/renewal", membership.renew(on_escalate)),
         ("volumes/removals", removals.run()),
         ("images", agent.run_once_confirmed(images.run)),
-        ("memory", MemoryWatch(env, agent).run()),
-        ("history", agent.run_once_confirmed(_recorder(env, config, managers, agent, engines).run)),
+        ("memory", OomMonitor(env, agent).run()),
+        (
+            "history",
+            agent.run_once_confirmed(_create_recorder(env, config, managers, agent, engines).run),
+        ),
     ):
         env.spawn(name, work)
-    watchers = describer.follow(agent.describe, reclaimer)
+    watchers = describer.watch(agent.update_description, reclaimer)
     log.info("worker=%s state=started managers=%s", config.name, ",".join(config.managers))
     _freeze_heap()
 
@@ -257,7 +260,7 @@ async def _run(config: ConfigFile, disk: RealDisk, credentials: Credentials, lau
     await agent.stop()
     if is_removed:
         # The cluster has replaced these tasks and can no longer reach them.
-        await end_tasks(engines, saved_assignments(disk, config.cluster_id, config.node_id))
+        await purge_tasks(engines, saved_assignments(disk, config.cluster_id, config.node_id))
     await images.close()
     await engines.close()
     return _exit_code(config, failures)
@@ -274,12 +277,12 @@ def _stop_on_signals(stop: asyncio.Event) -> None:
         asyncio.get_running_loop().add_signal_handler(number, stop.set)
 
 
-def _images(
-    env: Env, config: ConfigFile, managers: ManagerCalls, credentials: Credentials
+def _create_images(
+    env: Env, config: ConfigFile, managers: ManagerClient, credentials: Credentials
 ) -> NodeImages:
     """Create the node's image store."""
     settings = ImageSettings(
-        folder=str(Path(config.data_dir).parent / "images"),
+        directory=str(Path(config.data_dir).parent / "images"),
         host=config.address,
         port=IMAGES_PORT,
         engine=config.docker,
@@ -287,7 +290,7 @@ def _images(
     return NodeImages(env, settings, managers, node_links(credentials))
 
 
-def _reclaimer(
+def _create_reclaimer(
     env: Env,
     config: ConfigFile,
     engines: Engines,
@@ -301,7 +304,7 @@ def _reclaimer(
         tasks[engines.docker.name] = engines.docker.leftovers
     holders = () if cleaner is None else (images, cleaner)
     leftovers = Leftovers(tuple(map(str, engines.records)), tasks, core, holders)
-    measure = partial(Work(env, "disk", 1).in_thread, read_usage)
+    measure = partial(BackgroundWork(env, "disk", 1).in_thread, read_usage)
     reclaimer = Reclaimer(env, leftovers, measure, config.disk_percent)
     if cleaner is not None:
         cleaner.on_disk_full = lambda paths: reclaimer.note_out_of_space(
@@ -310,8 +313,8 @@ def _reclaimer(
     return reclaimer
 
 
-def _recorder(
-    env: Env, config: ConfigFile, managers: ManagerCalls, agent: Agent, engines: Engines
+def _create_recorder(
+    env: Env, config: ConfigFile, managers: ManagerClient, agent: Agent, engines: Engines
 ) -> Recorder:
     """Create the recorder, which samples resource usage for the time-series store."""
     directory, traffic = Path(config.tasks_dir), engines.network.traffic
@@ -320,7 +323,7 @@ def _recorder(
 
 
 def _usages(engines: Engines, read: kernelfiles.Read = kernelfiles.read) -> Usages:
-    usages = {PROCESS: Sessions().usage}
+    usages = {PROCESS: SessionUsageReader().usage}
     if engines.docker is not None:
         usages[engines.docker.name] = UsageReader(read).read
     return usages
@@ -330,7 +333,7 @@ def _serve_metrics(
     config: ConfigFile, credentials: Credentials, agent: Agent, usages: Usages, reclaimer: Reclaimer
 ) -> None:
     REGISTRY.register(AgentMetrics(agent))
-    REGISTRY.register(NodeMetrics(partial(read_machine, Path(config.data_dir))))
+    REGISTRY.register(NodeMetrics(partial(read_host_stats, Path(config.data_dir))))
     REGISTRY.register(DiskMetrics(reclaimer))
     REGISTRY.register(TaskMetrics(agent, usages))
     telemetry.serve(config.metrics, credentials)
@@ -356,13 +359,15 @@ def _managers(disk: RealDisk, config: ConfigFile) -> tuple[str, ...]:
     return tuple(dict.fromkeys((*reported, *config.managers)))
 
 
-def _create_confined(config: ConfigFile, directory: Path, launcher: str) -> Confined | None:
+def _create_confined(config: ConfigFile, directory: Path, launcher: str) -> ConfinedGluster | None:
     if not config.confine_storage:
         return None
-    return Confined(directory, lambda argv, files: start(launcher, Program(argv=argv), files))
+    return ConfinedGluster(
+        directory, lambda argv, files: start(launcher, Program(argv=argv), files)
+    )
 
 
-def shared_folder(config: ConfigFile) -> str:
+def shared_directory(config: ConfigFile) -> str:
     """Return the directory that holds shared volumes.
 
     The built-in storage is mounted outside any directory that is ever deleted recursively, which
@@ -382,7 +387,7 @@ def _engine_settings(config: ConfigFile, launcher: str) -> EngineSettings:
         docker=config.docker,
         process_user=config.process_user,
         cleanup=CleanupPolicy(unused_s=config.image_unused_s),
-        shared=shared_folder(config),
+        shared=shared_directory(config),
         launcher=launcher,
     )
 
@@ -399,7 +404,7 @@ def _description(config: ConfigFile, notes: Pairs) -> NodeDescription:
         cpu_nano=len(os.sched_getaffinity(0)) * SECOND_NS,
         memory_bytes=os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES"),
         engines=(PROCESS,),
-        notes=((RELEASE_NOTE, __version__), (BOOT_NOTE, read_boot_id()), *notes),
+        attributes=((RELEASE_ATTRIBUTE, __version__), (BOOT_ATTRIBUTE, read_boot_id()), *notes),
         plane=config.plane,
     )
 

@@ -76,18 +76,18 @@ def saved_assignments(disk: Disk, cluster_id: str, node_id: str) -> Assignments:
 async def _purge(env: Env, settings: EngineSettings, assignments: Assignments) -> None:
     engines = Engines(env, settings)
     try:
-        await end_tasks(engines, assignments)
+        await purge_tasks(engines, assignments)
     finally:
         # Otherwise, warnings about open connections would obscure the error.
         await engines.close()
 
 
-async def end_tasks(engines: Engines, assignments: Assignments) -> None:
+async def purge_tasks(engines: Engines, assignments: Assignments) -> None:
     """Stop and remove all tasks and their secrets. No agent may be using these engines."""
-    all_engines = engines.equipment.engines.values()
+    all_engines = engines.runtime.engines.values()
     await asyncio.gather(*(_purge_engine(engine, assignments) for engine in all_engines))
     if engines.docker is not None:
-        engines.docker.let_go_of_memory()
+        engines.docker.unmount_secrets()
 
 
 async def _purge_engine(engine: Engine, assignments: Assignments) -> None:

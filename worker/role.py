@@ -9,7 +9,7 @@ import sys
 
 from skep.discovery.layout import MANAGER, this_machine
 from skep.nodesetup import host
-from skep.nodesetup.manager import become_manager, drop_manager
+from skep.nodesetup.manager import become_manager, remove_manager
 
 
 def main(role: str) -> int:
@@ -20,8 +20,8 @@ def main(role: str) -> int:
             if role == "manager":
                 become_manager(machine)
                 host.start(machine, MANAGER)
-            elif machine.file(MANAGER).exists():
-                drop_manager(machine)
+            elif machine.config_file(MANAGER).exists():
+                remove_manager(machine)
     except Exception as error:
         # The agent logs the last line, and retries.
         print(error, file=sys.stderr)

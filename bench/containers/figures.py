@@ -49,7 +49,7 @@ class Sides:
 
     ours: Side
     peer: Side
-    trials: Trials
+    preflight: Trials
 
     def in_turns(self, trial: Callable[[Side], T], count: int) -> tuple[list[T], list[T]]:
         """Our results and the peer's. Alternates which side goes first."""
@@ -67,7 +67,7 @@ def measured(ours: Side, peer: Side, effort: Effort) -> Iterator[Row]:
     sides = Sides(ours, peer, effort.of(Trials(), Trials(), Trials(quiet_s=0.0)))
     if effort is not Effort.ONCE:
         # The first trial reads programs from the disk and allocates memory.
-        sides.in_turns(lambda side: sides.trials.create_and_remove(side, FEW, Net.HOST), 1)
+        sides.in_turns(lambda side: sides.preflight.create_and_remove(side, FEW, Net.HOST), 1)
     for replicas, count in effort.of({FEW: 5, MANY: 3}, {FEW: 2}, {1: 1}).items():
         for net in Net:
             yield from _created(sides, replicas, net, count)
@@ -112,7 +112,7 @@ def _replace_name(net: Net) -> str:
 
 def _created(sides: Sides, replicas: int, net: Net, count: int) -> Iterator[Row]:
     def trial(side: Side) -> tuple[float, float]:
-        return sides.trials.create_and_remove(side, replicas, net)
+        return sides.preflight.create_and_remove(side, replicas, net)
 
     mine, theirs = sides.in_turns(trial, count)
     created = [[each[0] for each in side] for side in (mine, theirs)]
@@ -130,7 +130,7 @@ def _within(row: Row, limit_s: float) -> Row:
 
 
 def _updated(sides: Sides, order: Order, replicas: int, count: int) -> Iterator[Row]:
-    turns = sides.in_turns(lambda side: sides.trials.update(side, replicas, order), count)
+    turns = sides.in_turns(lambda side: sides.preflight.update(side, replicas, order), count)
     new = [[each[0] for each in side] for side in turns]
     only = [[each[1] for each in side] for side in turns]
     yield from _rows(f"{_update_name(order)} all new run", sides.peer.name, new, None)
@@ -140,7 +140,7 @@ def _updated(sides: Sides, order: Order, replicas: int, count: int) -> Iterator[
 
 
 def _replaced(sides: Sides, net: Net, replicas: int, count: int) -> Iterator[Row]:
-    turns = sides.in_turns(lambda side: sides.trials.replace(side, net, replicas), count)
+    turns = sides.in_turns(lambda side: sides.preflight.replace(side, net, replicas), count)
     times = [[time for turn in side for time in turn] for side in turns]
     yield from _rows(_replace_name(net), sides.peer.name, times, REPLACED_AIM)
 
@@ -163,7 +163,7 @@ def _remembered(sides: Sides, replicas: int) -> Iterator[Row]:
     kinds: list[dict[str, list[memory.Memory]]] = []
     for side in (sides.ours, sides.peer):
         before = memory.processes()
-        with sides.trials.service(side, a_service(replicas)) as wish:
+        with sides.preflight.service(side, a_service(replicas)) as wish:
             added.append(memory.beside_tasks(side, wish.name, before))
             own = side.own_processes().items()
             kinds.append({kind: [memory.of([pid]) for pid in pids] for kind, pids in own})

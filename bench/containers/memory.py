@@ -22,7 +22,7 @@ class Memory:
     def __add__(self, other: Memory) -> Memory:
         return Memory(self.rss + other.rss, self.pss + other.pss)
 
-    def over(self, count: int) -> Memory:
+    def pop_complete(self, count: int) -> Memory:
         """Divided by a count."""
         return Memory(self.rss / count, self.pss / count)
 
@@ -37,7 +37,7 @@ def beside_tasks(side: Side, service: str, before: Collection[int]) -> Memory:
     `before`, except those inside containers. Shims are among them."""
     ids = [each["Id"] for docker in side.engines for each in docker.containers(service)]
     new = (pid for pid in processes() - set(before) if _belongs(pid, side))
-    return of(pid for pid in new if not _is_inside(pid, ids)).over(len(ids))
+    return of(pid for pid in new if not _is_inside(pid, ids)).pop_complete(len(ids))
 
 
 def of(pids: Iterable[int]) -> Memory:
@@ -58,7 +58,7 @@ def _belongs(pid: int, side: Side) -> bool:
     """Whether it, or the process that started it, has a folder of this side on its command line."""
     while pid > 1:
         words = " ".join(_lines(pid, "cmdline"))
-        if any(f"{folder}/" in words for folder in side.folders):
+        if any(f"{folder}/" in words for folder in side.directories_by_file):
             return True
         parent = next((line for line in _lines(pid, "status") if line.startswith("PPid:")), None)
         pid = int(parent.split()[1]) if parent else 0

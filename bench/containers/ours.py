@@ -60,7 +60,7 @@ class Skep:
 
     def __init__(self, cluster: LocalCluster, sdk: sync.Cluster, daemons: Sequence[Daemon]) -> None:
         self.engines: tuple[Docker, ...] = tuple(each.docker for each in daemons)
-        self.folders = (cluster.home, *(each.place.folder for each in daemons))
+        self.directories_by_file = (cluster.home, *(each.place.folder for each in daemons))
         self._cluster = cluster
         self._sdk = sdk
         self._daemons = tuple(daemons)

@@ -68,7 +68,7 @@ class Side(Protocol):
         ...
 
     @property
-    def folders(self) -> Sequence[Path]:
+    def directories_by_file(self) -> Sequence[Path]:
         """The folders of its daemons, which appear on the command lines of daemons and shims."""
         ...
 

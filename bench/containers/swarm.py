@@ -29,7 +29,7 @@ class Swarm:
     def __init__(self, daemons: Sequence[Daemon]) -> None:
         self.engines: tuple[Docker, ...] = tuple(each.docker for each in daemons)
         self._daemons = tuple(daemons)
-        self.folders = tuple(each.place.folder for each in daemons)
+        self.directories_by_file = tuple(each.place.folder for each in daemons)
         self._manager = self.engines[0]
         self.name = f"Swarm {self._manager.get('/version')['Version']}"
 

@@ -21,8 +21,8 @@ from bench.net.load import BULK_PORT, WEB_PORT, Target, programs, start_servers
 from bench.report import Effort, Row, failed, skipped
 from skep.errors import Rejected
 from skep.netproxy.kernel.ingress.adapters import mode as means
-from skep.netproxy.kernel.ingress.adapters.ingress import Ingress, IngressWanted
-from skep.netproxy.kernel.ingress.core.notrack import LOOK_PERIOD_S
+from skep.netproxy.kernel.ingress.adapters.ingress import DesiredIngress, Ingress
+from skep.netproxy.kernel.ingress.core.notrack import SCAN_PERIOD_S
 from skep.netproxy.kernel.ingress.core.return_routes import IngressLink, SourceRoute
 from skep.netproxy.kernel.ingress.core.table import Egress, IngressPort
 from skep.netproxy.kernel.links.adapters.tasks import TaskNamespace
@@ -32,7 +32,7 @@ from skep.netproxy.kernel.vips.adapters import bpf_vips, modes, nft_vips
 from skep.netproxy.kernel.vips.adapters.modes import BPF, NFT, VipMode
 from skep.netproxy.kernel.vips.core.scopes import TaskScope, VipKey
 from tests.support.netns import Lab, lab, why_not
-from tests.unit.netproxy.kernel.support import Node, do, network
+from tests.unit.netproxy.kernel.support import Node, network, run_sync
 
 NET, VNI, SUBNET, PREFIX = "bench", 4100, "10.0.0.0/16", 16
 PLAIN, CLIENT, SERVER = "10.0.1.11", "10.0.1.12", "10.0.1.21"
@@ -99,7 +99,7 @@ def measure_growth(effort: Effort) -> Iterable[Row]:
 def _hindrance(mode: str) -> str:
     if why := why_not() or load.missing():
         return why
-    return (bpf_vips.supported() if mode == BPF else nft_vips.supported()) or ""
+    return (bpf_vips.unsupported_reason() if mode == BPF else nft_vips.unsupported_reason()) or ""
 
 
 class _VipPath:
@@ -144,7 +144,7 @@ class _VipPath:
 
     def _attach(self, name: str, address: str) -> TaskNamespace:
         link = TaskLink(NET, address, PREFIX, "eth0")
-        return do(self._node.links.attach(name, [link], has_egress=False))
+        return run_sync(self._node.links.attach(name, [link], has_egress=False))
 
 
 @contextmanager
@@ -175,8 +175,8 @@ def _services(count: int) -> Iterator[tuple[VipKey, tuple[str, ...]]]:
 def measure_ingress(effort: Effort, mode: str) -> Iterable[Row]:
     """All loads through a published port, routed by a node without rules, and translated there."""
     label = INGRESS_LABELS[mode]
-    why = why_not() or load.missing() or nft_vips.supported()
-    if why := why or (means.supported() if mode == BPF else None):
+    why = why_not() or load.missing() or nft_vips.unsupported_reason()
+    if why := why or (means.unsupported_reason() if mode == BPF else None):
         yield skipped(label, why)
         return
     with tempfile.TemporaryDirectory() as name, ExitStack() as stack:
@@ -229,10 +229,10 @@ class _Pair:
             node.networks = [network(NET, VNI + self.number, self.subnet, internal=False)]
             node.peers = {NET: peers[node]}
             assert node.apply() == ()
-            do(node.links.ensure_ingress(TaskLink(NET, address, 24, HOST_INGRESS)))
+            run_sync(node.links.ensure_ingress(TaskLink(NET, address, 24, HOST_INGRESS)))
         link = TaskLink(NET, self.task, 24, "eth0")
-        attaching = second.links.attach("task", [link], has_egress=True, takes_any_source=True)
-        self.namespace = Path(do(attaching).path)
+        attaching = second.links.attach("task", [link], has_egress=True, allow_any_source=True)
+        self.namespace = Path(run_sync(attaching).path)
 
 
 def _by_port(stack: ExitStack, made: Lab, folder: Path, started: load.Programs, mode: str) -> str:
@@ -247,10 +247,10 @@ def _by_port(stack: ExitStack, made: Lab, folder: Path, started: load.Programs, 
         path = str(made.path(node.name))
         sandbox = node.config.sandbox
         ingress = Ingress(
-            *(node.config.node, path, HOST_INGRESS), has_shortcut=mode == BPF, sandbox=sandbox
+            *(node.config.node, path, HOST_INGRESS), use_fastpath=mode == BPF, sandbox=sandbox
         )
         link = IngressLink("eth0", pair.task, pair.way_out)
-        wanted = IngressWanted(
+        wanted = DesiredIngress(
             ports=tuple(ports),
             egress=Egress((node.links.gateway.subnet,), (pair.subnet,), (VXLAN_PORT,)),
             nodes=routes,
@@ -271,10 +271,10 @@ def _looking(ingress: Ingress) -> Iterator[None]:
     is_over = threading.Event()
 
     def look() -> None:
-        while not is_over.wait(LOOK_PERIOD_S):
-            ingress.look()
+        while not is_over.wait(SCAN_PERIOD_S):
+            ingress.scan()
 
-    ingress.look()
+    ingress.scan()
     thread = threading.Thread(target=look)
     thread.start()
     try:

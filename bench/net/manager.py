@@ -27,7 +27,7 @@ from skep.domain.base import ClusterId, NetworkId, NodeId, ServiceId, TaskId, re
 from skep.domain.identity import Role
 from skep.domain.messages.attach import AttachRequest, AttachResponse, DetachRequest
 from skep.domain.messages.control import WatchAction
-from skep.domain.messages.endpoints import NetworkQuestion
+from skep.domain.messages.endpoints import NetworkQuery
 from skep.domain.rows.nodes import Node, NodeDescription, NodeRole
 from skep.domain.rows.objects import Attachment, Network, Object, Service, Task, TaskStatus, Vip
 from skep.domain.rows.states import TaskState
@@ -154,7 +154,7 @@ class Bench:
         """All measurements of the plan."""
         plan = self._plan
         began = time.perf_counter()
-        async with self.served():
+        async with self.wait_until_served():
             whole_s = time.perf_counter() - began
             # One task on each node, which is the client.
             for number in range(len(plan.nodes)):
@@ -162,7 +162,7 @@ class Bench:
             await self._change(ServiceId("s0"), 4)
             return Result(
                 whole_s=whole_s,
-                attach=await self._series(self._attach_again(plan.attaches), 1),
+                attach=await self._series(self._reattach(plan.attaches), 1),
                 internal=await self._of(ServiceId(f"s{plan.services - 1}"), plan.changes),
                 published=await self._of(ServiceId("s0"), plan.changes),
                 big=await self._of(BIG, plan.big_changes) if plan.big else Series(),
@@ -170,7 +170,7 @@ class Bench:
             )
 
     @asynccontextmanager
-    async def served(self) -> AsyncIterator[None]:
+    async def wait_until_served(self) -> AsyncIterator[None]:
         """Wait until every node has applied the whole plan."""
         for row in _rows(self._plan):
             self._store.tables.put(row)
@@ -223,7 +223,7 @@ class Bench:
         is_whole = len(progress) == len(self._plan.nodes)
         return is_whole and all(each.version >= version for each in progress)
 
-    async def _attach_again(self, count: int) -> list[float]:
+    async def _reattach(self, count: int) -> list[float]:
         """Seconds to attach another task to two networks, as the worker requests it."""
         times = []
         for number in range(count):
@@ -273,8 +273,8 @@ class Bench:
     async def _problems(self) -> tuple[str, ...]:
         """The problems that netproxies report, and differences between their kernel state and
         the plan."""
-        question = NetworkQuestion(id="bench")
-        answers, silent = await self._server.ask(question, None, PATIENCE_S)
+        question = NetworkQuery(id="bench")
+        answers, silent = await self._server.query(question, None, PATIENCE_S)
         found = [f"{node} says nothing" for node in silent]
         for answer in answers:
             found += [f"{answer.node_id}: {e}" for e in answer.problems + answer.differences]

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from bench.store.http2 import Line
 from bench.store.members import Members
 from skep.api import codec
-from skep.domain.messages.calls import AnswerBatch, Call, CallBatch
+from skep.domain.messages.calls import Call, CallBatch, ResponseBatch
 
 # The number of clients that share a connection, as those of one program would.
 LINES_LIMIT = 16
@@ -137,7 +137,7 @@ async def _stream(
 
     def answered(data: bytes | None) -> None:
         now = time.perf_counter()
-        answers = codec.decode(AnswerBatch, data).answers if data else ()
+        answers = codec.decode(ResponseBatch, data).responses if data else ()
         load.times += [now - under_way.pop(answer.id) for answer in answers]
         failed = [answer.failure.message for answer in answers if answer.failure]
         if data is None or failed:

@@ -12,7 +12,7 @@ from skep.domain.messages.control import GetClusterRequest, GetClusterResponse, 
 from skep.domain.messages.files import CreateConfigRequest
 from skep.domain.spec.storage import ConfigSpec
 from skep.identity.adapters.credentials import Credentials
-from skep.identity.adapters.tls import Contexts
+from skep.identity.adapters.tls import TlsContexts
 from tests.support.managers import Managers
 
 
@@ -23,7 +23,7 @@ class SkepApi:
     write_method = "skep.v1.Control/CreateConfig"
     read_method = "skep.v1.Control/GetConfig"
     status_method = "skep.v1.Control/GetCluster"
-    status = codec.encode(GetClusterRequest(is_stale=True))
+    status = codec.encode(GetClusterRequest(allow_stale=True))
 
     def write(self, size_bytes: int) -> Message:
         """A config of that size."""
@@ -47,7 +47,7 @@ def skep(folder: Path) -> Members:
     """Three managers with their data in `folder`."""
     managers = Managers(folder)
     identities = managers.identities
-    context = Contexts(Credentials(Path(managers.admin))).client()
+    context = TlsContexts(Credentials(Path(managers.admin))).client()
     context.set_alpn_protocols(["h2"])
     tls = Tls(context, manager_host(identities.cluster_id))
     servers = {

@@ -51,7 +51,7 @@ class LeaderChange:
     began: float = 0.0
     ended: float = 0.0
 
-    def concerns(self, began: float, took_s: float) -> bool:
+    def applies_to(self, began: float, took_s: float) -> bool:
         """Whether a call was under way meanwhile."""
         return began <= self.ended and began + took_s >= self.began
 
@@ -222,8 +222,8 @@ def _calls(said: str, change: LeaderChange) -> Iterator[Row]:
     found = json.loads(said)
     during = []
     for kind, calls in found["calls"].items():
-        times = [took for began, took in calls if not change.concerns(began, took)]
-        during += [took for began, took in calls if change.concerns(began, took)]
+        times = [took for began, took in calls if not change.applies_to(began, took)]
+        during += [took for began, took in calls if change.applies_to(began, took)]
         if not times:
             yield skipped(f"API, {kind}", "all calls were made while the leader changed")
             continue

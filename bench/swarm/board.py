@@ -73,7 +73,7 @@ class Board:
             return
         self._keep(task)
         if task.node_id is not None and (old is None or old.node_id is None):
-            self.delays_s.append((task.updated_ns - task.created_ns) / SECOND_NS)
+            self.delays_s.append((task.updated_at_ns - task.created_at_ns) / SECOND_NS)
             if task.node_id in self.lost:
                 self.lost_again.add(slot_of(task))
         if old is not None and task.status.counter > old.status.counter:
@@ -129,7 +129,7 @@ class Board:
 
 def is_serving(task: Task) -> bool:
     """Whether a task runs and should."""
-    return task.is_wanted and task.status.state is TaskState.RUNNING and task.lost_ns is None
+    return task.is_wanted and task.status.state is TaskState.RUNNING and task.lost_at_ns is None
 
 
 def slot_of(task: Task) -> Slot:

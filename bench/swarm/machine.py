@@ -40,7 +40,7 @@ class MemoryFile:
     async def sync(self) -> None:
         """Memory is as durable as this machine gets."""
 
-    async def write(self, parts: Iterable[bytes], *, is_alone: bool = False) -> None:
+    async def write(self, parts: Iterable[bytes], *, low_latency: bool = False) -> None:
         """Append the parts."""
         self._data += b"".join(parts)
 
@@ -59,7 +59,7 @@ class MemoryFile:
 class MemoryDisk:
     """See `skep.runtime.env.Disk`; as much of it as an agent uses."""
 
-    folder = "memory"
+    directory = "memory"
 
     def __init__(self) -> None:
         self._files: dict[str, bytearray] = {}
@@ -89,7 +89,7 @@ class MemoryDisk:
         """Remove a file."""
         self._files.pop(path, None)
 
-    def set_aside(self, path: str, why: str) -> None:
+    def quarantine_file(self, path: str, reason: str) -> None:
         """Remove a file that can't be read."""
         self.remove(path)
 
@@ -132,7 +132,7 @@ class SimulatedEngine:
         """Start a task."""
         task = self._tasks[task_id]
         if task.started is None:
-            task.started = Started(pid=4000 + len(self._tasks), started_ns=self._env.wall())
+            task.started = Started(pid=4000 + len(self._tasks), started_at_ns=self._env.wall())
         return task.started
 
     async def wait(self, task_id: TaskId) -> Exit:
@@ -146,7 +146,7 @@ class SimulatedEngine:
         """Stop a task."""
         task = self._tasks.get(task_id)
         if task is not None and task.exit is None:
-            task.exit = Exit(exit_code=143, ended_ns=self._env.wall())
+            task.exit = Exit(exit_code=143, finished_at_ns=self._env.wall())
             task.ended.set()
 
     async def remove(self, task_id: TaskId, *retained_volumes: str) -> None:

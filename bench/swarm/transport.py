@@ -26,7 +26,7 @@ class LightTransport:
     """See `skep.runtime.env.Transport`; as much of it as a session needs."""
 
     def __init__(self, credentials: Credentials) -> None:
-        context = client_context(credentials.present)
+        context = client_context(credentials.tls_material)
         context.set_alpn_protocols(["h2"])
         # To check managers' certificates would take half of the workers' time, and none of theirs.
         context.check_hostname, context.verify_mode = False, ssl.CERT_NONE

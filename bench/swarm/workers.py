@@ -29,7 +29,7 @@ from skep.domain.rows.nodes import NodeDescription
 from skep.identity.adapters.credentials import Credentials
 from skep.rpc.datagrams import UdpSockets
 from skep.runtime.env import real_env
-from skep.worker.agent.actor import AgentConfig, Equipment
+from skep.worker.agent.actor import AgentConfig, AgentRuntime
 from skep.worker.agent.agent import Agent
 
 # Workers that start at a time: here all have one core.
@@ -107,7 +107,7 @@ def _agent(identity: Path, managers: tuple[str, ...]) -> Agent:
     def escalated(error: BaseException) -> None:
         print(f"{name}: {error!r}", file=sys.stderr, flush=True)
 
-    return Agent(env, config, Equipment({"process": SimulatedEngine(env)}), escalated)
+    return Agent(env, config, AgentRuntime({"process": SimulatedEngine(env)}), escalated)
 
 
 async def _run(identities: list[Path], managers: tuple[str, ...]) -> None:

@@ -15,25 +15,25 @@ from skep.errors import Rejected
 from skep.identity.adapters.credentials import Credentials, replace_file
 from skep.manager.store.store import Store
 
-FOUNDING = "authority.json"
+BOOTSTRAP_CA_FILE = "authority.json"
 
 
-def write_founding_authority(identity: Path, authority: Authority) -> None:
+def write_bootstrap_ca(identity_dir: Path, authority: Authority) -> None:
     """Write a new CA to an identity directory.
 
     Raises:
         OSError: The file cannot be written.
     """
-    replace_file(identity / FOUNDING, msgspec.json.encode(authority))
+    replace_file(identity_dir / BOOTSTRAP_CA_FILE, msgspec.json.encode(authority))
 
 
-def read_founding_authority(identity: Path) -> Authority | None:
+def read_bootstrap_ca(identity_dir: Path) -> Authority | None:
     """Return the CA of a new cluster, or None if the file does not exist.
 
     Raises:
         Rejected: The file is malformed.
     """
-    path = identity / FOUNDING
+    path = identity_dir / BOOTSTRAP_CA_FILE
     try:
         return msgspec.json.decode(path.read_bytes(), type=Authority)
     except FileNotFoundError:
@@ -42,7 +42,7 @@ def read_founding_authority(identity: Path) -> Authority | None:
         raise Rejected(f"{path}: {error}") from None
 
 
-def follow_authority(store: Store, cluster_id: str, credentials: Credentials) -> None:
+def watch_ca(store: Store, cluster_id: str, credentials: Credentials) -> None:
     """Keep this manager's certificate chain in sync with the CA in the store.
 
     The bootstrap CA file is deleted once the store contains the CA.
@@ -54,7 +54,7 @@ def follow_authority(store: Store, cluster_id: str, credentials: Credentials) ->
         authority = store.tables.get(Authority, cluster_id)
         if authority is not None and authority is not current:
             current = authority
-            credentials.show_beside(authority.shown)
-            (credentials.folder / FOUNDING).unlink(missing_ok=True)
+            credentials.set_extra_chain(authority.served_chain)
+            (credentials.directory / BOOTSTRAP_CA_FILE).unlink(missing_ok=True)
 
     store.subscribe(on_change, (Authority,))

@@ -99,7 +99,7 @@ class ManagerCollector(Collector):
         for (role, state_name), count in sorted(node_counts.items()):
             nodes.add_metric([role, state_name], count)
         yield nodes
-        yield from service_tasks(services, all_tasks)
+        yield from service_task_metrics(services, all_tasks)
         yield _last_runs(services)
         dispatcher = self._node.leader.dispatcher
         count = 0 if dispatcher is None else dispatcher.session_count
@@ -120,7 +120,7 @@ class ManagerCollector(Collector):
         yield restarts
 
 
-def service_tasks(services: Iterable[Service], tasks: Iterable[Task]) -> Iterable[Metric]:
+def service_task_metrics(services: Iterable[Service], tasks: Iterable[Task]) -> Iterable[Metric]:
     """Return gauges of the desired and running task counts of each service, excluding jobs.
 
     A running count below the desired count means that tasks are failing or cannot be scheduled.
@@ -128,7 +128,7 @@ def service_tasks(services: Iterable[Service], tasks: Iterable[Task]) -> Iterabl
     latest: dict[tuple[str, int], Task] = {}
     running: set[tuple[str, int]] = set()
     retained = (task for task in tasks if task.desired_state is not DesiredState.REMOVE)
-    for task in sorted(retained, key=lambda task: task.created_ns):
+    for task in sorted(retained, key=lambda task: task.created_at_ns):
         slot = (task.service_id, task.slot)
         latest[slot] = task
         # During a handover, a slot has two tasks but counts once.
@@ -186,14 +186,14 @@ def register(node: ManagerNode) -> None:
     REGISTRY.register(ManagerCollector(node))
 
 
-DATABASE_FOLDER = "raft"
+DATABASE_DIR = "raft"
 SNAPSHOT_FILE = "snapshot"
 
 
 def database_bytes(data_dir: Path) -> tuple[int, int]:
     """Return the on-disk sizes of the Raft log and of the snapshot, in bytes."""
     log = snapshot = 0
-    for directory, _, names in os.walk(data_dir / DATABASE_FOLDER):
+    for directory, _, names in os.walk(data_dir / DATABASE_DIR):
         for name in names:
             try:
                 size = os.stat(os.path.join(directory, name)).st_size

@@ -13,7 +13,7 @@ from skep.errors import CallError, Rejected
 from skep.identity import authority as authorities
 from skep.identity import certificates
 from skep.identity.adapters.credentials import Credentials
-from skep.identity.adapters.renewal import keep_renewed
+from skep.identity.adapters.renewal import run_renewal_loop
 from skep.manager.control.identity import SERVICE
 from skep.manager.store.store import Store
 from skep.runtime.env import Env
@@ -23,7 +23,7 @@ log = logging.getLogger(__name__)
 RENEW_DEADLINE_S = 10.0
 
 
-async def keep_manager_renewed(
+async def run_certificate_renewal(
     env: Env, store: Store, credentials: Credentials, control_address: str
 ) -> None:
     """Renew the manager's certificate before it expires, using the same RPC as other nodes.
@@ -36,8 +36,8 @@ async def keep_manager_renewed(
     channel = env.transport.channel(control_address)
 
     async def renew() -> IssuedIdentity:
-        public_key = certificates.public_key(credentials.present.key)
-        if credentials.note.expires_ns > env.wall():
+        public_key = certificates.public_key(credentials.tls_material.key)
+        if credentials.metadata.expires_ns > env.wall():
             request = codec.encode(RenewRequest(public_key=public_key))
             response = await channel.call(f"{SERVICE}/Renew", request, deadline_s=RENEW_DEADLINE_S)
             return codec.decode(IssuedIdentity, response)
@@ -52,7 +52,7 @@ async def keep_manager_renewed(
         return 0 if authority is None else authority.serial
 
     try:
-        await keep_renewed(env, credentials, renew, serial)
+        await run_renewal_loop(env, credentials, renew, serial)
     except CallError as error:
         # Raft receives the same rejection and terminates the process.
         log.warning("identity=%s renewal abandoned why=%s", credentials.identity.uri, error)

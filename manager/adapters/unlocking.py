@@ -20,7 +20,7 @@ DEADLINE_S = 5.0
 _LINE_LIMIT_BYTES = 1024
 
 
-async def wait_for_key(folder: Path, keys: KeyStore) -> None:
+async def wait_for_key(data_dir: Path, keys: KeyStore) -> None:
     """Serve the unlock socket until the correct key is received.
 
     Raises:
@@ -31,14 +31,14 @@ async def wait_for_key(folder: Path, keys: KeyStore) -> None:
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with contextlib.suppress(OSError, TimeoutError, ValueError):
             async with asyncio.timeout(DEADLINE_S):
-                response = _tried(keys, (await reader.readline()).decode())
+                response = _try_unlock(keys, (await reader.readline()).decode())
                 writer.write(f"{response}\n".encode())
                 await writer.drain()
         writer.close()
         if not keys.is_locked:
             unlocked.set()
 
-    path = folder / SOCKET
+    path = data_dir / SOCKET
     server = await asyncio.start_unix_server(
         serve, sock=bind(path), limit=_LINE_LIMIT_BYTES, **KEEP_PATH
     )
@@ -49,7 +49,7 @@ async def wait_for_key(folder: Path, keys: KeyStore) -> None:
         path.unlink(missing_ok=True)
 
 
-def _tried(keys: KeyStore, line: str) -> str:
+def _try_unlock(keys: KeyStore, line: str) -> str:
     try:
         keys.unlock(line)
     except Rejected as error:
@@ -57,7 +57,7 @@ def _tried(keys: KeyStore, line: str) -> str:
     return UNLOCKED
 
 
-def unlock(folder: Path, unlock_key: str) -> None:
+def unlock(data_dir: Path, unlock_key: str) -> None:
     """Send the unlock key to the manager that uses a data directory.
 
     Raises:
@@ -65,7 +65,7 @@ def unlock(folder: Path, unlock_key: str) -> None:
         FileNotFoundError: The unlock socket does not exist.
         ConnectionRefusedError: No manager is listening on the socket.
     """
-    with short_path(folder / SOCKET) as path, socket.socket(socket.AF_UNIX) as channel:
+    with short_path(data_dir / SOCKET) as path, socket.socket(socket.AF_UNIX) as channel:
         channel.settimeout(DEADLINE_S)
         channel.connect(path)
         channel.sendall(f"{unlock_key.strip()}\n".encode())
@@ -75,10 +75,10 @@ def unlock(folder: Path, unlock_key: str) -> None:
         raise Rejected(response or "the manager exited before responding")
 
 
-def is_waiting(folder: Path) -> bool:
+def is_waiting(data_dir: Path) -> bool:
     """Return whether the manager that uses a data directory is waiting for its unlock key."""
     try:
-        with short_path(folder / SOCKET) as path, socket.socket(socket.AF_UNIX) as channel:
+        with short_path(data_dir / SOCKET) as path, socket.socket(socket.AF_UNIX) as channel:
             channel.connect(path)
     except OSError:
         return False

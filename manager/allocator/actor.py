@@ -9,12 +9,12 @@ import logging
 from collections.abc import Hashable, Iterator
 
 from skep.domain.base import NetworkId, ServiceId, replace
-from skep.domain.checks.service import collide
+from skep.domain.checks.service import ports_collide
 from skep.domain.messages.control import WatchAction
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Cluster, Network, Object, Service, Task, TaskUser, Volume
 from skep.manager.allocator.core.index import (
-    Taken,
+    AllocationIndex,
     holds_addresses,
     is_new,
     may_have_vips,
@@ -22,20 +22,20 @@ from skep.manager.allocator.core.index import (
 )
 from skep.manager.allocator.core.networks import (
     Cursors,
-    Hosts,
-    filled_networks,
-    filled_vips,
-    ingress_of,
-    is_anything_due,
-    is_vip_due,
+    HostAllocator,
+    allocate_networks,
+    allocate_vips,
+    find_ingress_network,
+    has_pending_allocations,
+    needs_vip_update,
     new_ingress,
     unused_networks,
-    vip_indexes,
+    vip_index_pool,
 )
-from skep.manager.allocator.core.numbers import ports_for, relay_pool
-from skep.manager.allocator.core.tasks import Equipment, blocks_for, next_number
-from skep.manager.allocator.core.users import Users, unused
-from skep.manager.reconciler.index import Followed
+from skep.manager.allocator.core.numbers import allocate_ports, relay_pool
+from skep.manager.allocator.core.tasks import TaskAllocator, blocks_for, next_number
+from skep.manager.allocator.core.users import UserAllocator, unused_users
+from skep.manager.reconciler.index import LiveIndex
 from skep.manager.reconciler.loop import CHANGES_LIMIT, Reconciler
 from skep.manager.store.core.command import Change, task_weight
 from skep.manager.store.core.transaction import Transaction
@@ -49,8 +49,8 @@ _ADDRESSES = ("addresses",)
 _USERS = ("users",)
 # Thousands of tasks may be waiting on a full network. Each pass retries at most this many, and the
 # next pass continues with the rest after a short delay.
-EXPLAINED_AT_ONCE = 2_000
-REST_S = 0.1
+BLOCKED_BATCH_SIZE = 2_000
+BATCH_DELAY_S = 0.1
 
 
 class Allocator(Reconciler):
@@ -66,8 +66,8 @@ class Allocator(Reconciler):
     def __init__(self, env: Env, mailbox: Mailbox[Hashable], store: Store, term: int) -> None:
         super().__init__(env, mailbox, store, term)
         self._cursors = Cursors()
-        self._taken = Followed(store, Taken)
-        self.indexes = (self._taken,)
+        self._index = LiveIndex(store, AllocationIndex)
+        self.indexes = (self._index,)
 
     def all_keys(self) -> tuple[Hashable, ...]:
         """Return a key for every service, plus the address and user keys."""
@@ -101,29 +101,29 @@ class Allocator(Reconciler):
     async def reconcile(self, key: Hashable) -> None:
         """Perform the pending allocations for one key."""
         if key == _ADDRESSES[0]:
-            if is_anything_due(self.store.tables, self._taken.now()):
-                with self._taken.forgotten_on_error():
-                    written = await self.store.update(self._give, term=self.term)
+            if has_pending_allocations(self.store.tables, self._index.now()):
+                with self._index.invalidate_on_error():
+                    written = await self.store.update(self._allocate, term=self.term)
                 if written >= CHANGES_LIMIT:
                     self.mailbox.send(key)
-                elif len(self._taken.now().explained) > EXPLAINED_AT_ONCE:
-                    self.requeue_after(key, REST_S)
+                elif len(self._index.now().blocked) > BLOCKED_BATCH_SIZE:
+                    self.requeue_after(key, BATCH_DELAY_S)
         elif key == _USERS[0]:
             await self.update_if_due(_remove_users)
         else:
             service_id = ServiceId(str(key))
-            await self.update_if_due(lambda tx: self._fill_ports(tx, service_id))
+            await self.update_if_due(lambda tx: self._allocate_ports(tx, service_id))
 
     def trigger(self, tx: Transaction) -> None:
         """Allocate ports and addresses in the transaction that creates the services and tasks."""
         for row in tuple(tx.base_writes.values()):
             if type(row) is Service and row.ports is None:
-                self._fill_ports(tx, row.id)
+                self._allocate_ports(tx, row.id)
         if any(type(row) is Task and is_new(row) for row in tx.base_writes.values()):
-            with self._taken.forgotten_on_error():
-                self._give(tx)
+            with self._index.invalidate_on_error():
+                self._allocate(tx)
 
-    def _give(self, tx: Transaction) -> int:
+    def _allocate(self, tx: Transaction) -> int:
         """Allocate from the shared ranges and return the weighted number of rows written.
 
         A result of `CHANGES_LIMIT` or more means that work may remain.
@@ -131,81 +131,89 @@ class Allocator(Reconciler):
         cluster = next(iter(tx.all(Cluster)), None)
         if cluster is None:
             return 0
-        index = self._taken.at(tx)
-        if ingress_of(tx) is None:
+        index = self._index.at(tx)
+        if find_ingress_network(tx) is None:
             new_id = NetworkId(self.env.ids.new_id())
-            self._taken.write(tx, new_ingress(tx, cluster, new_id))
+            self._index.write(tx, new_ingress(tx, cluster, new_id))
         for network in unused_networks(tx):
             tx.remove(Network, network.id)
             self._cursors.hosts.pop(network.id, None)
         written = 0
-        for row in self._filled(tx, cluster, index):
+        for row in self._iter_allocations(tx, cluster, index):
             if type(row) is TaskUser:
                 is_new_row = tx.get(TaskUser, row.id) is None
                 (tx.create if is_new_row else tx.update)(row)
                 continue
-            self._taken.write(tx, row)
+            self._index.write(tx, row)
             written += task_weight(row) if type(row) is Task else 1
             if written >= CHANGES_LIMIT:
                 break
         return written
 
-    def _filled(self, tx: Transaction, cluster: Cluster, taken: Taken) -> Iterator[Object]:
+    def _iter_allocations(
+        self, tx: Transaction, cluster: Cluster, index: AllocationIndex
+    ) -> Iterator[Object]:
         """Yield rows with their missing allocations filled in.
 
         Networks come first, then services and nodes, then tasks. Each step sees the writes of the
         previous steps.
         """
-        yield from filled_networks(tx, cluster, self._cursors)
-        hosts = Hosts(tx, self._cursors, taken, lambda row: self._taken.write(tx, row))
-        yield from self._services(tx, taken, hosts)
-        ingress = ingress_of(tx)
-        for node_id in tuple(taken.lacking):
+        yield from allocate_networks(tx, cluster, self._cursors)
+        hosts = HostAllocator(tx, self._cursors, index, lambda row: self._index.write(tx, row))
+        yield from self._allocate_service_vips(tx, index, hosts)
+        ingress = find_ingress_network(tx)
+        for node_id in tuple(index.nodes_without_address):
             node = tx.get(Node, node_id)
-            if node is not None and ingress is not None and not hosts.why_not(ingress):
+            if node is not None and ingress is not None and not hosts.check_available(ingress):
                 yield replace(node, ingress_address=hosts.take_for_node(ingress.id, node.id))
-        if taken.new or taken.explained:
+        if index.new or index.blocked:
             if self._cursors.task is None:
                 self._cursors.task = next_number(cluster.block, tx.all(Task))
             blocks = blocks_for(tx.all(Node))
-            pool = relay_pool(cluster.block, self._cursors.task, taken.relay, blocks)
-            allocator, users = Equipment(tx, pool, hosts), Users(tx)
+            pool = relay_pool(cluster.block, self._cursors.task, index.relay, blocks)
+            allocator, users = TaskAllocator(tx, pool, hosts), UserAllocator(tx)
             # Retry the longest-waiting tasks first. There may be thousands, so skip them while no
             # address is free.
-            batch = tuple(itertools.islice(taken.explained, EXPLAINED_AT_ONCE))
+            batch = tuple(itertools.islice(index.blocked, BLOCKED_BATCH_SIZE))
             waiting = itertools.takewhile(lambda _: not pool.is_full, batch)
-            for task_id in itertools.chain(waiting, tuple(taken.new)):
+            for task_id in itertools.chain(waiting, tuple(index.new)):
                 task = tx.get(Task, task_id)
-                changed = None if task is None else allocator.equipped(task, tx.now_ns)
+                changed = None if task is None else allocator.allocate(task, tx.now_ns)
                 self._cursors.task = pool.cursor
                 if changed is not None:
-                    yield from users.given(changed)
-                elif task_id in taken.explained:
-                    taken.explained[task_id] = taken.explained.pop(task_id)
+                    yield from users.allocate(changed)
+                elif task_id in index.blocked:
+                    index.blocked[task_id] = index.blocked.pop(task_id)
 
-    def _services(self, tx: Transaction, taken: Taken, hosts: Hosts) -> Iterator[Service]:
+    def _allocate_service_vips(
+        self, tx: Transaction, index: AllocationIndex, hosts: HostAllocator
+    ) -> Iterator[Service]:
         """Yield the services with changed virtual IPs, oldest first."""
-        unchecked = [tx.get(Service, service_id) for service_id in taken.unchecked]
-        due = [service for service in unchecked if service is not None and is_vip_due(tx, service)]
-        taken.unchecked = {service.id: None for service in due}
+        unchecked = [tx.get(Service, service_id) for service_id in index.unchecked_services]
+        due = [
+            service
+            for service in unchecked
+            if service is not None and needs_vip_update(tx, service)
+        ]
+        index.unchecked_services = {service.id: None for service in due}
         if not due:
             return
-        indexes = vip_indexes(taken, self._cursors)
-        for service in sorted(due, key=lambda service: (service.created_ns, service.id)):
-            vips = filled_vips(tx, service, hosts, indexes)
+        indexes = vip_index_pool(index, self._cursors)
+        for service in sorted(due, key=lambda service: (service.created_at_ns, service.id)):
+            vips = allocate_vips(tx, service, hosts, indexes)
             self._cursors.vip = indexes.cursor
             if vips != service.vips:
                 yield replace(service, vips=vips)
 
-    def _fill_ports(self, tx: Transaction, service_id: ServiceId) -> None:
+    def _allocate_ports(self, tx: Transaction, service_id: ServiceId) -> None:
         service = tx.get(Service, service_id)
         if service is None or service.is_removing:
             return
         services = tx.all(Service)
-        if service.spec.ports and any(_keeps_ports_from(other, service) for other in services):
+        if service.spec.ports and any(_is_holding_ports_for(other, service) for other in services):
             return
         try:
-            ports = ports_for(service, services)
+            ports = allocate_ports(service, services)
         except LookupError as error:
             log.warning("service=%s why=%s", service.name, error)
             return
@@ -214,15 +222,17 @@ class Allocator(Reconciler):
 
 
 def _remove_users(tx: Transaction) -> None:
-    for user in unused(tx)[:CHANGES_LIMIT]:
+    for user in unused_users(tx)[:CHANGES_LIMIT]:
         tx.remove(TaskUser, user.id)
 
 
-def _keeps_ports_from(old: Service, new: Service) -> bool:
+def _is_holding_ports_for(old: Service, new: Service) -> bool:
     """Return whether a renamed service still publishes a port that its successor needs."""
     is_predecessor = new.name in old.successors and not old.is_removing
     return is_predecessor and any(
-        collide(old_port, new_port) for old_port in old.shown_ports for new_port in new.spec.ports
+        ports_collide(old_port, new_port)
+        for old_port in old.effective_ports
+        for new_port in new.spec.ports
     )
 
 

@@ -35,7 +35,7 @@ log = logging.getLogger(__name__)
 ORDERS_LIMIT = 4
 # Routers pick up a new challenge in about a second. A router that is unreachable from this node
 # delays an order by at most this long.
-SERVED_S = 15.0
+PROPAGATION_TIMEOUT_S = 15.0
 _KEY = "certificates"
 
 
@@ -45,7 +45,7 @@ class Challenge:
 
     token: str
     """Token that the CA requests from the host."""
-    answer: str = field(repr=False)
+    key_authorization: str = field(repr=False)
     """Response that the CA expects."""
     key: str = field(repr=False)
     """Private key of the certificate."""
@@ -62,25 +62,29 @@ class CertificateAuthority(Protocol):
     async def register(self, settings: Settings) -> bytes:
         """Create an account and return the account data that the other methods take."""
 
-    async def begin(self, settings: Settings, account: bytes, host: str) -> Challenge:
+    async def start_order(self, settings: Settings, account: bytes, host: str) -> Challenge:
         """Start a certificate order and return its challenge."""
 
-    async def complete(self, settings: Settings, account: bytes, order: Challenge) -> Certificate:
+    async def complete_order(
+        self, settings: Settings, account: bytes, order: Challenge
+    ) -> Certificate:
         """Request validation of the challenge and return the issued certificate."""
 
     async def check(self, settings: Settings, account: bytes, chain: str, key: str) -> Certificate:
         """Return an existing certificate with its validity period and suggested renewal time."""
 
-    async def served(self, routers: tuple[Address, ...], order: Challenge, within_s: float) -> None:
+    async def wait_until_served(
+        self, routers: tuple[Address, ...], order: Challenge, timeout_s: float
+    ) -> None:
         """Wait until the routers serve the challenge response, or until the timeout expires."""
 
-    async def why_unreachable(self, host: str, order: Challenge) -> str:
+    async def diagnose_host(self, host: str, order: Challenge) -> str:
         """Return why this node cannot fetch the challenge response from the host, or "" if it
         can.
         """
 
 
-class Certificates(Reconciler):
+class CertificateReconciler(Reconciler):
     """Reconciler that orders and renews certificates. A single key covers all hosts."""
 
     kinds = frozenset((Service, Secret, Task))
@@ -96,8 +100,8 @@ class Certificates(Reconciler):
         super().__init__(env, mailbox, store, term)
         self._authority = authority
         self._orders: dict[str, asyncio.Task[None]] = {}
-        self._turns = plan.Turns()
-        self._registering = asyncio.Lock()
+        self._rate_limiter = plan.OrderRateLimiter()
+        self._account_lock = asyncio.Lock()
 
     def keys_for(self, change: Change) -> tuple[Hashable, ...]:
         """Return the key for any change to a service, a secret or a router task.
@@ -131,41 +135,46 @@ class Certificates(Reconciler):
             return
         await self.update_if_due(partial(plan.remove_obsolete, now_ns=now_ns))
         current_plan = plan.plan(tables, settings, now_ns)
-        if current_plan.next_ns is not None:
-            self.requeue_after(key, (current_plan.next_ns - now_ns) / SECOND_NS)
+        if current_plan.next_at_ns is not None:
+            self.requeue_after(key, (current_plan.next_at_ns - now_ns) / SECOND_NS)
         for host, secret in current_plan.due.items():
             if host in self._orders or len(self._orders) >= ORDERS_LIMIT:
                 continue
             owner, now = current_plan.owners[host], self.env.now()
-            if owner and plan.is_first(secret):
+            if owner and plan.is_first_order(secret):
                 # CA rate limits apply to the whole cluster, so limit each deployer's share.
                 owner_orders = sum(
                     current_plan.owners.get(pending_host) == owner for pending_host in self._orders
                 )
-                if (wait_s := self._turns.wait_s(owner, now)) > 0:
+                if (wait_s := self._rate_limiter.wait_s(owner, now)) > 0:
                     self.requeue_after(key, wait_s)
                 if wait_s > 0 or owner_orders >= ORDERS_LIMIT // 2:
                     continue
-                self._turns.began(owner, now)
-            order = self._serve(host, secret, settings)
+                self._rate_limiter.record_order(owner, now)
+            order = self._ensure_certificate(host, secret, settings)
             self._orders[host] = self.env.spawn(f"certificates/{host}", order)
 
-    async def _serve(self, host: str, secret: Secret | None, settings: Settings) -> None:
+    async def _ensure_certificate(
+        self, host: str, secret: Secret | None, settings: Settings
+    ) -> None:
         """Order a certificate or check the current one, and store the result."""
         try:
             try:
-                certificate = await self._checked(secret, settings)
+                certificate = await self._check_current(secret, settings)
                 if certificate is None:
-                    certificate = await self._ordered(host, settings)
+                    certificate = await self._order_certificate(host, settings)
                     log.info("host=%s certificate=issued", host)
                 data = (certificate.key + certificate.chain).encode()
-                labels = plan.issued(certificate, settings, self.env.wall())
+                labels = plan.issued_labels(certificate, settings, self.env.wall())
             except Retryable as error:
                 log.warning("host=%s certificate=none why=%r", host, str(error))
-                data, labels = None, plan.failed(secret, settings, str(error), self.env.wall())
+                data, labels = (
+                    None,
+                    plan.failure_labels(secret, settings, str(error), self.env.wall()),
+                )
             new_id = SecretId(self.env.ids.new_id())
             await self._write(
-                partial(plan.store, secret_id=new_id, host=host, data=data, own=labels)
+                partial(plan.store_host, secret_id=new_id, host=host, data=data, host_labels=labels)
             )
         except (Retryable, OutcomeUnknown) as error:
             log.info("host=%s certificate=unsaved why=%s", host, error)
@@ -173,46 +182,53 @@ class Certificates(Reconciler):
             del self._orders[host]
             self.mailbox.send(_KEY)
 
-    async def _checked(self, secret: Secret | None, settings: Settings) -> Certificate | None:
+    async def _check_current(self, secret: Secret | None, settings: Settings) -> Certificate | None:
         """Return the current certificate, or None if it is missing or due for renewal."""
-        account = plan.account(self.store.tables, settings)
-        if secret is None or account is None or not plan.is_of(secret, settings):
+        account = plan.find_account(self.store.tables, settings)
+        if secret is None or account is None or not plan.is_from_ca(secret, settings):
             return None
         chain, key = split_pem(secret.spec.data)
         if not (chain and key):
             return None
         certificate = await self._authority.check(settings, account, chain, key)
         now_ns = self.env.wall()
-        return certificate if certificate.next_ns(now_ns) > now_ns else None
+        return certificate if certificate.next_check_at_ns(now_ns) > now_ns else None
 
-    async def _ordered(self, host: str, settings: Settings) -> Certificate:
+    async def _order_certificate(self, host: str, settings: Settings) -> Certificate:
         if host.startswith("*."):
             raise Retryable(
                 "wildcard domains cannot be validated over HTTP and require your own certificate: "
                 "see docs/ingress.md"
             )
-        account = await self._account(settings)
-        order = await self._authority.begin(settings, account, host)
+        account = await self._ensure_account(settings)
+        order = await self._authority.start_order(settings, account, host)
         new_id = SecretId(self.env.ids.new_id())
         await self._write(
-            partial(plan.store_challenge, secret_id=new_id, token=order.token, answer=order.answer)
+            partial(
+                plan.store_challenge,
+                secret_id=new_id,
+                token=order.token,
+                key_authorization=order.key_authorization,
+            )
         )
         try:
-            await self._authority.served(plan.routers(self.store.tables), order, SERVED_S)
+            await self._authority.wait_until_served(
+                plan.router_addresses(self.store.tables), order, PROPAGATION_TIMEOUT_S
+            )
             try:
-                return await self._authority.complete(settings, account, order)
+                return await self._authority.complete_order(settings, account, order)
             except Retryable as error:
                 # The name may resolve differently on this node, so the CA's error comes first.
-                diagnosis = await self._authority.why_unreachable(host, order)
+                diagnosis = await self._authority.diagnose_host(host, order)
                 raise Retryable(f"{error}; {diagnosis}" if diagnosis else str(error)) from None
         finally:
             # If this fails, the next leader removes the challenge.
             with contextlib.suppress(Retryable, OutcomeUnknown):
                 await self._write(partial(plan.remove_challenges, tokens=(order.token,)))
 
-    async def _account(self, settings: Settings) -> bytes:
-        async with self._registering:
-            account = plan.account(self.store.tables, settings)
+    async def _ensure_account(self, settings: Settings) -> bytes:
+        async with self._account_lock:
+            account = plan.find_account(self.store.tables, settings)
             if account is None:
                 account = await self._authority.register(settings)
                 new_id = SecretId(self.env.ids.new_id())

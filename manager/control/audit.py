@@ -16,7 +16,7 @@ from skep.domain.identity import Caller, current_caller
 from skep.domain.rows.people import AuditEntry, AuditReport, AuditReportResponse
 from skep.errors import CallError, Retryable
 from skep.manager.authorization.core import audit
-from skep.manager.leader.client import LeaderClient, no_leader
+from skep.manager.leader.client import LeaderClient, no_leader_error
 from skep.manager.store.store import Store
 from skep.runtime.env import CallHandler, Env
 
@@ -24,23 +24,23 @@ log = logging.getLogger(__name__)
 
 METHOD = "skep.v1.People/ReportAudit"
 # Wait briefly to batch concurrent calls, then write a bounded batch every few seconds.
-GATHER_S = 0.2
-PAUSE_S = 5.0
-REFUSED_LIMIT = 32
+BATCH_DELAY_S = 0.2
+FLUSH_INTERVAL_S = 5.0
+DENIED_LIMIT = 32
 # Above this limit, entries with the same caller and method are merged regardless of subject.
-DONE_LIMIT = 256
+ALLOWED_LIMIT = 256
 SEVERAL = "(several)"
 # Leaves room for the merged entries, which are bounded by the few methods and active users.
-REPORT_LIMIT = REFUSED_LIMIT + 2 * DONE_LIMIT
+REPORT_LIMIT = DENIED_LIMIT + 2 * ALLOWED_LIMIT
 CALL_DEADLINE_S = 5.0
 
 
 _Key = tuple[str, str, str, bool]
 
 
-def _key(of: AuditEntry) -> _Key:
+def _key(entry: AuditEntry) -> _Key:
     """Return the key by which entries are merged. It includes the subject for allowed calls."""
-    return of.caller, of.call, "" if of.refusal else of.subject, bool(of.refusal)
+    return entry.caller, entry.call, "" if entry.refusal else entry.subject, bool(entry.refusal)
 
 
 class AuditLog:
@@ -50,68 +50,68 @@ class AuditLog:
         self._env = env
         self._store = store
         self._leader = leader
-        self._waiting: dict[_Key, AuditEntry] = {}
+        self._pending: dict[_Key, AuditEntry] = {}
         self._is_writing = False
 
     def handlers(self) -> dict[str, CallHandler]:
         """Return the handler that receives entries from other managers."""
         return {METHOD: self._report}
 
-    def note(self, method: str, subject: str = "", refusal: str = "") -> None:
+    def record(self, method: str, subject: str = "", refusal: str = "") -> None:
         """Queue an entry for the current caller. This never blocks or fails."""
         caller = current_caller.get()
         if caller is not None:
-            self.note_of(caller, method, subject, refusal)
+            self.record_for(caller, method, subject, refusal)
 
-    def refused(self, caller: Caller, method: str, request: bytes, why: str) -> None:
+    def record_denial(self, caller: Caller, method: str, request: bytes, reason: str) -> None:
         """Queue an entry for a call that was denied before its request was decoded."""
-        self.note_of(caller, method, audit.subject_in(method, request), why)
+        self.record_for(caller, method, audit.subject_of_encoded(method, request), reason)
 
-    def note_of(self, caller: Caller, method: str, subject: str, refusal: str) -> None:
+    def record_for(self, caller: Caller, method: str, subject: str, refusal: str) -> None:
         """Queue an entry for the given caller."""
-        entry = audit.entry(caller, method, subject, refusal)
-        if _key(entry) not in self._waiting:
+        entry = audit.build_entry(caller, method, subject, refusal)
+        if _key(entry) not in self._pending:
             count = sum(
-                bool(pending.refusal) is bool(refusal) for pending in self._waiting.values()
+                bool(pending.refusal) is bool(refusal) for pending in self._pending.values()
             )
-            if refusal and count >= REFUSED_LIMIT:
+            if refusal and count >= DENIED_LIMIT:
                 return
-            if not refusal and count >= DONE_LIMIT:
+            if not refusal and count >= ALLOWED_LIMIT:
                 entry = replace(entry, subject=SEVERAL)
-        existing = self._waiting.get(_key(entry))
+        existing = self._pending.get(_key(entry))
         if existing is not None:
             subject = existing.subject if entry.subject == existing.subject else SEVERAL
             entry = replace(existing, count=existing.count + 1, subject=subject)
-        self._waiting[_key(entry)] = entry
+        self._pending[_key(entry)] = entry
         if not self._is_writing:
             self._is_writing = True
             self._env.spawn("audit", self._write_all())
 
     async def _write_all(self) -> None:
         try:
-            await self._env.clock.sleep(GATHER_S)
-            while self._waiting:
-                entries = tuple(self._waiting.values())
+            await self._env.clock.sleep(BATCH_DELAY_S)
+            while self._pending:
+                entries = tuple(self._pending.values())
                 try:
                     await self._write(entries)
                     for entry in entries:
-                        self._written(entry)
+                        self._mark_written(entry)
                 except (Retryable, CallError) as error:
                     log.debug(
                         "failed to write audit log, will retry entries=%d why=%s",
                         len(entries),
                         error,
                     )
-                await self._env.clock.sleep(PAUSE_S)
+                await self._env.clock.sleep(FLUSH_INTERVAL_S)
         finally:
             self._is_writing = False
 
-    def _written(self, entry: AuditEntry) -> None:
+    def _mark_written(self, entry: AuditEntry) -> None:
         """Dequeue a written entry, keeping any calls that arrived during the write."""
         key = _key(entry)
-        remaining = self._waiting.pop(key).count - entry.count
+        remaining = self._pending.pop(key).count - entry.count
         if remaining:
-            self._waiting[key] = replace(entry, count=remaining)
+            self._pending[key] = replace(entry, count=remaining)
 
     async def _write(self, entries: tuple[AuditEntry, ...]) -> None:
         """Write entries to the store, or send them to the leader.
@@ -120,11 +120,11 @@ class AuditLog:
             Retryable: The write failed temporarily.
             CallError: There is no leader, or the call to it failed.
         """
-        if self._leader.is_here:
+        if self._leader.is_leader:
             new_id = self._env.ids.new_id
-            await self._store.update(lambda tx: audit.add(tx, entries, new_id))
+            await self._store.update(lambda tx: audit.write_entries(tx, entries, new_id))
         elif self._leader.address is None:
-            raise no_leader()
+            raise no_leader_error()
         else:
             report = codec.encode(AuditReport(entries=entries))
             await self._leader.call(
@@ -133,7 +133,7 @@ class AuditLog:
 
     async def _report(self, data: bytes) -> bytes:
         """Write the entries reported by another manager."""
-        if not self._leader.is_here:
-            raise no_leader()
+        if not self._leader.is_leader:
+            raise no_leader_error()
         await self._write(codec.decode(AuditReport, data).entries[:REPORT_LIMIT])
         return codec.encode(AuditReportResponse())

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from skep.api import codec
 from skep.domain.base import ClusterId
 from skep.domain.messages.managers import BackupHead, BackupPart, BackupRequest
-from skep.manager.authorization.core.audit import Note
+from skep.manager.authorization.core.audit import RecordCall
 from skep.manager.leader.client import LeaderClient, catch_up
 from skep.manager.store.store import Store
 from skep.runtime.env import Env, Stream, StreamHandler
@@ -22,13 +22,13 @@ class Backups:
 
     env: Env
     store: Store
-    note: Note
+    note: RecordCall
     cluster_id: ClusterId
     release: str
 
     def streams(self, leader: LeaderClient) -> dict[str, StreamHandler]:
         """Return the stream handlers, by method name."""
-        return leader.streams(METHOD, self._serve)
+        return leader.stream_handlers(METHOD, self._serve)
 
     async def _serve(self, stream: Stream, frame: bytes, _: object) -> None:
         codec.decode(BackupRequest, frame)
@@ -41,7 +41,7 @@ class Backups:
             release=self.release,
         )
         # The snapshot stays consistent, no matter how slowly the client reads it.
-        chunks = (BackupPart(piece=piece) for piece in self.store.snapshot())
+        chunks = (BackupPart(chunk=piece) for piece in self.store.snapshot())
         for part in itertools.chain((BackupPart(head=head),), chunks, (BackupPart(is_last=True),)):
             await stream.send(codec.encode(part))
             # Yield, so that a fast client cannot monopolize the event loop.

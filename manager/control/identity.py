@@ -39,8 +39,8 @@ from skep.errors import CallError, Code, Rejected
 from skep.identity import authority as authorities
 from skep.identity import certificates
 from skep.identity.certificates import Lifetime
-from skep.manager.authorization.core.audit import Note, discard, subject_of
-from skep.manager.control.core.nodes import check_content, check_jobs, forget
+from skep.manager.authorization.core.audit import RecordCall, discard, subject_of
+from skep.manager.control.core.nodes import check_data_loss, check_jobs, delete_node
 from skep.manager.control.managers import CHANGE_DEADLINE_S, change_members
 from skep.manager.dispatcher.core.machines import check_is_node
 from skep.manager.dispatcher.core.nodes import remove_manager_role
@@ -58,13 +58,13 @@ log = logging.getLogger(__name__)
 
 SERVICE = "skep.v1.Identity"
 # Enough time to log in to a machine and paste the join command.
-SHORTEST_TOKEN_S = 60
+MIN_TOKEN_TTL_S = 60
 
 Q = TypeVar("Q", bound=Struct)
 
 
 # These calls are frequent and change nothing relevant to an audit.
-_UNLOGGED = frozenset(("Renew", "GetOwnNode", "GetAuthority", "CheckLeave"))
+_UNAUDITED = frozenset(("Renew", "GetOwnNode", "GetAuthority", "CheckLeave"))
 
 
 @dataclass(eq=False)
@@ -76,7 +76,7 @@ class IdentityService:
     leader: LeaderClient
     raft: RaftNode
     cluster_id: ClusterId
-    note: Note = discard
+    note: RecordCall = discard
 
     def handlers(self) -> dict[str, CallHandler]:
         """Return the handlers for all methods and their forwarded variants."""
@@ -94,7 +94,7 @@ class IdentityService:
         }
 
     def _method(
-        self, name: str, kind: type[Q], answer: Callable[[Q, Caller], Awaitable[Struct]]
+        self, name: str, kind: type[Q], handler: Callable[[Q, Caller], Awaitable[Struct]]
     ) -> dict[str, CallHandler]:
         method = f"{SERVICE}/{name}"
 
@@ -108,14 +108,14 @@ class IdentityService:
             try:
                 request = codec.decode(kind, data)
                 await catch_up(self.store)
-                response = await answer(request, caller)
-                if name not in _UNLOGGED:
+                response = await handler(request, caller)
+                if name not in _UNAUDITED:
                     self.note(method, subject_of(request), "")
                 return codec.encode(response)
             except NotLeading:
                 raise CallError(Code.UNAVAILABLE, "leadership has just changed") from None
 
-        return self.leader.calls(method, handle)
+        return self.leader.call_handlers(method, handle)
 
     # --------------------------------------------------------------------------------- nodes
 
@@ -124,17 +124,17 @@ class IdentityService:
             raise Rejected("address: invalid node IP address", field="address")
         key = certificates.key_digest(request.public_key)
         node_id = joining.node_id_of(key)
-        joining.check_new(self.store.tables, node_id, request.name)
+        joining.validate_new_node(self.store.tables, node_id, request.name)
         joining.check_machine(self.store.tables, request.address)
         if self.store.tables.get(Node, node_id) is None:
-            joining.check_room(self.store.tables)
+            joining.check_node_limit(self.store.tables)
         issued = self._issue(request.public_key, Role.WORKER, node_id)
         is_manager = caller.identity.role is Role.JOIN_MANAGER
 
         def write(tx: Transaction) -> None:
             joining.join(tx, request, issued, key)
             if is_manager:
-                joining.desire_role(tx, node_id, NodeRole.MANAGER)
+                joining.set_desired_role(tx, node_id, NodeRole.MANAGER)
 
         await self.store.update(write)
         log.info("node=%s name=%s joined as=%s", node_id, request.name, caller.identity.role.value)
@@ -171,7 +171,7 @@ class IdentityService:
             request.control_address,
         )
         await change_members(self.raft.add_member(member, deadline_s=CHANGE_DEADLINE_S))
-        await self._check_wanted(node.id, raft_id)
+        await self._check_still_promoted(node.id, raft_id)
         cluster = self.store.tables.get(Cluster, self.cluster_id)
         assert cluster is not None
         return BecomeManagerResponse(
@@ -183,7 +183,7 @@ class IdentityService:
             identity=issued,
         )
 
-    async def _check_wanted(self, node_id: NodeId, raft_id: int) -> None:
+    async def _check_still_promoted(self, node_id: NodeId, raft_id: int) -> None:
         """Remove a new member and raise CallError if its node has since been demoted or removed."""
         node = self.store.tables.get(Node, node_id)
         is_revoked = joining.is_revoked(self.store.tables, Role.MANAGER, node_id)
@@ -228,8 +228,8 @@ class IdentityService:
     async def _check_leave(self, request: LeaveRequest, caller: Caller) -> LeaveResponse:
         node = self._node_of(caller)
         check_is_node(node, request.machine, self.store.wall_ns)
-        check_content(self.store.tables, node, is_forced=request.is_forced)
-        check_jobs(self.store.tables, node, is_forced=request.is_forced)
+        check_data_loss(self.store.tables, node, force=request.force)
+        check_jobs(self.store.tables, node, force=request.force)
         return LeaveResponse()
 
     async def _leave(self, request: LeaveRequest, caller: Caller) -> LeaveResponse:
@@ -242,8 +242,8 @@ class IdentityService:
         def write(tx: Transaction) -> None:
             if (current := tx.get(Node, caller.identity.name)) is not None:
                 check_is_node(current, request.machine, tx.now_ns)
-                check_content(tx, current, is_forced=request.is_forced)
-                forget(tx, current, "has left the cluster")
+                check_data_loss(tx, current, force=request.force)
+                delete_node(tx, current, "has left the cluster")
             joining.revoke(tx, NodeId(caller.identity.name), (Role.WORKER,), "it left the cluster")
 
         await self.store.update(write)
@@ -254,7 +254,7 @@ class IdentityService:
         node = self.store.tables.get(Node, caller.identity.name)
         role = caller.identity.role.renews or caller.identity.role
         if node is None or (role is Role.MANAGER and node.id not in self._managers()):
-            raise joining.removed(
+            raise joining.node_removed_error(
                 f"{role.value} {caller.identity.name} was removed from this cluster"
             )
         return node
@@ -271,16 +271,16 @@ class IdentityService:
         role = Role.MANAGER if request.role is NodeRole.MANAGER else Role.WORKER
         current_key = self._authority().join_key(role)
         life_s = current_key.life_s if request.life_s is None else request.life_s
-        if not request.is_rotated and life_s != current_key.life_s:
+        if not request.rotate and life_s != current_key.life_s:
             raise Rejected(
                 "life_s: the lifetime can be changed only when rotating the token", field="life_s"
             )
-        if life_s and life_s < SHORTEST_TOKEN_S:
+        if life_s and life_s < MIN_TOKEN_TTL_S:
             raise Rejected(
-                f"life_s: the token lifetime must be at least {SHORTEST_TOKEN_S} seconds",
+                f"life_s: the token lifetime must be at least {MIN_TOKEN_TTL_S} seconds",
                 field="life_s",
             )
-        if request.is_rotated or _end_ns(current_key) <= self.env.wall():
+        if request.rotate or _expires_at_ns(current_key) <= self.env.wall():
             lifetime, ids = Lifetime(self.store.wall_ns, life_s), self.env.ids
             await self._change_authority(
                 lambda authority: authorities.with_new_join_key(authority, role, lifetime, ids)
@@ -291,7 +291,7 @@ class IdentityService:
         return GetJoinTokenResponse(
             token=token.text,
             managers=self.leader.managers,
-            expires_ns=_end_ns(key) if key.life_s else None,
+            expires_at_ns=_expires_at_ns(key) if key.life_s else None,
         )
 
     async def _set_role(self, request: SetNodeRoleRequest, caller: Caller) -> Node:
@@ -300,7 +300,7 @@ class IdentityService:
             await self._remove_members(node.id)
 
         def write(tx: Transaction) -> Node:
-            changed = joining.desire_role(tx, node.id, request.role)
+            changed = joining.set_desired_role(tx, node.id, request.role)
             if request.role is NodeRole.WORKER:
                 joining.revoke(tx, node.id, (Role.MANAGER,), "it is no longer a manager")
                 # The node's next step, such as leaving the cluster, may follow immediately.
@@ -327,15 +327,17 @@ class IdentityService:
         return AuthorityView(
             serial=authority.serial,
             root=certificates.digest(authority.certificate).hex(),
-            expires_ns=certificates.expires_ns(authority.certificate),
+            expires_at_ns=certificates.expires_ns(authority.certificate),
             is_rotating=is_rotating,
             nodes=self.store.tables.count(Node),
-            waiting=rotation.outdated(self.store.tables, authority) if is_rotating else (),
+            waiting=rotation.outdated_node_names(self.store.tables, authority)
+            if is_rotating
+            else (),
         )
 
     async def _rotate_root(self, request: RotateRootRequest, caller: Caller) -> AuthorityView:
-        if request.is_forced:
-            await self.store.update(rotation.finish_without_lost)
+        if request.force:
+            await self.store.update(rotation.force_finish)
             return await self._get_authority(GetAuthorityRequest(), caller)
         before = self._authority()
         is_repeated = request.count != 0 and request.count == before.rotation_count
@@ -387,6 +389,6 @@ class IdentityService:
                 await self._remove_member(member.raft_id)
 
 
-def _end_ns(key: JoinKey) -> int:
+def _expires_at_ns(key: JoinKey) -> int:
     """Return the wall-clock time at which a join token expires."""
     return certificates.expires_ns(key.certificate)

@@ -12,7 +12,7 @@ from collections.abc import Callable, Mapping
 from skep.domain.base import NodeId, Struct
 from skep.domain.messages.session import ImageRequest
 from skep.domain.rows.nodes import Node, NodeState
-from skep.domain.rows.objects import Request
+from skep.domain.rows.objects import IdempotencyRecord
 from skep.domain.spec.imagename import registry_of
 from skep.domain.spec.service import DOCKER
 from skep.errors import Retryable
@@ -26,26 +26,26 @@ log = logging.getLogger(__name__)
 
 # The client is waiting, and tries another manager after 4 s without a response. The node's own
 # registry timeout is half a second shorter than this.
-ANSWER_DEADLINE_S = 2.5
+RESOLVE_DEADLINE_S = 2.5
 # A node takes about a second to reconnect after its session closes or the leader changes.
-LOOK_PERIOD_S = 0.1
+RETRY_INTERVAL_S = 0.1
 # A node accepts four times as many, and a stack rarely has this many images.
-QUESTIONS_LIMIT = 64
+MAX_CONCURRENT_LOOKUPS = 64
 # Nodes may differ in which registries they can reach, but usually do not.
 NODES_LIMIT = 3
 
 
-class Images:
+class ImageResolver:
     """Resolves the images in a request to digests."""
 
     def __init__(self, env: Env, store: Store, leader: LeaderClient) -> None:
         self._env = env
         self._store = store
         self._leader = leader
-        self._slots = asyncio.Semaphore(QUESTIONS_LIMIT)
-        self._turn = 0
+        self._slots = asyncio.Semaphore(MAX_CONCURRENT_LOOKUPS)
+        self._next_node = 0
 
-    async def pins(
+    async def resolve(
         self, request: Struct, authorize: Callable[[], None]
     ) -> Mapping[str, Pin] | None:
         """Resolve a request's images concurrently, each once, within `RESOLVE_DEADLINE_S`.
@@ -66,13 +66,18 @@ class Images:
             return {spec.name: Pin() for spec in specs_of(request)}
         # A leader that is new may not have seen yet what the services were.
         await catch_up(self._store)
-        if self._store.tables.get(Request, getattr(request, "request_id", "")) is not None:
+        if (
+            self._store.tables.get(IdempotencyRecord, getattr(request, "request_id", ""))
+            is not None
+        ):
             return None
         authorize()
         lookups = image_lookups(self._store.tables, request)
-        images = dict.fromkeys((item.image, item.stack) for item in lookups if item.is_asked)
+        images = dict.fromkeys((item.image, item.stack) for item in lookups if item.needs_query)
         tasks = {
-            (image, stack): self._env.spawn(f"image/{image}", self._ask_in_time(image, stack))
+            (image, stack): self._env.spawn(
+                f"image/{image}", self._resolve_with_deadline(image, stack)
+            )
             for image, stack in images
         }
         try:
@@ -84,27 +89,27 @@ class Images:
         results = {item: task.result() for item, task in tasks.items()}
         return {lookup.spec.name: lookup.pin(results) for lookup in lookups}
 
-    async def _ask_in_time(self, image: str, stack: str) -> Pin:
+    async def _resolve_with_deadline(self, image: str, stack: str) -> Pin:
         failed: dict[NodeId, Pin] = {}
         try:
-            work = self._ask(image, stack, failed)
-            pin = await self._env.clock.within(ANSWER_DEADLINE_S, work)
+            work = self._query_nodes(image, stack, failed)
+            pin = await self._env.clock.within(RESOLVE_DEADLINE_S, work)
         except TimeoutError:
-            problem = f'image "{image}": no node responded within {ANSWER_DEADLINE_S:g} s'
+            problem = f'image "{image}": no node responded within {RESOLVE_DEADLINE_S:g} s'
             pin = next(iter(failed.values()), Pin(problem=problem))
         log.info("image=%s digest=%s why=%s", image, pin.digest or "unknown", pin.problem)
         return pin
 
-    async def _ask(self, image: str, stack: str, failed: dict[NodeId, Pin]) -> Pin:
+    async def _query_nodes(self, image: str, stack: str, failed: dict[NodeId, Pin]) -> Pin:
         """Return the result from a node that can reach the registry, or else the first failure."""
         async with self._slots:
             while all_nodes := self._nodes():
                 nodes = [node for node in all_nodes if node.id not in failed]
                 if not nodes or len(failed) == NODES_LIMIT:
                     return next(iter(failed.values()))
-                self._turn += 1
+                self._next_node += 1
                 # Rotate through the nodes, so that a hung node is not picked every time.
-                node = nodes[self._turn % len(nodes)]
+                node = nodes[self._next_node % len(nodes)]
                 sessions = self._leader.dispatcher
                 request = ImageRequest(
                     request_id=self._env.ids.new_id(),
@@ -113,14 +118,14 @@ class Images:
                 )
                 try:
                     if sessions is not None:
-                        response = await sessions.ask_image(node.id, request)
+                        response = await sessions.query_image(node.id, request)
                         if not response.is_local:
                             return Pin(response.digest, response.error)
                         failed[node.id] = Pin(problem=response.error)
                         continue
                 except Retryable as error:
                     log.info("image=%s node=%s did not respond why=%s", image, node.name, error)
-                await self._env.clock.sleep(LOOK_PERIOD_S)
+                await self._env.clock.sleep(RETRY_INTERVAL_S)
         return Pin(
             problem=f'image "{image}": no node with a Docker engine is available to resolve it'
         )

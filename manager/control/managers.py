@@ -18,11 +18,11 @@ from skep.domain.base import NodeId, Struct
 from skep.domain.identity import FORWARDED, Role
 from skep.domain.messages.managers import (
     AddManagerRequest,
-    FiguresRequest,
     ListManagersRequest,
     ListManagersResponse,
     ManagerElection,
-    ManagerFigures,
+    ManagerMetrics,
+    ManagerMetricsRequest,
     ManagersChanged,
     RemoveManagerRequest,
     TransferLeadershipRequest,
@@ -30,10 +30,10 @@ from skep.domain.messages.managers import (
 from skep.domain.rows.authority import Authority, Revocation, identity_id
 from skep.domain.rows.nodes import Node
 from skep.errors import CallError, Code, Rejected
-from skep.manager.authorization.core.audit import Note, discard
+from skep.manager.authorization.core.audit import RecordCall, discard
 from skep.manager.control.core.managers import manager_views, percentile_ns
 from skep.manager.dispatcher.core.nodes import remove_manager_role
-from skep.manager.identity.core.joining import demote, welcome_back
+from skep.manager.identity.core.joining import demote, unrevoke_manager
 from skep.manager.leader.client import LeaderClient
 from skep.manager.raft.core.members import Member
 from skep.manager.raft.core.model import ProposalUnknown
@@ -44,14 +44,14 @@ from skep.manager.store.store import Store
 from skep.runtime.env import CallHandler, Env
 
 CONTROL = "skep.v1.Control"
-FIGURES = "skep.v1.Managers/Figures"
+METRICS_METHOD = "skep.v1.Managers/Figures"
 # A healthy manager responds within milliseconds. An unresponsive one must not delay the list.
-FIGURES_DEADLINE_S = 1.0
+METRICS_DEADLINE_S = 1.0
 FORWARD_DEADLINE_S = 3.0
 # With a quorum, a change completes within a second. Clients can retry for as long as they like.
 CHANGE_DEADLINE_S = 2.5
 # A busy cluster syncs a few hundred times per second, an idle one every few seconds.
-SYNCS_KEPT = 1000
+FSYNC_SAMPLES = 1000
 
 Q = TypeVar("Q", bound=Struct)
 
@@ -69,7 +69,7 @@ class Managers:
         leader: LeaderClient,
         raft: RaftNode,
         sizes: Sizes,
-        note: Note = discard,
+        note: RecordCall = discard,
         *,
         release: str = "",
     ) -> None:
@@ -80,15 +80,15 @@ class Managers:
         self._leader = leader
         self._raft = raft
         self._sizes = sizes
-        self._syncs: deque[float] = deque(maxlen=SYNCS_KEPT)
+        self._syncs: deque[float] = deque(maxlen=FSYNC_SAMPLES)
         raft.stats.on_fsync_s = self._syncs.append
 
     def handlers(self) -> dict[str, CallHandler]:
         """Return the handlers for client calls, their forwarded variants, and the metrics call."""
         handlers: dict[str, CallHandler] = {
             f"{CONTROL}/ListManagers": self._list,
-            f"{FORWARDED}{CONTROL}/ListManagers": self._list_own,
-            FIGURES: self._report_figures,
+            f"{FORWARDED}{CONTROL}/ListManagers": self._list_locally,
+            METRICS_METHOD: self._report_metrics,
             **self._change("AddManager", AddManagerRequest, self._add),
             **self._change("RemoveManager", RemoveManagerRequest, self._remove),
             **self._change("TransferLeadership", TransferLeadershipRequest, self._transfer),
@@ -98,21 +98,21 @@ class Managers:
     # --------------------------------------------------------------------------------- reads
 
     async def _list(self, data: bytes) -> bytes:
-        if not self._leader.is_here:
+        if not self._leader.is_leader:
             with suppress(CallError):
                 return await self._leader.forward(
                     f"{CONTROL}/ListManagers", data, deadline_s=FORWARD_DEADLINE_S
                 )
-        return await self._list_own(data)
+        return await self._list_locally(data)
 
-    async def _list_own(self, data: bytes) -> bytes:
+    async def _list_locally(self, data: bytes) -> bytes:
         codec.decode(ListManagersRequest, data)
         raft, members = self._raft, self._raft.members
         peers = [member for member in members.members if member.raft_id != raft.me]
-        tasks = [self._env.spawn("figures", self._ask_figures(peer)) for peer in peers]
+        tasks = [self._env.spawn("figures", self._fetch_metrics(peer)) for peer in peers]
         if tasks:
             await asyncio.wait(tasks)
-        metrics = {raft.me: self._figures()}
+        metrics = {raft.me: self._collect_metrics()}
         for member, task in zip(peers, tasks, strict=True):
             if (response := task.result()) is not None:
                 metrics[member.raft_id] = response
@@ -127,27 +127,27 @@ class Managers:
             )
         )
 
-    async def _ask_figures(self, member: Member) -> ManagerFigures | None:
-        request = codec.encode(FiguresRequest())
+    async def _fetch_metrics(self, member: Member) -> ManagerMetrics | None:
+        request = codec.encode(ManagerMetricsRequest())
         try:
             response = await self._leader.call(
-                member.control_address, FIGURES, request, deadline_s=FIGURES_DEADLINE_S
+                member.control_address, METRICS_METHOD, request, deadline_s=METRICS_DEADLINE_S
             )
-            return codec.decode(ManagerFigures, response)
+            return codec.decode(ManagerMetrics, response)
         except (CallError, Rejected):
             return None
 
-    async def _report_figures(self, data: bytes) -> bytes:
-        codec.decode(FiguresRequest, data)
-        return codec.encode(self._figures())
+    async def _report_metrics(self, data: bytes) -> bytes:
+        codec.decode(ManagerMetricsRequest, data)
+        return codec.encode(self._collect_metrics())
 
-    def _figures(self) -> ManagerFigures:
+    def _collect_metrics(self) -> ManagerMetrics:
         raft, syncs = self._raft, self._syncs
         log_bytes, snapshot_bytes = self._sizes()
         last, election = raft.stats.last_election, None
         if last is not None:
-            election = ManagerElection(term=last.term, at_ns=last.wall_ns, why=last.why)
-        return ManagerFigures(
+            election = ManagerElection(term=last.term, at_ns=last.wall_ns, reason=last.reason)
+        return ManagerMetrics(
             term=raft.term,
             last_index=raft.last_index,
             commit_index=raft.commit_index,
@@ -166,17 +166,17 @@ class Managers:
     # ------------------------------------------------------------------------------- changes
 
     def _change(
-        self, name: str, kind: type[Q], do: Callable[[Q], Awaitable[None]]
+        self, name: str, kind: type[Q], apply: Callable[[Q], Awaitable[None]]
     ) -> dict[str, CallHandler]:
         method = f"{CONTROL}/{name}"
 
         async def handle(data: bytes) -> bytes:
             request = codec.decode(kind, data)
-            await change_members(do(request))
+            await change_members(apply(request))
             self._note(method, getattr(request, "name", ""), "")
             return codec.encode(ManagersChanged())
 
-        return self._leader.calls(method, handle, deadline_s=FORWARD_DEADLINE_S)
+        return self._leader.call_handlers(method, handle, deadline_s=FORWARD_DEADLINE_S)
 
     async def _add(self, request: AddManagerRequest) -> None:
         for field in ("control_address", "raft_address"):
@@ -206,7 +206,7 @@ class Managers:
         node_id = NodeId(request.node_id)
         await self._raft.add_member(member, deadline_s=CHANGE_DEADLINE_S)
         if self._store.tables.get(Revocation, identity_id(Role.MANAGER, node_id)) is not None:
-            await self._store.update(lambda tx: welcome_back(tx, node_id))
+            await self._store.update(lambda tx: unrevoke_manager(tx, node_id))
 
     def _is_former_manager(self, node: Node) -> bool:
         """Return whether the row is left over from a manager that is no longer a Raft member.

@@ -8,23 +8,23 @@ from __future__ import annotations
 
 from skep.api import codec
 from skep.domain.identity import Caller, current_caller
-from skep.domain.rows.people import CreatePageLinkRequest, PageLink, PageLogin, UsePageLinkRequest
+from skep.domain.rows.people import CreateLoginLinkRequest, LoginLink, UseLoginLinkRequest, WebLogin
 from skep.errors import CallError, Code
-from skep.manager.authorization.core.audit import Note, discard
+from skep.manager.authorization.core.audit import RecordCall, discard
 from skep.manager.leader.client import LeaderClient
 from skep.runtime.env import CallHandler, Env
 
 CREATE, USE = "skep.v1.People/CreatePageLink", "skep.v1.People/UsePageLink"
 # Long enough to copy the link to another device, too short to reuse it from a history later.
-LIFE_S = 5 * 60
+TTL_S = 5 * 60
 # Per user. Above this limit, the oldest link is invalidated.
 LINKS_LIMIT = 100
 
 
-class PageLinks:
+class LoginLinks:
     """Handlers that create and redeem login links (see proto/skep/v1/people.proto)."""
 
-    def __init__(self, env: Env, leader: LeaderClient, note: Note = discard) -> None:
+    def __init__(self, env: Env, leader: LeaderClient, note: RecordCall = discard) -> None:
         self._env = env
         self._leader = leader
         self._note = note
@@ -33,12 +33,12 @@ class PageLinks:
     def handlers(self) -> dict[str, CallHandler]:
         """Return the handlers for both calls and their forwarded variants."""
         return {
-            **self._leader.calls(CREATE, self._create),
-            **self._leader.calls(USE, self._use),
+            **self._leader.call_handlers(CREATE, self._create),
+            **self._leader.call_handlers(USE, self._use),
         }
 
     async def _create(self, data: bytes) -> bytes:
-        codec.decode(CreatePageLinkRequest, data)
+        codec.decode(CreateLoginLinkRequest, data)
         caller = current_caller.get()
         if caller is None:
             raise CallError(
@@ -52,19 +52,19 @@ class PageLinks:
         ]
         if len(user_tokens) >= LINKS_LIMIT:
             del self._links[user_tokens[0]]
-        self._links[token] = (now + LIFE_S, caller)
+        self._links[token] = (now + TTL_S, caller)
         self._note(CREATE, "", "")
-        return codec.encode(PageLink(token=token, life_s=LIFE_S))
+        return codec.encode(LoginLink(token=token, life_s=TTL_S))
 
     async def _use(self, data: bytes) -> bytes:
-        token = codec.decode(UsePageLinkRequest, data).token
+        token = codec.decode(UseLoginLinkRequest, data).token
         expires_at, caller = self._links.pop(token, (0.0, None))
         if caller is None or expires_at <= self._env.now():
             raise CallError(Code.NOT_FOUND, "this login link has expired or was already used")
-        login = PageLogin(
+        login = WebLogin(
             uri=caller.identity.uri,
             serial=caller.serial,
             key=caller.key,
-            expires_ns=caller.expires_ns,
+            expires_at_ns=caller.expires_at_ns,
         )
         return codec.encode(login)

@@ -12,7 +12,7 @@ from skep.runtime.env import Env
 
 T = TypeVar("T")
 
-LONGEST_BUSY_S = 0.02
+MAX_BUSY_S = 0.02
 
 
 def with_pauses(env: Env, items: Iterable[T]) -> AsyncIterator[T]:
@@ -20,10 +20,10 @@ def with_pauses(env: Env, items: Iterable[T]) -> AsyncIterator[T]:
 
     The store can change during a pause, so `items` must not iterate over one of its tables.
     """
-    return _Pausing(env, items)
+    return _PausingIterator(env, items)
 
 
-class _Pausing(AsyncIterator[T]):
+class _PausingIterator(AsyncIterator[T]):
     """The iterator behind `with_pauses`.
 
     It is not a generator, because the event loop would start a task to close an abandoned one.
@@ -32,12 +32,12 @@ class _Pausing(AsyncIterator[T]):
     def __init__(self, env: Env, items: Iterable[T]) -> None:
         self._env = env
         self._items = iter(items)
-        self._began = env.now()
+        self._started_at = env.now()
 
     async def __anext__(self) -> T:
-        if self._env.now() - self._began > LONGEST_BUSY_S:
+        if self._env.now() - self._started_at > MAX_BUSY_S:
             await self._env.clock.sleep(0.0)
-            self._began = self._env.now()
+            self._started_at = self._env.now()
         try:
             return next(self._items)
         except StopIteration:

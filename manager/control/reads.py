@@ -27,13 +27,13 @@ from skep.manager.control.core.tasklists import list_tasks
 from skep.manager.control.pauses import with_pauses
 from skep.manager.images.core import registry
 from skep.manager.leader.client import LeaderClient
-from skep.manager.reconciler.index import Followed
+from skep.manager.reconciler.index import LiveIndex
 from skep.manager.resources.core import files, networks, storage, volumes
 from skep.manager.resources.core.find import find
-from skep.manager.resources.core.quotas import Owners
+from skep.manager.resources.core.quotas import UsageIndex
 from skep.manager.resources.core.stack_revisions import revisions_of
 from skep.manager.resources.core.status import with_phase
-from skep.manager.resources.core.status_cache import ServiceViews
+from skep.manager.resources.core.status_cache import StatusCache
 from skep.manager.stacks.core.partial_rollback import downgraded_services
 from skep.manager.store.core.tables import Tables
 from skep.manager.store.store import Store
@@ -55,14 +55,14 @@ class Reads:
         store: Store,
         leader: LeaderClient,
         release: str,
-        owners: Followed[Owners],
+        owners: LiveIndex[UsageIndex],
     ) -> None:
         self._env = env
         self._store = store
         self._leader = leader
         self._release = release
         self._owners = owners
-        self._services = Followed(store, ServiceViews, starts_empty=True)
+        self._services = LiveIndex(store, StatusCache, starts_empty=True)
         self._listing = asyncio.Lock()
         # List operations that have not started yet, by stack.
         self._next_lists: dict[str | None, asyncio.Task[control.ListServicesResponse]] = {}
@@ -162,14 +162,14 @@ class Reads:
         return people.ListUsersResponse(users=tuple(users), version=self._version, usages=usages)
 
     def _list_audit(self, request: people.ListAuditRequest) -> people.ListAuditResponse:
-        return audit.listed(self._tables, request, self._version)
+        return audit.list_entries(self._tables, request, self._version)
 
-    def _get_rights(self, request: people.GetRightsRequest) -> people.Rights:
+    def _get_rights(self, request: people.GetPermissionsRequest) -> people.Permissions:
         caller = current_caller.get()
         if request.service:
             service = find(self._tables, Service, request.service)
-            return permissions.rights_to_service(self._tables, caller, service)
-        return permissions.rights_to_stack(self._tables, caller, request.stack)
+            return permissions.service_permissions(self._tables, caller, service)
+        return permissions.stack_permissions(self._tables, caller, request.stack)
 
     # -------------------------------------------------------------------------- workloads
 
@@ -218,13 +218,13 @@ class Reads:
                     views.append(self._view(self._services.now(), service))
         return control.ListServicesResponse(services=tuple(views), version=version)
 
-    def _view(self, views: ServiceViews, service: Service) -> control.ServiceView:
+    def _view(self, views: StatusCache, service: Service) -> control.ServiceView:
         """Return a service's status.
 
         A service is converged only once every netproxy has applied its endpoints and opened its
         ports.
         """
-        view, dispatcher = views.of(self._tables, service), self._leader.dispatcher
+        view, dispatcher = views.status_of(self._tables, service), self._leader.dispatcher
         if at_risk := registry.images_at_risk(self._tables, service):
             view = replace(view, problems=(*view.problems, *at_risk))
         if dispatcher is None:
@@ -279,10 +279,10 @@ class Reads:
 
     def _get_config(self, request: control.GetRequest) -> filecalls.ConfigView:
         row = find(self._tables, Config, request.ref)
-        return files.config_view(self._tables, row, has_data=True)
+        return files.config_view(self._tables, row, include_data=True)
 
     def _list_configs(self, request: filecalls.ListConfigsRequest) -> filecalls.ListConfigsResponse:
-        rows = files.of_stack(self._tables, Config, request.stack)
+        rows = files.list_files(self._tables, Config, request.stack)
         views = files.config_views(self._tables, rows)
         return filecalls.ListConfigsResponse(configs=views, version=self._version)
 
@@ -290,7 +290,7 @@ class Reads:
         return files.secret_view(self._tables, find(self._tables, Secret, request.ref))
 
     def _list_secrets(self, request: filecalls.ListSecretsRequest) -> filecalls.ListSecretsResponse:
-        rows = files.of_stack(self._tables, Secret, request.stack)
+        rows = files.list_files(self._tables, Secret, request.stack)
         views = files.secret_views(self._tables, rows)
         return filecalls.ListSecretsResponse(secrets=views, version=self._version)
 
@@ -303,7 +303,7 @@ class Reads:
     def _list_images(self, request: ListImagesRequest) -> ListImagesResponse:
         redactor = Redactor(self._tables, current_caller.get())
         images = [image for image in self._tables.all(Image) if redactor.may_see_digests(image)]
-        images.sort(key=lambda image: (image.name, -image.pushed_ns))
+        images.sort(key=lambda image: (image.name, -image.pushed_at_ns))
         return ListImagesResponse(images=tuple(images), version=self._version)
 
     def _get_volume(self, request: control.GetRequest) -> filecalls.VolumeView:

@@ -27,16 +27,16 @@ from skep.manager.authorization.core import audit, permissions, writes
 from skep.manager.authorization.core.targets import check_targets
 from skep.manager.control.core import autolock, cluster, duplicates, nodes, services, stacks, users
 from skep.manager.control.core.diskalerts import with_disk_alerts
-from skep.manager.control.core.idempotency import is_own_retry, once
+from skep.manager.control.core.idempotency import is_own_retry, run_once
 from skep.manager.control.core.planning import plan_stack
 from skep.manager.control.core.stored import adds_no_spec
-from skep.manager.control.images import Images
+from skep.manager.control.images import ImageResolver
 from skep.manager.control.reads import Read, Reads
-from skep.manager.identity.fairness import Pace
+from skep.manager.identity.fairness import RateLimiter
 from skep.manager.identity.meter import UserMeter
 from skep.manager.images.core import digests, registry
 from skep.manager.leader.client import LeaderClient, catch_up
-from skep.manager.reconciler.index import Followed
+from skep.manager.reconciler.index import LiveIndex
 from skep.manager.resources.core import files, networks, quotas, storage, volumes
 from skep.manager.resources.core.find import find
 from skep.manager.stacks.core import stack_updates
@@ -45,7 +45,7 @@ from skep.manager.store.store import NotLeading, Store
 from skep.runtime.env import CallHandler, Env
 
 # Reads that are audited like mutations, because they return a secret.
-REVEALING = frozenset(("skep.v1.Control/GetUnlockKey",))
+AUDITED_READS = frozenset(("skep.v1.Control/GetUnlockKey",))
 PLAN = "skep.v1.Control/PlanStack"
 
 T = TypeVar("T")
@@ -114,7 +114,7 @@ class Control:
         env: Env,
         store: Store,
         leader: LeaderClient,
-        note: audit.Note = audit.discard,
+        note: audit.RecordCall = audit.discard,
         *,
         release: str = "",
         meter: UserMeter | None = None,
@@ -124,10 +124,10 @@ class Control:
         self._note = note
         self._store = store
         self._leader = leader
-        self._images = Images(env, store, leader)
-        self._pace = Pace()
-        self._owners = Followed(store, quotas.Owners)
-        store.subscribe(lambda changes: self._owners.committed(len(changes)))
+        self._images = ImageResolver(env, store, leader)
+        self._rate_limiter = RateLimiter()
+        self._owners = LiveIndex(store, quotas.UsageIndex)
+        store.subscribe(lambda changes: self._owners.on_commit(len(changes)))
         self._reads = Reads(env, store, leader, release, self._owners)
 
     def handlers(self) -> dict[str, CallHandler]:
@@ -155,7 +155,7 @@ class Control:
                     self._note(method, audit.subject_of(request), error.message)
                 raise
 
-        return self._leader.calls(method, handle)
+        return self._leader.call_handlers(method, handle)
 
     def _mutation(self, method: str, change: Callable[..., Any]) -> CallHandler:
         hints = _hints(change)
@@ -171,7 +171,7 @@ class Control:
             caller = current_caller.get()
             if caller is not None and caller.identity.role.is_limited:
                 size = len(data) + self._size_of(getattr(request, "ref", ""))
-                if wait_s := self._pace.wait_s(caller, self._env.now(), size):
+                if wait_s := self._rate_limiter.reserve(caller, self._env.now(), size):
                     await self._env.clock.sleep(wait_s)
                     await self._meter.wait()
 
@@ -179,17 +179,19 @@ class Control:
                 self._check_early(caller, method, request)
 
             # This can take seconds, so it must happen outside the transaction.
-            pins = await self._images.pins(request, authorize) if has_images else {}
+            pins = await self._images.resolve(request, authorize) if has_images else {}
 
-            def run(tx: Transaction, user: User | None, had: quotas.Count | None) -> Any:
+            def run(tx: Transaction, user: User | None, usage: quotas.Count | None) -> Any:
                 def write() -> Any:
                     if pins is None:
                         # The request's images were not resolved or checked.
                         raise CallError(Code.UNAVAILABLE, "the request ID has expired; try again")
-                    response = change(tx, digests.pinned(tx, request, pins), **generators)
-                    response = with_disk_alerts(tx, digests.noted(tx, response, pins))
+                    response = change(tx, digests.apply_pins(tx, request, pins), **generators)
+                    response = with_disk_alerts(
+                        tx, digests.record_image_problems(tx, response, pins)
+                    )
                     if change is not users.renew_user:
-                        writes.check_writes(tx, user, had)
+                        writes.check_writes(tx, user, usage)
                     quotas.set_owner(tx, "" if user is None else user.id)
                     if isinstance(response, DeployStackResponse) and not request.is_rollback:
                         stack = tx.get(Stack, response.stack.id)
@@ -200,9 +202,9 @@ class Control:
                 if not is_own_retry(tx, request):
                     quotas.check_request(tx, user, request)
                     check_targets(tx, caller, method, request)
-                return once(tx, method, request, hints["return"], write)
+                return run_once(tx, method, request, hints["return"], write)
 
-            return codec.encode(self._fresh(await self._commit(caller, request, run)))
+            return codec.encode(self._refresh(await self._commit(caller, request, run)))
 
         return handle
 
@@ -245,7 +247,7 @@ class Control:
         if user is None:
             return change(tx, None, None)
         # Updating the index must not be interrupted.
-        run = functools.partial(change, tx, user, self._owners.at(tx).of(user.id))
+        run = functools.partial(change, tx, user, self._owners.at(tx).usage_of(user.id))
         return run() if adds_no_spec(tx, request) else self._meter.run_limited_for(caller, run)
 
     async def _plan(self, data: bytes) -> bytes:
@@ -257,11 +259,11 @@ class Control:
         self._check_early(caller, PLAN, request)
         # A plan is never a retry.
         deploy = replace(request.deploy, request_id="")
-        pins = await self._images.pins(deploy, authorize=lambda: None) or {}
+        pins = await self._images.resolve(deploy, authorize=lambda: None) or {}
 
-        def plan(tx: Transaction, user: User | None, had: quotas.Count | None) -> Struct:
-            pinned = replace(request, deploy=digests.pinned(tx, deploy, pins))
-            authorize = functools.partial(writes.check_writes, tx, user, had)
+        def plan(tx: Transaction, user: User | None, usage: quotas.Count | None) -> Struct:
+            pinned = replace(request, deploy=digests.apply_pins(tx, deploy, pins))
+            authorize = functools.partial(writes.check_writes, tx, user, usage)
             return plan_stack(tx, pinned, self._env.ids.new_id, authorize)
 
         await self._meter.wait()
@@ -273,19 +275,19 @@ class Control:
 
         async def handle(data: bytes) -> bytes:
             request = codec.decode(kind, data)
-            if not getattr(request, "is_stale", False):
+            if not getattr(request, "allow_stale", False):
                 await catch_up(self._store)
-            if method in REVEALING:
+            if method in AUDITED_READS:
                 self._note(method, "", "")
             await self._meter.wait()
             response = read(request)
             response = response if isinstance(response, Struct) else await response
             return codec.encode(await self._reads.redact(response))
 
-        at_leader = self._leader.calls(method, handle)
+        at_leader = self._leader.call_handlers(method, handle)
 
         async def dispatch(data: bytes) -> bytes:
-            is_stale = getattr(codec.decode(kind, data), "is_stale", False)
+            is_stale = getattr(codec.decode(kind, data), "allow_stale", False)
             return await (handle if is_stale else at_leader[method])(data)
 
         return {**at_leader, method: dispatch}
@@ -303,21 +305,21 @@ class Control:
     def _new_unlock_key(self) -> str:
         return format_unlock_key(self._env.rng.randbytes(KEY_BYTES))
 
-    def _fresh(self, answer: Struct) -> Struct:
+    def _refresh(self, response: Struct) -> Struct:
         """Reload the response's object, to include the version and timestamps set by the commit."""
         view = self._store.tables
-        match answer:
+        match response:
             case DeployStackResponse():
-                return replace(answer, stack=cast("Any", self._fresh(answer.stack)))
+                return replace(response, stack=cast("Any", self._refresh(response.stack)))
             case Object():
-                return view.get(type(answer), answer.id) or answer
-            case ConfigView() if config := view.get(Config, answer.config.id):
-                return replace(answer, config=files.without_data(config))
-            case SecretView() if secret := view.get(Secret, answer.id):
-                return files.shown(secret, answer.services)
-            case RegistryView() if registry := view.get(Registry, answer.id):
+                return view.get(type(response), response.id) or response
+            case ConfigView() if config := view.get(Config, response.config.id):
+                return replace(response, config=files.without_data(config))
+            case SecretView() if secret := view.get(Secret, response.id):
+                return files.to_secret_view(secret, response.services)
+            case RegistryView() if registry := view.get(Registry, response.id):
                 return files.registry_view(registry)
-        return answer
+        return response
 
 
 def _method_name(function: Callable[..., Any]) -> str:

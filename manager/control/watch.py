@@ -22,7 +22,7 @@ from skep.domain.rows.objects import Config, Object, Secret, Task
 from skep.errors import Rejected
 from skep.manager.authorization.core.redaction import Redactor
 from skep.manager.control.pauses import with_pauses
-from skep.manager.resources.core.files import shown, without_data
+from skep.manager.resources.core.files import to_secret_view, without_data
 from skep.manager.store.core.command import Change
 from skep.manager.store.core.tables import TABLES
 from skep.manager.store.store import Store
@@ -33,18 +33,18 @@ KINDS = {
     name: TABLES[name]
     for name in ("node", "service", "task", "stack", "network", "config", "secret")
 }
-SIGN_OF_LIFE_S = 5.0
+HEARTBEAT_INTERVAL_S = 5.0
 # Limits the size of a message, because encoding it blocks the event loop.
-EVENTS_AT_ONCE = 200
+MAX_EVENTS_PER_FRAME = 200
 # Sending to a watcher over gRPC takes about 0.3 ms. Watchers are woken in small batches so that
 # writes do not have to wait for all of them. The pauses grow when the machine is busy, so watchers
 # never use much of a manager's time.
-WOKEN_AT_ONCE = 5
+WAKE_BATCH_SIZE = 5
 WAKE_PAUSE_S = 0.02
 LATENESS_FACTOR = 4
-LONGEST_WAKE_PAUSE_S = 0.5
+MAX_WAKE_PAUSE_S = 0.5
 # Recent frames are cached in encoded form, because most watchers send the same frames in turn.
-FRAMES_KEPT = 32
+FRAME_CACHE_SIZE = 32
 
 
 @dataclass(eq=False, slots=True)
@@ -58,7 +58,7 @@ class _Watcher:
     """The version up to which all changes have been sent."""
     wake: asyncio.Event
     user: str
-    place: int
+    rank: int
     """How many watchers the same user already had when this one started."""
 
 
@@ -72,7 +72,7 @@ class Watches:
         # Watchers that are affected by a commit and have not been woken yet.
         self._due: dict[_Watcher, None] = {}
         self._frames: dict[Hashable, tuple[Change, bytes]] = {}
-        store.subscribe(self._changed)
+        store.subscribe(self._on_commit)
 
     async def serve(self, stream: Stream) -> None:
         """Serve one watcher until it disconnects."""
@@ -103,7 +103,7 @@ class Watches:
             self._watchers.discard(watcher)
             self._due.pop(watcher, None)
 
-    def _changed(self, changes: list[Change]) -> None:
+    def _on_commit(self, changes: list[Change]) -> None:
         """Schedule the watchers affected by a commit, and advance the position of the rest."""
         are_waking = bool(self._due)
         kinds = {type(change.row) for change in changes}
@@ -115,20 +115,20 @@ class Watches:
             else:
                 self._due[watcher] = None
         if not are_waking:
-            self._wake_some(self._env.now())
+            self._wake_batch(self._env.now())
 
-    def _wake_some(self, due_at: float) -> None:
+    def _wake_batch(self, due_at: float) -> None:
         """Wake the next batch of watchers, starting with users that have few watchers.
 
         The remaining watchers also check for changes whenever they send a heartbeat.
         """
-        for watcher in nsmallest(WOKEN_AT_ONCE, self._due, key=lambda candidate: candidate.place):
+        for watcher in nsmallest(WAKE_BATCH_SIZE, self._due, key=lambda candidate: candidate.rank):
             del self._due[watcher]
             watcher.wake.set()
         if self._due:
             now = self._env.now()
             next_at = now + pause_s(now - due_at)
-            self._env.clock.call_at(next_at, partial(self._wake_some, next_at))
+            self._env.clock.call_at(next_at, partial(self._wake_batch, next_at))
 
     async def _follow(self, stream: Stream, watcher: _Watcher) -> None:
         await stream.send(codec.encode(WatchEvent(version=watcher.position)))
@@ -141,12 +141,12 @@ class Watches:
                     await stream.send(codec.encode(WatchEvent(version=version, is_resync=True)))
                     continue
                 matching = (change for change in changes if type(change.row) in watcher.kinds)
-                batches = _batches(matching, EVENTS_AT_ONCE if watcher.is_batched else 1)
+                batches = _batches(matching, MAX_EVENTS_PER_FRAME if watcher.is_batched else 1)
                 async for batch in with_pauses(self._env, batches):
                     await stream.send(self._frame(watcher, batch))
                 continue
             try:
-                await self._env.clock.within(SIGN_OF_LIFE_S, watcher.wake.wait())
+                await self._env.clock.within(HEARTBEAT_INTERVAL_S, watcher.wake.wait())
             except TimeoutError:
                 await stream.send(codec.encode(WatchEvent(version=watcher.position)))
 
@@ -159,7 +159,7 @@ class Watches:
             event, *more = map(_event, batch)
             frame = codec.encode(redactor.apply(replace(event, more=tuple(more))))
             self._frames[key] = batch[0], frame
-            if len(self._frames) > FRAMES_KEPT:
+            if len(self._frames) > FRAME_CACHE_SIZE:
                 del self._frames[next(iter(self._frames))]
         return frame
 
@@ -173,7 +173,7 @@ def _limited_user() -> str:
 
 def pause_s(late_s: float) -> float:
     """Return the pause before the next batch, given how late the previous batch was woken."""
-    return min(WAKE_PAUSE_S + LATENESS_FACTOR * late_s, LONGEST_WAKE_PAUSE_S)
+    return min(WAKE_PAUSE_S + LATENESS_FACTOR * late_s, MAX_WAKE_PAUSE_S)
 
 
 def _batches(changes: Iterable[Change], size: int) -> Iterator[tuple[Change, ...]]:
@@ -205,6 +205,6 @@ def _event(change: Change) -> WatchEvent:
     if isinstance(row, Config):
         row = without_data(row)
     elif isinstance(row, Secret):
-        row = shown(row)
+        row = to_secret_view(row)
     field = next(name for name, kind in KINDS.items() if isinstance(change.row, kind))
     return WatchEvent(version=change.version, action=change.action, **{field: row})

@@ -12,11 +12,11 @@ from dataclasses import dataclass
 from skep.api import codec
 from skep.domain.base import NodeId
 from skep.domain.messages.control import DiagnoseNetworkRequest, DiagnoseNetworkResponse
-from skep.domain.messages.endpoints import NetworkQuestion
+from skep.domain.messages.endpoints import NetworkQuery
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Task
 from skep.errors import CallError, Code
-from skep.manager.diagnose.core.compare import compared, merged
+from skep.manager.diagnose.core.compare import compare_nodes, merge_responses
 from skep.manager.dispatcher.core.nodes import node_name
 from skep.manager.endpoints.service import EndpointServer
 from skep.manager.leader.client import LeaderClient
@@ -29,13 +29,13 @@ METHOD = "skep.v1.Control/DiagnoseNetwork"
 PART_METHOD = "skep.v1.Managers/Diagnose"
 # Long enough to read the kernel's tables and probe a dozen endpoints, but short enough that a hung
 # netproxy does not stall the call.
-ANSWER_S = 4.0
+NETPROXY_TIMEOUT_S = 4.0
 # The netproxy timeout, plus time for the response to travel back.
 PART_DEADLINE_S = 5.0
 
 
 @dataclass(eq=False)
-class Diagnoses:
+class DiagnoseHandler:
     """Serves Control/DiagnoseNetwork."""
 
     env: Env
@@ -46,50 +46,54 @@ class Diagnoses:
 
     def handlers(self) -> dict[str, CallHandler]:
         """Return the handlers for the client-facing and manager-to-manager calls."""
-        return {METHOD: self._whole, PART_METHOD: self._part}
+        return {METHOD: self._diagnose_cluster, PART_METHOD: self._diagnose_local}
 
-    async def _whole(self, data: bytes) -> bytes:
+    async def _diagnose_cluster(self, data: bytes) -> bytes:
         request = codec.decode(DiagnoseNetworkRequest, data)
         nodes = {node.id: node for node in self.store.tables.all(Node)}
-        source_node_id = self._asked(request)
+        source_node_id = self._source_node(request)
         peer_addresses = sorted(
             {node.control_address for node in nodes.values() if node.control_address}
             - {self.own_address}
         )
         queries = [
-            self.env.spawn("diagnose", self._ask(request)),
-            *(self.env.spawn("diagnose", self._ask_manager(a, data)) for a in peer_addresses),
+            self.env.spawn("diagnose", self._query_netproxies(request)),
+            *(self.env.spawn("diagnose", self._query_manager(a, data)) for a in peer_addresses),
         ]
         await asyncio.wait(queries)
-        response = merged(query.result() for query in queries)
+        response = merge_responses(query.result() for query in queries)
         expected = (
             nodes
             if source_node_id is None
             else {i: n for i, n in nodes.items() if i == source_node_id}
         )
-        result = compared(response, expected, self.endpoints.feed.last_change)
+        result = compare_nodes(response, expected, self.endpoints.feed.last_change)
         return codec.encode(result)
 
-    async def _part(self, data: bytes) -> bytes:
-        return codec.encode(await self._ask(codec.decode(DiagnoseNetworkRequest, data)))
+    async def _diagnose_local(self, data: bytes) -> bytes:
+        return codec.encode(
+            await self._query_netproxies(codec.decode(DiagnoseNetworkRequest, data))
+        )
 
-    async def _ask(self, request: DiagnoseNetworkRequest) -> DiagnoseNetworkResponse:
+    async def _query_netproxies(self, request: DiagnoseNetworkRequest) -> DiagnoseNetworkResponse:
         task = self._task(request)
-        question = NetworkQuestion(
+        question = NetworkQuery(
             id=self.env.ids.new_id(),
             name=request.name,
             task_id=None if task is None else task.id,
         )
         node_id = None if task is None else task.node_id
-        diagnoses, silent = await self.endpoints.ask(question, node_id, ANSWER_S)
+        diagnoses, silent = await self.endpoints.query(question, node_id, NETPROXY_TIMEOUT_S)
         names = (node_name(self.store.tables, silent_id) for silent_id in silent)
         return DiagnoseNetworkResponse(
             version=self.store.version,
             diagnoses=diagnoses,
-            silent=tuple((name, f"did not respond within {ANSWER_S:g} s") for name in names),
+            unresponsive=tuple(
+                (name, f"did not respond within {NETPROXY_TIMEOUT_S:g} s") for name in names
+            ),
         )
 
-    async def _ask_manager(self, address: str, data: bytes) -> DiagnoseNetworkResponse:
+    async def _query_manager(self, address: str, data: bytes) -> DiagnoseNetworkResponse:
         try:
             response = await self.leader.call(
                 address, PART_METHOD, data, deadline_s=PART_DEADLINE_S
@@ -99,7 +103,7 @@ class Diagnoses:
             return DiagnoseNetworkResponse(version=0)
         return codec.decode(DiagnoseNetworkResponse, response)
 
-    def _asked(self, request: DiagnoseNetworkRequest) -> NodeId | None:
+    def _source_node(self, request: DiagnoseNetworkRequest) -> NodeId | None:
         """Return the node of the task that resolves the name, or None to diagnose all nodes.
 
         Raises:

@@ -46,31 +46,31 @@ from skep.manager.dispatcher.core.nodes import (
     directive_for,
     nodes_with_new_directive,
     record_managers,
-    volume_deleted,
+    record_volume_deletion,
 )
 from skep.manager.dispatcher.datagrams import HeartbeatServer
-from skep.manager.dispatcher.draining import Draining
-from skep.manager.dispatcher.nodestates import NodeStates, written
+from skep.manager.dispatcher.draining import DrainCoordinator
+from skep.manager.dispatcher.nodestates import NodeStates, try_write
 from skep.manager.dispatcher.reports import Reports
-from skep.manager.dispatcher.session import SESSIONS_AT_ONCE, Session, SessionHooks
+from skep.manager.dispatcher.session import SESSIONS_PER_ITERATION, Session, SessionHooks
 from skep.manager.endpoints.core.feed import EndpointFeed
-from skep.manager.identity.core.joining import record_founder
+from skep.manager.identity.core.joining import record_bootstrap_worker
 from skep.manager.rpc.handshake import receive_handshake
 from skep.manager.services.revisions import affects_stopping
 from skep.manager.store.core.command import Change
 from skep.manager.store.core.transaction import Transaction
 from skep.manager.store.store import Store
 from skep.runtime.actor import Actor, Mailbox
-from skep.runtime.env import Answer, Env, Stream, Timer
+from skep.runtime.env import Env, SendReply, Stream, Timer
 
 log = logging.getLogger(__name__)
 
 # How often to check for unresponsive nodes and drained tasks.
 TICK_S = 0.5
 # If a tick is later than this, the leader was too busy to receive heartbeats.
-PAUSE_S = 0.5
+PAUSE_THRESHOLD_S = 0.5
 # The kinds of rows that affect sessions.
-_FOLLOWED = (Authority, Image, Node, Registry, Service, StoragePool, Task)
+_WATCHED_KINDS = (Authority, Image, Node, Registry, Service, StoragePool, Task)
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,23 +98,23 @@ class Dispatcher(Actor[Tick]):
         me: NodeId,
         managers: tuple[ManagerRow, ...],
         on_scheduled_s: Callable[[float], None] = lambda seconds: None,
-        takes_datagrams: bool = False,
+        accept_datagrams: bool = False,
     ) -> None:
         super().__init__(env, mailbox)
         self._store = store
         self._term = term
         self._cluster_id = cluster_id
-        self._me = me
+        self._node_id = me
         self._managers = managers
         self._recorded: tuple[ManagerRow, ...] | None = None
         self._reports = Reports(store, term, on_scheduled_s)
         self._nodes = NodeStates(env, store, term, lambda node_id: self._sessions.get(node_id))
-        self._takes_datagrams = takes_datagrams
+        self._takes_datagrams = accept_datagrams
         self._datagrams: HeartbeatServer | None = None
-        self._draining = Draining(env.now, store, feed)
+        self._draining = DrainCoordinator(env.now, store, feed)
         self._netproxies, self._admission = NetproxyDuplicates(), Admission(env, store, term)
         self._sessions: dict[NodeId, Session] = {}
-        self._turns = asyncio.Semaphore(SESSIONS_AT_ONCE)
+        self._send_semaphore = asyncio.Semaphore(SESSIONS_PER_ITERATION)
         self._timer: Timer | None = None
         self._tick_at = 0.0
         self._unsubscribe: Callable[[], object] = lambda: None
@@ -123,18 +123,18 @@ class Dispatcher(Actor[Tick]):
 
     async def started(self) -> None:
         """Record the managers, and start a full grace period for every node."""
-        self._unsubscribe = self._store.subscribe(self._changed, _FOLLOWED)
+        self._unsubscribe = self._store.subscribe(self._changed, _WATCHED_KINDS)
         self._draining.nodes_changed()
-        await written("managers", self._record_managers())
+        await try_write("managers", self._record_managers())
         secret = heartbeat_secret(self._store.tables)
         if self._takes_datagrams and secret is not None:
             self._datagrams = self._heartbeat_server(secret)
         for node in self._store.tables.all(Node):
-            self._nodes.follow(node)
+            self._nodes.track(node)
         self._set_timer()
 
     def _heartbeat_server(self, secret: bytes) -> HeartbeatServer:
-        active = partial(self._active, is_session=True)
+        active = partial(self._mark_active, in_session=True)
         return HeartbeatServer(self.env, secret, self._nodes.liveness, self.session_of, active)
 
     async def stopped(self) -> None:
@@ -152,10 +152,10 @@ class Dispatcher(Actor[Tick]):
 
     async def handle(self, message: Tick) -> None:
         """Record the state changes that are caused by elapsed time."""
-        self._nodes.manager_active(self._me)
+        self._nodes.manager_active(self._node_id)
         await self._nodes.record_all()
         if self._recorded != self._managers:
-            await written("managers", self._record_managers())
+            await try_write("managers", self._record_managers())
         self._drain()
 
     def _set_timer(self) -> None:
@@ -164,7 +164,7 @@ class Dispatcher(Actor[Tick]):
 
     def _tick(self) -> None:
         late_s = self.env.now() - self._tick_at
-        if late_s > PAUSE_S:
+        if late_s > PAUSE_THRESHOLD_S:
             log.warning("this manager was too busy to receive heartbeats for %.1f s", late_s)
             self._nodes.liveness.paused(late_s)
         self._set_timer()
@@ -211,9 +211,9 @@ class Dispatcher(Actor[Tick]):
         for session in self._sessions.values():
             self._send_managers(session)
 
-    def _send_managers(self, session: Session, known: tuple[str, ...] = ()) -> None:
+    def _send_managers(self, session: Session, known_addresses: tuple[str, ...] = ()) -> None:
         addresses = tuple(manager.control_address for manager in self._managers)
-        if addresses != known:
+        if addresses != known_addresses:
             session.send(LeaderMessage(managers=ManagerAddresses(addresses=addresses)))
 
     def _send_directive(self, node_id: NodeId) -> None:
@@ -249,29 +249,29 @@ class Dispatcher(Actor[Tick]):
         checked = await self._admission.check(request, is_live=is_live)
         session_id = SessionId(self.env.ids.new_id())
         # Do this before the write, so that a slow write does not make the node look unresponsive.
-        self._active(node_id)
+        self._mark_active(node_id)
         caller = current_caller.get()
 
         def write(tx: Transaction) -> None:
             self._admission.admit(tx, request, checked)
-            record_founder(tx, caller)
+            record_bootstrap_worker(tx, caller)
 
         await self._store.update(write, term=self._term)
         if self._datagrams is not None:
             self._datagrams.registered(node_id)
         hooks = SessionHooks(
-            active=lambda: self._active(node_id, is_session=True),
-            store=lambda batch: self._reports.take(node_id, session_id, batch),
+            active=lambda: self._mark_active(node_id, in_session=True),
+            store=lambda batch: self._reports.commit(node_id, session_id, batch),
             volume_deleted=lambda deleted: self._store.update(
-                partial(volume_deleted, node_id=node_id, deleted=deleted), term=self._term
+                partial(record_volume_deletion, node_id=node_id, deleted=deleted), term=self._term
             ),
-            lacking=lambda sent, has_new_policies: sent.update(
+            pending_assignments=lambda sent, has_new_policies: sent.update(
                 self._store.tables.tasks_of_node(node_id),
                 Dependencies(self._store.tables),
                 has_new_policies=has_new_policies,
             ),
             drained=lambda task_ids: self._draining.drained(node_id, task_ids),
-            turns=self._turns,
+            semaphore=self._send_semaphore,
         )
         session = Session(self.env, node_id, session_id, stream, hooks, active_at=self.env.now())
         old = self._sessions.get(node_id)
@@ -332,7 +332,7 @@ class Dispatcher(Actor[Tick]):
         if (session := self._sessions.get(node_id)) is not None:
             session.send(message)
 
-    async def ask_image(self, node_id: NodeId, question: ImageRequest) -> ImageResponse:
+    async def query_image(self, node_id: NodeId, request: ImageRequest) -> ImageResponse:
         """Query an image registry through a node.
 
         The node may never respond, so the caller must set a deadline.
@@ -343,22 +343,22 @@ class Dispatcher(Actor[Tick]):
         session = self._sessions.get(node_id)
         if session is None:
             raise Retryable(f"node {node_id} is not connected")
-        return await session.ask(question)
+        return await session.query_image(request)
 
-    def receive_datagram(self, data: bytes, answer: Answer) -> None:
+    def receive_datagram(self, data: bytes, respond: SendReply) -> None:
         """Process a datagram that may be a worker's heartbeat."""
         if self._datagrams is not None:
-            self._datagrams.receive(data, answer)
+            self._datagrams.receive(data, respond)
 
-    def _active(self, node_id: NodeId, *, is_session: bool = False) -> None:
+    def _mark_active(self, node_id: NodeId, *, in_session: bool = False) -> None:
         """Record activity from a node. `in_session` means that it came from the current session."""
         now = self.env.now()
-        if is_session:
+        if in_session:
             self._admission.rivals.session_active(now, node_id)
         session = self._sessions.get(node_id)
         if session is not None:
             session.active_at = now
-            if is_session and self._datagrams is not None:
+            if in_session and self._datagrams is not None:
                 self._datagrams.heartbeats.session_active(node_id, session.session_id)
         self._nodes.liveness.active(now, node_id)
         node = self._store.tables.get(Node, node_id)
@@ -404,7 +404,7 @@ class Dispatcher(Actor[Tick]):
     def _node_changed(self, node: Node, old: Object | None) -> None:
         self._draining.nodes_changed()
         if old is None:
-            self._nodes.follow(node)
+            self._nodes.track(node)
         elif old is not node:
             self._nodes.changed(node)
         else:

@@ -79,7 +79,7 @@ class Admission:
                 f"node {node.id} already has a live session; if its state directory was copied to "
                 "this machine, see 'skep node ls'"
             )
-        if reason := machines.why_must_wait(tables, node, claim, verdict):
+        if reason := machines.wait_reason(tables, node, claim, verdict):
             raise _must_wait(reason)
         self.rivals.admitted(*rival)
         return node
@@ -128,5 +128,5 @@ def _require_unchanged(tx: Transaction, checked: Node) -> Node:
     return node
 
 
-def _must_wait(why: str) -> CallError:
-    return CallError(Code.UNAVAILABLE, f"{why}; waiting to register")
+def _must_wait(reason: str) -> CallError:
+    return CallError(Code.UNAVAILABLE, f"{reason}; waiting to register")

@@ -8,7 +8,7 @@ from skep.domain.base import NodeId, SessionId
 from skep.domain.messages.heartbeats import HeartbeatDatagram, Sender
 from skep.manager.dispatcher.core.heartbeats import Heartbeats, Invitations
 from skep.manager.dispatcher.core.liveness import Liveness
-from skep.runtime.env import Answer, Env
+from skep.runtime.env import Env, SendReply
 
 
 class HeartbeatServer:
@@ -33,9 +33,9 @@ class HeartbeatServer:
         self._liveness = liveness
         self._session_of = session_of
         self._active = active
-        self._invitations = Invitations[tuple[HeartbeatDatagram, Answer]]()
+        self._invitations = Invitations[tuple[HeartbeatDatagram, SendReply]]()
 
-    def receive(self, data: bytes, answer: Answer) -> None:
+    def receive(self, data: bytes, respond: SendReply) -> None:
         """Process a datagram that may be a worker's heartbeat."""
         heartbeat = self.heartbeats.read(data)
         if heartbeat is None:
@@ -43,26 +43,26 @@ class HeartbeatServer:
         session_id = self._session_of(heartbeat.node_id)
         if heartbeat.sender is Sender.SEEKER:
             if session_id is None:  # Otherwise this is a delayed datagram.
-                self._seeking(heartbeat, answer)
+                self._handle_seeker(heartbeat, respond)
         elif session_id == heartbeat.session_id:
             self._active(heartbeat.node_id)
-            answer(self.heartbeats.answer(heartbeat))
+            respond(self.heartbeats.build_response(heartbeat))
 
     def registered(self, node_id: NodeId) -> None:
         """Record that a worker has registered, and invite the next one."""
         self._invitations.registered(node_id)
         if invited := self._invitations.invite_next(self._env.now()):
             heartbeat, respond = invited
-            respond(self.heartbeats.answer(heartbeat))
+            respond(self.heartbeats.build_response(heartbeat))
 
-    def _seeking(self, heartbeat: HeartbeatDatagram, answer: Answer) -> None:
+    def _handle_seeker(self, heartbeat: HeartbeatDatagram, respond: SendReply) -> None:
         now, node_id = self._env.now(), heartbeat.node_id
         is_invited = self._invitations.invite(now, node_id)
         has_to_wait = self._invitations.has_to_wait(node_id)
         self._liveness.seeking(now, node_id, has_to_wait=has_to_wait)
         if is_invited:
-            answer(self.heartbeats.answer(heartbeat))
+            respond(self.heartbeats.build_response(heartbeat))
         elif has_to_wait:
-            self._invitations.enqueue(now, node_id, (heartbeat, answer))
-            if self.heartbeats.is_answer_due(heartbeat):
-                answer(self.heartbeats.answer(heartbeat, Sender.BUSY_LEADER))
+            self._invitations.enqueue(now, node_id, (heartbeat, respond))
+            if self.heartbeats.should_respond(heartbeat):
+                respond(self.heartbeats.build_response(heartbeat, Sender.BUSY_LEADER))

@@ -10,7 +10,7 @@ from skep.domain.messages.managers import NetproxyProgress
 from skep.domain.rows.nodes import Node, NodeState
 from skep.domain.rows.problems import Problem
 from skep.domain.rows.states import DesiredState
-from skep.manager.dispatcher.core.drain import DrainWatch, port_problems
+from skep.manager.dispatcher.core.drain import DrainTracker, port_problems
 from skep.manager.endpoints.core.feed import EndpointFeed
 from skep.manager.store.store import Store
 
@@ -23,19 +23,19 @@ class DrainedTasks:
     is_waiting: bool = False
 
 
-class Draining:
+class DrainCoordinator:
     """Drain state, derived from netproxy reports and the store. `now` returns the current time."""
 
     def __init__(self, now: Callable[[], float], store: Store, feed: EndpointFeed) -> None:
         self._now = now
         self._store = store
         self._feed = feed
-        self._watch = DrainWatch(now())
+        self._tracker = DrainTracker(now())
         self._nodes: tuple[NodeId, ...] | None = None
 
     def reported(self, manager_id: NodeId, netproxies: tuple[NetproxyProgress, ...]) -> None:
         """Process the progress of the netproxies connected to one manager."""
-        self._watch.reported(self._now(), manager_id, netproxies)
+        self._tracker.reported(self._now(), manager_id, netproxies)
 
     def nodes_changed(self) -> None:
         """Invalidate the cached list of nodes that run a netproxy."""
@@ -44,28 +44,28 @@ class Draining:
     def is_applied_everywhere(self, service_id: ServiceId) -> bool:
         """Return whether every live netproxy has applied a service's current endpoints."""
         version = self._feed.changed_at(service_id)
-        return self._watch.applied_everywhere(self._now(), self._netproxy_nodes(), version)
+        return self._tracker.applied_everywhere(self._now(), self._netproxy_nodes(), version)
 
-    def drained(self, node_id: NodeId, known: set[TaskId]) -> DrainedTasks:
+    def drained(self, node_id: NodeId, already_drained: set[TaskId]) -> DrainedTasks:
         """Return a node's stopping tasks that have drained, excluding `already_drained`."""
         stopping = [
             task
             for task in self._store.tables.tasks_of_node(node_id)
             if task.desired_state in (DesiredState.SHUTDOWN, DesiredState.REMOVE)
-            and task.id not in known
+            and task.id not in already_drained
             and not task.is_terminal
         ]
         ready = tuple(
             task.id
             for task in stopping
-            if not self._feed.serves(task) and self.is_applied_everywhere(task.service_id)
+            if not self._feed.has_endpoint(task) and self.is_applied_everywhere(task.service_id)
         )
         return DrainedTasks(ready, is_waiting=len(ready) < len(stopping))
 
     def ingress_problems(self, service_name: str) -> tuple[Problem, ...]:
         """Return the problems that make a service's published ports unreachable on some nodes."""
         tables, nodes = self._store.tables, self._netproxy_nodes()
-        return port_problems(tables, self._watch, self._now(), service_name, nodes)
+        return port_problems(tables, self._tracker, self._now(), service_name, nodes)
 
     def _netproxy_nodes(self) -> tuple[NodeId, ...]:
         if self._nodes is None:

@@ -10,21 +10,21 @@ from typing import TypeVar
 from skep.domain.base import NodeId
 from skep.domain.rows.nodes import Node, NodeState
 from skep.errors import CallError, Code, Retryable
-from skep.manager.dispatcher.core.liveness import Liveness, first_end_s, mark_ended
+from skep.manager.dispatcher.core.liveness import Liveness, mark_fenced_tasks, min_fencing_delay_s
 from skep.manager.dispatcher.core.nodes import set_state
-from skep.manager.dispatcher.reports import REPORTS_AT_ONCE
+from skep.manager.dispatcher.reports import REPORTS_PER_COMMAND
 from skep.manager.dispatcher.session import Session
 from skep.manager.store.store import OutcomeUnknown, Store
-from skep.runtime.actor import all_done
+from skep.runtime.actor import run_concurrently
 from skep.runtime.env import Env
 
 log = logging.getLogger(__name__)
 
 # Maximum number of node states written concurrently.
-NODES_AT_ONCE = 100
+MAX_CONCURRENT_WRITES = 100
 # A lost node's tasks are checked when one of them is due to be fenced, and otherwise at this
 # interval. Thousands of nodes may be down for days.
-LOOK_AGAIN_S = 30.0
+RECHECK_INTERVAL_S = 30.0
 
 T = TypeVar("T")
 
@@ -48,7 +48,7 @@ class NodeStates:
         # Time until which a lost node needs no write, unless it recovers.
         self._quiet_until: dict[NodeId, float] = {}
 
-    def follow(self, node: Node) -> None:
+    def track(self, node: Node) -> None:
         """Start waiting for a stored node to register."""
         self.liveness.expect(self._env.now(), node.id)
         self.changed(node)
@@ -78,8 +78,8 @@ class NodeStates:
         now = self._env.now()
         silent = dict.fromkeys(self.liveness.down(now))
         pending = (id_ for id_ in {**self._not_ready, **silent} if not self._is_quiet(now, id_))
-        while batch := tuple(itertools.islice(pending, NODES_AT_ONCE)):
-            await all_done(self._env, "node", map(self._record, batch))
+        while batch := tuple(itertools.islice(pending, MAX_CONCURRENT_WRITES)):
+            await run_concurrently(self._env, "node", map(self._record, batch))
 
     def _is_quiet(self, now: float, node_id: NodeId) -> bool:
         observed = self.liveness.state_of(now, node_id)
@@ -88,7 +88,7 @@ class NodeStates:
 
     async def _record(self, node_id: NodeId) -> None:
         await self.record(node_id)
-        await self._record_ended(node_id)
+        await self._record_fenced_tasks(node_id)
 
     async def record(self, node_id: NodeId) -> None:
         """Write a node's observed state if it differs from the stored state.
@@ -102,38 +102,39 @@ class NodeStates:
             return
         session = self._session_of(node_id)
         write = self._store.update(
-            lambda tx: set_state(tx, node_id, observed.state, observed.why), term=self._term
+            lambda tx: set_state(tx, node_id, observed.state, observed.reason), term=self._term
         )
-        if not await written(f"node={node_id} to={observed.state.value}", write):
+        if not await try_write(f"node={node_id} to={observed.state.value}", write):
             return
-        log.info("node=%s to=%s why=%s", node_id, observed.state.value, observed.why)
+        log.info("node=%s to=%s why=%s", node_id, observed.state.value, observed.reason)
         if observed.state is NodeState.DOWN and session is not None:
             # The state of the node's tasks is now unknown. A new session makes the worker report
             # them all.
             session.end(
-                CallError(Code.UNAVAILABLE, f"this node was {observed.why}; register again")
+                CallError(Code.UNAVAILABLE, f"this node was {observed.reason}; register again")
             )
 
-    async def _record_ended(self, node_id: NodeId) -> None:
+    async def _record_fenced_tasks(self, node_id: NodeId) -> None:
         """Mark the tasks on a lost node that its worker must have stopped by now."""
         view, node = self._store.tables, self._store.tables.get(Node, node_id)
         silent_s = self.liveness.silent_s(self._env.now(), node_id)
         if node is None or node.state is not NodeState.DOWN:
             return
-        if (remaining_s := first_end_s(view, node_id) - silent_s) > 0.0:
-            self._quiet_until[node_id] = self._env.now() + min(remaining_s, LOOK_AGAIN_S)
+        if (remaining_s := min_fencing_delay_s(view, node_id) - silent_s) > 0.0:
+            self._quiet_until[node_id] = self._env.now() + min(remaining_s, RECHECK_INTERVAL_S)
             return
         write = self._store.update(
-            lambda tx: mark_ended(tx, node_id, silent_s, REPORTS_AT_ONCE), term=self._term
+            lambda tx: mark_fenced_tasks(tx, node_id, silent_s, REPORTS_PER_COMMAND),
+            term=self._term,
         )
-        for task in await written(f"node={node_id} fenced tasks", write) or ():
+        for task in await try_write(f"node={node_id} fenced tasks", write) or ():
             log.info("task=%s slot=%s to=orphaned why=%.1f s silent", task.id, task.name, silent_s)
 
 
-async def written(what: str, write: Awaitable[T]) -> T | None:
+async def try_write(description: str, write: Awaitable[T]) -> T | None:
     """Await a write and return its result, or None if it failed. The next tick retries it."""
     try:
         return await write
     except (Retryable, OutcomeUnknown) as error:
-        log.warning("failed to write %s why=%s", what, error)
+        log.warning("failed to write %s why=%s", description, error)
         return None

@@ -17,7 +17,7 @@ from skep.manager.store.store import Store
 log = logging.getLogger(__name__)
 
 # Maximum statuses per command. More might not fit if their messages have the maximum length.
-REPORTS_AT_ONCE = 150
+REPORTS_PER_COMMAND = 150
 
 
 @dataclass(frozen=True)
@@ -31,11 +31,11 @@ class Reports:
     term: int
     on_scheduled_s: Callable[[float], None]
 
-    async def take(self, node_id: NodeId, session_id: SessionId, batch: StatusBatch) -> None:
+    async def commit(self, node_id: NodeId, session_id: SessionId, batch: StatusBatch) -> None:
         """Commit a batch of statuses and log the changes."""
         previous: list[Task] = []
-        for start in range(0, len(batch.reports), REPORTS_AT_ONCE):
-            reports = batch.reports[start : start + REPORTS_AT_ONCE]
+        for start in range(0, len(batch.reports), REPORTS_PER_COMMAND):
+            reports = batch.reports[start : start + REPORTS_PER_COMMAND]
             previous += await self.store.update(
                 partial(store_reports, node_id=node_id, session_id=session_id, reports=reports),
                 term=self.term,
@@ -50,4 +50,4 @@ class Reports:
             log.info("task=%s slot=%s from=%s to=%s why=%s", new.id, new.name, *states, reason)
             was_running = old.status.state is TaskState.RUNNING
             if not was_running and new.status.state is TaskState.RUNNING:
-                self.on_scheduled_s((self.store.wall_ns - new.created_ns) / SECOND_NS)
+                self.on_scheduled_s((self.store.wall_ns - new.created_at_ns) / SECOND_NS)

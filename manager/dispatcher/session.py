@@ -39,7 +39,7 @@ MESSAGES_LIMIT = 256
 # Number of sessions that compute their changes in one event loop iteration. A single commit may
 # affect a thousand workers, and Raft messages must still get through. Waiting sessions also batch
 # their changes: with a limit of 16, starting 30,000 tasks took 50% longer.
-SESSIONS_AT_ONCE = 4
+SESSIONS_PER_ITERATION = 4
 # Changes within this interval are sent together.
 COALESCE_S = 0.005
 
@@ -54,11 +54,13 @@ class SessionHooks:
     """Commits task statuses."""
     volume_deleted: Callable[[VolumeDeleted], Awaitable[None]]
     """Commits the result of deleting a removed volume's files."""
-    lacking: Callable[[SentAssignments, bool], list[AssignmentSet]]
+    pending_assignments: Callable[[SentAssignments, bool], list[AssignmentSet]]
     """Returns the assignments to send. See `SentAssignments.update`."""
     drained: Callable[[set[TaskId]], DrainedTasks]
     """Returns the drained tasks, excluding the given ones."""
-    turns: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(SESSIONS_AT_ONCE))
+    semaphore: asyncio.Semaphore = field(
+        default_factory=lambda: asyncio.Semaphore(SESSIONS_PER_ITERATION)
+    )
     """Shared by all sessions, to limit how many compute their changes at once."""
 
 
@@ -82,7 +84,7 @@ class Session:
     _is_changed: bool = False
     _has_new_policies: bool = False
     _drained: set[TaskId] = field(default_factory=set)
-    _questions: dict[str, Reply[ImageResponse]] = field(default_factory=dict)
+    _image_requests: dict[str, Reply[ImageResponse]] = field(default_factory=dict)
     _end: CallError | None = None
 
     def changed(self, *, has_new_policies: bool = False) -> None:
@@ -107,7 +109,7 @@ class Session:
         self._messages.append(message)
         self._wake.set()
 
-    async def ask(self, question: ImageRequest) -> ImageResponse:
+    async def query_image(self, request: ImageRequest) -> ImageResponse:
         """Send an image query to the worker and return its response.
 
         The worker may never respond, so the caller must set a deadline.
@@ -115,16 +117,16 @@ class Session:
         Raises:
             Retryable: The session closed before the worker responded.
         """
-        reply = self._questions[question.request_id] = Reply()
+        reply = self._image_requests[request.request_id] = Reply()
         try:
-            self.send(LeaderMessage(image=question))
+            self.send(LeaderMessage(image=request))
             return await reply.wait()
         finally:
-            del self._questions[question.request_id]
+            del self._image_requests[request.request_id]
 
-    def end(self, why: CallError) -> None:
+    def end(self, error: CallError) -> None:
         """Close the session with an error."""
-        self._end = why
+        self._end = error
         self._wake.set()
 
     async def run(self) -> None:
@@ -144,7 +146,7 @@ class Session:
                     await self.env.clock.sleep(COALESCE_S)
         finally:
             reader.cancel()
-            for reply in self._questions.values():
+            for reply in self._image_requests.values():
                 reply.fail(Retryable(f"the session with node {self.node_id} was closed"))
         error = None if reader.cancelled() or not reader.done() else reader.exception()
         if self._end is not None or error is not None:
@@ -155,9 +157,9 @@ class Session:
             await self._send(self._messages.popleft())
 
     async def _send_changes(self) -> None:
-        async with self.hooks.turns:
+        async with self.hooks.semaphore:
             has_new_policies, self._has_new_policies = self._has_new_policies, False
-            assignments = self.hooks.lacking(self.sent, has_new_policies)
+            assignments = self.hooks.pending_assignments(self.sent, has_new_policies)
             self._drained &= self.sent.tasks.keys()
             drained = self.hooks.drained(self._drained)
             self.is_draining = drained.is_waiting
@@ -182,8 +184,8 @@ class Session:
                 self.send(LeaderMessage(stored=StatusesStored(number=message.statuses.number)))
             elif message.volume is not None:
                 await self.hooks.volume_deleted(message.volume)
-            elif message.image is not None and message.image.request_id in self._questions:
-                self._questions[message.image.request_id].set(_validated(message.image))
+            elif message.image is not None and message.image.request_id in self._image_requests:
+                self._image_requests[message.image.request_id].set(_validated(message.image))
 
     async def _send(self, message: LeaderMessage) -> None:
         await self.stream.send(codec.encode(message))

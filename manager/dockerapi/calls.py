@@ -15,10 +15,10 @@ from skep.manager.dockerapi.core.errors import NO_LEADER
 A = TypeVar("A", bound=Struct)
 
 # Shorter than clients' timeouts. Few clients retry by themselves.
-PATIENCE_S = 10.0
-PAUSE_S = 0.1
+RETRY_TIMEOUT_S = 10.0
+RETRY_INTERVAL_S = 0.1
 # Most clients time out after 60 s.
-REMOVAL_S = 50.0
+REMOVAL_TIMEOUT_S = 50.0
 
 
 class Calls:
@@ -37,7 +37,7 @@ class Calls:
         the request reached the old leader, because the request ID makes it idempotent.
         """
         env, last_error = self._context.env, ""
-        deadline = env.now() + PATIENCE_S
+        deadline = env.now() + RETRY_TIMEOUT_S
         while env.now() < deadline:
             try:
                 response = await self._context.channel.call(method, request, kind)
@@ -46,12 +46,12 @@ class Calls:
                     raise
                 last_error = error.message
             else:
-                await self._context.freshness.wait(has_written=True)
+                await self._context.barrier.wait(after_write=True)
                 return response
-            await env.clock.sleep(PAUSE_S)
+            await env.clock.sleep(RETRY_INTERVAL_S)
         raise CallError(Code.UNAVAILABLE, f"{NO_LEADER} ({last_error})")
 
-    async def until(self, is_done: Callable[[], bool]) -> None:
+    async def wait_until(self, is_done: Callable[[], bool]) -> None:
         """Wait until `is_done` returns True, or until the removal timeout expires."""
         changed = asyncio.Event()
 
@@ -63,6 +63,6 @@ class Calls:
         unsubscribe = self._context.store.subscribe(lambda _: changed.set())
         try:
             with contextlib.suppress(TimeoutError):
-                await self._context.env.clock.within(REMOVAL_S, wait())
+                await self._context.env.clock.within(REMOVAL_TIMEOUT_S, wait())
         finally:
             unsubscribe()

@@ -17,7 +17,7 @@ A = TypeVar("A", bound=Struct)
 FRAMES_LIMIT = 8
 
 
-class OwnChannel:
+class LocalChannel:
     """A channel that calls this process's handlers directly.
 
     Each call is authorized for `skep.domain.identity.current_caller`, like an external call.
@@ -28,7 +28,7 @@ class OwnChannel:
         self._service = service
         self.meter = service.meter
 
-    def allow(self, method: str, request: bytes = b"") -> None:
+    def authorize(self, method: str, request: bytes = b"") -> None:
         """Raise CallError unless the caller is allowed to make this call."""
         if self._service.authorize is not None:
             self._service.authorize(method, request)
@@ -38,24 +38,24 @@ class OwnChannel:
 
         The handler's CallError, Rejected and Retryable exceptions propagate to the caller.
         """
-        return codec.decode(kind, await self.answer(method, codec.encode(request)))
+        return codec.decode(kind, await self.call_raw(method, codec.encode(request)))
 
-    async def answer(self, method: str, request: bytes) -> bytes:
+    async def call_raw(self, method: str, request: bytes) -> bytes:
         """Make a unary call with an encoded request, and return the encoded response."""
-        self.allow(method, request)
+        self.authorize(method, request)
         return await self._service.calls[method](request)
 
-    def open(self, method: str) -> OwnStream:
+    def open(self, method: str) -> LocalStream:
         """Open a stream, which the caller must close.
 
         Raises:
             CallError: The caller is not authorized.
         """
-        self.allow(method)
-        return OwnStream(self._env, method, self._service.streams[method])
+        self.authorize(method)
+        return LocalStream(self._env, method, self._service.streams[method])
 
 
-class OwnStream:
+class LocalStream:
     """The client side of a stream to an in-process handler."""
 
     peer = "this manager"
@@ -65,13 +65,13 @@ class OwnStream:
         self._sent: asyncio.Queue[bytes | None] = asyncio.Queue(FRAMES_LIMIT)
         self._received: asyncio.Queue[bytes | None] = asyncio.Queue(FRAMES_LIMIT)
         self._error: Exception | None = None
-        self._is_over = False
+        self._is_closed = False
         task = env.spawn(f"gateway/{method}", self._serve(handler))
         self._task: asyncio.Task[None] | None = task
 
     async def _serve(self, handler: StreamHandler) -> None:
         try:
-            await handler(_HandlersEnd(self._sent, self._received))
+            await handler(_HandlerStream(self._sent, self._received))
         except StreamBroken:
             pass
         except (Rejected, Retryable) as error:
@@ -85,16 +85,16 @@ class OwnStream:
 
     async def receive(self) -> bytes | None:
         """Return the next frame, or None at the end of the stream. Re-raises handler errors."""
-        frame = None if self._is_over else await self._received.get()
+        frame = None if self._is_closed else await self._received.get()
         if frame is None:
-            self._is_over = True
+            self._is_closed = True
             if self._error is not None:
                 raise self._error
         return frame
 
     async def close(self) -> None:
         """Cancel the handler. Safe to call more than once."""
-        self._is_over = True
+        self._is_closed = True
         if self._task is not None:
             self._task.cancel()
             # A canceled task keeps references to whatever it was using, such as a connection to the
@@ -102,7 +102,7 @@ class OwnStream:
             self._task = None
 
 
-class _HandlersEnd:
+class _HandlerStream:
     peer = "the gateway"
     certificate = b""
 

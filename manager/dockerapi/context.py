@@ -15,13 +15,13 @@ from skep.domain.messages.control import GetClusterRequest, GetClusterResponse
 from skep.domain.messages.managers import ListManagersRequest, ListManagersResponse
 from skep.domain.rows.objects import Config, Object, Secret
 from skep.errors import CallError, Code, Rejected, Retryable
-from skep.manager.authorization.core.audit import Note, discard, note_denials
+from skep.manager.authorization.core.audit import RecordCall, discard, record_denials
 from skep.manager.authorization.core.permissions import check_rows, limited_user
 from skep.manager.authorization.core.redaction import RedactedView, Redactor
 from skep.manager.control.pauses import with_pauses
-from skep.manager.dockerapi.channel import OwnChannel
+from skep.manager.dockerapi.channel import LocalChannel
 from skep.manager.dockerapi.core.facts import Facts
-from skep.manager.dockerapi.core.filters import Filters, sift
+from skep.manager.dockerapi.core.filters import Filters, scan
 from skep.manager.leader.bootstrap import ManagerConfig
 from skep.manager.leader.client import LeaderClient, catch_up
 from skep.manager.store.core.tables import Tables, View
@@ -41,10 +41,10 @@ class Context:
     store: Store
     leader: LeaderClient
     config: ManagerConfig
-    channel: OwnChannel
-    freshness: Freshness
+    channel: LocalChannel
+    barrier: ReadBarrier
     reachability: Reachability
-    note: Note = discard
+    note: RecordCall = discard
 
     @property
     def tables(self) -> Tables:
@@ -60,7 +60,7 @@ class Context:
             cluster_id=self.config.cluster_id,
             release=self.config.release,
             kernel=platform.release(),
-            problem=self.freshness.problem,
+            problem=self.barrier.problem,
             unreachable=self.reachability.unreachable,
         )
 
@@ -77,17 +77,17 @@ class Context:
 
     async def select(self, kind: type[R], filters: Filters) -> list[R]:
         """Like `skep.manager.dockerapi.core.filters.select`, but yield to the event loop."""
-        rows = sift(self.tables, kind, filters, self.facts)
+        rows = scan(self.tables, kind, filters, self.facts)
         return [row async for row in with_pauses(self.env, rows) if row is not None]
 
-    async def allow(self, method: str) -> None:
+    async def authorize(self, method: str) -> None:
         """Authorize a Skep API method for the caller, then wait until the store is current.
 
         Raises:
             CallError: The caller is not authorized, or the cluster state is not known yet.
         """
-        self.channel.allow(f"{CONTROL}{method}")
-        await self.freshness.wait()
+        self.channel.authorize(f"{CONTROL}{method}")
+        await self.barrier.wait()
         await self.channel.meter.wait()
 
     def check_owner(self, method: str, target: Config | Secret) -> None:
@@ -96,30 +96,30 @@ class Context:
         Raises:
             CallError: The target is not in one of the caller's stacks. The denial is logged.
         """
-        with note_denials(self.note, f"{CONTROL}{method}", target.name):
+        with record_denials(self.note, f"{CONTROL}{method}", target.name):
             if (user := limited_user(self.tables, current_caller.get())) is not None:
                 check_rows(self.tables, user, (target,))
 
 
-def context_of(
+def create_context(
     env: Env, store: Store, leader: LeaderClient, config: ManagerConfig, service: Service
 ) -> Context:
     """Create the context for a manager that serves `service`."""
-    channel, barrier = OwnChannel(env, service), Freshness(env, store, leader)
+    channel, barrier = LocalChannel(env, service), ReadBarrier(env, store, leader)
     reachability = Reachability(env, channel)
     return Context(env, store, leader, config, channel, barrier, reachability)
 
 
-FRESHNESS_METHOD = "skep.v1.Control/GetCluster"
+BARRIER_METHOD = "skep.v1.Control/GetCluster"
 # Maximum time before a write made through another manager becomes visible. Traefik sends hundreds
 # of requests in a row, and one call to the leader covers all of them.
-FRESHNESS_AGE_S = 0.1
+MAX_STALENESS_S = 0.1
 # Time between attempts while there is no quorum. Callers are not blocked in between.
-PAUSE_S = 1.0
+RETRY_INTERVAL_S = 1.0
 DEADLINE_S = 2.0
 
 
-class Freshness:
+class ReadBarrier:
     """Blocks reads until the local store has caught up with the leader.
 
     While there is no leader, the last known state is served: services keep running, and an empty
@@ -131,19 +131,19 @@ class Freshness:
         self._env = env
         self._store = store
         self._leader = leader
-        self._has_been = False
-        self._current_at: float | None = None
+        self._has_synced = False
+        self._synced_at: float | None = None
         self._failed_at: float | None = None
-        self._asked_at = -math.inf
-        self._why = ""
-        self._turn = asyncio.Lock()
+        self._sync_started_at = -math.inf
+        self._problem = ""
+        self._lock = asyncio.Lock()
 
     @property
     def problem(self) -> str:
         """The reason the store may be stale, or "" if the last sync succeeded."""
-        return self._why
+        return self._problem
 
-    async def wait(self, *, has_written: bool = False) -> None:
+    async def wait(self, *, after_write: bool = False) -> None:
         """Wait until reads can be served.
 
         Args:
@@ -152,46 +152,46 @@ class Freshness:
         Raises:
             CallError: The store has never caught up, and the leader cannot be reached.
         """
-        if not has_written and self._is_fresh():
+        if not after_write and self._is_fresh():
             return
         called_at = self._env.now()
-        async with self._turn:
+        async with self._lock:
             # One sync covers every caller that arrived before it started.
-            is_covered = self._has_been and self._asked_at > called_at
-            if not (is_covered if has_written else self._is_fresh()):
-                await self._ask()
+            is_covered = self._has_synced and self._sync_started_at > called_at
+            if not (is_covered if after_write else self._is_fresh()):
+                await self._sync()
 
     def _is_fresh(self) -> bool:
         now = self._env.now()
-        if self._current_at is not None and now < self._current_at + FRESHNESS_AGE_S:
+        if self._synced_at is not None and now < self._synced_at + MAX_STALENESS_S:
             return True
-        is_paused = self._failed_at is not None and now < self._failed_at + PAUSE_S
-        return is_paused and self._has_been
+        is_paused = self._failed_at is not None and now < self._failed_at + RETRY_INTERVAL_S
+        return is_paused and self._has_synced
 
-    async def _ask(self) -> None:
-        self._asked_at = started_at = self._env.now()
+    async def _sync(self) -> None:
+        self._sync_started_at = started_at = self._env.now()
         # All callers wait for this call, so it must not be throttled under one user's quota.
         caller = current_caller.set(None)
         try:
-            if self._leader.is_here:
+            if self._leader.is_leader:
                 await catch_up(self._store)
             else:
                 request = codec.encode(GetClusterRequest())
-                data = await self._leader.forward(FRESHNESS_METHOD, request, deadline_s=DEADLINE_S)
-                await self._reach(codec.decode(GetClusterResponse, data).version)
+                data = await self._leader.forward(BARRIER_METHOD, request, deadline_s=DEADLINE_S)
+                await self._wait_for_version(codec.decode(GetClusterResponse, data).version)
         except (CallError, TimeoutError) as error:
-            self._why = str(error) or "timed out catching up with the leader"
-            self._current_at, self._failed_at = None, self._env.now()
-            if not self._has_been:
-                message = f"this manager has not synced the cluster state yet: {self._why}"
+            self._problem = str(error) or "timed out catching up with the leader"
+            self._synced_at, self._failed_at = None, self._env.now()
+            if not self._has_synced:
+                message = f"this manager has not synced the cluster state yet: {self._problem}"
                 raise CallError(Code.UNAVAILABLE, message) from None
             return
         finally:
             current_caller.reset(caller)
-        self._current_at, self._failed_at = started_at, None
-        self._has_been, self._why = True, ""
+        self._synced_at, self._failed_at = started_at, None
+        self._has_synced, self._problem = True, ""
 
-    async def _reach(self, version: int) -> None:
+    async def _wait_for_version(self, version: int) -> None:
         reached = asyncio.Event()
 
         def check_version(_: object = None) -> None:
@@ -216,25 +216,25 @@ FIRST_DEADLINE_S = 1.0
 class Reachability:
     """Tracks which managers are unreachable, refreshing while clients list nodes."""
 
-    def __init__(self, env: Env, channel: OwnChannel) -> None:
+    def __init__(self, env: Env, channel: LocalChannel) -> None:
         self._env = env
         self._channel = channel
-        self._looked_at: float | None = None
+        self._refreshed_at: float | None = None
         self.unreachable: frozenset[str] = frozenset()
         """Node IDs of the managers that did not respond to the last probe."""
 
     async def refresh(self) -> None:
         """Probe all managers unless the last result is recent. Only the first call blocks."""
-        is_first, now = self._looked_at is None, self._env.now()
-        if self._looked_at is not None and now < self._looked_at + REACHABILITY_AGE_S:
+        is_first, now = self._refreshed_at is None, self._env.now()
+        if self._refreshed_at is not None and now < self._refreshed_at + REACHABILITY_AGE_S:
             return
-        self._looked_at = now
-        probe = self._env.spawn("gateway/managers", self._ask())
+        self._refreshed_at = now
+        probe = self._env.spawn("gateway/managers", self._probe())
         if is_first:
             with contextlib.suppress(TimeoutError):
                 await self._env.clock.within(FIRST_DEADLINE_S, asyncio.shield(probe))
 
-    async def _ask(self) -> None:
+    async def _probe(self) -> None:
         with contextlib.suppress(CallError, Rejected, Retryable):
             response = await self._channel.call(
                 REACHABILITY_METHOD, ListManagersRequest(), ListManagersResponse

@@ -13,14 +13,14 @@ from skep.domain.messages.control import WatchAction
 from skep.domain.rows.objects import Object, Task
 from skep.manager.authorization.core.redaction import Redactor
 from skep.manager.control.pauses import with_pauses
-from skep.manager.dockerapi.core.objects import Kind
+from skep.manager.dockerapi.core.objects import Converter
 from skep.manager.store.core.command import Change
 from skep.manager.store.store import Store
 from skep.runtime.env import Env
 
 # Listing thousands of objects takes tens of milliseconds, or hundreds with a cold cache. Yield to
 # the event loop after each batch of this size.
-PART = 50
+BATCH_SIZE = 50
 
 Item = TypeVar("Item")
 R = TypeVar("R", bound=Object)
@@ -28,65 +28,69 @@ R = TypeVar("R", bound=Object)
 _Pieces = tuple[bytes | msgspec.Raw, ...]
 
 
-class _Known(NamedTuple):
+class _CacheEntry(NamedTuple):
     """An encoded object, with the row it came from and the generation it was last validated at.
 
     The encoding is split into `pieces` so that thousands of tasks can share one encoded spec.
     """
 
     row: Object
-    age: int
+    generation: int
     key: Hashable
     pieces: _Pieces
 
 
-async def in_parts(env: Env, rows: Iterable[Item]) -> AsyncIterator[Item]:
+async def in_batches(env: Env, rows: Iterable[Item]) -> AsyncIterator[Item]:
     """Yield the items, periodically letting other tasks on the event loop run."""
     count = 0
     async for row in with_pauses(env, rows):
         yield row
         count += 1
-        if count % PART == 0:
+        if count % BATCH_SIZE == 0:
             await env.clock.sleep(0)
 
 
-class Documents:
+class ObjectCache:
     """A cache of the encoded Docker objects of one kind."""
 
-    def __init__(self, env: Env, store: Store, rows: type[Object], kind: Kind) -> None:
+    def __init__(
+        self, env: Env, store: Store, row_type: type[Object], converter: Converter
+    ) -> None:
         self._env = env
         self._store = store
-        self._rows = rows
-        self._kind = kind
-        self._known: dict[str, _Known] = {}
-        self._age = 0
-        store.subscribe(self._changed)
+        self._row_type = row_type
+        self._converter = converter
+        self._entries: dict[str, _CacheEntry] = {}
+        self._generation = 0
+        store.subscribe(self._on_changes)
 
-    def _changed(self, changes: list[Change]) -> None:
+    def _on_changes(self, changes: list[Change]) -> None:
         for change in changes:
-            if type(change.row) is self._rows:
+            if type(change.row) is self._row_type:
                 if change.action is WatchAction.REMOVE:
-                    self._known.pop(change.row.id, None)
+                    self._entries.pop(change.row.id, None)
             elif type(change.row) is not Task:
                 # Objects can depend on rows of any other kind except tasks, which change most
                 # often.
-                self._age += 1
+                self._generation += 1
 
-    def of(self, row: Object) -> bytes:
+    def encode(self, row: Object) -> bytes:
         """Return the encoded object for a row."""
         return b"".join(self._pieces(row, Redactor(self._store.tables, current_caller.get())))
 
-    async def list(self, rows: Iterable[R], more: Callable[[R], bytes] | None = None) -> bytes:
+    async def encode_list(
+        self, rows: Iterable[R], extra_field: Callable[[R], bytes] | None = None
+    ) -> bytes:
         """Return the objects for `rows` as a JSON array.
 
         `extra_field` returns an additional `"name":value` member to append to each object.
         """
         parts: list[bytes | msgspec.Raw] = []
         redactor = Redactor(self._store.tables, current_caller.get())
-        async for row in in_parts(self._env, rows):
+        async for row in in_batches(self._env, rows):
             parts += self._pieces(row, redactor)
-            if more is not None:
-                parts[-1:] = b",", more(row), b"}"
+            if extra_field is not None:
+                parts[-1:] = b",", extra_field(row), b"}"
             parts.append(b",")
         return b"".join((b"[", *parts[:-1], b"]"))
 
@@ -98,26 +102,26 @@ class Documents:
         return strip_digests(data.decode()).encode(), pieces[-1]
 
     def _pieces_with_digests(self, row: Object, redactor: Redactor) -> _Pieces:
-        entry, view = self._known.get(row.id), self._store.tables
+        entry, view = self._entries.get(row.id), self._store.tables
         if (redacted := redactor.hide_errors(row)) is not row:
             # The cache is shared by all callers.
-            return _encoded(self._kind.object_of(view, redacted))
-        is_current = entry is not None and entry.row is row and entry.age == self._age
-        if entry is not None and is_current and not self._kind.has_facts:
+            return _encode_pieces(self._converter.to_object(view, redacted))
+        is_current = entry is not None and entry.row is row and entry.generation == self._generation
+        if entry is not None and is_current and not self._converter.uses_facts:
             return entry.pieces
-        key = self._kind.key(view, row)
+        key = self._converter.key(view, row)
         if entry is None or entry.key != key:
-            pieces = _encoded(self._kind.object_of(view, row))
+            pieces = _encode_pieces(self._converter.to_object(view, row))
         else:
             pieces = entry.pieces
-        self._known[row.id] = _Known(row, self._age, key, pieces)
+        self._entries[row.id] = _CacheEntry(row, self._generation, key, pieces)
         return pieces
 
 
-def _encoded(found: dict[str, Any]) -> _Pieces:
+def _encode_pieces(obj: dict[str, Any]) -> _Pieces:
     """Encode an object in pieces, without copying the parts that are already JSON."""
-    shared = {name: value for name, value in found.items() if isinstance(value, msgspec.Raw)}
-    unshared = {name: value for name, value in found.items() if name not in shared}
+    shared = {name: value for name, value in obj.items() if isinstance(value, msgspec.Raw)}
+    unshared = {name: value for name, value in obj.items() if name not in shared}
     pieces: list[bytes | msgspec.Raw] = [msgspec.json.encode(unshared)[:-1]]
     for name, value in shared.items():
         pieces += (f',"{name}":'.encode(), value)

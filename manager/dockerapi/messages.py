@@ -9,7 +9,7 @@ from typing import Any
 
 import msgspec
 
-from skep.domain.options.docker import NEWEST_API
+from skep.domain.options.docker import LATEST_API
 from skep.errors import Rejected
 from skep.runtime.env import Stream
 
@@ -32,23 +32,23 @@ class Request:
     """Request path, optionally with a version prefix, such as "/v1.41/services/web"."""
     query: Mapping[str, str] = field(default_factory=dict)
     body: bytes = b""
-    registry_login: str = ""
+    registry_auth: str = ""
     """Value of the X-Registry-Auth header."""
-    client: str = ""
+    user_agent: str = ""
     """Value of the User-Agent header."""
-    pieces: AsyncIterator[bytes] | None = None
+    body_chunks: AsyncIterator[bytes] | None = None
     """The body as a stream, for archives that may not fit in memory."""
 
     @property
     def api(self) -> int:
         """The minor number of the client's API version, or the latest if the path has none."""
         match = VERSION.match(self.path)
-        return int(match[1]) if match else NEWEST_API
+        return int(match[1]) if match else LATEST_API
 
     @property
-    def is_docker_command(self) -> bool:
+    def is_docker_cli(self) -> bool:
         """Whether the client is the Docker CLI."""
-        return self.client.startswith("Docker-Client/")
+        return self.user_agent.startswith("Docker-Client/")
 
     def flag(self, name: str) -> bool:
         """Return whether a query parameter is true, in any spelling that clients use."""
@@ -76,12 +76,12 @@ class Request:
 
 
 @dataclass(frozen=True)
-class Answer:
+class Response:
     """A Docker API response. In a streaming response, `chunks` follow the `body`."""
 
     status: int = 200
     body: bytes = b""
-    kind: str = JSON
+    content_type: str = JSON
     chunks: AsyncGenerator[bytes, None] | None = None
     headers: Mapping[str, str] = field(default_factory=dict)
 
@@ -93,15 +93,15 @@ class Upgrade:
     On that stream, `receive` returns None once the client has closed its write side.
     """
 
-    kind: str
+    content_type: str
     run: Callable[[Stream], Awaitable[None]]
 
 
-def answer(value: Any, status: int = 200) -> Answer:
+def json_response(value: Any, status: int = 200) -> Response:
     """Return a response with a JSON body."""
-    return Answer(status, msgspec.json.encode(value))
+    return Response(status, msgspec.json.encode(value))
 
 
-def refusal(status: int, message: str) -> Answer:
+def error_response(status: int, message: str) -> Response:
     """Return an error response in Docker's format."""
-    return answer({"message": message}, status)
+    return json_response({"message": message}, status)

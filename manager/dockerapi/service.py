@@ -13,81 +13,81 @@ from dataclasses import replace
 
 from skep.domain.identity import current_caller
 from skep.errors import CallError, Rejected, Retryable
-from skep.manager.dockerapi.changes import Changes
+from skep.manager.dockerapi.changes import WriteHandlers
 from skep.manager.dockerapi.context import CONTROL, Context
-from skep.manager.dockerapi.core.errors import status_of
+from skep.manager.dockerapi.core.errors import error_status
 from skep.manager.dockerapi.core.facts import OLDEST_API
-from skep.manager.dockerapi.core.registries import Attempt
-from skep.manager.dockerapi.logins import Logins
-from skep.manager.dockerapi.messages import VERSION, Answer, Request, Upgrade, refusal
-from skep.manager.dockerapi.programs import Programs
-from skep.manager.dockerapi.reads import Reads
-from skep.manager.dockerapi.streams import Streams
-from skep.manager.dockerapi.task_ops import TaskJobs
-from skep.manager.dockerapi.volumes import Volumes
+from skep.manager.dockerapi.core.registries import LoginAttempt
+from skep.manager.dockerapi.logins import LoginHandlers
+from skep.manager.dockerapi.messages import VERSION, Request, Response, Upgrade, error_response
+from skep.manager.dockerapi.programs import ExecHandlers
+from skep.manager.dockerapi.reads import ReadHandlers
+from skep.manager.dockerapi.streams import StreamHandlers
+from skep.manager.dockerapi.task_ops import TaskOperations
+from skep.manager.dockerapi.volumes import VolumeHandlers
 from skep.manager.identity import budgets
 from skep.manager.identity.meter import limited_name
 
 log = logging.getLogger(__name__)
 
-Handler = Callable[[Request, str], Awaitable[Answer | Upgrade]]
+Handler = Callable[[Request, str], Awaitable[Response | Upgrade]]
 """Handles a request. The string argument is the object name or ID from the path, or ""."""
 
 # Image names can contain slashes: "/images/registry.example.org/team/web/json".
-_IMAGES = frozenset(("distribution", "images"))
-NO_IMAGES = (
+_IMAGE_ROUTES = frozenset(("distribution", "images"))
+IMAGES_UNSUPPORTED = (
     "this is a Skep cluster, which manages services rather than standalone containers or images; "
     "use 'docker service' and 'docker stack', or connect to the Docker engine on a node"
 )
-NO_CONTAINERS = (
+CONTAINERS_UNSUPPORTED = (
     "this is a Skep cluster: containers are service tasks and cannot be created or modified "
     "directly; use 'docker service' and 'docker stack', or connect to the Docker engine on a node"
 )
 
 
-class Gateway:
+class DockerApiRouter:
     """Routes Docker API requests on behalf of `skep.domain.identity.current_caller`."""
 
     def __init__(self, context: Context) -> None:
         self._channel = context.channel
         self._context = context
         self._handlers: dict[str, Handler] = {
-            **Reads(context).handlers(),
-            **Changes(context).handlers(),
-            **Volumes(context).handlers(),
-            **Streams(context).handlers(),
-            **Programs(context).handlers(),
-            **TaskJobs(context).handlers(),
+            **ReadHandlers(context).handlers(),
+            **WriteHandlers(context).handlers(),
+            **VolumeHandlers(context).handlers(),
+            **StreamHandlers(context).handlers(),
+            **ExecHandlers(context).handlers(),
+            **TaskOperations(context).handlers(),
         }
 
-    def try_logins_by(self, attempt: Attempt) -> None:
+    def enable_logins(self, attempt: LoginAttempt) -> None:
         """Enable `docker login`, using `attempt` to verify registry credentials."""
-        self._handlers |= Logins(self._context, attempt).handlers()
+        self._handlers |= LoginHandlers(self._context, attempt).handlers()
 
-    async def answer(self, request: Request) -> Answer | Upgrade:
+    async def serve(self, request: Request) -> Response | Upgrade:
         """Serve one request, converting any error to an error response."""
         if request.api < OLDEST_API:
             message = (
                 f"client version 1.{request.api} is too old. Minimum supported API version is "
                 f"1.{OLDEST_API}, please upgrade your client to a newer version"
             )
-            return refusal(400, message)
+            return error_response(400, message)
         path = VERSION.sub("", request.path)
         try:
             size = len(request.body)
             return await self._channel.meter.charge(self._handle(request, path), size)
         except (CallError, Rejected, Retryable) as error:
-            return refusal(*status_of(error))
+            return error_response(*error_status(error))
         except Exception:
             log.exception("docker-api=%s %s failed", request.method, path)
-            return refusal(500, "internal error; see the manager's log for details")
+            return error_response(500, "internal error; see the manager's log for details")
 
-    async def _handle(self, request: Request, path: str) -> Answer | Upgrade:
+    async def _handle(self, request: Request, path: str) -> Response | Upgrade:
         # Only some callers may use this API at all, regardless of their other permissions.
-        self._channel.allow(f"{CONTROL}GetCluster")
-        handler, ref = self._find(request.method, path)
+        self._channel.authorize(f"{CONTROL}GetCluster")
+        handler, ref = self._route(request.method, path)
         if handler is None:
-            return _unknown(path)
+            return _unknown_route_response(path)
         if not limited_name(current_caller.get()):
             return await handler(request, ref)
         budgets.check_json("the request body", budgets.LARGE, request.body)
@@ -108,10 +108,10 @@ class Gateway:
             while (chunk := await self._channel.meter.charge(anext(chunks, None))) is not None:
                 yield chunk
 
-    def _find(self, method: str, path: str) -> tuple[Handler | None, str]:
+    def _route(self, method: str, path: str) -> tuple[Handler | None, str]:
         method = "GET" if method == "HEAD" else method
         kind, *rest = path.strip("/").split("/")
-        if kind in _IMAGES and len(rest) > 1:
+        if kind in _IMAGE_ROUTES and len(rest) > 1:
             rest = ["/".join(rest[:-1]), rest[-1]]
         exact = self._handlers.get(f"{method} /{'/'.join((kind, *rest))}")
         if exact is not None or not rest:
@@ -120,10 +120,10 @@ class Gateway:
         return self._handlers.get(f"{method} /{'/'.join((kind, '{}', *action))}"), ref
 
 
-_ENGINES = ("images", "build", "commit", "exec", "plugins", "session", "grpc")
-_REFUSED = {
-    **dict.fromkeys((*_ENGINES, "system"), NO_IMAGES),
-    "containers": NO_CONTAINERS,
+_ENGINE_ROUTES = ("images", "build", "commit", "exec", "plugins", "session", "grpc")
+_UNSUPPORTED = {
+    **dict.fromkeys((*_ENGINE_ROUTES, "system"), IMAGES_UNSUPPORTED),
+    "containers": CONTAINERS_UNSUPPORTED,
     "networks": (
         "this operation is not supported by Skep; use 'docker network rm' to remove a network and "
         "'docker service update --network-add' to attach a service"
@@ -131,6 +131,8 @@ _REFUSED = {
 }
 
 
-def _unknown(path: str) -> Answer:
-    message = _REFUSED.get(path.strip("/").partition("/")[0])
-    return refusal(404, "page not found") if message is None else refusal(501, message)
+def _unknown_route_response(path: str) -> Response:
+    message = _UNSUPPORTED.get(path.strip("/").partition("/")[0])
+    return (
+        error_response(404, "page not found") if message is None else error_response(501, message)
+    )

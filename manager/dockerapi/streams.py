@@ -16,33 +16,33 @@ from skep.domain.rows.objects import Service, Task
 from skep.errors import CallError, Code, Rejected
 from skep.manager.dockerapi.context import CONTROL, Context
 from skep.manager.dockerapi.core import events, frames
-from skep.manager.dockerapi.core.containers import task_of_container
+from skep.manager.dockerapi.core.containers import find_task_by_container
 from skep.manager.dockerapi.core.filters import parse_filters, resolve
 from skep.manager.dockerapi.messages import (
     MULTIPLEXED_STREAM,
     RAW_STREAM,
-    Answer,
     Request,
+    Response,
 )
-from skep.manager.identity.fairness import Shares
+from skep.manager.identity.fairness import ConcurrencyLimiter
 from skep.manager.resources.core.find import find
 from skep.manager.store.core.command import Change
 
 # A log stream is resumed after a leader change, which takes a few seconds.
 ATTEMPTS = 40
-PAUSE_S = 0.5
+RETRY_INTERVAL_S = 0.5
 # Every watcher adds to the cost of every write.
 WATCHERS_LIMIT = 64
 
 
-class Streams:
+class StreamHandlers:
     """Handlers that stream logs and events."""
 
     def __init__(self, context: Context) -> None:
         self._context = context
-        self._watchers = Shares("event streams", WATCHERS_LIMIT)
+        self._watchers = ConcurrencyLimiter("event streams", WATCHERS_LIMIT)
 
-    def handlers(self) -> dict[str, Callable[[Request, str], Awaitable[Answer]]]:
+    def handlers(self) -> dict[str, Callable[[Request, str], Awaitable[Response]]]:
         """Return the handlers, keyed by method and path."""
         return {
             "GET /services/{}/logs": self._service_logs,
@@ -53,26 +53,26 @@ class Streams:
 
     # ---------------------------------------------------------------------------------- logs
 
-    async def _service_logs(self, request: Request, ref: str) -> Answer:
-        await self._context.allow("GetService")
+    async def _service_logs(self, request: Request, ref: str) -> Response:
+        await self._context.authorize("GetService")
         service = resolve(self._context.tables, Service, ref)
         is_raw = service.spec.task.run.container.is_tty
         return await self._logs(request, LogsRequest(services=(service.id,)), is_raw=is_raw)
 
-    async def _task_logs(self, request: Request, ref: str) -> Answer:
-        await self._context.allow("GetTask")
-        return await self._logs_of(find(self._context.tables, Task, ref), request)
+    async def _task_logs(self, request: Request, ref: str) -> Response:
+        await self._context.authorize("GetTask")
+        return await self._logs_of_task(find(self._context.tables, Task, ref), request)
 
-    async def _container_logs(self, request: Request, ref: str) -> Answer:
-        await self._context.allow("GetTask")
-        return await self._logs_of(task_of_container(self._context.tables, ref), request)
+    async def _container_logs(self, request: Request, ref: str) -> Response:
+        await self._context.authorize("GetTask")
+        return await self._logs_of_task(find_task_by_container(self._context.tables, ref), request)
 
-    async def _logs_of(self, task: Task, request: Request) -> Answer:
+    async def _logs_of_task(self, task: Task, request: Request) -> Response:
         service = self._context.tables.get(Service, task.service_id)
         is_raw = service is not None and service.spec.task.run.container.is_tty
         return await self._logs(request, LogsRequest(tasks=(task.id,)), is_raw=is_raw)
 
-    async def _logs(self, request: Request, wanted: LogsRequest, *, is_raw: bool) -> Answer:
+    async def _logs(self, request: Request, logs_request: LogsRequest, *, is_raw: bool) -> Response:
         streams = {
             stream
             for stream, name in ((LogStream.STDOUT, "stdout"), (LogStream.STDERR, "stderr"))
@@ -81,20 +81,20 @@ class Streams:
         if not streams:
             raise Rejected("Bad parameters: you must choose at least one stream")
         tail = request.query.get("tail", "all")
-        wanted = replace(
-            wanted,
+        logs_request = replace(
+            logs_request,
             tail=None if tail in ("all", "", "-1") else request.number("tail"),
             since_ns=events.parse_time(request.query.get("since", "")) or None,
-            is_follow=request.flag("follow"),
+            follow=request.flag("follow"),
         )
-        log_format = frames.LogForm(
+        log_format = frames.LogFormat(
             streams=frozenset(streams),
-            has_times=request.flag("timestamps"),
-            has_details=request.flag("details"),
+            timestamps=request.flag("timestamps"),
+            details=request.flag("details"),
             is_raw=is_raw,
             until_ns=events.parse_time(request.query.get("until", "")) or None,
         )
-        lines = self._lines(wanted)
+        lines = self._log_events(logs_request)
         # Wait for the first event, so that a rejected request gets the right HTTP status.
         first = await anext(lines, None)
 
@@ -105,9 +105,9 @@ class Streams:
                     async for event in lines:
                         yield frames.log_chunk(self._context.tables, event, log_format)
 
-        return Answer(kind=RAW_STREAM if is_raw else MULTIPLEXED_STREAM, chunks=chunks())
+        return Response(content_type=RAW_STREAM if is_raw else MULTIPLEXED_STREAM, chunks=chunks())
 
-    async def _lines(self, request: LogsRequest) -> AsyncGenerator[LogEvent, None]:
+    async def _log_events(self, request: LogsRequest) -> AsyncGenerator[LogEvent, None]:
         """Yield log events, resuming after leader changes. The first event may have no lines."""
         positions: dict[str, str] = {}
         failures = 0
@@ -127,29 +127,31 @@ class Streams:
                     raise
             finally:
                 await stream.close()
-            await self._context.env.clock.sleep(PAUSE_S)
+            await self._context.env.clock.sleep(RETRY_INTERVAL_S)
 
     # -------------------------------------------------------------------------------- events
 
-    async def _events(self, request: Request, _: str) -> Answer:
-        await self._context.allow("Watch")
+    async def _events(self, request: Request, _: str) -> Response:
+        await self._context.authorize("Watch")
         filters = parse_filters(request.query.get("filters", ""))
         since = events.parse_time(request.query.get("since", ""))
         until = events.parse_time(request.query.get("until", ""))
-        with self._watchers.place():
+        with self._watchers.acquire():
             pass  # Fail early if at the limit, so that the error gets the right HTTP status.
-        return Answer(chunks=self._changes(events.Feed(filters), since, until))
+        return Response(chunks=self._stream_events(events.EventFeed(filters), since, until))
 
-    async def _changes(
-        self, feed: events.Feed, since_ns: int | None, until_ns: int | None
+    async def _stream_events(
+        self, feed: events.EventFeed, since_ns: int | None, until_ns: int | None
     ) -> AsyncGenerator[bytes, None]:
         store, env = self._context.store, self._context.env
         position, wake = store.version, asyncio.Event()
         with contextlib.ExitStack() as cleanup:
-            cleanup.enter_context(self._watchers.place())
+            cleanup.enter_context(self._watchers.acquire())
             cleanup.callback(store.subscribe(lambda _: wake.set()))
             if since_ns is not None:
-                yield _lines_of(feed.past(self._redact(store.window.kept()), since_ns, until_ns))
+                yield _json_lines(
+                    feed.replay(self._redact(store.window.retained()), since_ns, until_ns)
+                )
             while until_ns is None or env.wall() < until_ns:
                 changes: list[Change] | None = store.window.since(position)
                 position = store.version
@@ -157,7 +159,7 @@ class Streams:
                 if changes is None:
                     # The client has fallen too far behind the change history.
                     return
-                if data := _lines_of(feed.taken(self._redact(changes))):
+                if data := _json_lines(feed.convert(self._redact(changes))):
                     yield data
                 if until_ns is None:
                     await wake.wait()
@@ -166,7 +168,7 @@ class Streams:
                         timeout_s = max(until_ns - env.wall(), 0) / SECOND_NS
                         await env.clock.within(timeout_s, wake.wait())
                 try:
-                    self._context.channel.allow(f"{CONTROL}Watch")
+                    self._context.channel.authorize(f"{CONTROL}Watch")
                 except CallError:
                     # The change may have revoked the user's access.
                     return
@@ -175,5 +177,5 @@ class Streams:
         return map(self._context.redactor.hide_digests, changes)
 
 
-def _lines_of(found: Any) -> bytes:
-    return b"".join(msgspec.json.encode(item) + b"\n" for item in found)
+def _json_lines(items: Any) -> bytes:
+    return b"".join(msgspec.json.encode(item) + b"\n" for item in items)

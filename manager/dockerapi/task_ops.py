@@ -20,12 +20,12 @@ from skep.domain.messages.execution import (
 from skep.domain.rows.objects import Task
 from skep.domain.rows.states import TaskState
 from skep.errors import CallError, Code, Rejected
-from skep.manager.dockerapi.channel import OwnStream
+from skep.manager.dockerapi.channel import LocalStream
 from skep.manager.dockerapi.context import Context
-from skep.manager.dockerapi.core.containers import task_of_container
+from skep.manager.dockerapi.core.containers import find_task_by_container
 from skep.manager.dockerapi.core.stats import stats_object
-from skep.manager.dockerapi.messages import TAR, Answer, Request, answer
-from skep.runtime.chunks import in_pieces
+from skep.manager.dockerapi.messages import TAR, Request, Response, json_response
+from skep.runtime.chunks import coalesce_chunks
 
 OBSERVE = "skep.v1.Execution/Observe"
 COPY = "skep.v1.Execution/Copy"
@@ -36,13 +36,13 @@ FILE_HEADER = "X-Docker-Container-Path-Stat"
 _CODES = {400: Code.INVALID_ARGUMENT, 403: Code.PERMISSION_DENIED, 404: Code.NOT_FOUND}
 
 
-class TaskJobs:
+class TaskOperations:
     """Handlers for task stats, process lists and file copies."""
 
     def __init__(self, context: Context) -> None:
         self._context = context
 
-    def handlers(self) -> dict[str, Callable[[Request, str], Awaitable[Answer]]]:
+    def handlers(self) -> dict[str, Callable[[Request, str], Awaitable[Response]]]:
         """Return the handlers, keyed by method and path."""
         return {
             "GET /containers/{}/stats": self._stats,
@@ -52,62 +52,66 @@ class TaskJobs:
         }
 
     async def _task(self, ref: str) -> Task:
-        await self._context.allow("GetTask")
-        return task_of_container(self._context.tables, ref)
+        await self._context.authorize("GetTask")
+        return find_task_by_container(self._context.tables, ref)
 
     # --------------------------------------------------------------------------------- observing
 
-    async def _stats(self, request: Request, ref: str) -> Answer:
+    async def _stats(self, request: Request, ref: str) -> Response:
         task = await self._task(ref)
         is_stream = request.query.get("stream", "") == "" or request.flag("stream")
         if task.status.state is not TaskState.RUNNING:
-            return answer(stats_object(task))
+            return json_response(stats_object(task))
         reports = self._reports(task)
         # Wait for the first sample, so that a rejected request gets the right HTTP status.
         first = await anext(reports, b"")
         if is_stream:
-            return Answer(body=first, chunks=reports)
+            return Response(body=first, chunks=reports)
         async with contextlib.aclosing(reports):
             # Computing CPU usage takes two samples.
             one_shot = request.flag("one-shot")
-            return Answer(body=first if one_shot else await anext(reports, first))
+            return Response(body=first if one_shot else await anext(reports, first))
 
     async def _reports(self, task: Task) -> AsyncGenerator[bytes, None]:
         previous = None
-        async with self._begin(OBSERVE, task, TaskAction.USAGE) as stream:
-            while (output := await _received(stream)).usage is not None:
+        async with self._open_operation(OBSERVE, task, TaskAction.USAGE) as stream:
+            while (output := await _receive_output(stream)).usage is not None:
                 yield msgspec.json.encode(stats_object(task, output.usage, previous)) + b"\n"
                 previous = output.usage
 
-    async def _top(self, request: Request, ref: str) -> Answer:
+    async def _top(self, request: Request, ref: str) -> Response:
         task = await self._task(ref)
         options = _options(request, "ps_args")
-        async with self._begin(OBSERVE, task, TaskAction.PROCESSES, options=options) as stream:
-            return Answer(body=(await _received(stream)).data)
+        async with self._open_operation(
+            OBSERVE, task, TaskAction.PROCESSES, options=options
+        ) as stream:
+            return Response(body=(await _receive_output(stream)).data)
 
     # ----------------------------------------------------------------------------------- copying
 
-    async def _read(self, request: Request, ref: str) -> Answer:
+    async def _read(self, request: Request, ref: str) -> Response:
         archive = self._archive(await self._task(ref), _path(request))
         headers = {FILE_HEADER: (await anext(archive)).decode()}
         if request.method == "HEAD":
             await archive.aclose()
-            return Answer(headers=headers)
-        return Answer(kind=TAR, headers=headers, chunks=archive)
+            return Response(headers=headers)
+        return Response(content_type=TAR, headers=headers, chunks=archive)
 
     async def _archive(self, task: Task, path: str) -> AsyncGenerator[bytes, None]:
         """Yield the file's metadata, followed by a tar archive of the file."""
-        async with self._begin(COPY, task, TaskAction.READ, path=path) as stream:
-            while (output := await _received(stream)).exit_code is None:
+        async with self._open_operation(COPY, task, TaskAction.READ, path=path) as stream:
+            while (output := await _receive_output(stream)).exit_code is None:
                 yield output.data
 
-    async def _write(self, request: Request, ref: str) -> Answer:
+    async def _write(self, request: Request, ref: str) -> Response:
         task, path = await self._task(ref), _path(request)
         options = _options(request, "noOverwriteDirNonDir", "copyUIDGID")
-        async with self._begin(COPY, task, TaskAction.WRITE, path=path, options=options) as stream:
+        async with self._open_operation(
+            COPY, task, TaskAction.WRITE, path=path, options=options
+        ) as stream:
             spawn = self._context.env.spawn
-            sending = spawn(f"gateway/archive/{task.id}", _send(request, stream))
-            receiving = spawn(f"gateway/copied/{task.id}", _received(stream))
+            sending = spawn(f"gateway/archive/{task.id}", _send_archive(request, stream))
+            receiving = spawn(f"gateway/copied/{task.id}", _receive_output(stream))
             try:
                 # A rejection can arrive before the upload finishes.
                 await asyncio.wait((sending, receiving), return_when=asyncio.FIRST_COMPLETED)
@@ -120,25 +124,25 @@ class TaskJobs:
                 sending.cancel()
                 receiving.cancel()
                 await asyncio.wait((sending, receiving))
-        return Answer()
+        return Response()
 
     @contextlib.asynccontextmanager
-    async def _begin(
+    async def _open_operation(
         self, method: str, task: Task, action: TaskAction, *, path: str = "", options: Pairs = ()
-    ) -> AsyncIterator[OwnStream]:
+    ) -> AsyncIterator[LocalStream]:
         """Start an operation on the task's node and yield its stream."""
         stream = self._context.channel.open(method)
         try:
             operation = TaskJob(task=task.id, action=action, path=path, options=options)
             await stream.send(codec.encode(ExecMessage(job=operation)))
             # The first output confirms that both ends are connected.
-            await _received(stream)
+            await _receive_output(stream)
             yield stream
         finally:
             await stream.close()
 
 
-async def _received(stream: OwnStream) -> ExecOutput:
+async def _receive_output(stream: LocalStream) -> ExecOutput:
     """Return the next output, or raise CallError if the operation failed."""
     frame = await stream.receive()
     if frame is None:
@@ -150,9 +154,9 @@ async def _received(stream: OwnStream) -> ExecOutput:
     return output
 
 
-async def _send(request: Request, stream: OwnStream) -> None:
-    assert request.pieces is not None
-    async for chunk in in_pieces(request.pieces):
+async def _send_archive(request: Request, stream: LocalStream) -> None:
+    assert request.body_chunks is not None
+    async for chunk in coalesce_chunks(request.body_chunks):
         await stream.send(codec.encode(ExecMessage(input=ExecInput(data=chunk))))
     await stream.send(codec.encode(ExecMessage(input=ExecInput(is_end=True))))
 

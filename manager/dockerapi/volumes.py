@@ -14,27 +14,27 @@ from skep.domain.spec.storage import SHARED
 from skep.errors import CallError, Code
 from skep.manager.dockerapi.calls import Calls
 from skep.manager.dockerapi.context import CONTROL, Context
-from skep.manager.dockerapi.core.filters import parse_filters, resolve, truths
+from skep.manager.dockerapi.core.filters import normalize_bools, parse_filters, resolve
 from skep.manager.dockerapi.core.volumes import (
     ANONYMOUS,
     volume_object,
     volume_request,
 )
-from skep.manager.dockerapi.messages import Answer, Request, answer
+from skep.manager.dockerapi.messages import Request, Response, json_response
 
 VOLUME_METHOD = "skep.v1.Execution/Volume"
 # Prune skips objects that turn out to be in use, belong to someone else, or are already gone.
-_KEPT = frozenset((Code.FAILED_PRECONDITION, Code.PERMISSION_DENIED, Code.NOT_FOUND))
+_SKIPPED_CODES = frozenset((Code.FAILED_PRECONDITION, Code.PERMISSION_DENIED, Code.NOT_FOUND))
 
 
-class Volumes:
+class VolumeHandlers:
     """Handlers that create, remove and prune volumes, and prune networks."""
 
     def __init__(self, context: Context) -> None:
         self._context = context
         self._calls = Calls(context)
 
-    def handlers(self) -> dict[str, Callable[[Request, str], Awaitable[Answer]]]:
+    def handlers(self) -> dict[str, Callable[[Request, str], Awaitable[Response]]]:
         """Return the handlers, keyed by method and path."""
         return {
             "POST /volumes/create": self._create,
@@ -43,21 +43,21 @@ class Volumes:
             "POST /networks/prune": self._prune_networks,
         }
 
-    async def _create(self, request: Request, _: str) -> Answer:
+    async def _create(self, request: Request, _: str) -> Response:
         """Register a volume. Each node creates it on demand for the tasks that use it."""
-        await self._context.allow("CreateVolume")
+        await self._context.authorize("CreateVolume")
         create = volume_request(request.object(), self._calls.new_id())
         await self._calls.call(f"{CONTROL}CreateVolume", create, files.VolumeView)
         # Read the row back, because the call's response does not have its timestamps yet.
         row = resolve(self._context.tables, Volume, create.name)
-        return answer(volume_object(row), 201)
+        return json_response(volume_object(row), 201)
 
-    async def _remove(self, request: Request, ref: str) -> Answer:
+    async def _remove(self, request: Request, ref: str) -> Response:
         """Remove a volume and, like Docker, respond once its files are deleted.
 
         Nodes that are down delete their files later.
         """
-        await self._context.allow("RemoveVolume")
+        await self._context.authorize("RemoveVolume")
         try:
             row = resolve(self._context.tables, Volume, ref)
             if row.driver == SHARED:
@@ -65,12 +65,12 @@ class Volumes:
             await self._remove_row("RemoveVolume", row)
         except CallError as error:
             if error.code is Code.NOT_FOUND and request.flag("force"):
-                return Answer(204)
+                return Response(204)
             if error.code is Code.FAILED_PRECONDITION:
                 raise CallError(Code.ALREADY_EXISTS, error.message) from None
             raise
-        await self._calls.until(lambda: not self._is_deleting(row))
-        return Answer(204)
+        await self._calls.wait_until(lambda: not self._is_deleting(row))
+        return Response(204)
 
     def _is_deleting(self, volume: Volume) -> bool:
         return any(
@@ -94,17 +94,17 @@ class Volumes:
         removal = control.RemoveRequest(request_id=self._calls.new_id(), ref=row.id)
         await self._calls.call(f"{CONTROL}{method}", removal, control.RemoveResponse)
 
-    async def _prune_volumes(self, request: Request, _: str) -> Answer:
+    async def _prune_volumes(self, request: Request, _: str) -> Response:
         """Remove unused volumes and their files.
 
         Without the `all` filter, only anonymous volumes are removed. As in Docker, volumes with a
         non-default driver or with driver options are kept.
         """
-        await self._context.allow("RemoveVolume")
+        await self._context.authorize("RemoveVolume")
         filters = dict(parse_filters(request.query.get("filters", "")))
-        include_named = "true" in truths(filters.pop("all", ()))
-        if "true" not in truths(filters.get("dangling", ("true",))):
-            return answer({"VolumesDeleted": [], "SpaceReclaimed": 0})
+        include_named = "true" in normalize_bools(filters.pop("all", ()))
+        if "true" not in normalize_bools(filters.get("dangling", ("true",))):
+            return json_response({"VolumesDeleted": [], "SpaceReclaimed": 0})
         unused = [
             row
             for row in await self._context.select(Volume, {**filters, "dangling": ("true",)})
@@ -112,14 +112,14 @@ class Volumes:
             and (include_named or any(name == ANONYMOUS for name, _ in row.labels))
         ]
         removed = await self._prune("RemoveVolume", unused)
-        return answer({"VolumesDeleted": removed, "SpaceReclaimed": 0})
+        return json_response({"VolumesDeleted": removed, "SpaceReclaimed": 0})
 
-    async def _prune_networks(self, request: Request, _: str) -> Answer:
-        await self._context.allow("RemoveNetwork")
+    async def _prune_networks(self, request: Request, _: str) -> Response:
+        await self._context.authorize("RemoveNetwork")
         filters = parse_filters(request.query.get("filters", ""))
         rows = await self._context.select(Network, {**filters, "type": ("custom",)})
         unused = [row for row in rows if not row.is_ingress]
-        return answer({"NetworksDeleted": await self._prune("RemoveNetwork", unused)})
+        return json_response({"NetworksDeleted": await self._prune("RemoveNetwork", unused)})
 
     async def _prune(self, method: str, rows: Iterable[Any]) -> list[str]:
         """Remove the rows that can be removed, and return their names."""
@@ -128,7 +128,7 @@ class Volumes:
             try:
                 await self._remove_row(method, row)
             except CallError as error:
-                if error.code not in _KEPT:
+                if error.code not in _SKIPPED_CODES:
                     raise
             else:
                 names.append(row.name)

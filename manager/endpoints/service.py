@@ -24,7 +24,7 @@ from skep.domain.messages.endpoints import (
     LostNodes,
     NetproxyApplied,
     NetproxyMessage,
-    NetworkQuestion,
+    NetworkQuery,
     RouterFiles,
 )
 from skep.domain.messages.managers import CopyVerdict, NetproxyProgress
@@ -45,8 +45,8 @@ log = logging.getLogger(__name__)
 METHOD = "skep.v1.Endpoints/Follow"
 
 # Maximum interval between messages to a subscriber, so that silence indicates a broken connection.
-SIGN_OF_LIFE_S = 2.0
-LOOK_PERIOD_S = 0.05
+KEEPALIVE_S = 2.0
+POLL_PERIOD_S = 0.05
 # The first change after an idle period is sent immediately, and further changes within this
 # interval are batched. During a deployment, a cluster changes hundreds of times per second.
 COALESCE_S = 0.01
@@ -62,14 +62,14 @@ ERROR_LOG_PERIOD_S = 1.0
 LOGGED_ERRORS_LIMIT = 3
 
 # Row types from which netproxy updates are built.
-_FOLLOWED = frozenset((Network, Node, Secret, Service, Task))
+_WATCHED = frozenset((Network, Node, Secret, Service, Task))
 
-FollowerKey = tuple[NodeId, str]
+SubscriberKey = tuple[NodeId, str]
 """The node ID and the instance ID of the node's netproxy."""
 
 
 @dataclass
-class _Follower:
+class _Subscriber:
     """The state of one netproxy's stream."""
 
     node_id: NodeId
@@ -79,7 +79,7 @@ class _Follower:
     applied: int
     wake: asyncio.Event = field(default_factory=asyncio.Event)
     errors: tuple[str, ...] = ()
-    questions: list[NetworkQuestion] = field(default_factory=list)
+    questions: list[NetworkQuery] = field(default_factory=list)
     managers: tuple[str, ...] = ()
     router: RouterFiles | None = None
     lost: LostNodes | None = None
@@ -88,7 +88,7 @@ class _Follower:
     errors_logged_at: float = -math.inf
 
     @property
-    def key(self) -> FollowerKey:
+    def key(self) -> SubscriberKey:
         return self.node_id, self.instance_id
 
 
@@ -125,12 +125,12 @@ class EndpointServer:
         self._env = env
         self._store = store
         self._cluster_id = cluster_id
-        self._followers: dict[FollowerKey, _Follower] = {}
+        self._subscribers: dict[SubscriberKey, _Subscriber] = {}
         self._streams_by_node: Counter[NodeId] = Counter()
-        self._answers: dict[tuple[FollowerKey, str], asyncio.Future[Diagnosis]] = {}
+        self._pending_diagnoses: dict[tuple[SubscriberKey, str], asyncio.Future[Diagnosis]] = {}
         self._managers: tuple[str, ...] = ()
-        self._refused: frozenset[str] = frozenset()
-        self._pinged: set[FollowerKey] = set()
+        self._rejected: frozenset[str] = frozenset()
+        self._pinged: set[SubscriberKey] = set()
         self._has_caught_up = False
         self._routers = Routers()
         self._lost = LostNodes()
@@ -140,9 +140,9 @@ class EndpointServer:
     def start(self) -> None:
         """Start watching the store from its current state."""
         self._reset()
-        self._store.subscribe(self._changed)
+        self._store.subscribe(self._on_commit)
 
-    def restored(self) -> None:
+    def on_restored(self) -> None:
         """Rebuild the feed after the store was replaced by a snapshot."""
         self._reset()
         self._wake_all()
@@ -152,7 +152,7 @@ class EndpointServer:
         self._routers.reset(self._store.tables)
         self._lost = _lost_nodes(self._store.tables)
 
-    def managers_changed(self, addresses: tuple[str, ...]) -> None:
+    def set_managers(self, addresses: tuple[str, ...]) -> None:
         """Send the managers' control addresses to all netproxies if they have changed."""
         if addresses != self._managers:
             self._managers = addresses
@@ -168,15 +168,15 @@ class EndpointServer:
                 instance_id=subscriber.instance_id,
                 is_at_node_address=self._is_at_node_address(subscriber),
             )
-            for subscriber in self._followers.values()
+            for subscriber in self._subscribers.values()
         )
 
-    def _is_at_node_address(self, follower: _Follower) -> bool:
-        node = self._store.tables.get(Node, follower.node_id)
-        return node is not None and follower.address == node.description.address
+    def _is_at_node_address(self, subscriber: _Subscriber) -> bool:
+        node = self._store.tables.get(Node, subscriber.node_id)
+        return node is not None and subscriber.address == node.description.address
 
-    async def ask(
-        self, question: NetworkQuestion, node_id: NodeId | None, within_s: float
+    async def query(
+        self, question: NetworkQuery, node_id: NodeId | None, timeout_s: float
     ) -> tuple[tuple[Diagnosis, ...], tuple[NodeId, ...]]:
         """Send a diagnostic query to the netproxies connected to this manager.
 
@@ -190,10 +190,10 @@ class EndpointServer:
         """
         targets = [
             subscriber
-            for subscriber in self._followers.values()
+            for subscriber in self._subscribers.values()
             if node_id in (None, subscriber.node_id)
         ]
-        responses = await self._ask(question, targets, within_s)
+        responses = await self._query(question, targets, timeout_s)
         diagnoses = tuple(response for response in responses if response is not None)
         unresponsive = (
             target.node_id
@@ -202,55 +202,55 @@ class EndpointServer:
         )
         return diagnoses, tuple(unresponsive)
 
-    async def _ask(
-        self, question: NetworkQuestion, followers: list[_Follower], within_s: float
+    async def _query(
+        self, question: NetworkQuery, subscribers: list[_Subscriber], timeout_s: float
     ) -> list[Diagnosis | None]:
         futures = {
-            (subscriber.key, question.id): asyncio.Future[Diagnosis]() for subscriber in followers
+            (subscriber.key, question.id): asyncio.Future[Diagnosis]() for subscriber in subscribers
         }
-        self._answers.update(futures)
-        for subscriber in followers:
+        self._pending_diagnoses.update(futures)
+        for subscriber in subscribers:
             subscriber.questions.append(question)
             subscriber.wake.set()
         try:
             if futures:
-                await asyncio.wait(futures.values(), timeout=within_s)
+                await asyncio.wait(futures.values(), timeout=timeout_s)
         finally:
             for key in futures:
-                del self._answers[key]
+                del self._pending_diagnoses[key]
         return [future.result() if future.done() else None for future in futures.values()]
 
-    def handle_duplicates(self, copies: CopyVerdict) -> None:
+    def handle_duplicates(self, verdict: CopyVerdict) -> None:
         """Apply the leader's verdict on netproxies that share a node ID.
 
         Rejected netproxies are disconnected. Contested netproxies are pinged, because their
         connection may be dead.
         """
-        self._refused = frozenset(copies.refused)
-        for subscriber in self._followers.values():
-            if subscriber.instance_id in self._refused:
+        self._rejected = frozenset(verdict.refused)
+        for subscriber in self._subscribers.values():
+            if subscriber.instance_id in self._rejected:
                 subscriber.wake.set()
-            elif subscriber.node_id in copies.contested and subscriber.key not in self._pinged:
+            elif subscriber.node_id in verdict.contested and subscriber.key not in self._pinged:
                 self._pinged.add(subscriber.key)
                 self._env.spawn(f"endpoints/ping/{subscriber.node_id}", self._ping(subscriber))
 
-    async def _ping(self, follower: _Follower) -> None:
-        question = NetworkQuestion(id=self._env.ids.new_id(), is_ping=True)
+    async def _ping(self, subscriber: _Subscriber) -> None:
+        question = NetworkQuery(id=self._env.ids.new_id(), is_ping=True)
         try:
-            if await self._ask(question, [follower], PING_S) == [None]:
+            if await self._query(question, [subscriber], PING_S) == [None]:
                 log.warning(
-                    "netproxy=%s did not respond to a ping; closing its stream", follower.node_id
+                    "netproxy=%s did not respond to a ping; closing its stream", subscriber.node_id
                 )
-                await follower.stream.close()
+                await subscriber.stream.close()
         finally:
-            self._pinged.discard(follower.key)
+            self._pinged.discard(subscriber.key)
 
-    def _refuse_copy(self, node_id: NodeId, instance_id: str, address: str) -> None:
+    def _reject_duplicate(self, node_id: NodeId, instance_id: str, address: str) -> None:
         node = self._store.tables.get(Node, node_id)
         if node is not None and node.is_duplicate_address(address):
             raise duplicate_error(node)
         is_at_node_address = node is not None and address == node.description.address
-        if instance_id in self._refused and not is_at_node_address:
+        if instance_id in self._rejected and not is_at_node_address:
             log.warning("netproxy=%s rejected a duplicate", node_id)
             raise already_exists(
                 f"another netproxy is already running with the ID of node {node_id}; if its data "
@@ -274,33 +274,33 @@ class EndpointServer:
             )
         self._streams_by_node[header.node_id] += 1
         try:
-            await self._serve_follower(stream, header)
+            await self._serve_subscriber(stream, header)
         finally:
             self._streams_by_node[header.node_id] -= 1
 
-    async def _serve_follower(self, stream: Stream, header: FollowRequest) -> None:
+    async def _serve_subscriber(self, stream: Stream, header: FollowRequest) -> None:
         # Release 0.2.0 sends no address.
         address = header.address or peer_host(stream.peer)
-        self._refuse_copy(header.node_id, header.instance_id, address)
+        self._reject_duplicate(header.node_id, header.instance_id, address)
         await self._catch_up()
         applied = header.applied_version
-        subscriber = _Follower(header.node_id, header.instance_id, stream, applied, applied)
+        subscriber = _Subscriber(header.node_id, header.instance_id, stream, applied, applied)
         subscriber.address = address
         has_router = self._routers.files_for(header.node_id) is not None
         # If no service has labels, a node with a router is not missing any.
         subscriber.has_labels = header.has_labels or (has_router and not self.feed.has_labels)
-        old = self._followers.get(subscriber.key)
+        old = self._subscribers.get(subscriber.key)
         if old is not None:
             await old.stream.close()
-        self._followers[subscriber.key] = subscriber
+        self._subscribers[subscriber.key] = subscriber
         log.info("netproxy=%s subscribed from=%d", header.node_id, header.applied_version)
         reader = self._env.spawn(f"endpoints/read/{header.node_id}", self._read(subscriber))
         try:
             await self._write(subscriber, reader)
         finally:
             reader.cancel()
-            if self._followers.get(subscriber.key) is subscriber:
-                del self._followers[subscriber.key]
+            if self._subscribers.get(subscriber.key) is subscriber:
+                del self._subscribers[subscriber.key]
                 self.on_progress()
             log.info("netproxy=%s disconnected applied=%d", header.node_id, subscriber.applied)
 
@@ -315,94 +315,96 @@ class EndpointServer:
         """
         if self._has_caught_up:
             return
-        deadline = self._env.now() + SIGN_OF_LIFE_S
+        deadline = self._env.now() + KEEPALIVE_S
         while not self._store.has_caught_up:
             if self._env.now() >= deadline:
                 reason = "this manager has not reached a leader since it started"
                 raise CallError(Code.UNAVAILABLE, reason)
-            await self._env.clock.sleep(LOOK_PERIOD_S)
+            await self._env.clock.sleep(POLL_PERIOD_S)
         self._has_caught_up = True
 
-    async def _write(self, follower: _Follower, reader: asyncio.Task[None]) -> None:
+    async def _write(self, subscriber: _Subscriber, reader: asyncio.Task[None]) -> None:
         while not reader.done():
-            self._refuse_copy(*follower.key, follower.address)
-            follower.wake.clear()
+            self._reject_duplicate(*subscriber.key, subscriber.address)
+            subscriber.wake.clear()
             # The frames are a consistent snapshot: they are computed without awaiting, and they
             # carry their own version.
             version = self.feed.version
-            files = self._routers.files_for(follower.node_id)
-            if follower.has_labels != (files is not None):
-                follower.has_labels = files is not None
-                follower.sent = 0
+            files = self._routers.files_for(subscriber.node_id)
+            if subscriber.has_labels != (files is not None):
+                subscriber.has_labels = files is not None
+                subscriber.sent = 0
             for frame in self.feed.update_since(
-                follower.sent, follower.node_id, has_router=follower.has_labels
+                subscriber.sent, subscriber.node_id, has_router=subscriber.has_labels
             ):
-                await follower.stream.send(frame)
-            follower.sent = version
-            while follower.questions:
-                question = follower.questions.pop(0)
+                await subscriber.stream.send(frame)
+            subscriber.sent = version
+            while subscriber.questions:
+                question = subscriber.questions.pop(0)
                 update = EndpointUpdate(from_version=version, version=version, question=question)
-                await follower.stream.send(codec.encode(update))
-            if follower.managers != self._managers:
-                follower.managers = self._managers
+                await subscriber.stream.send(codec.encode(update))
+            if subscriber.managers != self._managers:
+                subscriber.managers = self._managers
                 update = EndpointUpdate(
                     from_version=version, version=version, managers=self._managers
                 )
-                await follower.stream.send(codec.encode(update))
-            if files != follower.router:
-                follower.router = files
+                await subscriber.stream.send(codec.encode(update))
+            if files != subscriber.router:
+                subscriber.router = files
                 # A node that no longer runs a router must delete its certificates.
                 files = files or RouterFiles(is_here=False)
                 update = EndpointUpdate(from_version=version, version=version, router=files)
-                await follower.stream.send(codec.encode(update))
-            if follower.lost != self._lost:
-                follower.lost = self._lost
+                await subscriber.stream.send(codec.encode(update))
+            if subscriber.lost != self._lost:
+                subscriber.lost = self._lost
                 update = EndpointUpdate(from_version=version, version=version, lost=self._lost)
-                await follower.stream.send(codec.encode(update))
+                await subscriber.stream.send(codec.encode(update))
             try:
                 sent_at = self._env.now()
-                await self._env.clock.within(SIGN_OF_LIFE_S, follower.wake.wait())
+                await self._env.clock.within(KEEPALIVE_S, subscriber.wake.wait())
                 if (remaining_s := sent_at + COALESCE_S - self._env.now()) > 0:
                     await self._env.clock.sleep(remaining_s)
             except TimeoutError:
                 continue
 
-    async def _read(self, follower: _Follower) -> None:
+    async def _read(self, subscriber: _Subscriber) -> None:
         try:
-            while (frame := await follower.stream.receive()) is not None:
+            while (frame := await subscriber.stream.receive()) is not None:
                 message = codec.decode(NetproxyMessage, frame)
                 if message.diagnosis is not None:
-                    self._answered(follower, message.diagnosis)
+                    self._on_diagnosis(subscriber, message.diagnosis)
                 if message.applied is not None:
-                    self._record_progress(follower, message.applied)
+                    self._record_progress(subscriber, message.applied)
                 if (size := len(frame)) > LARGE_FRAME_BYTES:
                     del frame, message
                     await self._env.clock.sleep(size / READ_BYTES_PER_S)
         except (StreamBroken, CallError):
             pass
         finally:
-            follower.wake.set()
+            subscriber.wake.set()
 
-    def _record_progress(self, follower: _Follower, applied: NetproxyApplied) -> None:
+    def _record_progress(self, subscriber: _Subscriber, applied: NetproxyApplied) -> None:
         errors = limit_errors(applied.errors)
-        if errors != follower.errors:
-            follower.errors = errors
-            if self._env.now() >= follower.errors_logged_at + ERROR_LOG_PERIOD_S:
-                follower.errors_logged_at = self._env.now()
+        if errors != subscriber.errors:
+            subscriber.errors = errors
+            if self._env.now() >= subscriber.errors_logged_at + ERROR_LOG_PERIOD_S:
+                subscriber.errors_logged_at = self._env.now()
                 first = list(errors[:LOGGED_ERRORS_LIMIT])
-                log.warning("netproxy=%s errors=%s count=%d", follower.node_id, first, len(errors))
+                log.warning(
+                    "netproxy=%s errors=%s count=%d", subscriber.node_id, first, len(errors)
+                )
             self.on_progress()
-        if applied.version != follower.applied:
-            follower.applied = applied.version
+        if applied.version != subscriber.applied:
+            subscriber.applied = applied.version
             self.on_progress()
 
-    def _answered(self, follower: _Follower, diagnosis: Diagnosis) -> None:
-        future = self._answers.get((follower.key, diagnosis.question_id))
+    def _on_diagnosis(self, subscriber: _Subscriber, diagnosis: Diagnosis) -> None:
+        future = self._pending_diagnoses.get((subscriber.key, diagnosis.question_id))
         if future is not None and not future.done():
             future.set_result(diagnosis)
 
-    def _changed(self, committed: list[Change]) -> None:
-        changes = [change for change in committed if type(change.row) in _FOLLOWED]
+    def _on_commit(self, committed: list[Change]) -> None:
+        changes = [change for change in committed if type(change.row) in _WATCHED]
         is_new = self._routers.apply(self._store.tables, changes)
         if any(type(change.row) is Node for change in changes):
             before, self._lost = self._lost, _lost_nodes(self._store.tables)
@@ -411,7 +413,7 @@ class EndpointServer:
             self._wake_all()
 
     def _wake_all(self) -> None:
-        for subscriber in self._followers.values():
+        for subscriber in self._subscribers.values():
             subscriber.wake.set()
 
 

@@ -20,7 +20,7 @@ from skep.domain.rows.objects import Cluster
 from skep.domain.rows.people import Quota, User
 from skep.errors import CallError, Code
 from skep.manager.identity import permissions
-from skep.manager.identity.core.authentication import why_unknown
+from skep.manager.identity.core.authentication import authentication_error
 from skep.manager.identity.core.joining import raft_id_of
 from skep.manager.raft.core.members import Members
 from skep.manager.rpc.errors import duplicate_error
@@ -28,17 +28,17 @@ from skep.manager.store.core.command import Change
 from skep.manager.store.store import Store
 from skep.runtime.env import Env, Stream, StreamHandler
 
-_SHUTTING_OUT = (Revocation, Certificate, Authority, User, Cluster)
+_ACCESS_ROWS = (Revocation, Certificate, Authority, User, Cluster)
 # Each connection has its own caller object, and there is no notification when a connection closes.
-KNOWN_LIMIT = 10_000
+CALLER_CACHE_LIMIT = 10_000
 # Delay before a user is told that there are too many streams. Clients retry immediately, which
 # costs a manager more than serving most streams.
-REFUSAL_S = 5.0
+REJECTION_DELAY_S = 5.0
 # Exempt from the duplicate check: the dispatcher has better evidence than the address, which the
 # node may take over.
 SESSION = "skep.v1.Workers/Session"
 
-Refused = Callable[[Caller, str, bytes, str], None]
+DenialCallback = Callable[[Caller, str, bytes, str], None]
 """Called for each denied call with the caller, method, request, and reason."""
 
 
@@ -58,7 +58,7 @@ class Authorizer:
         """Initialize the authorizer. `is_local` has the same meaning as in `ManagerConfig`."""
         self.members: Callable[[], Members] = Members
         self.has_leader: Callable[[], bool] = lambda: False
-        self.get_news: Callable[[], Awaitable[None]] = _no_news
+        self.sync_with_leader: Callable[[], Awaitable[None]] = _no_sync
         self._is_local = is_local
         self._env = env
         self._store = store
@@ -67,8 +67,8 @@ class Authorizer:
         # Cache of accepted callers and their expiry (wall time). A client makes thousands of calls
         # between two changes that could revoke its access.
         self._valid_until: dict[Caller, int] = {}
-        self.on_refused: Refused = lambda caller, method, request, reason: None
-        store.subscribe(self._changed, _SHUTTING_OUT)
+        self.on_denied: DenialCallback = lambda caller, method, request, reason: None
+        store.subscribe(self._on_commit, _ACCESS_ROWS)
 
     async def recognize(self) -> None:
         """Catch up with the leader if the current caller would otherwise be denied.
@@ -80,12 +80,12 @@ class Authorizer:
             CallError: This manager has not had a leader yet.
         """
         caller = current_caller.get()
-        if caller is None or caller in self._valid_until or not self._why_ended(caller):
+        if caller is None or caller in self._valid_until or not self._stream_denial_reason(caller):
             return
         # Call the leader as this manager, not on behalf of the caller.
         token = current_caller.set(None)
         try:
-            await self.get_news()
+            await self.sync_with_leader()
         finally:
             current_caller.reset(token)
 
@@ -108,7 +108,7 @@ class Authorizer:
             self.check_valid(caller)
             permissions.check(method, caller)
         except CallError as error:
-            self.on_refused(caller, method, request, error.message)
+            self.on_denied(caller, method, request, error.message)
             raise
         if caller.identity.role not in permissions.ADMINS:
             permissions.check_request(method, request)
@@ -130,15 +130,15 @@ class Authorizer:
 
         async def guarded(stream: Stream) -> None:
             try:
-                await self.attend(handler(stream))
+                await self.run_while_authorized(handler(stream))
             except CallError as error:
                 if error.code is Code.RESOURCE_EXHAUSTED and _is_limited(current_caller.get()):
-                    await self._env.clock.sleep(REFUSAL_S)
+                    await self._env.clock.sleep(REJECTION_DELAY_S)
                 raise
 
         return guarded
 
-    async def attend(self, work: Awaitable[None]) -> None:
+    async def run_while_authorized(self, work: Awaitable[None]) -> None:
         """Await `work`, and cancel it if the current caller loses access.
 
         Raises:
@@ -149,7 +149,7 @@ class Authorizer:
         if caller is None:
             await work
             return
-        if reason := self._why_too_many(caller):
+        if reason := self._stream_quota_error(caller):
             if isinstance(work, Coroutine):
                 work.close()
             raise CallError(Code.RESOURCE_EXHAUSTED, reason)
@@ -157,18 +157,18 @@ class Authorizer:
         try:
             await work
         except asyncio.CancelledError:
-            reason = self._why_ended(caller)
+            reason = self._stream_denial_reason(caller)
             if not reason:
                 raise
             task.uncancel()
-            raise self._refusal(caller, reason) from None
+            raise self._denial_error(caller, reason) from None
         finally:
             del self._open[task]
             # Break a reference cycle: the cancellation error references this frame, and the task
             # references the error.
             del task
 
-    def _why_too_many(self, caller: Caller) -> str:
+    def _stream_quota_error(self, caller: Caller) -> str:
         """Return why a user cannot open another stream on this manager, or "" if within quota."""
         if not caller.identity.role.is_limited:
             return ""
@@ -178,9 +178,9 @@ class Authorizer:
         if count < limit:
             return ""
         return (
-            f"{_who(caller.identity)} has {count} open streams on this manager (limit: {limit}); "
-            f"an admin can raise the limit with: skep user limit {caller.identity.name} --streams "
-            "N"
+            f"{_describe_identity(caller.identity)} has {count} open streams on this manager "
+            f"(limit: {limit}); an admin can raise the limit with: skep user limit "
+            f"{caller.identity.name} --streams N"
         )
 
     def check_valid(self, caller: Caller) -> None:
@@ -189,19 +189,19 @@ class Authorizer:
         if self._valid_until.get(caller, 0) > now_ns:
             return
         expires_ns = self._expires_ns(caller)
-        reason = self._why_shut_out(caller)
+        reason = self._denial_reason(caller)
         if expires_ns <= now_ns:
-            reason = f"the certificate of {_who(caller.identity)} has expired"
+            reason = f"the certificate of {_describe_identity(caller.identity)} has expired"
         if reason:
-            raise self._refusal(caller, reason)
-        if len(self._valid_until) >= KNOWN_LIMIT:
+            raise self._denial_error(caller, reason)
+        if len(self._valid_until) >= CALLER_CACHE_LIMIT:
             self._valid_until.clear()
         self._valid_until[caller] = expires_ns
 
-    def _refusal(self, caller: Caller, why: str) -> CallError:
+    def _denial_error(self, caller: Caller, reason: str) -> CallError:
         """Return the error for a denied caller, flagged if its identity was revoked."""
         details = {REMOVED: "1"} if self._revocation(caller) is not None else {}
-        return CallError(Code.PERMISSION_DENIED, why, details)
+        return CallError(Code.PERMISSION_DENIED, reason, details)
 
     def _revocation(self, caller: Caller) -> Revocation | None:
         return self._store.tables.get(Revocation, _row_id(caller.identity))
@@ -211,23 +211,23 @@ class Authorizer:
         latest = self._store.tables.get(Certificate, _row_id(caller.identity))
         if latest is not None and caller.key == latest.key:
             # A connection only knows the certificate it was opened with, and can outlive it.
-            return max(caller.expires_ns, latest.expires_ns)
-        return caller.expires_ns
+            return max(caller.expires_at_ns, latest.expires_at_ns)
+        return caller.expires_at_ns
 
-    def _why_ended(self, caller: Caller) -> str:
+    def _stream_denial_reason(self, caller: Caller) -> str:
         """Return why the caller or the forwarding manager has lost access, or "" if neither has."""
         forwarder = caller.forwarder
-        reason = "" if forwarder is None else self._why_shut_out(forwarder)
-        return reason or self._why_shut_out(caller)
+        reason = "" if forwarder is None else self._denial_reason(forwarder)
+        return reason or self._denial_reason(caller)
 
-    def _why_shut_out(self, caller: Caller) -> str:
+    def _denial_reason(self, caller: Caller) -> str:
         """Return why a caller has lost access, or "" if it has not.
 
         Expiry is not checked: streams outlive the certificate they were opened with, because nodes
         renew certificates without reconnecting.
         """
         identity = caller.identity
-        subject = _who(identity)
+        subject = _describe_identity(identity)
         if identity.cluster_id != self._cluster_id:
             return (
                 f"{subject} belongs to cluster {identity.cluster_id}, but this is cluster "
@@ -240,9 +240,9 @@ class Authorizer:
         if tables.get(Cluster, self._cluster_id) is None:
             # This manager has no database yet, so it knows no callers and has no data to expose.
             return ""
-        return why_unknown(tables, caller, self.members(), is_local=self._is_local)
+        return authentication_error(tables, caller, self.members(), is_local=self._is_local)
 
-    def why_no_peer(self, caller: Caller, raft_id: int, *, is_member: bool) -> str:
+    def peer_denial_reason(self, caller: Caller, raft_id: int, *, is_member: bool) -> str:
         """Return why a manager's certificate is rejected for Raft, or "" if it is accepted.
 
         An unknown peer can only be a new leader, from which this manager will learn the rest. A
@@ -255,37 +255,42 @@ class Authorizer:
             return ""
         latest = tables.get(Certificate, _row_id(identity))
         if latest is not None and latest.key != caller.key:
-            return f"{_who(identity)} has a newer key"
+            return f"{_describe_identity(identity)} has a newer key"
         if is_member:
             is_known = latest is not None or self._is_local
-            return "" if is_known else f"{_who(identity)} has a different key"
+            return "" if is_known else f"{_describe_identity(identity)} has a different key"
         revocation = self._revocation(caller)
         if revocation is not None and revocation.key in ("", caller.key):
-            return f"{_who(identity)} is denied: {revocation.reason}"
-        if caller.expires_ns <= self._env.wall():
-            return f"the certificate of {_who(identity)} has expired, and it is not a Raft member"
+            return f"{_describe_identity(identity)} is denied: {revocation.reason}"
+        if caller.expires_at_ns <= self._env.wall():
+            return (
+                f"the certificate of {_describe_identity(identity)} has expired, and it is not a "
+                "Raft member"
+            )
         if latest is None and self.has_leader():
             # The peer may have just joined and will retry. If no leader is known, the peer may be
             # the leader.
-            return f"{_who(identity)} is unknown to this manager"
+            return f"{_describe_identity(identity)} is unknown to this manager"
         return ""
 
-    def _changed(self, changes: list[Change]) -> None:
+    def _on_commit(self, changes: list[Change]) -> None:
         """Clear the caller cache, and cancel the streams of callers that have lost access.
 
         For a new certificate, only its owner's streams are checked, because a root rotation makes
         up to thousands of nodes renew.
         """
         self._valid_until.clear()
-        rows = [change.row for change in changes if isinstance(change.row, _SHUTTING_OUT)]
+        rows = [change.row for change in changes if isinstance(change.row, _ACCESS_ROWS)]
         owners = {row.id for row in rows if isinstance(row, Certificate)}
         affects_all = len(owners) < len(rows) or not rows
         for task, caller in list(self._open.items()):
-            if (affects_all or not owners.isdisjoint(_row_ids(caller))) and self._why_ended(caller):
+            if (
+                affects_all or not owners.isdisjoint(_row_ids(caller))
+            ) and self._stream_denial_reason(caller):
                 task.cancel()
 
 
-async def _no_news() -> None:
+async def _no_sync() -> None:
     """Do nothing: a standalone manager has no leader to catch up with."""
 
 
@@ -294,7 +299,7 @@ def _is_limited(caller: Caller | None) -> bool:
     return caller is not None and caller.identity.role.is_limited and caller.forwarder is None
 
 
-def _who(identity: Identity) -> str:
+def _describe_identity(identity: Identity) -> str:
     return f"{identity.role.value} {identity.name}"
 
 

@@ -18,11 +18,11 @@ _Roles = frozenset[Role]
 ADMINS: _Roles = frozenset((Role.ADMIN, Role.MANAGER))
 DEPLOYERS: _Roles = ADMINS | {Role.DEPLOYER}
 READERS: _Roles = DEPLOYERS | {Role.VIEWER}
-PEOPLE: _Roles = frozenset(role for role in Role if role.is_person)
+USERS: _Roles = frozenset(role for role in Role if role.is_user)
 MANAGERS: _Roles = frozenset((Role.MANAGER,))
 WORKERS: _Roles = frozenset((Role.WORKER,))
 JOINERS: _Roles = frozenset((Role.JOIN_WORKER, Role.JOIN_MANAGER))
-RENEWERS: _Roles = frozenset(Role) - JOINERS - PEOPLE
+RENEWERS: _Roles = frozenset(Role) - JOINERS - USERS
 
 _BY_ROLES: Mapping[str, tuple[tuple[_Roles, Budget, str], ...]] = {
     "skep.v1.Control": (
@@ -78,7 +78,7 @@ _BY_ROLES: Mapping[str, tuple[tuple[_Roles, Budget, str], ...]] = {
     ),
     "skep.v1.People": (
         (ADMINS, BATCH, "CreateUser ListUsers SetQuota RotateUser RemoveUser ListAudit"),
-        (PEOPLE, SMALL, "RenewUser"),
+        (USERS, SMALL, "RenewUser"),
         (READERS, SMALL, "CreatePageLink GetRights"),
         (MANAGERS, REPORT, "ReportAudit UsePageLink"),
     ),
@@ -128,19 +128,19 @@ def check(method: str, caller: Caller) -> None:
     if method.startswith(FORWARDED):
         forwarder = caller.forwarder
         if forwarder is None or forwarder.identity.role is not Role.MANAGER:
-            raise _refused("only managers can forward calls", caller)
+            raise _permission_denied("only managers can forward calls", caller)
         method = method.removeprefix(FORWARDED)
     roles = PERMISSIONS.get(method)
     if roles is None:
-        raise _refused(f"unknown method {method}", caller)
+        raise _permission_denied(f"unknown method {method}", caller)
     if caller.identity.role not in roles:
         # Omit the "manager" role, which root has on a manager's machine: it means nothing to users.
-        user_roles = [role for role in roles if role.is_person]
+        user_roles = [role for role in roles if role.is_user]
         *leading, last = sorted(f"{role.value}s" for role in user_roles or roles)
         allowed = f"{', '.join(leading)} and {last}" if leading else last
-        raise _refused(f"{method.rpartition('/')[2]} is restricted to {allowed}", caller)
+        raise _permission_denied(f"{method.rpartition('/')[2]} is restricted to {allowed}", caller)
 
 
-def _refused(why: str, caller: Caller) -> CallError:
+def _permission_denied(reason: str, caller: Caller) -> CallError:
     subject = f"{caller.identity.role.value} {caller.identity.name}"
-    return CallError(Code.PERMISSION_DENIED, f"permission denied for {subject}: {why}")
+    return CallError(Code.PERMISSION_DENIED, f"permission denied for {subject}: {reason}")

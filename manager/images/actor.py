@@ -11,9 +11,15 @@ from skep.domain.rows.images import Image
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Revision
 from skep.domain.rows.stacks import StackRevision
-from skep.manager.images.core.copies import UNUSED_NS, due_ns, in_order, unneeded, with_copies
+from skep.manager.images.core.copies import (
+    UNUSED_GRACE_NS,
+    place_replicas,
+    rank_nodes,
+    replacement_due_at_ns,
+    unused_images,
+)
 from skep.manager.images.core.usage import UsedImages, images_of
-from skep.manager.reconciler.index import Followed
+from skep.manager.reconciler.index import LiveIndex
 from skep.manager.reconciler.loop import Reconciler
 from skep.manager.store.core.command import Change
 from skep.manager.store.core.transaction import Transaction
@@ -24,14 +30,14 @@ from skep.runtime.env import Env
 log = logging.getLogger(__name__)
 
 
-class ImageKeeper(Reconciler):
+class ImageReplicator(Reconciler):
     """A reconciler that replicates images across nodes and removes unused images."""
 
     kinds = frozenset((Image, Node, Revision, StackRevision))
 
     def __init__(self, env: Env, mailbox: Mailbox[Hashable], store: Store, term: int) -> None:
         super().__init__(env, mailbox, store, term)
-        self._used = Followed(store, UsedImages)
+        self._used = LiveIndex(store, UsedImages)
         self.indexes = (self._used,)
 
     def all_keys(self) -> tuple[Hashable, ...]:
@@ -49,35 +55,35 @@ class ImageKeeper(Reconciler):
 
     async def reconcile(self, key: Hashable) -> None:
         """Remove unused images with this name and assign enough nodes to store the rest."""
-        before = self._named(key)
-        await self.update_if_due(partial(self._keep, name=str(key)))
-        images = self._named(key)
+        before = self._images_named(key)
+        await self.update_if_due(partial(self._replicate, name=str(key)))
+        images = self._images_named(key)
         nodes = {node.id: node for node in self.store.tables.all(Node)}
         for id_ in before.keys() | images.keys():
             _log_change(before.get(id_), images.get(id_), nodes)
         now_ns, deadlines = self.store.wall_ns, list[int]()
         for image in images.values():
-            deadlines += [image.pushed_ns + UNUSED_NS] if len(images) > 1 else []
-            deadlines += [at for at in (due_ns(image, nodes),) if at is not None]
+            deadlines += [image.pushed_at_ns + UNUSED_GRACE_NS] if len(images) > 1 else []
+            deadlines += [at for at in (replacement_due_at_ns(image, nodes),) if at is not None]
         if upcoming := [at for at in deadlines if at > now_ns]:
             self.requeue_after(key, (min(upcoming) - now_ns) / SECOND_NS)
 
-    def _keep(self, tx: Transaction, name: str) -> None:
+    def _replicate(self, tx: Transaction, name: str) -> None:
         used, all_images = self._used.at(tx), list(tx.all(Image))
         named = [image for image in all_images if image.name == name]
-        latest = max(named, key=lambda image: (image.pushed_ns, image.id), default=None)
-        for image in unneeded(named, used, tx.now_ns):
+        latest = max(named, key=lambda image: (image.pushed_at_ns, image.id), default=None)
+        for image in unused_images(named, used, tx.now_ns):
             if image is not latest:
                 tx.remove(Image, image.id)
                 named.remove(image)
         nodes: dict[NodeId, Node] = {node.id: node for node in tx.all(Node)}
-        candidates = in_order(name, all_images, nodes.values())
+        candidates = rank_nodes(name, all_images, nodes.values())
         for image in named:
-            updated = with_copies(image, candidates, nodes, tx.now_ns)
+            updated = place_replicas(image, candidates, nodes, tx.now_ns)
             if updated is not image:
                 tx.update(updated)
 
-    def _named(self, name: Hashable) -> dict[str, Image]:
+    def _images_named(self, name: Hashable) -> dict[str, Image]:
         return {image.id: image for image in self.store.tables.all(Image) if image.name == name}
 
 

@@ -24,7 +24,7 @@ class ManagerConfig:
     node_id: NodeId
     block: int
     raft_id: int
-    founding: Members
+    initial_members: Members
     """Raft members with which a new database is initialized, including this manager."""
     listen: str = ""
     """IP address to bind instead of the advertised addresses, if set."""
@@ -39,7 +39,7 @@ class ManagerConfig:
     """
 
 
-def found_cluster(tx: Transaction, config: ManagerConfig) -> None:
+def bootstrap_cluster(tx: Transaction, config: ManagerConfig) -> None:
     """Create the cluster row, the first admin, and the CA, unless they already exist."""
     if tx.get(Cluster, config.cluster_id) is None:
         has_containers = config.default_engine == DOCKER
@@ -54,13 +54,13 @@ def found_cluster(tx: Transaction, config: ManagerConfig) -> None:
                 subnet_prefix=config.subnet_prefix,
             )
         )
-    found_users(tx)
+    bootstrap_users(tx)
     authority = config.authority
     if authority is not None and tx.get(Authority, authority.id) is None:
         tx.create(authority)
 
 
-def found_users(tx: Transaction) -> None:
+def bootstrap_users(tx: Transaction) -> None:
     """Create the first admin if there is none. A new cluster starts with this user's
     certificate.
     """

@@ -27,7 +27,7 @@ Relay = Callable[[Stream, Stream, bytes], Awaitable[None]]
 """Connects a client stream to a leader stream, and sends the client's first frame to the leader."""
 
 
-def no_leader() -> CallError:
+def no_leader_error() -> CallError:
     """Return the error for a manager that is not the leader and does not know the leader."""
     return CallError(Code.UNAVAILABLE, "the cluster currently has no leader; try again")
 
@@ -44,9 +44,9 @@ class LeaderClient:
     """
 
     def __init__(
-        self, env: Env, *, is_here: bool = False, dispatcher: Dispatcher | None = None
+        self, env: Env, *, is_leader: bool = False, dispatcher: Dispatcher | None = None
     ) -> None:
-        self.is_here = is_here
+        self.is_leader = is_leader
         self.term = 0
         self.node_id: NodeId | None = None
         self.address: str | None = None
@@ -87,11 +87,11 @@ class LeaderClient:
         Raises:
             CallError: The call failed, or no other manager is known to be the leader.
         """
-        if self.address is None or self.is_here:
-            raise no_leader()
+        if self.address is None or self.is_leader:
+            raise no_leader_error()
         return await self.call(self.address, FORWARDED + method, request, deadline_s=deadline_s)
 
-    def calls(
+    def call_handlers(
         self, method: str, handle: CallHandler, *, deadline_s: float = FORWARD_DEADLINE_S
     ) -> dict[str, CallHandler]:
         """Return the handlers for a method that only the leader serves.
@@ -101,18 +101,18 @@ class LeaderClient:
         """
 
         async def handle_forwarded(request: bytes) -> bytes:
-            if not self.is_here:
-                raise no_leader()
+            if not self.is_leader:
+                raise no_leader_error()
             return await handle(request)
 
         async def handle_direct(request: bytes) -> bytes:
-            if self.is_here:
+            if self.is_leader:
                 return await handle(request)
             return await self.forward(method, request, deadline_s=deadline_s)
 
         return {method: handle_direct, FORWARDED + method: handle_forwarded}
 
-    def streams(
+    def stream_handlers(
         self,
         method: str,
         serve: Callable[[Stream, bytes, Dispatcher], Awaitable[None]],
@@ -124,17 +124,17 @@ class LeaderClient:
 
         async def handle_forwarded(stream: Stream) -> None:
             if (frame := await stream.receive()) is not None:
-                if not self.is_here or self.dispatcher is None:
-                    raise no_leader()
+                if not self.is_leader or self.dispatcher is None:
+                    raise no_leader_error()
                 await serve(stream, frame, self.dispatcher)
 
         async def handle_direct(stream: Stream) -> None:
             if (frame := await stream.receive()) is not None:
-                if self.is_here and self.dispatcher is not None:
+                if self.is_leader and self.dispatcher is not None:
                     await serve(stream, frame, self.dispatcher)
                 else:
                     async with self._open(FORWARDED + method) as leader:
-                        await (relay or relay_answers)(stream, leader, frame)
+                        await (relay or relay_responses)(stream, leader, frame)
 
         return {method: handle_direct, FORWARDED + method: handle_forwarded}
 
@@ -143,8 +143,8 @@ class LeaderClient:
         """Open a stream to the leader on a dedicated connection, since it may carry a lot of
         data.
         """
-        if self.address is None or self.is_here:
-            raise no_leader()
+        if self.address is None or self.is_leader:
+            raise no_leader_error()
         channel = self._env.transport.channel(self.address)
         try:
             stream = await channel.open(method, deadline_s=CONNECT_DEADLINE_S)
@@ -156,7 +156,7 @@ class LeaderClient:
             await channel.close()
 
 
-async def relay_answers(client: Stream, leader: Stream, request: bytes) -> None:
+async def relay_responses(client: Stream, leader: Stream, request: bytes) -> None:
     """Send the request to the leader and relay its responses to the client.
 
     Raises:

@@ -14,12 +14,12 @@ from typing import Any
 from skep.domain.base import NodeId
 from skep.errors import CallError, Code, Retryable
 from skep.manager.allocator.actor import Allocator
-from skep.manager.certificates.actor import CertificateAuthority, Certificates
+from skep.manager.certificates.actor import CertificateAuthority, CertificateReconciler
 from skep.manager.dispatcher.actor import Dispatcher
 from skep.manager.dispatcher.core.nodes import ManagerRow
 from skep.manager.endpoints.service import EndpointServer
-from skep.manager.images.actor import ImageKeeper
-from skep.manager.leader.bootstrap import ManagerConfig, found_cluster
+from skep.manager.images.actor import ImageReplicator
+from skep.manager.leader.bootstrap import ManagerConfig, bootstrap_cluster
 from skep.manager.leader.client import LeaderClient
 from skep.manager.orchestrator.actor import Orchestrator, Reaper
 from skep.manager.raft.core.members import NO_MEMBERS, Members
@@ -27,13 +27,13 @@ from skep.manager.raft.core.model import Leadership
 from skep.manager.reconciler.loop import Reconciler, key_queue
 from skep.manager.scheduler.actor import Scheduler
 from skep.manager.services.restores import unlock_all
-from skep.manager.stacks.preview_reaper import DeleteFiles, Expiry
+from skep.manager.stacks.preview_reaper import DeleteFiles, PreviewReaper
 from skep.manager.stacks.updater import StackUpdater
-from skep.manager.storage.actor import StorageKeeper
+from skep.manager.storage.actor import StorageReconciler
 from skep.manager.store.core.transaction import Transaction
 from skep.manager.store.store import OutcomeUnknown, Store
 from skep.runtime.actor import Actor, Mailbox, Overflow
-from skep.runtime.env import Answer, Env, Stream
+from skep.runtime.env import Env, SendReply, Stream
 from skep.runtime.supervisor import Child, Supervisor
 
 log = logging.getLogger(__name__)
@@ -43,7 +43,7 @@ RECONCILERS: Mapping[str, type[Reconciler]] = {
     "orchestrator": Orchestrator,
     "reaper": Reaper,
     "allocator": Allocator,
-    "images": ImageKeeper,
+    "images": ImageReplicator,
     "stacks": StackUpdater,
 }
 
@@ -68,16 +68,16 @@ class LeaderComponents(Actor[Leadership]):
         # If None, no certificates are ordered for the ingress router.
         self.authority: CertificateAuthority | None = None
         # Whether this manager receives datagrams.
-        self.takes_datagrams = False
+        self.accepts_datagrams = False
         # Storage requires real nodes.
-        self.keeps_storage = False
+        self.manages_storage = False
         # Deletes the files of a shared volume. Required for reaping expired previews.
         self.delete_volume_files: DeleteFiles | None = None
         self._config = config
         self._store = store
         self._endpoints = endpoints
         self._on_escalate = on_escalate
-        self._known = Leadership(0, None, False)
+        self._leadership = Leadership(0, None, False)
         self._members = NO_MEMBERS
         self._term: int | None = None
         self._supervisor: Supervisor | None = None
@@ -96,15 +96,15 @@ class LeaderComponents(Actor[Leadership]):
     async def serve_session(self, stream: Stream) -> None:
         """Serve a worker's session. Raises CallError if this manager is not the leader."""
         leader = self.client
-        if leader.dispatcher is None or not leader.is_here:
+        if leader.dispatcher is None or not leader.is_leader:
             details = {"leader": leader.address} if leader.address else {}
             raise CallError(Code.FAILED_PRECONDITION, "this manager is not the leader", details)
         await leader.dispatcher.serve(stream)
 
-    def receive_datagram(self, data: bytes, answer: Answer) -> None:
+    def receive_datagram(self, data: bytes, respond: SendReply) -> None:
         """Pass a worker's heartbeat to the dispatcher if this manager is the leader."""
-        if self.client.dispatcher is not None and self.client.is_here:
-            self.client.dispatcher.receive_datagram(data, answer)
+        if self.client.dispatcher is not None and self.client.is_leader:
+            self.client.dispatcher.receive_datagram(data, respond)
 
     # ------------------------------------------------------------------------ Raft events
 
@@ -112,19 +112,19 @@ class LeaderComponents(Actor[Leadership]):
         """Handle a change in Raft membership."""
         self._members = members
         self._update_client()
-        self._endpoints.managers_changed(self.client.managers)
+        self._endpoints.set_managers(self.client.managers)
         if self.client.dispatcher is not None:
-            self.client.dispatcher.managers_changed(_rows(members))
+            self.client.dispatcher.managers_changed(_manager_rows(members))
 
     def leadership_changed(self, leadership: Leadership) -> None:
         """Handle a change in the Raft term, the leader, or this manager's readiness to lead."""
-        self._known = leadership
+        self._leadership = leadership
         self._update_client()
         self.mailbox.send(leadership)
 
     def _update_client(self) -> None:
-        leader = self._members.get(self._known.leader or 0)
-        self.client.is_here, self.client.term = self._known.is_leader, self._known.term
+        leader = self._members.get(self._leadership.leader or 0)
+        self.client.is_leader, self.client.term = self._leadership.is_leader, self._leadership.term
         self.client.node_id = None if leader is None else NodeId(leader.node_id)
         self.client.address = None if leader is None else leader.control_address
         members = self._members.members
@@ -159,7 +159,7 @@ class LeaderComponents(Actor[Leadership]):
         except (Retryable, OutcomeUnknown) as error:
             log.warning("leadership term=%d components not started yet why=%s", term, error)
             await self.env.clock.sleep(RETRY_S)
-            if self._known == leadership:
+            if self._leadership == leadership:
                 self.mailbox.send(leadership)
             return
         self._term = term
@@ -171,24 +171,28 @@ class LeaderComponents(Actor[Leadership]):
             children.append(Child(name, keys, make))
         if self.delete_volume_files is not None:
             keys = key_queue("previews")
-            reap = partial(Expiry, self.env, keys, self._store, term, self.delete_volume_files)
+            reap = partial(
+                PreviewReaper, self.env, keys, self._store, term, self.delete_volume_files
+            )
             children.append(Child("previews", keys, reap))
         keys = key_queue("scheduler")
         schedule = partial(Scheduler, self.env, keys, self._store, term, self._suspicious_nodes)
         children.append(Child("scheduler", keys, schedule))
-        if self.keeps_storage:
+        if self.manages_storage:
             keys = key_queue("storage")
-            keep = partial(StorageKeeper, self.env, keys, self._store, term)
+            keep = partial(StorageReconciler, self.env, keys, self._store, term)
             children.append(Child("storage", keys, keep))
         if self.authority is not None:
             keys = key_queue("certificates")
-            order = partial(Certificates, self.env, keys, self._store, term, self.authority)
+            order = partial(
+                CertificateReconciler, self.env, keys, self._store, term, self.authority
+            )
             children.append(Child("certificates", keys, order))
         self._supervisor = Supervisor(self.env, "leader", tuple(children), self._on_escalate)
         self._supervisor.start()
 
     def _take_over(self, tx: Transaction) -> None:
-        found_cluster(tx, self._config)
+        bootstrap_cluster(tx, self._config)
         unlock_all(tx)
 
     def _suspicious_nodes(self) -> frozenset[NodeId]:
@@ -204,14 +208,14 @@ class LeaderComponents(Actor[Leadership]):
             feed=self._endpoints.feed,
             cluster_id=self._config.cluster_id,
             me=self._config.node_id,
-            managers=_rows(self._members),
+            managers=_manager_rows(self._members),
             on_scheduled_s=lambda seconds: self.on_scheduled_s(seconds),
-            takes_datagrams=self.takes_datagrams,
+            accept_datagrams=self.accepts_datagrams,
         )
         return self.client.dispatcher
 
 
-def _rows(members: Members) -> tuple[ManagerRow, ...]:
+def _manager_rows(members: Members) -> tuple[ManagerRow, ...]:
     return tuple(
         ManagerRow(NodeId(member.node_id), member.name, member.control_address)
         for member in members.members

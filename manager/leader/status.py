@@ -60,7 +60,7 @@ class StatusReporter(Actor[Hashable]):
     async def handle(self, message: Hashable) -> None:
         """Send one report."""
         leader, progress = self._leader, self._endpoints.progress()
-        if leader.is_here:
+        if leader.is_leader:
             if leader.dispatcher is not None:
                 verdict = leader.dispatcher.netproxies_reported(self._me, progress)
                 self._endpoints.handle_duplicates(verdict)
@@ -80,9 +80,9 @@ class StatusReporter(Actor[Hashable]):
         self._endpoints.handle_duplicates(codec.decode(ManagerReportResponse, response).copies)
 
     def _set_timer(self) -> None:
-        self._timer = self.env.clock.call_at(self.env.now() + PERIOD_S, self._due)
+        self._timer = self.env.clock.call_at(self.env.now() + PERIOD_S, self._on_timer)
 
-    def _due(self) -> None:
+    def _on_timer(self) -> None:
         self._set_timer()
         self.mailbox.send("report")
 

@@ -25,12 +25,12 @@ from skep.domain.messages.session import (
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Task
 from skep.errors import CallError, Code
-from skep.manager.authorization.core.audit import Note, discard, note_denials
+from skep.manager.authorization.core.audit import RecordCall, discard, record_denials
 from skep.manager.authorization.core.permissions import check_rows, limited_user
 from skep.manager.dispatcher.actor import Dispatcher
-from skep.manager.identity.fairness import Shares
+from skep.manager.identity.fairness import ConcurrencyLimiter
 from skep.manager.leader.client import LeaderClient, catch_up
-from skep.manager.logs.core.selector import select, tasks_of
+from skep.manager.logs.core.selector import select, selected_tasks
 from skep.manager.logs.core.subscription import LogSubscription, NodeRequest
 from skep.manager.rpc.handshake import receive_handshake
 from skep.manager.store.core.command import Change
@@ -46,43 +46,43 @@ PUBLISH = "skep.v1.Workers/PublishLogs"
 # Interactive use needs far fewer.
 READERS_LIMIT = 64
 # A node has one thread for logs, and other work to do. This is below the worker's own limit.
-ORDERS_OF_NODE_LIMIT = 200
+REQUESTS_PER_NODE_LIMIT = 200
 # Maximum delay before a reader notices that a node is gone or that leadership was lost.
 TICK_S = 0.5
 # Some readers follow thousands of tasks. Each may spend at most 1/200 of the manager's time on
 # polling, unless that would exceed the maximum interval.
-LOOK_PARTS = 200
-LONGEST_PAUSE_S = 5.0
+POLL_COST_FACTOR = 200
+MAX_POLL_INTERVAL_S = 5.0
 # A busy cluster commits hundreds of changes per second, and each poll scans a service's tasks.
-LOOK_PAUSE_S = 0.1
+MIN_POLL_INTERVAL_S = 0.1
 
 
 @dataclass(eq=False)
-class _Reading:
+class _Reader:
     """A client's subscription, and the events that wake its producers and consumer."""
 
     subscription: LogSubscription
     is_changed: bool = False
     wake: asyncio.Event = field(default_factory=asyncio.Event)
-    room: asyncio.Event = field(default_factory=asyncio.Event)
+    has_capacity: asyncio.Event = field(default_factory=asyncio.Event)
 
 
 @dataclass(eq=False)
-class _Opened:
+class _PendingStream:
     """A request for which a node may open a stream."""
 
-    reading: _Reading
+    reader: _Reader
     request: NodeRequest
-    is_taken: bool = False
+    is_claimed: bool = False
     ended: asyncio.Event = field(default_factory=asyncio.Event)
 
 
-def pause_after(look_s: float) -> float:
+def poll_interval(poll_duration_s: float) -> float:
     """Return the delay until a reader's next poll, given how long the last poll took."""
-    return min(max(TICK_S, LOOK_PARTS * look_s), LONGEST_PAUSE_S)
+    return min(max(TICK_S, POLL_COST_FACTOR * poll_duration_s), MAX_POLL_INTERVAL_S)
 
 
-class LogReaders:
+class LogBroker:
     """Serves Control/Logs and Workers/PublishLogs."""
 
     def __init__(
@@ -91,25 +91,25 @@ class LogReaders:
         store: Store,
         leader: LeaderClient,
         cluster_id: ClusterId,
-        note: Note = discard,
+        note: RecordCall = discard,
     ) -> None:
         self._env = env
         self._note = note
         self._store = store
         self._leader = leader
         self._cluster_id = cluster_id
-        self._readers = Shares("log readers", READERS_LIMIT)
-        self._opened: dict[str, _Opened] = {}
+        self._readers = ConcurrencyLimiter("log readers", READERS_LIMIT)
+        self._streams: dict[str, _PendingStream] = {}
 
     def streams(self) -> dict[str, StreamHandler]:
         """Return the handlers, keyed by method name."""
-        return {**self._leader.streams(METHOD, self._serve), PUBLISH: self._serve_publish}
+        return {**self._leader.stream_handlers(METHOD, self._serve), PUBLISH: self._serve_publish}
 
     # ------------------------------------------------------------------------------- clients
 
     async def _serve(self, stream: Stream, frame: bytes, sessions: Dispatcher) -> None:
         request = codec.decode(LogsRequest, frame)
-        with self._readers.place():
+        with self._readers.acquire():
             await self._read(stream, request, sessions)
 
     async def _read(self, stream: Stream, request: LogsRequest, sessions: Dispatcher) -> None:
@@ -118,14 +118,14 @@ class LogReaders:
         user = limited_user(self._store.tables, current_caller.get())
         if user is not None:
             rows = selection.rows(self._store.tables)
-            tasks = tasks_of(self._store.tables, selection)
+            tasks = selected_tasks(self._store.tables, selection)
             subject = next(iter((*request.stacks, *request.services, *request.tasks)), "")
-            with note_denials(self._note, METHOD, subject):
+            with record_denials(self._note, METHOD, subject):
                 check_rows(self._store.tables, user, [*rows, *tasks])
-        reader = _Reading(LogSubscription(request, selection, self._env.ids))
+        reader = _Reader(LogSubscription(request, selection, self._env.ids))
 
         def on_changes(changes: list[Change]) -> None:
-            if request.is_follow and any(isinstance(each.row, Task | Node) for each in changes):
+            if request.follow and any(isinstance(each.row, Task | Node) for each in changes):
                 reader.is_changed = True
                 reader.wake.set()
 
@@ -138,41 +138,45 @@ class LogReaders:
                 self._end(node_request.message.stream_id)
                 self._cancel(sessions, node_request)
 
-    async def _run(self, stream: Stream, reading: _Reading, sessions: Dispatcher) -> None:
+    async def _run(self, stream: Stream, reader: _Reader, sessions: Dispatcher) -> None:
         poll_at: float = self._env.now()
         while True:
-            reading.wake.clear()
+            reader.wake.clear()
             now = self._env.now()
-            if now >= poll_at or (reading.is_changed and now >= poll_at - TICK_S + LOOK_PAUSE_S):
-                reading.is_changed = False
-                self._look(reading, sessions)
-                poll_at = now + pause_after(self._env.now() - now)
-            if await self._send(stream, reading):
+            if now >= poll_at or (
+                reader.is_changed and now >= poll_at - TICK_S + MIN_POLL_INTERVAL_S
+            ):
+                reader.is_changed = False
+                self._poll(reader, sessions)
+                poll_at = now + poll_interval(self._env.now() - now)
+            if await self._send(stream, reader):
                 continue
-            if reading.subscription.is_over(self._store.tables):
+            if reader.subscription.is_finished(self._store.tables):
                 return
             with contextlib.suppress(TimeoutError):
-                timeout_s = LOOK_PAUSE_S if reading.is_changed else max(poll_at - now, 0.0)
-                await self._env.clock.within(timeout_s, reading.wake.wait())
+                timeout_s = MIN_POLL_INTERVAL_S if reader.is_changed else max(poll_at - now, 0.0)
+                await self._env.clock.within(timeout_s, reader.wake.wait())
 
-    def _look(self, reading: _Reading, sessions: Dispatcher) -> None:
-        if self._leader.dispatcher is not sessions or not self._leader.is_here:
+    def _poll(self, reader: _Reader, sessions: Dispatcher) -> None:
+        if self._leader.dispatcher is not sessions or not self._leader.is_leader:
             raise CallError(Code.UNAVAILABLE, "leadership has changed")
-        previous = {request.message.stream_id: request for request in reading.subscription.requests}
-        for request in reading.subscription.look(
+        previous = {request.message.stream_id: request for request in reader.subscription.requests}
+        for request in reader.subscription.poll(
             self._env.now(), self._store.tables, sessions.session_of
         ):
             stream_id = request.message.stream_id
             stream_count = sum(
-                1 for pending in self._opened.values() if pending.request.node_id == request.node_id
+                1
+                for pending in self._streams.values()
+                if pending.request.node_id == request.node_id
             )
-            if stream_count >= ORDERS_OF_NODE_LIMIT:
+            if stream_count >= REQUESTS_PER_NODE_LIMIT:
                 raise CallError(
                     Code.RESOURCE_EXHAUSTED,
                     f"too many log streams from node {request.node_id}: {stream_count} are "
                     "already open",
                 )
-            self._opened[stream_id] = _Opened(reading, request)
+            self._streams[stream_id] = _PendingStream(reader, request)
             log.info("request=%s node=%s logs=wanted", stream_id, request.node_id)
             sessions.send(request.node_id, LeaderMessage(logs=request.message))
         for stream_id, request in previous.items():
@@ -182,19 +186,19 @@ class LogReaders:
 
     def _cancel(self, sessions: Dispatcher, request: NodeRequest) -> None:
         cancelled = LogsCancelled(stream_id=request.message.stream_id)
-        if sessions.session_of(request.node_id) == request.session_id and request.left:
+        if sessions.session_of(request.node_id) == request.session_id and request.pending_tasks:
             sessions.send(request.node_id, LeaderMessage(logs_cancelled=cancelled))
 
     def _end(self, stream_id: str) -> None:
-        pending = self._opened.pop(stream_id, None)
+        pending = self._streams.pop(stream_id, None)
         if pending is not None:
             pending.ended.set()
 
-    async def _send(self, stream: Stream, reading: _Reading) -> bool:
-        event = reading.subscription.take(self._env.now())
+    async def _send(self, stream: Stream, reader: _Reader) -> bool:
+        event = reader.subscription.next_event(self._env.now())
         if event is None:
             return False
-        reading.room.set()
+        reader.has_capacity.set()
         await stream.send(codec.encode(event))
         return True
 
@@ -209,44 +213,44 @@ class LogReaders:
             LOGS_FORMAT,
             self._cluster_id,
         )
-        pending = self._opened.get(header.stream_id)
+        pending = self._streams.get(header.stream_id)
         if pending is None:
             raise CallError(Code.NOT_FOUND, "request not found or already finished")
-        if pending.request.node_id != header.node_id or pending.is_taken:
+        if pending.request.node_id != header.node_id or pending.is_claimed:
             log.warning("request=%s node=%s logs=refused", header.stream_id, header.node_id)
             raise CallError(Code.PERMISSION_DENIED, "request belongs to another node")
-        pending.is_taken = True
-        pending.reading.subscription.opened(self._env.now(), pending.request)
+        pending.is_claimed = True
+        pending.reader.subscription.on_opened(self._env.now(), pending.request)
         receiving = self._env.spawn(
-            f"logs/{header.stream_id}", self._receive(stream, pending.reading, pending.request)
+            f"logs/{header.stream_id}", self._receive(stream, pending.reader, pending.request)
         )
         receiving.add_done_callback(lambda _: pending.ended.set())
         try:
             await pending.ended.wait()
         finally:
             receiving.cancel()
-            self._opened.pop(header.stream_id, None)
-            if not pending.request.is_closed and pending.request.left:
-                pending.reading.subscription.close(self._env.now(), pending.request)
-            pending.reading.wake.set()
+            self._streams.pop(header.stream_id, None)
+            if not pending.request.is_closed and pending.request.pending_tasks:
+                pending.reader.subscription.close(self._env.now(), pending.request)
+            pending.reader.wake.set()
         error = None if receiving.cancelled() or not receiving.done() else receiving.exception()
         if error is not None:
             raise error
 
-    async def _receive(self, stream: Stream, reading: _Reading, request: NodeRequest) -> None:
-        task_ids = frozenset(request.left)
-        while request.left and (frame := await stream.receive()) is not None:
+    async def _receive(self, stream: Stream, reader: _Reader, request: NodeRequest) -> None:
+        task_ids = frozenset(request.pending_tasks)
+        while request.pending_tasks and (frame := await stream.receive()) is not None:
             await self._env.turn()
             page = codec.decode(LogMessage, frame).page
             if page is None:
                 continue
             if page.task_id not in task_ids:
                 raise CallError(Code.PERMISSION_DENIED, "task is not part of this request")
-            await self._put(reading, request, page)
+            await self._put(reader, request, page)
 
-    async def _put(self, reading: _Reading, request: NodeRequest, page: LogPage) -> None:
-        while not request.has_room:
-            reading.room.clear()
-            await reading.room.wait()
-        reading.subscription.arrived(self._env.now(), request, page)
-        reading.wake.set()
+    async def _put(self, reader: _Reader, request: NodeRequest, page: LogPage) -> None:
+        while not request.has_capacity:
+            reader.has_capacity.clear()
+            await reader.has_capacity.wait()
+        reader.subscription.on_page(self._env.now(), request, page)
+        reader.wake.set()

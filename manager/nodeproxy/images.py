@@ -33,14 +33,14 @@ from skep.domain.rows.nodes import Node
 from skep.domain.rows.people import User
 from skep.errors import CallError, Code, Rejected, Retryable
 from skep.identity.certificates import read_caller
-from skep.manager.authorization.core.audit import Note
+from skep.manager.authorization.core.audit import RecordCall
 from skep.manager.authorization.core.permissions import limited_user
 from skep.manager.dispatcher.actor import Dispatcher
 from skep.manager.images.core import peers, registry
 from skep.manager.images.core.needs import image_needs
 from skep.manager.images.core.pushed_blobs import PushedManifests, check_output
 from skep.manager.leader.client import LeaderClient, catch_up
-from skep.manager.nodeproxy.programs import Execs
+from skep.manager.nodeproxy.programs import ExecProxy
 from skep.manager.store.core.transaction import Transaction
 from skep.manager.store.store import Store
 from skep.runtime.env import CallHandler, Env, Stream, StreamHandler
@@ -54,7 +54,7 @@ SERVICE = "skep.v1.Images"
 MANIFESTS_LIMIT = 100
 # Nodes find a new leader within about a second.
 RECONNECT_S = 3.0
-LOOK_S = 0.1
+POLL_INTERVAL_S = 0.1
 
 
 async def first_connected(
@@ -70,7 +70,7 @@ async def first_connected(
     """
     deadline = env.now() + RECONNECT_S
     while not is_connected(nodes[0].id) and env.now() < deadline:
-        await env.clock.sleep(LOOK_S)
+        await env.clock.sleep(POLL_INTERVAL_S)
     for node in nodes:
         if is_connected(node.id):
             return node
@@ -78,17 +78,17 @@ async def first_connected(
 
 
 @dataclass(eq=False)
-class Pushes:
+class PushProxy:
     """Serves Execution/Push."""
 
     env: Env
     store: Store
-    execs: Execs
-    note: Note
+    execs: ExecProxy
+    note: RecordCall
 
     def streams(self, leader: LeaderClient) -> dict[str, StreamHandler]:
         """Return the handlers, keyed by method name."""
-        return leader.streams(PUSH, self._serve, self.execs.relay)
+        return leader.stream_handlers(PUSH, self._serve, self.execs.relay)
 
     async def _serve(self, stream: Stream, frame: bytes, sessions: Dispatcher) -> None:
         request = codec.decode(ExecMessage, frame).push
@@ -104,7 +104,7 @@ class Pushes:
             raise
         node = await first_connected(
             self.env,
-            registry.nodes_for(view, request),
+            registry.push_candidates(view, request),
             lambda node_id: sessions.session_of(node_id) is not None,
         )
         message = ExecStreamRequest(
@@ -113,10 +113,14 @@ class Pushes:
             # request.
             task_id=TaskId(""),
             spec=ExecSpec(argv=()),
-            push=PushJob(name=request.name, readable=registry.readable(view, user, node.id)),
+            push=PushJob(
+                name=request.name, readable=registry.reusable_digests(view, user, node.id)
+            ),
         )
         log.info("push=%s image=%s node=%s", message.stream_id, request.name, node.name)
-        client = _Recorded(stream, request.name, node.id, self._recorder(request.name, node.id))
+        client = _RecordingStream(
+            stream, request.name, node.id, self._recorder(request.name, node.id)
+        )
         await self.execs.run_on_node(client, node.id, message, sessions)
 
     def _recorder(self, name: str, node_id: NodeId) -> Callable[[Image], Awaitable[None]]:
@@ -139,7 +143,7 @@ class Pushes:
 
 
 @dataclass(eq=False)
-class _Recorded:
+class _RecordingStream:
     """A client stream that records each image before forwarding the node's response.
 
     The image's name and contents are taken from the client's requests, not from the node.
@@ -211,7 +215,7 @@ class _Recorded:
 
 
 @dataclass(eq=False)
-class ImageCalls:
+class ImageHandlers:
     """Serves image calls from nodes.
 
     `check_valid` rejects a caller with a certificate that is no longer accepted.
@@ -233,7 +237,7 @@ class ImageCalls:
         }
 
     def _method(
-        self, name: str, answer: Callable[[bytes, str], Awaitable[Struct]]
+        self, name: str, handler: Callable[[bytes, str], Awaitable[Struct]]
     ) -> dict[str, CallHandler]:
         async def handle(data: bytes) -> bytes:
             caller = current_caller.get()
@@ -242,12 +246,12 @@ class ImageCalls:
             await catch_up(self.store)
             node_id = caller.identity.name
             try:
-                return codec.encode(await answer(data, node_id))
+                return codec.encode(await handler(data, node_id))
             except Rejected as error:
                 self._rejections.warning("call=%s node=%s rejected why=%s", name, node_id, error)
                 raise
 
-        return self.leader.calls(f"{SERVICE}/{name}", handle)
+        return self.leader.call_handlers(f"{SERVICE}/{name}", handle)
 
     async def _locate(self, data: bytes, node_id: str) -> ImageSources:
         digest = codec.decode(LocateImageRequest, data).digest
@@ -285,7 +289,7 @@ class ImageCalls:
     async def _report(self, data: bytes, node_id: str) -> ImageReportResponse:
         report = codec.decode(ImageReport, data)
         try:
-            await self.store.update(lambda tx: registry.take_report(tx, NodeId(node_id), report))
+            await self.store.update(lambda tx: registry.apply_report(tx, NodeId(node_id), report))
         except Retryable as error:
             raise CallError(Code.UNAVAILABLE, str(error)) from None
         return ImageReportResponse()

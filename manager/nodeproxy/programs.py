@@ -17,11 +17,11 @@ from skep.domain.base import ClusterId, NodeId
 from skep.domain.identity import current_caller
 from skep.domain.messages.execution import (
     EXEC_FORMAT,
-    ExecAnswer,
     ExecMessage,
     ExecOutput,
     ExecRequest,
     ExecStreamRequest,
+    ExecWorkerMessage,
     TaskAction,
 )
 from skep.domain.messages.session import LeaderMessage
@@ -29,11 +29,11 @@ from skep.domain.rows.objects import Task
 from skep.domain.rows.people import User
 from skep.domain.rows.states import TaskState
 from skep.errors import CallError, Code, StreamBroken
-from skep.manager.authorization.core.audit import Note, discard
-from skep.manager.authorization.core.permissions import check_program, limited_user
+from skep.manager.authorization.core.audit import RecordCall, discard
+from skep.manager.authorization.core.permissions import check_exec, limited_user
 from skep.manager.dispatcher.actor import Dispatcher
 from skep.manager.dispatcher.core.nodes import node_name
-from skep.manager.identity.fairness import Shares
+from skep.manager.identity.fairness import ConcurrencyLimiter
 from skep.manager.leader.client import LeaderClient, catch_up
 from skep.manager.resources.core.find import find
 from skep.manager.rpc.errors import failed_precondition
@@ -49,16 +49,16 @@ METHOD = "skep.v1.Execution/Exec"
 RUN = "skep.v1.ExecutionWorkers/RunExec"
 
 # Sized for interactive use and scripts. Each exec takes two streams.
-LIMIT = 128
+EXECS_LIMIT = 128
 # For `docker stats` and the web UI. Counted separately from execs.
 OBSERVERS_LIMIT = 128
-OBSERVING = frozenset((TaskAction.USAGE, TaskAction.PROCESSES))
+READ_ONLY_ACTIONS = frozenset((TaskAction.USAGE, TaskAction.PROCESSES))
 # A worker opens its stream within milliseconds.
-ANSWER_DEADLINE_S = 5.0
+NODE_TIMEOUT_S = 5.0
 
 
 @dataclass(eq=False)
-class _Opened:
+class _PendingStream:
     """A request for which a node may open a stream, and the stream once it is open."""
 
     node_id: NodeId
@@ -68,23 +68,28 @@ class _Opened:
 
 
 @dataclass(eq=False)
-class Execs:
+class ExecProxy:
     """Serves Execution/Exec and ExecutionWorkers/RunExec."""
 
     env: Env
     store: Store
     leader: LeaderClient
     cluster_id: ClusterId
-    note: Note = discard
-    _opened: dict[str, _Opened] = field(default_factory=dict)
-    _places: Shares = field(default_factory=lambda: Shares("exec sessions", LIMIT))
-    _observers: Shares = field(
-        default_factory=lambda: Shares("task stats streams", OBSERVERS_LIMIT)
+    note: RecordCall = discard
+    _streams: dict[str, _PendingStream] = field(default_factory=dict)
+    _exec_limiter: ConcurrencyLimiter = field(
+        default_factory=lambda: ConcurrencyLimiter("exec sessions", EXECS_LIMIT)
+    )
+    _observer_limiter: ConcurrencyLimiter = field(
+        default_factory=lambda: ConcurrencyLimiter("task stats streams", OBSERVERS_LIMIT)
     )
 
     def streams(self) -> dict[str, StreamHandler]:
         """Return the handlers, keyed by method name."""
-        return {**self.leader.streams(METHOD, self._serve, self.relay), RUN: self._serve_run}
+        return {
+            **self.leader.stream_handlers(METHOD, self._serve, self.relay),
+            RUN: self._serve_run,
+        }
 
     async def _serve(self, stream: Stream, frame: bytes, sessions: Dispatcher) -> None:
         request = codec.decode(ExecMessage, frame).request
@@ -95,19 +100,19 @@ class Execs:
     async def relay(self, stream: Stream, leader: Stream, frame: bytes) -> None:
         """Relay frames between a client and the leader. Raises CallError if the leader is lost."""
         await leader.send(frame)
-        await self._pass_both_ways(stream, leader.send, self._from(leader, "the leader"))
+        await self._proxy(stream, leader.send, self._receiver(leader, "the leader"))
 
-    def _from(self, leader: Stream, who: str) -> Callable[[], Awaitable[bytes | None]]:
+    def _receiver(self, stream: Stream, peer_name: str) -> Callable[[], Awaitable[bytes | None]]:
         async def receive() -> bytes | None:
             try:
-                return await leader.receive()
+                return await stream.receive()
             except StreamBroken as error:
-                raise CallError(Code.UNKNOWN, f"lost connection to {who}: {error}") from None
+                raise CallError(Code.UNKNOWN, f"lost connection to {peer_name}: {error}") from None
 
         return receive
 
     async def _run(self, stream: Stream, request: ExecRequest, sessions: Dispatcher) -> None:
-        task = await self.running_task(request.task, METHOD, check_program)
+        task = await self.get_running_task(request.task, METHOD, check_exec)
         message = ExecStreamRequest(
             stream_id=self.env.ids.new_id(),
             task_id=task.id,
@@ -119,7 +124,7 @@ class Execs:
         assert task.node_id is not None
         await self.run_on_node(stream, task.node_id, message, sessions)
 
-    async def running_task(
+    async def get_running_task(
         self, ref: str, method: str, check: Callable[[View, User, Task], None]
     ) -> Task:
         """Return a running task after authorizing the caller.
@@ -157,22 +162,22 @@ class Execs:
         if sessions.session_of(node_id) is None:
             name = node_name(self.store.tables, node_id)
             raise failed_precondition(wire_text.node_not_connected(name))
-        is_observing = message.job is not None and message.job.action in OBSERVING
-        with (self._observers if is_observing else self._places).place():
-            pending = self._opened[message.stream_id] = _Opened(node_id)
+        is_observing = message.job is not None and message.job.action in READ_ONLY_ACTIONS
+        with (self._observer_limiter if is_observing else self._exec_limiter).acquire():
+            pending = self._streams[message.stream_id] = _PendingStream(node_id)
             sessions.send(node_id, LeaderMessage(exec=message))
             try:
                 await self._pair(stream, pending)
             finally:
-                del self._opened[message.stream_id]
+                del self._streams[message.stream_id]
                 pending.ended.set()
 
-    async def _pair(self, stream: Stream, opened: _Opened) -> None:
+    async def _pair(self, stream: Stream, pending: _PendingStream) -> None:
         try:
-            await self.env.clock.within(ANSWER_DEADLINE_S, opened.arrived.wait())
+            await self.env.clock.within(NODE_TIMEOUT_S, pending.arrived.wait())
         except TimeoutError:
             raise CallError(Code.UNAVAILABLE, "the task's node is not responding") from None
-        worker = opened.worker
+        worker = pending.worker
         assert worker is not None
         has_exited = False
 
@@ -180,8 +185,8 @@ class Execs:
             nonlocal has_exited
             if has_exited:
                 return None
-            frame = await self._from(worker, "the task's node")()
-            output = None if frame is None else codec.decode(ExecAnswer, frame).output
+            frame = await self._receiver(worker, "the task's node")()
+            output = None if frame is None else codec.decode(ExecWorkerMessage, frame).output
             if output is None:
                 raise CallError(
                     Code.UNKNOWN, "the task's node disconnected before the command exited"
@@ -197,9 +202,9 @@ class Execs:
         # retry with another manager.
         await worker.send(codec.encode(ExecMessage()))
         await stream.send(codec.encode(ExecOutput()))
-        await self._pass_both_ways(stream, worker.send, receive)
+        await self._proxy(stream, worker.send, receive)
 
-    async def _pass_both_ways(
+    async def _proxy(
         self,
         client: Stream,
         send: Callable[[bytes], Awaitable[None]],
@@ -241,11 +246,11 @@ class Execs:
         header = await receive_handshake(
             self.env,
             stream,
-            lambda frame: codec.decode(ExecAnswer, frame).header,
+            lambda frame: codec.decode(ExecWorkerMessage, frame).header,
             EXEC_FORMAT,
             self.cluster_id,
         )
-        pending = self._opened.get(header.stream_id)
+        pending = self._streams.get(header.stream_id)
         if pending is None:
             raise CallError(Code.NOT_FOUND, "request not found or already finished")
         if pending.node_id != header.node_id or pending.worker is not None:

@@ -21,10 +21,10 @@ from skep.domain.messages.execution import (
 from skep.domain.rows.objects import Task
 from skep.domain.rows.people import User
 from skep.errors import CallError, Code
-from skep.manager.authorization.core.permissions import check_program, check_rows
+from skep.manager.authorization.core.permissions import check_exec, check_rows
 from skep.manager.dispatcher.actor import Dispatcher
 from skep.manager.leader.client import LeaderClient
-from skep.manager.nodeproxy.programs import OBSERVING, Execs
+from skep.manager.nodeproxy.programs import READ_ONLY_ACTIONS, ExecProxy
 from skep.manager.store.core.tables import View
 from skep.runtime.env import Stream, StreamHandler
 
@@ -35,57 +35,59 @@ COPY = "skep.v1.Execution/Copy"
 
 
 @dataclass(eq=False)
-class TaskJobs:
+class TaskOperations:
     """Serves Execution/Observe and Execution/Copy."""
 
-    execs: Execs
+    execs: ExecProxy
 
     def streams(self, leader: LeaderClient) -> dict[str, StreamHandler]:
         """Return the handlers, keyed by method name."""
         return {
-            **leader.streams(OBSERVE, self._observe, self.execs.relay),
-            **leader.streams(COPY, self._copy, self.execs.relay),
+            **leader.stream_handlers(OBSERVE, self._observe, self.execs.relay),
+            **leader.stream_handlers(COPY, self._copy, self.execs.relay),
         }
 
     async def _observe(self, stream: Stream, frame: bytes, sessions: Dispatcher) -> None:
-        operation = _job_in(frame)
-        if operation.action not in OBSERVING:
-            raise _refused(operation.action, COPY)
-        task = await self.execs.running_task(operation.task, OBSERVE, _check_reader)
+        operation = _decode_operation(frame)
+        if operation.action not in READ_ONLY_ACTIONS:
+            raise _wrong_method_error(operation.action, COPY)
+        task = await self.execs.get_running_task(operation.task, OBSERVE, _check_reader)
         await self._run(stream, task, operation, sessions)
 
     async def _copy(self, stream: Stream, frame: bytes, sessions: Dispatcher) -> None:
-        operation = _job_in(frame)
-        if operation.action in OBSERVING:
-            raise _refused(operation.action, OBSERVE)
+        operation = _decode_operation(frame)
+        if operation.action in READ_ONLY_ACTIONS:
+            raise _wrong_method_error(operation.action, OBSERVE)
         if not operation.path:
             raise CallError(Code.INVALID_ARGUMENT, "job.path: a path is required")
-        task = await self.execs.running_task(operation.task, COPY, _reject_copy)
+        task = await self.execs.get_running_task(operation.task, COPY, _reject_copy)
         self.execs.note(COPY, task.name, "")
         await self._run(stream, task, operation, sessions)
 
-    async def _run(self, stream: Stream, task: Task, job: TaskJob, sessions: Dispatcher) -> None:
+    async def _run(
+        self, stream: Stream, task: Task, operation: TaskJob, sessions: Dispatcher
+    ) -> None:
         message = ExecStreamRequest(
             stream_id=self.execs.env.ids.new_id(),
             # Older versions without this operation look up the empty task ID and reject the
             # request.
             task_id=TaskId(""),
             spec=ExecSpec(argv=()),
-            job=replace(job, task=task.id),
+            job=replace(operation, task=task.id),
         )
-        log.info("job=%s task=%s action=%s", message.stream_id, task.id, job.action.value)
+        log.info("job=%s task=%s action=%s", message.stream_id, task.id, operation.action.value)
         assert task.node_id is not None
         await self.execs.run_on_node(stream, task.node_id, message, sessions)
 
 
-def _job_in(frame: bytes) -> TaskJob:
+def _decode_operation(frame: bytes) -> TaskJob:
     operation = codec.decode(ExecMessage, frame).job
     if operation is None:
         raise CallError(Code.INVALID_ARGUMENT, "job: a task and an action are required")
     return operation
 
 
-def _refused(action: TaskAction, method: str) -> CallError:
+def _wrong_method_error(action: TaskAction, method: str) -> CallError:
     return CallError(Code.INVALID_ARGUMENT, f"job.action: {action.value} must be sent to {method}")
 
 
@@ -95,7 +97,7 @@ def _reject_copy(view: View, user: User, task: Task) -> None:
     The engine prepares a copy as root on the node, following paths that the running task controls.
     A user who also controls the task must therefore not be able to start one.
     """
-    check_program(view, user, task)
+    check_exec(view, user, task)
     raise CallError(
         Code.PERMISSION_DENIED,
         "only admins may use `docker cp`, because the engine copies as root; run tar in the task "

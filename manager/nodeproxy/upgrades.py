@@ -14,10 +14,10 @@ from skep.domain.base import TaskId
 from skep.domain.messages.execution import ExecMessage, ExecSpec, ExecStreamRequest
 from skep.domain.rows.nodes import Node
 from skep.errors import CallError, Code
-from skep.manager.authorization.core.audit import Note
+from skep.manager.authorization.core.audit import RecordCall
 from skep.manager.dispatcher.actor import Dispatcher
 from skep.manager.leader.client import LeaderClient, catch_up
-from skep.manager.nodeproxy.programs import Execs
+from skep.manager.nodeproxy.programs import ExecProxy
 from skep.manager.resources.core.find import find
 from skep.manager.store.store import Store
 from skep.runtime.env import Env, Stream, StreamHandler
@@ -28,17 +28,17 @@ METHOD = "skep.v1.Execution/Upgrade"
 
 
 @dataclass(eq=False)
-class Upgrades:
+class UpgradeProxy:
     """Serves Execution/Upgrade."""
 
     env: Env
     store: Store
-    execs: Execs
-    note: Note
+    execs: ExecProxy
+    note: RecordCall
 
     def streams(self, leader: LeaderClient) -> dict[str, StreamHandler]:
         """Return the handlers, keyed by method name."""
-        return leader.streams(METHOD, self._serve, self.execs.relay)
+        return leader.stream_handlers(METHOD, self._serve, self.execs.relay)
 
     async def _serve(self, stream: Stream, frame: bytes, sessions: Dispatcher) -> None:
         request = codec.decode(ExecMessage, frame).upgrade

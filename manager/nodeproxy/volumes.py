@@ -29,18 +29,18 @@ from skep.domain.rows.objects import Service, Task, Volume
 from skep.domain.spec.service import DOCKER, PROCESS
 from skep.domain.spec.storage import SHARED
 from skep.domain.storage import writes_to_any
-from skep.domain.volumes import can_use, why_invalid_name
+from skep.domain.volumes import can_use, volume_name_problem
 from skep.errors import CallError, Code, Retryable
-from skep.manager.authorization.core.audit import Note, note_denials
+from skep.manager.authorization.core.audit import RecordCall, record_denials
 from skep.manager.authorization.core.permissions import check_volume, limited_user
 from skep.manager.dispatcher.actor import Dispatcher
 from skep.manager.leader.client import LeaderClient, catch_up
-from skep.manager.nodeproxy.programs import Execs
-from skep.manager.resources.core.checks import why_needed
+from skep.manager.nodeproxy.programs import ExecProxy
+from skep.manager.resources.core.checks import find_removal_blocker
 from skep.manager.resources.core.find import find
-from skep.manager.resources.core.losses import is_lost_as_a_whole, resolve_loss
+from skep.manager.resources.core.losses import is_lost_entirely, resolve_loss
 from skep.manager.resources.core.volume_users import VolumeMatcher
-from skep.manager.resources.core.volumes import uses, why_in_use
+from skep.manager.resources.core.volumes import describe_usage, uses
 from skep.manager.rpc.errors import failed_precondition
 from skep.manager.scheduler.core.requirements import nodes_for
 from skep.manager.services import restores
@@ -57,17 +57,17 @@ UNLOCK_RETRY_S = 1.0
 
 
 @dataclass(eq=False)
-class VolumeJobs:
+class VolumeOperations:
     """Serves Execution/Volume."""
 
     env: Env
     store: Store
-    execs: Execs
-    note: Note
+    execs: ExecProxy
+    note: RecordCall
 
     def streams(self, leader: LeaderClient) -> dict[str, StreamHandler]:
         """Return the handlers, keyed by method name."""
-        return leader.streams(METHOD, self._serve, self.execs.relay)
+        return leader.stream_handlers(METHOD, self._serve, self.execs.relay)
 
     async def _serve(self, stream: Stream, frame: bytes, sessions: Dispatcher) -> None:
         request = codec.decode(ExecMessage, frame).volume
@@ -78,21 +78,21 @@ class VolumeJobs:
         volume = find(view, Volume, request.volume)
         user = limited_user(view, current_caller.get())
         if user is not None:
-            with note_denials(self.note, METHOD, volume.name):
+            with record_denials(self.note, METHOD, volume.name):
                 check_volume(view, user, volume)
         if volume.is_bind:
             raise failed_precondition(
                 f"{volume.name} is a bind mount, not a volume; access its files directly on the "
                 "node"
             )
-        is_lost = is_for_lost(view, volume, request)
-        if not is_lost and (reason := why_refused(view, volume, request.action)):
+        is_lost = is_lost_volume_restore(view, volume, request)
+        if not is_lost and (reason := rejection_reason(view, volume, request.action)):
             raise failed_precondition(reason)
-        candidates = nodes_with(view, volume, request)
+        candidates = candidate_nodes(view, volume, request)
         connected = [node for node in candidates if sessions.session_of(node.id)] or candidates
         node = min(connected, key=lambda node: node.id not in volume.partly_restored_on)
         if request.action is VolumeAction.BACKUP and (
-            reason := restores.why_incomplete(volume, node.id)
+            reason := restores.incomplete_reason(volume, node.id)
         ):
             raise failed_precondition(reason)
         if request.action is not VolumeAction.MEASURE:
@@ -117,8 +117,8 @@ class VolumeJobs:
             nonlocal was_intact
             row = find(tx, Volume, volume.id)
             # Replicas with separate copies keep running while a lost copy is restored.
-            in_use = "" if is_lost and row.lost else why_in_use(tx, row)
-            if reason := restores.why_locked(row) or in_use:
+            in_use = "" if is_lost and row.lost else describe_usage(tx, row)
+            if reason := restores.locked_reason(row) or in_use:
                 raise failed_precondition(reason)
             was_intact = node.id not in row.partly_restored_on
             tx.update(replace(row, restore_id=restore_id))
@@ -131,7 +131,7 @@ class VolumeJobs:
             if is_lost and (current := tx.get(Node, node.id)) is not None:
                 resolve_loss(tx, row, current)
 
-        client = Restored(
+        client = RestoreStream(
             stream, partial(self._record, start_replacing), partial(self._record, finish)
         )
         is_rejected = False
@@ -161,7 +161,7 @@ class VolumeJobs:
 
     async def _unlock(self, volume_id: VolumeId, restore_id: str, intact_on: NodeId | None) -> None:
         """Release the restore lock, retrying until it succeeds or leadership is lost."""
-        while self.execs.leader.is_here:
+        while self.execs.leader.is_leader:
             with contextlib.suppress(Retryable, OutcomeUnknown):
                 await self.store.update(
                     lambda tx: restores.unlock(tx, volume_id, restore_id, intact_on)
@@ -180,14 +180,14 @@ class VolumeJobs:
         sessions = self.execs.leader.dispatcher
         if sessions is None:
             raise CallError(Code.UNAVAILABLE, "this manager is not the leader")
-        if reason := why_refused(view, volume, action):
+        if reason := rejection_reason(view, volume, action):
             raise failed_precondition(reason)
-        candidates = nodes_with(view, volume, VolumeRequest(volume=volume.id, action=action))
+        candidates = candidate_nodes(view, volume, VolumeRequest(volume=volume.id, action=action))
         node = next(
             (candidate for candidate in candidates if sessions.session_of(candidate.id)),
             candidates[0],
         )
-        await self._run(Unattended(), volume, action, node, sessions)
+        await self._run(NullStream(), volume, action, node, sessions)
 
     async def _run(  # noqa: PLR0913 - they describe one request
         self,
@@ -221,7 +221,7 @@ class VolumeJobs:
 
 
 @dataclass(eq=False)
-class Restored:
+class RestoreStream:
     """A client stream that records the progress of a restore.
 
     It awaits `before_end` before forwarding the end of the archive, and `done` before reporting
@@ -258,7 +258,7 @@ class Restored:
         await self.stream.close()
 
 
-class Unattended:
+class NullStream:
     """A placeholder client stream for operations that the manager starts. It never closes."""
 
     peer = ""
@@ -275,7 +275,7 @@ class Unattended:
         """Do nothing, because there is no connection."""
 
 
-def is_for_lost(view: View, volume: Volume, request: VolumeRequest) -> bool:
+def is_lost_volume_restore(view: View, volume: Volume, request: VolumeRequest) -> bool:
     """Return whether a request restores files for slots that lost the volume with its node."""
     if request.action is not VolumeAction.RESTORE or not volume.lost:
         return False
@@ -289,7 +289,9 @@ def _nodes_with_data(view: View, volume: Volume) -> set[NodeId]:
 
     Nodes with read-only use have no data that a restore could overwrite.
     """
-    usages = ((location, view.named(Service, location.service_name)) for location in volume.places)
+    usages = (
+        (location, view.named(Service, location.service_name)) for location in volume.locations
+    )
     return {
         location.node_id
         for location, service in usages
@@ -299,7 +301,7 @@ def _nodes_with_data(view: View, volume: Volume) -> set[NodeId]:
     }
 
 
-def _tasks_without(view: View, volume: Volume) -> Iterator[Task]:
+def _tasks_for_lost_slots(view: View, volume: Volume) -> Iterator[Task]:
     """Yield a placeholder task for each slot that lost the volume, running or not."""
     for lost in volume.lost:
         if (service := view.named(Service, lost.service_name)) is not None:
@@ -314,7 +316,7 @@ def _tasks_without(view: View, volume: Volume) -> Iterator[Task]:
 
 def engine_of(view: View, volume: Volume, node: Node) -> str:
     """Return the engine of the tasks that lost a volume."""
-    if is_lost_as_a_whole(volume):
+    if is_lost_entirely(volume):
         # Shared volumes are created by Skep's own storage drivers.
         return PROCESS
     services = (view.named(Service, lost.service_name) for lost in volume.lost)
@@ -322,21 +324,23 @@ def engine_of(view: View, volume: Volume, node: Node) -> str:
     return next((service.spec.task.engine for service in services if service is not None), engine)
 
 
-def why_refused(view: View, volume: Volume, action: VolumeAction) -> str:
+def rejection_reason(view: View, volume: Volume, action: VolumeAction) -> str:
     """Return why an action on a volume is not allowed now, or "" if it is."""
-    if reason := why_invalid_name(volume.name):
+    if reason := volume_name_problem(volume.name):
         return f"{reason}, so it has no files; remove it: skep volume rm {volume.id}"
-    if action is not VolumeAction.MEASURE and (reason := restores.why_locked(volume)):
+    if action is not VolumeAction.MEASURE and (reason := restores.locked_reason(volume)):
         return reason
     if action is VolumeAction.DELETE:
         if volume.driver != SHARED:
             return f"volume {volume.name!r} is not shared; its files remain on its nodes"
-        reason = why_needed(view, f"volume {volume.name!r}", VolumeMatcher(volume.name).is_used_by)
-        return reason or why_in_use(view, volume)
-    return why_in_use(view, volume) if action is VolumeAction.RESTORE else ""
+        reason = find_removal_blocker(
+            view, f"volume {volume.name!r}", VolumeMatcher(volume.name).is_used_by
+        )
+        return reason or describe_usage(view, volume)
+    return describe_usage(view, volume) if action is VolumeAction.RESTORE else ""
 
 
-def nodes_with(view: View, volume: Volume, request: VolumeRequest) -> tuple[Node, ...]:
+def candidate_nodes(view: View, volume: Volume, request: VolumeRequest) -> tuple[Node, ...]:
     """Return the nodes that can operate on a volume's files.
 
     For a lost volume, these are the nodes that could run its tasks and hold no other task's data.
@@ -344,11 +348,11 @@ def nodes_with(view: View, volume: Volume, request: VolumeRequest) -> tuple[Node
     Raises:
         CallError: No node qualifies, or several have separate data and none was specified.
     """
-    node_ids = {location.node_id for location in volume.places}
-    is_lost = is_for_lost(view, volume, request)
+    node_ids = {location.node_id for location in volume.locations}
+    is_lost = is_lost_volume_restore(view, volume, request)
     if is_lost:
         node_ids = _nodes_with_data(view, volume)
-        eligible = set(nodes_for(view, _tasks_without(view, volume)))
+        eligible = set(nodes_for(view, _tasks_for_lost_slots(view, volume)))
         if eligible and eligible <= node_ids:
             raise failed_precondition(
                 f"every eligible node already has other tasks' data in volume {volume.name!r}, "
@@ -370,7 +374,7 @@ def nodes_with(view: View, volume: Volume, request: VolumeRequest) -> tuple[Node
             and node.state is NodeState.READY
             and (target_id is None or node.id == target_id)
             and (node.id in node_ids or (not node_ids and (volume.driver or volume.driver_options)))
-            and can_use(node.description.notes, volume.driver)
+            and can_use(node.description.attributes, volume.driver)
         ),
         key=lambda node: node.name,
     )

@@ -22,20 +22,20 @@ from skep.domain.spec.service import ServiceSpec
 from skep.manager.orchestrator.core import downgrades
 from skep.manager.orchestrator.core.jobs import reconcile_job
 from skep.manager.orchestrator.core.plan import Plan
-from skep.manager.orchestrator.core.reaper import reapable
+from skep.manager.orchestrator.core.reaper import reapable_tasks
 from skep.manager.orchestrator.core.reconcile import reconcile
-from skep.manager.orchestrator.core.slots import is_on_its_way
+from skep.manager.orchestrator.core.slots import is_progressing
 from skep.manager.orchestrator.core.snapshot import Snapshot, base_task_revision, read_snapshot
 from skep.manager.orchestrator.core.storage import may_have_unrecorded_storage, record_storage
 from skep.manager.reconciler.loop import CHANGES_LIMIT, Reconciler, log_first
 from skep.manager.services.authors import act_for, audit_deferred
 from skep.manager.services.revisions import (
-    base_of,
+    latest_revision,
     missing_file,
     missing_network,
-    newest_of,
-    published_clash,
+    published_port_conflict,
     roll_back,
+    rollback_target,
     spec_of,
 )
 from skep.manager.store.core.command import Change
@@ -48,10 +48,10 @@ from skep.runtime.env import Env
 log = logging.getLogger(__name__)
 
 # Number of revisions retained as a service's history, in addition to those that tasks use.
-REVISIONS_KEPT = 10
+REVISION_HISTORY_LIMIT = 10
 # A lost node affects every service that it ran. With one command per service, a large cluster could
 # lose nodes faster than their tasks are replaced.
-SERVICES_AT_ONCE = 8
+CONCURRENT_SERVICES = 8
 # Plans with more decisions are written one at a time, because a command must be able to hold the
 # node assignments and addresses of all its new tasks.
 SMALL_PLAN = 10
@@ -61,7 +61,7 @@ class ServiceReconciler(Reconciler):
     """Base class for reconcilers that are keyed by service ID."""
 
     kinds = frozenset((Service, Task, Node))
-    keys_at_once = SERVICES_AT_ONCE
+    max_concurrent_keys = CONCURRENT_SERVICES
 
     def all_keys(self) -> tuple[Hashable, ...]:
         """Return the IDs of all services, including removed services that still have tasks."""
@@ -79,7 +79,7 @@ class ServiceReconciler(Reconciler):
             return (row.service_id,)
         if type(row) is Service:
             return (row.id,)
-        if type(row) is Node and _fitness_changed(change):
+        if type(row) is Node and _affects_placement(change):
             tasks = self.store.tables.tasks_of_node(row.id)
             return tuple(dict.fromkeys(task.service_id for task in tasks))
         return ()
@@ -96,7 +96,7 @@ class Orchestrator(ServiceReconciler):
         self._settled: set[ServiceId] = set()
         # Plans that are about to be written, with the snapshots that they were computed from.
         self._planned: dict[ServiceId, tuple[Snapshot, Plan]] = {}
-        self._alone = asyncio.Lock()
+        self._serial_lock = asyncio.Lock()
 
     def keys_for(self, change: Change) -> tuple[Hashable, ...]:
         """Return the services that a change affects.
@@ -110,13 +110,13 @@ class Orchestrator(ServiceReconciler):
             type(row) is Task
             and row.service_id in self._settled
             and change.action is not WatchAction.REMOVE
-            and is_on_its_way(row)
-            and (type(old) is not Task or is_on_its_way(old))
+            and is_progressing(row)
+            and (type(old) is not Task or is_progressing(old))
             and not (row.status.volumes and _has_new_volumes(old, row))
         ):
             return ()
         keys = super().keys_for(change)
-        if type(row) is not Node or not _fitness_changed(change):
+        if type(row) is not Node or not _affects_placement(change):
             return keys
         services = self.store.tables.all(Service)
         return (*keys, *(row.id for row in services if not row.spec.mode.is_counted))
@@ -138,12 +138,12 @@ class Orchestrator(ServiceReconciler):
             needs_lock = len(plan.decisions) > SMALL_PLAN or _is_updating(
                 self.store.tables.get(Service, service_id)
             )
-            async with self._alone if needs_lock else nullcontext():
-                plan = await self._carry_out(key, service_id)
+            async with self._serial_lock if needs_lock else nullcontext():
+                plan = await self._apply_plan(key, service_id)
             notes = [note for decision in plan.first(CHANGES_LIMIT) for note in decision.notes]
             log_first(log, notes, len(notes))
-            if plan.rollback_why is not None:
-                log.info("service=%s to=rollback why=%s", service_id, plan.rollback_why)
+            if plan.rollback_reason is not None:
+                log.info("service=%s to=rollback why=%s", service_id, plan.rollback_reason)
             elif plan.update is not None:
                 status = plan.update
                 log.info(
@@ -158,7 +158,7 @@ class Orchestrator(ServiceReconciler):
         if plan.recheck_at_ns is not None:
             self.requeue_after(key, (plan.recheck_at_ns - self.store.wall_ns) / 1e9)
 
-    async def _carry_out(self, key: Hashable, service_id: ServiceId) -> Plan:
+    async def _apply_plan(self, key: Hashable, service_id: ServiceId) -> Plan:
         """Write the latest plan. If that settles the service, the write triggers no further
         pass.
         """
@@ -190,7 +190,7 @@ class Orchestrator(ServiceReconciler):
     def _write(self, tx: Transaction, service_id: ServiceId) -> Plan:
         planned_for, plan = self._planned.pop(service_id, (None, Plan()))
         snapshot = self._snapshot(tx, service_id, tx.now_ns)
-        if planned_for is None or snapshot is None or not snapshot.allows_plan_of(planned_for):
+        if planned_for is None or snapshot is None or not snapshot.can_reuse_plan(planned_for):
             # The state has changed since the plan was computed.
             plan = self._plan(snapshot)
         for decision in plan.first(CHANGES_LIMIT):
@@ -205,8 +205,8 @@ class Orchestrator(ServiceReconciler):
             tx.update(service)
         if service is not None and plan.job is not None:
             tx.update(replace(service, job=plan.job))
-        if service is not None and plan.rollback_why is not None:
-            _roll_back(tx, service, plan.rollback_why)
+        if service is not None and plan.rollback_reason is not None:
+            _roll_back(tx, service, plan.rollback_reason)
         return plan
 
 
@@ -241,7 +241,7 @@ class Reaper(ServiceReconciler):
             return spec is not None and spec.task.is_exclusive
 
         limit = cluster.task_history_limit
-        deleted = reapable(service, tasks, nodes, limit, is_exclusive)[:CHANGES_LIMIT]
+        deleted = reapable_tasks(service, tasks, nodes, limit, is_exclusive)[:CHANGES_LIMIT]
         if service is not None:
             service = downgrades.record_starts(tx, service, deleted)
         for task in deleted:
@@ -257,12 +257,14 @@ class Reaper(ServiceReconciler):
         tx: Transaction,
         service_id: ServiceId,
         service: Service | None,
-        left: tuple[Task, ...],
+        remaining: tuple[Task, ...],
     ) -> None:
-        needed = {task.revision for task in left}
+        needed = {task.revision for task in remaining}
         if service is not None:
             needed.update((service.task_revision, service.started_revision))
-            needed.update(range(service.revision - REVISIONS_KEPT + 1, service.revision + 1))
+            needed.update(
+                range(service.revision - REVISION_HISTORY_LIMIT + 1, service.revision + 1)
+            )
             if service.previous_revision is not None:
                 needed.add(service.previous_revision)
             if service.update is not None:
@@ -276,7 +278,7 @@ class Reaper(ServiceReconciler):
                 needed.update(run.revision for run in runs)
         # Keep both the first spec of a task revision, which defines its tasks, and the latest,
         # which defines their placement.
-        latest = (newest_of(tx, service_id, number) for number in tuple(needed))
+        latest = (latest_revision(tx, service_id, number) for number in tuple(needed))
         needed |= {row.number for row in latest if row is not None}
         for row in tuple(tx.revisions_of(service_id)):
             if row.number not in needed:
@@ -289,15 +291,15 @@ def _has_new_volumes(old: object, task: Task) -> bool:
 
 def _is_updating(service: Service | None) -> bool:
     update = None if service is None else service.update
-    return update is not None and update.ended_ns is None
+    return update is not None and update.finished_at_ns is None
 
 
-def _roll_back(tx: Transaction, service: Service, why: str) -> None:
+def _roll_back(tx: Transaction, service: Service, reason: str) -> None:
     """Roll back to the spec from before the update.
 
     Pause the update instead if a rollback is impossible or would downgrade the service's data.
     """
-    base = base_of(tx, service)
+    base = rollback_target(tx, service)
     if base is not None and not downgrades.allows_downgrade(service.spec):
         base = downgrades.protected_revision(tx, service, base) or base
     if base is None:
@@ -305,13 +307,13 @@ def _roll_back(tx: Transaction, service: Service, why: str) -> None:
     elif base.task_revision == service.task_revision:
         problem = "the new version has started with writable storage"
     else:
-        problem = _obstacle(tx, base.spec)
+        problem = _rollback_blocker(tx, base.spec)
     if base is not None and not problem:
         failed = tx.get(Revision, revision_id(service.id, service.revision))
         act_for(tx, "" if failed is None else failed.author)
         audit_deferred(tx, "AutomaticRollback", service.name)
         downgrades.cancel_unstarted(tx, service)
-        roll_back(tx, service, base, why, is_automatic=True)
+        roll_back(tx, service, base, reason, automatic=True)
         return
     assert service.update is not None, service
     paused = replace(
@@ -319,18 +321,18 @@ def _roll_back(tx: Transaction, service: Service, why: str) -> None:
         state=UpdateState.PAUSED,
         reason=f"not rolled back because {problem}; {service.update.reason}",
         message=f"update paused and not rolled back because {problem}; {service.update.reason}",
-        ended_ns=tx.now_ns,
+        finished_at_ns=tx.now_ns,
     )
     tx.update(replace(service, update=paused))
 
 
-def _obstacle(tx: Transaction, spec: ServiceSpec) -> str:
+def _rollback_blocker(tx: Transaction, spec: ServiceSpec) -> str:
     """Return why an earlier spec cannot be restored, or "" if it can."""
-    conflict = published_clash(tx, spec) or missing_network(tx, spec)
+    conflict = published_port_conflict(tx, spec) or missing_network(tx, spec)
     return missing_file(tx, spec) if conflict is None else conflict[1]
 
 
-def _fitness_changed(change: Change) -> bool:
+def _affects_placement(change: Change) -> bool:
     """Return whether a change to a node can affect which tasks may run on it."""
     old, new = change.old, change.row
     if not isinstance(old, Node) or not isinstance(new, Node) or old is new:

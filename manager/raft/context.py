@@ -56,7 +56,7 @@ class Context:
     env: Env
     cluster: str
     me: int
-    founding: Members
+    initial_members: Members
     settings: Settings
     stats: Stats
     tasks: Tasks

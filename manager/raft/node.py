@@ -37,7 +37,7 @@ class RaftNode:
         env: Env,
         links: Transport,
         me: int,
-        founding: Members,
+        initial_members: Members,
         state: StateMachine,
         *,
         cluster: str,
@@ -47,9 +47,9 @@ class RaftNode:
         on_leadership: Callable[[Leadership], None],
         on_members: Callable[[Members], None] = lambda members: None,
         on_fatal: Callable[[BaseException], None],
-        why_refused: PeerCheck = lambda caller, raft_id, *, is_member: "",
+        rejection_reason: PeerCheck = lambda caller, raft_id, *, is_member: "",
     ) -> None:
-        assert founding.get(me) is not None, "a node must be one of its initial members"
+        assert initial_members.get(me) is not None, "a node must be one of its initial members"
         self.me = me
         self.stats = Stats()
         self._env = env
@@ -57,9 +57,11 @@ class RaftNode:
         self._settings = settings if settings is not None else Settings()
         self._on_fatal = on_fatal
         self._tasks = Tasks(env, self._halt)
-        context = Context(env, cluster, me, founding, self._settings, self.stats, self._tasks)
+        context = Context(
+            env, cluster, me, initial_members, self._settings, self.stats, self._tasks
+        )
         keys = KeyStore(env.disk, env.rng) if keys is None else keys
-        self._journal = Journal(context, keys, lambda: self._running.synced())
+        self._journal = Journal(context, keys, lambda: self._running.on_synced())
         self._snapshots = SnapshotStore(env, state, keys)
         self._new_replica = partial(
             Replica,
@@ -69,11 +71,11 @@ class RaftNode:
             links,
             on_leadership=on_leadership,
             on_members=on_members,
-            why_refused=why_refused,
+            rejection_reason=rejection_reason,
             halt=self._halt,
         )
         self._replica: Replica | None = None
-        self._is_stopping = self._is_ended = False
+        self._is_stopping = self._is_terminated = False
 
     # ------------------------------------------------------------------------------ lifecycle
 
@@ -97,7 +99,7 @@ class RaftNode:
         """Transfer leadership, flush the journal, and shut down. Each step has a deadline."""
         self._is_stopping = True
         replica, deadline_s = self._replica, self._settings.transfer_deadline_s
-        if replica is not None and not self._is_ended:
+        if replica is not None and not self._is_terminated:
             replica.leader.close()
             if self.members.other_voters(self.me):
                 await replica.leader.try_transfer(None, deadline_s)
@@ -105,7 +107,7 @@ class RaftNode:
                 await self._env.clock.within(deadline_s, self._journal.finish())
             except TimeoutError:
                 logger.warning("raft stop node=%s why=the disk is slow", self._env.node)
-        self._end("this manager is stopping")
+        self._terminate("this manager is stopping")
         if replica is not None:
             await replica.links.stop()
         self._journal.close()
@@ -114,15 +116,15 @@ class RaftNode:
         """Stop immediately, because nothing more may be acknowledged to other nodes after an
         error.
         """
-        if not self._is_ended and not self._is_stopping:
+        if not self._is_terminated and not self._is_stopping:
             logger.error("raft halt node=%s why=%s", self._env.node, error)
-            self._end(f"this manager has failed: {error}")
+            self._terminate(f"this manager has failed: {error}")
             self._on_fatal(error)
 
-    def _end(self, why: str) -> None:
-        self._is_ended = True
+    def _terminate(self, reason: str) -> None:
+        self._is_terminated = True
         if self._replica is not None:
-            self._replica.end(why)
+            self._replica.terminate(reason)
         self._tasks.cancel_all()
 
     @property

@@ -17,7 +17,7 @@ from skep.manager.raft.context import Context, Tasks
 from skep.manager.raft.core import members, snapshot
 from skep.manager.raft.core.log import COMMAND, Base
 from skep.manager.raft.core.members import Members
-from skep.manager.raft.core.model import LEAP, Settings, StateMachine, Stats
+from skep.manager.raft.core.model import RECOVERY_BUMP, Settings, StateMachine, Stats
 from skep.manager.raft.storage import journal, snapshot_store
 from skep.manager.raft.storage.journal import Journal
 from skep.manager.raft.storage.keystore import KeyStore
@@ -36,13 +36,13 @@ async def bootstrap(disk: Disk, rng: Random, index: int, state: Iterable[bytes])
         OSError: The snapshot cannot be written.
     """
     if disk.read(journal.LABEL) is not None or disk.reader(snapshot_store.PATH) is not None:
-        raise Rejected(f"{disk.folder} already contains a database")
+        raise Rejected(f"{disk.directory} already contains a database")
     keys = KeyStore(disk, rng)
     await keys.open()
     await snapshot_store.write(disk, keys, snapshot.encode(Base(index), state))
 
 
-class Survivor:
+class OfflineNode:
     """The disk of the stopped manager from which a cluster is recovered.
 
     All entries in its log are applied to `state`.
@@ -53,7 +53,7 @@ class Survivor:
         env: Env,
         cluster: str,
         me: int,
-        founding: Members,
+        initial_members: Members,
         state: StateMachine,
         keys: KeyStore,
     ) -> None:
@@ -61,7 +61,7 @@ class Survivor:
         self._disk = env.disk
         self._state = state
         tasks = Tasks(env, lambda error: None)
-        context = Context(env, cluster, me, founding, Settings(), Stats(), tasks)
+        context = Context(env, cluster, me, initial_members, Settings(), Stats(), tasks)
         self._journal = Journal(context, keys)
         self._snapshots = SnapshotStore(env, state, keys)
 
@@ -86,8 +86,8 @@ class Survivor:
         """
         disk = self._disk
         # Opening a journal would create it if it does not exist.
-        if disk.read(journal.LABEL) is None and not disk.list(journal.FOLDER):
-            raise Rejected(f"no database found in {disk.folder}")
+        if disk.read(journal.LABEL) is None and not disk.list(journal.DIRECTORY):
+            raise Rejected(f"no database found in {disk.directory}")
         await self._journal.open()
         await self._snapshots.recover(self._journal)
         log = self._journal.log
@@ -97,13 +97,15 @@ class Survivor:
             if entry.index > self._snapshots.index and entry.command[:1] == COMMAND:
                 self._state.apply(entry.index, entry.command[1:])
 
-    async def go_on_alone(self) -> None:
+    async def force_new_cluster(self) -> None:
         """Durably make this manager the only member, so that it becomes the leader when it
         starts.
         """
         log = self._journal.log
-        term = max(self._journal.term, log.last_term) + LEAP
-        base = Base(log.last_index + LEAP, term, members.alone(log.members, self._me))
+        term = max(self._journal.term, log.last_term) + RECOVERY_BUMP
+        base = Base(
+            log.last_index + RECOVERY_BUMP, term, members.with_sole_voter(log.members, self._me)
+        )
         # Each step is durable before the next one starts, and is harmless on its own.
         self._journal.set_hard_state(term, self._me)
         await self._journal.flush()

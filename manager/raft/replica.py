@@ -37,7 +37,7 @@ TIMER_SLACK_S = 0.001
 # Followers apply an entry only after learning that it is committed, but no caller waits for that.
 # Delaying the notification lets it piggyback on the next entries, which halves the number of
 # frames.
-COMMIT_NEWS_S = 0.01
+COMMIT_NOTIFY_DELAY_S = 0.01
 NEVER = float("inf")
 
 logger = logging.getLogger(__name__)
@@ -59,7 +59,7 @@ class Replica:
         *,
         on_leadership: Callable[[Leadership], None],
         on_members: Callable[[Members], None],
-        why_refused: PeerCheck,
+        rejection_reason: PeerCheck,
         halt: Callable[[BaseException], None],
     ) -> None:
         self._env = context.env
@@ -76,17 +76,17 @@ class Replica:
                 ready=self._link_ready,
                 blocked=lambda peer: self.engine.disconnected(peer),
                 lost=self._link_lost,
-                received=self._received,
-                dismissed=lambda reason: halt(RemovedFromCluster(reason)),
-                why_refused=why_refused,
+                received=self._on_frame,
+                evicted=lambda reason: halt(RemovedFromCluster(reason)),
+                rejection_reason=rejection_reason,
             ),
         )
         send = self.links.send
         hooks = EngineHooks(
             send=send,
-            snapshot_wanted=lambda peer: self._snapshots.send_to(peer),
+            snapshot_needed=lambda peer: self._snapshots.send_to(peer),
             apply=lambda entry: self._apply(entry),
-            candidate=lambda term: self._elections.began(term),
+            candidate=lambda term: self._elections.on_candidate(term),
         )
         self.engine = Engine(context, journal, hooks, snapshots.index)
         self._elections = Elections(context, self.engine, journal, send)
@@ -98,7 +98,7 @@ class Replica:
         self._receiver = Receiver(
             self.engine, journal, self._elections, self._reads, self._snapshots, send
         )
-        self._is_ended = False
+        self._is_terminated = False
         self._woken = asyncio.Event()
         self._timer: Timer | None = None
         self._timer_at = 0.0
@@ -117,20 +117,20 @@ class Replica:
         New commands need no other part of a step, which would be a sixth of the work for a single
         write.
         """
-        self._at_once(self._replicate)
+        self._run_now(self._replicate)
         self._journal.kick()
 
-    def synced(self) -> None:
+    def on_synced(self) -> None:
         """Commit entries if the batch that the journal just wrote allows it."""
         if self.engine.can_commit:
-            self._at_once(self._step)
+            self._run_now(self._step)
 
-    def end(self, why: str) -> None:
+    def terminate(self, reason: str) -> None:
         """Stop all activity and fail pending requests. The caller must cancel the tasks."""
-        self._is_ended = True
+        self._is_terminated = True
         if self._timer is not None:
             self._timer.cancel()
-        self.leader.end(why)
+        self.leader.terminate(reason)
 
     # ---------------------------------------------------------------------------------- events
 
@@ -143,8 +143,8 @@ class Replica:
         self.engine.disconnected(peer)
         self._snapshots.link_lost(peer)
 
-    def _received(self, peer: int, frame: AnyFrame) -> None:
-        if self._is_ended:
+    def _on_frame(self, peer: int, frame: AnyFrame) -> None:
+        if self._is_terminated:
             return
         try:
             self._receiver.receive(peer, frame)
@@ -154,7 +154,7 @@ class Replica:
             return
         self._journal.kick()
         if self.engine.can_commit:
-            self._at_once(self._step)
+            self._run_now(self._step)
         elif self._receiver.needs_step(frame):
             self.wake()
 
@@ -164,11 +164,11 @@ class Replica:
                 result = self._state.apply(entry.index, entry.command[1:])
             except Exception as error:
                 raise StateFailed(f"failed to apply entry {entry.index}: {error!r}") from error
-            self.leader.applied(entry.index, result)
+            self.leader.on_applied(entry.index, result)
         elif entry.command[:1] == MEMBERS:
-            self.leader.applied(entry.index, None)
+            self.leader.on_applied(entry.index, None)
         else:
-            self.leader.first_applied(entry.term)
+            self.leader.on_first_applied(entry.term)
 
     # ----------------------------------------------------------------------------------- steps
 
@@ -180,8 +180,8 @@ class Replica:
             if self._woken.is_set():
                 self._step()
 
-    def _at_once(self, work: Callable[[], None]) -> None:
-        if not self._is_ended:
+    def _run_now(self, work: Callable[[], None]) -> None:
+        if not self._is_terminated:
             try:
                 work()
             except Exception as error:
@@ -192,12 +192,12 @@ class Replica:
         self._woken.clear()
         engine, leader = self.engine, self.leader
         leader.check_term()
-        engine.tick(may_stand=self._elections.may_stand())
+        engine.tick(may_campaign=self._elections.may_campaign())
         self._elections.after_tick()
         leader.check_term()
         if leader.may_change_members:
             self.membership.advance()
-        self._follow_members()
+        self._sync_members()
         if engine.is_leader:
             self._replicate()
             if leader.is_ready:
@@ -213,7 +213,7 @@ class Replica:
         """Send the followers new entries, or the commit index when it is due."""
         engine, now, last_index = self.engine, self._env.now(), self._journal.log.last_index
         if engine.commit_index != self._sent_commit and self._send_commit_at == NEVER:
-            self._send_commit_at = now + COMMIT_NEWS_S
+            self._send_commit_at = now + COMMIT_NOTIFY_DELAY_S
         is_new = last_index != self._sent_index or now >= self._send_commit_at
         if is_new or self._receiver.is_resend_due:
             engine.replicate()
@@ -221,17 +221,17 @@ class Replica:
             self._send_commit_at = NEVER
         self._receiver.is_resend_due = False
 
-    def _follow_members(self) -> None:
+    def _sync_members(self) -> None:
         """Dial the latest members, and evict removed members once their removal is committed."""
         log = self._journal.log
         if log.members is not self._members:
             self._members = log.members
-            self.links.follow_members()
+            self.links.dial_new_members()
             self._on_members(self._members)
         committed = log.members_at(self.engine.commit_index)
         if committed is not self._committed_members:
             self._committed_members = committed
-            self.links.dismiss(committed.removed)
+            self.links.evict(committed.removed)
 
     def _announce(self) -> None:
         leadership = Leadership(self.engine.term, self.engine.leader, self.leader.is_ready)

@@ -47,8 +47,8 @@ class Index(Protocol):
 
 
 # Each batch takes a few milliseconds.
-ROWS_AT_ONCE = 500
-SETTLED_AT_ONCE = 20
+ROW_BATCH_SIZE = 500
+SETTLE_BATCH_SIZE = 20
 # Maximum number of changes left unapplied until the next pass. The store retains several times as
 # many.
 UNREAD_LIMIT = 2000
@@ -61,7 +61,7 @@ Step = tuple[Object | None, Object | None]
 """A row before and after a change, with None where it does not exist."""
 
 
-class Followed(Generic[I]):
+class LiveIndex(Generic[I]):
     """An index that is kept in sync with the store.
 
     Only its owner may use it, and must not await while doing so. With `starts_empty`, the index is
@@ -80,7 +80,7 @@ class Followed(Generic[I]):
         self._unread = 0
         self._passes = 0
         # Writes that are applied to the index but not yet to the tables.
-        self._ahead: dict[Key, Object | None] = {}
+        self._uncommitted: dict[Key, Object | None] = {}
 
     @property
     def is_built(self) -> bool:
@@ -103,11 +103,11 @@ class Followed(Generic[I]):
         """
         index, version, tables = self._make(), self._store.version, self._store.tables
         backlog = deque[Step]((None, row) for kind in index.kinds for row in tables.all(kind))
-        batch_size = ROWS_AT_ONCE
+        batch_size = ROW_BATCH_SIZE
         while True:
             for _ in range(min(len(backlog), batch_size)):
                 index.change(tables, *backlog.popleft())
-            if not backlog and index.settle(tables, SETTLED_AT_ONCE):
+            if not backlog and index.settle(tables, SETTLE_BATCH_SIZE):
                 break
             await pause()
             changes = self._store.window.since(version)
@@ -115,16 +115,16 @@ class Followed(Generic[I]):
                 return
             version = self._store.version
             backlog.extend(_step(change) for change in changes if type(change.row) in index.kinds)
-            batch_size = ROWS_AT_ONCE + len(changes)
-        self._ahead.clear()
+            batch_size = ROW_BATCH_SIZE + len(changes)
+        self._uncommitted.clear()
         self._index, self._version, self._unread = index, version, 0
 
-    def committed(self, changes: int) -> None:
+    def on_commit(self, change_count: int) -> None:
         """Count committed changes, and apply them before the store discards them.
 
         Otherwise, the index would have to be rebuilt, which would block everything else.
         """
-        self._unread += changes
+        self._unread += change_count
         if self._unread >= UNREAD_LIMIT:
             try:
                 self.now()
@@ -140,11 +140,11 @@ class Followed(Generic[I]):
         """Return the index for the state at the start of a transaction."""
         return self._at(tx, tx.base_writes)
 
-    def written(self, row: Object) -> None:
+    def record_write(self, row: Object) -> None:
         """Record that the owner's transaction writes a row that the index has already applied."""
         # Keep rows ordered by last write, which determines the rollback order.
-        self._ahead.pop((type(row), row.id), None)
-        self._ahead[(type(row), row.id)] = row
+        self._uncommitted.pop((type(row), row.id), None)
+        self._uncommitted[(type(row), row.id)] = row
 
     def write(self, tx: Transaction, row: Object) -> None:
         """Write a row in the owner's transaction, and apply it to the index."""
@@ -155,10 +155,10 @@ class Followed(Generic[I]):
             tx.create(row)
         else:
             tx.update(row)
-        self.written(row)
+        self.record_write(row)
 
     @contextmanager
-    def forgotten_on_error(self) -> Iterator[None]:
+    def invalidate_on_error(self) -> Iterator[None]:
         """Invalidate the index if the block fails, because it may be partially updated."""
         try:
             yield
@@ -169,18 +169,20 @@ class Followed(Generic[I]):
     def _at(self, view: View, writes: Mapping[Key, Object | None]) -> I:
         # If anything fails, the next pass rebuilds the index.
         index, self._index = self._index, None
-        index = self._follow(index, view)
+        index = self._catch_up(index, view)
         tables = self._store.tables
         # Roll back the last write first, because it may have claimed what an earlier write
         # released.
-        for key in [key for key in reversed(self._ahead) if key not in writes]:
-            uncommitted, row = self._ahead.pop(key), tables.get(*key)
+        for key in [key for key in reversed(self._uncommitted) if key not in writes]:
+            uncommitted, row = self._uncommitted.pop(key), tables.get(*key)
             if uncommitted is not row:
                 index.change(view, uncommitted, row)
         for key, row in writes.items():
             if key[0] in index.kinds:
-                indexed = self._ahead.pop(key) if key in self._ahead else tables.get(*key)
-                self._ahead[key] = row
+                indexed = (
+                    self._uncommitted.pop(key) if key in self._uncommitted else tables.get(*key)
+                )
+                self._uncommitted[key] = row
                 if indexed is not row:
                     index.change(view, indexed, row)
         index.settle(view)
@@ -190,28 +192,30 @@ class Followed(Generic[I]):
         self._index = index
         return index
 
-    def _follow(self, index: I | None, view: View) -> I:
+    def _catch_up(self, index: I | None, view: View) -> I:
         """Apply committed changes to the index, rebuilding it if necessary."""
         changes = None if index is None else self._store.window.since(self._version)
         self._version, self._unread = self._store.version, 0
         if index is None or changes is None:
-            self._ahead.clear()
+            self._uncommitted.clear()
             index = self._make()
             for kind in () if self._starts_empty else index.kinds:
                 for row in self._store.tables.all(kind):
                     index.change(view, None, row)
             return index
-        last = {_write_of(change): change for change in changes} if self._ahead else {}
+        last = {_write_of(change): change for change in changes} if self._uncommitted else {}
         for change in changes:
             kind = type(change.row)
             if kind in index.kinds:
                 old, new = _step(change)
-                if (kind, change.row.id) in self._ahead and last[_write_of(change)] is not change:
+                if (kind, change.row.id) in self._uncommitted and last[
+                    _write_of(change)
+                ] is not change:
                     # The index has already applied a later write of the same command. Going back
                     # would reclaim what that write released, which another row may have taken.
                     continue
-                if self._ahead:
-                    old = self._ahead.pop((kind, change.row.id), old)
+                if self._uncommitted:
+                    old = self._uncommitted.pop((kind, change.row.id), old)
                 if old is not new:  # Both are None if the removal is already applied.
                     index.change(view, old, new)
         return index

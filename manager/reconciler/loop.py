@@ -15,12 +15,12 @@ from typing import Any, ClassVar
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Object
 from skep.errors import Fatal, Retryable
-from skep.manager.reconciler.index import Followed
+from skep.manager.reconciler.index import LiveIndex
 from skep.manager.store.core.command import COMMAND_CHANGES_LIMIT, Change
 from skep.manager.store.core.system import check_system_writes
 from skep.manager.store.core.transaction import Transaction
 from skep.manager.store.store import OutcomeUnknown, Store
-from skep.runtime.actor import Actor, Mailbox, Overflow, all_done
+from skep.runtime.actor import Actor, Mailbox, Overflow, run_concurrently
 from skep.runtime.backoff import backoff_delay
 from skep.runtime.env import Env, Timer
 
@@ -29,13 +29,13 @@ log = logging.getLogger(__name__)
 # There is at most one key per service, and clusters with more services are not supported.
 KEYS_LIMIT = 100_000
 RETRY_S = 0.1
-FIRST_FAULT_S = 1.0
-LONGEST_FAULT_S = 60.0
+INITIAL_BACKOFF_S = 1.0
+MAX_BACKOFF_S = 60.0
 # Rows that one pass may write; see `task_weight`. The rest of the command is reserved for the few
 # other rows that a pass writes along with its tasks.
 CHANGES_LIMIT = COMMAND_CHANGES_LIMIT - 100
 # How long to reconcile keys before yielding to the event loop.
-LONGEST_BUSY_S = 0.01
+MAX_BUSY_S = 0.01
 # Maximum number of decisions that are logged individually per pass.
 LOGGED_LIMIT = 50
 
@@ -65,16 +65,16 @@ class Reconciler(Actor[Hashable]):
     kinds: ClassVar[frozenset[type[Object]]]
     has_trigger: ClassVar[bool] = False
     # Maximum number of queued keys that are reconciled concurrently. Their writes share a command.
-    keys_at_once: ClassVar[int] = 1
+    max_concurrent_keys: ClassVar[int] = 1
 
     def __init__(self, env: Env, mailbox: Mailbox[Hashable], store: Store, term: int) -> None:
         super().__init__(env, mailbox)
         self.store = store
         self.term = term
         self._busy_s = 0.0
-        self._faults: dict[Hashable, int] = {}
+        self._failures: dict[Hashable, int] = {}
         self._timers: dict[Hashable, tuple[float, Timer]] = {}
-        self.indexes: tuple[Followed[Any], ...] = ()
+        self.indexes: tuple[LiveIndex[Any], ...] = ()
         self._unsubscribe: tuple[Callable[[], object], ...] = ()
         self._remove_trigger: Callable[[], object] = lambda: None
 
@@ -118,10 +118,10 @@ class Reconciler(Actor[Hashable]):
     async def handle(self, message: Hashable) -> None:
         """Reconcile a key, along with other queued keys up to the concurrency limit."""
         await self._build_indexes()
-        more_keys = self.mailbox.take_waiting(self.keys_at_once - 1)
+        more_keys = self.mailbox.take_waiting(self.max_concurrent_keys - 1)
         if more_keys:
             runs = [self._handle(key) for key in (message, *more_keys)]
-            await all_done(self.env, f"{self.mailbox.name}/key", runs)
+            await run_concurrently(self.env, f"{self.mailbox.name}/key", runs)
         else:
             await self._handle(message)
 
@@ -140,17 +140,17 @@ class Reconciler(Actor[Hashable]):
         except Fatal:
             raise
         except Exception:
-            self._faults[message] = self._faults.get(message, 0) + 1
-            backoff_s = backoff_delay(self._faults[message] - 1, FIRST_FAULT_S, LONGEST_FAULT_S)
+            self._failures[message] = self._failures.get(message, 0) + 1
+            backoff_s = backoff_delay(self._failures[message] - 1, INITIAL_BACKOFF_S, MAX_BACKOFF_S)
             log.exception(
                 "actor=%s key=%s failed, retrying in %g s", self.mailbox.name, message, backoff_s
             )
             self.requeue_after(message, backoff_s)
         else:
-            self._faults.pop(message, None)
+            self._failures.pop(message, None)
         # A new leader has thousands of keys that need no work, and must keep sending heartbeats.
         self._busy_s += self.env.now() - started_at
-        if self._busy_s > LONGEST_BUSY_S:
+        if self._busy_s > MAX_BUSY_S:
             self._busy_s = 0.0
             await self.env.clock.sleep(0.0)
 
@@ -169,9 +169,9 @@ class Reconciler(Actor[Hashable]):
             if scheduled_at <= due_at:
                 return
             timer.cancel()
-        self._timers[key] = (due_at, self.env.clock.call_at(due_at, lambda: self._due(key)))
+        self._timers[key] = (due_at, self.env.clock.call_at(due_at, lambda: self._on_timer(key)))
 
-    def _due(self, key: Hashable) -> None:
+    def _on_timer(self, key: Hashable) -> None:
         self._timers.pop(key, None)
         self.mailbox.send(key)
 
@@ -188,7 +188,7 @@ class Reconciler(Actor[Hashable]):
     def _committed(self, changes: list[Change]) -> None:
         for index in self.indexes:
             if index.is_built:
-                index.committed(len(changes))
+                index.on_commit(len(changes))
 
     def _changed(self, changes: list[Change]) -> None:
         # Keys affected by a node change go first, to replace a lost node's tasks quickly.
@@ -199,4 +199,4 @@ class Reconciler(Actor[Hashable]):
                 for key in self.keys_for(change):
                     keys[key] = kind is Node or keys.get(key, False)
         for key, is_urgent in keys.items():
-            self.mailbox.send(key, is_urgent=is_urgent)
+            self.mailbox.send(key, urgent=is_urgent)

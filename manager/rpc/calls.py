@@ -15,16 +15,16 @@ from skep.api import codec
 from skep.domain.identity import caller_of, current_caller
 from skep.domain.messages.calls import (
     METHOD,
-    AnswerBatch,
     Call,
-    CallAnswer,
     CallBatch,
     CallFailure,
+    CallResponse,
+    ResponseBatch,
     full_name,
     take_frame,
 )
 from skep.errors import CallError, Code
-from skep.rpc.errors import failure_of
+from skep.rpc.errors import as_call_failure
 from skep.runtime.env import Authorize, CallHandler, Env, Meter, Stream, Unmetered
 
 log = logging.getLogger(__name__)
@@ -56,19 +56,19 @@ class CallStream:
         self._stream = stream
         self._client = current_caller.get()
         # Calls whose response has not been sent yet.
-        self._open = 0
+        self._in_flight = 0
         # The subset that a manager forwarded for limited users. These may be throttled, so they
         # must not use up other callers' capacity. The meter limits their number.
         self._on_behalf = 0
         self._releases: dict[int, Callable[[], None]] = {}
-        self._has_room = asyncio.Event()
+        self._has_capacity = asyncio.Event()
         # Each worker handles calls sequentially. A task per call would add 10% to the cost of a
         # write.
         self._workers: list[asyncio.Task[None]] = []
         self._idle: list[asyncio.Future[Call]] = []
-        self._answers: deque[CallAnswer] = deque()
-        self._news = asyncio.Event()
-        self._problem: BaseException | None = None
+        self._responses: deque[CallResponse] = deque()
+        self._wakeup = asyncio.Event()
+        self._error: BaseException | None = None
 
     async def run(self) -> None:
         """Serve the client until all responses are sent or it disconnects.
@@ -78,33 +78,33 @@ class CallStream:
             Rejected: The client sent an invalid frame.
         """
         reader = self._env.spawn("calls/reader", self._read())
-        reader.add_done_callback(self._reading_over)
+        reader.add_done_callback(self._on_reader_done)
         try:
-            while self._open or not reader.done():
-                await self._news.wait()
-                self._news.clear()
+            while self._in_flight or not reader.done():
+                await self._wakeup.wait()
+                self._wakeup.clear()
                 await self._send()
-                if self._problem is not None:
-                    raise self._problem
+                if self._error is not None:
+                    raise self._error
         finally:
             for task in (reader, *self._workers):
                 task.cancel()
             for release in self._releases.values():
                 release()
 
-    def _reading_over(self, reading: asyncio.Task[None]) -> None:
-        if not reading.cancelled():
-            self._problem = reading.exception()
-        self._news.set()
+    def _on_reader_done(self, reader: asyncio.Task[None]) -> None:
+        if not reader.cancelled():
+            self._error = reader.exception()
+        self._wakeup.set()
 
     async def _send(self) -> None:
-        while responses := take_frame(self._answers):
-            await self._stream.send(codec.encode(AnswerBatch(answers=responses)))
-            self._open -= len(responses)
+        while responses := take_frame(self._responses):
+            await self._stream.send(codec.encode(ResponseBatch(responses=responses)))
+            self._in_flight -= len(responses)
             for response in responses if self._releases else ():
                 if release := self._releases.pop(id(response), None):
                     release()
-            self._has_room.set()
+            self._has_capacity.set()
 
     async def _read(self) -> None:
         # Spawned tasks do not necessarily inherit the caller.
@@ -117,10 +117,10 @@ class CallStream:
             # one.
             self._authorize(METHOD, b"")
             for call in codec.decode(CallBatch, frame).calls:
-                while self._open - self._on_behalf >= CALLS_LIMIT:
-                    self._has_room.clear()
-                    await self._has_room.wait()
-                self._open += 1
+                while self._in_flight - self._on_behalf >= CALLS_LIMIT:
+                    self._has_capacity.clear()
+                    await self._has_capacity.wait()
+                self._in_flight += 1
                 if self._idle:
                     self._idle.pop().set_result(call)
                 else:
@@ -128,18 +128,18 @@ class CallStream:
 
     async def _work(self, call: Call) -> None:
         while True:
-            self._answers.append(await self._answer(call))
-            self._news.set()
+            self._responses.append(await self._handle(call))
+            self._wakeup.set()
             idle: asyncio.Future[Call] = asyncio.Future()
             self._idle.append(idle)
             call = await idle
 
-    async def _answer(self, call: Call) -> CallAnswer:
+    async def _handle(self, call: Call) -> CallResponse:
         try:
             method = full_name(call.method)
             if self._client is not None:
                 current_caller.set(caller_of(method, self._client, call.caller))
-            response = CallAnswer(id=call.id, data=await self._charge(method, call))
+            response = CallResponse(id=call.id, data=await self._charge(method, call))
             if release := self._meter.hold_response(len(response.data)):
                 # Call IDs are chosen by the client and may not be unique.
                 self._releases[id(response)] = release
@@ -148,15 +148,15 @@ class CallStream:
             task = asyncio.current_task()
             if task is None or task.cancelling():
                 raise  # The stream is closing.
-            return CallAnswer(id=call.id, failure=_failure(call.method, error))
+            return CallResponse(id=call.id, failure=_failure(call.method, error))
         except Exception as error:
-            return CallAnswer(id=call.id, failure=_failure(call.method, error))
+            return CallResponse(id=call.id, failure=_failure(call.method, error))
 
     async def _charge(self, method: str, call: Call) -> bytes:
         caller = current_caller.get()
         is_on_behalf = bool(caller and caller.forwarder and caller.identity.role.is_limited)
         if is_on_behalf:
-            self._has_room.set()
+            self._has_capacity.set()
         self._on_behalf += is_on_behalf
         try:
             return await self._meter.charge(self._call(method, call), len(call.data))
@@ -172,7 +172,7 @@ class CallStream:
 
 
 def _failure(method: str, error: BaseException) -> CallFailure:
-    failure = failure_of(error)
+    failure = as_call_failure(error)
     if failure.code == Code.INTERNAL.name:
         log.error("call=%s failed", method, exc_info=error)
     return failure

@@ -7,14 +7,14 @@ from skep.domain.rows.nodes import Duplicate, Node
 from skep.errors import CallError, Code
 
 
-def failed_precondition(why: str, field: str = "") -> CallError:
+def failed_precondition(message: str, field: str = "") -> CallError:
     """Return the error for a valid request that the cluster's current state does not allow."""
-    return CallError(Code.FAILED_PRECONDITION, why, {"field": field} if field else None)
+    return CallError(Code.FAILED_PRECONDITION, message, {"field": field} if field else None)
 
 
-def already_exists(why: str, field: str = "") -> CallError:
+def already_exists(message: str, field: str = "") -> CallError:
     """Return the error for a name, port, or identity that is already in use."""
-    return CallError(Code.ALREADY_EXISTS, why, {"field": field} if field else None)
+    return CallError(Code.ALREADY_EXISTS, message, {"field": field} if field else None)
 
 
 def duplicate_error(node: Node, duplicate: Duplicate | None = None) -> CallError:

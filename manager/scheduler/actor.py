@@ -10,27 +10,27 @@ from collections.abc import Callable, Container, Hashable, Iterable
 from skep.domain.base import SECOND_NS, NodeId, ServiceId, TaskId, VolumeId, replace
 from skep.domain.options.items import VOLUME_NAME
 from skep.domain.rows.nodes import Node
-from skep.domain.rows.objects import Service, Task, Volume, VolumePlace
+from skep.domain.rows.objects import Service, Task, Volume, VolumeLocation
 from skep.domain.rows.problems import Problem
 from skep.domain.rows.states import DesiredState
 from skep.domain.spec.storage import SHARED
-from skep.domain.volumes import is_named_late, slot_volumes
-from skep.manager.reconciler.index import Followed
+from skep.domain.volumes import is_templated_shared_volume, slot_volumes
+from skep.manager.reconciler.index import LiveIndex
 from skep.manager.reconciler.loop import CHANGES_LIMIT, Reconciler, log_first
 from skep.manager.scheduler.core.budget import PassBudget
-from skep.manager.scheduler.core.filters import Demand, RunSlot
+from skep.manager.scheduler.core.filters import RunSlot, TaskRequirements
 from skep.manager.scheduler.core.place import (
-    DemandOf,
     Placement,
-    applied,
+    RequirementsOf,
+    apply_placement,
     is_placeable,
     place,
-    place_instead,
+    place_as_replacement,
 )
-from skep.manager.scheduler.core.requirements import Demands
-from skep.manager.scheduler.core.storage import write_places
-from skep.manager.scheduler.core.usage import Usage, likeness
-from skep.manager.scheduler.core.volumes import VolumePlaces, measure_places
+from skep.manager.scheduler.core.requirements import RequirementsReader
+from skep.manager.scheduler.core.storage import write_locations
+from skep.manager.scheduler.core.usage import Usage, equivalence_key
+from skep.manager.scheduler.core.volumes import VolumeLocations, encoded_size
 from skep.manager.services.revisions import spec_of, stack_name
 from skep.manager.store.core.command import Change, task_weight
 from skep.manager.store.core.transaction import Transaction
@@ -44,13 +44,13 @@ _EVERYTHING = ("everything",)
 # The leader must never block, so unschedulable tasks are retried in batches with a delay in
 # between. These limit, per pass, the tasks examined, the node rejections evaluated for error
 # messages, and the error messages updated. Every message changes whenever a node joins or leaves.
-LOOKED_AT_LIMIT = 2_000
-REFUSALS_LIMIT = 20_000
-CORRECTED_LIMIT = 100
+TASKS_PER_PASS = 2_000
+REJECTIONS_PER_PASS = 20_000
+MESSAGE_UPDATES_PER_PASS = 100
 # Maximum nodes ranked per pass. A service that has tasks on every suitable node has to rank them
 # all.
-RANKED_LIMIT = 20_000
-REST_NS = SECOND_NS // 10
+RANKINGS_PER_PASS = 20_000
+RETRY_DELAY_NS = SECOND_NS // 10
 # At this row size, a full pass leaves enough space in its command for the volumes of its last task.
 _ROW_BYTES = 900
 
@@ -74,7 +74,7 @@ class Scheduler(Reconciler):
     ) -> None:
         super().__init__(env, mailbox, store, term)
         self._suspicious = suspicious
-        self._usage = Followed(store, Usage)
+        self._usage = LiveIndex(store, Usage)
         self.indexes = (self._usage,)
 
     def all_keys(self) -> tuple[Hashable, ...]:
@@ -95,7 +95,7 @@ class Scheduler(Reconciler):
         """Assign pending tasks to nodes."""
         wait_ns = self._wait_ns()
         if wait_ns == 0:
-            with self._usage.forgotten_on_error():
+            with self._usage.invalidate_on_error():
                 _log(await self.store.update(self._place, term=self.term))
             wait_ns = self._wait_ns()
         if wait_ns == 0:
@@ -109,7 +109,7 @@ class Scheduler(Reconciler):
     def trigger(self, tx: Transaction) -> None:
         """Assign nodes to tasks in the transaction that creates them."""
         if any(type(row) is Task and is_placeable(row) for row in tx.base_writes.values()):
-            with self._usage.forgotten_on_error():
+            with self._usage.invalidate_on_error():
                 _log(self._place(tx))
 
     def _place(self, tx: Transaction) -> list[Placement]:
@@ -118,7 +118,7 @@ class Scheduler(Reconciler):
 
 def place_pending(
     tx: Transaction,
-    followed: Followed[Usage],
+    followed: LiveIndex[Usage],
     new_id: Callable[[], str],
     suspicious: frozenset[NodeId] = frozenset(),
 ) -> list[Placement]:
@@ -128,57 +128,57 @@ def place_pending(
     """
     usage = followed.at(tx)
     usage.begin(tx.now_ns, suspicious)
-    pending = usage.take(tx, LOOKED_AT_LIMIT)
+    pending = usage.take(tx, TASKS_PER_PASS)
     loads, undecided = usage.loads, {task.id: task for task in pending}
-    places = VolumePlaces(tx.all(Volume), loads)
-    reader = Demands(tx)
-    requirements_of, budget = reader.of, PassBudget(reader, places, len(loads))
-    unschedulable = _hopeless(pending, usage, reader)
+    places = VolumeLocations(tx.all(Volume), loads)
+    reader = RequirementsReader(tx)
+    requirements_of, budget = reader.read, PassBudget(reader, places, len(loads))
+    unschedulable = _known_unschedulable(pending, usage, reader)
     if unschedulable:
         pending = [task for task in pending if task.id not in unschedulable]
     written: list[Placement] = []
-    volumes: dict[str, tuple[VolumePlace, ...]] = {}
+    volumes: dict[str, tuple[VolumeLocation, ...]] = {}
     changes = message_updates = 0
     rejected: set[tuple[ServiceId, int]] = set()
     slot_of = functools.cache(lambda service_id: _by_slot(tx.tasks_of_service(service_id)))
-    order = usage.index.emptiest_first
-    ranked_limit = order.looked_at + RANKED_LIMIT
+    order = usage.index.least_loaded
+    ranked_limit = order.visited + RANKINGS_PER_PASS
     decided = place(pending, loads, budget.admit, places, usage.index)
     for placement in itertools.chain(decided, unschedulable.values()):
         if placement.node_id is None and placement.task.desired_state is DesiredState.READY:
             slot_tasks = slot_of(placement.task.service_id).get(placement.task.run_slot, ())
-            placement = place_instead(placement, loads, requirements_of, places, slot_tasks)
+            placement = place_as_replacement(placement, loads, requirements_of, places, slot_tasks)
         undecided.pop(placement.task.id)
         key = placement.task.service_id, placement.task.revision
         if placement.explanation and placement.task.id not in unschedulable and key not in rejected:
-            _remember(placement, usage, requirements_of)
+            _cache_failure(placement, usage, requirements_of)
             rejected.add(key)
-        task = applied(placement, tx.now_ns)
+        task = apply_placement(placement, tx.now_ns)
         if task is not None and task.node_id is None and placement.task.status.error:
             message_updates += 1
-            if message_updates > CORRECTED_LIMIT:
-                usage.put_back((placement.task,))
+            if message_updates > MESSAGE_UPDATES_PER_PASS:
+                usage.requeue((placement.task,))
                 continue
         if task is not None:
             if task.node_id is not None:
                 usage.assigned(tx, task)
                 task = _with_storage(tx, task, requirements_of(task))
             tx.update(task)
-            followed.written(task)
+            followed.record_write(task)
             written.append(placement)
             changes += task_weight(task) + _weigh_volumes(placement, volumes)
             # Several slots may start using one volume, and its latest locations include them all.
             volumes.update(placement.volumes)
         is_over_budget = (
-            len(rejected) * len(loads) >= REFUSALS_LIMIT or order.looked_at >= ranked_limit
+            len(rejected) * len(loads) >= REJECTIONS_PER_PASS or order.visited >= ranked_limit
         )
         if changes >= CHANGES_LIMIT or is_over_budget:
-            usage.put_back(undecided.values())
+            usage.requeue(undecided.values())
             break
-    usage.put_back(budget.postponed)
-    if usage.again and all(result.node_id is None for result in written):
-        usage.rests_until_ns = max(usage.rests_until_ns, tx.now_ns + REST_NS)
-    write_places(tx, volumes, new_id)
+    usage.requeue(budget.postponed)
+    if usage.retry and all(result.node_id is None for result in written):
+        usage.retry_at_ns = max(usage.retry_at_ns, tx.now_ns + RETRY_DELAY_NS)
+    write_locations(tx, volumes, new_id)
     return written
 
 
@@ -189,26 +189,30 @@ def _weigh_volumes(placement: Placement, written: Container[str]) -> int:
     the command.
     """
     added = (places for name, places in placement.volumes.items() if name not in written)
-    return len(placement.volumes) + sum(map(measure_places, added)) // _ROW_BYTES
+    return len(placement.volumes) + sum(map(encoded_size, added)) // _ROW_BYTES
 
 
-def _hopeless(pending: list[Task], usage: Usage, demands: Demands) -> dict[TaskId, Placement]:
+def _known_unschedulable(
+    pending: list[Task], usage: Usage, reader: RequirementsReader
+) -> dict[TaskId, Placement]:
     """Return the tasks that are unschedulable because equivalent tasks were.
 
     Thousands of services may be waiting for the same node.
     """
     placements: dict[TaskId, Placement] = {}
     problems: dict[tuple[ServiceId, int], Problem | None] = {}
-    for task in pending if usage.fits_nowhere else ():
+    for task in pending if usage.unschedulable else ():
         if task.desired_state is DesiredState.READY:
             continue  # It may fit in place of another task in its slot.
         key = task.service_id, task.revision
         if key not in problems:
-            requirements = demands.without_storage(task)
-            if requirements is not None and likeness(requirements) in usage.fits_nowhere:
-                requirements = demands.of(task)
+            requirements = reader.without_storage(task)
+            if requirements is not None and equivalence_key(requirements) in usage.unschedulable:
+                requirements = reader.read(task)
             problems[key] = (
-                None if requirements is None else usage.fits_nowhere.get(likeness(requirements))
+                None
+                if requirements is None
+                else usage.unschedulable.get(equivalence_key(requirements))
             )
         problem = problems[key]
         if problem is not None:
@@ -225,11 +229,11 @@ def _by_slot(tasks: Iterable[Task]) -> dict[RunSlot, list[Task]]:
     return by_slot
 
 
-def _remember(placement: Placement, usage: Usage, demand_of: DemandOf) -> None:
-    requirements = demand_of(placement.task)
-    key = None if requirements is None else likeness(requirements)
+def _cache_failure(placement: Placement, usage: Usage, requirements_of: RequirementsOf) -> None:
+    requirements = requirements_of(placement.task)
+    key = None if requirements is None else equivalence_key(requirements)
     if key is not None and placement.problem is not None:
-        usage.fits_nowhere[key] = placement.problem
+        usage.unschedulable[key] = placement.problem
 
 
 def _log(written: list[Placement]) -> None:
@@ -241,22 +245,24 @@ def _log(written: list[Placement]) -> None:
     log_first(log, lines, len(written))
 
 
-def _with_storage(tx: Transaction, task: Task, demand: Demand | None) -> Task:
+def _with_storage(tx: Transaction, task: Task, requirements: TaskRequirements | None) -> Task:
     """Return a newly placed task with its retained anonymous volumes."""
-    if demand is None:
+    if requirements is None:
         return task
-    if any(map(is_named_late, demand.spec.run.mounts)):
-        _name_shared(tx, task)
-    if not demand.retains_volumes:
+    if any(map(is_templated_shared_volume, requirements.spec.run.mounts)):
+        _create_slot_volumes(tx, task)
+    if not requirements.retains_volumes:
         return task
-    return replace(task, retains_volumes=True, volumes=demand.retained)
+    return replace(task, retains_volumes=True, volumes=requirements.retained)
 
 
-def _name_shared(tx: Transaction, task: Task) -> None:
+def _create_slot_volumes(tx: Transaction, task: Task) -> None:
     """Create the shared volumes that are named after the slot, now that their names are known."""
     spec, service = spec_of(tx, task.service_id, task.revision), tx.get(Service, task.service_id)
     stack = stack_name(tx, service)
-    for name, mount in () if spec is None else slot_volumes(spec, task, stack, is_named_late):
+    for name, mount in (
+        () if spec is None else slot_volumes(spec, task, stack, is_templated_shared_volume)
+    ):
         if tx.named(Volume, name) is None and VOLUME_NAME.fullmatch(name):
             row = Volume(id=VolumeId(name), name=name, driver=SHARED, labels=mount.labels)
             tx.create(replace(row, stack=stack, owner=_owner(service)))

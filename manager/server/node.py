@@ -8,11 +8,11 @@ from collections.abc import Callable
 from functools import partial
 
 from skep.api import codec
-from skep.domain.address import parse_address, show_address
+from skep.domain.address import format_address, parse_address
 from skep.domain.base import replace
 from skep.domain.identity import Identity, current_caller
 from skep.domain.messages.calls import METHOD as CALLS
-from skep.domain.messages.calls import AnswerBatch
+from skep.domain.messages.calls import ResponseBatch
 from skep.errors import CallError, Code
 from skep.identity.certificates import read_caller
 from skep.manager.control import watch
@@ -20,12 +20,12 @@ from skep.manager.control.audit import AuditLog
 from skep.manager.control.backups import Backups
 from skep.manager.control.identity import IdentityService
 from skep.manager.control.managers import Managers, Sizes
-from skep.manager.control.pagelinks import PageLinks
+from skep.manager.control.pagelinks import LoginLinks
 from skep.manager.control.service import Control
 from skep.manager.control.watch import Watches
-from skep.manager.diagnose.service import Diagnoses
-from skep.manager.dockerapi.context import Freshness, context_of
-from skep.manager.dockerapi.service import Gateway
+from skep.manager.diagnose.service import DiagnoseHandler
+from skep.manager.dockerapi.context import ReadBarrier, create_context
+from skep.manager.dockerapi.service import DockerApiRouter
 from skep.manager.endpoints import service as endpoints
 from skep.manager.endpoints.service import EndpointServer
 from skep.manager.identity.authorizer import Authorizer
@@ -33,23 +33,23 @@ from skep.manager.identity.meter import UserMeter
 from skep.manager.leader.bootstrap import ManagerConfig
 from skep.manager.leader.components import LeaderComponents
 from skep.manager.leader.status import StatusReporter
-from skep.manager.logs.service import LogReaders
-from skep.manager.nodeproxy.images import ImageCalls, Pushes
-from skep.manager.nodeproxy.programs import Execs
-from skep.manager.nodeproxy.task_ops import TaskJobs
-from skep.manager.nodeproxy.upgrades import Upgrades
-from skep.manager.nodeproxy.volumes import VolumeJobs
+from skep.manager.logs.service import LogBroker
+from skep.manager.nodeproxy.images import ImageHandlers, PushProxy
+from skep.manager.nodeproxy.programs import ExecProxy
+from skep.manager.nodeproxy.task_ops import TaskOperations
+from skep.manager.nodeproxy.upgrades import UpgradeProxy
+from skep.manager.nodeproxy.volumes import VolumeOperations
 from skep.manager.raft.core.model import Settings
 from skep.manager.raft.node import RaftNode
 from skep.manager.raft.storage.keystore import KeyStore
 from skep.manager.rpc.calls import CallStream
 from skep.manager.rpc.shared import WithStreams
 from skep.manager.server.autolock import Autolock, no_identity
-from skep.manager.server.tables import Shows
+from skep.manager.server.tables import TableHandler
 from skep.manager.store.store import Store
-from skep.manager.timeseries.core.retention import HistoryDisk
-from skep.manager.timeseries.service import History
-from skep.manager.webui.context import PageContext
+from skep.manager.timeseries.core.retention import TimeSeriesStorage
+from skep.manager.timeseries.service import TimeSeriesService
+from skep.manager.webui.context import WebUiContext
 from skep.runtime.env import DatagramSocket, Env, Listener, Service, Stream, Transport
 from skep.runtime.supervisor import Child, Supervisor
 
@@ -71,12 +71,12 @@ class ManagerNode:
         sizes: Sizes = lambda: (0, 0),
         keys: KeyStore | None = None,
         protect_identity: Callable[[bool], None] = no_identity,
-        history: HistoryDisk | None = None,
+        history: TimeSeriesStorage | None = None,
         on_fatal: Callable[[BaseException], None],
     ) -> None:
         self._env = env
         self.config = config
-        me = config.founding.get(config.raft_id)
+        me = config.initial_members.get(config.raft_id)
         assert me is not None, "a manager must be one of its database's initial members"
         self._me = me
         self.store = Store(env)
@@ -84,7 +84,7 @@ class ManagerNode:
         self._authorizer = Authorizer(env, self.store, config.cluster_id, is_local=config.is_local)
         keys = KeyStore(env.disk, env.rng) if keys is None else keys
         self._autolock = Autolock(env, self.store, keys, protect_identity)
-        self.store.on_restored = self.endpoints.restored
+        self.store.on_restored = self.endpoints.on_restored
         self.components = LeaderComponents(env, self.store, config, self.endpoints, on_fatal)
         self.leader = self.components.client
         self.leader.links = links
@@ -92,29 +92,29 @@ class ManagerNode:
             env,
             WithStreams(links, {CALLS: self._serve_manager}),
             config.raft_id,
-            config.founding,
+            config.initial_members,
             self.store,
             cluster=config.cluster_id,
-            listen=self._bound(me.address),
+            listen=self._listen_address(me.address),
             settings=settings,
             keys=keys,
             on_leadership=self.components.leadership_changed,
             on_members=self.components.members_changed,
             on_fatal=on_fatal,
-            why_refused=self._authorizer.why_no_peer,
+            rejection_reason=self._authorizer.peer_denial_reason,
         )
         self.store.attach(self.raft)
         self._authorizer.members = lambda: self.raft.members
-        barrier = Freshness(env, self.store, self.leader)
-        self._authorizer.get_news = partial(barrier.wait, has_written=True)
+        barrier = ReadBarrier(env, self.store, self.leader)
+        self._authorizer.sync_with_leader = partial(barrier.wait, after_write=True)
         self._authorizer.has_leader = lambda: self.leader.address is not None
         self._audit = AuditLog(env, self.store, self.leader)
-        self._authorizer.on_refused = self._audit.refused
-        self._execs = Execs(env, self.store, self.leader, config.cluster_id, self._audit.note)
-        self._volumes = VolumeJobs(env, self.store, self._execs, self._audit.note)
+        self._authorizer.on_denied = self._audit.record_denial
+        self._execs = ExecProxy(env, self.store, self.leader, config.cluster_id, self._audit.record)
+        self._volumes = VolumeOperations(env, self.store, self._execs, self._audit.record)
         self.components.delete_volume_files = self._volumes.delete
         self._status = StatusReporter(env, self.store, self.leader, self.endpoints, config.node_id)
-        self._history = History(env, self.store, self.leader, me.control_address, history)
+        self._history = TimeSeriesService(env, self.store, self.leader, me.control_address, history)
         self._sizes = sizes
         # These actors are created once, because they hold no state that a restart would fix.
         children = (
@@ -125,7 +125,7 @@ class ManagerNode:
         self._supervisor = Supervisor(env, "manager", children, on_fatal)
         self._listener: Listener | None = None
         self._datagrams: DatagramSocket | None = None
-        self._gateway: Gateway | None = None
+        self._gateway: DockerApiRouter | None = None
         self._served = Service()
 
     async def start(self) -> None:
@@ -139,11 +139,11 @@ class ManagerNode:
         await self.raft.start()
         self.endpoints.start()
         self._supervisor.start()
-        address, service = self._bound(self._me.control_address), self._service()
+        address, service = self._listen_address(self._me.control_address), self._service()
         self._served = service
         self._listener = await self._env.transport.listen(address, service)
-        context = context_of(self._env, self.store, self.leader, self.config, service)
-        self._gateway = Gateway(dataclasses.replace(context, note=self._audit.note))
+        context = create_context(self._env, self.store, self.leader, self.config, service)
+        self._gateway = DockerApiRouter(dataclasses.replace(context, note=self._audit.record))
         self._env.spawn("history", self._history.run())
 
     async def stop(self) -> None:
@@ -164,52 +164,52 @@ class ManagerNode:
         return self._listener.address
 
     @property
-    def gateway(self) -> Gateway:
+    def gateway(self) -> DockerApiRouter:
         """The Docker Engine API handler."""
         assert self._gateway is not None
         return self._gateway
 
-    def page(self, identity: Identity) -> PageContext:
+    def web_ui_context(self, identity: Identity) -> WebUiContext:
         """Return the web UI's context. `identity` is this manager's identity. Call `start`
         first.
         """
-        attend = self._authorizer.attend
-        return PageContext(self._env, self.store, self._served, attend, identity)
+        attend = self._authorizer.run_while_authorized
+        return WebUiContext(self._env, self.store, self._served, attend, identity)
 
     async def _serve_manager(self, stream: Stream) -> None:
         """Serve another manager's calls over the Raft transport."""
         if stream.certificate:
             current_caller.set(replace(read_caller(stream.certificate), address=stream.peer))
         service = self._served
-        if service.authorize is None or service.recognize is None:
+        if service.authorize is None or service.authenticate is None:
             raise CallError(Code.UNAVAILABLE, "this manager is still starting; try again")
-        await service.recognize()
+        await service.authenticate()
         service.authorize(CALLS)
         # The other manager waits for this empty response before it sends calls.
-        await stream.send(codec.encode(AnswerBatch()))
+        await stream.send(codec.encode(ResponseBatch()))
         await service.streams[CALLS](stream)
 
     def _receive_datagrams(self) -> None:
         """Listen for worker heartbeats over UDP. If the port is in use, workers use their session
         streams.
         """
-        address = self._bound(self._me.control_address)
+        address = self._listen_address(self._me.control_address)
         if self._env.datagrams is not None:
             try:
                 received = self.components.receive_datagram
                 self._datagrams = self._env.datagrams.listen(address, received)
-                self.components.takes_datagrams = True
+                self.components.accepts_datagrams = True
             except OSError as error:
                 log.warning("heartbeats=%s failed to listen for datagrams why=%s", address, error)
 
-    def _bound(self, address: str) -> str:
+    def _listen_address(self, address: str) -> str:
         host = self.config.listen
-        return show_address((host, parse_address(address)[1])) if host else address
+        return format_address((host, parse_address(address)[1])) if host else address
 
     def _service(self) -> Service:
         """Return the service with all calls and streams that this manager serves."""
         env, store, leader, config = self._env, self.store, self.leader, self.config
-        note, authorize = self._audit.note, self._authorizer.authorize
+        note, authorize = self._audit.record, self._authorizer.authorize
         meter, guard = UserMeter(env), self._authorizer.guard
         handlers = {
             **Control(env, store, leader, note, release=config.release, meter=meter).handlers(),
@@ -217,13 +217,15 @@ class ManagerNode:
                 env, store, leader, self.raft, self._sizes, note, release=config.release
             ).handlers(),
             **IdentityService(env, store, leader, self.raft, config.cluster_id, note).handlers(),
-            **Diagnoses(env, store, self.endpoints, leader, self._me.control_address).handlers(),
-            **PageLinks(env, leader, note).handlers(),
-            **ImageCalls(store, leader, self._authorizer.check_valid).handlers(),
+            **DiagnoseHandler(
+                env, store, self.endpoints, leader, self._me.control_address
+            ).handlers(),
+            **LoginLinks(env, leader, note).handlers(),
+            **ImageHandlers(store, leader, self._authorizer.check_valid).handlers(),
             **self._history.handlers(),
             **self._audit.handlers(),
             **self._status.handlers(),
-            **Shows(env, store, lambda: self._served, self._me.control_address).handlers(),
+            **TableHandler(env, store, lambda: self._served, self._me.control_address).handlers(),
         }
         execs = self._execs
         streams = {
@@ -231,13 +233,13 @@ class ManagerNode:
             SESSION: self.components.serve_session,
             endpoints.METHOD: self.endpoints.serve,
             watch.METHOD: Watches(env, store).serve,
-            **LogReaders(env, store, leader, config.cluster_id, note).streams(),
+            **LogBroker(env, store, leader, config.cluster_id, note).streams(),
             **Backups(env, store, note, config.cluster_id, config.release).streams(leader),
             **execs.streams(),
-            **Upgrades(env, store, execs, note).streams(leader),
+            **UpgradeProxy(env, store, execs, note).streams(leader),
             **self._volumes.streams(leader),
-            **TaskJobs(execs).streams(leader),
-            **Pushes(env, store, execs, note).streams(leader),
+            **TaskOperations(execs).streams(leader),
+            **PushProxy(env, store, execs, note).streams(leader),
         }
         return Service(
             calls={method: meter.meter_call(handle) for method, handle in handlers.items()},
@@ -246,7 +248,7 @@ class ManagerNode:
                 for method, serve in streams.items()
             },
             authorize=authorize,
-            recognize=self._authorizer.recognize,
+            authenticate=self._authorizer.recognize,
             guard=guard,
             meter=meter,
         )

@@ -56,7 +56,7 @@ class _ReadBudget:
         return response
 
 
-class Shows:
+class TableHandler:
     """The handler of `Show`. Its internal calls are authorized as the original caller."""
 
     def __init__(self, env: Env, store: Store, served: Callable[[], Served], address: str) -> None:

@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 
 from skep.domain.base import VolumeId, pairs, replace
-from skep.domain.rows.objects import AnonymousMount, Service, Task, Volume, VolumePlace
+from skep.domain.rows.objects import AnonymousMount, Service, Task, Volume, VolumeLocation
 from skep.domain.rows.states import DesiredState
 from skep.domain.spec.service import DOCKER, ServiceSpec
 from skep.domain.storage import (
@@ -56,7 +56,7 @@ def volumes_of_slot(
     mounted = named_targets(spec)
     return {
         volume.anonymous.target: volume
-        for volume in sorted(volumes, key=lambda volume: volume.created_ns)
+        for volume in sorted(volumes, key=lambda volume: volume.created_at_ns)
         if volume.anonymous is not None
         and volume.anonymous.target not in mounted
         and (is_single_replica(service.spec) or volume.anonymous.slot == slot)
@@ -92,16 +92,16 @@ def record_volumes(tx: Transaction, task: Task, new_id: Callable[[], str]) -> No
     if not new:
         return
     if not all(_may_retain(tx, task, *entry, existing.get(entry[0])) for entry in new.items()):
-        if task.retains_volumes and task.healthy_ns is None:
+        if task.retains_volumes and task.healthy_at_ns is None:
             tx.update(replace(task, desired_state=DesiredState.SHUTDOWN))
         return
-    place = VolumePlace(
+    place = VolumeLocation(
         service_name=service.name, slot=task.slot, node_id=task.node_id, engine=DOCKER
     )
     for target, name in new.items():
         if target not in existing:
             mount = AnonymousMount(target=target, services=(service.name,), slot=task.slot)
-            row = Volume(id=VolumeId(new_id()), name=name, places=(place,), anonymous=mount)
+            row = Volume(id=VolumeId(new_id()), name=name, locations=(place,), anonymous=mount)
             tx.create(replace(row, stack=stack_name(tx, service), owner=service.owner))
     volumes = pairs((*task.volumes, *new.items()))
     tx.update(replace(task, retains_volumes=True, volumes=volumes))
@@ -109,7 +109,7 @@ def record_volumes(tx: Transaction, task: Task, new_id: Callable[[], str]) -> No
 
 def _may_retain(view: View, task: Task, target: str, name: str, existing: Volume | None) -> bool:
     if existing is not None:
-        is_here = any(place.node_id == task.node_id for place in existing.places)
+        is_here = any(place.node_id == task.node_id for place in existing.locations)
         return existing.name == name and is_here
     # The name comes from a worker, which must not be able to claim any other volume.
     is_valid = is_engine_generated(name) or name == anonymous_volume_name(task, target)
@@ -130,7 +130,7 @@ def _belongs_to(view: View, volume: Volume, service: Service) -> bool:
     return not any(
         candidate is not None
         and not candidate.is_removing
-        and (candidate.created_ns, candidate.name) < (service.created_ns, service.name)
+        and (candidate.created_at_ns, candidate.name) < (service.created_at_ns, service.name)
         and service.name not in candidate.successors
         for candidate in services
     )

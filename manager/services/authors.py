@@ -36,11 +36,11 @@ def act_for(tx: Transaction, author: str) -> Caller:
     """
     role, _, name = (author or f"{Role.DEPLOYER.value} {UNKNOWN_USER}").partition(" ")
     identity = Identity(cluster_id=ClusterId(""), role=Role(role), name=name)
-    tx.caller = Caller(identity=identity, serial="", expires_ns=0)
+    tx.caller = Caller(identity=identity, serial="", expires_at_ns=0)
     return tx.caller
 
 
-def audit_deferred(tx: Transaction, action: str, subject: str, refusal: str = "") -> None:
+def audit_deferred(tx: Transaction, action: str, subject: str, rejection: str = "") -> None:
     """Audit a write that the leader makes on behalf of the transaction's caller.
 
     Args:
@@ -55,7 +55,7 @@ def audit_deferred(tx: Transaction, action: str, subject: str, refusal: str = ""
         caller=author_of(tx),
         call=f"deferred/{action}",
         subject=subject,
-        refusal=refusal,
+        refusal=rejection,
     )
     if tx.get(AuditEntry, entry.id) is None:
         tx.create(entry)

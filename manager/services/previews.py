@@ -23,7 +23,7 @@ def find_offers(view: View, preview: PreviewSpec) -> tuple[str, ...]:
         return ()
     production = view.named(Stack, preview.stack)
     # One preview must not be able to grant anything to another.
-    if production is None or production.expires_ns is not None:
+    if production is None or production.expires_at_ns is not None:
         return ()
     return production.spec.preview_allow
 
@@ -45,7 +45,7 @@ def pause_new_schedule(view: View, old: Service | None, service: Service) -> Ser
     if service.job is None or service.spec.schedule is None or had_schedule:
         return service
     stack = None if service.stack_id is None else view.get(Stack, service.stack_id)
-    if stack is None or stack.expires_ns is None:
+    if stack is None or stack.expires_at_ns is None:
         return service
     if is_allowed(SCHEDULES, find_allowances(view, stack.preview)):
         return service

@@ -16,21 +16,21 @@ from skep.errors import CallError, Code
 from skep.manager.store.core.transaction import Transaction
 
 
-def why_locked(volume: Volume) -> str:
+def locked_reason(volume: Volume) -> str:
     """Return why a volume is locked by a running restore, or "" if it is not."""
     return f"volume {volume.name} is being restored" if volume.restore_id else ""
 
 
-def why_unusable(volume: Volume) -> str:
+def unusable_reason(volume: Volume) -> str:
     """Return why a running or interrupted restore makes a volume unusable, or "" if it is
     usable.
     """
     if volume.restore_id or not volume.partly_restored_on:
-        return why_locked(volume)
-    return why_incomplete(volume, volume.partly_restored_on[0])
+        return locked_reason(volume)
+    return incomplete_reason(volume, volume.partly_restored_on[0])
 
 
-def why_incomplete(volume: Volume, node_id: NodeId) -> str:
+def incomplete_reason(volume: Volume, node_id: NodeId) -> str:
     """Return why a volume's files may be incomplete on a node, or "" if they are complete."""
     is_per_node = _is_per_node(volume)
     if not volume.partly_restored_on or (is_per_node and node_id not in volume.partly_restored_on):
@@ -100,5 +100,5 @@ def _get_locked(tx: Transaction, volume_id: VolumeId, restore_id: str) -> Volume
 
 def _is_per_node(volume: Volume) -> bool:
     """Return whether each node has a separate copy of the files."""
-    has_slots = bool(volume.places) or any(lost.node_name for lost in volume.lost)
+    has_slots = bool(volume.locations) or any(lost.node_name for lost in volume.lost)
     return has_slots or not (volume.driver or volume.driver_options)

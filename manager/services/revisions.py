@@ -8,10 +8,10 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Iterator
 
 from skep.domain.base import replace
-from skep.domain.checks.service import collide
+from skep.domain.checks.service import ports_collide
 from skep.domain.claims import claims_after
 from skep.domain.ingress import is_router, ports_of
-from skep.domain.releases import identity
+from skep.domain.releases import release_identity
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Config, Network, Revision, Secret, Service, revision_id
 from skep.domain.rows.stacks import Stack, StackRevision, stack_revision_id
@@ -23,10 +23,10 @@ from skep.domain.spec.service import (
     ServiceSpec,
     UpdateOrder,
 )
-from skep.domain.spec.stacklabel import labelled_stack
+from skep.domain.spec.stacklabel import labeled_stack
 from skep.domain.spec.stopping import StopPolicy, stop_policy, with_stop_policy
 from skep.domain.spec.storage import FileReference
-from skep.domain.updates import decided, obstacle
+from skep.domain.updates import find_obstacle, resolve_policy
 from skep.manager.services.authors import author_of, is_limited
 from skep.manager.services.previews import pause_new_schedule
 from skep.manager.services.runs import with_new_spec
@@ -34,7 +34,7 @@ from skep.manager.store.core.tables import KINDS, View
 from skep.manager.store.core.transaction import Transaction
 
 
-def first(tx: Transaction, service: Service) -> None:
+def create(tx: Transaction, service: Service) -> None:
     """Create a service with its first revision."""
     service = pause_new_schedule(tx, None, with_new_spec(None, service, tx.now_ns))
     tx.create(service)
@@ -42,7 +42,7 @@ def first(tx: Transaction, service: Service) -> None:
 
 
 def change(
-    tx: Transaction, service: Service, spec: ServiceSpec, *, begins_run: bool = True
+    tx: Transaction, service: Service, spec: ServiceSpec, *, start_run: bool = True
 ) -> Service:
     """Apply a new spec to a service and return the updated service.
 
@@ -53,13 +53,13 @@ def change(
     if spec == service.spec:
         if status is None or not status.state.is_paused:
             return service
-        resumed = replace(service, update=_begun(tx, service))
+        resumed = replace(service, update=_new_update_status(tx, service))
         tx.update(resumed)
         return resumed
     changed = _with_spec(tx, service, spec)
     changed = replace(changed, update=_status_after(tx, service, changed))
     tasks = tx.tasks_of_service(service.id)
-    changed = with_new_spec(service, changed, tx.now_ns, tasks, begins_run=begins_run)
+    changed = with_new_spec(service, changed, tx.now_ns, tasks, start_run=start_run)
     changed = pause_new_schedule(tx, service, changed)
     tx.update(changed)
     _add_revision(tx, changed, _note(service, changed))
@@ -92,12 +92,12 @@ def spec_of(view: View, service_id: str, task_revision: int) -> ServiceSpec | No
     service = view.get(Service, service_id)
     if service is not None and service.task_revision == task_revision:
         return service.spec
-    row = newest_of(view, service_id, task_revision)
+    row = latest_revision(view, service_id, task_revision)
     if row is None:
         return None
     if service is None or _is_stopping_rolled_back(view, service):
         return row.spec
-    return _stopped_as(row.spec, service.spec)
+    return _with_stop_policy_of(row.spec, service.spec)
 
 
 def stack_name(view: View, service: Service | None) -> str:
@@ -108,7 +108,7 @@ def stack_name(view: View, service: Service | None) -> str:
     if service is None:
         return ""
     if service.stack_id is None:
-        return labelled_stack(service.spec.labels)
+        return labeled_stack(service.spec.labels)
     stack = view.get(Stack, service.stack_id)
     return "" if stack is None else stack.name
 
@@ -132,10 +132,10 @@ def _is_stopping_rolled_back(view: View, service: Service) -> bool:
     if status is None or not status.state.is_rollback:
         return False
     base = view.get(Revision, revision_id(service.id, status.base_revision))
-    return base is not None and _stopped_as(service.spec, base.spec) == service.spec
+    return base is not None and _with_stop_policy_of(service.spec, base.spec) == service.spec
 
 
-def newest_of(view: View, service_id: str, task_revision: int) -> Revision | None:
+def latest_revision(view: View, service_id: str, task_revision: int) -> Revision | None:
     """Return the latest revision with this task revision.
 
     A revision without a task revision uses its own number.
@@ -152,10 +152,10 @@ def roll_back(  # noqa: PLR0913 - independent options
     tx: Transaction,
     service: Service,
     to: Revision,
-    why: str,
+    reason: str,
     *,
-    is_automatic: bool,
-    begins_run: bool = True,
+    automatic: bool,
+    start_run: bool = True,
     since: Revision | None = None,
 ) -> Service:
     """Restore the spec of an earlier revision, using the current spec's rollback policy.
@@ -177,38 +177,38 @@ def roll_back(  # noqa: PLR0913 - independent options
         The updated service.
     """
     since = since or tx.get(Revision, revision_id(service.id, service.task_revision))
-    spec = _with_changes(since, service, to.spec) if is_automatic else to.spec
-    failed = service.update if is_automatic else None
+    spec = _with_changes(since, service, to.spec) if automatic else to.spec
+    failed = service.update if automatic else None
     status = UpdateStatus(
         state=UpdateState.ROLLBACK_STARTED,
         revision=service.revision,
         base_revision=to.number,
         policy=service.spec.rollback,
-        started_ns=tx.now_ns,
-        message=why,
-        reason=why if failed is None else failed.reason,
+        started_at_ns=tx.now_ns,
+        message=reason,
+        reason=reason if failed is None else failed.reason,
         cause=None if failed is None else failed.cause,
-        is_requested=not is_automatic,
+        is_requested=not automatic,
     )
-    status = _decided(tx, service, status, spec)
+    status = _with_resolved_policy(tx, service, status, spec)
     rolled_back = replace(_with_spec(tx, service, spec), update=status, image_problem="")
-    if is_automatic:
+    if automatic:
         rolled_back = replace(rolled_back, previous_revision=None)
-    tasks, begins_run = tx.tasks_of_service(service.id), begins_run and not is_automatic
-    rolled_back = with_new_spec(service, rolled_back, tx.now_ns, tasks, begins_run=begins_run)
+    tasks, start_run = tx.tasks_of_service(service.id), start_run and not automatic
+    rolled_back = with_new_spec(service, rolled_back, tx.now_ns, tasks, start_run=start_run)
     tx.update(rolled_back)
-    _add_revision(tx, rolled_back, f"{'automatic ' if is_automatic else ''}rollback to {to.number}")
+    _add_revision(tx, rolled_back, f"{'automatic ' if automatic else ''}rollback to {to.number}")
     return rolled_back
 
 
-def _with_changes(began: Revision | None, service: Service, spec: ServiceSpec) -> ServiceSpec:
+def _with_changes(initial: Revision | None, service: Service, spec: ServiceSpec) -> ServiceSpec:
     """Return `spec` with any replica or stop policy changes made since revision `initial`."""
-    if began is None:
+    if initial is None:
         return spec
-    if began.spec.replicas != service.spec.replicas:
+    if initial.spec.replicas != service.spec.replicas:
         spec = replace(spec, replicas=service.spec.replicas)
-    if _stopped_as(began.spec, service.spec) != began.spec:
-        spec = _stopped_as(spec, service.spec)
+    if _with_stop_policy_of(initial.spec, service.spec) != initial.spec:
+        spec = _with_stop_policy_of(spec, service.spec)
     return spec
 
 
@@ -221,12 +221,12 @@ def has_run(view: View, service: Service, spec: ServiceSpec) -> bool:
 
     def matches(old: ServiceSpec) -> bool:
         task = replace(old.task, force_update=spec.task.force_update)
-        return _stopped_as(replace(old, replicas=spec.replicas, task=task), spec) == spec
+        return _with_stop_policy_of(replace(old, replicas=spec.replicas, task=task), spec) == spec
 
     return matches(service.spec) or any(matches(row.spec) for row in view.revisions_of(service.id))
 
 
-def base_of(tx: Transaction, service: Service) -> Revision | None:
+def rollback_target(tx: Transaction, service: Service) -> Revision | None:
     """Return the target revision of an automatic rollback.
 
     Return None if that revision is no longer stored or has the same tasks as the current spec.
@@ -235,12 +235,12 @@ def base_of(tx: Transaction, service: Service) -> Revision | None:
     if status is None:
         return None
     row = tx.get(Revision, revision_id(service.id, status.base_revision))
-    is_same = row is None or identity(row.spec) == identity(service.spec)
+    is_same = row is None or release_identity(row.spec) == release_identity(service.spec)
     return None if is_same else row
 
 
-def published_clash(
-    tx: Transaction, spec: ServiceSpec, besides: Iterable[str] = ()
+def published_port_conflict(
+    tx: Transaction, spec: ServiceSpec, exclude: Iterable[str] = ()
 ) -> tuple[int, str] | None:
     """Find the first port in a spec that another service already publishes.
 
@@ -249,7 +249,7 @@ def published_clash(
     Returns:
         The index of the port and an error message, or None if there is no conflict.
     """
-    return find_clash(spec, find_publishers(tx, (spec,), besides))
+    return find_port_conflict(spec, find_publishers(tx, (spec,), exclude))
 
 
 Publishers = dict[tuple[int | None, Protocol], dict[Port, str]]
@@ -257,7 +257,7 @@ Publishers = dict[tuple[int | None, Protocol], dict[Port, str]]
 
 
 def find_publishers(
-    tx: Transaction, specs: Collection[ServiceSpec], besides: Iterable[str] = ()
+    tx: Transaction, specs: Collection[ServiceSpec], exclude: Iterable[str] = ()
 ) -> Publishers:
     """Find the other services that publish any of the port numbers in `specs`.
 
@@ -266,7 +266,7 @@ def find_publishers(
     requested = {port.published for spec in specs for port in spec.ports} - {None}
     if not requested:
         return {}
-    excluded_names = {spec.name for spec in specs}.union(besides)
+    excluded_names = {spec.name for spec in specs}.union(exclude)
     taken: Publishers = {}
     for service in tx.all(Service):
         if service.name in excluded_names:
@@ -281,11 +281,11 @@ def find_publishers(
     return taken
 
 
-def find_clash(spec: ServiceSpec, taken: Publishers) -> tuple[int, str] | None:
+def find_port_conflict(spec: ServiceSpec, taken: Publishers) -> tuple[int, str] | None:
     """Return the index of the spec's first conflicting port and an error message, or None."""
     for index, port in enumerate(spec.ports if taken else ()):
         for other_port, owner in taken.get((port.published, port.protocol), {}).items():
-            if collide(port, other_port):
+            if ports_collide(port, other_port):
                 name = f"{port.published}/{port.protocol.value}"
                 return index, f"port {name} is already published by service {owner!r}"
     return None
@@ -343,7 +343,7 @@ def missing_file(view: View, spec: ServiceSpec) -> str:
 
 def needs_new_tasks(old: ServiceSpec, new: ServiceSpec) -> bool:
     """Return whether changing from `old` to `new` makes existing tasks outdated."""
-    return identity(old) != identity(new)
+    return release_identity(old) != release_identity(new)
 
 
 def same_tasks(old: ServiceSpec, new: ServiceSpec) -> bool:
@@ -355,12 +355,12 @@ def same_tasks(old: ServiceSpec, new: ServiceSpec) -> bool:
     return (old.labels, old.task) == (new.labels, task)
 
 
-def _stopped_as(spec: ServiceSpec, other: ServiceSpec) -> ServiceSpec:
+def _with_stop_policy_of(spec: ServiceSpec, source: ServiceSpec) -> ServiceSpec:
     """Return `spec` with the stop policy of `source`, except for pre-stop hooks.
 
     The hooks belong to a release, and their commands may exist only in its image.
     """
-    policy = replace(stop_policy(other.task.run), pre_stop=spec.task.run.pre_stop)
+    policy = replace(stop_policy(source.task.run), pre_stop=spec.task.run.pre_stop)
     run = with_stop_policy(spec.task.run, policy)
     return replace(spec, task=replace(spec.task, run=run))
 
@@ -371,12 +371,12 @@ def _task_revision(tx: Transaction, service: Service, spec: ServiceSpec, number:
     This is the current task revision if the tasks are unchanged, an earlier one if it has the same
     tasks, or else `number`.
     """
-    task_identity = identity(spec)
-    if task_identity == identity(service.spec):
+    task_identity = release_identity(spec)
+    if task_identity == release_identity(service.spec):
         return service.task_revision
     for row in sorted(tx.revisions_of(service.id), key=lambda row: row.number, reverse=True):
         is_stored = tx.get(Revision, revision_id(service.id, row.task_revision)) is not None
-        if is_stored and identity(row.spec) == task_identity:
+        if is_stored and release_identity(row.spec) == task_identity:
             return row.task_revision
     return number
 
@@ -385,18 +385,18 @@ def _status_after(tx: Transaction, old: Service, new: Service) -> UpdateStatus |
     """Return the update status for a service with a new spec."""
     status = old.update
     if new.task_revision != old.task_revision:
-        return _begun(tx, new, before=old)
+        return _new_update_status(tx, new, before=old)
     if status is None or not (status.state.is_on_trial or status.state.is_paused):
         return status
     if status.state.is_paused and not _is_operational(old.spec, new.spec):
-        return _begun(tx, new, before=old)
+        return _new_update_status(tx, new, before=old)
     if status.state.is_on_trial:
         # The tasks are the same, though there may be more of them, so the update in progress
         # continues.
         status = replace(status, revision=new.revision)
         if new.spec.update == old.spec.update:
             return status
-        return _decided(tx, new, replace(status, policy=new.spec.update), new.spec)
+        return _with_resolved_policy(tx, new, replace(status, policy=new.spec.update), new.spec)
     return status
 
 
@@ -410,7 +410,9 @@ def _is_operational(old: ServiceSpec, new: ServiceSpec) -> bool:
     return replace(old, task=same, replicas=new.replicas) == new
 
 
-def _begun(tx: Transaction, service: Service, before: Service | None = None) -> UpdateStatus:
+def _new_update_status(
+    tx: Transaction, service: Service, before: Service | None = None
+) -> UpdateStatus:
     """Build the status of a new update. Its rollback target is the last spec not on trial."""
     before = before or service
     status = before.update
@@ -420,13 +422,13 @@ def _begun(tx: Transaction, service: Service, before: Service | None = None) -> 
         revision=service.revision,
         base_revision=status.base_revision if status and on_trial else before.revision,
         policy=service.spec.update,
-        started_ns=tx.now_ns,
+        started_at_ns=tx.now_ns,
         message="update in progress",
     )
-    return _decided(tx, service, new_status, service.spec)
+    return _with_resolved_policy(tx, service, new_status, service.spec)
 
 
-def _decided(
+def _with_resolved_policy(
     tx: Transaction, service: Service, status: UpdateStatus, spec: ServiceSpec
 ) -> UpdateStatus:
     """Return the status of a change to `spec`, with unset policy fields resolved.
@@ -441,8 +443,8 @@ def _decided(
     tasks = tuple(tx.tasks_of_service(service.id))
     running = {task.revision for task in tasks if task.status.state is TaskState.RUNNING}
     old = (spec_of(tx, service.id, revision) or spec for revision in running)
-    blocker = obstacle(spec, tasks, nodes(), old)
-    policy = decided(status.policy, blocker, is_rollback=status.state.is_rollback)
+    blocker = find_obstacle(spec, tasks, nodes(), old)
+    policy = resolve_policy(status.policy, blocker, is_rollback=status.state.is_rollback)
     is_order_inferred = status.policy.order is None and policy.order is UpdateOrder.START_FIRST
     return replace(status, policy=policy, may_stop_first=is_order_inferred)
 

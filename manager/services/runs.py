@@ -17,17 +17,17 @@ from skep.domain.spec.jobs import JobStatus, Run, RunState
 NODE_RETURN_LIMIT_NS = 600 * SECOND_NS
 
 
-def begun(service: Service, now_ns: int, planned_ns: int | None = None) -> Service:
+def add_run(service: Service, now_ns: int, planned_ns: int | None = None) -> Service:
     """Return the job with a new run of its current spec.
 
     An exclusive run waits for its turn (see `skep.manager.orchestrator.core.concurrency`).
     """
     job = service.job or JobStatus()
-    run = replace(_newest(service, now_ns), planned_ns=planned_ns)
+    run = replace(_build_next_run(service, now_ns), planned_ns=planned_ns)
     return replace(service, job=replace(job, runs=(*job.runs, run)))
 
 
-def _newest(service: Service, now_ns: int) -> Run:
+def _build_next_run(service: Service, now_ns: int) -> Run:
     """Build the job's next run."""
     job, is_exclusive = service.job or JobStatus(), service.spec.task.is_exclusive
     return Run(
@@ -40,18 +40,18 @@ def _newest(service: Service, now_ns: int) -> Run:
     )
 
 
-def succeeded(service: Service, now_ns: int) -> Service:
+def supersede_runs(service: Service, now_ns: int) -> Service:
     """Return the job with a new run of its current spec that replaces the active runs.
 
     An exclusive run is never ended while one of its tasks is in progress. The new run waits
     instead, and repeated requests result in a single waiting run.
     """
     job = service.job or JobStatus()
-    waiting, next_run = job.waiting, _newest(service, now_ns)
+    waiting, next_run = job.waiting, _build_next_run(service, now_ns)
     if waiting is not None:
         next_run = replace(next_run, number=waiting.number, planned_ns=waiting.planned_ns)
         return with_run(service, replace(next_run, is_waiting=True, message=waiting.message))
-    return begun(service if next_run.is_waiting else replaced(service, now_ns), now_ns)
+    return add_run(service if next_run.is_waiting else replace_active_runs(service, now_ns), now_ns)
 
 
 def with_run(service: Service, run: Run) -> Service:
@@ -61,18 +61,20 @@ def with_run(service: Service, run: Run) -> Service:
     return replace(service, job=replace(job, runs=runs))
 
 
-def replaced(service: Service, now_ns: int) -> Service:
+def replace_active_runs(service: Service, now_ns: int) -> Service:
     """Return the job with all its active runs marked as replaced by the next run."""
     job = service.job or JobStatus()
     number = job.runs[-1].number + 1 if job.runs else 1
-    return ended(service, job.active, now_ns, f"replaced by run {number}")
+    return mark_runs_replaced(service, job.active, now_ns, f"replaced by run {number}")
 
 
-def ended(service: Service, ending: Iterable[Run], now_ns: int, why: str) -> Service:
+def mark_runs_replaced(
+    service: Service, replaced_runs: Iterable[Run], now_ns: int, reason: str
+) -> Service:
     """Return the job with these runs marked as replaced."""
-    job, numbers = service.job or JobStatus(), {run.number for run in ending}
+    job, numbers = service.job or JobStatus(), {run.number for run in replaced_runs}
     runs = tuple(
-        replace(run, state=RunState.REPLACED, ended_ns=now_ns, message=why)
+        replace(run, state=RunState.REPLACED, ended_ns=now_ns, message=reason)
         if run.number in numbers
         else run
         for run in job.runs
@@ -80,14 +82,14 @@ def ended(service: Service, ending: Iterable[Run], now_ns: int, why: str) -> Ser
     return replace(service, job=replace(job, runs=runs))
 
 
-def is_under_way(run: Run, tasks: Iterable[Task], now_ns: int) -> bool:
+def is_making_progress(run: Run, tasks: Iterable[Task], now_ns: int) -> bool:
     """Return whether a run with these tasks is making progress.
 
     It is not if all its remaining tasks are waiting for a node or for their next attempt.
     """
     live = _live(tasks, now_ns)
     return not live or any(
-        _is_started(run, task, now_ns) or _gets_ready(run, task, now_ns) for task in live
+        _is_started(run, task, now_ns) or _is_preparing(run, task, now_ns) for task in live
     )
 
 
@@ -103,10 +105,10 @@ def is_running(run: Run, tasks: Sequence[Task], now_ns: int) -> bool:
     started = [task for task in live if _is_started(run, task, now_ns)]
     # Tasks of exclusive runs are prepared first. Once a task is allowed to start, it may be running
     # before its worker has reported that.
-    if any(run.is_exclusive or task.is_at_work for task in started):
+    if any(run.is_exclusive or task.is_active_job_task for task in started):
         return True
     has_completed = any(task.status.state is TaskState.COMPLETE for task in tasks)
-    return has_completed and bool(started or any(_gets_ready(run, task, now_ns) for task in live))
+    return has_completed and bool(started or any(_is_preparing(run, task, now_ns) for task in live))
 
 
 def _live(tasks: Iterable[Task], now_ns: int) -> list[Task]:
@@ -126,19 +128,21 @@ def _is_started(run: Run, task: Task, now_ns: int) -> bool:
     # Fencing establishes when an exclusive task has stopped, no matter how long its node is lost.
     if (
         not run.is_exclusive
-        and task.lost_ns is not None
-        and now_ns >= task.lost_ns + NODE_RETURN_LIMIT_NS
+        and task.lost_at_ns is not None
+        and now_ns >= task.lost_at_ns + NODE_RETURN_LIMIT_NS
     ):
         return False
     return task.desired_state is DesiredState.RUNNING and task.node_id is not None
 
 
-def _gets_ready(run: Run, task: Task, now_ns: int) -> bool:
+def _is_preparing(run: Run, task: Task, now_ns: int) -> bool:
     """Return whether a task of an exclusive run is being prepared with no restart delay pending."""
     return run.is_exclusive and task.node_id is not None and (task.start_at_ns or 0) <= now_ns
 
 
-def with_newest_spec(service: Service, tasks: Mapping[int, Sequence[Task]], now_ns: int) -> Service:
+def replace_outdated_runs(
+    service: Service, tasks: Mapping[int, Sequence[Task]], now_ns: int
+) -> Service:
     """Return the job with the idle runs of earlier specs marked as replaced.
 
     For a scheduled job, a run of the latest spec takes their place, so that a fix does not wait for
@@ -154,19 +158,21 @@ def with_newest_spec(service: Service, tasks: Mapping[int, Sequence[Task]], now_
     ]
     if not outdated:
         return service
-    service = ended(service, outdated, now_ns, "the job's spec changed and no task was running")
+    service = mark_runs_replaced(
+        service, outdated, now_ns, "the job's spec changed and no task was running"
+    )
     has_waiting_run = service.job is not None and service.job.waiting is not None
     if job.is_paused or service.spec.schedule is None or has_waiting_run:
         return service
-    return begun(service, now_ns, outdated[-1].planned_ns)
+    return add_run(service, now_ns, outdated[-1].planned_ns)
 
 
-def retried(service: Service, now_ns: int, tasks: Iterable[Task] = ()) -> Service | None:
+def retry_job(service: Service, now_ns: int, tasks: Iterable[Task] = ()) -> Service | None:
     """Return the job with another run of its spec, if its latest run failed or was replaced.
 
     Return None if there is nothing to retry or the job is scheduled. `tasks` are the job's tasks.
     """
-    last = service.newest_run
+    last = service.latest_run
     if last is None or last.state not in (RunState.FAILED, RunState.REPLACED):
         return None
     if service.spec.schedule is not None or service.is_removing:
@@ -180,7 +186,7 @@ def with_new_spec(
     now_ns: int,
     tasks: Iterable[Task] = (),
     *,
-    begins_run: bool = True,
+    start_run: bool = True,
 ) -> Service:
     """Return the service with the run that its new spec starts, if it is a job.
 
@@ -196,20 +202,20 @@ def with_new_spec(
     new = replace(new, update=None, job=new.job or JobStatus())
     old_spec = None if old is None else old.spec
     if new.spec.schedule is None:
-        continued = _continued(new, tasks, now_ns)
-        if continued is not None or not begins_run:
+        continued = _continue_run(new, tasks, now_ns)
+        if continued is not None or not start_run:
             return continued or new
-        return succeeded(new, now_ns)
+        return supersede_runs(new, now_ns)
     assert new.job is not None
     if old_spec is None or old_spec.schedule != new.spec.schedule:
         new = replace(new, job=replace(new.job, next_ns=None))
     is_forced = old_spec is not None and old_spec.task.force_update != new.spec.task.force_update
-    if is_forced and begins_run:
-        new = succeeded(new, now_ns)
+    if is_forced and start_run:
+        new = supersede_runs(new, now_ns)
     return new
 
 
-def _continued(new: Service, tasks: Iterable[Task], now_ns: int) -> Service | None:
+def _continue_run(new: Service, tasks: Iterable[Task], now_ns: int) -> Service | None:
     """Return the job with its latest run continued under the new spec.
 
     Return None if the new spec needs a new run. A waiting run with an intermediate spec is no
@@ -226,6 +232,6 @@ def _continued(new: Service, tasks: Iterable[Task], now_ns: int) -> Service | No
         if is_running(last, run_tasks, now_ns):
             if waiting is not None and not is_current:
                 reason = f"run {last.number} has the same spec and is still in progress"
-                new = ended(new, [waiting], now_ns, reason)
+                new = mark_runs_replaced(new, [waiting], now_ns, reason)
             return with_run(new, replace(last, wanted=new.spec.replicas))
     return new if is_current else None

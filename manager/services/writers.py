@@ -103,12 +103,12 @@ def _live_tasks(view: View, service: Service) -> Iterator[tuple[Task, ServiceSpe
             yield task, spec
 
 
-def _has_written(view: View, tasks: tuple[Task, ...], other: ServiceSpec) -> bool:
+def _has_written(view: View, tasks: tuple[Task, ...], writer_spec: ServiceSpec) -> bool:
     """Return whether any of the tasks has already run alongside a writer with `writer_spec`."""
     started = {
         (task.service_id, task.revision)
         for task in tasks
-        if task.healthy_ns is not None or task.desired_state is DesiredState.RUNNING
+        if task.healthy_at_ns is not None or task.desired_state is DesiredState.RUNNING
     }
     specs = (spec_of(view, *revision) for revision in started)
-    return any(spec is not None and write_same_storage(spec, other) for spec in specs)
+    return any(spec is not None and write_same_storage(spec, writer_spec) for spec in specs)

@@ -32,7 +32,7 @@ DeleteFiles = Callable[[Volume], Awaitable[None]]
 """Callback that deletes the data of a shared volume. It may raise CallError or StreamBroken."""
 
 
-class Expiry(Reconciler):
+class PreviewReaper(Reconciler):
     """Removes expired previews, and their volumes once no task uses them.
 
     Its keys are stack IDs and volume IDs.
@@ -54,7 +54,7 @@ class Expiry(Reconciler):
     def all_keys(self) -> tuple[Hashable, ...]:
         """Return the IDs of all previews and expired volumes."""
         tables = self.store.tables
-        stacks = (row.id for row in tables.all(Stack) if row.expires_ns is not None)
+        stacks = (row.id for row in tables.all(Stack) if row.expires_at_ns is not None)
         return (*stacks, *(row.id for row in tables.all(Volume) if row.is_expired))
 
     def keys_for(self, change: Change) -> tuple[Hashable, ...]:
@@ -64,20 +64,20 @@ class Expiry(Reconciler):
             if row.is_expired:
                 return (row.id,)
             row = self.store.tables.named(Stack, row.stack) or row
-        return (row.id,) if type(row) is Stack and row.expires_ns is not None else ()
+        return (row.id,) if type(row) is Stack and row.expires_at_ns is not None else ()
 
     async def reconcile(self, key: Hashable) -> None:
         """Remove a preview or volume if it has expired."""
         stack = self.store.tables.get(Stack, str(key))
         volume = self.store.tables.get(Volume, str(key))
-        if stack is not None and stack.expires_ns is not None:
-            remaining_s = (stack.expires_ns - self.store.wall_ns) / 1e9
+        if stack is not None and stack.expires_at_ns is not None:
+            remaining_s = (stack.expires_at_ns - self.store.wall_ns) / 1e9
             if remaining_s > 0:
                 self.requeue_after(key, remaining_s)
             else:
                 await self._expire(stack)
         elif volume is not None and volume.is_expired:
-            if previews.why_kept(self.store.tables, volume):
+            if previews.find_expiry_blocker(self.store.tables, volume):
                 self.requeue_after(key, RECHECK_S)
             else:
                 await self._remove(volume)
@@ -113,7 +113,7 @@ class Expiry(Reconciler):
 
         def write(tx: Transaction) -> None:
             row = tx.get(Volume, volume.id)
-            if row is not None and row.is_expired and not previews.why_kept(tx, row):
+            if row is not None and row.is_expired and not previews.find_expiry_blocker(tx, row):
                 remove_volume(tx, RemoveRequest(request_id="", ref=row.id))
 
         await self.update_if_due(write)

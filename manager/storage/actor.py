@@ -11,14 +11,14 @@ from skep.domain.base import SECOND_NS, replace
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.pool import POOL_ID, StoragePool
 from skep.manager.reconciler.loop import Reconciler
-from skep.manager.storage.core.pool import next_due_ns, planned, role_of
+from skep.manager.storage.core.pool import next_due_ns, plan_pool, role_of
 from skep.manager.store.core.command import Change
 from skep.manager.store.core.transaction import Transaction
 
 log = logging.getLogger(__name__)
 
 
-class StorageKeeper(Reconciler):
+class StorageReconciler(Reconciler):
     """Reconciler that grows the shared storage pool and replaces its lost nodes."""
 
     kinds = frozenset((Node, StoragePool))
@@ -36,7 +36,7 @@ class StorageKeeper(Reconciler):
         before = self.store.tables.get(StoragePool, POOL_ID)
         if before is None:
             return
-        await self.update_if_due(keep)
+        await self.update_if_due(reconcile_pool)
         pool = self.store.tables.get(StoragePool, POOL_ID)
         if pool is not None and pool.serial != before.serial:
             log.info("storage bricks=%s", ",".join(brick.node_id for brick in pool.bricks))
@@ -45,13 +45,13 @@ class StorageKeeper(Reconciler):
             self.requeue_after(key, (due_ns - self.store.wall_ns) / SECOND_NS)
 
 
-def keep(tx: Transaction) -> None:
+def reconcile_pool(tx: Transaction) -> None:
     """Write the pool's next state and each node's storage role."""
     pool = tx.get(StoragePool, POOL_ID)
     if pool is None:
         return
     nodes = {node.id: node for node in tx.all(Node)}
-    after = planned(pool, nodes, tx.now_ns)
+    after = plan_pool(pool, nodes, tx.now_ns)
     if after != pool:
         tx.update(after)
     for node in nodes.values():

@@ -33,7 +33,7 @@ from skep.manager.store.core.command import (
     is_too_big,
     wire_size,
 )
-from skep.manager.store.core.snapshot import Loader, pieces
+from skep.manager.store.core.snapshot import Loader, snapshot_chunks
 from skep.manager.store.core.system import check_system_writes
 from skep.manager.store.core.tables import KINDS, Tables
 from skep.manager.store.core.transaction import Transaction
@@ -65,7 +65,7 @@ RUN_LIMIT_S = 0.1
 # If a command had this many deferrable writes and only deferrable writes remain, the next command
 # is delayed by a multiple of the last one's duration. The busier the manager, the larger the
 # batches.
-MANY = 8
+LARGE_BATCH = 8
 WAIT_FACTOR = 4
 WAIT_LIMIT_S = 0.5
 
@@ -173,9 +173,9 @@ class Store:
 
     def snapshot(self) -> Iterator[bytes]:
         """Return the whole state in chunks; see `snapshot_chunks`."""
-        return pieces(self._database)
+        return snapshot_chunks(self._database)
 
-    def loading(self) -> Loader:
+    def start_loading(self) -> Loader:
         """Start loading a snapshot, which replaces the state once it is fully loaded."""
         return Loader(self._replace)
 
@@ -371,7 +371,7 @@ class Store:
             batch.append(self._take())
         can_wait = sum([write.can_wait for write in batch])
         self._is_shared = len(batch) - can_wait > 1
-        self._should_wait = not is_full and can_wait >= MANY
+        self._should_wait = not is_full and can_wait >= LARGE_BATCH
         if changes:
             changes = self._run_triggers(outer, changes, term)
         if batch:
@@ -414,7 +414,7 @@ class Store:
             else:
                 await self._raft.read_index(deadline_s=COMMIT_DEADLINE_S)
         except Exception as error:
-            failure = _outcome(error)
+            failure = _to_store_error(error)
             if isinstance(failure, OutcomeUnknown):
                 self._unsettled_term = term
             for write in batch:
@@ -436,7 +436,7 @@ class Store:
             self._take().fail(error)
 
 
-def _outcome(error: Exception) -> Exception:
+def _to_store_error(error: Exception) -> Exception:
     """Convert a Raft error into the corresponding store error."""
     match error:
         case ProposalUnknown():
@@ -446,9 +446,9 @@ def _outcome(error: Exception) -> Exception:
     return error
 
 
-def _with_later(changes: list[WireChange], later: list[WireChange]) -> list[WireChange]:
+def _with_later(changes: list[WireChange], triggered: list[WireChange]) -> list[WireChange]:
     """Concatenate two lists of changes, omitting task writes that the second list overwrites."""
-    rewritten = {change.id for change in later if change.kind == _TASK}
+    rewritten = {change.id for change in triggered if change.kind == _TASK}
     return [
         earlier for earlier in changes if earlier.kind != _TASK or earlier.id not in rewritten
-    ] + later
+    ] + triggered

@@ -18,7 +18,7 @@ from skep.domain.messages.history import (
     LATENCY_BOUNDS_S,
     MEASURES,
     STEP_S,
-    Curve,
+    Annotation,
     FollowHistoryRequest,
     FollowHistoryResponse,
     GetHistoryRequest,
@@ -26,30 +26,30 @@ from skep.domain.messages.history import (
     HistoryOf,
     HistoryReport,
     HistoryReportResponse,
-    Mark,
-    Moment,
+    SampleBatch,
+    Series,
     Subject,
 )
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Service, Task
-from skep.errors import CallError, Code, refuse
+from skep.errors import CallError, Code, invalid_field
 from skep.manager.authorization.core.redaction import Redactor
 from skep.manager.leader.client import LeaderClient
 from skep.manager.services.revisions import stack_name
 from skep.manager.store.core.command import Change
 from skep.manager.store.store import Store
 from skep.manager.timeseries.core.backlog import Backlog
-from skep.manager.timeseries.core.marks import CRASH, mark_of
-from skep.manager.timeseries.core.minutes import MINUTE_S, Minutes
+from skep.manager.timeseries.core.marks import CRASH, annotation_for
+from skep.manager.timeseries.core.minutes import MINUTE_S, MinuteBuffer
 from skep.manager.timeseries.core.quantiles import quantile
 from skep.manager.timeseries.core.retention import (
     HOUR_S,
-    KEPT_S,
     QUARTER_S,
+    RETENTION_S,
     SUBJECTS,
-    HistoryDisk,
-    Question,
+    RangeQuery,
     Table,
+    TimeSeriesStorage,
 )
 from skep.runtime.env import CallHandler, Env
 
@@ -72,7 +72,7 @@ POINTS_LIMIT = 1500
 NAMES_LIMIT = 1000
 
 
-class History:
+class TimeSeriesService:
     """Ingests, replicates and queries time series on one manager.
 
     `address` is this manager's control API address. If `disk` is None, reports are discarded and
@@ -80,28 +80,33 @@ class History:
     """
 
     def __init__(
-        self, env: Env, store: Store, leader: LeaderClient, address: str, disk: HistoryDisk | None
+        self,
+        env: Env,
+        store: Store,
+        leader: LeaderClient,
+        address: str,
+        disk: TimeSeriesStorage | None,
     ) -> None:
         self._env = env
         self._store = store
         self._leader = leader
         self._address = address
         self._disk = disk
-        self._minutes = Minutes()
-        self._marks: list[Mark] = []
+        self._minutes = MinuteBuffer()
+        self._marks: list[Annotation] = []
         self._backlog = Backlog(env.ids.new_id())
         self.is_open = asyncio.Event()
 
     def handlers(self) -> dict[str, CallHandler]:
         """Return the handlers, keyed by method name."""
-        get = self._leader.calls(GET, self._get)
+        get = self._leader.call_handlers(GET, self._get)
 
         async def route_get(data: bytes) -> bytes:
-            is_stale = codec.decode(GetHistoryRequest, data).is_stale
+            is_stale = codec.decode(GetHistoryRequest, data).allow_stale
             return await (self._get if is_stale else get[GET])(data)
 
-        report = self._leader.calls(REPORT, self._report)
-        return {**report, FOLLOW: self._give, **get, GET: route_get}
+        report = self._leader.call_handlers(REPORT, self._report)
+        return {**report, FOLLOW: self._serve_backlog, **get, GET: route_get}
 
     async def run(self) -> None:
         """Replicate reports from the other managers and write completed minutes to disk."""
@@ -113,25 +118,25 @@ class History:
             log.warning("history kept=no why=%s", error)
             self._disk = None
             return
-        self._store.subscribe(self._committed, (Service, Task, Node))
+        self._store.subscribe(self._on_commit, (Service, Task, Node))
         self.is_open.set()
         downsampled_quarter, has_replicated = 0, False
         while True:
             # After a restart, quickly fetch the reports that had not been written to disk.
             await self._env.clock.sleep(PERIOD_S if has_replicated else FIRST_PERIOD_S)
             has_replicated = has_replicated or self._leader.address is not None
-            await self._follow()
+            await self._replicate()
             if self._disk is None:
                 return
             now_s = self._now_s()
-            minutes, marks = self._minutes.over(now_s), self._marks
+            minutes, marks = self._minutes.pop_complete(now_s), self._marks
             self._marks = []
             try:
                 if minutes or marks:
                     await self._disk.write(minutes, marks)
                 if now_s // QUARTER_S != downsampled_quarter:
                     downsampled_quarter = now_s // QUARTER_S
-                    await self._disk.sum_up(now_s)
+                    await self._disk.downsample(now_s)
             except OSError as error:
                 # A full disk must not crash the manager.
                 log.warning("history written=no why=%s", error)
@@ -162,15 +167,15 @@ class History:
             raise CallError(Code.PERMISSION_DENIED, "a cluster certificate is required")
         if self._disk is not None:
             node, now_s = caller.identity.name, self._now_s()
-            batches = self._minutes.take(node, _corrected(report, now_s))
-            self._backlog.add(node, HistoryReport(now_s=now_s, moments=batches), self._env.now())
+            batches = self._minutes.ingest(node, _normalize_batches(report, now_s))
+            self._backlog.add(node, HistoryReport(now_s=now_s, batches=batches), self._env.now())
         return codec.encode(HistoryReportResponse())
 
-    async def _give(self, data: bytes) -> bytes:
+    async def _serve_backlog(self, data: bytes) -> bytes:
         """Return the reports that another manager is missing."""
-        return codec.encode(self._backlog.answer(codec.decode(FollowHistoryRequest, data)))
+        return codec.encode(self._backlog.respond(codec.decode(FollowHistoryRequest, data)))
 
-    async def _follow(self) -> None:
+    async def _replicate(self) -> None:
         """Fetch new reports from the other managers, starting with the leader.
 
         The others may have reports from a previous leader.
@@ -179,23 +184,23 @@ class History:
             if address is None or address == self._address:
                 continue
             try:
-                while await self._copy(address):
+                while await self._fetch_reports(address):
                     pass
             except CallError as error:
                 log.debug("history of=%s fetch failed why=%s", address, error)
 
-    async def _copy(self, address: str) -> bool:
+    async def _fetch_reports(self, address: str) -> bool:
         """Fetch a manager's next reports and return whether it has more. Raises CallError."""
         request = codec.encode(self._backlog.request())
         data = await self._leader.call(address, FOLLOW, request, deadline_s=CALL_DEADLINE_S)
         response = codec.decode(FollowHistoryResponse, data)
-        for node, report in self._backlog.copy(response, self._env.now()):
-            self._minutes.take(node, report.moments)
+        for node, report in self._backlog.merge(response, self._env.now()):
+            self._minutes.ingest(node, report.batches)
         return response.has_more
 
-    def _committed(self, changes: list[Change]) -> None:
+    def _on_commit(self, changes: list[Change]) -> None:
         for change in changes:
-            mark = mark_of(change.old, change.row, self._now_s(), self._node_name)
+            mark = annotation_for(change.old, change.row, self._now_s(), self._node_name)
             if mark is None:
                 continue
             # A crash-looping service gets only one annotation per `PERIOD_S`.
@@ -215,15 +220,15 @@ class History:
         request = codec.decode(GetHistoryRequest, data)
         if self._disk is None:
             raise CallError(Code.UNAVAILABLE, "metrics history is not available on this manager")
-        step_s, count = _checked(request)
+        step_s, count = _validate_query(request)
         first_s = ((self._now_s() - LAG_S) // step_s - count) * step_s
-        names = self._ids_of(request)
+        names = self._storage_names(request)
         scope = HistoryOf.SERVICES if request.of is HistoryOf.STACKS else request.of
-        query, table = Question(scope, names, first_s, count, step_s), Table()
+        query, table = RangeQuery(scope, names, first_s, count, step_s), Table()
         if names or not request.names:
             table = await self._disk.read(query, tuple(self._minutes.all()))
         if request.of is HistoryOf.STACKS:
-            table = self._by_stack(table)
+            table = self._sum_by_stack(table)
         if request.of is HistoryOf.NODES:
             table = {self._node_name(name): columns for name, columns in table.items()}
         marks = await self._disk.marks(first_s)
@@ -236,11 +241,13 @@ class History:
             or mark.node in requested
             or any(name.startswith(f"{mark.service}.") for name in requested if mark.service)
         )
-        curves = tuple(_curves(SUBJECTS[scope], table))
-        response = GetHistoryResponse(first_s=first_s, step_s=step_s, curves=curves, marks=marks)
+        curves = tuple(_build_series(SUBJECTS[scope], table))
+        response = GetHistoryResponse(
+            first_s=first_s, step_s=step_s, series=curves, annotations=marks
+        )
         return codec.encode(Redactor(self._store.tables, current_caller.get()).apply(response))
 
-    def _ids_of(self, request: GetHistoryRequest) -> tuple[str, ...]:
+    def _storage_names(self, request: GetHistoryRequest) -> tuple[str, ...]:
         """Translate the requested names to the names used in the database."""
         view = self._store.tables
         if request.of is HistoryOf.NODES:
@@ -250,64 +257,66 @@ class History:
             return tuple(row.name for row in services if stack_name(view, row) in request.names)
         return request.names
 
-    def _by_stack(self, table: Table) -> Table:
+    def _sum_by_stack(self, table: Table) -> Table:
         view, totals = self._store.tables, Table()
         for name, columns in table.items():
             stack = stack_name(view, view.named(Service, name))
             if not stack:
                 continue
             old = totals.get(stack)
-            totals[stack] = columns if old is None else _added(old, columns)
+            totals[stack] = columns if old is None else _add_columns(old, columns)
         return totals
 
 
-def _added(one: Sequence[list[float]], two: Sequence[list[float]]) -> list[list[float]]:
+def _add_columns(left: Sequence[list[float]], right: Sequence[list[float]]) -> list[list[float]]:
     return [
         [b if a != a else a if b != b else a + b for a, b in zip(old, new, strict=True)]
-        for old, new in zip(one, two, strict=True)
+        for old, new in zip(left, right, strict=True)
     ]
 
 
-def _corrected(report: HistoryReport, now_s: int) -> tuple[Moment, ...]:
+def _normalize_batches(report: HistoryReport, now_s: int) -> tuple[SampleBatch, ...]:
     """Shift a node's sample batches to this manager's clock, dropping out-of-range data."""
     skew_s = report.now_s - now_s
     shift = round(skew_s / STEP_S) * STEP_S if abs(skew_s) > SKEW_S else 0
     batches = []
-    for batch in report.moments[-HOUR_S // STEP_S :]:
+    for batch in report.batches[-HOUR_S // STEP_S :]:
         samples = tuple(
             sample
-            for sample in batch.readings
+            for sample in batch.samples
             if len(sample.service) + len(sample.name) <= NAME_LIMIT
         )
         at_s = batch.at_s - shift
         if now_s - HOUR_S < at_s <= now_s + MINUTE_S:
-            batches.append(replace(batch, at_s=at_s // STEP_S * STEP_S, readings=samples))
+            batches.append(replace(batch, at_s=at_s // STEP_S * STEP_S, samples=samples))
     return tuple(batches)
 
 
-def _checked(request: GetHistoryRequest) -> tuple[int, int]:
+def _validate_query(request: GetHistoryRequest) -> tuple[int, int]:
     """Return the step size and the number of steps, or raise Rejected if they are invalid."""
     step_s, since_s = request.step_s, request.since_s
-    if not 0 < since_s <= KEPT_S:
-        raise refuse("since_s", f"must be between 1 and {KEPT_S}; metrics are retained for 14 days")
+    if not 0 < since_s <= RETENTION_S:
+        raise invalid_field(
+            "since_s", f"must be between 1 and {RETENTION_S}; metrics are retained for 14 days"
+        )
     resolution_s = STEP_S if step_s < MINUTE_S else MINUTE_S if step_s < QUARTER_S else QUARTER_S
     if step_s <= 0 or step_s % resolution_s:
-        raise refuse(
+        raise invalid_field(
             "step_s", "must be a multiple of 5 below 60, of 60 below 900, and otherwise of 900"
         )
     if step_s < QUARTER_S and since_s > HOUR_S:
-        raise refuse("step_s", "must be a multiple of 900 for ranges longer than one hour")
+        raise invalid_field("step_s", "must be a multiple of 900 for ranges longer than one hour")
     count = math.ceil(since_s / step_s)
     if count > POINTS_LIMIT:
-        raise refuse(
+        raise invalid_field(
             "step_s", f"the query has {count} steps, but at most {POINTS_LIMIT} are allowed"
         )
     if len(request.names) > NAMES_LIMIT:
-        raise refuse("names", f"at most {NAMES_LIMIT} names are allowed")
+        raise invalid_field("names", f"at most {NAMES_LIMIT} names are allowed")
     return step_s, count
 
 
-def _curves(subject: Subject, table: Table) -> Iterable[Curve]:
+def _build_series(subject: Subject, table: Table) -> Iterable[Series]:
     for name, columns in sorted(table.items()):
         measures = list(zip(MEASURES[subject], columns, strict=True))
         if subject is Subject.HOST:
@@ -320,4 +329,4 @@ def _curves(subject: Subject, table: Table) -> Iterable[Curve]:
                 ]
                 measures.append((f"p{fraction * 100:g}", points))
         for measure, points in measures:
-            yield Curve(name=name, measure=measure, points=tuple(points))
+            yield Series(name=name, measure=measure, points=tuple(points))

@@ -9,7 +9,7 @@ from typing import TypeVar
 from skep.domain.identity import Caller
 from skep.errors import BudgetExceeded
 from skep.manager.webui.client import calling_as
-from skep.manager.webui.context import PageContext
+from skep.manager.webui.context import WebUiContext
 from skep.ui.accounts import Account
 
 T = TypeVar("T")
@@ -22,7 +22,7 @@ INLINE_LIMIT_S = 0.1
 class ManagerAccount(Account):
     """An `Account` that applies the manager's authorization and resource limits."""
 
-    def __init__(self, context: PageContext, caller: Caller) -> None:
+    def __init__(self, context: WebUiContext, caller: Caller) -> None:
         self._service = context.service
         self._sandbox = context.env.sandbox
         self._caller = caller

@@ -13,12 +13,12 @@ from skep import client
 from skep.client import Cluster
 from skep.domain.identity import Caller, current_caller
 from skep.errors import CallError, Code, Rejected, Retryable
-from skep.manager.dockerapi.channel import OwnChannel
+from skep.manager.dockerapi.channel import LocalChannel
 from skep.rpc.errors import as_call_error
 from skep.runtime.env import Channel, Env, Listener, Service, Stream
 
 # The client requires an address, but calls are always served locally.
-HERE = "this manager"
+LOCAL_ADDRESS = "this manager"
 
 
 @contextmanager
@@ -31,14 +31,14 @@ def calling_as(caller: Caller) -> Iterator[None]:
         current_caller.reset(token)
 
 
-def connect(env: Env, service: Service, caller: Caller, address: str = HERE) -> Cluster:
+def connect(env: Env, service: Service, caller: Caller, address: str = LOCAL_ADDRESS) -> Cluster:
     """Return a client that makes its calls as `caller`."""
-    local_env = replace(env, transport=_OwnTransport(env, service, caller))
+    local_env = replace(env, transport=_LocalTransport(env, service, caller))
     return client.connect([address], env=local_env)
 
 
 @dataclass(frozen=True)
-class _OwnTransport:
+class _LocalTransport:
     env: Env
     service: Service
     caller: Caller
@@ -47,19 +47,21 @@ class _OwnTransport:
         raise OSError("the in-process transport cannot listen")
 
     def channel(self, address: str) -> Channel:
-        return _CallerChannel(self.env, OwnChannel(self.env, self.service), self.caller)
+        return _CallerChannel(self.env, LocalChannel(self.env, self.service), self.caller)
 
 
 @dataclass(frozen=True)
 class _CallerChannel:
     env: Env
-    own: OwnChannel
+    local: LocalChannel
     caller: Caller
 
     async def call(self, method: str, request: bytes, *, deadline_s: float) -> bytes:
         with calling_as(self.caller):
             try:
-                response = await self.env.clock.within(deadline_s, self.own.answer(method, request))
+                response = await self.env.clock.within(
+                    deadline_s, self.local.call_raw(method, request)
+                )
             except TimeoutError:
                 raise CallError(Code.DEADLINE_EXCEEDED, f"{method} timed out") from None
             except (Rejected, Retryable) as error:
@@ -68,12 +70,12 @@ class _CallerChannel:
         await self.env.clock.sleep(0)
         # The call has taken effect, so it must not fail now.
         with calling_as(self.caller), suppress(CallError):
-            await self.own.meter.wait()
+            await self.local.meter.wait()
         return response
 
     async def open(self, method: str, *, deadline_s: float) -> Stream:
         with calling_as(self.caller):
-            return self.own.open(method)
+            return self.local.open(method)
 
     async def close(self) -> None:
         """Do nothing, because there is no connection."""

@@ -14,7 +14,7 @@ from skep.runtime.env import Env, Service
 
 
 @dataclass(frozen=True)
-class PageContext:
+class WebUiContext:
     """The manager's components, as used by the web UI."""
 
     env: Env

@@ -11,8 +11,8 @@ from skep.domain.identity import Caller
 from skep.manager.authorization.core.redaction import Redactor
 from skep.manager.webui.accounts import ManagerAccount
 from skep.manager.webui.client import connect
-from skep.manager.webui.context import PageContext
-from skep.manager.webui.login import FROM
+from skep.manager.webui.context import WebUiContext
+from skep.manager.webui.login import AUDIT_ORIGIN
 from skep.ui.follower import Follower
 from skep.ui.users import User
 
@@ -26,9 +26,9 @@ class Followers:
     uses.
     """
 
-    def __init__(self, context: PageContext, own: Caller) -> None:
+    def __init__(self, context: WebUiContext, manager: Caller) -> None:
         self._context = context
-        self._shared = self._create(own)
+        self._shared = self._create(manager)
         self._limited: dict[Caller, Follower] = {}
         self._page_counts: Counter[Caller] = Counter()
 
@@ -41,7 +41,7 @@ class Followers:
         if Redactor(self._context.store.tables, user.caller).scope is None:
             yield self._shared
             return
-        caller = replace(user.caller, address=FROM)
+        caller = replace(user.caller, address=AUDIT_ORIGIN)
         if caller not in self._limited:
             self._limited[caller] = self._create(caller)
         self._page_counts[caller] += 1

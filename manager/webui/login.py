@@ -15,41 +15,41 @@ from skep.client.errors import from_call
 from skep.domain.base import SECOND_NS, Struct, decoder, encode
 from skep.domain.identity import Caller, parse_uri
 from skep.domain.rows.authority import Authority
-from skep.domain.rows.people import FIRST_ADMIN, PageLogin, UsePageLinkRequest, UserRole
+from skep.domain.rows.people import FIRST_ADMIN, UseLoginLinkRequest, UserRole, WebLogin
 from skep.errors import CallError, Code
 from skep.manager.control.pagelinks import USE
-from skep.manager.dockerapi.channel import OwnChannel
+from skep.manager.dockerapi.channel import LocalChannel
 from skep.manager.webui.accounts import ManagerAccount
 from skep.manager.webui.client import calling_as, connect
-from skep.manager.webui.context import PageContext
+from skep.manager.webui.context import WebUiContext
 from skep.ui.users import User
 
 # A method that every user may call.
-LOOK = "skep.v1.Control/GetCluster"
+BASIC_ACCESS_METHOD = "skep.v1.Control/GetCluster"
 # Appears in the audit log next to the caller's address.
-FROM = "web page"
+AUDIT_ORIGIN = "web page"
 # The manager's own identity never expires.
 _FOREVER_NS = (1 << 63) - 1
 
 
-class PageDoor:
+class ManagerAuthenticator:
     """Authenticates web UI users on a manager. See `skep.ui.users.Authenticator`."""
 
     command = "skep ui --link"
     at = ""
 
-    def __init__(self, context: PageContext) -> None:
+    def __init__(self, context: WebUiContext) -> None:
         self._context = context
-        self.own = Caller(
-            identity=context.identity, serial="", expires_ns=_FOREVER_NS, address=FROM
+        self.manager_caller = Caller(
+            identity=context.identity, serial="", expires_at_ns=_FOREVER_NS, address=AUDIT_ORIGIN
         )
 
     async def log_in(self, token: str, port: int) -> str | None:
         """Redeem a one-time login link with the leader, and return a session key if it is valid."""
-        channel = OwnChannel(self._context.env, self._context.service)
-        with calling_as(self.own):
+        channel = LocalChannel(self._context.env, self._context.service)
+        with calling_as(self.manager_caller):
             try:
-                login = await channel.call(USE, UsePageLinkRequest(token=token), PageLogin)
+                login = await channel.call(USE, UseLoginLinkRequest(token=token), WebLogin)
             except CallError as error:
                 if error.code is Code.NOT_FOUND:
                     return None
@@ -63,13 +63,13 @@ class PageDoor:
         login = None if secret is None else read_key(key, secret, self._context.env.wall())
         if login is None:
             return None
-        user = _user(login, f"{address} ({FROM})")
+        user = _user(login, f"{address} ({AUDIT_ORIGIN})")
         authorize = self._context.service.authorize
         assert user.caller is not None
         with calling_as(user.caller):
             try:
                 if authorize is not None:
-                    authorize(LOOK)
+                    authorize(BASIC_ACCESS_METHOD)
             except CallError:
                 return None
         return user
@@ -116,20 +116,20 @@ class PageDoor:
         """Return the secret that signs session keys, or None while the cluster is initializing."""
         cluster_id = self._context.identity.cluster_id
         authority = self._context.store.tables.get(Authority, cluster_id)
-        return None if authority is None else secret_of(authority.key)
+        return None if authority is None else derive_secret(authority.key)
 
 
-def _user(login: PageLogin, address: str) -> User:
+def _user(login: WebLogin, address: str) -> User:
     """Return the user for a login. Root on a manager's host logs in with the manager's identity."""
     identity = parse_uri(login.uri)
     caller = Caller(
         identity=identity,
         serial=login.serial,
-        expires_ns=login.expires_ns,
+        expires_at_ns=login.expires_at_ns,
         key=login.key,
         address=address,
     )
-    if not identity.role.is_person:
+    if not identity.role.is_user:
         return User(name=FIRST_ADMIN, role=UserRole.ADMIN, caller=caller)
     return User(name=identity.name, role=UserRole(identity.role.value), caller=caller)
 
@@ -140,31 +140,31 @@ def _user(login: PageLogin, address: str) -> User:
 # store no session state, and sessions survive a manager restart.
 
 # A tab that stays open needs a new login link once a month.
-LIFE_NS = 30 * 24 * 3600 * SECOND_NS
+SESSION_LIFETIME_NS = 30 * 24 * 3600 * SECOND_NS
 
 
 class PageKey(Struct, frozen=True, kw_only=True):
     """The payload of a session key: the login, and its expiration as wall time in nanoseconds."""
 
-    login: PageLogin
+    login: WebLogin
     until_ns: int
 
 
 _decode = decoder(PageKey)
 
 
-def secret_of(authority_key: bytes) -> bytes:
+def derive_secret(authority_key: bytes) -> bytes:
     """Derive the secret that signs session keys from the cluster CA's private key."""
     return hmac.digest(authority_key, b"skep web page", hashlib.sha256)
 
 
-def new_key(login: PageLogin, secret: bytes, now_ns: int) -> str:
+def new_key(login: WebLogin, secret: bytes, now_ns: int) -> str:
     """Return a session key for a user who has just logged in. It fits in an HTTP header."""
-    body = _text(encode(PageKey(login=login, until_ns=now_ns + LIFE_NS)))
+    body = _base64url(encode(PageKey(login=login, until_ns=now_ns + SESSION_LIFETIME_NS)))
     return f"{body}.{_signature(body, secret)}"
 
 
-def read_key(key: str, secret: bytes, now_ns: int) -> PageLogin | None:
+def read_key(key: str, secret: bytes, now_ns: int) -> WebLogin | None:
     """Return the login in a session key, or None if the key is invalid or expired."""
     if not key.isascii():
         return None
@@ -180,8 +180,8 @@ def read_key(key: str, secret: bytes, now_ns: int) -> PageLogin | None:
 
 
 def _signature(body: str, secret: bytes) -> str:
-    return _text(hmac.digest(secret, body.encode(), hashlib.sha256))
+    return _base64url(hmac.digest(secret, body.encode(), hashlib.sha256))
 
 
-def _text(data: bytes) -> str:
+def _base64url(data: bytes) -> str:
     return urlsafe_b64encode(data).decode().rstrip("=")

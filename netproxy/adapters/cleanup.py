@@ -32,7 +32,7 @@ PROC = Path("/proc")
 _TASK_VARIABLE = b"SKEP_TASK_ID="
 
 
-def opened_disk(state_dir: str) -> RealDisk:
+def open_state_dir(state_dir: str) -> RealDisk:
     """Lock and open the state directory.
 
     Raises:
@@ -55,7 +55,7 @@ async def clean(options: Options) -> int:
     Raises:
         Rejected: A netproxy or a task is running on this node. Nothing has been removed.
     """
-    disk = opened_disk(options.state_dir)
+    disk = open_state_dir(options.state_dir)
     lock = None
     try:
         config = node_config(options) if options.plane == "kernel" else None
@@ -63,7 +63,7 @@ async def clean(options: Options) -> int:
             lock = config.lock()
         if not (options.force or options.dry_run):
             _check_idle(disk, NodeId(options.node_id), config)
-        existing = _leftovers(config)
+        existing = _list_resources(config)
         socket = Path(options.state_dir) / "dns.sock"
         if options.dry_run:
             names = ("DNS process socket",) if socket.exists() else ()
@@ -71,7 +71,7 @@ async def clean(options: Options) -> int:
             return 0
         env: Env = real_env(options.name or options.node_id, GrpcTransport(), disk)
         problems = await _remove(env, socket, config)
-        remaining = _leftovers(config)
+        remaining = _list_resources(config)
         _print_all("removed", (resource for resource in existing if resource not in remaining))
         problems += tuple(f"failed to remove {resource}" for resource in remaining)
     finally:
@@ -86,7 +86,7 @@ async def clean(options: Options) -> int:
 async def _remove(env: Env, socket: Path, config: NodeConfig | None) -> tuple[str, ...]:
     problems: tuple[str, ...] = ()
     try:
-        if await DnsClient(env, socket).end():
+        if await DnsClient(env, socket).stop_process():
             _print_all("removed", ("DNS process",))
     except Retryable as error:
         problems += (f"DNS: {error}",)
@@ -98,12 +98,12 @@ async def _remove(env: Env, socket: Path, config: NodeConfig | None) -> tuple[st
     return problems
 
 
-def _leftovers(config: NodeConfig | None) -> tuple[str, ...]:
+def _list_resources(config: NodeConfig | None) -> tuple[str, ...]:
     if config is None:
         return ()
     from skep.netproxy.kernel.adapters import cleanup
 
-    return cleanup.look(config)
+    return cleanup.list_resources(config)
 
 
 def _check_idle(disk: RealDisk, node_id: NodeId, config: NodeConfig | None) -> None:
@@ -113,7 +113,7 @@ def _check_idle(disk: RealDisk, node_id: NodeId, config: NodeConfig | None) -> N
 
         namespaces = cleanup.namespaces(config)
     attached = [attachment.request.task_id for attachment in load_attachments(disk, node_id)[0]]
-    running = _running(attached, namespaces)
+    running = _find_running_tasks(attached, namespaces)
     if running:
         listed = [f"{task_id} (pid {pid})" for task_id, pid in sorted(running.items())]
         more = f" and {len(listed) - SHOWN_LIMIT} more" if len(listed) > SHOWN_LIMIT else ""
@@ -123,7 +123,7 @@ def _check_idle(disk: RealDisk, node_id: NodeId, config: NodeConfig | None) -> N
         )
 
 
-def _running(task_ids: Iterable[str], namespaces: Mapping[str, Path]) -> dict[str, int]:
+def _find_running_tasks(task_ids: Iterable[str], namespaces: Mapping[str, Path]) -> dict[str, int]:
     """Return one process ID for each running task.
 
     A process belongs to a task if it has the task's ID in its environment or runs in the task's
@@ -146,6 +146,6 @@ def _running(task_ids: Iterable[str], namespaces: Mapping[str, Path]) -> dict[st
     return running
 
 
-def _print_all(what: str, things: Iterable[str]) -> None:
-    for item in things:
-        print(f"{what}: {item}")
+def _print_all(prefix: str, items: Iterable[str]) -> None:
+    for item in items:
+        print(f"{prefix}: {item}")

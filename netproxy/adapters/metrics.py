@@ -106,7 +106,7 @@ class Metrics(Collector):
         for key, connection_count in accepted.items():
             connections.add_metric(key, connection_count)
         yield from (connections, active, transferred, errors, ejections, connects)
-        yield from _in_kernel(stats)
+        yield from _kernel_metrics(stats)
         yield from self._requests()
 
     def _requests(self) -> Iterator[Metric]:
@@ -165,7 +165,7 @@ class Metrics(Collector):
         yield from (depth, restarts)
 
 
-def _in_kernel(stats: Stats) -> Iterator[Metric]:
+def _kernel_metrics(stats: Stats) -> Iterator[Metric]:
     """Yield the metrics that only the kernel data plane provides."""
     labels = ("service", "port")
     packets = CounterMetricFamily(

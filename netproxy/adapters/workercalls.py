@@ -24,11 +24,16 @@ from skep.domain.messages.attach import (
     TrafficRequest,
     TrafficResponse,
 )
-from skep.domain.rows.nodes import ENCRYPTION_NOTE, NO_ENCRYPTION, SUBNETS_LIMIT, SUBNETS_NOTE
+from skep.domain.rows.nodes import (
+    ENCRYPTION_ATTRIBUTE,
+    NO_ENCRYPTION,
+    SUBNETS_ATTRIBUTE,
+    SUBNETS_LIMIT,
+)
 from skep.netproxy.linux.portholders import port_holders
 from skep.netproxy.network.calls import SERVICE
 from skep.netproxy.relay.adapters.listeners import OWNER_UID
-from skep.netproxy.relay.adapters.reserved_ports import PortKeeper
+from skep.netproxy.relay.adapters.reserved_ports import PortReserver
 from skep.netproxy.relay.core.protocol import Key
 from skep.netproxy.relay.core.reserved_ports import ANY_HOST, ANY_HOST_6
 from skep.runtime import quarantine
@@ -36,7 +41,7 @@ from skep.runtime.env import Env, Service
 
 PLANE_NOTE = "network.plane"
 RECORDS_NOTE = "network.unreadable"
-_SUBNETS = (SUBNETS_NOTE, str(SUBNETS_LIMIT))
+_SUBNETS = (SUBNETS_ATTRIBUTE, str(SUBNETS_LIMIT))
 
 
 def relay_notes() -> Pairs:
@@ -46,18 +51,18 @@ def relay_notes() -> Pairs:
         remedy = "run netproxy as root, with --plane kernel"
     limitation = "in user space, which doesn't isolate networks; to isolate them"
     return (
-        (ENCRYPTION_NOTE, f"{NO_ENCRYPTION}: the data plane runs in user space; {remedy}"),
+        (ENCRYPTION_ATTRIBUTE, f"{NO_ENCRYPTION}: the data plane runs in user space; {remedy}"),
         (PLANE_NOTE, f"{limitation}, {remedy}"),
         _SUBNETS,
     )
 
 
-def kernel_notes(means: Iterable[str], encryption: Pairs) -> Pairs:
+def kernel_notes(modes: Iterable[str], encryption: Pairs) -> Pairs:
     """Return the node attributes that describe the kernel data plane and its `modes`."""
-    return (*encryption, (PLANE_NOTE, ", ".join(means)), _SUBNETS)
+    return (*encryption, (PLANE_NOTE, ", ".join(modes)), _SUBNETS)
 
 
-def answering_facts(calls: Service, notes: Pairs, state_dir: Path | None = None) -> Service:
+def add_facts_handler(calls: Service, notes: Pairs, state_dir: Path | None = None) -> Service:
     """Return `calls` with a Facts handler that reports the given node attributes.
 
     The response also reports any unreadable records in `state_dir`.
@@ -65,13 +70,15 @@ def answering_facts(calls: Service, notes: Pairs, state_dir: Path | None = None)
 
     async def facts(data: bytes) -> bytes:
         codec.decode(FactsRequest, data)
-        quarantined = quarantine.notes(RECORDS_NOTE, () if state_dir is None else (state_dir,))
-        return codec.encode(FactsResponse(notes=(*notes, *quarantined)))
+        quarantined = quarantine.node_attributes(
+            RECORDS_NOTE, () if state_dir is None else (state_dir,)
+        )
+        return codec.encode(FactsResponse(attributes=(*notes, *quarantined)))
 
     return Service({**calls.calls, f"{SERVICE}/Facts": facts}, calls.streams)
 
 
-def answering_traffic(
+def add_traffic_handler(
     calls: Service,
     counts: Callable[[], Iterable[TrafficCount]],
     requests: Callable[[], Awaitable[Iterable[TrafficCount]]],
@@ -99,26 +106,30 @@ class RouterPorts:
     that the node's operator has granted to services.
     """
 
-    def __init__(self, env: Env, host: str, given: Callable[[], Iterable[int]]) -> None:
+    def __init__(self, env: Env, host: str, granted: Callable[[], Iterable[int]]) -> None:
         self._host = host
-        self._given = given
-        self._keeper = PortKeeper(env, OWNER_UID, ROUTER_PORTS_FILE)
+        self._granted = granted
+        self._reserver = PortReserver(env, OWNER_UID, ROUTER_PORTS_FILE)
 
-    async def problem(self, ports: Iterable[int]) -> str:
+    async def check(self, ports: Iterable[int]) -> str:
         """Return why the router cannot use `ports`, or "" if it can start."""
         if self._is_running():
             return ""  # The worker is retrying a call after missing the response.
         requested = tuple(ports)
-        self._keeper.keep(requested, self._given())
-        conflicts = [f"port {port}: {reason}" for port in requested if (reason := self._look(port))]
-        await self._keeper.save()
+        self._reserver.retain(requested, self._granted())
+        conflicts = [
+            f"port {port}: {reason}" for port in requested if (reason := self._conflict(port))
+        ]
+        await self._reserver.save()
         return "; ".join(conflicts)
 
-    def _look(self, port: int) -> str:
+    def _conflict(self, port: int) -> str:
         """Return why `port` is reserved for another process, or "" if it is free."""
         if self._host:
-            return self._keeper.look(Key(self._host, port))
-        return self._keeper.look(Key(ANY_HOST, port)) or self._keeper.look(Key(ANY_HOST_6, port))
+            return self._reserver.check(Key(self._host, port))
+        return self._reserver.check(Key(ANY_HOST, port)) or self._reserver.check(
+            Key(ANY_HOST_6, port)
+        )
 
     def _is_running(self) -> bool:
         """Return whether a router is already listening.
@@ -128,11 +139,11 @@ class RouterPorts:
         return any(self._host in ("", holder.host) for holder in port_holders(PING_PORT, "tcp"))
 
 
-def answering_ports(calls: Service, ports: RouterPorts) -> Service:
+def add_router_ports_handler(calls: Service, ports: RouterPorts) -> Service:
     """Return `calls` with a RouterPorts handler that checks port availability."""
 
     async def handle(data: bytes) -> bytes:
         asked = codec.decode(RouterPortsRequest, data)
-        return codec.encode(RouterPortsResponse(problem=await ports.problem(asked.ports)))
+        return codec.encode(RouterPortsResponse(problem=await ports.check(asked.ports)))
 
     return Service({**calls.calls, f"{SERVICE}/RouterPorts": handle}, calls.streams)

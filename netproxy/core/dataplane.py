@@ -8,7 +8,7 @@ from typing import Protocol
 
 from skep.domain.base import NodeId, TaskId
 from skep.domain.messages.attach import AttachRequest
-from skep.domain.messages.endpoints import Diagnosis, NetworkQuestion, RouterFiles
+from skep.domain.messages.endpoints import Diagnosis, NetworkQuery, RouterFiles
 from skep.domain.wire_text import ALL_PORTS
 from skep.netproxy.core.addressing import Addressing
 from skep.netproxy.core.snapshot import ClusterSnapshot, LostNode
@@ -31,17 +31,17 @@ class Network(Protocol):
     async def apply(self, snapshot: ClusterSnapshot) -> tuple[str, ...]:
         """Apply a snapshot and return any errors, with the guarantees of `Dataplane.apply`."""
 
-    async def diagnose(self, question: NetworkQuestion) -> Diagnosis:
+    async def diagnose(self, question: NetworkQuery) -> Diagnosis:
         """Run network diagnostics and return a human-readable result."""
 
     def route(self, files: RouterFiles) -> None:
         """Pass TLS certificates to the node's ingress router."""
 
-    def lose(self, node_ids: Collection[NodeId] | None) -> None:
+    def set_lost_nodes(self, node_ids: Collection[NodeId] | None) -> None:
         """Record the nodes that the managers consider lost, or None if no manager is reachable."""
 
 
-def of_all_ports(problems: Iterable[str], *beginnings: str) -> tuple[str, ...]:
+def mark_all_ports(problems: Iterable[str], *prefixes: str) -> tuple[str, ...]:
     """Mark errors that affect every published port on the node.
 
     Only errors that start with one of `prefixes` are marked; without prefixes, all are. See
@@ -50,7 +50,7 @@ def of_all_ports(problems: Iterable[str], *beginnings: str) -> tuple[str, ...]:
     marker = f"{ALL_PORTS}: "
     return tuple(
         marker + problem
-        if problem.startswith(beginnings or "") and not problem.startswith(marker)
+        if problem.startswith(prefixes or "") and not problem.startswith(marker)
         else problem
         for problem in problems
     )
@@ -59,7 +59,7 @@ def of_all_ports(problems: Iterable[str], *beginnings: str) -> tuple[str, ...]:
 class Connections(Protocol):
     """Open connections between this node and tasks on other nodes."""
 
-    async def answers(self, node: LostNode, deadline_s: float) -> bool:
+    async def is_reachable(self, node: LostNode, deadline_s: float) -> bool:
         """Return whether the node's machine responds, even if Skep is not running on it.
 
         Returns True if the result is inconclusive.

@@ -26,7 +26,7 @@ class DeltaMap(dict[K, V]):
         self.since: object = None
         self.touched: frozenset[K] = frozenset()
 
-    def after(self, changes: Mapping[K, V | None]) -> DeltaMap[K, V]:
+    def with_changes(self, changes: Mapping[K, V | None]) -> DeltaMap[K, V]:
         """Return a copy with `changes` applied, or `self` if nothing changes.
 
         A value of None removes the key.

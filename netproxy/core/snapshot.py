@@ -44,7 +44,7 @@ def check_encryption(networks: Iterable[NetworkEntry], reason: str) -> None:
             )
 
 
-def reaches_world(networks: Iterable[NetworkEntry]) -> bool:
+def has_external_access(networks: Iterable[NetworkEntry]) -> bool:
     """Return whether a task on these networks may connect outside the cluster.
 
     It may unless all the networks are internal. `networks` must not include the ingress network.

@@ -11,7 +11,7 @@ from skep.netproxy.core.stats import Stats, TrafficStats
 _WAYS = {"ingress": "published", "ingress_udp": "published UDP", "vip": VIRTUAL_IP_SERIES}
 
 
-def in_kernel(stats: Stats) -> Iterator[TrafficCount]:
+def kernel_counts(stats: Stats) -> Iterator[TrafficCount]:
     """Yield the counters for published ports and virtual IPs, with values in `MEASURES` order."""
     for port in stats.ports:
         yield _count(port.service_name, port.port, port.connections, 0, port.bytes)
@@ -21,7 +21,7 @@ def in_kernel(stats: Stats) -> Iterator[TrafficCount]:
         yield _count(service, VIRTUAL_IP_SERIES, vip.connections, vip.refused, total_bytes)
 
 
-def in_relay(counts: Mapping[tuple[str, str], tuple[int, int, int]]) -> Iterator[TrafficCount]:
+def relay_counts(counts: Mapping[tuple[str, str], tuple[int, int, int]]) -> Iterator[TrafficCount]:
     """Yield the relay workers' connections, failures and bytes, by service and entry point."""
     for (service, entry_point), values in counts.items():
         yield _count(service, _WAYS.get(entry_point, entry_point), *values)

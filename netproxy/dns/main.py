@@ -20,12 +20,12 @@ from collections.abc import Callable
 from pathlib import Path
 
 from skep.netproxy.dns.adapters import control
-from skep.netproxy.dns.adapters.control import Control
+from skep.netproxy.dns.adapters.control import ControlServer
 from skep.netproxy.dns.adapters.server import Server
 from skep.netproxy.dns.adapters.upstream import ResolvConf, Upstream
-from skep.netproxy.dns.core.zones import Names
+from skep.netproxy.dns.core.zones import ZoneStore
 from skep.netproxy.ipc.adapters.loop import Loop
-from skep.runtime.processlog import write_log
+from skep.runtime.processlog import configure_logging
 
 log = logging.getLogger("skep.netproxy.dns")
 
@@ -70,7 +70,7 @@ def main(arguments: list[str] | None = None) -> int:
             print(f"dns: {options.state_dir} is in use by another process", file=sys.stderr)
             return IN_USE
         _log_to(options.state_dir / "dns.log")
-        _allow_files()
+        _raise_file_limit()
         serve(options, ready)
     except OSError as error:
         print(f"dns: {error}", file=sys.stderr)
@@ -113,14 +113,14 @@ def _detach() -> Callable[[], None] | int:
 
 
 def _log_to(path: Path) -> None:
-    write_log(
+    configure_logging(
         logging.handlers.RotatingFileHandler(
             path, maxBytes=LOG_LIMIT_BYTES, backupCount=1, delay=True
         )
     )
 
 
-def _allow_files() -> None:
+def _raise_file_limit() -> None:
     """Raise the open file limit: each scope uses two descriptors, and there may be 1,000 scopes."""
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
@@ -129,10 +129,10 @@ def _allow_files() -> None:
 def serve(options: argparse.Namespace, report_ready: Callable[[], None] | None = None) -> None:
     """Serve DNS until an `End` request or a signal arrives. Raises OSError if startup fails."""
     loop = Loop(logs_errors=True)
-    names = Names()
+    names = ZoneStore()
     upstream = Upstream(loop, ResolvConf(options.resolv_conf))
     server = Server(loop, names, upstream)
-    commands = Control(loop, names, server, upstream)
+    commands = ControlServer(loop, names, server, upstream)
     listener = control.listen(options.control)
     wake_up = _stop_on_signals(loop)
     commands.serve(listener)

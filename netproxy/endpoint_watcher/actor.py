@@ -21,10 +21,10 @@ from skep.domain.messages.endpoints import (
     FollowRequest,
     NetproxyApplied,
     NetproxyMessage,
-    NetworkQuestion,
+    NetworkQuery,
 )
 from skep.errors import CallError, Rejected, Retryable, StreamBroken
-from skep.netproxy.core.dataplane import Network, of_all_ports
+from skep.netproxy.core.dataplane import Network, mark_all_ports
 from skep.netproxy.core.snapshot import ClusterSnapshot
 from skep.netproxy.endpoint_watcher.core import endpoints, selector
 from skep.netproxy.endpoint_watcher.core.endpoints import RetryReached
@@ -65,7 +65,7 @@ class StreamEnded:
     """Stream `number` failed to open or was closed."""
 
     number: int
-    why: str
+    reason: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -113,7 +113,7 @@ class Progress:
     streams: int = 0
 
 
-class FollowActor(Actor[Message]):
+class EndpointWatcher(Actor[Message]):
     """Keeps this node's data plane in sync with the endpoints that the managers publish."""
 
     def __init__(
@@ -132,8 +132,8 @@ class FollowActor(Actor[Message]):
         self._managers = KnownManagers(identity.managers)
         self._selector = selector.ManagerSelector(self._managers, env.fork_rng("netproxy"))
         self._outbox: Mailbox[NetproxyMessage] | None = None
-        self._save_wanted = asyncio.Event()
-        self._unsaved_why = ""
+        self._save_requested = asyncio.Event()
+        self._last_save_error = ""
         self._receiver: asyncio.Task[None] | None = None
         self._sender: asyncio.Task[None] | None = None
         self._deadline: asyncio.Task[None] | None = None
@@ -144,7 +144,7 @@ class FollowActor(Actor[Message]):
     async def started(self) -> None:
         """Apply the saved endpoints, then connect to a manager."""
         saved = load(self.env.disk, self._identity.cluster_id, self._identity.node_id)
-        self._saver = self.env.spawn("netproxy-saver", self._save_when_wanted())
+        self._saver = self.env.spawn("netproxy-saver", self._save_loop())
         if saved is not None:
             self._managers.reported = saved.managers
             try:
@@ -155,7 +155,7 @@ class FollowActor(Actor[Message]):
                 )
             except Exception as error:
                 # A corrupt file may still decode. Quarantine it so that the restart skips it.
-                self.env.disk.set_aside(STATE_FILE, repr(error))
+                self.env.disk.quarantine_file(STATE_FILE, repr(error))
                 raise
         await self._step_selector(selector.DeadlineReached(self.env.now()))
 
@@ -166,7 +166,7 @@ class FollowActor(Actor[Message]):
         for task in (*tasks, self._diagnosis):
             if task is not None:
                 task.cancel()
-        if self._save_wanted.is_set():
+        if self._save_requested.is_set():
             await self._save()
 
     async def handle(self, message: Message) -> None:
@@ -176,10 +176,10 @@ class FollowActor(Actor[Message]):
             case StreamOpened(number, stream):
                 if self._is_current(number):
                     log.info("manager=%s stream=%d state=open", stream.peer, number)
-                    await self._opened(stream)
+                    await self._on_opened(stream)
             case FrameReceived(number, frame):
                 if self._is_current(number):
-                    await self._received(now, number, frame)
+                    await self._on_frame(now, number, frame)
             case StreamEnded(number, reason):
                 await self._step_selector(selector.StreamFailed(now, number, reason))
             case DeadlineReached():
@@ -201,11 +201,11 @@ class FollowActor(Actor[Message]):
                     self._receiver = self.env.spawn(
                         f"netproxy-stream-{number}", self._receive(number, address)
                     )
-                case selector.Leave(number, reason):
+                case selector.CloseStream(number, reason):
                     log.warning("stream=%d state=closed why=%r", number, reason)
-                    await self._hang_up()
+                    await self._disconnect()
                 case selector.SetDeadline(at):
-                    self._deadline = self._later(self._deadline, at, DeadlineReached())
+                    self._deadline = self._schedule(self._deadline, at, DeadlineReached())
 
     async def _step_table(self, event: endpoints.Event) -> None:
         effects = deque(self._table.step(event))
@@ -219,14 +219,14 @@ class FollowActor(Actor[Message]):
                 case endpoints.Apply(snapshot):
                     effects.extend(self._table.step(await self._apply(snapshot)))
                 case endpoints.Save():
-                    self._save_wanted.set()
+                    self._save_requested.set()
                 case endpoints.SetRetry(at):
-                    self._retry = self._later(self._retry, at, RetryReached())
-                case endpoints.Cut(reason):
+                    self._retry = self._schedule(self._retry, at, RetryReached())
+                case endpoints.Reconnect(reason):
                     await self._step_selector(
                         selector.StreamFailed(self.env.now(), self._selector.number, reason)
                     )
-        self._show_progress()
+        self._update_progress()
 
     async def _apply(self, snapshot: ClusterSnapshot) -> endpoints.PlaneApplied:
         is_applied = True
@@ -234,10 +234,10 @@ class FollowActor(Actor[Message]):
             errors = await self._network.apply(snapshot)
         except Retryable as error:
             # Any port might still route to stopped tasks.
-            errors, is_applied = of_all_ports((str(error),)), False
+            errors, is_applied = mark_all_ports((str(error),)), False
         return endpoints.PlaneApplied(self.env.now(), snapshot.version, errors, is_applied)
 
-    def _show_progress(self) -> None:
+    def _update_progress(self) -> None:
         progress, table = self._progress, self._table
         progress.held_version = table.held.version
         progress.applied_version = table.applied_version
@@ -246,7 +246,7 @@ class FollowActor(Actor[Message]):
                 log.error("apply=incomplete version=%d why=%r", table.held.version, error)
         progress.errors = table.errors
 
-    def _later(
+    def _schedule(
         self, old: asyncio.Task[None] | None, at: float, message: Message
     ) -> asyncio.Task[None]:
         if old is not None:
@@ -280,7 +280,7 @@ class FollowActor(Actor[Message]):
             await channel.close()
         await self.mailbox.put(StreamEnded(number, f"{address}: {reason}"))
 
-    async def _opened(self, stream: Stream) -> None:
+    async def _on_opened(self, stream: Stream) -> None:
         # Holds one request, the latest acknowledgment and the latest diagnosis.
         self._outbox = Mailbox(
             "netproxy-outbox",
@@ -307,7 +307,7 @@ class FollowActor(Actor[Message]):
             has_labels=any(service.router_labels for service in self._table.held.services.values()),
         )
 
-    async def _received(self, now: float, number: int, frame: bytes) -> None:
+    async def _on_frame(self, now: float, number: int, frame: bytes) -> None:
         try:
             update = codec.decode(EndpointUpdate, frame)
         except Rejected as error:
@@ -317,17 +317,17 @@ class FollowActor(Actor[Message]):
             # A diagnosis can take seconds, so run it without blocking updates.
             self._diagnosis = self.env.spawn("netproxy-diagnosis", self._diagnose(update.question))
         elif update.managers:
-            self._save_wanted.set()
+            self._save_requested.set()
         elif update.router is not None:
             self._network.route(update.router)
         elif update.lost is not None:
-            self._network.lose(update.lost.node_ids)
+            self._network.set_lost_nodes(update.lost.node_ids)
         else:
             await self._step_table(endpoints.UpdateReceived(now, update, len(frame)))
         # Ignored if the table has just closed the stream.
         await self._step_selector(selector.FrameReceived(now, number, update.managers))
 
-    async def _diagnose(self, question: NetworkQuestion) -> None:
+    async def _diagnose(self, question: NetworkQuery) -> None:
         diagnosis = Diagnosis(question_id=question.id, node_id=self._identity.node_id)
         if not question.is_ping:
             diagnosis = await self._network.diagnose(question)
@@ -340,25 +340,25 @@ class FollowActor(Actor[Message]):
         )
         self._send(NetproxyMessage(diagnosis=diagnosis))
 
-    async def _hang_up(self) -> None:
+    async def _disconnect(self) -> None:
         for task in (self._receiver, self._sender):
             if task is not None:
                 task.cancel()
         self._receiver = self._sender = self._outbox = None
         self._progress.is_connected = False
-        self._network.lose(None)
+        self._network.set_lost_nodes(None)
         await self._step_table(endpoints.StreamLost())
 
     # ---------------------------------------------------------------------------- persistence
 
-    async def _save_when_wanted(self) -> None:
+    async def _save_loop(self) -> None:
         while True:
-            await self._save_wanted.wait()
+            await self._save_requested.wait()
             await self._save()
             await self.env.clock.sleep(SAVE_PERIOD_S)
 
     async def _save(self) -> None:
-        self._save_wanted.clear()
+        self._save_requested.clear()
         snapshot = self._table.held
         state = SavedState(
             format=STATE_FORMAT,
@@ -374,12 +374,12 @@ class FollowActor(Actor[Message]):
             await self.env.disk.replace(STATE_FILE, encode(state))
         except OSError as error:
             reason = str(error)
-            if reason != self._unsaved_why:  # Log once: a full disk is retried every second.
+            if reason != self._last_save_error:  # Log once: a full disk is retried every second.
                 log.error("state=unsaved version=%d why=%r", state.version, reason)
-            self._save_wanted.set()
+            self._save_requested.set()
         else:
             reason = ""
-        self._unsaved_why = reason
+        self._last_save_error = reason
 
 
 async def _send_all(stream: Stream, outbox: Mailbox[NetproxyMessage]) -> None:

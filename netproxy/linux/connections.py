@@ -63,7 +63,7 @@ _QUEUES, _QUEUES_AT = struct.Struct("=II4xI"), 56
 # struct tcp_info: ms since data was sent, received and acknowledged, and the bytes received.
 _TCP_INFO = struct.Struct("=44xI4xII68xQ")
 # The host is down or there is no route to it.
-_NO_ANSWER = frozenset((errno.EHOSTUNREACH, errno.ENETUNREACH))
+_UNREACHABLE_ERRORS = frozenset((errno.EHOSTUNREACH, errno.ENETUNREACH))
 _MAPPED = b"\0" * 10 + b"\xff\xff"
 
 
@@ -92,7 +92,7 @@ class Connection:
     acknowledged_ms: int
 
 
-def read(message: bytes, tcp_info: bytes) -> Connection:
+def parse_connection(message: bytes, tcp_info: bytes) -> Connection:
     """Parse a sock_diag(7) response and its INET_DIAG_INFO attribute."""
     family, state, port = _HEAD.unpack_from(message)
     source, destination = message[_SOURCE], message[_DESTINATION]
@@ -114,21 +114,25 @@ def read(message: bytes, tcp_info: bytes) -> Connection:
     )
 
 
-def has_work(of: Connection) -> bool | None:
+def has_work(connection: Connection) -> bool | None:
     """Return whether a connection is busy, or None if it is unclear which side sent data last."""
-    if of.state in _CLOSED:
-        return of.undelivered_bytes > 1  # The FIN counts as one byte.
-    if of.unread_bytes or of.undelivered_bytes or min(of.sent_ms, of.received_ms) < RECENT_MS:
+    if connection.state in _CLOSED:
+        return connection.undelivered_bytes > 1  # The FIN counts as one byte.
+    if (
+        connection.unread_bytes
+        or connection.undelivered_bytes
+        or min(connection.sent_ms, connection.received_ms) < RECENT_MS
+    ):
         return True
-    if not of.received_bytes:
+    if not connection.received_bytes:
         return False  # The client opened the connection but has not used it yet.
-    if of.sent_ms != of.received_ms:
-        return of.received_ms < of.sent_ms
+    if connection.sent_ms != connection.received_ms:
+        return connection.received_ms < connection.sent_ms
     # Either the request or the response came last. Only a response is followed by a pure ACK.
-    return False if of.acknowledged_ms < of.sent_ms else None
+    return False if connection.acknowledged_ms < connection.sent_ms else None
 
 
-def unanswered(line: str) -> int | None:
+def unanswered_inode(line: str) -> int | None:
     """Return the inode in a /proc/net/tcp line if the socket has not responded to a request.
 
     A socket that acknowledges data before responding leaves ping-pong mode, in which ACKs are
@@ -186,7 +190,7 @@ def _sockets(netlink: Netlink, states: Iterable[int], address: str) -> Iterator[
     bytecode = attribute(INET_DIAG_REQ_BYTECODE, _filter(address)) if address else b""
     for response in netlink.dump(message(TCPDIAG_GETSOCK, 0, request, bytecode)):
         body = response[HEADER_BYTES:]
-        yield read(body, dict(attributes(body[HEAD_BYTES:]))[INET_DIAG_INFO])
+        yield parse_connection(body, dict(attributes(body[HEAD_BYTES:]))[INET_DIAG_INFO])
 
 
 def _filter(address: str) -> bytes:
@@ -197,7 +201,7 @@ def _filter(address: str) -> bytes:
 
 def _is_any_unanswered(family: int, inodes: set[int]) -> bool:
     with open(TABLES[family]) as table:
-        return not inodes.isdisjoint(map(unanswered, table))
+        return not inodes.isdisjoint(map(unanswered_inode, table))
 
 
 async def time_connection(address: str, port: int, deadline_s: float) -> int:
@@ -225,5 +229,5 @@ async def is_alive(address: str, port: int, deadline_s: float) -> bool:
     except TimeoutError:
         return False
     except OSError as error:
-        return error.errno not in _NO_ANSWER
+        return error.errno not in _UNREACHABLE_ERRORS
     return True

@@ -19,7 +19,7 @@ BATCH = 64
 RECEIVE_BUFFER_BYTES = 1 << 20
 RECEIVE_BYTES = 1 << 17
 # The kernel responds before the send call returns, so this timeout is not normally reached.
-ANSWER_TIMEOUT_S = 10.0
+RESPONSE_TIMEOUT_S = 10.0
 DUMP_ATTEMPTS = 5
 
 SOL_NETLINK = 270
@@ -81,7 +81,7 @@ class Netlink:
             for option in (NETLINK_CAP_ACK, NETLINK_EXT_ACK, NETLINK_GET_STRICT_CHK):
                 self._socket.setsockopt(SOL_NETLINK, option, 1)
             self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, RECEIVE_BUFFER_BYTES)
-            self._socket.settimeout(ANSWER_TIMEOUT_S)
+            self._socket.settimeout(RESPONSE_TIMEOUT_S)
             self._socket.bind((0, 0))
         except OSError:
             self._socket.close()
@@ -102,7 +102,7 @@ class Netlink:
         raw = self._socket.getsockopt(socket.SOL_SOCKET, SO_NETNS_COOKIE, 8)
         return int.from_bytes(raw, sys.byteorder)
 
-    def attempt(self, requests: Sequence[Message]) -> list[OSError | None]:
+    def try_execute(self, requests: Sequence[Message]) -> list[OSError | None]:
         """Execute all requests in order, continuing past failures, and return each one's error.
 
         Raises:
@@ -113,10 +113,10 @@ class Netlink:
             results.extend(self._batch(requests[start : start + BATCH]))
         return results
 
-    def ask(self, requests: Sequence[Message], *, but_for: Sequence[int] = ()) -> None:
+    def execute(self, requests: Sequence[Message], *, ignore: Sequence[int] = ()) -> None:
         """Execute all requests, then raise the first error with an errno not in `ignore`."""
-        for result in self.attempt(requests):
-            if result is not None and result.errno not in but_for:
+        for result in self.try_execute(requests):
+            if result is not None and result.errno not in ignore:
                 raise result
 
     def _batch(self, requests: Sequence[Message]) -> list[OSError | None]:
@@ -139,7 +139,7 @@ class Netlink:
             OSError: The request failed, or concurrent changes interrupted every attempt.
         """
         for _ in range(DUMP_ATTEMPTS):
-            responses = self._ask(request, NLM_F_DUMP)
+            responses = self._request(request, NLM_F_DUMP)
             if responses is not None:
                 return responses
         raise OSError(errno.EINTR, "netlink dump was repeatedly interrupted by concurrent changes")
@@ -151,14 +151,14 @@ class Netlink:
             OSError: The request failed for another reason.
         """
         try:
-            responses = self._ask(request, NLM_F_ACK)
+            responses = self._request(request, NLM_F_ACK)
         except OSError as error:
             if error.errno in (errno.ENODEV, errno.ENOENT):
                 return None
             raise
         return responses[0] if responses else None
 
-    def _ask(self, request: Message, flags: int) -> list[bytes] | None:
+    def _request(self, request: Message, flags: int) -> list[bytes] | None:
         """Return the responses to one request, or None if a change interrupted the dump."""
         self._sequence += 1
         struct.pack_into("=HI", request, 6, NLM_F_REQUEST | flags, self._sequence)
@@ -188,12 +188,12 @@ class Netlink:
             at += (length + 3) & ~3
 
 
-def _error(answer: bytes) -> OSError | None:
+def _error(response: bytes) -> OSError | None:
     """Return the error in an acknowledgment, including the kernel's extended message if any."""
-    code = -_ERROR.unpack_from(answer, _HEADER.size)[0]
+    code = -_ERROR.unpack_from(response, _HEADER.size)[0]
     if code == 0:
         return None
     # The error code is followed by the request's header and then the attributes.
-    details = dict(attributes(answer[2 * _HEADER.size + _ERROR.size :]))
+    details = dict(attributes(response[2 * _HEADER.size + _ERROR.size :]))
     text = details.get(NLMSGERR_ATTR_MSG, b"").rstrip(b"\0").decode(errors="replace")
     return OSError(code, f"{os.strerror(code)}: {text}" if text else os.strerror(code))

@@ -32,13 +32,13 @@ PARALLEL_LIMIT = 16
 _libc = ctypes.CDLL(None, use_errno=True)
 
 
-def _check(result: int, what: str) -> None:
+def _check(result: int, operation: str) -> None:
     if result != 0:
         code = ctypes.get_errno()
-        raise OSError(code, f"{what}: {os.strerror(code)}")
+        raise OSError(code, f"{operation}: {os.strerror(code)}")
 
 
-def in_thread(work: Callable[[], T]) -> T:
+def run_in_thread(work: Callable[[], T]) -> T:
     """Run `work` in a new thread, and return its result or propagate its exception."""
     with ThreadPoolExecutor(1, "netns") as pool:
         return pool.submit(work).result()
@@ -57,7 +57,7 @@ def run_inside(namespace: Path | str | None, work: Callable[[], T]) -> T:
         enter(namespace)
         return work()
 
-    return in_thread(enter_and_work)
+    return run_in_thread(enter_and_work)
 
 
 def run_in_new(work: Callable[[], T], path: Path | None = None) -> T:
@@ -78,7 +78,7 @@ def run_in_new(work: Callable[[], T], path: Path | None = None) -> T:
             _check(_libc.mount(source, target, b"none", MS_BIND, None), f"mount on {path}")
         return work()
 
-    return in_thread(create_and_run)
+    return run_in_thread(create_and_run)
 
 
 def run_each(jobs: Iterable[tuple[K, Callable[[], T]]]) -> list[tuple[K, T]]:
@@ -92,12 +92,12 @@ def run_each(jobs: Iterable[tuple[K, Callable[[], T]]]) -> list[tuple[K, T]]:
 
 def enter(path: Path | str) -> None:
     """Permanently move the calling thread into a namespace. Raises OSError on failure."""
-    with opened(path) as fd:
+    with open_namespace(path) as fd:
         _check(_libc.setns(fd, CLONE_NEWNET), f"enter {path}")
 
 
 @contextlib.contextmanager
-def opened(path: Path | str) -> Iterator[int]:
+def open_namespace(path: Path | str) -> Iterator[int]:
     """Open a namespace file and yield its descriptor. Raises OSError on failure."""
     fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     try:
@@ -109,7 +109,7 @@ def opened(path: Path | str) -> Iterator[int]:
 def is_namespace(path: Path) -> bool:
     """Return whether a network namespace is mounted at `path`."""
     try:
-        with opened(path) as fd:
+        with open_namespace(path) as fd:
             return fcntl.ioctl(fd, NS_GET_NSTYPE) == CLONE_NEWNET
     except OSError:
         return False  # The file does not exist or is a regular file.

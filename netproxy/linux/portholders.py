@@ -23,7 +23,7 @@ class PortHolder:
 
 
 def port_holders(
-    port: int, protocol: str, folder: str = "/proc/thread-self/net"
+    port: int, protocol: str, directory: str = "/proc/thread-self/net"
 ) -> list[PortHolder]:
     """Return the sockets listening on `port` at any address.
 
@@ -33,7 +33,7 @@ def port_holders(
     holders: list[PortHolder] = []
     for table in _TABLES[protocol]:
         try:
-            with open(f"{folder}/{table}") as lines:
+            with open(f"{directory}/{table}") as lines:
                 next(lines)
                 holders += _read(lines, port, protocol)
         except FileNotFoundError:

@@ -28,7 +28,7 @@ from skep.netproxy.linux.connections import (
     IPV4,
     NETLINK_SOCK_DIAG,
     TCPDIAG_GETSOCK,
-    read,
+    parse_connection,
 )
 from skep.netproxy.linux.netlink import HEADER_BYTES, Netlink, attributes, message
 
@@ -49,7 +49,7 @@ _PSEUDO = struct.Struct("!4s4sBBH")
 _SYN_ACK = 0x12
 
 
-class Ends(NamedTuple):
+class ConnectionTuple(NamedTuple):
     """The local and remote address and port of an IPv4 connection, and its packet mark."""
 
     host: str
@@ -59,7 +59,7 @@ class Ends(NamedTuple):
     mark: int = 0
 
 
-def destroy(is_lost: Callable[[Ends], bool], silent_ms: int) -> list[Ends]:
+def destroy(is_lost: Callable[[ConnectionTuple], bool], silent_ms: int) -> list[ConnectionTuple]:
     """Destroy the connections in this namespace that match `is_lost`, and return them.
 
     Connections that received anything within the last `silent_ms` are skipped.
@@ -67,7 +67,7 @@ def destroy(is_lost: Callable[[Ends], bool], silent_ms: int) -> list[Ends]:
     Raises:
         OSError: The request failed; EOPNOTSUPP means the kernel cannot destroy sockets.
     """
-    destroyed: list[Ends] = []
+    destroyed: list[ConnectionTuple] = []
     requests = []
     with Netlink(NETLINK_SOCK_DIAG) as netlink:
         request = _LIST.pack(1 << (INET_DIAG_INFO - 1), _STATES)
@@ -77,17 +77,17 @@ def destroy(is_lost: Callable[[Ends], bool], silent_ms: int) -> list[Ends]:
             ends = _ends(body, attrs.get(INET_DIAG_MARK, b""))
             if ends is None or not is_lost(ends):
                 continue
-            times = read(body, attrs[INET_DIAG_INFO])
+            times = parse_connection(body, attrs[INET_DIAG_INFO])
             if min(times.received_ms, times.acknowledged_ms) >= silent_ms:
                 destroyed.append(ends)
                 fields = _DESTROY.pack(body[0], socket.IPPROTO_TCP, _STATES) + body[_ID]
                 requests.append(message(SOCK_DESTROY, 0, fields))
         # Some connections may have closed in the meantime.
-        netlink.ask(requests, but_for=(errno.ENOENT,))
+        netlink.execute(requests, ignore=(errno.ENOENT,))
     return destroyed
 
 
-def _ends(body: bytes, mark: bytes) -> Ends | None:
+def _ends(body: bytes, mark: bytes) -> ConnectionTuple | None:
     """Parse the connection tuple in a sock_diag(7) response, or return None for IPv6."""
     hosts = []
     for address in (body[_SOURCE], body[_DESTINATION]):
@@ -96,10 +96,12 @@ def _ends(body: bytes, mark: bytes) -> Ends | None:
         at = 0 if body[0] == IPV4 else len(_MAPPED)
         hosts.append(socket.inet_ntoa(address[at : at + 4]))
     port, peer_port = _PORTS.unpack_from(body)
-    return Ends(hosts[0], port, hosts[1], peer_port, struct.unpack("=I", mark)[0] if mark else 0)
+    return ConnectionTuple(
+        hosts[0], port, hosts[1], peer_port, struct.unpack("=I", mark)[0] if mark else 0
+    )
 
 
-def challenge(connections: Iterable[Ends]) -> None:
+def challenge(connections: Iterable[ConnectionTuple]) -> None:
     """Provoke a challenge ACK from each peer that still has its connection open.
 
     The local kernel replies with an RST, which closes the peer's half of the connection.
@@ -115,7 +117,7 @@ def challenge(connections: Iterable[Ends]) -> None:
                 raw.sendto(packet(ends), (ends.peer_host, 0))
 
 
-def packet(ends: Ends) -> bytes:
+def packet(ends: ConnectionTuple) -> bytes:
     """Build a SYN-ACK packet that does not match the open connection.
 
     Stateful firewalls let a SYN-ACK through, unlike other unexpected packets.

@@ -28,7 +28,7 @@ PERIOD_S = 60.0
 QUIET_S = 1.0
 
 
-class Checks:
+class DriftChecker:
     """Schedules and runs drift checks on the data plane.
 
     `drift` holds the differences that the last check could not repair. `on_drift_changed` is called
@@ -40,14 +40,14 @@ class Checks:
         self._plane = plane
         self._has_changed = asyncio.Event()
         self._regular_at: float | None = None
-        self.wrong: tuple[str, ...] = ()
-        self.on_new: Callable[[], None] = lambda: None
+        self.drift: tuple[str, ...] = ()
+        self.on_drift_changed: Callable[[], None] = lambda: None
 
-    def changed(self) -> None:
+    def request_check(self) -> None:
         """Schedule a check soon, because the data plane was just updated."""
         self._has_changed.set()
 
-    async def due(self) -> bool:
+    async def wait_until_due(self) -> bool:
         """Wait for the next check. Return True if it is periodic, or False if it follows a
         change.
         """
@@ -55,13 +55,13 @@ class Checks:
             self._regular_at = self._env.now()
         at = self._regular_at + PERIOD_S
         with contextlib.suppress(TimeoutError):
-            await self._env.clock.within(max(0.0, at - self._env.now()), self._quiet())
+            await self._env.clock.within(max(0.0, at - self._env.now()), self._wait_for_quiet())
         if self._env.now() < at:
             return False
         self._regular_at = self._env.now()
         return True
 
-    async def _quiet(self) -> None:
+    async def _wait_for_quiet(self) -> None:
         await self._has_changed.wait()
         while self._has_changed.is_set():
             self._has_changed.clear()
@@ -78,7 +78,7 @@ class Checks:
         """
         drift = await self._plane.differences()
         for difference in drift:
-            if difference not in self.wrong:
+            if difference not in self.drift:
                 log.warning("difference=%r", difference)
         if drift:
             try:
@@ -88,10 +88,10 @@ class Checks:
             for problem in problems:
                 log.error("audit=incomplete why=%r", problem)
             drift = await self._plane.differences()
-        is_new = set(drift) != set(self.wrong)
-        self.wrong = drift
+        is_new = set(drift) != set(self.drift)
+        self.drift = drift
         if is_new:
-            self.on_new()
+            self.on_drift_changed()
 
 
 # Detects nodes that published-port traffic from this node cannot reach. Managers cannot see this,
@@ -99,7 +99,7 @@ class Checks:
 
 # A firewall that blocks a port usually blocks it for many nodes, so a sample is enough.
 NODES_LIMIT = 20
-ANSWER_S = 1.0
+PROBE_TIMEOUT_S = 1.0
 _SHARED = (Protocol.TCP, PortMode.INGRESS)
 
 
@@ -112,7 +112,7 @@ class Target(NamedTuple):
     port: int
 
 
-def targets(snapshot: ClusterSnapshot, own_id: NodeId, plane: Dataplane) -> list[Target]:
+def select_targets(snapshot: ClusterSnapshot, own_id: NodeId, plane: Dataplane) -> list[Target]:
     """Pick one task to probe on each of up to `NODES_LIMIT` nodes that serve a published port.
 
     The nodes are chosen in ID order, starting after this node, so that every node is probed by some
@@ -136,23 +136,26 @@ def targets(snapshot: ClusterSnapshot, own_id: NodeId, plane: Dataplane) -> list
     return [by_node[node_id] for node_id in nearest[:NODES_LIMIT]]
 
 
-async def unreachable(env: Env, plane: Dataplane, tried: list[Target]) -> tuple[str, ...]:
+async def find_unreachable(env: Env, plane: Dataplane, targets: list[Target]) -> tuple[str, ...]:
     """Probe all targets, and return a message for each one that is unreachable."""
-    probes = [env.spawn("reach", _try(env, plane, item)) for item in tried]
+    probes = [env.spawn("reach", _probe(env, plane, item)) for item in targets]
     if probes:
         await asyncio.wait(probes)
     return tuple(filter(None, (item.result() for item in probes)))
 
 
-async def _try(env: Env, plane: Dataplane, to: Target) -> str:
+async def _probe(env: Env, plane: Dataplane, target: Target) -> str:
     try:
-        await env.clock.within(ANSWER_S, plane.probe(None, to.address, to.port, ANSWER_S))
+        await env.clock.within(
+            PROBE_TIMEOUT_S, plane.probe(None, target.address, target.port, PROBE_TIMEOUT_S)
+        )
     except ConnectionRefusedError:
         # Packets are getting through; the task may have just exited.
         return ""
     except OSError:
         return (
-            f"cannot reach {to.task} on {to.node} at {to.address}:{to.port}: check whether a "
-            "firewall blocks UDP port 4789 (netproxy's --vxlan-port) between the two machines"
+            f"cannot reach {target.task} on {target.node} at {target.address}:{target.port}: "
+            "check whether a firewall blocks UDP port 4789 (netproxy's --vxlan-port) between the "
+            "two machines"
         )
     return ""

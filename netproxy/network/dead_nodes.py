@@ -13,18 +13,18 @@ from collections.abc import Collection
 from skep.domain.base import NodeId
 from skep.netproxy.core.dataplane import Dataplane
 from skep.netproxy.core.snapshot import ClusterSnapshot, LostNode, lost_nodes
-from skep.netproxy.network.core.dead_nodes import Losses, Step
+from skep.netproxy.network.core.dead_nodes import DeadNodeTracker, Step
 from skep.runtime.env import Env
 
 log = logging.getLogger(__name__)
 
 # The kernel retransmits a SYN after one second.
-ANSWER_S = 2.5
+PROBE_TIMEOUT_S = 2.5
 # Maximum lost nodes to probe at once, and healthy nodes to probe to detect local isolation.
-LOST_LIMIT, OTHERS_LIMIT = 20, 3
+LOST_LIMIT, WITNESS_LIMIT = 20, 3
 
 
-class LossWatch:
+class DeadNodeProber:
     """Probes lost nodes, and resets connections to the ones that do not respond."""
 
     def __init__(self, env: Env, own_id: NodeId, plane: Dataplane) -> None:
@@ -32,17 +32,17 @@ class LossWatch:
         self._own_id = own_id
         self._plane = plane
         self._snapshot = ClusterSnapshot()
-        self._losses = Losses()
-        self._back: list[NodeId] = []
+        self._tracker = DeadNodeTracker()
+        self._recovered: list[NodeId] = []
         self._removed: list[LostNode] = []
         self._has_changed = asyncio.Event()
 
     def report(self, node_ids: Collection[NodeId] | None) -> None:
         peers = None if node_ids is None else [i for i in node_ids if i != self._own_id]
-        self._back += self._losses.reported(self._env.now(), peers)
+        self._recovered += self._tracker.update(self._env.now(), peers)
         self._has_changed.set()
 
-    def follow(self, snapshot: ClusterSnapshot) -> None:
+    def set_snapshot(self, snapshot: ClusterSnapshot) -> None:
         """Switch to a new snapshot, and reset connections to nodes that left the cluster.
 
         Their tasks are no longer routable, even if the machines are still up.
@@ -59,13 +59,13 @@ class LossWatch:
                 removed = self._removed.pop()
                 await self._reset(removed, silent_s=0.0)
                 await self._plane.connections.finish(removed.node.node_id)
-            while self._back:
-                await self._finish(self._back.pop())
-            if due := self._losses.due(self._env.now()):
-                await self._try(due[:LOST_LIMIT])
+            while self._recovered:
+                await self._finish(self._recovered.pop())
+            if due := self._tracker.due(self._env.now()):
+                await self._probe(due[:LOST_LIMIT])
                 continue
             self._has_changed.clear()
-            next_at = self._losses.next_at()
+            next_at = self._tracker.next_at()
             if next_at is None:
                 await self._has_changed.wait()
             else:
@@ -73,14 +73,16 @@ class LossWatch:
                     remaining_s = max(next_at - self._env.now(), 0.0)
                     await self._env.clock.within(remaining_s, self._has_changed.wait())
 
-    async def _try(self, node_ids: list[NodeId]) -> None:
+    async def _probe(self, node_ids: list[NodeId]) -> None:
         snapshot = self._snapshot
         lost = lost_nodes(snapshot, node_ids)
-        lost_ids = self._losses.lost
+        lost_ids = self._tracker.lost
         healthy = [i for i in snapshot.nodes if i != self._own_id and i not in lost_ids]
-        witnesses = lost_nodes(snapshot, healthy[:OTHERS_LIMIT])
+        witnesses = lost_nodes(snapshot, healthy[:WITNESS_LIMIT])
         probes = {
-            node_id: self._env.spawn("lost", self._plane.connections.answers(node, ANSWER_S))
+            node_id: self._env.spawn(
+                "lost", self._plane.connections.is_reachable(node, PROBE_TIMEOUT_S)
+            )
             for node_id, node in {**lost, **witnesses}.items()
         }
         if probes:
@@ -90,9 +92,11 @@ class LossWatch:
             # A node without a netproxy has no connections to reset.
             answers = node_id not in lost or probes[node_id].result()
             now = self._env.now()
-            step = self._losses.tried(now, node_id, answers=answers, is_alone=is_alone)
+            step = self._tracker.record_probe(
+                now, node_id, is_reachable=answers, is_isolated=is_alone
+            )
             if step is Step.RESET:
-                await self._reset(lost[node_id], silent_s=ANSWER_S)
+                await self._reset(lost[node_id], silent_s=PROBE_TIMEOUT_S)
             elif step is Step.FINISH:
                 await self._finish(node_id)
 

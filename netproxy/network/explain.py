@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Iterable, Iterator, Mapping
 
 from skep.domain.base import NetworkId, TaskId
-from skep.domain.messages.endpoints import Endpoint, NameAnswer, Probe, ServiceEndpoints
+from skep.domain.messages.endpoints import Endpoint, NameResolution, Probe, ServiceEndpoints
 from skep.netproxy.core.dataplane import Dataplane
 from skep.netproxy.core.snapshot import ClusterSnapshot
 from skep.netproxy.dns.core.zones import NetworkZone, Record
@@ -19,7 +19,7 @@ PROBE_LIMIT = 20
 PROBE_S = 1.0
 
 
-class Asker:
+class NameDiagnoser:
     """Diagnoses name resolution against the current snapshot."""
 
     def __init__(
@@ -34,22 +34,24 @@ class Asker:
         self._snapshot = snapshot
         self._zones = zones
 
-    async def explain(self, name: str, task_id: TaskId, attached: Attached | None) -> NameAnswer:
+    async def explain(
+        self, name: str, task_id: TaskId, attached: Attached | None
+    ) -> NameResolution:
         """Resolve a name on behalf of a task, and probe the resulting endpoints."""
         if attached is None:
             reason = "the task has no networks, or has not been attached by its netproxy"
-            return NameAnswer(name=name, kind="unknown", why=reason)
+            return NameResolution(name=name, kind="unknown", reason=reason)
         match = lookup(self._zones, zones_of(attached.request), name)
         if match is None:
             # This node has no information about other networks.
             reason = "no service with this name exists on the task's networks"
-            return NameAnswer(name=name, kind="unknown", why=reason)
+            return NameResolution(name=name, kind="unknown", reason=reason)
         zone_id, record = match
         network_id, stack = network_of(zone_id)
         services = owners(self._snapshot, network_id, record.name, stack)
         if not services:
             reason = f"the services of stack {stack} are being removed"
-            return NameAnswer(name=name, kind="unknown", why=reason)
+            return NameResolution(name=name, kind="unknown", reason=reason)
         targets = [
             target for owner in services for target in self._targets(owner, network_id, record)
         ]
@@ -59,7 +61,7 @@ class Asker:
         ]
         if probes:
             await asyncio.wait(probes)
-        shadowed = self._others(record.name, attached.network_ids, stack)
+        shadowed = self._shadowed_services(record.name, attached.network_ids, stack)
         notes = (
             "" if targets else "the service has no healthy task",
             f"the task's own stack takes precedence over {shadowed}, which also has this name"
@@ -69,14 +71,14 @@ class Asker:
             if services[1:]
             else "",
         )
-        return NameAnswer(
+        return NameResolution(
             name=name,
             kind="vip" if services[0][1] else "tasks",
             network=self._snapshot.networks[network_id].name,
             service=services[0][0].name,
             addresses=record.addresses,
             probes=tuple(probe.result() for probe in probes),
-            why="; ".join(filter(None, notes)),
+            reason="; ".join(filter(None, notes)),
             sharing=tuple(service.name for service, _ in services[1:]),
         )
 
@@ -92,7 +94,7 @@ class Asker:
             if is_vip or address in record.addresses:
                 yield endpoint, address, ports[0] if ports else None
 
-    def _others(self, name: str, networks: Iterable[NetworkId], stack: str) -> str:
+    def _shadowed_services(self, name: str, networks: Iterable[NetworkId], stack: str) -> str:
         """List the services in other stacks that are shadowed by this name in `stack`."""
         services = (s for n in networks for s, _ in owners(self._snapshot, n, name))
         return ", ".join(sorted({s.name for s in services if stack and s.stack != stack}))

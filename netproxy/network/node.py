@@ -20,7 +20,7 @@ from skep.domain.messages.attach import AttachRequest, AttachResponse
 from skep.domain.messages.endpoints import (
     Diagnosis,
     NetworkEntry,
-    NetworkQuestion,
+    NetworkQuery,
     RouterFiles,
 )
 from skep.errors import CallError, Code, Rejected, Retryable
@@ -29,7 +29,7 @@ from skep.netproxy.core.snapshot import ClusterSnapshot
 from skep.netproxy.dns.core.protocol import Listen, ScopeError
 from skep.netproxy.dns.core.resolv import resolv_conf
 from skep.netproxy.dns.core.zones import NetworkZone
-from skep.netproxy.network.checks import Checks, targets, unreachable
+from skep.netproxy.network.checks import DriftChecker, find_unreachable, select_targets
 from skep.netproxy.network.core.attachments import (
     FORGOTTEN_S,
     SET_LIMIT,
@@ -38,13 +38,13 @@ from skep.netproxy.network.core.attachments import (
     Attachments,
     DnsAddresses,
     ForgottenTasks,
-    in_place_of,
+    conflicting_tasks,
     stacks_of,
     zones_of,
 )
-from skep.netproxy.network.core.names import Names, lookup
-from skep.netproxy.network.dead_nodes import LossWatch
-from skep.netproxy.network.explain import Asker
+from skep.netproxy.network.core.names import ZoneBuilder, lookup
+from skep.netproxy.network.dead_nodes import DeadNodeProber
+from skep.netproxy.network.explain import NameDiagnoser
 from skep.netproxy.network.saved import (
     ATTACHMENTS_FILE,
     ATTACHMENTS_FORMAT,
@@ -58,10 +58,10 @@ T = TypeVar("T")
 
 # A DNS update takes milliseconds. A hung DNS process is killed and replaced, but the data plane
 # does not wait for that.
-NAMES_S = 5.0
+DNS_TIMEOUT_S = 5.0
 # Managers send a network and its services when its first task is assigned to this node. The worker
 # may learn about the task slightly earlier.
-NETWORKS_S = 1.0
+NETWORK_WAIT_S = 1.0
 # A task with its own namespace serves all of its networks, so it listens on all addresses.
 EVERY_ADDRESS = "0.0.0.0"
 
@@ -100,12 +100,12 @@ class NodeNetwork:
         self._plane = plane
         self._server = names
         self._dns = DnsAddresses(dns_address)
-        self._names = Names(plane.addressing)
+        self._names = ZoneBuilder(plane.addressing)
         self._snapshot = ClusterSnapshot()
         self._has_snapshot = False
         # The networks received from managers, and an event that is set on the next update.
-        self._sent: Mapping[NetworkId, NetworkEntry] = {}
-        self._news = asyncio.Event()
+        self._received_networks: Mapping[NetworkId, NetworkEntry] = {}
+        self._networks_changed = asyncio.Event()
         self._is_saved = True
         # Tasks that were removed but could not be detached yet.
         self._leaving: dict[TaskId, Attached] = {}
@@ -118,12 +118,12 @@ class NodeNetwork:
         # Only tasks that share the node's namespace need numbered addresses.
         self.attached = Attachments(saved, SET_LIMIT if self._dns.are_shared else sys.maxsize)
         self._forgotten = ForgottenTasks(
-            is_any=not is_complete, waits_until=env.now() + FORGOTTEN_S
+            is_recovering=not is_complete, waits_until=env.now() + FORGOTTEN_S
         )
         self.zones: dict[NetworkId, NetworkZone] = {}
-        self.checks = Checks(env, plane)
-        self.losses = LossWatch(env, self._node_id, plane)
-        self.lose = self.losses.report
+        self.checks = DriftChecker(env, plane)
+        self.dead_nodes = DeadNodeProber(env, self._node_id, plane)
+        self.set_lost_nodes = self.dead_nodes.report
         # Called with each snapshot, as part of applying it.
         self.on_applied: Callable[[ClusterSnapshot], Awaitable[None]] | None = None
         self.on_router_files: Callable[[RouterFiles], None] = lambda files: None
@@ -131,14 +131,14 @@ class NodeNetwork:
     async def apply(self, snapshot: ClusterSnapshot) -> tuple[str, ...]:
         """Apply a snapshot to the data plane and DNS, with the guarantees of `Dataplane.apply`."""
         async with self._lock:
-            self._sent = snapshot.networks
-            self._news.set()
-            self._news = asyncio.Event()
-            self.losses.follow(snapshot)
+            self._received_networks = snapshot.networks
+            self._networks_changed.set()
+            self._networks_changed = asyncio.Event()
+            self.dead_nodes.set_snapshot(snapshot)
             self._update(snapshot)
             # In the relay plane, a new process has no state yet that tasks depend on.
             is_early = not self._dns.are_shared and self._env.now() < self._forgotten.waits_until
-            if self._forgotten.is_any and is_early:
+            if self._forgotten.is_recovering and is_early:
                 self._is_saved = False
                 await self._save()
                 raise Retryable("waiting for the worker to reattach the running tasks")
@@ -154,9 +154,9 @@ class NodeNetwork:
             if isinstance(plane_result, Retryable):
                 raise plane_result
             dns_errors = (f"names: {scope}: {reason}" for scope, reason in dns_result.items())
-            self.checks.changed()
+            self.checks.request_check()
             errors = tuple(
-                dict.fromkeys((*problems, *dns_errors, *plane_result, *self.checks.wrong))
+                dict.fromkeys((*problems, *dns_errors, *plane_result, *self.checks.drift))
             )
         if self.on_applied is not None:
             await self.on_applied(snapshot)
@@ -174,10 +174,10 @@ class NodeNetwork:
     def _update(self, snapshot: ClusterSnapshot) -> None:
         """Store the snapshot, merged with the local state of attached tasks."""
         if not self._dns.are_shared:
-            self.attached.learn_stacks(snapshot.services)
+            self.attached.backfill_stacks(snapshot.services)
         self._snapshot = replace(
             snapshot,
-            networks=self.attached.entries(self._sent),
+            networks=self.attached.entries(self._received_networks),
             here=self.attached.networks(),
             tasks=frozenset(self.attached.by_task),
         )
@@ -191,7 +191,7 @@ class NodeNetwork:
             Retryable: A local operation failed.
         """
         with contextlib.suppress(TimeoutError):
-            await self._env.clock.within(NETWORKS_S, self._await_networks(request))
+            await self._env.clock.within(NETWORK_WAIT_S, self._await_networks(request))
         async with self._lock:
             if (missing := self._missing_network(request)) is not None:
                 reason = f"network {missing} is not known on this node yet"
@@ -202,7 +202,7 @@ class NodeNetwork:
                 self.zones = self._names.zones(self._snapshot, stacks)
             vips = tuple((name, self._address_of(request, name)) for name in sorted(request.names))
             existing = (*self.attached.by_task.values(), *self._leaving.values())
-            if stale := in_place_of(request, existing):
+            if stale := conflicting_tasks(request, existing):
                 # An address belongs to one task at a time, so these tasks have exited.
                 log.warning("attached=stale tasks=%s", ",".join(stale))
                 await self._detach(stale)
@@ -238,14 +238,14 @@ class NodeNetwork:
             Retryable: A local operation failed.
         """
         async with self._lock:
-            was_recovering = self._forgotten.is_any
+            was_recovering = self._forgotten.is_recovering
             orphaned = await self._plane.attached() - set(task_ids)
-            stale = sorted({*self.attached.beside(set(task_ids)), *orphaned})
+            stale = sorted({*self.attached.all_except(set(task_ids)), *orphaned})
             if stale:
                 log.info("attached=stale tasks=%s", ",".join(stale))
                 await self._detach(tuple(stale))
             unknown = self._forgotten.to_attach(set(task_ids) - self.attached.by_task.keys())
-            if self._forgotten.is_any != was_recovering:
+            if self._forgotten.is_recovering != was_recovering:
                 self._is_saved = False
                 await self._save()
             return unknown
@@ -253,11 +253,11 @@ class NodeNetwork:
     async def audit(self) -> None:
         """Check and repair the data plane, both periodically and shortly after each change."""
         while True:
-            is_regular = await self.checks.due()
+            is_regular = await self.checks.wait_until_due()
             try:
                 async with self._lock:
                     if is_regular:
-                        await self._detach_left_over()
+                        await self._detach_orphans()
                     if self._has_snapshot:
                         if self._has_idle_network:
                             await self._plane.apply(self._snapshot)
@@ -266,24 +266,24 @@ class NodeNetwork:
             except (Retryable, OSError) as error:
                 log.error("audit=failed why=%r", str(error))
 
-    async def _detach_left_over(self) -> None:
-        if self._forgotten.is_any:
+    async def _detach_orphans(self) -> None:
+        if self._forgotten.is_recovering:
             return
         orphaned = await self._plane.attached() - set(self.attached.by_task)
         if orphaned:
             log.warning("attached=stale tasks=%s", ",".join(sorted(orphaned)))
             await self._plane.detach(sorted(orphaned))
 
-    async def diagnose(self, question: NetworkQuestion) -> Diagnosis:
+    async def diagnose(self, question: NetworkQuery) -> Diagnosis:
         async with self._lock:
             differences = await self._plane.differences()
         name_result = None
         if not question.name:
-            probe_targets = targets(self._snapshot, self._node_id, self._plane)
-            differences += await unreachable(self._env, self._plane, probe_targets)
+            probe_targets = select_targets(self._snapshot, self._node_id, self._plane)
+            differences += await find_unreachable(self._env, self._plane, probe_targets)
         if question.name and question.task_id is not None:
             attached = self.attached.by_task.get(question.task_id)
-            diagnoser = Asker(self._env, self._plane, self._snapshot, self.zones)
+            diagnoser = NameDiagnoser(self._env, self._plane, self._snapshot, self.zones)
             name_result = await diagnoser.explain(question.name, question.task_id, attached)
         count = len(self.attached.by_task)
         return Diagnosis(
@@ -291,7 +291,7 @@ class NodeNetwork:
             node_id=self._node_id,
             plane=self._plane.name,
             differences=differences,
-            facts=(f"{count} attached task{'' if count == 1 else 's'}", *self._plane.facts()),
+            details=(f"{count} attached task{'' if count == 1 else 's'}", *self._plane.facts()),
             answer=name_result,
         )
 
@@ -309,7 +309,7 @@ class NodeNetwork:
         self._update(self._snapshot)
         if self._snapshot.here != before:
             self._has_idle_network = True
-            self.checks.changed()
+            self.checks.request_check()
         # Update DNS first, because an open socket would keep the namespace alive.
         with contextlib.suppress(Retryable):
             await self._apply_names()
@@ -335,7 +335,7 @@ class NodeNetwork:
 
     async def _await_networks(self, request: AttachRequest) -> None:
         while self._missing_network(request) is not None:
-            await self._news.wait()
+            await self._networks_changed.wait()
 
     def _missing_network(self, request: AttachRequest) -> NetworkId | None:
         """Return a network of the request that the managers have not sent yet, if any.
@@ -346,7 +346,7 @@ class NodeNetwork:
         if request.task_id in self.attached.by_task:
             return None
         needed = (item.network_id for item in request.attachments)
-        return next((item for item in needed if item not in self._sent), None)
+        return next((item for item in needed if item not in self._received_networks), None)
 
     def _address_of(self, request: AttachRequest, name: str) -> str:
         match = lookup(self.zones, zones_of(request), name)
@@ -364,10 +364,10 @@ class NodeNetwork:
             tasks, networks = self.attached.by_task.values(), self._snapshot.networks
             listens = self._dns.listens(tasks, namespaces, networks)
             applying = self._server.apply(self.zones.values(), listens)
-            errors = await self._env.clock.within(NAMES_S, applying)
+            errors = await self._env.clock.within(DNS_TIMEOUT_S, applying)
         except TimeoutError:
             raise Retryable(
-                f"names: the DNS process did not respond within {NAMES_S:g} s"
+                f"names: the DNS process did not respond within {DNS_TIMEOUT_S:g} s"
             ) from None
         except (Retryable, Rejected) as error:
             raise Retryable(f"names: {error}") from error
@@ -399,7 +399,7 @@ class NodeNetwork:
             cluster_id=self._cluster_id,
             node_id=self._node_id,
             attached=tuple(self.attached.by_task.values()),
-            is_partial=self._forgotten.is_any,
+            is_partial=self._forgotten.is_recovering,
         )
         try:
             await self._env.disk.replace(ATTACHMENTS_FILE, encode(saved))

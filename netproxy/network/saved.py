@@ -47,7 +47,9 @@ def load_attachments(
     if saved.node_id != node_id or cluster_id not in (None, saved.cluster_id):
         return (), True
     if saved.format != ATTACHMENTS_FORMAT:
-        disk.set_aside(ATTACHMENTS_FILE, f"format {saved.format} was written by a newer release")
+        disk.quarantine_file(
+            ATTACHMENTS_FILE, f"format {saved.format} was written by a newer release"
+        )
         return (), False
     log.info("attachments=loaded tasks=%d", len(saved.attached))
     return saved.attached, not saved.is_partial

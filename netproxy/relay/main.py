@@ -16,7 +16,7 @@ from skep.netproxy.ipc.adapters.loop import Loop
 from skep.netproxy.relay.adapters.control import Control
 from skep.netproxy.relay.adapters.worker import Worker
 from skep.netproxy.relay.core.protocol import Start
-from skep.runtime.processlog import write_log
+from skep.runtime.processlog import configure_logging
 
 # Connections create no reference cycles, so frequent garbage collection would only add pauses.
 COLLECT_AFTER = 50_000
@@ -38,7 +38,7 @@ def serve(connection: socket.socket) -> None:
     gc.set_threshold(COLLECT_AFTER, 20, 20)
     loop.run()
     for worker in workers:
-        worker.cut()
+        worker.abort()
     del control
 
 
@@ -48,7 +48,7 @@ def main(arguments: list[str] | None = None) -> int:
     parser.add_argument("--control-fd", type=int, required=True)
     parser.add_argument("--name", default="relay", help="worker name to use in logs")
     options = parser.parse_args(arguments)
-    write_log(marks=f"worker={options.name}")
+    configure_logging(prefix=f"worker={options.name}")
     # These signals are often sent to the whole process group, and only the netproxy handles them.
     for signum in (signal.SIGTERM, signal.SIGINT):
         signal.signal(signum, signal.SIG_IGN)

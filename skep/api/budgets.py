@@ -17,9 +17,9 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from skep.domain.base import Struct, bare, get_wire_name
+from skep.domain.base import Struct, get_wire_name, unwrap_type
 from skep.domain.identity import current_caller
-from skep.domain.messages.history import REPORT_READINGS_LIMIT
+from skep.domain.messages.history import REPORT_SAMPLES_LIMIT
 from skep.errors import Rejected
 from skep.runtime.rejections import create_rejection_log
 
@@ -33,7 +33,7 @@ class Budget(NamedTuple):
     """Maximum length of a string (in characters) or of bytes, including those in a collection."""
     items: int = 0
     """Maximum number of items in a collection."""
-    is_exact: bool = False
+    reject_excess: bool = False
     """Reject an oversized message instead of truncating the field and logging a warning."""
     total: int = 0
     """For a nested collection, the maximum number of items across the whole message."""
@@ -43,11 +43,11 @@ WORD = Budget(length=1 * KIB)
 """An ID, a name, an address or a digest."""
 TEXT = Budget(length=8 * KIB)
 """A human-readable message."""
-KEY = Budget(length=16 * KIB, is_exact=True)
+KEY = Budget(length=16 * KIB, reject_excess=True)
 """A public key or a certificate."""
 # A netproxy reports at most a few lines per port, network, service and task.
 LINES = Budget(length=8 * KIB, items=10_000)
-DEFAULT = Budget(length=8 * KIB, items=1000, is_exact=True)
+DEFAULT = Budget(length=8 * KIB, items=1000, reject_excess=True)
 """The fallback for fields not listed below. `test_worker_fields.py` fails if a field uses it."""
 
 # The transport's limit. The statuses and metrics of a large node can come close to it.
@@ -134,21 +134,21 @@ FIELD_BUDGETS: Mapping[str, Mapping[str, Budget]] = {
     "LocateImageRequest": {"digest": WORD},
     "LocatePulledRequest": {"digest": WORD},
     # Never truncated: the node would delete any image that is missing from the response.
-    "ImageNeedsRequest": {"references": Budget(length=8 * KIB, items=100_000, is_exact=True)},
+    "ImageNeedsRequest": {"references": Budget(length=8 * KIB, items=100_000, reject_excess=True)},
     "ImageReport": {"digest": WORD, "problem": TEXT},
     # Agents send up to 60 at a time.
     "HistoryReport": {"moments": Budget(items=120)},
-    "Moment": {"readings": Budget(items=REPORT_READINGS_LIMIT, total=REPORT_READINGS_LIMIT)},
+    "Moment": {"readings": Budget(items=REPORT_SAMPLES_LIMIT, total=REPORT_SAMPLES_LIMIT)},
     "Reading": {"values": Budget(items=32), "service": WORD, "name": WORD},
     "ExecHeader": _HEADER,
     "ExecOutput": {
         # A chunk of a file or backup, or a task's entire process list.
-        "data": Budget(length=_LARGE, is_exact=True),
+        "data": Budget(length=_LARGE, reject_excess=True),
         "problem": TEXT,
     },
     "PushOutput": {
-        "blobs": Budget(items=20_000, is_exact=True),
-        "layers": Budget(items=20_000, is_exact=True),
+        "blobs": Budget(items=20_000, reject_excess=True),
+        "layers": Budget(items=20_000, reject_excess=True),
         "image": WORD,
         "node": WORD,
         "problem": TEXT,
@@ -177,7 +177,7 @@ FIELD_BUDGETS: Mapping[str, Mapping[str, Budget]] = {
     },
     "Probe": {"task_id": WORD, "node_id": WORD, "address": WORD, "error": TEXT},
     "ReadBlobRequest": {"image": WORD, "digest": WORD, "repository": WORD, "login": WORD},
-    "BlobData": {"data": Budget(length=2 * MIB, is_exact=True)},
+    "BlobData": {"data": Budget(length=2 * MIB, reject_excess=True)},
 }
 """Budgets by message and field wire name. Numbers, booleans and enums need no entry."""
 
@@ -195,7 +195,7 @@ class _Usage:
     `total`.
     """
 
-    cut: set[str] = field(default_factory=set)
+    truncated: set[str] = field(default_factory=set)
     items: dict[str, int] = field(default_factory=dict)
 
 
@@ -227,7 +227,7 @@ def limit_decoder(kind: type[Struct], decode: Callable[[bytes], Any]) -> Callabl
             )
         usage = _Usage()
         message = fit(decode(data), usage)
-        if truncated := usage.cut:
+        if truncated := usage.truncated:
             caller = current_caller.get()
             sender = "unknown" if caller is None else caller.identity.name
             _log.warning(
@@ -245,7 +245,7 @@ def _compile_struct(kind: type[Struct]) -> _Fit:
     for member in msgspec.structs.fields(kind):
         budget = budgets.get(member.encode_name, DEFAULT)
         if fit := _compile(member.type, budget, f"{get_wire_name(kind)}.{member.encode_name}"):
-            length = budget.length if bare(member.type) in (str, bytes) else 0
+            length = budget.length if unwrap_type(member.type) in (str, bytes) else 0
             fields.append((member.name, length, fit))
 
     def fit_struct(message: Any, usage: _Usage) -> Any:
@@ -262,14 +262,14 @@ def _compile_struct(kind: type[Struct]) -> _Fit:
 
 def _compile(annotation: Any, budget: Budget, name: str) -> _Fit | None:
     """Return a function that fits values of a type into a budget, or None for fixed-size types."""
-    annotation = bare(annotation)
+    annotation = unwrap_type(annotation)
 
     def truncate(value: Any, limit: int, usage: _Usage) -> Any:
         if len(value) <= limit:
             return value
-        if budget.is_exact:
+        if budget.reject_excess:
             raise Rejected(f"{name}: length {len(value)} exceeds the limit of {limit}")
-        usage.cut.add(name)
+        usage.truncated.add(name)
         return value[:limit]
 
     if annotation in (str, bytes):
@@ -293,6 +293,6 @@ def _compile(annotation: Any, budget: Budget, name: str) -> _Fit | None:
         if fit_item is None or (strings and max(map(len, strings(values)), default=0) <= length):
             return values
         fitted = [fit_item(value, usage) for value in values]
-        return tuple(fitted) if usage.cut else values
+        return tuple(fitted) if usage.truncated else values
 
     return fit_tuple

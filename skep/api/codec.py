@@ -18,13 +18,13 @@ import msgspec
 
 from skep.api.budgets import get_message_budget, limit_decoder
 from skep.domain.base import Struct, decoder, get_wire_fields, get_wire_name
-from skep.domain.base import bare as bare
+from skep.domain.base import unwrap_type as unwrap_type
 from skep.errors import Rejected
 
 S = TypeVar("S", bound=Struct)
 
 _decoders: dict[type, Callable[[bytes], Any]] = {}
-_UNREADABLE = (msgspec.DecodeError, UnicodeDecodeError, RecursionError)
+_DECODE_ERRORS = (msgspec.DecodeError, UnicodeDecodeError, RecursionError)
 # Locating the invalid field decodes every item separately and bypasses the collection budgets, so
 # it is only done for small messages.
 _EXPLAINED_BYTES = 16 * 1024
@@ -35,16 +35,16 @@ _LIMIT = 1 << 63
 _may_be_too_large = re.compile(rb"\xcf[\x80-\xff](?<=[a-z]..)", re.DOTALL).search
 
 
-def encode(of: Struct) -> bytes:
+def encode(message: Struct) -> bytes:
     """Encode an object as MessagePack.
 
     Raises:
         Rejected: A field holds a value that cannot be encoded. The error names the field.
     """
     try:
-        return msgspec.msgpack.encode(of)
+        return msgspec.msgpack.encode(message)
     except (OverflowError, UnicodeEncodeError):
-        _check(of)
+        _validate_encodable(message)
         raise
 
 
@@ -61,21 +61,21 @@ def decode(kind: type[S], data: bytes) -> S:
         read = _decoders[kind] = limit_decoder(kind, decoder(kind))
     try:
         message: S = read(data)
-    except _UNREADABLE as error:
+    except _DECODE_ERRORS as error:
         if len(data) > _EXPLAINED_BYTES and get_message_budget(kind) is not None:
             raise Rejected(f"invalid {get_wire_name(kind)}: {str(error)[:_ERROR_LIMIT]}") from None
-        field_error = _refusal(kind, data, error)
+        field_error = _locate_error(kind, data, error)
         raise (
             field_error
             if field_error.field
             else Rejected(f"invalid {get_wire_name(kind)}: {field_error}")
         ) from None
     if _may_be_too_large(data) and _has_large_integer(message):
-        _check(message)
+        _validate_encodable(message)
     return message
 
 
-def inside(name: str, error: Rejected) -> Rejected:
+def prefix_field_path(name: str, error: Rejected) -> Rejected:
     """Return a copy of `error` with the parent field `name` prepended to its field path."""
     if not error.field:
         return Rejected(f"{name}: {error}", field=name)
@@ -104,54 +104,58 @@ def _has_large_integer(message: Struct) -> bool:
     return False
 
 
-def _check(of: Any) -> None:
+def _validate_encodable(value: Any) -> None:
     """Raise Rejected for the first value that cannot be encoded."""
     parts: Iterable[tuple[str, Any]] = ()
-    match of:
-        case int() if not -_LIMIT <= of < _LIMIT:
-            raise Rejected(f"{of} does not fit in a signed 64-bit integer")
+    match value:
+        case int() if not -_LIMIT <= value < _LIMIT:
+            raise Rejected(f"{value} does not fit in a signed 64-bit integer")
         case str():
             try:
-                of.encode()
+                value.encode()
             except UnicodeEncodeError as error:
                 # A lone surrogate, such as Python produces for an undecodable command-line
                 # argument.
                 raise Rejected(str(error)) from None
         case Struct():
-            parts = ((name, getattr(of, attribute)) for attribute, name in get_wire_fields(of))
+            parts = (
+                (name, getattr(value, attribute)) for attribute, name in get_wire_fields(value)
+            )
         # Skip float tuples: every float is valid, and a time series message has thousands.
-        case tuple() if not (of and type(of[0]) is float):
-            parts = ((f"[{index}]", item) for index, item in enumerate(of))
+        case tuple() if not (value and type(value[0]) is float):
+            parts = ((f"[{index}]", item) for index, item in enumerate(value))
     for name, part in parts:
         try:
-            _check(part)
+            _validate_encodable(part)
         except Rejected as error:
-            raise inside(name, error) from None
+            raise prefix_field_path(name, error) from None
 
 
-def _refusal(of: Any, data: bytes | msgspec.Raw, error: Exception) -> Rejected:
+def _locate_error(annotation: Any, data: bytes | msgspec.Raw, error: Exception) -> Rejected:
     """Return an error that names the innermost invalid field of `data`, given msgspec's `error`."""
-    for name, kind, part in _parts(of, data):
+    for name, kind, part in _iter_parts(annotation, data):
         if part is None:
             return Rejected(f"{name}: required field is missing", field=name)
         try:
             msgspec.msgpack.decode(part, type=kind)
-        except _UNREADABLE as inner:
-            return inside(name, _refusal(kind, part, inner))
+        except _DECODE_ERRORS as inner:
+            return prefix_field_path(name, _locate_error(kind, part, inner))
     return Rejected(str(error).partition(" - at ")[0])
 
 
-def _parts(of: Any, data: bytes | msgspec.Raw) -> Iterator[tuple[str, Any, msgspec.Raw | None]]:
+def _iter_parts(
+    annotation: Any, data: bytes | msgspec.Raw
+) -> Iterator[tuple[str, Any, msgspec.Raw | None]]:
     """Yield the name, type and raw data of each field or item. A missing required field has
     None.
     """
-    of = bare(of)
-    with contextlib.suppress(*_UNREADABLE):
-        if typing.get_origin(of) is tuple:
+    annotation = unwrap_type(annotation)
+    with contextlib.suppress(*_DECODE_ERRORS):
+        if typing.get_origin(annotation) is tuple:
             for index, part in enumerate(msgspec.msgpack.decode(data, type=list[msgspec.Raw])):
-                yield f"[{index}]", typing.get_args(of)[0], part
-        elif issubclass(of, Struct):
+                yield f"[{index}]", typing.get_args(annotation)[0], part
+        elif issubclass(annotation, Struct):
             raw_fields = msgspec.msgpack.decode(data, type=dict[str, msgspec.Raw])
-            for field in msgspec.structs.fields(of):
+            for field in msgspec.structs.fields(annotation):
                 if field.required or field.encode_name in raw_fields:
                     yield field.encode_name, field.type, raw_fields.get(field.encode_name)

@@ -24,7 +24,7 @@ from google.protobuf.descriptor_pb2 import (
 )
 from google.protobuf.message import Message
 
-from skep.api.codec import bare
+from skep.api.codec import unwrap_type
 from skep.api.methods import METHODS, SERVICES, Streamed
 from skep.domain.base import Pairs, Struct, get_wire_name
 
@@ -63,7 +63,7 @@ class Field(NamedTuple):
     is_required: bool
     """Whether a message that lacks this field is rejected."""
     label: Label
-    of: type
+    value_type: type
     """Type of a single value."""
     attribute: str
     """Attribute name in Python."""
@@ -74,7 +74,7 @@ def fields(kind: type[Struct]) -> tuple[Field, ...]:
     """Return the protobuf fields of a type."""
     numbered = zip(_numbers(kind), msgspec.structs.fields(kind), strict=False)
     return tuple(
-        Field(field.encode_name, number, field.required, *_kind(field), field.name)
+        Field(field.encode_name, number, field.required, *_label_and_type(field), field.name)
         for number, field in numbered
     )
 
@@ -84,31 +84,33 @@ def _numbers(kind: type) -> Iterator[int]:
     return (number for number in itertools.count(1) if number not in removed)
 
 
-def _kind(field: msgspec.structs.FieldInfo) -> tuple[Label, type]:
-    value_type = bare(field.type)
+def _label_and_type(field: msgspec.structs.FieldInfo) -> tuple[Label, type]:
+    value_type = unwrap_type(field.type)
     if value_type == Pairs:
         return Label.MAP, str
     if typing.get_origin(value_type) is tuple:
-        return Label.REPEATED, bare(typing.get_args(value_type)[0])
+        return Label.REPEATED, unwrap_type(typing.get_args(value_type)[0])
     # If the default is not zero, an explicit zero must be distinguishable from an absent field.
     has_default = not field.required and (field.default is None or bool(field.default))
     return Label.OPTIONAL if has_default and value_type in SCALARS else Label.NONE, value_type
 
 
-def enum_numbers(of: type[enum.Enum]) -> dict[Any, int]:
+def enum_numbers(enum_type: type[enum.Enum]) -> dict[Any, int]:
     """Return the protobuf number of each enum member. Zero is reserved for an absent field."""
-    return {member: number for number, member in zip(_numbers(of), of, strict=False)}
+    return {member: number for number, member in zip(_numbers(enum_type), enum_type, strict=False)}
 
 
-def enum_values(of: type[enum.Enum]) -> dict[str, int]:
+def enum_values(enum_type: type[enum.Enum]) -> dict[str, int]:
     """Return the enum's numbers keyed by protobuf name, such as "NODE_STATE_READY"."""
-    prefix = re.sub(r"(?<!^)(?=[A-Z])", "_", get_wire_name(of)).upper()
-    numbers = {f"{prefix}_{member.name}": number for member, number in enum_numbers(of).items()}
+    prefix = re.sub(r"(?<!^)(?=[A-Z])", "_", get_wire_name(enum_type)).upper()
+    numbers = {
+        f"{prefix}_{member.name}": number for member, number in enum_numbers(enum_type).items()
+    }
     return {f"{prefix}_UNSPECIFIED": 0} | numbers
 
 
 @functools.cache
-def described() -> tuple[type[Struct] | type[enum.Enum], ...]:
+def api_types() -> tuple[type[Struct] | type[enum.Enum], ...]:
     """Return every struct and enum type that is reachable from an API method."""
     types: dict[type[Struct] | type[enum.Enum], None] = {}
 
@@ -116,11 +118,11 @@ def described() -> tuple[type[Struct] | type[enum.Enum], ...]:
         if kind not in types and kind not in SCALARS:
             types[kind] = None
             for field in fields(kind) if issubclass(kind, Struct) else ():
-                add(field.of)
+                add(field.value_type)
 
     for method in METHODS.values():
         add(method.request)
-        add(method.answer)
+        add(method.response)
     return tuple(types)
 
 
@@ -129,7 +131,7 @@ def message_type(kind: type[Struct]) -> type[Message]:
     """Return the protobuf message class for a type. Raise LookupError if the API does not use
     it.
     """
-    if kind not in described():
+    if kind not in api_types():
         raise LookupError(
             f"{get_wire_name(kind)} has no protobuf message: no method in skep.api.methods uses it"
         )
@@ -142,7 +144,7 @@ def message_type(kind: type[Struct]) -> type[Message]:
 def pool() -> descriptor_pool.DescriptorPool:
     """Return a descriptor pool that contains all messages and services."""
     file = FileDescriptorProto(name="skep/v1/skep.proto", package=PACKAGE, syntax="proto3")
-    for kind in described():
+    for kind in api_types():
         if issubclass(kind, Struct):
             _describe(kind, file.message_type.add(name=get_wire_name(kind)))
         else:
@@ -155,7 +157,7 @@ def pool() -> descriptor_pool.DescriptorPool:
             method_protos.add(
                 name=name,
                 input_type=_full_name(method.request),
-                output_type=_full_name(method.answer),
+                output_type=_full_name(method.response),
                 client_streaming=Streamed.REQUESTS in method.streamed,
                 server_streaming=Streamed.RESPONSES in method.streamed,
             )
@@ -179,11 +181,15 @@ def _describe(kind: type[Struct], message: DescriptorProto) -> None:
                     name=name, number=number, type=proto.TYPE_STRING, label=proto.LABEL_OPTIONAL
                 )
             proto.type, proto.type_name = proto.TYPE_MESSAGE, f"{_full_name(kind)}.{entry.name}"
-        elif field.of in SCALARS:
-            proto.type = FieldDescriptorProto.Type.Value(f"TYPE_{SCALARS[field.of].upper()}")
+        elif field.value_type in SCALARS:
+            proto.type = FieldDescriptorProto.Type.Value(
+                f"TYPE_{SCALARS[field.value_type].upper()}"
+            )
         else:
-            proto.type = proto.TYPE_MESSAGE if issubclass(field.of, Struct) else proto.TYPE_ENUM
-            proto.type_name = _full_name(field.of)
+            proto.type = (
+                proto.TYPE_MESSAGE if issubclass(field.value_type, Struct) else proto.TYPE_ENUM
+            )
+            proto.type_name = _full_name(field.value_type)
         if field.label is Label.OPTIONAL:
             proto.proto3_optional, proto.oneof_index = True, len(message.oneof_decl)
             message.oneof_decl.add(name=f"_{field.name}")

@@ -56,7 +56,7 @@ class Method(NamedTuple):
     """The request and response types of a method."""
 
     request: type[Struct]
-    answer: type[Struct]
+    response: type[Struct]
     streamed: Streamed = Streamed.NONE
 
 
@@ -125,7 +125,7 @@ SERVICES: Mapping[str, Mapping[str, Method]] = {
         "AddManager": Method(managers.AddManagerRequest, managers.ManagersChanged),
         "RemoveManager": Method(managers.RemoveManagerRequest, managers.ManagersChanged),
         "TransferLeadership": Method(managers.TransferLeadershipRequest, managers.ManagersChanged),
-        "Calls": Method(calls.CallBatch, calls.AnswerBatch, Streamed.BOTH),
+        "Calls": Method(calls.CallBatch, calls.ResponseBatch, Streamed.BOTH),
         "Watch": Method(control.WatchRequest, control.WatchEvent, Streamed.RESPONSES),
         "Logs": Method(logs.LogsRequest, logs.LogEvent, Streamed.RESPONSES),
         "Backup": Method(managers.BackupRequest, managers.BackupPart, Streamed.RESPONSES),
@@ -134,20 +134,20 @@ SERVICES: Mapping[str, Mapping[str, Method]] = {
         "Report": Method(managers.ManagerReport, managers.ManagerReportResponse),
         "Diagnose": Method(control.DiagnoseNetworkRequest, control.DiagnoseNetworkResponse),
         "FollowHistory": Method(history.FollowHistoryRequest, history.FollowHistoryResponse),
-        "Figures": Method(managers.FiguresRequest, managers.ManagerFigures),
+        "Figures": Method(managers.ManagerMetricsRequest, managers.ManagerMetrics),
     },
     "People": {
         "CreateUser": Method(people.CreateUserRequest, people.UserCertificate),
         "ListUsers": Method(people.ListUsersRequest, people.ListUsersResponse),
-        "GetRights": Method(people.GetRightsRequest, people.Rights),
+        "GetRights": Method(people.GetPermissionsRequest, people.Permissions),
         "SetQuota": Method(people.SetQuotaRequest, people.User),
         "RotateUser": Method(people.RotateUserRequest, people.UserCertificate),
         "RenewUser": Method(people.RenewUserRequest, people.UserCertificate),
         "RemoveUser": Method(control.RemoveRequest, control.RemoveResponse),
         "ListAudit": Method(people.ListAuditRequest, people.ListAuditResponse),
-        "CreatePageLink": Method(people.CreatePageLinkRequest, people.PageLink),
+        "CreatePageLink": Method(people.CreateLoginLinkRequest, people.LoginLink),
         "ReportAudit": Method(people.AuditReport, people.AuditReportResponse),
-        "UsePageLink": Method(people.UsePageLinkRequest, people.PageLogin),
+        "UsePageLink": Method(people.UseLoginLinkRequest, people.WebLogin),
     },
     "Identity": {
         "Join": Method(joining.JoinRequest, joining.JoinResponse),
@@ -183,11 +183,11 @@ SERVICES: Mapping[str, Mapping[str, Method]] = {
         "Read": Method(images.ReadBlobRequest, images.BlobData, Streamed.RESPONSES),
     },
     "ExecutionWorkers": {
-        "RunExec": Method(execution.ExecAnswer, execution.ExecMessage, Streamed.BOTH),
+        "RunExec": Method(execution.ExecWorkerMessage, execution.ExecMessage, Streamed.BOTH),
     },
     "Workers": {
         "Session": Method(session.WorkerMessage, session.LeaderMessage, Streamed.BOTH),
-        "PublishLogs": Method(session.LogMessage, session.LogAnswer, Streamed.BOTH),
+        "PublishLogs": Method(session.LogMessage, session.PublishLogsResponse, Streamed.BOTH),
     },
     "Endpoints": {
         "Follow": Method(endpoints.NetproxyMessage, endpoints.EndpointUpdate, Streamed.BOTH),

@@ -13,7 +13,7 @@ from typing import Any, TypeVar
 
 from google.protobuf.message import DecodeError, Message
 
-from skep.api.codec import inside
+from skep.api.codec import prefix_field_path
 from skep.api.descriptors import Label, enum_numbers, fields, message_type
 from skep.domain.base import Pairs, Struct, get_wire_name
 from skep.errors import Rejected
@@ -21,11 +21,11 @@ from skep.errors import Rejected
 S = TypeVar("S", bound=Struct)
 
 
-def encode(of: Struct) -> bytes:
+def encode(struct: Struct) -> bytes:
     """Encode an object as protobuf. Raise Rejected, naming the field, if a value is out of
     range.
     """
-    return to_wire(of).SerializeToString()
+    return to_wire(struct).SerializeToString()
 
 
 def decode(kind: type[S], data: bytes) -> S:
@@ -38,10 +38,10 @@ def decode(kind: type[S], data: bytes) -> S:
     return from_wire(kind, message)
 
 
-def to_wire(of: Struct) -> Message:
+def to_wire(struct: Struct) -> Message:
     """Convert an object to a protobuf message."""
-    message = message_type(type(of))()
-    _fill(of, message)
+    message = message_type(type(struct))()
+    _fill(struct, message)
     return message
 
 
@@ -50,26 +50,26 @@ def from_wire(kind: type[S], message: Message) -> S:
     invalid.
     """
     values = {}
-    for name, attribute, is_required, has_presence, read, _ in _parts(kind):
+    for name, attribute, is_required, has_presence, read, _ in _field_converters(kind):
         if has_presence and not message.HasField(name):
             if is_required:
-                raise _absent(name)
+                raise _missing_field_error(name)
             continue
         value = getattr(message, name)
         if read is not None:
             try:
                 value = read(value)
             except Rejected as error:
-                raise inside(name, error) from None
+                raise prefix_field_path(name, error) from None
             if value is _ABSENT:
                 if is_required:
-                    raise _absent(name)
+                    raise _missing_field_error(name)
                 continue
         values[attribute] = value
     return kind(**values)
 
 
-def _absent(name: str) -> Rejected:
+def _missing_field_error(name: str) -> Rejected:
     return Rejected(f"{name}: required field is missing", field=name)
 
 
@@ -84,7 +84,7 @@ _Read = Callable[[Any], Any]
 _Write = Callable[[Any, Message, str], None]
 
 
-class _Part(typing.NamedTuple):
+class _FieldConverter(typing.NamedTuple):
     """The converters for one field. `read` and `write` are None for scalars, which need none."""
 
     name: str
@@ -95,9 +95,9 @@ class _Part(typing.NamedTuple):
     write: _Write | None
 
 
-def _fill(of: Struct, message: Message) -> None:
-    for name, attribute, _, has_presence, _, write in _parts(type(of)):
-        value = getattr(of, attribute)
+def _fill(struct: Struct, message: Message) -> None:
+    for name, attribute, _, has_presence, _, write in _field_converters(type(struct)):
+        value = getattr(struct, attribute)
         # A field without presence already defaults to its zero value.
         if value is None or not (value or has_presence):
             continue
@@ -107,44 +107,44 @@ def _fill(of: Struct, message: Message) -> None:
             else:
                 write(value, message, name)
         except Rejected as error:
-            raise inside(name, error) from None
+            raise prefix_field_path(name, error) from None
         except ValueError as error:
             # A lone surrogate from an undecodable argument, or an integer beyond 64 bits.
             raise Rejected(f"{name}: {error}", field=name) from None
 
 
 @functools.cache
-def _parts(kind: type[Struct]) -> tuple[_Part, ...]:
+def _field_converters(kind: type[Struct]) -> tuple[_FieldConverter, ...]:
     descriptor = message_type(kind).DESCRIPTOR
     return tuple(
-        _Part(
+        _FieldConverter(
             field.name,
             field.attribute,
             field.is_required,
             bool(descriptor.fields_by_name[field.name].has_presence),
-            *_converter(field.label, field.of),
+            *_converter(field.label, field.value_type),
         )
         for field in fields(kind)
     )
 
 
-def _converter(label: Label, of: Any) -> tuple[_Read | None, _Write | None]:
+def _converter(label: Label, value_type: Any) -> tuple[_Read | None, _Write | None]:
     if label is Label.MAP:
         return _read_pairs, _write_pairs
     if label is Label.REPEATED:
-        return _repeated(of)
-    if issubclass(of, enum.Enum):
-        by_member = enum_numbers(of)
+        return _repeated(value_type)
+    if issubclass(value_type, enum.Enum):
+        by_member = enum_numbers(value_type)
         by_number = {number: member for member, number in by_member.items()} | {0: _ABSENT}
 
         def read_enum(value: int) -> Any:
             if value not in by_number:
-                raise Rejected(f"unknown {get_wire_name(of)} value {value}")
+                raise Rejected(f"unknown {get_wire_name(value_type)} value {value}")
             return by_number[value]
 
         return read_enum, lambda value, message, name: setattr(message, name, by_member[value])
-    if issubclass(of, Struct):
-        return functools.partial(from_wire, of), _write_message
+    if issubclass(value_type, Struct):
+        return functools.partial(from_wire, value_type), _write_message
     return None, None
 
 
@@ -162,9 +162,9 @@ def _write_message(value: Struct, message: Message, name: str) -> None:
     _fill(value, part)
 
 
-def _repeated(of: Any) -> tuple[_Read, _Write]:
-    if isinstance(of, type) and issubclass(of, Struct):
-        kind: type[Struct] = of
+def _repeated(item_type: Any) -> tuple[_Read, _Write]:
+    if isinstance(item_type, type) and issubclass(item_type, Struct):
+        kind: type[Struct] = item_type
 
         def read(values: Any) -> tuple[Any, ...]:
             items = []
@@ -172,7 +172,7 @@ def _repeated(of: Any) -> tuple[_Read, _Write]:
                 try:
                     items.append(from_wire(kind, value))
                 except Rejected as error:
-                    raise inside(f"[{len(items)}]", error) from None
+                    raise prefix_field_path(f"[{len(items)}]", error) from None
             return tuple(items)
 
         def write(values: tuple[Struct, ...], message: Message, name: str) -> None:
@@ -181,8 +181,8 @@ def _repeated(of: Any) -> tuple[_Read, _Write]:
                 try:
                     _fill(value, container.add())
                 except Rejected as error:
-                    raise inside(f"[{index}]", error) from None
+                    raise prefix_field_path(f"[{index}]", error) from None
 
         return read, write
-    assert of in (str, int, float), of
+    assert item_type in (str, int, float), item_type
     return tuple, lambda values, message, name: getattr(message, name).extend(values)

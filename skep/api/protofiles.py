@@ -21,7 +21,7 @@ from skep.api.descriptors import (
     REMOVED,
     SCALARS,
     Label,
-    described,
+    api_types,
     enum_numbers,
     enum_values,
     fields,
@@ -29,7 +29,7 @@ from skep.api.descriptors import (
 from skep.api.methods import SERVICES, Streamed
 from skep.domain.base import Struct, get_wire_fields, get_wire_name
 
-FOLDER = Path(__file__).parents[2] / "proto" / "skep" / "v1"
+PROTO_DIR = Path(__file__).parents[2] / "proto" / "skep" / "v1"
 
 OBJECTS = "objects"
 _REMOVED = "a removed field"
@@ -121,24 +121,26 @@ COMMENTS = {
 }
 
 
-def texts() -> dict[str, str]:
+def render_files() -> dict[str, str]:
     """Return the content of each .proto file, keyed by file name."""
-    return {f"{file}.proto": _text(file, description) for file, (description, _) in FILES.items()}
+    return {
+        f"{file}.proto": _render_file(file, description) for file, (description, _) in FILES.items()
+    }
 
 
-def _text(file: str, about: str) -> str:
-    kinds = [kind for kind in described() if _file_of(kind) == file]
+def _render_file(file: str, description: str) -> str:
+    kinds = [kind for kind in api_types() if _file_of(kind) == file]
     services = {
         name: methods for name, methods in SERVICES.items() if file_of_service(name) == file
     }
-    parts = [part.of for kind in kinds if issubclass(kind, Struct) for part in fields(kind)]
+    parts = [part.value_type for kind in kinds if issubclass(kind, Struct) for part in fields(kind)]
     parts += [
         kind for methods in services.values() for method in methods.values() for kind in method[:2]
     ]
     imports = {_file_of(part) for part in parts if part not in SCALARS} - {file}
-    head = f'{_comment(about)}syntax = "proto3";\n\npackage {PACKAGE};\n'
+    head = f'{_comment(description)}syntax = "proto3";\n\npackage {PACKAGE};\n'
     lines = "".join(f'import "skep/v1/{name}.proto";\n' for name in sorted(imports))
-    blocks = [head, lines, *map(_definition, kinds), *map(_service, services)]
+    blocks = [head, lines, *map(_render_type, kinds), *map(_render_service, services)]
     return "\n".join(filter(None, blocks))
 
 
@@ -154,7 +156,7 @@ def _file_of(kind: type) -> str:
     return next((file for file, (_, modules) in FILES.items() if module in modules), OBJECTS)
 
 
-def _definition(kind: type[Struct] | type[enum.Enum]) -> str:
+def _render_type(kind: type[Struct] | type[enum.Enum]) -> str:
     lines = []
     if removed := REMOVED.get(get_wire_name(kind)):
         lines.append(f"reserved {', '.join(map(str, removed))};")
@@ -200,13 +202,13 @@ def _read_field_docstrings(module: str) -> dict[tuple[str, str], str]:
 
 def _with_wire_names(text: str, kind: type) -> str:
     """Replace the quoted Python names of API types, and of the fields of `kind`, by wire names."""
-    names = {api_type.__name__: get_wire_name(api_type) for api_type in described()}
+    names = {api_type.__name__: get_wire_name(api_type) for api_type in api_types()}
     if issubclass(kind, Struct):
         names.update(get_wire_fields(kind))
     return re.sub(r"(?<=`)\w+(?=[`.])", lambda match: names.get(match[0], match[0]), text)
 
 
-def _service(service: str) -> str:
+def _render_service(service: str) -> str:
     lines = []
     for name, (request, response, streamed) in SERVICES[service].items():
         sent = "stream " if Streamed.REQUESTS in streamed else ""
@@ -217,9 +219,9 @@ def _service(service: str) -> str:
     return _block(f"service {service}", COMMENTS.get(service, ""), lines)
 
 
-def _block(title: str, about: str, lines: list[str]) -> str:
+def _block(title: str, description: str, lines: list[str]) -> str:
     body = textwrap.indent("".join(f"{line}\n" for line in lines), "  ")
-    return f"{_comment(about)}{title} {{{body and chr(10)}{body}}}\n"
+    return f"{_comment(description)}{title} {{{body and chr(10)}{body}}}\n"
 
 
 def _comment(text: str, width: int = 100) -> str:
@@ -228,7 +230,7 @@ def _comment(text: str, width: int = 100) -> str:
     return "".join(f"// {line}".rstrip() + "\n" for line in lines)
 
 
-def numbers(text: str) -> dict[tuple[str, int], str]:
+def parse_field_numbers(text: str) -> dict[tuple[str, int], str]:
     """Return the definition of each field and enum number in the given .proto source.
 
     The request and response types of each method are included as numbers 2 and 3.
@@ -247,9 +249,9 @@ def numbers(text: str) -> dict[tuple[str, int], str]:
     return definitions
 
 
-def moved(before: str, now: str) -> list[str]:
+def find_breaking_changes(before: str, after: str) -> list[str]:
     """Return a description of each field number whose definition would change."""
-    old, new = numbers(before), numbers(now)
+    old, new = parse_field_numbers(before), parse_field_numbers(after)
     names = {kind: kind for kind, _ in new}
     # Type names are not sent over the wire, so match renamed types by where they are used.
     for key, meaning in old.items():
@@ -271,9 +273,9 @@ def moved(before: str, now: str) -> list[str]:
 
 def main() -> None:
     """Write the .proto files, unless a field number would change."""
-    files = texts()
-    before = "".join(path.read_text() for path in sorted(FOLDER.glob("*.proto")))
-    if changes := moved(before, "".join(files.values())):
+    files = render_files()
+    before = "".join(path.read_text() for path in sorted(PROTO_DIR.glob("*.proto")))
+    if changes := find_breaking_changes(before, "".join(files.values())):
         sys.exit(
             "\n".join(changes)
             + (
@@ -283,7 +285,7 @@ def main() -> None:
             )
         )
     for name, text in files.items():
-        (FOLDER / name).write_text(text)
+        (PROTO_DIR / name).write_text(text)
 
 
 if __name__ == "__main__":

@@ -22,12 +22,12 @@ CONFIG_TYPE = "application/vnd.docker.container.image.v1+json"
 LAYER_TYPE = "application/vnd.docker.image.rootfs.diff.tar.gzip"
 MANIFEST_TYPE = "application/vnd.docker.distribution.manifest.v2+json"
 _BLOBS = "blobs/sha256/"
-_PIECE_BYTES = 1 << 20
+_CHUNK_BYTES = 1 << 20
 # Larger files are spooled to disk.
 _MEMORY_BYTES = 1 << 20
 
 
-class BrokenArchive(Exception):
+class IncompleteArchiveError(Exception):
     """The archive does not contain a complete image."""
 
 
@@ -42,7 +42,7 @@ class SavedImage(NamedTuple):
     """Contents of the layers that were not skipped, by digest."""
 
 
-def read(stream: IO[bytes], unwanted: Collection[str]) -> SavedImage:
+def read(stream: IO[bytes], skip: Collection[str]) -> SavedImage:
     """Read an image from an archive.
 
     Args:
@@ -58,10 +58,12 @@ def read(stream: IO[bytes], unwanted: Collection[str]) -> SavedImage:
     files: dict[str, IO[bytes]] = {}
     image: SavedImage | None = None
     try:
-        links = _unpack(stream, unwanted, files)
-        image = _image(files, links, unwanted)
+        links = _unpack(stream, skip, files)
+        image = _parse_image(files, links, skip)
     except tarfile.TarError as error:
-        raise BrokenArchive(f"the image archive from the engine is truncated: {error}") from None
+        raise IncompleteArchiveError(
+            f"the image archive from the engine is truncated: {error}"
+        ) from None
     finally:
         returned_files = () if image is None else image.files.values()
         for file in files.values():
@@ -71,7 +73,7 @@ def read(stream: IO[bytes], unwanted: Collection[str]) -> SavedImage:
 
 
 def _unpack(
-    stream: IO[bytes], unwanted: Collection[str], files: dict[str, IO[bytes]]
+    stream: IO[bytes], skip: Collection[str], files: dict[str, IO[bytes]]
 ) -> dict[str, str]:
     """Extract the archive's files into `files` and return its symbolic links."""
     links: dict[str, str] = {}
@@ -81,18 +83,18 @@ def _unpack(
                 # A layer that occurs twice in the image.
                 directory = posixpath.dirname(member.name)
                 links[member.name] = posixpath.normpath(f"{directory}/{member.linkname}")
-            elif member.isreg() and _named(member.name) not in unwanted:
+            elif member.isreg() and _digest_from_path(member.name) not in skip:
                 content = tar.extractfile(member)
                 assert content is not None
-                digest, file = _kept(content)
-                if digest in unwanted:
+                digest, file = _spool(content)
+                if digest in skip:
                     file.close()
                 else:
                     files[member.name] = file
     return links
 
 
-def manifest(config: Blob, layers: Sequence[Blob]) -> bytes:
+def build_manifest(config: Blob, layers: Sequence[Blob]) -> bytes:
     """Return an image manifest that is byte for byte what Docker writes.
 
     This gives an image the same digest regardless of how it is pushed.
@@ -107,28 +109,28 @@ def manifest(config: Blob, layers: Sequence[Blob]) -> bytes:
     ).encode()
 
 
-def _named(path: str) -> str:
+def _digest_from_path(path: str) -> str:
     """Return the digest in a file's name, or "" if there is none."""
     return f"sha256:{path.removeprefix(_BLOBS)}" if path.startswith(_BLOBS) else ""
 
 
-def _kept(content: IO[bytes]) -> tuple[str, IO[bytes]]:
+def _spool(content: IO[bytes]) -> tuple[str, IO[bytes]]:
     file = tempfile.SpooledTemporaryFile(_MEMORY_BYTES)  # noqa: SIM115 - the caller closes it
     hasher = hashlib.sha256()
-    while data := content.read(_PIECE_BYTES):
+    while data := content.read(_CHUNK_BYTES):
         hasher.update(data)
         file.write(data)
     file.seek(0)
     return f"sha256:{hasher.hexdigest()}", file
 
 
-def _image(
-    files: Mapping[str, IO[bytes]], links: Mapping[str, str], unwanted: Collection[str]
+def _parse_image(
+    files: Mapping[str, IO[bytes]], links: Mapping[str, str], skip: Collection[str]
 ) -> SavedImage:
     def get_file(path: str) -> IO[bytes]:
         found = files.get(links.get(path, path))
         if found is None:
-            raise BrokenArchive(
+            raise IncompleteArchiveError(
                 f"the image archive from the engine is missing {path}; rebuild the image"
             )
         return found
@@ -139,7 +141,7 @@ def _image(
     layer_paths = {
         digest: path
         for digest, path in zip(layers, entry["Layers"], strict=True)
-        if digest not in unwanted
+        if digest not in skip
     }
     return SavedImage(
         config, layers, {digest: get_file(path) for digest, path in layer_paths.items()}

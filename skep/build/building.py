@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from skep.build.engine import PODMAN, Engine, watched
+from skep.build.engine import PODMAN, Engine, run_builder
 from skep.build.reporting import Reporter
 from skep.client.adapters.project import BUILDER_FILES, GIT
 from skep.errors import ErrorKind, OperationError
@@ -31,7 +31,14 @@ _OPTIONS = {
     "ssh": "--ssh",
 }
 _SWITCHES = {"no_cache": "--no-cache", "pull": "--pull"}
-_APART = {"context", "dockerfile", "dockerfile_inline", "platforms", "extra_hosts", "secrets"}
+_SPECIAL_KEYS = {
+    "context",
+    "dockerfile",
+    "dockerfile_inline",
+    "platforms",
+    "extra_hosts",
+    "secrets",
+}
 
 
 def local_name(build: ImageBuild, stack: str) -> str:
@@ -41,7 +48,7 @@ def local_name(build: ImageBuild, stack: str) -> str:
     return f"{stack}-{build.repository.partition('/')[2]}"
 
 
-def check_folders(builds: Sequence[ImageBuild]) -> None:
+def validate_contexts(builds: Sequence[ImageBuild]) -> None:
     """Raise OperationError if a build context or its Dockerfile does not exist."""
     errors = []
     for build in builds:
@@ -52,12 +59,12 @@ def check_folders(builds: Sequence[ImageBuild]) -> None:
         name = build.options.get("dockerfile")
         names = [str(name)] if name else ["Dockerfile", "Containerfile"]
         if not directory.is_dir():
-            errors.append(f"{build.place}: build context directory {context} not found")
+            errors.append(f"{build.location}: build context directory {context} not found")
         elif "dockerfile_inline" not in build.options and not any(
             (directory / filename).is_file() for filename in names
         ):
             errors.append(
-                f"{build.place}: cannot build the image for '{build.key}': {names[0]} not found "
+                f"{build.location}: cannot build the image for '{build.key}': {names[0]} not found "
                 f"in {context}"
             )
     if errors:
@@ -75,7 +82,7 @@ async def build_all(
     with tempfile.TemporaryDirectory(prefix="skep-") as name:
         directory = Path(name)
         builds = hide_git(builds, directory)
-        secrets = _written_secrets(builds, directory)
+        secrets = _write_secrets(builds, directory)
         if engine.compose:
             file = directory / "compose.json"
             file.write_text(json.dumps(_compose_file(stack, builds, secrets)))
@@ -83,7 +90,7 @@ async def build_all(
             await _run(engine, args, builds, reporter)
             return
         for build in builds:
-            command = (engine.program, *_own_command(engine, stack, build, secrets, directory))
+            command = (engine.program, *_build_args(engine, stack, build, secrets, directory))
             await _run(engine, command, (build,), reporter)
 
 
@@ -137,29 +144,29 @@ def _copy_without_git(context: str, copy: Path) -> str:
 
 
 async def _run(
-    engine: Engine, words: Sequence[str], builds: Sequence[ImageBuild], reporter: Reporter
+    engine: Engine, args: Sequence[str], builds: Sequence[ImageBuild], reporter: Reporter
 ) -> None:
     # Provenance attestations include a timestamp, which would give an unchanged image a new digest.
     environ = {"BUILDX_NO_DEFAULT_ATTESTATIONS": "1", **engine.environ}
     if any("secrets" in build.options or "ssh" in build.options for build in builds):
         # Docker 20.10 supports these only with BuildKit, which must be enabled explicitly.
         environ.setdefault("DOCKER_BUILDKIT", "1")
-    code = await watched(words, environ, reporter)
+    code = await run_builder(args, environ, reporter)
     if code:
         names = ", ".join(f"'{build.key}'" for build in builds)
-        program = shlex.join(words[: 2 if words[0] == "docker" else 1])
+        program = shlex.join(args[: 2 if args[0] == "docker" else 1])
         raise OperationError(
-            f"{builds[0].place}: failed to build the image for {names}: {program} exited with "
+            f"{builds[0].location}: failed to build the image for {names}: {program} exited with "
             f"code {code}; nothing was deployed"
         )
 
 
-def _written_secrets(builds: Sequence[ImageBuild], folder: Path) -> Mapping[str, str]:
+def _write_secrets(builds: Sequence[ImageBuild], directory: Path) -> Mapping[str, str]:
     """Write the build secrets to files that only the user can read. Return the paths by key."""
     paths: dict[str, str] = {}
     for build in builds:
         for key, secret in build.secrets.items():
-            file = folder / f"secret-{len(paths)}"
+            file = directory / f"secret-{len(paths)}"
             file.touch(mode=0o600)
             file.write_bytes(secret.data)
             paths[key] = str(file)
@@ -178,8 +185,8 @@ def _compose_file(
     return {"name": stack, **values}
 
 
-def _own_command(
-    engine: Engine, stack: str, build: ImageBuild, secrets: Mapping[str, str], folder: Path
+def _build_args(
+    engine: Engine, stack: str, build: ImageBuild, secrets: Mapping[str, str], directory: Path
 ) -> list[str]:
     """Return the arguments for `docker` or `podman` that build one image.
 
@@ -187,32 +194,32 @@ def _own_command(
         OperationError: The build uses a key that requires Docker Compose.
     """
     options = build.options
-    supported = _OPTIONS.keys() | _SWITCHES.keys() | _APART
+    supported = _OPTIONS.keys() | _SWITCHES.keys() | _SPECIAL_KEYS
     if engine.program == PODMAN:
         supported |= {"additional_contexts"}
     if unknown := options.keys() - supported:
         raise OperationError(
-            f"{build.place}: '{min(unknown)}' requires Docker Compose: install the plugin "
+            f"{build.location}: '{min(unknown)}' requires Docker Compose: install the plugin "
             "(docker-compose-plugin or docker-compose-v2), or remove the key",
             ErrorKind.INVALID,
         )
     args = ["build", "--tag", local_name(build, stack)]
     for key, option in _OPTIONS.items():
-        args += [word for value in _texts(options.get(key)) for word in (option, value)]
+        args += [word for value in _as_strings(options.get(key)) for word in (option, value)]
     args += [option for key, option in _SWITCHES.items() if _is_true(options.get(key))]
-    for value in _texts(options.get("extra_hosts"), sign=":"):
+    for value in _as_strings(options.get("extra_hosts"), separator=":"):
         args += ["--add-host", value.replace("=", ":", 1)]
-    for value in _texts(options.get("additional_contexts")):
+    for value in _as_strings(options.get("additional_contexts")):
         args += ["--build-context", value]
-    for use in _uses(options.get("secrets")):
+    for use in _secret_refs(options.get("secrets")):
         source = str(use["source"])
         args += ["--secret", f"id={use.get('target') or source},src={secrets[source]}"]
-    platforms = _texts(options.get("platforms")) or _texts(build.platform)
+    platforms = _as_strings(options.get("platforms")) or _as_strings(build.platform)
     if platforms:
         args += ["--platform", ",".join(platforms)]
     context = str(options["context"])
     if "dockerfile_inline" in options:
-        file = folder / f"{build.key}.Dockerfile"
+        file = directory / f"{build.key}.Dockerfile"
         file.write_text(str(options["dockerfile_inline"]))
         args += ["--file", str(file)]
     elif "dockerfile" in options:
@@ -221,16 +228,16 @@ def _own_command(
     return [*args, context]
 
 
-def _texts(value: Any, sign: str = "=") -> list[str]:
+def _as_strings(value: Any, separator: str = "=") -> list[str]:
     """Convert a scalar or a list to strings, and a mapping to "name=value" strings."""
     if value is None or value == "":
         return []
     if isinstance(value, Mapping):
-        return [f"{name}{sign}{text}" for name, text in value.items()]
+        return [f"{name}{separator}{text}" for name, text in value.items()]
     return [str(item) for item in value] if isinstance(value, list) else [str(value)]
 
 
-def _uses(value: Any) -> list[Mapping[str, Any]]:
+def _secret_refs(value: Any) -> list[Mapping[str, Any]]:
     """Return a build's secrets in Compose's long syntax."""
     return [{"source": use} if isinstance(use, str) else use for use in value or ()]
 

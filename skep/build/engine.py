@@ -28,10 +28,10 @@ T = TypeVar("T")
 
 DOCKER, PODMAN = "docker", "podman"
 # The platform name that Skep managers report through the Docker API.
-_SKEP = "Skep"
-_ADDRESS = ("DOCKER_HOST", "DOCKER_CONTEXT", "DOCKER_TLS_VERIFY", "DOCKER_CERT_PATH")
+_SKEP_PLATFORM = "Skep"
+_CONNECTION_VARIABLES = ("DOCKER_HOST", "DOCKER_CONTEXT", "DOCKER_TLS_VERIFY", "DOCKER_CERT_PATH")
 _OLD_COMPOSE = "1."
-_PIECE_BYTES = 1 << 20
+_CHUNK_BYTES = 1 << 20
 
 
 class CommandError(Exception):
@@ -67,14 +67,14 @@ class Engine:
     """Environment in which the commands run."""
     arch: str = ""
     """Architecture of the engine, such as "amd64"."""
-    is_near: bool = True
+    is_local: bool = True
     """False for a remote engine, which cannot reach this machine's loopback address."""
 
-    async def call(self, *words: str) -> str:
+    async def call(self, *args: str) -> str:
         """Run an engine command and return its output. Raise CommandError if it fails."""
-        return await _output((self.program, *words), self.environ)
+        return await _check_output((self.program, *args), self.environ)
 
-    async def image(self, name: str) -> LocalImage:
+    async def inspect_image(self, name: str) -> LocalImage:
         """Inspect a local image. Raise CommandError if it does not exist."""
         (details,) = json.loads(await self.call("image", "inspect", name))
         return LocalImage(
@@ -93,7 +93,7 @@ class Engine:
         """
         with tempfile.TemporaryDirectory(prefix="skep-") as directory:
             secret = base64.b64encode(f"{USER}:{password}".encode()).decode()
-            environ = _with_login(self.environ, Path(directory), server, secret)
+            environ = _environ_with_credentials(self.environ, Path(directory), server, secret)
             target = f"{server}/{name}"
             if self.program == PODMAN:
                 options = ("--tls-verify=false", "--authfile", f"{directory}/config.json")
@@ -102,7 +102,7 @@ class Engine:
             # Docker takes the registry from the image name.
             await self.call("tag", image, target)
             try:
-                await _output((self.program, "push", "-q", target), environ)
+                await _check_output((self.program, "push", "-q", target), environ)
             finally:
                 with contextlib.suppress(CommandError):
                     await asyncio.shield(self.call("rmi", target))
@@ -133,7 +133,7 @@ class Engine:
                 _, errors = await process.communicate()
             finally:
                 # The thread finishes once the process has exited.
-                await _end(process)
+                await _terminate(process)
                 await asyncio.wait((reader,))
         if process.returncode:
             reader.exception()
@@ -146,12 +146,12 @@ def _read_all(file: IO[bytes], read: Callable[[IO[bytes]], T]) -> T:
     try:
         return read(file)
     finally:
-        while file.read(_PIECE_BYTES):
+        while file.read(_CHUNK_BYTES):
             pass
 
 
-def _with_login(
-    environ: Mapping[str, str], folder: Path, server: str, secret: str
+def _environ_with_credentials(
+    environ: Mapping[str, str], directory: Path, server: str, secret: str
 ) -> Mapping[str, str]:
     """Return an environment that gives the Docker CLI only these credentials.
 
@@ -162,13 +162,13 @@ def _with_login(
     with contextlib.suppress(OSError, ValueError):
         if current := json.loads((user_config / "config.json").read_text()).get("currentContext"):
             config["currentContext"] = current
-    (folder / "config.json").write_text(json.dumps(config))
-    (folder / "contexts").symlink_to(user_config / "contexts")
+    (directory / "config.json").write_text(json.dumps(config))
+    (directory / "contexts").symlink_to(user_config / "contexts")
     certificates = environ.get("DOCKER_CERT_PATH") or str(user_config)
-    return {**environ, "DOCKER_CONFIG": str(folder), "DOCKER_CERT_PATH": certificates}
+    return {**environ, "DOCKER_CONFIG": str(directory), "DOCKER_CERT_PATH": certificates}
 
 
-async def find(reporter: Reporter) -> Engine:
+async def find_engine(reporter: Reporter) -> Engine:
     """Return the engine that the user's `docker` or `podman` command connects to.
 
     Raises:
@@ -178,15 +178,15 @@ async def find(reporter: Reporter) -> Engine:
     environ: Mapping[str, str] = dict(os.environ)
     if shutil.which(DOCKER):
         try:
-            if (engine := await _docker(environ, reporter)) is not None:
+            if (engine := await _find_docker(environ, reporter)) is not None:
                 return engine
         except CommandError as error:
             problems.append(f"docker: {error}")
     if shutil.which(PODMAN):
         try:
             args = (PODMAN, "info", "--format", "{{.Host.Arch}}")
-            arch = (await _output(args, environ)).strip()
-            return Engine(PODMAN, (), environ, arch, is_near=not environ.get("CONTAINER_HOST"))
+            arch = (await _check_output(args, environ)).strip()
+            return Engine(PODMAN, (), environ, arch, is_local=not environ.get("CONTAINER_HOST"))
         except CommandError as error:
             problems.append(f"podman: {error}")
     reason = "; ".join(problems) or "neither 'docker' nor 'podman' is installed"
@@ -197,7 +197,7 @@ async def find(reporter: Reporter) -> Engine:
     )
 
 
-async def _docker(environ: Mapping[str, str], reporter: Reporter) -> Engine | None:
+async def _find_docker(environ: Mapping[str, str], reporter: Reporter) -> Engine | None:
     """Return the Docker CLI's engine, or None if `docker` is an alias for Podman.
 
     Raises:
@@ -205,47 +205,47 @@ async def _docker(environ: Mapping[str, str], reporter: Reporter) -> Engine | No
     """
     # Run these concurrently: each takes about 0.1 s and delays the deploy.
     is_podman, server, compose, is_local = await asyncio.gather(
-        _is_podman(environ), _about(environ), _compose(environ), _is_near(environ)
+        _is_podman(environ), _server_version(environ), _find_compose(environ), _is_local(environ)
     )
     if is_podman:
         return None
-    if server.get("Platform", {}).get("Name") == _SKEP:
+    if server.get("Platform", {}).get("Name") == _SKEP_PLATFORM:
         # This is a cluster's Docker API, which cannot build images.
         reporter.info("building with the local engine because $DOCKER_HOST points to a cluster")
-        environ = {key: value for key, value in environ.items() if key not in _ADDRESS}
+        environ = {key: value for key, value in environ.items() if key not in _CONNECTION_VARIABLES}
         environ = {**environ, "DOCKER_CONTEXT": "default"}
-        server, is_local = await asyncio.gather(_about(environ), _is_near(environ))
+        server, is_local = await asyncio.gather(_server_version(environ), _is_local(environ))
     return Engine(DOCKER, compose, environ, str(server.get("Arch", "")), is_local)
 
 
-async def _about(environ: Mapping[str, str]) -> dict[str, dict[str, str]]:
+async def _server_version(environ: Mapping[str, str]) -> dict[str, dict[str, str]]:
     """Return the server section of `docker version`."""
-    text = await _output((DOCKER, "version", "--format", "{{json .Server}}"), environ)
+    text = await _check_output((DOCKER, "version", "--format", "{{json .Server}}"), environ)
     return dict(json.loads(text) or {})
 
 
 async def _is_podman(environ: Mapping[str, str]) -> bool:
     """Return whether `docker` is an alias for `podman`."""
     with contextlib.suppress(CommandError):
-        return PODMAN in (await _output((DOCKER, "--version"), environ)).lower()
+        return PODMAN in (await _check_output((DOCKER, "--version"), environ)).lower()
     return False
 
 
-async def _compose(environ: Mapping[str, str]) -> tuple[str, ...]:
+async def _find_compose(environ: Mapping[str, str]) -> tuple[str, ...]:
     for command in ((DOCKER, "compose"), ("docker-compose",)):
         with contextlib.suppress(CommandError, FileNotFoundError):
-            version = await _output((*command, "version", "--short"), environ)
+            version = await _check_output((*command, "version", "--short"), environ)
             if not version.lstrip("v").startswith(_OLD_COMPOSE):
                 return command
     return ()
 
 
-async def _is_near(environ: Mapping[str, str]) -> bool:
+async def _is_local(environ: Mapping[str, str]) -> bool:
     host = environ.get("DOCKER_HOST", "")
     if not host:
         args = (DOCKER, "context", "inspect", "--format", "{{.Endpoints.docker.Host}}")
         with contextlib.suppress(CommandError):
-            host = (await _output(args, environ)).strip()
+            host = (await _check_output(args, environ)).strip()
     url = urllib.parse.urlsplit(host)
     return url.scheme not in ("ssh", "tcp", "http", "https") or url.hostname in (
         "127.0.0.1",
@@ -254,9 +254,9 @@ async def _is_near(environ: Mapping[str, str]) -> bool:
     )
 
 
-async def _output(words: Sequence[str], environ: Mapping[str, str]) -> str:
+async def _check_output(args: Sequence[str], environ: Mapping[str, str]) -> str:
     process = await asyncio.create_subprocess_exec(
-        *words,
+        *args,
         stdin=asyncio.subprocess.DEVNULL,
         stdout=asyncio.subprocess.PIPE,
         stderr=asyncio.subprocess.PIPE,
@@ -265,17 +265,17 @@ async def _output(words: Sequence[str], environ: Mapping[str, str]) -> str:
     try:
         output, errors = await process.communicate()
     finally:
-        await _end(process)
+        await _terminate(process)
     if process.returncode:
         raise CommandError(errors.decode(errors="replace"), process.returncode)
     return output.decode(errors="replace")
 
 
-async def watched(words: Sequence[str], environ: Mapping[str, str], reporter: Reporter) -> int:
+async def run_builder(args: Sequence[str], environ: Mapping[str, str], reporter: Reporter) -> int:
     """Run a builder, send its output to the reporter, and return its exit code."""
     output = reporter.builder_output
     process = await asyncio.create_subprocess_exec(
-        *words,
+        *args,
         stdin=asyncio.subprocess.DEVNULL,
         stdout=asyncio.subprocess.PIPE if output is None else output,
         stderr=asyncio.subprocess.STDOUT,
@@ -284,13 +284,13 @@ async def watched(words: Sequence[str], environ: Mapping[str, str], reporter: Re
     try:
         captured, _ = await process.communicate()
     finally:
-        await _end(process)
+        await _terminate(process)
     if process.returncode and captured:
         reporter.build_failed(captured.decode(errors="replace").rstrip())
     return process.returncode or 0
 
 
-async def _end(process: asyncio.subprocess.Process) -> None:
+async def _terminate(process: asyncio.subprocess.Process) -> None:
     """Terminate the process if it is still running, and wait for it to exit."""
     if process.returncode is None:
         with contextlib.suppress(ProcessLookupError):

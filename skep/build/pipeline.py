@@ -10,9 +10,9 @@ from typing import Any, NamedTuple, TypeVar
 
 from skep import client
 from skep.build import engine as engines
-from skep.build.building import build_all, check_folders, local_name
+from skep.build.building import build_all, local_name, validate_contexts
 from skep.build.engine import CommandError, Engine, LocalImage
-from skep.build.push import Sent, send
+from skep.build.push import PushResult, push_image
 from skep.build.reporting import Reporter
 from skep.client.images import Images
 from skep.client.objects import Nodes
@@ -20,17 +20,17 @@ from skep.domain.base import SECOND_NS
 from skep.domain.options.option import with_value
 from skep.domain.rows.images import Image
 from skep.domain.rows.nodes import Node
-from skep.domain.spec.imagename import OWN_SERVER
+from skep.domain.spec.imagename import BUILTIN_REGISTRY
 from skep.domain.spec.service import DOCKER
 from skep.errors import ErrorKind, OperationError
-from skep.explain.text import ago, counted, data_size, span
+from skep.explain.text import ago, data_size, format_duration, pluralize
 from skep.rpc.registry import load_server
-from skep.stackfile import ImageBuild, ReadStack
+from skep.stackfile import ImageBuild, ParsedStack
 
 T = TypeVar("T")
 
 # Images retained per service on the build machine. The cluster retains its own for rollbacks.
-KEPT = 5
+RETAINED_IMAGES = 5
 _BUILT = "built-"
 _GO_NAMES = {"x86_64": "amd64", "aarch64": "arm64"}
 
@@ -54,7 +54,9 @@ class PushError(OperationError):
         super().__init__(f"{self.summary}: {cause}")
 
 
-async def with_built(images: Images, stack: ReadStack, reporter: Reporter) -> ReadStack:
+async def resolve_built_images(
+    images: Images, stack: ParsedStack, reporter: Reporter
+) -> ParsedStack:
     """Return the stack with references to previously built images, without building.
 
     Raises:
@@ -62,11 +64,13 @@ async def with_built(images: Images, stack: ReadStack, reporter: Reporter) -> Re
     """
     stored = await images.list() if stack.builds else ()
     return _with_images(
-        stack, {build.service: _built_before(build, stored, reporter) for build in stack.builds}
+        stack, {build.service: _find_built_image(build, stored, reporter) for build in stack.builds}
     )
 
 
-async def released(images: Images, nodes: Nodes, stack: ReadStack, reporter: Reporter) -> ReadStack:
+async def build_and_push(
+    images: Images, nodes: Nodes, stack: ParsedStack, reporter: Reporter
+) -> ParsedStack:
     """Build the stack's images and push them to the cluster.
 
     Returns:
@@ -79,22 +83,27 @@ async def released(images: Images, nodes: Nodes, stack: ReadStack, reporter: Rep
     """
     if not stack.builds:
         return stack
-    check_folders(stack.builds)
+    validate_contexts(stack.builds)
     # Report a missing push permission before starting a long build.
-    async with _in_background(engines.find(reporter)) as engine_task:
-        cluster_nodes, _ = await asyncio.gather(nodes.list(), _check_right(images, stack.builds[0]))
+    async with _in_background(engines.find_engine(reporter)) as engine_task:
+        cluster_nodes, _ = await asyncio.gather(
+            nodes.list(), _check_push_permission(images, stack.builds[0])
+        )
     engine = engine_task.result()
-    archs = _archs(cluster_nodes)
-    builds = [for_nodes(build, engine, archs, reporter) for build in stack.builds]
+    archs = _node_archs(cluster_nodes)
+    builds = [select_platform(build, engine, archs, reporter) for build in stack.builds]
     name, started = stack.spec.name, time.monotonic()
     await asyncio.gather(build_all(engine, name, builds, reporter), asyncio.to_thread(load_server))
-    reporter.info(f"built {counted(len(builds), 'image')} in {_since(started)}")
-    local_images = [await _built(engine, build, local_name(build, name), archs) for build in builds]
+    reporter.info(f"built {pluralize(len(builds), 'image')} in {_format_elapsed(started)}")
+    local_images = [
+        await _inspect_built_image(engine, build, local_name(build, name), archs)
+        for build in builds
+    ]
     references = {}
     for build, image in zip(builds, local_images, strict=True):
         target = ImageName(f"{build.repository}:{build.tag}", build.key)
-        async with _in_background(_keep_newest(engine, build, local_name(build, name))):
-            result = await sent_with_progress(images, engine, image, target, reporter)
+        async with _in_background(_tag_and_prune(engine, build, local_name(build, name))):
+            result = await push_with_progress(images, engine, image, target, reporter)
         references[build.service] = result.image
     return _with_images(stack, references)
 
@@ -112,14 +121,14 @@ async def _in_background(work: Coroutine[Any, Any, T]) -> AsyncIterator[asyncio.
     await task
 
 
-async def _check_right(images: Images, build: ImageBuild) -> None:
+async def _check_push_permission(images: Images, build: ImageBuild) -> None:
     async with images.push(build.repository) as push:
         await push.find(())
 
 
-async def sent_with_progress(
+async def push_with_progress(
     images: Images, engine: Engine, image: LocalImage, name: ImageName, reporter: Reporter
-) -> Sent:
+) -> PushResult:
     """Push an image, reporting its progress, size and duration.
 
     Raises:
@@ -128,7 +137,7 @@ async def sent_with_progress(
     """
     display_name, started = name.display, time.monotonic()
     try:
-        result = await send(
+        result = await push_image(
             images,
             engine,
             image,
@@ -141,16 +150,16 @@ async def sent_with_progress(
         reporter.push_finished()
     reporter.info(
         f"image for {display_name}: {data_size(result.size_bytes)}, "
-        f"{data_size(result.sent_bytes)} uploaded in {_since(started)}"
+        f"{data_size(result.sent_bytes)} uploaded in {_format_elapsed(started)}"
     )
     return result
 
 
-def _since(started: float) -> str:
-    return span(int((time.monotonic() - started) * SECOND_NS))
+def _format_elapsed(started: float) -> str:
+    return format_duration(int((time.monotonic() - started) * SECOND_NS))
 
 
-def _with_images(stack: ReadStack, images: Mapping[str, str]) -> ReadStack:
+def _with_images(stack: ParsedStack, images: Mapping[str, str]) -> ParsedStack:
     """Return the stack with its images replaced. `images` is keyed by service name."""
     services = tuple(
         with_value(service, "task.run.image", images.get(service.name, service.task.run.image))
@@ -159,17 +168,17 @@ def _with_images(stack: ReadStack, images: Mapping[str, str]) -> ReadStack:
     return stack._replace(spec=with_value(stack.spec, "services", services))
 
 
-def _built_before(build: ImageBuild, images: Iterable[Image], reporter: Reporter) -> str:
+def _find_built_image(build: ImageBuild, images: Iterable[Image], reporter: Reporter) -> str:
     """Return the service's latest image in the cluster, falling back to the one in the file."""
     for image in images:
         if image.name == build.repository and image.tag == build.tag:
-            pushed = ago(image.pushed_ns / SECOND_NS)
+            pushed = ago(image.pushed_at_ns / SECOND_NS)
             reporter.info(f"image for {build.key}: {image.reference}, pushed {pushed}")
             return image.reference
     if build.image:
         return build.image
     raise OperationError(
-        f"{build.place}: the cluster has no image for '{build.key}' yet; run 'skep deploy "
+        f"{build.location}: the cluster has no image for '{build.key}' yet; run 'skep deploy "
         "--build-only' to build and push it",
         ErrorKind.INVALID,
     )
@@ -178,13 +187,15 @@ def _built_before(build: ImageBuild, images: Iterable[Image], reporter: Reporter
 # ------------------------------------------------------------------------------------- platforms
 
 
-def _archs(nodes: Iterable[Node]) -> Set[str]:
+def _node_archs(nodes: Iterable[Node]) -> Set[str]:
     """Return the architectures of the nodes that can run containers."""
     archs = (node.description.arch for node in nodes if DOCKER in node.description.engines)
     return {_GO_NAMES.get(arch, arch) for arch in archs if arch}
 
 
-def for_nodes(build: ImageBuild, engine: Engine, archs: Set[str], reporter: Reporter) -> ImageBuild:
+def select_platform(
+    build: ImageBuild, engine: Engine, archs: Set[str], reporter: Reporter
+) -> ImageBuild:
     """Target the nodes' platform if the file specifies none and the engine's differs.
 
     Raises:
@@ -194,58 +205,60 @@ def for_nodes(build: ImageBuild, engine: Engine, archs: Set[str], reporter: Repo
         return build
     if len(archs) > 1:
         raise OperationError(
-            f"{build.place}: the nodes run {_named(archs)}; choose one by adding, for example, "
-            f"'platform: linux/{min(archs)}' to the service, which then runs only on matching "
-            "nodes",
+            f"{build.location}: the nodes run {_format_platforms(archs)}; choose one by adding, "
+            f"for example, 'platform: linux/{min(archs)}' to the service, which then runs only on "
+            "matching nodes",
             ErrorKind.INVALID,
         )
-    platform = _named(archs)
+    platform = _format_platforms(archs)
     reporter.info(f"building the image for {build.key} for {platform} to match the nodes")
     return build._replace(platform=platform)
 
 
-async def _built(engine: Engine, build: ImageBuild, image: str, archs: Set[str]) -> LocalImage:
+async def _inspect_built_image(
+    engine: Engine, build: ImageBuild, image: str, archs: Set[str]
+) -> LocalImage:
     """Inspect a newly built image. Raise OperationError if no node can run it."""
     try:
-        local_image = await engine.image(image)
+        local_image = await engine.inspect_image(image)
     except CommandError as error:
         raise OperationError(
-            f"{build.place}: image {image} not found after the build: {error}"
+            f"{build.location}: image {image} not found after the build: {error}"
         ) from None
     if archs and local_image.arch not in archs:
         raise OperationError(
-            f"{build.place}: the image for '{build.key}' was built for "
-            f"{local_image.os}/{local_image.arch}, but the nodes require {_named(archs)}; add "
-            f"'platform: linux/{min(archs)}' to the service",
+            f"{build.location}: the image for '{build.key}' was built for "
+            f"{local_image.os}/{local_image.arch}, but the nodes require "
+            f"{_format_platforms(archs)}; add 'platform: linux/{min(archs)}' to the service",
             ErrorKind.INVALID,
         )
     return local_image
 
 
-def _named(archs: Set[str]) -> str:
+def _format_platforms(archs: Set[str]) -> str:
     return " or ".join(f"linux/{arch}" for arch in sorted(archs))
 
 
 # --------------------------------------------------------------------------------------- pruning
 
 
-async def _keep_newest(engine: Engine, build: ImageBuild, image: str) -> None:
+async def _tag_and_prune(engine: Engine, build: ImageBuild, image: str) -> None:
     """Give a built image a timestamp tag, and remove the oldest such tags.
 
     An image that has other names or is used by a container is not deleted.
     """
-    repository = f"{OWN_SERVER}/{build.repository}"
+    repository = f"{BUILTIN_REGISTRY}/{build.repository}"
     with contextlib.suppress(CommandError):
         tag = f"{_BUILT}{time.strftime('%Y%m%d-%H%M%S', time.gmtime())}"
         await engine.call("tag", image, f"{repository}:{tag}")
         args = ("--no-trunc", "--format", "{{.Tag}} {{.ID}}", repository)
         lines = (await engine.call("image", "ls", *args)).splitlines()
-        for old_tag in outdated(lines):
+        for old_tag in outdated_tags(lines):
             with contextlib.suppress(CommandError):
                 await engine.call("rmi", f"{repository}:{old_tag}")
 
 
-def outdated(lines: Iterable[str]) -> list[str]:
+def outdated_tags(lines: Iterable[str]) -> list[str]:
     """Return the tags to remove, given lines of the form "TAG IMAGE_ID".
 
     An image that was built more than once keeps only its latest tag.
@@ -253,6 +266,6 @@ def outdated(lines: Iterable[str]) -> list[str]:
     rows = sorted((line.split() for line in lines if line.startswith(_BUILT)), reverse=True)
     retained: dict[str, str] = {}
     for tag, id_ in rows:
-        if len(retained) < KEPT:
+        if len(retained) < RETAINED_IMAGES:
             retained.setdefault(id_, tag)
     return [tag for tag, _ in rows if tag not in retained.values()]

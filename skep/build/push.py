@@ -33,16 +33,16 @@ from skep.rpc.registry import RegistryEndpoint, RegistryError
 from skep.runtime.env import RandomIds
 
 # Attempts when the connection breaks. Completed layers are not uploaded again.
-TRIES = 5
+MAX_ATTEMPTS = 5
 RETRY_S = 1.0
 # Image configurations and attestations are smaller than this, and are always uploaded.
 SMALL_BYTES = 64 * 1024
-_PIECE_BYTES = 1 << 20
+_CHUNK_BYTES = 1 << 20
 _GZIP, _ZSTD = b"\x1f\x8b", b"\x28\xb5\x2f\xfd"
 _GZIP_WBITS = 31
 
 
-class Sent(NamedTuple):
+class PushResult(NamedTuple):
     """The result of pushing an image to the cluster."""
 
     image: str
@@ -61,45 +61,45 @@ class _Target(PushTarget):
     an abort or an error right away, because engines take a while to give up.
     """
 
-    def __init__(self, push: ImagePush, layers_limit: int | None, say: Callable[[str], None]):
+    def __init__(self, push: ImagePush, layers_limit: int | None, report: Callable[[str], None]):
         super().__init__(push)
         self._layers_limit = layers_limit
-        self._say = say
+        self._report = report
         self._upload_bytes: dict[str, int] = {}
-        self.is_reached = False
-        self.has_given_up = False
-        self.is_over = asyncio.Event()
+        self.was_contacted = False
+        self.is_aborted = False
+        self.stopped = asyncio.Event()
         self.size_bytes = 0
 
     async def size(self, name: str, digest: str) -> int | None:
-        self.is_reached = True
+        self.was_contacted = True
         return await super().size(name, digest)
 
     async def write(self, name: str, upload: str, data: bytes) -> None:
-        self.is_reached = True
+        self.was_contacted = True
         self._upload_bytes[upload] = self._upload_bytes.get(upload, 0) + len(data)
         layer_count = sum(size > SMALL_BYTES for size in self._upload_bytes.values())
         if self._layers_limit is not None and layer_count > self._layers_limit:
-            self.has_given_up = True
-            self.is_over.set()
+            self.is_aborted = True
+            self.stopped.set()
             raise RegistryError(
                 403, "DENIED", "the engine is uploading layers that the cluster already has"
             )
         await super().write(name, upload, data)
-        self._say(_progress(self.sent_bytes))
+        self._report(_progress(self.sent_bytes))
 
     async def put_manifest(self, name: str, reference: str, data: bytes) -> str:
         self.size_bytes += _size_of(data)
         return await super().put_manifest(name, reference, data)
 
-    def _refusal(self, error: client.ClientError) -> RegistryError:
-        self.is_over.set()
-        return super()._refusal(error)
+    def _to_registry_error(self, error: client.ClientError) -> RegistryError:
+        self.stopped.set()
+        return super()._to_registry_error(error)
 
 
-async def send(
-    images: Images, engine: Engine, image: LocalImage, name: str, say: Callable[[str], None]
-) -> Sent:
+async def push_image(
+    images: Images, engine: Engine, image: LocalImage, name: str, report: Callable[[str], None]
+) -> PushResult:
     """Push a local image to the cluster, retrying if the connection breaks or a node is full.
 
     Args:
@@ -119,48 +119,48 @@ async def send(
         try:
             async with images.push(repository, full_nodes, node) as push:
                 try:
-                    return await _Job(push, engine, image, name, say).run()
+                    return await _PushAttempt(push, engine, image, name, report).run()
                 finally:
                     node = push.node or node
         except NoSpace as error:
             if not error.node or error.node in full_nodes:
                 raise
             full_nodes.append(error.node)
-            say(f"{error}; trying another node")
+            report(f"{error}; trying another node")
         except (client.OutcomeUnknown, client.Unavailable) as error:
-            if attempt == TRIES:
+            if attempt == MAX_ATTEMPTS:
                 raise
             attempt += 1
-            say(f"{error}; retrying")
+            report(f"{error}; retrying")
             await asyncio.sleep(RETRY_S)
 
 
-class _Job(NamedTuple):
+class _PushAttempt(NamedTuple):
     """A single attempt to push an image."""
 
     push: ImagePush
     engine: Engine
     image: LocalImage
     name: str
-    say: Callable[[str], None]
+    report: Callable[[str], None]
 
-    async def run(self) -> Sent:
+    async def run(self) -> PushResult:
         """Push the image using the cheapest available method."""
         existing = await self.push.layers(self.image.layers)
-        result = await self._by_engine(existing) if self.engine.is_near else None
-        return result or await self._by_archive(existing)
+        result = await self._push_from_engine(existing) if self.engine.is_local else None
+        return result or await self._push_from_archive(existing)
 
-    async def _by_engine(self, known: Mapping[str, Blob]) -> Sent | None:
+    async def _push_from_engine(self, existing: Mapping[str, Blob]) -> PushResult | None:
         """Push directly from the engine. Return None to fall back to an archive."""
-        missing_count = sum(layer not in known for layer in self.image.layers)
-        target = _Target(self.push, missing_count if known else None, self.say)
+        missing_count = sum(layer not in existing for layer in self.image.layers)
+        target = _Target(self.push, missing_count if existing else None, self.report)
         password = secrets.token_urlsafe(24)
-        async with _listening(target, password) as port:
+        async with _serve_registry(target, password) as port:
             server = f"127.0.0.1:{port}"
             push_task = asyncio.create_task(
                 self.engine.push(self.image.id, server, self.name, password)
             )
-            stop_task = asyncio.create_task(target.is_over.wait())
+            stop_task = asyncio.create_task(target.stopped.wait())
             try:
                 await asyncio.wait((push_task, stop_task), return_when=asyncio.FIRST_COMPLETED)
             finally:
@@ -169,52 +169,52 @@ class _Job(NamedTuple):
                 results = await asyncio.gather(push_task, stop_task, return_exceptions=True)
         if target.error is not None:
             raise target.error
-        if target.has_given_up:
+        if target.is_aborted:
             return None
         if isinstance(results[0], CommandError):
-            if not target.is_reached:
+            if not target.was_contacted:
                 return None
             raise OperationError(f"{self.engine.program} failed to push the image: {results[0]}")
         if isinstance(results[0], BaseException):
             raise results[0]
         pushed = target.pushed[self.name.rpartition(":")[2]]
-        return Sent(pushed.image, target.size_bytes, target.sent_bytes)
+        return PushResult(pushed.image, target.size_bytes, target.sent_bytes)
 
-    async def _by_archive(self, known: Mapping[str, Blob]) -> Sent:
+    async def _push_from_archive(self, existing: Mapping[str, Blob]) -> PushResult:
         """Export the image as an archive and upload the layers that the cluster is missing."""
-        self.say("exporting the image")
-        skip = {*known, *(blob.digest for blob in known.values())}
+        self.report("exporting the image")
+        skip = {*existing, *(blob.digest for blob in existing.values())}
         try:
             saved = await self.engine.save(self.image.id, lambda stream: archive.read(stream, skip))
-        except (CommandError, archive.BrokenArchive) as error:
+        except (CommandError, archive.IncompleteArchiveError) as error:
             raise OperationError(
                 f"{self.engine.program} failed to save the image: {error}"
             ) from None
-        blobs, sent_bytes = dict(known), 0
+        blobs, sent_bytes = dict(existing), 0
         with contextlib.ExitStack() as stack:
             for file in saved.files.values():
                 stack.callback(file.close)
             for digest, file in saved.files.items():
                 blobs[digest] = await self._upload(digest, file, sent_bytes)
                 sent_bytes += blobs[digest].size_bytes
-        config = await self._config(saved.config)
+        config = await self._upload_config(saved.config)
         layers = [blobs[digest] for digest in saved.layers]
-        data = archive.manifest(config, layers)
+        data = archive.build_manifest(config, layers)
         pushed: PushedImage = await self.push.manifest(data, self.name.rpartition(":")[2])
         sent_bytes += config.size_bytes
-        return Sent(pushed.image, _size_of(data), sent_bytes)
+        return PushResult(pushed.image, _size_of(data), sent_bytes)
 
     async def _upload(self, digest: str, file: IO[bytes], before_bytes: int) -> Blob:
         """Upload a layer, compressing it if needed."""
-        hasher, size, chunks = hashlib.sha256(), before_bytes, _compressed(file)
+        hasher, size, chunks = hashlib.sha256(), before_bytes, _gzip_chunks(file)
         while chunk := await asyncio.to_thread(next, chunks, b""):
             hasher.update(chunk)
             await self.push.write(digest, chunk)
             size += len(chunk)
-            self.say(_progress(size))
+            self.report(_progress(size))
         return await self.push.finish(digest, f"sha256:{hasher.hexdigest()}")
 
-    async def _config(self, data: bytes) -> Blob:
+    async def _upload_config(self, data: bytes) -> Blob:
         digest = f"sha256:{hashlib.sha256(data).hexdigest()}"
         if digest not in await self.push.find((digest,)):
             await self.push.write("config", data)
@@ -222,26 +222,26 @@ class _Job(NamedTuple):
         return Blob(digest=digest, size_bytes=len(data))
 
 
-def _compressed(file: IO[bytes]) -> Iterator[bytes]:
+def _gzip_chunks(file: IO[bytes]) -> Iterator[bytes]:
     """Yield a layer's gzip-compressed content in non-empty chunks.
 
     Raises:
         OperationError: The layer uses zstd, which not all engines support.
     """
-    data = file.read(_PIECE_BYTES)
+    data = file.read(_CHUNK_BYTES)
     if data.startswith(_ZSTD):
         raise OperationError("the image has a zstd-compressed layer, which not all nodes support")
     compressor = None if data.startswith(_GZIP) else zlib.compressobj(wbits=_GZIP_WBITS)
     while data:
         if chunk := data if compressor is None else compressor.compress(data):
             yield chunk
-        data = file.read(_PIECE_BYTES)
+        data = file.read(_CHUNK_BYTES)
     if compressor is not None:
         yield compressor.flush()
 
 
 @contextlib.asynccontextmanager
-async def _listening(target: PushTarget, password: str) -> AsyncIterator[int]:
+async def _serve_registry(target: PushTarget, password: str) -> AsyncIterator[int]:
     """Serve a registry endpoint on the loopback address and yield its port."""
     sock = socket.socket()
     sock.bind(("127.0.0.1", 0))

@@ -51,7 +51,7 @@ class Failure(Exception):
         self.evidence: tuple[str, ...] = ()
         self.steps: tuple[tuple[str, str], ...] = ()
 
-    def after(self) -> list[str]:
+    def detail_lines(self) -> list[str]:
         """Return the evidence and next steps to print after the error messages."""
         width = max((len(command) for command, _ in self.steps), default=0)
         steps = [f"  {command.ljust(width)}   {description}" for command, description in self.steps]
@@ -88,11 +88,11 @@ def as_failure(error: BaseException) -> Failure | None:
     )
     for kind, code in codes:
         if isinstance(error, kind):
-            return Failure(_advised(str(error), error), code)
+            return Failure(_with_hint(str(error), error), code)
     return None
 
 
-def _advised(text: str, error: BaseException) -> str:
+def _with_hint(text: str, error: BaseException) -> str:
     from skep.client import errors
 
     # Request field paths are not meaningful to users.
@@ -109,7 +109,7 @@ def _advised(text: str, error: BaseException) -> str:
         errors.Conflict: "review the current state and try again",
     }
     hint = advice.get(type(error))
-    if isinstance(error, errors.Unavailable) and error.answered and not error.unreachable:
+    if isinstance(error, errors.Unavailable) and error.reachable and not error.unreachable:
         # All managers are running but cannot serve requests, for example because of full disks.
         hint = "check the managers with 'skep cluster status'"
     return f"{text}; {hint}" if hint else text

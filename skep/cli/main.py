@@ -18,14 +18,14 @@ def main(arguments: Sequence[str] | None = None) -> int:
     """Run one command and return its exit code."""
     # gRPC's internal logs are not useful to users.
     os.environ.setdefault("GRPC_VERBOSITY", "NONE")
-    _write_anything()
+    _configure_streams()
     try:
         handler, options = command_line.parse(sys.argv[1:] if arguments is None else arguments)
         handler(options)
         sys.stdout.flush()
     except KeyboardInterrupt:
         message = "interrupted; the cluster will continue to process the request"
-        return _end(Failure(message, Exit.INTERRUPTED))
+        return _report_failure(Failure(message, Exit.INTERRUPTED))
     except BrokenPipeError:
         # The reader of the pipe, such as head, has exited. Python flushes stdout again on exit, so
         # it must remain writable.
@@ -40,11 +40,11 @@ def main(arguments: Sequence[str] | None = None) -> int:
                 f"internal error: {type(error).__name__}: {error}; set SKEP_DEBUG=1 for a "
                 "traceback, and please report this bug"
             )
-        return _end(failure)
+        return _report_failure(failure)
     return Exit.OK
 
 
-def _write_anything() -> None:
+def _configure_streams() -> None:
     """Escape characters that the terminal cannot encode, and discard output if stdout is closed."""
     if not sys.stdout:
         sys.stdout = open(os.devnull, "w")  # noqa: SIM115 - until the process ends
@@ -53,11 +53,11 @@ def _write_anything() -> None:
             stream.reconfigure(errors="backslashreplace")
 
 
-def _end(failure: Failure) -> Exit:
+def _report_failure(failure: Failure) -> Exit:
     for message in (str(failure), *failure.others):
         line = " ".join(message.split())
         print(f"skep: error: {line}", file=sys.stderr)
-    for line in failure.after():
+    for line in failure.detail_lines():
         print(line, file=sys.stderr)
     return failure.code
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from skep.client.calls import Part
+from skep.client.calls import ResourceClient
 from skep.domain.messages.autolock import (
     AutolockSet,
     GetUnlockKeyRequest,
@@ -11,7 +11,7 @@ from skep.domain.messages.autolock import (
 )
 
 
-class Autolock(Part):
+class Autolock(ResourceClient):
     """Autolock, which encrypts the managers' data with an unlock key."""
 
     async def unlock_key(self) -> str:
@@ -26,7 +26,7 @@ class Autolock(Part):
         view = await self._caller.call("GetUnlockKey", GetUnlockKeyRequest(), UnlockKeyView)
         return view.unlock_key
 
-    async def turn_on(self) -> str:
+    async def enable(self) -> str:
         """Enable autolock.
 
         Returns:
@@ -35,15 +35,15 @@ class Autolock(Part):
         Raises:
             PermissionDenied: The caller is not an admin.
         """
-        return await self._set(is_on=True)
+        return await self._set(enabled=True)
 
-    async def turn_off(self) -> None:
+    async def disable(self) -> None:
         """Disable autolock, so that managers restart without a key.
 
         Raises:
             PermissionDenied: The caller is not an admin.
         """
-        await self._set(is_on=False)
+        await self._set(enabled=False)
 
     async def rotate(self) -> str:
         """Replace the unlock key. Managers that are currently down still need the old key.
@@ -55,11 +55,11 @@ class Autolock(Part):
             InvalidArgument: Autolock is disabled.
             PermissionDenied: The caller is not an admin.
         """
-        return await self._set(is_on=True, is_rotated=True)
+        return await self._set(enabled=True, rotate=True)
 
-    async def _set(self, *, is_on: bool, is_rotated: bool = False) -> str:
+    async def _set(self, *, enabled: bool, rotate: bool = False) -> str:
         request = SetAutolockRequest(
-            request_id=self._caller.ids.new_id(), is_on=is_on, is_rotated=is_rotated
+            request_id=self._caller.ids.new_id(), is_on=enabled, rotate=rotate
         )
         await self._caller.call("SetAutolock", request, AutolockSet)
         return await self.unlock_key()

@@ -27,7 +27,7 @@ FORMAT = 1
 SCRYPT_COST = 1 << 15
 # Memory that scrypt uses per unit of cost, and its fixed overhead in the same units.
 _SCRYPT_BYTES = 1024
-_SCRYPT_ROOM = 1024
+_SCRYPT_OVERHEAD = 1024
 
 _MAGIC = b"SKEPBAK1"
 _HEADER = struct.Struct(">BI")
@@ -51,7 +51,7 @@ class _FileHead(Struct, frozen=True, kw_only=True):
     scrypt_cost: Annotated[int, msgspec.Meta(gt=1, le=1 << 20)]
 
 
-class BackupDamaged(Rejected):
+class BackupCorrupt(Rejected):
     """The file is corrupt or is not a backup."""
 
 
@@ -59,7 +59,7 @@ class WrongPassphrase(Rejected):
     """The backup was encrypted with a different passphrase."""
 
 
-class _Seal:
+class _BlockCipher:
     """Encrypts the blocks of one file, binding each to its position and to the file header."""
 
     def __init__(self, passphrase: str, head: _FileHead, head_digest: bytes) -> None:
@@ -72,26 +72,26 @@ class _Seal:
             n=head.scrypt_cost,
             r=8,
             p=1,
-            maxmem=_SCRYPT_BYTES * (head.scrypt_cost + _SCRYPT_ROOM),
+            maxmem=_SCRYPT_BYTES * (head.scrypt_cost + _SCRYPT_OVERHEAD),
             dklen=32,
         )
         self._cipher = ChaCha20Poly1305(key)
         self._head_digest = head_digest
 
-    def close(self, kind: _Kind, number: int, content: bytes) -> bytes:
+    def encrypt(self, kind: _Kind, number: int, content: bytes) -> bytes:
         """Encrypt the content of block `number`."""
-        return self._cipher.encrypt(*self._place(kind, number, content))
+        return self._cipher.encrypt(*self._aead_arguments(kind, number, content))
 
-    def open(self, kind: _Kind, number: int, sealed: bytes) -> bytes:
+    def decrypt(self, kind: _Kind, number: int, ciphertext: bytes) -> bytes:
         """Decrypt block `number`. Raises WrongPassphrase if authentication fails."""
         from cryptography.exceptions import InvalidTag
 
         try:
-            return self._cipher.decrypt(*self._place(kind, number, sealed))
+            return self._cipher.decrypt(*self._aead_arguments(kind, number, ciphertext))
         except InvalidTag:
             raise WrongPassphrase("incorrect passphrase") from None
 
-    def _place(self, kind: _Kind, number: int, data: bytes) -> tuple[bytes, bytes, bytes]:
+    def _aead_arguments(self, kind: _Kind, number: int, data: bytes) -> tuple[bytes, bytes, bytes]:
         """Return the nonce, the data, and the associated data for a block.
 
         The block number is a safe nonce because each file has a different key.
@@ -107,11 +107,11 @@ class BackupWriter:
 
     def __init__(self, *, passphrase: str = "", salt: bytes = b"") -> None:
         assert bool(passphrase) == bool(salt), "passphrase and salt must be set together"
-        self.is_whole = False
+        self.is_complete = False
         """Whether the last part has been added."""
         self._passphrase = passphrase
         self._salt = salt
-        self._seal: _Seal | None = None
+        self._cipher: _BlockCipher | None = None
         self._digest = b""
         self._blocks = 0
 
@@ -119,16 +119,16 @@ class BackupWriter:
         """Encode the next part and return the bytes to append to the file."""
         if part.head is not None:
             head = _FileHead(format=FORMAT, of=part.head, salt=self._salt, scrypt_cost=SCRYPT_COST)
-            data = _MAGIC + self._block(_Kind.HEAD, msgspec.msgpack.encode(head))
+            data = _MAGIC + self._encode_block(_Kind.HEAD, msgspec.msgpack.encode(head))
             if self._passphrase:
-                self._seal = _Seal(self._passphrase, head, self._digest)
+                self._cipher = _BlockCipher(self._passphrase, head, self._digest)
             return data
-        self.is_whole = part.is_last
-        return self._block(_Kind.END if part.is_last else _Kind.PIECE, part.piece)
+        self.is_complete = part.is_last
+        return self._encode_block(_Kind.END if part.is_last else _Kind.PIECE, part.chunk)
 
-    def _block(self, kind: _Kind, content: bytes) -> bytes:
-        if self._seal is not None:
-            content = self._seal.close(kind, self._blocks, content)
+    def _encode_block(self, kind: _Kind, content: bytes) -> bytes:
+        if self._cipher is not None:
+            content = self._cipher.encrypt(kind, self._blocks, content)
         header = _HEADER.pack(kind, len(content))
         self._digest = _digest(self._digest, header, content)
         self._blocks += 1
@@ -152,68 +152,68 @@ def read_backup(
         OSError: The file cannot be read.
     """
     if read(len(_MAGIC)) != _MAGIC:
-        raise BackupDamaged("not a backup file, or created by an unsupported version of Skep")
-    blocks = _Blocks(read)
+        raise BackupCorrupt("not a backup file, or created by an unsupported version of Skep")
+    blocks = _BlockReader(read)
     kind, content = blocks.next()
     if kind is not _Kind.HEAD:
-        raise BackupDamaged("corrupt backup: missing header")
+        raise BackupCorrupt("corrupt backup: missing header")
     try:
         head = msgspec.msgpack.decode(content, type=_FileHead)
     except msgspec.DecodeError as error:
-        raise BackupDamaged(f"invalid backup header: {error}") from None
+        raise BackupCorrupt(f"invalid backup header: {error}") from None
     if head.format > FORMAT:
-        raise BackupDamaged(
+        raise BackupCorrupt(
             f"unsupported backup format {head.format} (this version reads format {FORMAT}); use a "
             "newer version of Skep"
         )
     yield BackupPart(head=head.of)
-    cipher = _Seal(passphrase(), head, blocks.digest) if head.salt else None
+    cipher = _BlockCipher(passphrase(), head, blocks.digest) if head.salt else None
     while kind is not _Kind.END:
         number = blocks.count
         kind, content = blocks.next()
         if cipher is not None:
-            content = cipher.open(kind, number, content)
+            content = cipher.decrypt(kind, number, content)
         if kind is _Kind.PIECE:
-            yield BackupPart(piece=content)
+            yield BackupPart(chunk=content)
     if read(1):
-        raise BackupDamaged("corrupt backup: unexpected data after the last block")
+        raise BackupCorrupt("corrupt backup: unexpected data after the last block")
     yield BackupPart(is_last=True)
 
 
-class _Blocks:
+class _BlockReader:
     """Reads the blocks of a file."""
 
     def __init__(self, read: Callable[[int], bytes]) -> None:
         self.digest = b""
         self.count = 0
         self._read = read
-        self._at = len(_MAGIC)
+        self._offset = len(_MAGIC)
 
     def next(self) -> tuple[_Kind, bytes]:
         """Read and verify the next block. Raises BackupCorrupt if it is invalid."""
-        header = self._exactly(_HEADER.size)
+        header = self._read_exactly(_HEADER.size)
         number, length = _HEADER.unpack(header)
         if length > _CONTENT_LIMIT_BYTES or not _Kind.HEAD <= number <= _Kind.END:
-            raise BackupDamaged(f"corrupt backup: invalid block header at byte {self._at}")
-        content = self._exactly(length)
+            raise BackupCorrupt(f"corrupt backup: invalid block header at byte {self._offset}")
+        content = self._read_exactly(length)
         self.digest = _digest(self.digest, header, content)
-        if self._exactly(_DIGEST_BYTES) != self.digest:
-            raise BackupDamaged(
-                f"corrupt backup: checksum mismatch in the block at byte {self._at}"
+        if self._read_exactly(_DIGEST_BYTES) != self.digest:
+            raise BackupCorrupt(
+                f"corrupt backup: checksum mismatch in the block at byte {self._offset}"
             )
-        self._at += _HEADER.size + length + _DIGEST_BYTES
+        self._offset += _HEADER.size + length + _DIGEST_BYTES
         self.count += 1
         return _Kind(number), content
 
-    def _exactly(self, size: int) -> bytes:
+    def _read_exactly(self, size: int) -> bytes:
         data = self._read(size)
         if len(data) != size:
-            raise BackupDamaged(f"truncated backup: incomplete block at byte {self._at}")
+            raise BackupCorrupt(f"truncated backup: incomplete block at byte {self._offset}")
         return data
 
 
-def _digest(before: bytes, header: bytes, content: bytes) -> bytes:
-    hasher = hashlib.blake2b(before, digest_size=_DIGEST_BYTES)
+def _digest(previous: bytes, header: bytes, content: bytes) -> bytes:
+    hasher = hashlib.blake2b(previous, digest_size=_DIGEST_BYTES)
     hasher.update(header)
     hasher.update(content)
     return hasher.digest()

@@ -48,8 +48,8 @@ DELAY_LIMIT_S = 1.0
 REFRESH_PERIOD_S = 60.0
 REFRESH_DEADLINE_S = 1.0
 
-_NOTHING_DONE = frozenset({Code.UNAVAILABLE, Code.RESOURCE_EXHAUSTED})
-_PERHAPS_DONE = frozenset({Code.UNKNOWN, Code.DEADLINE_EXCEEDED})
+_NOT_APPLIED = frozenset({Code.UNAVAILABLE, Code.RESOURCE_EXHAUSTED})
+_MAYBE_APPLIED = frozenset({Code.UNKNOWN, Code.DEADLINE_EXCEEDED})
 
 R = TypeVar("R", bound=Struct)
 
@@ -70,7 +70,7 @@ class Caller:
         self.tasks = env.tasks
         self.deadline_s = deadline_s
         self.addresses = tuple(addresses)
-        self._given = self.addresses
+        self._initial_addresses = self.addresses
         self._env = env
         self._channels = {address: env.transport.channel(address) for address in addresses}
         self._index = 0
@@ -85,7 +85,7 @@ class Caller:
         self,
         method: str,
         request: Struct,
-        answer: type[R],
+        response_type: type[R],
         *,
         deadline_s: float | None = None,
         service: str = SERVICE,
@@ -95,7 +95,7 @@ class Caller:
         Raises:
             ClientError: The request was rejected, or the deadline passed.
         """
-        data = _encoded(request)
+        data = _encode_request(request)
         attempts = _Attempts(self, deadline_s)
         while True:
             limit_s = await attempts.next()
@@ -103,17 +103,17 @@ class Caller:
             try:
                 channel = self._channels[address]
                 payload = await channel.call(f"{service}/{method}", data, deadline_s=limit_s)
-                response = codec.decode(answer, payload)
+                response = codec.decode(response_type, payload)
                 await self.refresh_addresses()
                 return response
             except CallError as error:
-                attempts.failed(address, error)
+                attempts.record_failure(address, error)
             except Rejected as error:
                 raise ServerError(f"failed to decode the {method} response: {error}") from None
 
     async def open(self, method: str, request: Struct, *, service: str = SERVICE) -> Stream:
         """Open a stream and send the request on it. Raises ClientError on failure."""
-        data = _encoded(request)
+        data = _encode_request(request)
         attempts = _Attempts(self, None)
         while True:
             limit_s = await attempts.next()
@@ -124,7 +124,7 @@ class Caller:
                 await stream.send(data)
                 return stream
             except CallError as error:
-                attempts.failed(address, error)
+                attempts.record_failure(address, error)
 
     def use_next_manager(self) -> None:
         """Send the next attempt to another manager."""
@@ -139,20 +139,20 @@ class Caller:
         if now - self._refreshed_at < REFRESH_PERIOD_S:
             return
         self._refreshed_at = now
-        request = codec.encode(GetClusterRequest(is_stale=True))
+        request = codec.encode(GetClusterRequest(allow_stale=True))
         with contextlib.suppress(CallError, Rejected):
             channel, method = self._channels[self.current], f"{SERVICE}/GetCluster"
             response = await channel.call(method, request, deadline_s=REFRESH_DEADLINE_S)
-            self._use(codec.decode(GetClusterResponse, response).managers)
+            self._update_addresses(codec.decode(GetClusterResponse, response).managers)
 
-    def _use(self, managers: Sequence[str]) -> None:
+    def _update_addresses(self, managers: Sequence[str]) -> None:
         """Update the address list. Channels to removed managers stay open for in-flight calls."""
         current = self.current
         for address in managers:
             if address not in self._channels:
                 self._channels[address] = self._env.transport.channel(address)
         # Keep the current manager, which may still respond even if it was just removed.
-        self.addresses = tuple(dict.fromkeys((*self._given, *managers, current)))
+        self.addresses = tuple(dict.fromkeys((*self._initial_addresses, *managers, current)))
         self._index = self.addresses.index(current)
 
     @property
@@ -161,14 +161,16 @@ class Caller:
         return self.addresses[self._index]
 
 
-class Part:
+class ResourceClient:
     """Base class for the group of calls for one resource type."""
 
     def __init__(self, caller: Caller) -> None:
         self._caller = caller
 
-    async def _get(self, method: str, ref: str, kind: type[R], *, is_stale: bool) -> R:
-        return await self._caller.call(method, GetRequest(ref=ref, is_stale=is_stale), kind)
+    async def _get(self, method: str, ref: str, response_type: type[R], *, allow_stale: bool) -> R:
+        return await self._caller.call(
+            method, GetRequest(ref=ref, allow_stale=allow_stale), response_type
+        )
 
     async def _remove(self, method: str, ref: str, *, service: str = SERVICE) -> RemoveResponse:
         request = RemoveRequest(request_id=self._caller.ids.new_id(), ref=ref)
@@ -181,11 +183,11 @@ class _Attempts:
     def __init__(self, caller: Caller, deadline_s: float | None) -> None:
         self._caller = caller
         self._budget_s = caller.deadline_s if deadline_s is None else deadline_s
-        self._ends = caller.clock.now() + self._budget_s
+        self._deadline = caller.clock.now() + self._budget_s
         self._failures = 0
-        self._last: CallError | None = None
-        self._by_address: dict[str, CallError] = {}
-        self._is_perhaps_done = False
+        self._last_error: CallError | None = None
+        self._errors_by_address: dict[str, CallError] = {}
+        self._may_be_applied = False
 
     async def next(self) -> float:
         """Wait until the next attempt is due, and return its timeout in seconds.
@@ -196,24 +198,24 @@ class _Attempts:
         managers = len(self._caller.addresses)
         if self._failures >= managers:
             delay_s = backoff_delay(self._failures // managers - 1, FIRST_DELAY_S, DELAY_LIMIT_S)
-            if self._last and self._last.code is Code.RESOURCE_EXHAUSTED:
+            if self._last_error and self._last_error.code is Code.RESOURCE_EXHAUSTED:
                 delay_s = DELAY_LIMIT_S
-            remaining_s = self._ends - self._caller.clock.now()
+            remaining_s = self._deadline - self._caller.clock.now()
             await self._caller.clock.sleep(max(0.0, min(delay_s, remaining_s)))
-        remaining_s = self._ends - self._caller.clock.now()
+        remaining_s = self._deadline - self._caller.clock.now()
         if remaining_s <= 0:
-            raise self._timed_out()
+            raise self._timeout_error()
         return min(remaining_s, ATTEMPT_LIMIT_S)
 
-    def failed(self, address: str, error: CallError) -> None:
+    def record_failure(self, address: str, error: CallError) -> None:
         """Record a retryable failure. Any other failure is raised as ClientError."""
-        if error.code not in _NOTHING_DONE and error.code not in _PERHAPS_DONE:
+        if error.code not in _NOT_APPLIED and error.code not in _MAYBE_APPLIED:
             raise from_call(error)
         self._failures += 1
-        self._last = self._by_address[address] = error
+        self._last_error = self._errors_by_address[address] = error
         if self._is_identity_missing():
             raise PermissionDenied(error.message)
-        self._is_perhaps_done |= error.code in _PERHAPS_DONE
+        self._may_be_applied |= error.code in _MAYBE_APPLIED
         if error.code is not Code.RESOURCE_EXHAUSTED:
             self._caller.use_next_manager()
 
@@ -223,31 +225,31 @@ class _Attempts:
         Each manager is tried twice, because a dropped connection produces the same error.
         """
         managers = self._caller.addresses
-        errors = (self._by_address.get(address) for address in managers)
+        errors = (self._errors_by_address.get(address) for address in managers)
         return self._failures >= 2 * len(managers) and all(
             error is not None and NEEDS_IDENTITY in error.details for error in errors
         )
 
-    def _timed_out(self) -> ClientError:
+    def _timeout_error(self) -> ClientError:
         managers = self._caller.addresses
         addresses = ", ".join(managers)
-        answered, reason = reason_of(managers, self._by_address)
-        detail = reason or (f"last error: {self._last.message}" if self._last else "")
-        if self._is_perhaps_done:
+        answered, reason = explain_unavailability(managers, self._errors_by_address)
+        detail = reason or (f"last error: {self._last_error.message}" if self._last_error else "")
+        if self._may_be_applied:
             message = (
                 f"no manager at {addresses} confirmed the request within {self._budget_s:g} s, so "
                 "it may or may not have been applied"
             )
             return OutcomeUnknown(f"{message} ({detail})" if detail else message)
-        details = dict(self._last.details) if self._last else {}
+        details = dict(self._last_error.details) if self._last_error else {}
         if answered:
-            unreachable = ",".join(_unreachable(managers, self._by_address))
+            unreachable = ",".join(_unreachable(managers, self._errors_by_address))
             return Unavailable(reason, details | {"answered": answered, "unreachable": unreachable})
         message = f"no manager at {addresses} accepted the request within {self._budget_s:g} s"
         return Unavailable(f"{message} ({detail})" if detail else message, details)
 
 
-def _encoded(request: Struct) -> bytes:
+def _encode_request(request: Struct) -> bytes:
     try:
         return codec.encode(request)
     except Rejected as error:
@@ -255,7 +257,9 @@ def _encoded(request: Struct) -> bytes:
         raise InvalidArgument(message, {"field": error.field}) from None
 
 
-def reason_of(managers: Sequence[str], failures: Mapping[str, CallError]) -> tuple[str, str]:
+def explain_unavailability(
+    managers: Sequence[str], failures: Mapping[str, CallError]
+) -> tuple[str, str]:
     """Return a manager that responded and why it could not serve the call.
 
     `failures` maps each address to its last error. An error from a manager is preferred over a

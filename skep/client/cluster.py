@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from skep.client import streams
 from skep.client.autolock import Autolock
 from skep.client.calls import Caller
-from skep.client.convergence import Refs, Waiting, drain_text
+from skep.client.convergence import Refs, ServiceWaiter, drain_text
 from skep.client.env import ClientEnv
 from skep.client.errors import ClientError, NotConverged, OutcomeUnknown, Unavailable
 from skep.client.history import History
@@ -19,7 +19,7 @@ from skep.client.jobs import Jobs
 from skep.client.managers import Managers
 from skep.client.membership import Membership
 from skep.client.objects import Networks, Nodes, Services, Tasks
-from skep.client.people import People
+from skep.client.people import Users
 from skep.client.stacks import Stacks
 from skep.client.storage import Configs, Registries, Secrets, Volumes
 from skep.domain.base import TaskId
@@ -86,9 +86,9 @@ def connect(
             print(await cluster.nodes.list())
     """
     if addresses is None:
-        from skep.client.adapters.here import managers_here
+        from skep.client.adapters.here import discover_cluster
 
-        addresses, discovered_identity = managers_here()
+        addresses, discovered_identity = discover_cluster()
         identity = identity or discovered_identity
     if env is None:
         from skep.client.adapters.grpc import client_env
@@ -129,7 +129,7 @@ class Cluster:
         self.volumes = Volumes(caller)
         self.images = Images(caller)
         self.history = History(caller)
-        self.people = People(caller)
+        self.users = Users(caller)
         self.autolock = Autolock(caller)
 
     async def __aenter__(self) -> Cluster:
@@ -148,7 +148,7 @@ class Cluster:
         await self._caller.close()
 
     async def info(
-        self, *, is_stale: bool = False, deadline_s: float | None = None
+        self, *, allow_stale: bool = False, deadline_s: float | None = None
     ) -> GetClusterResponse:
         """Return information about the cluster.
 
@@ -165,7 +165,7 @@ class Cluster:
         Raises:
             Unavailable: No manager could serve the request before the deadline.
         """
-        request = GetClusterRequest(is_stale=is_stale)
+        request = GetClusterRequest(allow_stale=allow_stale)
         return await self._caller.call(
             "GetCluster", request, GetClusterResponse, deadline_s=deadline_s
         )
@@ -238,8 +238,8 @@ class Cluster:
         *,
         tail: int | None = None,
         since_ns: int | None = None,
-        is_follow: bool = False,
-        has_replaced: bool = False,
+        follow: bool = False,
+        include_replaced: bool = False,
         stacks: Sequence[str] = (),
     ) -> AsyncGenerator[LogEvent, None]:
         """Stream the logs of services, tasks or stacks, including tasks that have exited.
@@ -276,8 +276,8 @@ class Cluster:
             tasks=tuple(tasks),
             tail=tail,
             since_ns=since_ns,
-            is_follow=is_follow,
-            has_replaced=has_replaced,
+            follow=follow,
+            has_replaced=include_replaced,
             stacks=tuple(stacks),
         )
         return streams.logs(self._caller, request)
@@ -349,21 +349,23 @@ class Cluster:
             service = await cluster.services.scale("web", 5)
             await cluster.wait_converged({service.id: service.revision}, timeout_s=60)
         """
-        waiter = Waiting(refs, stable_s)
+        waiter = ServiceWaiter(refs, stable_s)
         deadline = self._caller.clock.now() + timeout_s
         while True:
             remaining_s = deadline - self._caller.clock.now()
             if remaining_s <= 0:
-                raise waiter.timed_out(timeout_s)
+                raise waiter.timeout_error(timeout_s)
             try:
-                views = await self._views(None if refs is None else list(refs), stack, remaining_s)
+                views = await self._read_views(
+                    None if refs is None else list(refs), stack, remaining_s
+                )
             except (Unavailable, OutcomeUnknown):
                 if not waiter.views:
                     raise
                 continue
             if progress is not None and (awaitable := progress(views)) is not None:
                 await awaitable
-            if waiter.is_over(views, self._caller.clock.now()):
+            if waiter.is_done(views, self._caller.clock.now()):
                 return views
             remaining_s = deadline - self._caller.clock.now()
             await self._caller.clock.sleep(min(POLL_INTERVAL_S, max(0.0, remaining_s)))
@@ -444,7 +446,7 @@ class Cluster:
                 raise NotConverged(f"not drained after {limit_s:g} s: {details}{more}")
             await clock.sleep(min(POLL_INTERVAL_S, remaining_s))
 
-    async def _views(
+    async def _read_views(
         self, refs: Sequence[str] | None, stack: str | None, deadline_s: float
     ) -> tuple[ServiceView, ...]:
         if refs is None:
@@ -452,7 +454,9 @@ class Cluster:
         return tuple([await self.services.get(ref, deadline_s=deadline_s) for ref in refs])
 
 
-async def last_lines(cluster: Cluster, task_id: TaskId, count: int) -> tuple[list[LogLine], str]:
+async def tail_task_logs(
+    cluster: Cluster, task_id: TaskId, count: int
+) -> tuple[list[LogLine], str]:
     """Return a task's last `count` log lines, oldest first, and any read errors as text.
 
     This waits at most 10 seconds and never raises, because the caller is already reporting a more

@@ -6,46 +6,48 @@ from collections.abc import Iterable, Mapping
 
 from skep.client.cluster import Cluster
 from skep.client.objects import Services
-from skep.domain.claims import claimant, conflicts
+from skep.domain.claims import find_conflicts, to_claimant
 from skep.domain.rows.objects import Service
 from skep.domain.spec.routing import routing_of
-from skep.domain.spec.rules import shown
+from skep.domain.spec.rules import format_requests
 from skep.domain.spec.service import ServiceSpec
 from skep.explain.services import Observation
-from skep.stackfile import ReadStack
+from skep.stackfile import ParsedStack
 
 
-def lost(services: Iterable[Service]) -> dict[str, dict[str, str]]:
+def find_shadowed_routes(services: Iterable[Service]) -> dict[str, dict[str, str]]:
     """Map each service to its shadowed routes, and each route to the service that serves it."""
     shadowed: dict[str, dict[str, str]] = {}
-    for conflict in conflicts(map(claimant, services)):
-        shadowed.setdefault(conflict.loser, {})[shown(conflict.requests)] = conflict.winner
+    for conflict in find_conflicts(map(to_claimant, services)):
+        shadowed.setdefault(conflict.loser, {})[format_requests(conflict.requests)] = (
+            conflict.winner
+        )
     return shadowed
 
 
-Lost = Mapping[str, Mapping[str, str]]
+ShadowedRoutes = Mapping[str, Mapping[str, str]]
 
 
-async def lost_by(services: Services, specs: Iterable[ServiceSpec]) -> Lost:
+async def fetch_shadowed_routes(services: Services, specs: Iterable[ServiceSpec]) -> ShadowedRoutes:
     """Return the shadowed routes of the deployed services that have these specs."""
     names = {spec.name for spec in specs if routing_of(spec).labels}
     if not names:
         return {}
-    shadowed = lost(view.service for view in await services.list())
+    shadowed = find_shadowed_routes(view.service for view in await services.list())
     return {name: shadowed[name] for name in sorted(names & shadowed.keys())}
 
 
-async def warnings(cluster: Cluster, specs: Iterable[ServiceSpec]) -> list[str]:
+async def route_warnings(cluster: Cluster, specs: Iterable[ServiceSpec]) -> list[str]:
     """Return a warning for each shadowed route of the services that were just deployed."""
     return [
         f"{requests} is routed to {winner}, which takes precedence over {name}; see 'skep service "
         f"why {name}'"
-        for name, routes in (await lost_by(cluster.services, specs)).items()
+        for name, routes in (await fetch_shadowed_routes(cluster.services, specs)).items()
         for requests, winner in sorted(routes.items())
     ]
 
 
-def findings(lost: Lost, name: str) -> list[Observation]:
+def route_findings(shadowed: ShadowedRoutes, name: str) -> list[Observation]:
     """Return a service's shadowed routes as findings for `skep service why`."""
     return [
         Observation(
@@ -53,13 +55,13 @@ def findings(lost: Lost, name: str) -> list[Observation]:
             what=f"these requests are routed to {winner}, which takes precedence",
             advice=f"use a different hostname, or remove this hostname from {winner}",
         )
-        for requests, winner in sorted(lost.get(name, {}).items())
+        for requests, winner in sorted(shadowed.get(name, {}).items())
     ]
 
 
-async def shared_volumes(cluster: Cluster, stack: ReadStack) -> list[str]:
+async def shared_volume_warnings(cluster: Cluster, stack: ParsedStack) -> list[str]:
     """Return a warning for each volume that a stack defines but other services also use."""
-    locations = {name: place for (kind, name), place in stack.places.items() if kind == "volume"}
+    locations = {name: place for (kind, name), place in stack.locations.items() if kind == "volume"}
     lines = []
     for view in await cluster.volumes.list() if locations else ():
         name = view.volume.name

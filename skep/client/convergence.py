@@ -27,7 +27,7 @@ from skep.domain.rows.problems import Phase, ProblemCode
 from skep.domain.rows.updates import UpdateState, UpdateStatus
 from skep.domain.spec.service import PROCESS, FailureAction, ServiceMode, ServiceSpec, UpdatePolicy
 from skep.explain import state
-from skep.explain.text import clock
+from skep.explain.text import format_time
 from skep.runtime.env import Clock
 
 # Right after a write, a service may still show the outcome of the previous update. Managers react
@@ -36,11 +36,11 @@ HOLD_S = 1.0
 
 # Time allowed for one slot to stop, start, and become healthy during a normal update.
 SLOT_S = 30.0
-PATIENCE_LEAST_S = 60.0
-PATIENCE_MOST_S = 4 * 3600.0
+MIN_TIMEOUT_S = 60.0
+MAX_TIMEOUT_S = 4 * 3600.0
 
-ROLLBACK_OVER = frozenset({UpdateState.ROLLBACK_COMPLETED, UpdateState.ROLLBACK_PAUSED})
-ROLLBACKS = ROLLBACK_OVER | {UpdateState.ROLLBACK_STARTED}
+ROLLBACK_FINISHED = frozenset({UpdateState.ROLLBACK_COMPLETED, UpdateState.ROLLBACK_PAUSED})
+ROLLBACK_STATES = ROLLBACK_FINISHED | {UpdateState.ROLLBACK_STARTED}
 
 # Service references, optionally mapped to the revision to wait for. None means the current
 # revision.
@@ -64,7 +64,7 @@ def outcome_of(view: ServiceView, revision: int) -> Outcome | None:
     service, update = view.service, view.service.update
     if service.revision > revision:
         if not is_rollback_of(update, revision):
-            return Outcome(Superseded, _superseded(service, revision))
+            return Outcome(Superseded, _superseded_message(service, revision))
         is_over = update is None or not update.state.is_active
         return Outcome(RolledBack, rolled_back(service)) if is_over else None
     if view.phase is Phase.REMOVING:
@@ -75,13 +75,15 @@ def outcome_of(view: ServiceView, revision: int) -> Outcome | None:
         monitor_s = update.policy.monitor_ns / SECOND_NS if update and has_failed else 0.0
         return Outcome(None, hold_s=monitor_s)
     if view.phase in (Phase.PAUSED, Phase.ROLLBACK_PAUSED):
-        return Outcome(UpdatePaused, _paused(view), HOLD_S)
-    return Outcome(GivenUp, _given_up(view), HOLD_S) if view.phase is Phase.GAVE_UP else None
+        return Outcome(UpdatePaused, _paused_message(view), HOLD_S)
+    return (
+        Outcome(GivenUp, _given_up_message(view), HOLD_S) if view.phase is Phase.GAVE_UP else None
+    )
 
 
 def is_rollback_of(update: UpdateStatus | None, revision: int) -> bool:
     """Return whether `revision` was rolled back or is being rolled back."""
-    return update is not None and update.state in ROLLBACKS and update.revision == revision
+    return update is not None and update.state in ROLLBACK_STATES and update.revision == revision
 
 
 def is_paused(service: Service) -> bool:
@@ -89,12 +91,12 @@ def is_paused(service: Service) -> bool:
     return service.update is not None and service.update.state.is_paused
 
 
-def lacks_nodes(view: ServiceView) -> bool:
+def is_unschedulable(view: ServiceView) -> bool:
     """Return whether a slot has no suitable node while no update is in progress."""
-    return _has_trouble(view, ProblemCode.NO_NODE)
+    return _has_problem(view, ProblemCode.NO_NODE)
 
 
-def has_leftovers(view: ServiceView) -> bool:
+def is_stalled(view: ServiceView) -> bool:
     """Return whether an unconverged service has no update in progress that could fix it.
 
     This happens if no node is suitable, another process holds a port, or the update policy
@@ -106,10 +108,10 @@ def has_leftovers(view: ServiceView) -> bool:
         and update.state is UpdateState.COMPLETED
         and update.revision == service.revision
     )
-    return is_updated or _has_trouble(view, ProblemCode.NO_NODE, ProblemCode.PORT_HELD)
+    return is_updated or _has_problem(view, ProblemCode.NO_NODE, ProblemCode.PORT_HELD)
 
 
-def _has_trouble(view: ServiceView, *codes: ProblemCode) -> bool:
+def _has_problem(view: ServiceView, *codes: ProblemCode) -> bool:
     is_changing = view.phase in (Phase.UPDATING, Phase.ROLLING_BACK)
     return not is_changing and any(problem.cause.code in codes for problem in view.problems)
 
@@ -122,21 +124,21 @@ def has_crashed(view: ServiceView) -> bool:
     )
 
 
-class Waiting:
+class ServiceWaiter:
     """The state of one wait for convergence: the last observed services and their timers."""
 
     def __init__(self, refs: Refs | None, stable_s: float) -> None:
         self.views: tuple[ServiceView, ...] = ()
         self._stable_s = stable_s
         self._converged_since: float | None = None
-        self._missing: tuple[ServiceView, ...] = ()
+        self._last_unconverged: tuple[ServiceView, ...] = ()
         self._revisions: dict[str, int] = {}
         if isinstance(refs, Mapping):
             self._revisions = {str(ref): n for ref, n in refs.items() if n is not None}
         self._failed_since: dict[tuple[str, type[ClientError]], float] = {}
         self._crashed: set[str] = set()
 
-    def is_over(self, views: tuple[ServiceView, ...], now: float) -> bool:
+    def is_done(self, views: tuple[ServiceView, ...], now: float) -> bool:
         """Return whether the services have converged. Raises WaitError if the update failed."""
         self.views = views
         failures: list[tuple[ServiceView, Outcome]] = []
@@ -161,9 +163,9 @@ class Waiting:
                     stable_s = max(stable_s, view.service.spec.update.monitor_ns / SECOND_NS)
         self._failed_since = failed_since
         if failures:
-            raise _worst(failures, views)
+            raise _most_severe_error(failures, views)
         if is_pending:
-            self._converged_since, self._missing = None, views
+            self._converged_since, self._last_unconverged = None, views
             return False
         if self._converged_since is None:
             self._converged_since = now
@@ -171,7 +173,7 @@ class Waiting:
         is_running = any(view.running for view in views)
         return not is_running or now - self._converged_since >= stable_s
 
-    def timed_out(self, timeout_s: float) -> ClientError:
+    def timeout_error(self, timeout_s: float) -> ClientError:
         """Return the error to raise when the wait times out."""
         rolling_back = tuple(
             view
@@ -183,12 +185,12 @@ class Waiting:
             return RolledBack(
                 f"{summary}; still in progress after {timeout_s:g} s", self.views, rolling_back
             )
-        if self._converged_since is not None and not self._missing:
+        if self._converged_since is not None and not self._last_unconverged:
             names = ", ".join(view.service.name for view in self.views)
             summary = f"not stable for {self._stable_s:g} s within the {timeout_s:g} s timeout"
             return NotConverged(f"{summary}, although running: {names}", self.views)
         # A service in a crash loop has not converged, even if it is running right now.
-        return _not_converged(self._missing or self.views, timeout_s, self.views)
+        return _not_converged_error(self._last_unconverged or self.views, timeout_s, self.views)
 
     def _revision_of(self, view: ServiceView) -> int:
         service = view.service
@@ -196,7 +198,7 @@ class Waiting:
         return self._revisions.setdefault(service.id, by_name)
 
 
-class LeftoverWait:
+class StallDetector:
     """Fails a wait early if services are still unconverged `limit_s` after their updates finished.
 
     Call `check` from the `progress` callback of `wait_converged`.
@@ -205,29 +207,29 @@ class LeftoverWait:
     def __init__(self, limit_s: float, clock: Clock) -> None:
         self._limit_s = limit_s
         self._clock = clock
-        self._began = clock.now()
-        self._since: float | None = None
+        self._started_at = clock.now()
+        self._stalled_since: float | None = None
 
     def check(self, views: tuple[ServiceView, ...]) -> None:
         """Raise NotConverged if the services have been stalled for too long."""
         now, unconverged = self._clock.now(), [view for view in views if not view.is_converged]
-        if not unconverged or not all(map(has_leftovers, unconverged)):
-            self._since = None
+        if not unconverged or not all(map(is_stalled, unconverged)):
+            self._stalled_since = None
             return
-        if self._since is None:
-            self._since = now
-        if now - self._since >= self._limit_s:
-            raise _not_converged(views, round(now - self._began), views)
+        if self._stalled_since is None:
+            self._stalled_since = now
+        if now - self._stalled_since >= self._limit_s:
+            raise _not_converged_error(views, round(now - self._started_at), views)
 
 
-def _worst(
-    ended: Sequence[tuple[ServiceView, Outcome]], views: tuple[ServiceView, ...]
+def _most_severe_error(
+    failures: Sequence[tuple[ServiceView, Outcome]], views: tuple[ServiceView, ...]
 ) -> ClientError:
     """Return the most severe error, with the messages of all failures combined."""
-    message = ", ".join(outcome.message for _, outcome in ended)
-    errors = {outcome.error for _, outcome in ended}
+    message = ", ".join(outcome.message for _, outcome in failures)
+    errors = {outcome.error for _, outcome in failures}
     error_type = next((e for e in (RolledBack, UpdatePaused, GivenUp) if e in errors), Superseded)
-    return error_type(message, views, tuple(view for view, _ in ended))
+    return error_type(message, views, tuple(view for view, _ in failures))
 
 
 # ------------------------------------------------------------------------------- messages
@@ -246,17 +248,17 @@ def rolled_back(service: Service) -> str:
     return f"{prefix}; rolled back from revision {failed} to revision {base}"
 
 
-def _superseded(service: Service, revision: int) -> str:
+def _superseded_message(service: Service, revision: int) -> str:
     update = service.update
     detail = ""
-    if update is not None and update.state in ROLLBACKS and update.message:
+    if update is not None and update.state in ROLLBACK_STATES and update.message:
         detail = f" ({update.message})"
     return (
         f"{service.name}: revision {revision} was superseded by revision {service.revision}{detail}"
     )
 
 
-def _paused(view: ServiceView) -> str:
+def _paused_message(view: ServiceView) -> str:
     update = view.service.update
     return (
         f"{view.service.name}: {update.message if update else ''}; {view.running} of "
@@ -264,7 +266,7 @@ def _paused(view: ServiceView) -> str:
     )
 
 
-def _given_up(view: ServiceView) -> str:
+def _given_up_message(view: ServiceView) -> str:
     problems = "; ".join(state.problems(view))
     if view.service.job is not None:
         return f"{view.service.name}: {problems}"
@@ -273,10 +275,10 @@ def _given_up(view: ServiceView) -> str:
     return f"{view.service.name}: exited, and its restart policy does not restart it"
 
 
-def _not_converged(
-    found: tuple[ServiceView, ...], after_s: float, views: tuple[ServiceView, ...]
+def _not_converged_error(
+    observed: tuple[ServiceView, ...], after_s: float, views: tuple[ServiceView, ...]
 ) -> NotConverged:
-    unconverged = tuple(view for view in found if not view.is_converged)
+    unconverged = tuple(view for view in observed if not view.is_converged)
     summary = ", ".join(map(counts_text, unconverged)) or "no services found"
     return NotConverged(f"not converged after {after_s:g} s: {summary}", views, unconverged)
 
@@ -290,19 +292,19 @@ def counts_text(view: ServiceView) -> str:
     return f"{view.service.name} {view.running}/{view.desired}{detail}"
 
 
-def drain_text(node: Node, tasks: Sequence[Task], left: Sequence[Task]) -> str:
+def drain_text(node: Node, tasks: Sequence[Task], remaining: Sequence[Task]) -> str:
     """Describe what each remaining task on a drained node is waiting for.
 
     `tasks` must contain all unfinished tasks in the cluster.
     """
-    return "; ".join(_leaving_text(task, node, tasks) for task in left)
+    return "; ".join(_eviction_text(task, node, tasks) for task in remaining)
 
 
-def _leaving_text(task: Task, node: Node, tasks: Sequence[Task]) -> str:
+def _eviction_text(task: Task, node: Node, tasks: Sequence[Task]) -> str:
     if not task.is_wanted:
         return f"{task.name} is stopping"
-    if task.is_at_work and node.jobs_end_ns is not None:
-        return f"{task.name} is a job and may run until {clock(node.jobs_end_ns)}"
+    if task.is_active_job_task and node.jobs_end_ns is not None:
+        return f"{task.name} is a job and may run until {format_time(node.jobs_end_ns)}"
     replacements = [
         candidate
         for candidate in tasks
@@ -313,7 +315,7 @@ def _leaving_text(task: Task, node: Node, tasks: Sequence[Task]) -> str:
     ]
     if not replacements:
         return f"{task.name} has no replacement yet"
-    latest = max(replacements, key=lambda candidate: (candidate.created_ns, candidate.id))
+    latest = max(replacements, key=lambda candidate: (candidate.created_at_ns, candidate.id))
     detail = (
         f": {latest.status.message}" if latest.node_id is None and latest.status.message else ""
     )
@@ -323,7 +325,9 @@ def _leaving_text(task: Task, node: Node, tasks: Sequence[Task]) -> str:
 # ------------------------------------------------------------------------------- timeouts
 
 
-def patience_s(spec: ServiceSpec, policy: UpdatePolicy | None = None, nodes: int = 1) -> float:
+def default_timeout_s(
+    spec: ServiceSpec, policy: UpdatePolicy | None = None, nodes: int = 1
+) -> float:
     """Return the default timeout for an update to `spec`, between 1 minute and 4 hours.
 
     Each batch of slots is allowed 30 s plus the update delay. The total also covers one task that
@@ -336,13 +340,13 @@ def patience_s(spec: ServiceSpec, policy: UpdatePolicy | None = None, nodes: int
         nodes: Number of nodes, which bounds the number of slots of a global service.
     """
     if spec.mode.is_job:
-        return PATIENCE_MOST_S
+        return MAX_TIMEOUT_S
     policies = [policy or spec.update]
     if policy is None and _may_roll_back(spec):
         policies.append(spec.rollback)
     slots = nodes if spec.mode is ServiceMode.GLOBAL else spec.replicas
-    total_s = sum(_span_s(spec, phase_policy, slots) for phase_policy in policies)
-    return min(max(total_s, PATIENCE_LEAST_S), PATIENCE_MOST_S)
+    total_s = sum(_rollout_duration_s(spec, phase_policy, slots) for phase_policy in policies)
+    return min(max(total_s, MIN_TIMEOUT_S), MAX_TIMEOUT_S)
 
 
 def _may_roll_back(spec: ServiceSpec) -> bool:
@@ -354,7 +358,7 @@ def _may_roll_back(spec: ServiceSpec) -> bool:
     return spec.task.engine != PROCESS if health is None else health.test != ("NONE",)
 
 
-def _span_s(spec: ServiceSpec, policy: UpdatePolicy, slots: int) -> float:
+def _rollout_duration_s(spec: ServiceSpec, policy: UpdatePolicy, slots: int) -> float:
     batches = math.ceil(slots / (policy.parallelism or slots or 1))
     health = spec.task.run.health
     start_bound_ns = health.start_bound_ns if health else 0

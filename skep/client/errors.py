@@ -52,7 +52,7 @@ class Unavailable(ClientError):
     """No manager could serve the request before the deadline. Nothing was changed; retry later."""
 
     @property
-    def answered(self) -> str:
+    def reachable(self) -> str:
         """The address of a manager that responded but could not serve the request, if any."""
         return self.details.get("answered", "")
 

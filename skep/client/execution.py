@@ -30,7 +30,7 @@ from skep.runtime.env import Stream
 SERVICE = "skep.v1.Execution"
 # Small enough that handling a chunk does not block any event loop along the path.
 CHUNK_BYTES = 256 * 1024
-_GONE = "lost the connection to the command"
+_CONNECTION_LOST = "lost the connection to the command"
 
 
 class ExecResult(Struct, frozen=True, kw_only=True):
@@ -95,7 +95,7 @@ class Execution:
             OutcomeUnknown: The connection was lost.
         """
         while self.exit_code is None:
-            output = await _received(self.stream)
+            output = await _receive_output(self.stream)
             self.exit_code = output.exit_code
             if output.data:
                 return output
@@ -105,31 +105,31 @@ class Execution:
         """Close the connection. Safe to call more than once."""
         await self.stream.close()
 
-    async def _send(self, given: ExecInput) -> None:
+    async def _send(self, exec_input: ExecInput) -> None:
         try:
-            await self.stream.send(codec.encode(ExecMessage(input=given)))
+            await self.stream.send(codec.encode(ExecMessage(input=exec_input)))
         except CallError as error:
             raise from_call(error) from None
         except StreamBroken as error:
-            raise OutcomeUnknown(f"{_GONE}: {error}") from None
+            raise OutcomeUnknown(f"{_CONNECTION_LOST}: {error}") from None
 
 
-async def send_all(to: Execution, parts: AsyncIterable[bytes] | Iterable[bytes]) -> None:
+async def send_all(execution: Execution, chunks: AsyncIterable[bytes] | Iterable[bytes]) -> None:
     """Send all chunks to a command's stdin, then close it.
 
     This stops silently if the command exits first. The command's output then has the reason.
     """
-    async for data in parts if isinstance(parts, AsyncIterable) else _each_of(parts):
+    async for data in chunks if isinstance(chunks, AsyncIterable) else _as_async(chunks):
         try:
-            await to.send(data)
+            await execution.send(data)
         except OutcomeUnknown:
             return
     with contextlib.suppress(OutcomeUnknown):
-        await to.end_input()
+        await execution.end_input()
 
 
-async def _each_of(parts: Iterable[bytes]) -> AsyncIterator[bytes]:
-    for data in parts:
+async def _as_async(chunks: Iterable[bytes]) -> AsyncIterator[bytes]:
+    for data in chunks:
         yield data
 
 
@@ -138,12 +138,12 @@ async def execute(caller: Caller, task: str, spec: ExecSpec) -> Execution:
     return await _open(caller, "Exec", ExecMessage(request=ExecRequest(task=task, spec=spec)))
 
 
-async def on_volume(caller: Caller, request: VolumeRequest) -> Execution:
+async def open_volume_stream(caller: Caller, request: VolumeRequest) -> Execution:
     """Start an operation on a volume's files; see `Volumes`."""
     return await _open(caller, "Volume", ExecMessage(volume=request))
 
 
-async def on_push(caller: Caller, request: PushRequest) -> Execution:
+async def open_push_stream(caller: Caller, request: PushRequest) -> Execution:
     """Start an image push; see `skep.client.images`."""
     return await _open(caller, "Push", ExecMessage(push=request))
 
@@ -157,7 +157,7 @@ async def upgrade(caller: Caller, node: str, release: str, data: bytes) -> None:
     execution = await _open(caller, "Upgrade", request)
     try:
         # Wait until the node is ready. A rejection sent during the upload could be lost.
-        await _received(execution.stream)
+        await _receive_output(execution.stream)
         starts = range(0, len(data), CHUNK_BYTES)
         await send_all(execution, (data[start : start + CHUNK_BYTES] for start in starts))
         while await execution.receive() is not None:
@@ -172,7 +172,7 @@ async def _open(caller: Caller, method: str, request: ExecMessage) -> Execution:
     while True:
         stream = await caller.open(method, request, service=SERVICE)
         try:
-            await _received(stream)
+            await _receive_output(stream)
             return Execution(stream)
         except Unavailable:
             # Safe to retry: there is no leader yet, or the task's node is not connected.
@@ -204,15 +204,15 @@ async def run(caller: Caller, task: str, spec: ExecSpec) -> ExecResult:
     )
 
 
-async def _received(stream: Stream) -> ExecOutput:
+async def _receive_output(stream: Stream) -> ExecOutput:
     try:
         frame = await stream.receive()
     except CallError as error:
         raise from_call(error) from None
     except StreamBroken as error:
-        raise OutcomeUnknown(f"{_GONE}: {error}") from None
+        raise OutcomeUnknown(f"{_CONNECTION_LOST}: {error}") from None
     if frame is None:
-        raise OutcomeUnknown(_GONE)
+        raise OutcomeUnknown(_CONNECTION_LOST)
     try:
         return codec.decode(ExecOutput, frame)
     except Rejected as error:

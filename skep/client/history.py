@@ -2,22 +2,22 @@
 
 from __future__ import annotations
 
-from skep.client.calls import Part
+from skep.client.calls import ResourceClient
 from skep.domain.messages.history import GetHistoryRequest, GetHistoryResponse, HistoryOf
 
 
-class History(Part):
+class History(ResourceClient):
     """Historical metrics: the last hour at 5-second resolution, and 14 days at 15-minute
     resolution.
     """
 
     async def get(
         self,
-        of: HistoryOf,
+        kind: HistoryOf,
         *names: str,
         since_s: int = 3600,
         step_s: int = 60,
-        is_stale: bool = False,
+        allow_stale: bool = False,
     ) -> GetHistoryResponse:
         """Query time series and their annotations.
 
@@ -37,6 +37,6 @@ class History(Part):
             InvalidArgument: The range or step is invalid, or there are too many points or names.
         """
         request = GetHistoryRequest(
-            of=of, names=names, since_s=since_s, step_s=step_s, is_stale=is_stale
+            of=kind, names=names, since_s=since_s, step_s=step_s, allow_stale=allow_stale
         )
         return await self._caller.call("GetHistory", request, GetHistoryResponse)

@@ -7,9 +7,9 @@ import contextlib
 from collections.abc import AsyncIterator, Mapping, Sequence
 
 from skep.api import codec
-from skep.client.calls import Part
+from skep.client.calls import ResourceClient
 from skep.client.errors import ClientError, OutcomeUnknown, Refused, ServerError, from_call
-from skep.client.execution import Execution, on_push
+from skep.client.execution import Execution, open_push_stream
 from skep.domain.base import Struct, replace
 from skep.domain.messages.control import RemoveResponse
 from skep.domain.messages.execution import ExecInput, ExecMessage, ExecOutput
@@ -52,13 +52,13 @@ class ImagePush:
     connection, open a new push to the same node, which retains the completed blobs.
     """
 
-    def __init__(self, work: Execution) -> None:
-        self._work = work
+    def __init__(self, execution: Execution) -> None:
+        self._execution = execution
         self.node = ""
         self._number = 0
-        self._answers: dict[int, asyncio.Future[PushOutput]] = {}
-        self._end: ClientError | None = None
-        self._sending = asyncio.Lock()
+        self._responses: dict[int, asyncio.Future[PushOutput]] = {}
+        self._error: ClientError | None = None
+        self._send_lock = asyncio.Lock()
 
     async def find(self, digests: Sequence[str]) -> Mapping[str, int]:
         """Look up blobs that the cluster already has.
@@ -73,7 +73,7 @@ class ImagePush:
             Refused: The node rejected the request.
             OutcomeUnknown: The connection was lost.
         """
-        response = await self._ask(PushInput(find=tuple(digests)))
+        response = await self._request(PushInput(find=tuple(digests)))
         return {blob.digest: blob.size_bytes for blob in response.blobs}
 
     async def layers(self, diff_ids: Sequence[str]) -> Mapping[str, Blob]:
@@ -89,7 +89,7 @@ class ImagePush:
             Refused: The node rejected the request.
             OutcomeUnknown: The connection was lost.
         """
-        response = await self._ask(PushInput(layers=tuple(diff_ids)))
+        response = await self._request(PushInput(layers=tuple(diff_ids)))
         return {layer.diff_id: layer.blob for layer in response.layers}
 
     async def write(self, upload: str, data: bytes) -> None:
@@ -123,7 +123,7 @@ class ImagePush:
             Refused: The digest does not match, or the node rejected the upload.
             OutcomeUnknown: The connection was lost.
         """
-        response = await self._ask(PushInput(end=BlobEnd(upload=upload, digest=digest)))
+        response = await self._request(PushInput(end=BlobEnd(upload=upload, digest=digest)))
         return response.blobs[0]
 
     async def manifest(self, data: bytes, tag: str = "") -> PushedImage:
@@ -142,71 +142,71 @@ class ImagePush:
             Refused: The manifest is invalid or references missing blobs.
             OutcomeUnknown: The connection was lost.
         """
-        response = await self._ask(PushInput(manifest=Manifest(data=data, tag=tag)))
+        response = await self._request(PushInput(manifest=Manifest(data=data, tag=tag)))
         return PushedImage(image=response.image, digest=response.blobs[0].digest)
 
-    async def _ask(self, request: PushInput) -> PushOutput:
+    async def _request(self, request: PushInput) -> PushOutput:
         self._number += 1
         number = self._number
         response: asyncio.Future[PushOutput] = asyncio.Future()
-        self._answers[number] = response
+        self._responses[number] = response
         try:
             await self._send(replace(request, number=number))
             output = await response
         finally:
-            del self._answers[number]
-        _check(output)
+            del self._responses[number]
+        _raise_for_problem(output)
         return output
 
     async def _send(self, request: PushInput) -> None:
         # gRPC allows one write at a time.
-        async with self._sending:
-            if self._end is not None:
-                raise self._end
+        async with self._send_lock:
+            if self._error is not None:
+                raise self._error
             try:
                 message = ExecMessage(input=ExecInput(push=request))
-                await self._work.stream.send(codec.encode(message))
+                await self._execution.stream.send(codec.encode(message))
             except CallError as error:
                 raise from_call(error) from None
             except StreamBroken as error:
-                raise self._end or OutcomeUnknown(f"push interrupted: {error}") from None
+                raise self._error or OutcomeUnknown(f"push interrupted: {error}") from None
 
     async def receive(self) -> None:
         """Dispatch responses to pending calls until the stream ends. `Images.push` runs this."""
         try:
-            while (frame := await self._work.stream.receive()) is not None:
+            while (frame := await self._execution.stream.receive()) is not None:
                 output = codec.decode(ExecOutput, frame).push
                 if output is None:
                     continue
                 self.node = output.node
                 if not output.number:
-                    _check(output)
-                if (future := self._answers.get(output.number)) and not future.done():
+                    _raise_for_problem(output)
+                if (future := self._responses.get(output.number)) and not future.done():
                     future.set_result(output)
-            self._end = OutcomeUnknown("the node closed the push stream")
+            self._error = OutcomeUnknown("the node closed the push stream")
         except CallError as error:
-            self._end = from_call(error)
+            self._error = from_call(error)
         except StreamBroken as error:
-            self._end = OutcomeUnknown(f"push interrupted: {error}")
+            self._error = OutcomeUnknown(f"push interrupted: {error}")
         except Rejected as error:
-            self._end = ServerError(f"failed to decode the node's response: {error}")
+            self._error = ServerError(f"failed to decode the node's response: {error}")
         except ClientError as error:
-            self._end = error
-        for future in self._answers.values():
+            self._error = error
+        for future in self._responses.values():
             if not future.done():
-                future.set_exception(self._end)
+                future.set_exception(self._error)
 
 
-def _check(output: PushOutput) -> None:
+def _raise_for_problem(output: PushOutput) -> None:
     if output.problem:
         details = {"node": output.node}
         raise NoSpace(output.problem, details) if output.is_full else Refused(output.problem)
 
 
-class Images(Part):
+class Images(ResourceClient):
     """Images in the cluster's built-in registry."""
 
-    async def list(self, *, is_stale: bool = False) -> tuple[Image, ...]:
+    async def list(self, *, allow_stale: bool = False) -> tuple[Image, ...]:
         """List images.
 
         Args:
@@ -219,10 +219,10 @@ class Images(Part):
         Raises:
             Unavailable: No manager could serve the request before the deadline.
         """
-        request = ListImagesRequest(is_stale=is_stale)
+        request = ListImagesRequest(allow_stale=allow_stale)
         return (await self._caller.call("ListImages", request, ListImagesResponse)).images
 
-    async def remove(self, id_: str) -> RemoveResponse:
+    async def remove(self, image_id: str) -> RemoveResponse:
         """Remove an image.
 
         Args:
@@ -235,11 +235,11 @@ class Images(Part):
             NotFound: The image does not exist.
             Refused: A service needs the image to run or to roll back.
         """
-        return await self._remove("RemoveImage", id_)
+        return await self._remove("RemoveImage", image_id)
 
     @contextlib.asynccontextmanager
     async def push(
-        self, name: str, full: Sequence[str] = (), node: str = ""
+        self, name: str, exclude_nodes: Sequence[str] = (), node: str = ""
     ) -> AsyncIterator[ImagePush]:
         """Open a push session. Use it as an async context manager.
 
@@ -257,7 +257,9 @@ class Images(Part):
             Refused: No ready node can store images or has space for them.
             Unavailable: No suitable node is connected.
         """
-        execution = await on_push(self._caller, PushRequest(name=name, full=tuple(full), node=node))
+        execution = await open_push_stream(
+            self._caller, PushRequest(name=name, full=tuple(exclude_nodes), node=node)
+        )
         push = ImagePush(execution)
         receiver = self._caller.tasks.spawn(f"push/{name}", push.receive())
         try:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from skep.client.calls import Caller, Part
+from skep.client.calls import Caller, ResourceClient
 from skep.client.errors import NotConverged, NotFound
 from skep.client.objects import Services
 from skep.domain.messages.control import PauseJobRequest, RunJobRequest, RunJobResponse, ServiceView
@@ -12,7 +12,7 @@ from skep.domain.spec.jobs import JobStatus, Run
 POLL_INTERVAL_S = 0.2
 
 
-class Jobs(Part):
+class Jobs(ResourceClient):
     """Operations on jobs, their runs, and their schedules."""
 
     def __init__(self, caller: Caller) -> None:
@@ -20,7 +20,7 @@ class Jobs(Part):
         self._services = Services(caller)
 
     async def list(
-        self, *, stack: str | None = None, is_stale: bool = False
+        self, *, stack: str | None = None, allow_stale: bool = False
     ) -> tuple[ServiceView, ...]:
         """List jobs.
 
@@ -35,7 +35,7 @@ class Jobs(Part):
         Raises:
             NotFound: The stack does not exist.
         """
-        views = await self._services.list(stack=stack, is_stale=is_stale)
+        views = await self._services.list(stack=stack, allow_stale=allow_stale)
         return tuple(view for view in views if view.service.spec.mode.is_job)
 
     async def start(self, ref: str) -> RunJobResponse:
@@ -105,7 +105,7 @@ class Jobs(Part):
             NotFound: The job does not exist.
             Refused: The service is not a scheduled job, or is being removed.
         """
-        return await self._set_paused(ref, is_paused=True)
+        return await self._set_paused(ref, paused=True)
 
     async def resume(self, ref: str) -> Service:
         """Resume a job's schedule from the next scheduled time.
@@ -120,10 +120,8 @@ class Jobs(Part):
             NotFound: The job does not exist.
             Refused: The service is not a scheduled job, or is being removed.
         """
-        return await self._set_paused(ref, is_paused=False)
+        return await self._set_paused(ref, paused=False)
 
-    async def _set_paused(self, ref: str, *, is_paused: bool) -> Service:
-        request = PauseJobRequest(
-            request_id=self._caller.ids.new_id(), ref=ref, is_paused=is_paused
-        )
+    async def _set_paused(self, ref: str, *, paused: bool) -> Service:
+        request = PauseJobRequest(request_id=self._caller.ids.new_id(), ref=ref, is_paused=paused)
         return await self._caller.call("PauseJob", request, Service)

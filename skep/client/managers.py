@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from skep.client.calls import Part
+from skep.client.calls import ResourceClient
 from skep.client.errors import InvalidArgument, NotFound, Unavailable
 from skep.domain.base import NodeId
 from skep.domain.messages.managers import (
@@ -19,7 +19,7 @@ from skep.domain.messages.managers import (
 POLL_INTERVAL_S = 0.1
 
 
-class Managers(Part):
+class Managers(ResourceClient):
     """Operations on managers, which replicate the cluster's database."""
 
     async def list(self) -> tuple[ManagerView, ...]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from skep.client.calls import Part
+from skep.client.calls import ResourceClient
 from skep.domain.messages.joining import (
     AuthorityView,
     GetAuthorityRequest,
@@ -16,11 +16,11 @@ from skep.domain.rows.nodes import Node, NodeRole
 SERVICE = "skep.v1.Identity"
 
 
-class Membership(Part):
+class Membership(ResourceClient):
     """Operations on join tokens, node roles, and the cluster's CA."""
 
     async def join_token(
-        self, role: NodeRole, *, is_rotated: bool = False, life_s: int | None = None
+        self, role: NodeRole, *, rotate: bool = False, lifetime_s: int | None = None
     ) -> GetJoinTokenResponse:
         """Get or rotate the join token for a role.
 
@@ -37,7 +37,7 @@ class Membership(Part):
             InvalidArgument: The lifetime is too short, or is changed without `rotate`.
             PermissionDenied: The caller is not an admin.
         """
-        request = GetJoinTokenRequest(role=role, is_rotated=is_rotated, life_s=life_s)
+        request = GetJoinTokenRequest(role=role, rotate=rotate, life_s=lifetime_s)
         return await self._caller.call(
             "GetJoinToken", request, GetJoinTokenResponse, service=SERVICE
         )
@@ -75,7 +75,7 @@ class Membership(Part):
             "GetAuthority", GetAuthorityRequest(), AuthorityView, service=SERVICE
         )
 
-    async def rotate_root(self, *, is_forced: bool = False) -> AuthorityView:
+    async def rotate_root(self, *, force: bool = False) -> AuthorityView:
         """Start rotating the root CA certificate, unless a rotation is already in progress.
 
         Args:
@@ -90,5 +90,5 @@ class Membership(Part):
                 a new certificate.
             PermissionDenied: The caller is not an admin.
         """
-        request = RotateRootRequest(is_forced=is_forced)
+        request = RotateRootRequest(force=force)
         return await self._caller.call("RotateRoot", request, AuthorityView, service=SERVICE)

@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import TYPE_CHECKING
 
 from skep.client import execution
-from skep.client.calls import Part
+from skep.client.calls import ResourceClient
 from skep.client.convergence import is_paused
 from skep.client.errors import Conflict, InvalidArgument
 from skep.client.execution import ExecResult, Execution
@@ -60,16 +60,16 @@ from skep.domain.spec.service import (
 )
 
 if TYPE_CHECKING:
-    from skep.explain.services import Scene, Story
+    from skep.explain.services import Diagnosis, DiagnosisInput
 
 # Two concurrent edits need two attempts. The limit bounds a race with a client that writes
 # constantly.
 CHANGE_ATTEMPTS = 10
 # The tasks of a large cluster do not fit in one message, and encoding a message blocks the leader.
-TASKS_AT_ONCE = 1000
+TASK_PAGE_SIZE = 1000
 
 
-def scaling(replicas: int) -> Callable[[ServiceSpec], ServiceSpec]:
+def scale_edit(replicas: int) -> Callable[[ServiceSpec], ServiceSpec]:
     """Return an edit that sets the replica count, or raises InvalidArgument for a global
     service.
     """
@@ -82,15 +82,15 @@ def scaling(replicas: int) -> Callable[[ServiceSpec], ServiceSpec]:
     return edit
 
 
-def restarting(spec: ServiceSpec) -> ServiceSpec:
+def restart_edit(spec: ServiceSpec) -> ServiceSpec:
     """Return a copy of the spec that forces all tasks to be replaced."""
     return replace(spec, task=replace(spec.task, force_update=spec.task.force_update + 1))
 
 
-class Nodes(Part):
+class Nodes(ResourceClient):
     """Operations on the cluster's nodes."""
 
-    async def get(self, ref: str, *, is_stale: bool = False) -> Node:
+    async def get(self, ref: str, *, allow_stale: bool = False) -> Node:
         """Get a node.
 
         Args:
@@ -104,9 +104,9 @@ class Nodes(Part):
         Raises:
             NotFound: The node does not exist.
         """
-        return await self._get("GetNode", ref, Node, is_stale=is_stale)
+        return await self._get("GetNode", ref, Node, allow_stale=allow_stale)
 
-    async def list(self, *, is_stale: bool = False) -> tuple[Node, ...]:
+    async def list(self, *, allow_stale: bool = False) -> tuple[Node, ...]:
         """List nodes.
 
         Args:
@@ -119,7 +119,7 @@ class Nodes(Part):
         Raises:
             Unavailable: No manager could serve the request before the deadline.
         """
-        return (await self.snapshot(is_stale=is_stale)).nodes
+        return (await self.snapshot(allow_stale=allow_stale)).nodes
 
     async def engines(self) -> frozenset[str]:
         """List the engines that are available in the cluster.
@@ -133,7 +133,7 @@ class Nodes(Part):
         return frozenset(name for node in await self.list() for name in node.description.engines)
 
     async def snapshot(
-        self, *, is_stale: bool = False, deadline_s: float | None = None
+        self, *, allow_stale: bool = False, deadline_s: float | None = None
     ) -> ListNodesResponse:
         """List nodes together with the version at which they were read.
 
@@ -149,7 +149,7 @@ class Nodes(Part):
         Raises:
             Unavailable: No manager could serve the request before the deadline.
         """
-        request = ListNodesRequest(is_stale=is_stale)
+        request = ListNodesRequest(allow_stale=allow_stale)
         return await self._caller.call(
             "ListNodes", request, ListNodesResponse, deadline_s=deadline_s
         )
@@ -220,7 +220,7 @@ class Nodes(Part):
         """
         await execution.upgrade(self._caller, ref, release, package)
 
-    async def remove(self, ref: str, *, is_forced: bool = False) -> RemoveResponse:
+    async def remove(self, ref: str, *, force: bool = False) -> RemoveResponse:
         """Remove a worker node that is down, and revoke its certificates.
 
         Args:
@@ -236,9 +236,7 @@ class Nodes(Part):
                 removal requires `force`.
             PermissionDenied: The caller is not an admin.
         """
-        request = RemoveNodeRequest(
-            request_id=self._caller.ids.new_id(), ref=ref, is_forced=is_forced
-        )
+        request = RemoveNodeRequest(request_id=self._caller.ids.new_id(), ref=ref, force=force)
         return await self._caller.call("RemoveNode", request, RemoveResponse)
 
     async def accept_duplicate(self, ref: str, duplicate: str = "", *, force: bool = False) -> Node:
@@ -286,11 +284,11 @@ class Nodes(Part):
         return await self._caller.call("DismissDuplicate", request, Node)
 
 
-class Services(Part):
+class Services(ResourceClient):
     """Operations on services."""
 
     async def get(
-        self, ref: str, *, is_stale: bool = False, deadline_s: float | None = None
+        self, ref: str, *, allow_stale: bool = False, deadline_s: float | None = None
     ) -> ServiceView:
         """Get a service and its status.
 
@@ -307,11 +305,15 @@ class Services(Part):
         Raises:
             NotFound: The service does not exist.
         """
-        request = GetRequest(ref=ref, is_stale=is_stale)
+        request = GetRequest(ref=ref, allow_stale=allow_stale)
         return await self._caller.call("GetService", request, ServiceView, deadline_s=deadline_s)
 
     async def list(
-        self, *, stack: str | None = None, is_stale: bool = False, deadline_s: float | None = None
+        self,
+        *,
+        stack: str | None = None,
+        allow_stale: bool = False,
+        deadline_s: float | None = None,
     ) -> tuple[ServiceView, ...]:
         """List services and their status.
 
@@ -332,11 +334,11 @@ class Services(Part):
             for view in await cluster.services.list(stack="shop"):
                 print(view.service.name, view.running, view.desired)
         """
-        request = ListServicesRequest(stack=stack, is_stale=is_stale)
+        request = ListServicesRequest(stack=stack, allow_stale=allow_stale)
         return (await self._snapshot(request, deadline_s)).services
 
     async def snapshot(
-        self, *, stack: str | None = None, is_stale: bool = False
+        self, *, stack: str | None = None, allow_stale: bool = False
     ) -> ListServicesResponse:
         """List services together with the version at which they were read.
 
@@ -351,7 +353,7 @@ class Services(Part):
         Raises:
             NotFound: The stack does not exist.
         """
-        return await self._snapshot(ListServicesRequest(stack=stack, is_stale=is_stale), None)
+        return await self._snapshot(ListServicesRequest(stack=stack, allow_stale=allow_stale), None)
 
     async def create(
         self, spec: ServiceSpec, *, resolve_image: ResolveImage = ResolveImage.CHANGED
@@ -539,7 +541,7 @@ class Services(Part):
         Example:
             await cluster.services.scale("web", 5)
         """
-        return await self.change(ref, scaling(replicas))
+        return await self.change(ref, scale_edit(replicas))
 
     async def restart(self, ref: str) -> Service:
         """Start a rolling restart of a service, following its update policy.
@@ -555,7 +557,7 @@ class Services(Part):
             Conflict: Every attempt conflicted with a concurrent change.
             Refused: The service is being removed.
         """
-        return await self.change(ref, restarting)
+        return await self.change(ref, restart_edit)
 
     async def rollback(
         self, ref: str, *, revision: int | None = None, version: int | None = None
@@ -588,7 +590,7 @@ class Services(Part):
         )
         return await self._caller.call("RollbackService", request, Service)
 
-    async def history(self, ref: str, *, is_stale: bool = False) -> tuple[Revision, ...]:
+    async def history(self, ref: str, *, allow_stale: bool = False) -> tuple[Revision, ...]:
         """List a service's revisions.
 
         Args:
@@ -602,10 +604,10 @@ class Services(Part):
         Raises:
             NotFound: The service does not exist.
         """
-        request = ListRevisionsRequest(service=ref, is_stale=is_stale)
+        request = ListRevisionsRequest(service=ref, allow_stale=allow_stale)
         return (await self._caller.call("ListRevisions", request, ListRevisionsResponse)).revisions
 
-    async def why(self, ref: str, *, at: str = "") -> Story:
+    async def why(self, ref: str, *, cli_flags: str = "") -> Diagnosis:
         """Diagnose why a service has not converged, like `skep service why`.
 
         Args:
@@ -623,11 +625,11 @@ class Services(Part):
             for finding in diagnosis.findings:
                 print(finding.about, finding.what, finding.advice)
         """
-        from skep.explain.jobs import explain_any
+        from skep.explain.jobs import diagnose
 
-        return explain_any(await self.scene(ref, at=at))
+        return diagnose(await self.diagnosis_input(ref, cli_flags=cli_flags))
 
-    async def scene(self, ref: str, *, at: str = "") -> Scene:
+    async def diagnosis_input(self, ref: str, *, cli_flags: str = "") -> DiagnosisInput:
         """Fetch the objects that `why` uses to diagnose a service.
 
         Args:
@@ -643,7 +645,7 @@ class Services(Part):
         # Imported lazily: it depends on this module, and few calls need it.
         from skep.client import explanations
 
-        return await explanations.scene(self._caller, ref, at)
+        return await explanations.fetch_diagnosis_input(self._caller, ref, cli_flags)
 
     async def remove(self, ref: str) -> RemoveResponse:
         """Start removing a service. It is deleted once its tasks have stopped.
@@ -669,10 +671,10 @@ class Services(Part):
         )
 
 
-class Tasks(Part):
+class Tasks(ResourceClient):
     """Operations on tasks. A task is one attempt to run a slot of a service."""
 
-    async def get(self, ref: str, *, is_stale: bool = False) -> Task:
+    async def get(self, ref: str, *, allow_stale: bool = False) -> Task:
         """Get a task.
 
         Args:
@@ -686,7 +688,7 @@ class Tasks(Part):
         Raises:
             NotFound: The task does not exist.
         """
-        return await self._get("GetTask", ref, Task, is_stale=is_stale)
+        return await self._get("GetTask", ref, Task, allow_stale=allow_stale)
 
     async def list(
         self,
@@ -694,8 +696,8 @@ class Tasks(Part):
         service: str | None = None,
         node: str | None = None,
         stack: str | None = None,
-        is_all: bool = False,
-        is_stale: bool = False,
+        all: bool = False,
+        allow_stale: bool = False,
     ) -> tuple[Task, ...]:
         """List tasks.
 
@@ -717,9 +719,9 @@ class Tasks(Part):
             service=service,
             node=node,
             stack=stack,
-            is_all=is_all,
-            is_stale=is_stale,
-            page_size=TASKS_AT_ONCE,
+            all=all,
+            allow_stale=allow_stale,
+            page_size=TASK_PAGE_SIZE,
         )
         # Deduplicate by ID: an older manager returns all tasks in response to the second page
         # request.
@@ -802,10 +804,10 @@ class Tasks(Part):
         return await execution.run(self._caller, ref, spec)
 
 
-class Networks(Part):
+class Networks(ResourceClient):
     """Operations on networks, which connect and isolate tasks."""
 
-    async def get(self, ref: str, *, is_stale: bool = False) -> NetworkView:
+    async def get(self, ref: str, *, allow_stale: bool = False) -> NetworkView:
         """Get a network.
 
         Args:
@@ -819,10 +821,10 @@ class Networks(Part):
         Raises:
             NotFound: The network does not exist.
         """
-        return await self._get("GetNetwork", ref, NetworkView, is_stale=is_stale)
+        return await self._get("GetNetwork", ref, NetworkView, allow_stale=allow_stale)
 
     async def list(
-        self, *, stack: str | None = None, is_stale: bool = False
+        self, *, stack: str | None = None, allow_stale: bool = False
     ) -> tuple[NetworkView, ...]:
         """List networks.
 
@@ -837,7 +839,7 @@ class Networks(Part):
         Raises:
             NotFound: The stack does not exist.
         """
-        request = ListNetworksRequest(stack=stack, is_stale=is_stale)
+        request = ListNetworksRequest(stack=stack, allow_stale=allow_stale)
         return (await self._caller.call("ListNetworks", request, ListNetworksResponse)).networks
 
     async def create(self, spec: NetworkSpec) -> Network:

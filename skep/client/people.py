@@ -2,20 +2,20 @@
 
 from __future__ import annotations
 
-from skep.client.calls import Part
+from skep.client.calls import ResourceClient
 from skep.domain.messages.control import RemoveResponse
 from skep.domain.rows.people import (
-    CreatePageLinkRequest,
+    CreateLoginLinkRequest,
     CreateUserRequest,
-    GetRightsRequest,
+    GetPermissionsRequest,
     ListAuditRequest,
     ListAuditResponse,
     ListUsersRequest,
     ListUsersResponse,
-    PageLink,
+    LoginLink,
+    Permissions,
     Quota,
     RenewUserRequest,
-    Rights,
     RotateUserRequest,
     SetQuotaRequest,
     User,
@@ -26,10 +26,10 @@ from skep.domain.rows.people import (
 SERVICE = "skep.v1.People"
 
 
-class People(Part):
+class Users(ResourceClient):
     """Operations on users. Managers receive only public keys (PEM, P-256), never private keys."""
 
-    async def list(self, *, is_stale: bool = False) -> ListUsersResponse:
+    async def list(self, *, allow_stale: bool = False) -> ListUsersResponse:
         """List users.
 
         Args:
@@ -42,7 +42,7 @@ class People(Part):
         Raises:
             PermissionDenied: The caller is not an admin.
         """
-        request = ListUsersRequest(is_stale=is_stale)
+        request = ListUsersRequest(allow_stale=allow_stale)
         return await self._caller.call("ListUsers", request, ListUsersResponse, service=SERVICE)
 
     async def set_quota(
@@ -166,7 +166,7 @@ class People(Part):
         """
         return await self._remove("RemoveUser", name, service=SERVICE)
 
-    async def rights(self, *, service: str = "", stack: str = "") -> Rights:
+    async def permissions(self, *, service: str = "", stack: str = "") -> Permissions:
         """Get the caller's permissions for a service or a stack.
 
         Args:
@@ -179,11 +179,11 @@ class People(Part):
         Raises:
             NotFound: The service does not exist.
         """
-        request = GetRightsRequest(service=service, stack=stack)
-        return await self._caller.call("GetRights", request, Rights, service=SERVICE)
+        request = GetPermissionsRequest(service=service, stack=stack)
+        return await self._caller.call("GetRights", request, Permissions, service=SERVICE)
 
     async def audit(
-        self, *, after: int = 0, limit: int = 0, is_stale: bool = False
+        self, *, after: int = 0, limit: int = 0, allow_stale: bool = False
     ) -> ListAuditResponse:
         """Read the audit log.
 
@@ -200,10 +200,10 @@ class People(Part):
         Raises:
             PermissionDenied: The caller is not an admin.
         """
-        request = ListAuditRequest(after=after, limit=limit, is_stale=is_stale)
+        request = ListAuditRequest(after=after, limit=limit, allow_stale=allow_stale)
         return await self._caller.call("ListAudit", request, ListAuditResponse, service=SERVICE)
 
-    async def page_link(self) -> PageLink:
+    async def create_login_link(self) -> LoginLink:
         """Create a link that logs a browser in to the web UI as the caller.
 
         Returns:
@@ -212,5 +212,5 @@ class People(Part):
         Raises:
             PermissionDenied: The caller has no cluster certificate.
         """
-        request = CreatePageLinkRequest()
-        return await self._caller.call("CreatePageLink", request, PageLink, service=SERVICE)
+        request = CreateLoginLinkRequest()
+        return await self._caller.call("CreatePageLink", request, LoginLink, service=SERVICE)

@@ -44,7 +44,7 @@ class PushTarget:
             try:
                 self._sizes.update(await self._push.find((digest,)))
             except ClientError as error:
-                raise self._refusal(error) from error
+                raise self._to_registry_error(error) from error
         return self._sizes.get(digest)
 
     async def read(self, name: str, digest: str, offset: int) -> AsyncIterator[bytes]:
@@ -55,14 +55,14 @@ class PushTarget:
         try:
             await self._push.write(upload, data)
         except ClientError as error:
-            raise self._refusal(error) from error
+            raise self._to_registry_error(error) from error
         self.sent_bytes += len(data)
 
     async def finish(self, name: str, upload: str, digest: str) -> None:
         try:
             blob = await self._push.finish(upload, digest)
         except ClientError as error:
-            raise self._refusal(error) from error
+            raise self._to_registry_error(error) from error
         self._sizes[blob.digest] = blob.size_bytes
 
     async def put_manifest(self, name: str, reference: str, data: bytes) -> str:
@@ -71,12 +71,12 @@ class PushTarget:
         try:
             pushed = await self._push.manifest(data, tag)
         except ClientError as error:
-            raise self._refusal(error) from error
+            raise self._to_registry_error(error) from error
         if tag:
             self.pushed[tag] = pushed
         return pushed.digest
 
-    def _refusal(self, error: ClientError) -> RegistryError:
+    def _to_registry_error(self, error: ClientError) -> RegistryError:
         """Record an error and convert it to a 4xx response, because engines retry after a 5xx."""
         self.error = self.error or error
         return RegistryError(413 if isinstance(error, NoSpace) else 403, "DENIED", str(error))

@@ -15,7 +15,7 @@ async def read_all(cluster: Cluster) -> tuple[int, list[AnyRow]]:
     nodes = await cluster.nodes.snapshot()
     rows: list[AnyRow] = [*nodes.nodes, *await cluster.stacks.list()]
     rows += [view.service for view in await cluster.services.list()]
-    rows += await cluster.tasks.list(is_all=True)
+    rows += await cluster.tasks.list(all=True)
     with contextlib.suppress(Unsupported):
         rows += [view.network for view in await cluster.networks.list()]
     with contextlib.suppress(Unsupported):

@@ -12,12 +12,12 @@ from skep.domain.messages.history import HistoryOf
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Task
 from skep.explain.services import Observation
-from skep.explain.slowness import RELEASES, Past, findings
+from skep.explain.slowness import RELEASES, ServiceMetrics, findings
 
 QUARTER_S, HOUR_S, DAY_S = 900, 3600, 86400
 
 
-async def findings_of(
+async def fetch_findings(
     history: History, view: ServiceView, tasks: Iterable[Task], nodes: Iterable[Node]
 ) -> list[Observation]:
     """Return performance findings for a running service, or none if metrics are unavailable."""
@@ -30,8 +30,8 @@ async def findings_of(
         f"{name}.{t.slot_name}": nodes_by_id[t.node_id] for t in live if t.node_id in nodes_by_id
     }
     with contextlib.suppress(ClientError):
-        since_s, step_s = await _span(history, view)
-        metrics = Past(
+        since_s, step_s = await _query_range(history, view)
+        metrics = ServiceMetrics(
             service=await history.get(HistoryOf.SERVICES, name, since_s=since_s, step_s=step_s),
             hosts=await history.get(HistoryOf.HOSTS, name, since_s=since_s, step_s=step_s),
             tasks=await history.get(HistoryOf.TASKS, *slots, since_s=60, step_s=5),
@@ -43,10 +43,12 @@ async def findings_of(
     return []
 
 
-async def _span(history: History, view: ServiceView) -> tuple[int, int]:
+async def _query_range(history: History, view: ServiceView) -> tuple[int, int]:
     """Return the `since_s` and `step_s` of a query that covers the service's latest update."""
     response = await history.get(HistoryOf.SERVICES, view.service.name, since_s=DAY_S, step_s=900)
-    last_update_s = max((mark.at_s for mark in response.marks if mark.what in RELEASES), default=0)
+    last_update_s = max(
+        (mark.at_s for mark in response.annotations if mark.what in RELEASES), default=0
+    )
     age_s = response.first_s + DAY_S - last_update_s
     if age_s < QUARTER_S:
         return 2 * QUARTER_S, 10

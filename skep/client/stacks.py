@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from pathlib import PurePath
 from typing import TYPE_CHECKING, TypeVar
 
-from skep.client.calls import Part
+from skep.client.calls import ResourceClient
 from skep.client.errors import (
     BuildFailed,
     ClientError,
@@ -22,7 +22,7 @@ from skep.client.errors import (
 from skep.client.images import Images
 from skep.client.objects import Nodes
 from skep.client.storage import write_files
-from skep.client.wait import StackWaiting
+from skep.client.wait import StackWaiter
 from skep.domain import stackstatus
 from skep.domain.base import SECOND_NS, Struct, replace
 from skep.domain.messages.control import (
@@ -50,8 +50,8 @@ from skep.domain.spec.storage import ConfigSpec, SecretSpec
 from skep.errors import ErrorKind, OperationError, Rejected
 
 if TYPE_CHECKING:
-    from skep.explain.stack_diagnosis import StackStory
-    from skep.stackfile import ReadStack
+    from skep.explain.stack_diagnosis import StackDiagnosis
+    from skep.stackfile import ParsedStack
 
 log = logging.getLogger(__name__)
 
@@ -59,16 +59,16 @@ log = logging.getLogger(__name__)
 POLL_INTERVAL_S = 0.2
 
 # The default lifetime of a preview, long enough to last over a weekend.
-PREVIEW_S = 3 * 86400.0
+PREVIEW_LIFETIME_S = 3 * 86400.0
 
 S = TypeVar("S", bound=Struct)
 Progress = Callable[[StackView], Awaitable[None] | None]
 
 
-class Stacks(Part):
+class Stacks(ResourceClient):
     """Operations on stacks, which are groups of services that are deployed together."""
 
-    async def get(self, ref: str, *, is_stale: bool = False) -> Stack:
+    async def get(self, ref: str, *, allow_stale: bool = False) -> Stack:
         """Get a stack. Use `status` to include its services and status.
 
         Args:
@@ -82,9 +82,9 @@ class Stacks(Part):
         Raises:
             NotFound: The stack does not exist.
         """
-        return await self._get("GetStack", ref, Stack, is_stale=is_stale)
+        return await self._get("GetStack", ref, Stack, allow_stale=allow_stale)
 
-    async def list(self, *, is_stale: bool = False) -> tuple[Stack, ...]:
+    async def list(self, *, allow_stale: bool = False) -> tuple[Stack, ...]:
         """List stacks.
 
         Args:
@@ -97,9 +97,9 @@ class Stacks(Part):
         Raises:
             Unavailable: No manager could serve the request before the deadline.
         """
-        return (await self.snapshot(is_stale=is_stale)).stacks
+        return (await self.snapshot(allow_stale=allow_stale)).stacks
 
-    async def snapshot(self, *, is_stale: bool = False) -> ListStacksResponse:
+    async def snapshot(self, *, allow_stale: bool = False) -> ListStacksResponse:
         """List stacks together with the version at which they were read.
 
         Args:
@@ -112,7 +112,7 @@ class Stacks(Part):
         Raises:
             Unavailable: No manager could serve the request before the deadline.
         """
-        request = ListStacksRequest(is_stale=is_stale)
+        request = ListStacksRequest(allow_stale=allow_stale)
         return await self._caller.call("ListStacks", request, ListStacksResponse)
 
     async def deploy(  # noqa: PLR0913 - each is a choice of its own
@@ -121,10 +121,10 @@ class Stacks(Part):
         *,
         configs: Sequence[ConfigSpec] = (),
         secrets: Sequence[SecretSpec] = (),
-        is_prune: bool = False,
+        prune: bool = False,
         resolve_image: ResolveImage = ResolveImage.ALWAYS,
-        is_kept: bool = False,
-        is_rollback: bool = False,
+        keep_on_failure: bool = False,
+        rollback: bool = False,
         lifetime_s: float | None = None,
         preview: PreviewSpec | None = None,
     ) -> DeployStackResponse:
@@ -170,10 +170,10 @@ class Stacks(Part):
         request = DeployStackRequest(
             request_id=self._caller.ids.new_id(),
             spec=spec,
-            is_prune=is_prune,
+            prune=prune,
             resolve_image=resolve_image,
-            is_kept=is_kept,
-            is_rollback=is_rollback,
+            keep_on_failure=keep_on_failure,
+            is_rollback=rollback,
             lifetime_ns=None if lifetime_s is None else int(lifetime_s * SECOND_NS),
             preview=preview,
         )
@@ -211,9 +211,9 @@ class Stacks(Part):
         name: str = "",
         env: Mapping[str, str] | None = None,
         profiles: Sequence[str] = (),
-        is_prune: bool = False,
+        prune: bool = False,
         preview: str = "",
-        lifetime_s: float = PREVIEW_S,
+        lifetime_s: float = PREVIEW_LIFETIME_S,
         allow: Sequence[str] = (),
         build: bool = True,
     ) -> DeployStackResponse:
@@ -260,7 +260,7 @@ class Stacks(Part):
         from skep import stackfile
         from skep.client.adapters.stackfiles import Sources, load
         from skep.client.adapters.stackfiles import read as read_loaded
-        from skep.explain.stackerrors import placed
+        from skep.explain.stackerrors import with_file_location
 
         if allow and not preview:
             raise InvalidArgument("allow: this applies only to previews; also pass 'preview'")
@@ -278,7 +278,9 @@ class Stacks(Part):
             )
             stack = read_loaded(files, options, sources)
         except Rejected as error:
-            other_errors = error.others if isinstance(error, stackfile.StackFileError) else ()
+            other_errors = (
+                error.additional_errors if isinstance(error, stackfile.StackFileError) else ()
+            )
             raise InvalidArgument("; ".join((str(error), *other_errors))) from None
         preview_spec = identify_preview(stack.spec.name, preview, allow, is_stack_inferred=not name)
         if stack.builds:
@@ -288,19 +290,19 @@ class Stacks(Part):
                 stack.spec,
                 configs=stack.configs,
                 secrets=stack.secrets,
-                is_prune=is_prune,
+                prune=prune,
                 lifetime_s=lifetime_s if preview else None,
                 preview=preview_spec,
             )
         except ClientError as error:
-            raise type(error)(placed(error.message, stack), error.details) from None
+            raise type(error)(with_file_location(error.message, stack), error.details) from None
         for note in response.preview_notes:
             log.warning("preview: %s", note)
         return response
 
     async def _prepare_images(
-        self, stack: ReadStack, preview: PreviewSpec | None, *, build: bool
-    ) -> ReadStack:
+        self, stack: ParsedStack, preview: PreviewSpec | None, *, build: bool
+    ) -> ParsedStack:
         """Return the stack with the digests of its images, building and pushing them if `build`."""
         from skep.build import pipeline
         from skep.build.reporting import Reporter
@@ -310,8 +312,8 @@ class Stacks(Part):
         images = Images(self._caller)
         try:
             if not build:
-                return await pipeline.with_built(images, stack, Reporter())
-            return await pipeline.released(images, Nodes(self._caller), stack, Reporter())
+                return await pipeline.resolve_built_images(images, stack, Reporter())
+            return await pipeline.build_and_push(images, Nodes(self._caller), stack, Reporter())
         except pipeline.PushError as error:
             raise error.cause from None
         except OperationError as error:
@@ -351,7 +353,7 @@ class Stacks(Part):
             PermissionDenied: The caller is not allowed to make this change, or it would exceed the
                 caller's quota.
         """
-        stack_view = await self.whole(ref)
+        stack_view = await self.status(ref)
         stack = stack_view.stack
         if stack.update is not None and stack.update.state.is_active:
             advice = f"wait for the update to finish: skep stack wait {stack.name}"
@@ -369,9 +371,9 @@ class Stacks(Part):
         *,
         configs: Sequence[ConfigSpec] = (),
         secrets: Sequence[SecretSpec] = (),
-        is_prune: bool = False,
+        prune: bool = False,
         resolve_image: ResolveImage = ResolveImage.ALWAYS,
-        is_rollback: bool = False,
+        rollback: bool = False,
         lifetime_s: float | None = None,
         preview: PreviewSpec | None = None,
     ) -> PlanStackResponse:
@@ -401,16 +403,16 @@ class Stacks(Part):
         deploy = DeployStackRequest(
             request_id=self._caller.ids.new_id(),
             spec=spec,
-            is_prune=is_prune,
+            prune=prune,
             resolve_image=resolve_image,
-            is_rollback=is_rollback,
+            is_rollback=rollback,
             lifetime_ns=None if lifetime_s is None else int(lifetime_s * SECOND_NS),
             preview=preview,
         )
         request = PlanStackRequest(deploy=deploy, configs=tuple(configs), secrets=tuple(secrets))
         return await self._caller.call("PlanStack", request, PlanStackResponse)
 
-    async def history(self, ref: str, *, is_stale: bool = False) -> tuple[StackRevision, ...]:
+    async def history(self, ref: str, *, allow_stale: bool = False) -> tuple[StackRevision, ...]:
         """List a stack's revisions.
 
         Args:
@@ -424,7 +426,7 @@ class Stacks(Part):
         Raises:
             NotFound: The stack does not exist.
         """
-        request = ListStackRevisionsRequest(stack=ref, is_stale=is_stale)
+        request = ListStackRevisionsRequest(stack=ref, allow_stale=allow_stale)
         response = await self._caller.call(
             "ListStackRevisions", request, ListStackRevisionsResponse
         )
@@ -464,10 +466,10 @@ class Stacks(Part):
                 request = DeployStackRequest(
                     request_id=self._caller.ids.new_id(),
                     spec=row.spec,
-                    is_prune=True,
+                    prune=True,
                     # The stored spec already has the digests that its tags resolved to.
                     resolve_image=ResolveImage.NEVER,
-                    is_kept=True,
+                    keep_on_failure=True,
                     is_rollback=True,
                     reject_downgrade=not force,
                 )
@@ -496,8 +498,8 @@ class Stacks(Part):
         )
         return response.downgrades
 
-    async def whole(
-        self, ref: str, *, is_stale: bool = False, deadline_s: float | None = None
+    async def status(
+        self, ref: str, *, allow_stale: bool = False, deadline_s: float | None = None
     ) -> StackView:
         """Get a stack's status.
 
@@ -518,10 +520,10 @@ class Stacks(Part):
             view = await cluster.stacks.status("shop")
             print(view.status, view.warnings)
         """
-        return (await self.overview(ref, is_stale=is_stale, deadline_s=deadline_s)).stacks[0]
+        return (await self.overview(ref, allow_stale=allow_stale, deadline_s=deadline_s)).stacks[0]
 
     async def overview(
-        self, ref: str | None = None, *, is_stale: bool = False, deadline_s: float | None = None
+        self, ref: str | None = None, *, allow_stale: bool = False, deadline_s: float | None = None
     ) -> ListServicesResponse:
         """Get the status of stacks and services in a single read.
 
@@ -543,7 +545,7 @@ class Stacks(Part):
         async def call(method: str, request: Struct, kind: type[S]) -> S:
             return await self._caller.call(method, request, kind, deadline_s=deadline_s)
 
-        request = ListServicesRequest(stack=ref, is_stale=is_stale, include_stacks=True)
+        request = ListServicesRequest(stack=ref, allow_stale=allow_stale, include_stacks=True)
         response = await call("ListServices", request, ListServicesResponse)
         if response.stacks:
             groups = stackstatus.group_by_stack(response.services)
@@ -554,10 +556,10 @@ class Stacks(Part):
             return replace(response, stacks=tuple(views))
         # Either there are no stacks, or the manager is from Skep 0.2.0 and sends no views.
         if ref is None:
-            listing = ListStacksRequest(is_stale=is_stale)
+            listing = ListStacksRequest(allow_stale=allow_stale)
             stacks = (await call("ListStacks", listing, ListStacksResponse)).stacks
         else:
-            stacks = (await call("GetStack", GetRequest(ref=ref, is_stale=is_stale), Stack),)
+            stacks = (await call("GetStack", GetRequest(ref=ref, allow_stale=allow_stale), Stack),)
         if stacks:
             # As on the manager, the services must be at least as recent as their stacks.
             response = await call("ListServices", request, ListServicesResponse)
@@ -565,7 +567,7 @@ class Stacks(Part):
         views = (stackstatus.evaluate(stack, groups.get(stack.id, ())) for stack in stacks)
         return replace(response, stacks=tuple(views))
 
-    async def why(self, ref: str, *, at: str = "") -> StackStory:
+    async def why(self, ref: str, *, cli_flags: str = "") -> StackDiagnosis:
         """Diagnose why a stack has not converged, like `skep stack why`.
 
         Args:
@@ -581,7 +583,7 @@ class Stacks(Part):
         # Imported lazily: it depends on this module, and few calls need it.
         from skep.client import explanations
 
-        return await explanations.of_stack(self._caller, ref, at)
+        return await explanations.diagnose_stack(self._caller, ref, cli_flags)
 
     async def wait(
         self,
@@ -621,10 +623,10 @@ class Stacks(Part):
                 print("deploy failed:", error)
         """
         clock = self._caller.clock
-        waiter, deadline = StackWaiting(stable_s, revision), clock.now() + timeout_s
+        waiter, deadline = StackWaiter(stable_s, revision), clock.now() + timeout_s
         while (remaining_s := deadline - clock.now()) > 0 or waiter.view is None:
             try:
-                view = await self.whole(ref, deadline_s=max(remaining_s, POLL_INTERVAL_S))
+                view = await self.status(ref, deadline_s=max(remaining_s, POLL_INTERVAL_S))
             except (Unavailable, OutcomeUnknown):
                 if waiter.view is None:
                     raise
@@ -632,13 +634,13 @@ class Stacks(Part):
             except NotFound:
                 if waiter.view is None:
                     raise
-                raise waiter.removed(waiter.view.stack.name) from None
+                raise waiter.removed_error(waiter.view.stack.name) from None
             if progress is not None and (awaitable := progress(view)) is not None:
                 await awaitable
-            if waiter.is_over(view, clock.now()):
+            if waiter.is_done(view, clock.now()):
                 return view
             await clock.sleep(min(POLL_INTERVAL_S, max(0.0, deadline - clock.now())))
-        raise waiter.timed_out(timeout_s)
+        raise waiter.timeout_error(timeout_s)
 
     async def remove(self, ref: str) -> RemoveResponse:
         """Start removing a stack with its services, networks, configs and secrets.

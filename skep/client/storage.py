@@ -18,7 +18,7 @@ from collections.abc import (
 )
 
 from skep.client import execution
-from skep.client.calls import Caller, Part
+from skep.client.calls import Caller, ResourceClient
 from skep.client.errors import ClientError
 from skep.client.execution import Execution
 from skep.domain.base import SECOND_NS, pairs, replace
@@ -48,10 +48,10 @@ from skep.domain.spec.service import ServiceSpec, StackSpec
 from skep.domain.spec.storage import SHARED, ConfigSpec, FileReference, SecretSpec
 
 
-class Configs(Part):
+class Configs(ResourceClient):
     """Operations on configs, which hold immutable data that every user can read."""
 
-    async def get(self, ref: str, *, is_stale: bool = False) -> ConfigView:
+    async def get(self, ref: str, *, allow_stale: bool = False) -> ConfigView:
         """Get a config.
 
         Args:
@@ -65,10 +65,10 @@ class Configs(Part):
         Raises:
             NotFound: The config does not exist.
         """
-        return await self._get("GetConfig", ref, ConfigView, is_stale=is_stale)
+        return await self._get("GetConfig", ref, ConfigView, allow_stale=allow_stale)
 
     async def list(
-        self, *, stack: str | None = None, is_stale: bool = False
+        self, *, stack: str | None = None, allow_stale: bool = False
     ) -> tuple[ConfigView, ...]:
         """List configs.
 
@@ -83,11 +83,11 @@ class Configs(Part):
         Raises:
             NotFound: The stack does not exist.
         """
-        request = ListConfigsRequest(stack=stack, is_stale=is_stale)
+        request = ListConfigsRequest(stack=stack, allow_stale=allow_stale)
         return (await self._caller.call("ListConfigs", request, ListConfigsResponse)).configs
 
     async def create(
-        self, spec: ConfigSpec, *, stack: str = "", is_versioned: bool = False
+        self, spec: ConfigSpec, *, stack: str = "", versioned: bool = False
     ) -> ConfigView:
         """Create a config.
 
@@ -110,7 +110,7 @@ class Configs(Part):
             request_id=self._caller.ids.new_id(),
             spec=spec,
             stack=stack,
-            is_versioned=is_versioned,
+            is_versioned=versioned,
         )
         return await self._caller.call("CreateConfig", request, ConfigView)
 
@@ -130,10 +130,10 @@ class Configs(Part):
         return await self._remove("RemoveConfig", ref)
 
 
-class Secrets(Part):
+class Secrets(ResourceClient):
     """Operations on secrets, which hold immutable data that only the tasks using them can read."""
 
-    async def get(self, ref: str, *, is_stale: bool = False) -> SecretView:
+    async def get(self, ref: str, *, allow_stale: bool = False) -> SecretView:
         """Get a secret's metadata.
 
         Args:
@@ -147,10 +147,10 @@ class Secrets(Part):
         Raises:
             NotFound: The secret does not exist.
         """
-        return await self._get("GetSecret", ref, SecretView, is_stale=is_stale)
+        return await self._get("GetSecret", ref, SecretView, allow_stale=allow_stale)
 
     async def list(
-        self, *, stack: str | None = None, is_stale: bool = False
+        self, *, stack: str | None = None, allow_stale: bool = False
     ) -> tuple[SecretView, ...]:
         """List secrets.
 
@@ -165,11 +165,11 @@ class Secrets(Part):
         Raises:
             NotFound: The stack does not exist.
         """
-        request = ListSecretsRequest(stack=stack, is_stale=is_stale)
+        request = ListSecretsRequest(stack=stack, allow_stale=allow_stale)
         return (await self._caller.call("ListSecrets", request, ListSecretsResponse)).secrets
 
     async def create(
-        self, spec: SecretSpec, *, stack: str = "", is_versioned: bool = False
+        self, spec: SecretSpec, *, stack: str = "", versioned: bool = False
     ) -> SecretView:
         """Create a secret.
 
@@ -195,7 +195,7 @@ class Secrets(Part):
             request_id=self._caller.ids.new_id(),
             spec=spec,
             stack=stack,
-            is_versioned=is_versioned,
+            is_versioned=versioned,
         )
         return await self._caller.call("CreateSecret", request, SecretView)
 
@@ -215,10 +215,10 @@ class Secrets(Part):
         return await self._remove("RemoveSecret", ref)
 
 
-class Registries(Part):
+class Registries(ResourceClient):
     """Operations on the credentials that nodes use for image registries."""
 
-    async def list(self, *, is_stale: bool = False) -> tuple[RegistryView, ...]:
+    async def list(self, *, allow_stale: bool = False) -> tuple[RegistryView, ...]:
         """List the registries that have stored credentials.
 
         Args:
@@ -231,7 +231,7 @@ class Registries(Part):
         Raises:
             Unavailable: No manager could serve the request before the deadline.
         """
-        request = ListRegistriesRequest(is_stale=is_stale)
+        request = ListRegistriesRequest(allow_stale=allow_stale)
         response = await self._caller.call("ListRegistries", request, ListRegistriesResponse)
         return response.registries
 
@@ -274,10 +274,10 @@ class Registries(Part):
         return await self._remove("RemoveRegistry", name)
 
 
-class Volumes(Part):
+class Volumes(ResourceClient):
     """Operations on named volumes and their files."""
 
-    async def get(self, ref: str, *, is_stale: bool = False) -> VolumeView:
+    async def get(self, ref: str, *, allow_stale: bool = False) -> VolumeView:
         """Get a volume.
 
         Args:
@@ -291,10 +291,10 @@ class Volumes(Part):
         Raises:
             NotFound: The volume does not exist.
         """
-        return await self._get("GetVolume", ref, VolumeView, is_stale=is_stale)
+        return await self._get("GetVolume", ref, VolumeView, allow_stale=allow_stale)
 
     async def list(
-        self, *, is_stale: bool = False, bind_mounts: bool = False
+        self, *, allow_stale: bool = False, bind_mounts: bool = False
     ) -> tuple[VolumeView, ...]:
         """List volumes.
 
@@ -310,7 +310,7 @@ class Volumes(Part):
         Raises:
             Unavailable: No manager could serve the request before the deadline.
         """
-        request = ListVolumesRequest(is_stale=is_stale, bind_mounts=bind_mounts)
+        request = ListVolumesRequest(allow_stale=allow_stale, bind_mounts=bind_mounts)
         return (await self._caller.call("ListVolumes", request, ListVolumesResponse)).volumes
 
     async def create(
@@ -368,11 +368,11 @@ class Volumes(Part):
         """
         volume = (await self.get(ref)).volume
         if volume.driver == SHARED:
-            async with self._work(volume.id, VolumeAction.DELETE) as operation:
-                await _ended(operation)
+            async with self._operation(volume.id, VolumeAction.DELETE) as operation:
+                await _read_output(operation)
         return await self._remove("RemoveVolume", volume.id)
 
-    async def renew(self, ref: str, *, node: str = "", accepts_partial: bool = False) -> VolumeView:
+    async def renew(self, ref: str, *, node: str = "", accept_partial: bool = False) -> VolumeView:
         """Unblock tasks that are waiting for a lost or partially restored volume.
 
         By default, slots that lost the volume with a removed node start with an empty volume.
@@ -394,7 +394,7 @@ class Volumes(Part):
             request_id=self._caller.ids.new_id(),
             ref=ref,
             node=node,
-            accepts_partial=accepts_partial,
+            accepts_partial=accept_partial,
         )
         return await self._caller.call("RenewVolume", request, VolumeView)
 
@@ -455,7 +455,7 @@ class Volumes(Part):
                 async for chunk in cluster.volumes.backup("shop_data"):
                     file.write(chunk)
         """
-        async with self._work(ref, VolumeAction.BACKUP, node) as operation:
+        async with self._operation(ref, VolumeAction.BACKUP, node) as operation:
             while (output := await operation.receive()) is not None:
                 yield output.data
 
@@ -478,9 +478,9 @@ class Volumes(Part):
                 required, or the archive is invalid.
             OutcomeUnknown: The restore was interrupted. Run it again.
         """
-        async with self._work(ref, VolumeAction.RESTORE, node) as operation:
+        async with self._operation(ref, VolumeAction.RESTORE, node) as operation:
             await execution.send_all(operation, archive)
-            await _ended(operation)
+            await _read_output(operation)
 
     async def measure(self, ref: str, *, node: str = "") -> int:
         """Measure a volume's disk usage.
@@ -496,25 +496,25 @@ class Volumes(Part):
             NotFound: The volume or the node does not exist.
             Refused: No ready node has the files, `node` is required, or the volume is a bind mount.
         """
-        async with self._work(ref, VolumeAction.MEASURE, node) as operation:
-            return int(await _ended(operation) or 0)
+        async with self._operation(ref, VolumeAction.MEASURE, node) as operation:
+            return int(await _read_output(operation) or 0)
 
     @contextlib.asynccontextmanager
-    async def _work(
+    async def _operation(
         self, ref: str, action: VolumeAction, node: str = ""
     ) -> AsyncIterator[Execution]:
         request = VolumeRequest(volume=ref, action=action, node=node)
-        operation = await execution.on_volume(self._caller, request)
+        operation = await execution.open_volume_stream(self._caller, request)
         try:
             yield operation
         finally:
             await operation.close()
 
 
-async def _ended(work: Execution) -> bytes:
+async def _read_output(operation: Execution) -> bytes:
     """Wait for a volume operation to finish, and return its output."""
     data = b""
-    while (output := await work.receive()) is not None:
+    while (output := await operation.receive()) is not None:
         data += output.data
     return data
 
@@ -529,20 +529,20 @@ async def write_files(
     config_client, secret_client = Configs(caller), Secrets(caller)
     config_names: dict[str, str] = {}
     for index, config in enumerate(configs):
-        with _one_of("configs", index):
-            view = await config_client.create(config, stack=spec.name, is_versioned=True)
+        with _errors_at("configs", index):
+            view = await config_client.create(config, stack=spec.name, versioned=True)
         config_names[config.name] = view.config.name
     secret_names: dict[str, str] = {}
     for index, secret in enumerate(secrets):
-        with _one_of("secrets", index):
-            created = await secret_client.create(secret, stack=spec.name, is_versioned=True)
+        with _errors_at("secrets", index):
+            created = await secret_client.create(secret, stack=spec.name, versioned=True)
         secret_names[secret.name] = created.name
 
     def with_new_names(service: ServiceSpec) -> ServiceSpec:
         run = replace(
             service.task.run,
-            configs=tuple(_renamed(use, config_names) for use in service.task.run.configs),
-            secrets=tuple(_renamed(use, secret_names) for use in service.task.run.secrets),
+            configs=tuple(_rename_reference(use, config_names) for use in service.task.run.configs),
+            secrets=tuple(_rename_reference(use, secret_names) for use in service.task.run.secrets),
         )
         return replace(service, task=replace(service.task, run=run))
 
@@ -550,11 +550,11 @@ async def write_files(
 
 
 @contextlib.contextmanager
-def _one_of(kind: str, place: int) -> Iterator[None]:
+def _errors_at(kind: str, index: int) -> Iterator[None]:
     """Rewrite the field "spec" in errors to the item's position, such as "configs[2]"."""
 
     def rewrite(text: str) -> str:
-        return re.sub(r"^spec\b", f"{kind}[{place}]", text)
+        return re.sub(r"^spec\b", f"{kind}[{index}]", text)
 
     try:
         yield
@@ -563,7 +563,11 @@ def _one_of(kind: str, place: int) -> Iterator[None]:
         raise type(error)(rewrite(error.message), details) from None
 
 
-def _renamed(use: FileReference, names: dict[str, str]) -> FileReference:
+def _rename_reference(reference: FileReference, names: dict[str, str]) -> FileReference:
     """Return the reference with its assigned name, keeping the target path unchanged."""
-    name = names.get(use.name, use.name)
-    return use if name == use.name else replace(use, name=name, target=use.target or use.name)
+    name = names.get(reference.name, reference.name)
+    return (
+        reference
+        if name == reference.name
+        else replace(reference, name=name, target=reference.target or reference.name)
+    )

@@ -40,7 +40,7 @@ class Interrupted(Exception):
 
 
 async def stream(
-    caller: Caller, method: str, request: Struct, kind: type[R]
+    caller: Caller, method: str, request: Struct, message_type: type[R]
 ) -> AsyncGenerator[R, None]:
     """Yield the messages of a stream until the manager closes it.
 
@@ -55,7 +55,7 @@ async def stream(
         opened_at = clock.now()
         try:
             while (frame := await connection.receive()) is not None:
-                yield codec.decode(kind, frame)
+                yield codec.decode(message_type, frame)
         finally:
             await connection.close()
     except (StreamBroken, CallError) as error:
@@ -81,12 +81,12 @@ class Cursor:
     def __init__(self, version: int) -> None:
         self._version = version
         self._seen = 0
-        self._is_whole = True
+        self._is_commit_complete = True
         self._to_skip = 0
 
     def resume(self) -> int:
         """Prepare for a new stream, and return the version that it should start after."""
-        if self._is_whole:
+        if self._is_commit_complete:
             return self._version
         self._to_skip = self._seen
         return self._version - 1
@@ -99,16 +99,16 @@ class Cursor:
         if event.action is None:
             # A resync, or a bookmark: everything up to this version has been sent.
             self._version, self._seen = event.version, 0
-            self._is_whole, self._to_skip = True, 0
+            self._is_commit_complete, self._to_skip = True, 0
             return True
-        if event.version == self._version and not self._is_whole:
+        if event.version == self._version and not self._is_commit_complete:
             if self._to_skip:
                 self._to_skip -= 1
                 return False
             self._seen += 1
             return True
         self._version, self._seen = event.version, 1
-        self._is_whole, self._to_skip = False, 0
+        self._is_commit_complete, self._to_skip = False, 0
         return True
 
 
@@ -140,7 +140,7 @@ async def watch(
         delay_s = next_delay(delay_s, DELAY_LIMIT_S, minimum=FIRST_DELAY_S)
 
 
-class Failures:
+class StreamRetry:
     """Backoff and deadline for consecutive stream failures.
 
     A stream that stayed open for longer than the timeout of one attempt counts as a success.
@@ -148,27 +148,27 @@ class Failures:
 
     def __init__(self, caller: Caller) -> None:
         self._caller = caller
-        self._since: float | None = None
+        self._failing_since: float | None = None
         self._delay_s = 0.0
 
-    def ended(self) -> None:
+    def reset(self) -> None:
         """Reset the backoff after a stream made progress."""
-        self._since, self._delay_s = None, 0.0
+        self._failing_since, self._delay_s = None, 0.0
 
-    async def failed(self, why: Interrupted) -> None:
+    async def wait_after(self, error: Interrupted) -> None:
         """Wait before the next attempt. Raises Unavailable once the client's deadline has
         passed.
         """
         clock = self._caller.clock
         now = clock.now()
-        if why.open_s > ATTEMPT_LIMIT_S:
-            self.ended()
-        if self._since is None:
-            self._since = now
-        elif now - self._since > self._caller.deadline_s:
+        if error.open_s > ATTEMPT_LIMIT_S:
+            self.reset()
+        if self._failing_since is None:
+            self._failing_since = now
+        elif now - self._failing_since > self._caller.deadline_s:
             addresses = ", ".join(self._caller.addresses)
             raise Unavailable(
-                f"no manager at {addresses} could read the logs (last error: {why})"
+                f"no manager at {addresses} could read the logs (last error: {error})"
             ) from None
         self._caller.use_next_manager()
         await clock.sleep(self._delay_s)
@@ -178,20 +178,20 @@ class Failures:
 async def logs(caller: Caller, request: LogsRequest) -> AsyncGenerator[LogEvent, None]:
     """Yield log events, resuming after interruptions; see `Cluster.logs`."""
     positions: dict[str, str] = {}
-    retry = Failures(caller)
+    retry = StreamRetry(caller)
     while True:
         request = replace(request, positions=pairs(positions))
         try:
             async with aclosing(stream(caller, "Logs", request, LogEvent)) as events:
                 async for event in events:
-                    retry.ended()
+                    retry.reset()
                     if event.task_id is not None and event.position:
                         positions[event.task_id] = event.position
                     if event.lines or event.problem:
                         yield event
             return
         except Interrupted as error:
-            await retry.failed(error)
+            await retry.wait_after(error)
 
 
 async def backup(caller: Caller, passphrase: str) -> AsyncGenerator[bytes, None]:
@@ -204,5 +204,5 @@ async def backup(caller: Caller, passphrase: str) -> AsyncGenerator[bytes, None]
                 yield writer.add(part)
     except Interrupted as error:
         raise Unavailable(f"backup interrupted: {error}") from None
-    if not writer.is_whole:
+    if not writer.is_complete:
         raise Unavailable("backup interrupted: the stream ended early")

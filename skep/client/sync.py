@@ -63,17 +63,17 @@ def blocking(
     signature = inspect.signature(method)
 
     @functools.wraps(method)
-    def call(self: Blocking[A], /, *args: P.args, **named: P.kwargs) -> T:
-        bound = signature.bind(self._inner, *args, **named)
+    def call(self: Blocking[A], /, *args: P.args, **kwargs: P.kwargs) -> T:
+        bound = signature.bind(self._inner, *args, **kwargs)
         function = bound.arguments.get(callback)
         if function is None:
-            return self._loop.run(method(self._inner, *args, **named))
+            return self._loop.run(method(self._inner, *args, **kwargs))
 
         def start(ask: Callable[[Any], Any]) -> Coroutine[Any, Any, T]:
             bound.arguments[callback] = ask
             return method(*bound.args, **bound.kwargs)
 
-        return self._loop.run_calling(start, function)
+        return self._loop.run_with_callback(start, function)
 
     return call
 
@@ -119,7 +119,7 @@ class Services(Blocking[objects.Services]):
     rollback = blocking(objects.Services.rollback)
     history = blocking(objects.Services.history)
     why = blocking(objects.Services.why)
-    scene = blocking(objects.Services.scene)
+    diagnosis_input = blocking(objects.Services.diagnosis_input)
     remove = blocking(objects.Services.remove)
 
 
@@ -191,7 +191,7 @@ class Stacks(Blocking[stacks.Stacks]):
     history = blocking(stacks.Stacks.history)
     rollback = blocking(stacks.Stacks.rollback)
     list_downgrades = blocking(stacks.Stacks.list_downgrades)
-    whole = blocking(stacks.Stacks.whole)
+    status = blocking(stacks.Stacks.status)
     overview = blocking(stacks.Stacks.overview)
     why = blocking(stacks.Stacks.why)
     wait = blocking(stacks.Stacks.wait, callback="progress")
@@ -265,26 +265,26 @@ class Images(Blocking[images.Images]):
     remove = blocking(images.Images.remove)
 
 
-class People(Blocking[people.People]):
+class Users(Blocking[people.Users]):
     """Operations on users. Managers receive only public keys (PEM, P-256), never private keys."""
 
-    list = blocking(people.People.list)
-    create = blocking(people.People.create)
-    set_quota = blocking(people.People.set_quota)
-    rotate = blocking(people.People.rotate)
-    renew = blocking(people.People.renew)
-    rights = blocking(people.People.rights)
-    remove = blocking(people.People.remove)
-    audit = blocking(people.People.audit)
-    page_link = blocking(people.People.page_link)
+    list = blocking(people.Users.list)
+    create = blocking(people.Users.create)
+    set_quota = blocking(people.Users.set_quota)
+    rotate = blocking(people.Users.rotate)
+    renew = blocking(people.Users.renew)
+    permissions = blocking(people.Users.permissions)
+    remove = blocking(people.Users.remove)
+    audit = blocking(people.Users.audit)
+    create_login_link = blocking(people.Users.create_login_link)
 
 
 class Autolock(Blocking[autolock.Autolock]):
     """Autolock, which encrypts the managers' data with an unlock key."""
 
     unlock_key = blocking(autolock.Autolock.unlock_key)
-    turn_on = blocking(autolock.Autolock.turn_on)
-    turn_off = blocking(autolock.Autolock.turn_off)
+    enable = blocking(autolock.Autolock.enable)
+    disable = blocking(autolock.Autolock.disable)
     rotate = blocking(autolock.Autolock.rotate)
 
 
@@ -350,7 +350,7 @@ class Cluster(Blocking[cluster.Cluster]):
         self.volumes = Volumes(inner.volumes, loop)
         self.images = Images(inner.images, loop)
         self.history = History(inner.history, loop)
-        self.people = People(inner.people, loop)
+        self.users = Users(inner.users, loop)
         self.autolock = Autolock(inner.autolock, loop)
 
     @property

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from skep.client.convergence import (
     HOLD_S,
-    PATIENCE_LEAST_S,
+    MIN_TIMEOUT_S,
     counts_text,
     has_crashed,
     outcome_of,
@@ -26,7 +26,7 @@ from skep.domain.spec.service import ServiceSpec
 from skep.explain.stacks import waiting_reasons
 
 # Jobs have no time limit, so the default timeout for them is generous.
-JOB_PATIENCE_S = 4 * 3600.0
+JOB_TIMEOUT_S = 4 * 3600.0
 
 _ERRORS: dict[StackVerdict, type[WaitError]] = {
     StackVerdict.ROLLED_BACK: RolledBack,
@@ -35,7 +35,7 @@ _ERRORS: dict[StackVerdict, type[WaitError]] = {
 }
 
 
-class StackWaiting:
+class StackWaiter:
     """The state of one wait for a stack. It only decides how long a verdict must persist.
 
     Args:
@@ -50,14 +50,14 @@ class StackWaiting:
         self._verdict_since = 0.0
         self._crashed: set[str] = set()
 
-    def is_over(self, view: StackView, now: float) -> bool:
+    def is_done(self, view: StackView, now: float) -> bool:
         """Return whether the wait has succeeded. Raises WaitError if it has failed."""
         if self.view is None or self.view.verdict is not view.verdict:
             self._verdict_since = now
         self.view = view
         stack, update, held_s = view.stack, view.stack.update, now - self._verdict_since
         if view.verdict is StackVerdict.REMOVED:
-            raise self.removed(stack.name)
+            raise self.removed_error(stack.name)
         if self._revision is not None and stackstatus.is_superseded(stack, self._revision):
             if stack.complete_revision == self._revision:
                 return True
@@ -92,12 +92,12 @@ class StackWaiting:
         is_running = any(service.running for service in view.services)
         return max([self._stable_s, *monitors_s]) if is_running else 0.0
 
-    def removed(self, name: str) -> Superseded:
+    def removed_error(self, name: str) -> Superseded:
         """Return the error for a stack that was removed during the wait."""
         services = () if self.view is None else self.view.services
         return Superseded(f"{name}: stack was removed during the wait", services)
 
-    def timed_out(self, timeout_s: float) -> WaitError:
+    def timeout_error(self, timeout_s: float) -> WaitError:
         """Return the error for a wait that took too long."""
         assert self.view is not None
         if self.view.verdict in _ERRORS:
@@ -139,7 +139,7 @@ def _service_failure(view: StackView) -> WaitError:
     return _ERRORS[view.verdict](", ".join(messages), view.services, tuple(failed))
 
 
-def patience_s(stack: Stack, services_s: float) -> float:
+def default_timeout_s(stack: Stack, services_s: float) -> float:
     """Return the default timeout for a stack update, given that of its slowest service.
 
     Services with dependencies are updated in sequence. The timeout exceeds the health deadlines, so
@@ -147,12 +147,12 @@ def patience_s(stack: Stack, services_s: float) -> float:
     """
     has_jobs = any(spec.mode.is_job for spec in stack.spec.services)
     stages = len({dependency.service for dependency in stack.spec.dependencies}) + 1
-    deadlines_s = [deadline_s(spec) for spec in stack.spec.services if not spec.mode.is_job]
-    services_s = max(services_s, PATIENCE_LEAST_S + max(deadlines_s, default=0.0))
-    return max(stages * services_s, JOB_PATIENCE_S if has_jobs else 0.0)
+    deadlines_s = [health_deadline_s(spec) for spec in stack.spec.services if not spec.mode.is_job]
+    services_s = max(services_s, MIN_TIMEOUT_S + max(deadlines_s, default=0.0))
+    return max(stages * services_s, JOB_TIMEOUT_S if has_jobs else 0.0)
 
 
-def deadline_s(spec: ServiceSpec) -> float:
+def health_deadline_s(spec: ServiceSpec) -> float:
     """Return how many seconds a new service has to become healthy."""
     health = spec.task.run.health
     start_ns = 0 if health is None else health.start_bound_ns

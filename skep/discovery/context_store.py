@@ -18,7 +18,7 @@ def path() -> Path:
     return Path(override).absolute() if override else Path.home() / ".config/skep/config.json"
 
 
-def identity(name: str) -> Path:
+def identity_dir(name: str) -> Path:
     """Return the directory that holds a context's imported identity."""
     return path().parent / "identities" / name
 
@@ -37,7 +37,7 @@ def load() -> contexts.Config:
     return contexts.read(data, str(path()))
 
 
-def change(edit: Callable[[contexts.Config], contexts.Config]) -> None:
+def update(edit: Callable[[contexts.Config], contexts.Config]) -> None:
     """Apply `edit` to the contexts file while holding an exclusive lock.
 
     Raises:

@@ -40,7 +40,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     contexts: dict[str, Context] = {}
 
 
-class Given(msgspec.Struct, frozen=True, kw_only=True):
+class Selectors(msgspec.Struct, frozen=True, kw_only=True):
     """The options and environment variables that select a cluster."""
 
     managers_address: str | None = None
@@ -59,11 +59,11 @@ class Target(msgspec.Struct, frozen=True, kw_only=True):
     """Directory of the identity to authenticate with, if known."""
     cluster: str = LOCAL
     context: str | None = None
-    why: str = ""
+    source: str = msgspec.field(default="", name="why")
     """What selected the cluster, such as "--context"."""
 
 
-def choose(given: Given, load: Callable[[], Config]) -> Target:
+def choose(selectors: Selectors, load: Callable[[], Config]) -> Target:
     """Select a cluster from the options, then the environment, then the current context.
 
     The contexts file is loaded only if it is needed.
@@ -71,38 +71,40 @@ def choose(given: Given, load: Callable[[], Config]) -> Target:
     Raises:
         OperationError: The options conflict, an address is invalid, or the context does not exist.
     """
-    if given.context and given.cluster:
+    if selectors.context and selectors.cluster:
         raise OperationError("--context and --cluster cannot be used together", ErrorKind.INVALID)
-    if given.managers_address:
-        return Target(managers=addresses(given.managers_address), why="--managers-address")
-    if given.context:
-        return _target(load(), given.context, "--context")
-    if given.cluster:
-        return Target(cluster=given.cluster, why="--cluster")
-    if given.env_address:
-        return Target(managers=addresses(given.env_address), why="$SKEP_ADDRESS")
-    if given.env_context:
-        return _target(load(), given.env_context, "$SKEP_CONTEXT")
+    if selectors.managers_address:
+        return Target(
+            managers=parse_addresses(selectors.managers_address), source="--managers-address"
+        )
+    if selectors.context:
+        return _target(load(), selectors.context, "--context")
+    if selectors.cluster:
+        return Target(cluster=selectors.cluster, source="--cluster")
+    if selectors.env_address:
+        return Target(managers=parse_addresses(selectors.env_address), source="$SKEP_ADDRESS")
+    if selectors.env_context:
+        return _target(load(), selectors.env_context, "$SKEP_CONTEXT")
     config = load()
     if config.current is None:
-        return Target(why="the local cluster, because no context is set")
+        return Target(source="the local cluster, because no context is set")
     return _target(config, config.current, "the current context")
 
 
-def _target(config: Config, name: str, why: str) -> Target:
+def _target(config: Config, name: str, source: str) -> Target:
     if name == LOCAL:
-        return Target(why=why)
-    context = find(config, name, why)
+        return Target(source=source)
+    context = find(config, name, source)
     if context.cluster:
-        return Target(cluster=context.cluster, context=name, why=why)
-    return Target(managers=context.managers, identity=context.identity, context=name, why=why)
+        return Target(cluster=context.cluster, context=name, source=source)
+    return Target(managers=context.managers, identity=context.identity, context=name, source=source)
 
 
-def find(config: Config, name: str, why: str = "") -> Context:
+def find(config: Config, name: str, origin: str = "") -> Context:
     """Return the named context. Raise OperationError if it does not exist."""
     context = config.contexts.get(name)
     if context is None:
-        source = f" (from {why})" if why else ""
+        source = f" (from {origin})" if origin else ""
         available = ", ".join([LOCAL, *sorted(config.contexts)])
         raise OperationError(
             f"context '{name}' not found{source}; available contexts: {available}; to create it, "
@@ -133,7 +135,7 @@ def create(config: Config, name: str, managers: tuple[str, ...], identity: str =
     return msgspec.structs.replace(config, contexts=contexts)
 
 
-def imported(
+def import_context(
     config: Config, name: str, managers: tuple[str, ...], identity: str, *, is_known: bool
 ) -> Config:
     """Add a context for a user's identity, and make it current if no context is.
@@ -157,7 +159,7 @@ def imported(
     return msgspec.structs.replace(config, current=config.current or name)
 
 
-def started(config: Config, cluster: str) -> Config:
+def use_local_cluster(config: Config, cluster: str) -> Config:
     """Make a local cluster that has just started the current one.
 
     A named cluster gets a context, unless its name is already used for another cluster.
@@ -170,7 +172,7 @@ def started(config: Config, cluster: str) -> Config:
     return Config(current=cluster, contexts={**config.contexts, cluster: context})
 
 
-def ended(config: Config, cluster: str) -> Config:
+def remove_local_cluster(config: Config, cluster: str) -> Config:
     """Remove the context of a local cluster that has been deleted."""
     if config.contexts.get(cluster) != Context(managers=(), cluster=cluster):
         return config
@@ -178,7 +180,7 @@ def ended(config: Config, cluster: str) -> Config:
     return Config(current=None if config.current == cluster else config.current, contexts=contexts)
 
 
-def moved(config: Config, name: str, managers: tuple[str, ...]) -> Config:
+def update_managers(config: Config, name: str, managers: tuple[str, ...]) -> Config:
     """Update the managers of a context, if it still exists."""
     if name not in config.contexts or not managers:
         return config
@@ -219,7 +221,7 @@ def remove(config: Config, names: Collection[str]) -> Config:
     return msgspec.structs.replace(config, contexts=contexts)
 
 
-def addresses(text: str) -> tuple[str, ...]:
+def parse_addresses(text: str) -> tuple[str, ...]:
     """Parse a list of the form "HOST:PORT,...". Raise OperationError if it is invalid or empty."""
     parsed = tuple(part.strip() for part in text.split(",") if part.strip())
     for address in parsed:

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from skep.discovery.local.core import Ports
-from skep.domain.address import MANAGERS_FILE, SavedManagers, show_address
+from skep.domain.address import MANAGERS_FILE, SavedManagers, format_address
 from skep.errors import OperationError
 
 PORTS = Ports()
@@ -58,7 +58,7 @@ class Layout:
         """Whether an agent has run here."""
         return (self.agent_state / "agent").exists()
 
-    def file(self, unit: str) -> Path:
+    def config_file(self, unit: str) -> Path:
         """Return the path of a unit's configuration file."""
         return self.config / f"{unit.removeprefix('skep-')}.json"
 
@@ -79,7 +79,7 @@ class Addresses(NamedTuple):
     """The address for traffic between tasks."""
 
 
-class NodePlace(NamedTuple):
+class NodeSettings(NamedTuple):
     """A node's identity and addresses, and the settings for running its tasks."""
 
     name: str
@@ -93,77 +93,81 @@ class NodePlace(NamedTuple):
 
 def control_address(host: str) -> str:
     """Return the control API address of a manager at this IP address."""
-    return show_address((host, PORTS.control))
+    return format_address((host, PORTS.control))
 
 
 def raft_address(host: str) -> str:
     """Return the Raft address of a manager at this IP address."""
-    return show_address((host, PORTS.raft))
+    return format_address((host, PORTS.raft))
 
 
-def agent_config(of: Layout, place: NodePlace) -> dict[str, Any]:
+def agent_config(paths: Layout, settings: NodeSettings) -> dict[str, Any]:
     """Return the contents of agent.json."""
-    host = place.addresses.data
+    host = settings.addresses.data
     return {
-        **_common(place),
-        "metrics": show_address((host, PORTS.agent_metrics)),
-        "identity": str(of.agent_identity),
-        "netproxy": of.attach,
-        "data_dir": str(of.agent_state / "agent"),
-        "tasks_dir": str(of.agent_state / "tasks"),
-        "docker": place.docker,
-        "process_user": TASK_USER if of.is_real else "",
+        **_common(settings),
+        "metrics": format_address((host, PORTS.agent_metrics)),
+        "identity": str(paths.agent_identity),
+        "netproxy": paths.attach,
+        "data_dir": str(paths.agent_state / "agent"),
+        "tasks_dir": str(paths.agent_state / "tasks"),
+        "docker": settings.docker,
+        "process_user": TASK_USER if paths.is_real else "",
         "follows_role": True,
     }
 
 
-def netproxy_config(of: Layout, place: NodePlace) -> dict[str, Any]:
+def netproxy_config(paths: Layout, settings: NodeSettings) -> dict[str, Any]:
     """Return the contents of netproxy.json."""
-    host = place.addresses.data
+    host = settings.addresses.data
     config = {
-        **_common(place),
-        "metrics": show_address((host, PORTS.netproxy_metrics)),
-        "identity": str(of.agent_identity),
-        "attach": of.attach,
-        "state_dir": str(of.netproxy_state),
+        **_common(settings),
+        "metrics": format_address((host, PORTS.netproxy_metrics)),
+        "identity": str(paths.agent_identity),
+        "attach": paths.attach,
+        "state_dir": str(paths.netproxy_state),
     }
     return {key.replace("_", "-"): value for key, value in config.items()}
 
 
-def _common(place: NodePlace) -> dict[str, Any]:
-    host = place.addresses.data
+def _common(settings: NodeSettings) -> dict[str, Any]:
+    host = settings.addresses.data
     return {
-        "name": place.name,
-        "node_id": place.node_id,
-        "cluster_id": place.cluster_id,
+        "name": settings.name,
+        "node_id": settings.node_id,
+        "cluster_id": settings.cluster_id,
         "address": host,
-        "managers": list(place.managers),
-        "plane": place.plane,
+        "managers": list(settings.managers),
+        "plane": settings.plane,
     }
 
 
 def manager_config(
-    of: Layout, place: NodePlace, raft_id: int, more: Mapping[str, object], block: int = BLOCK
+    paths: Layout,
+    settings: NodeSettings,
+    raft_id: int,
+    extra: Mapping[str, object],
+    block: int = BLOCK,
 ) -> dict[str, Any]:
     """Return the contents of manager.json.
 
     `extra` holds either the bootstrap settings of a new cluster or the `joins` flag.
     """
-    host, listening = place.addresses.advertised, place.addresses.listening
+    host, listening = settings.addresses.advertised, settings.addresses.listening
     return {
-        "name": place.name,
-        "node_id": place.node_id,
-        "cluster_id": place.cluster_id,
+        "name": settings.name,
+        "node_id": settings.node_id,
+        "cluster_id": settings.cluster_id,
         "raft_id": raft_id,
         "control": control_address(host),
         "raft": raft_address(host),
         "listen": "" if listening == host else listening,
-        "metrics": show_address((listening, PORTS.manager_metrics)),
+        "metrics": format_address((listening, PORTS.manager_metrics)),
         "peers": {},
-        "data_dir": str(of.manager_state),
-        "identity": str(of.manager_identity),
+        "data_dir": str(paths.manager_state),
+        "identity": str(paths.manager_identity),
         "block": block,
-        **more,
+        **extra,
     }
 
 
@@ -183,12 +187,12 @@ def read(path: Path) -> dict[str, Any] | None:
         ) from None
 
 
-def managers(of: Layout) -> tuple[str, ...]:
+def managers(paths: Layout) -> tuple[str, ...]:
     """Return the manager addresses last received from the cluster, then the configured ones."""
-    configured = (read(of.file(AGENT)) or {}).get("managers", ())
+    configured = (read(paths.config_file(AGENT)) or {}).get("managers", ())
     received: tuple[str, ...] = ()
     # The file does not exist until the node's first session.
     with contextlib.suppress(OSError, msgspec.DecodeError):
-        saved = (of.agent_state / "agent" / MANAGERS_FILE).read_bytes()
+        saved = (paths.agent_state / "agent" / MANAGERS_FILE).read_bytes()
         received = msgspec.msgpack.decode(saved, type=SavedManagers).addresses
     return tuple(dict.fromkeys((*received, *configured)))

@@ -33,7 +33,7 @@ def select_target(
         OperationError: The arguments conflict, the context does not exist, or the caller is not
             allowed to use this machine's identity.
     """
-    selectors = contexts.Given(
+    selectors = contexts.Selectors(
         managers_address=managers_address,
         context=context,
         cluster=cluster,
@@ -43,7 +43,7 @@ def select_target(
     target = contexts.choose(selectors, context_store.load)
     if target.managers is not None or target.context or cluster:
         return target
-    return _of_this_machine() or target
+    return _target_from_node() or target
 
 
 def resolve_access(target: contexts.Target) -> Access:
@@ -64,7 +64,7 @@ def resolve_access(target: contexts.Target) -> Access:
     return Access(cluster.control_addresses(), str(cluster_home.identity))
 
 
-def _of_this_machine() -> contexts.Target | None:
+def _target_from_node() -> contexts.Target | None:
     """Return the cluster that this machine belongs to, unless a default local cluster exists.
 
     Raises:
@@ -72,13 +72,13 @@ def _of_this_machine() -> contexts.Target | None:
     """
     from skep.discovery.local.home import Home
 
-    if (Home(contexts.LOCAL).folder / "cluster.json").exists():
+    if (Home(contexts.LOCAL).directory / "cluster.json").exists():
         return None
     from skep.discovery import layout
     from skep.discovery.layout import AGENT, MANAGER, this_machine
 
     paths = this_machine()
-    is_manager, is_worker = paths.file(MANAGER).exists(), paths.file(AGENT).exists()
+    is_manager, is_worker = paths.config_file(MANAGER).exists(), paths.config_file(AGENT).exists()
     if not (is_manager or is_worker):
         return None
     if paths.is_real and os.geteuid() != 0:
@@ -95,7 +95,7 @@ def _of_this_machine() -> contexts.Target | None:
             "cluster with --context",
             ErrorKind.REFUSED,
         )
-    manager = layout.read(paths.file(MANAGER)) or {}
+    manager = layout.read(paths.config_file(MANAGER)) or {}
     managers = tuple(dict.fromkeys((manager["control"], *managers)))
     source = "this machine is a manager"
-    return contexts.Target(managers=managers, identity=str(paths.manager_identity), why=source)
+    return contexts.Target(managers=managers, identity=str(paths.manager_identity), source=source)

@@ -18,7 +18,7 @@ DOCKER_SOCKET = "docker.sock"
 """The Unix socket for the Docker API, in a manager's data directory."""
 AGENT_METRICS_PORT, NETPROXY_METRICS_PORT = 7414, 7415
 """The metrics ports of a node's agent and netproxy."""
-PAGE_PORT = 7417
+WEB_UI_PORT = 7417
 """The port of the web UI, on managers and for a local `skep ui`."""
 IMAGES_PORT = 7418
 """The port on which nodes exchange images from the built-in registry."""
@@ -31,7 +31,7 @@ GLUSTER_PORT = 24007
 """The TCP port of GlusterFS's management daemon."""
 GLUSTER_BRICK_PORTS = range(49152, 61000)
 """The TCP ports from which GlusterFS picks one for each brick."""
-OWN_PORTS = range(7410, 7420)
+SKEP_PORTS = range(7410, 7420)
 """The ports reserved for Skep on every node, because any node may become a manager or run an
 ingress router.
 """
@@ -78,7 +78,7 @@ def is_plain_ip(text: str) -> bool:
     return "%" not in text
 
 
-def show_address(address: Address) -> str:
+def format_address(address: Address) -> str:
     """Format an address as "host:port", the inverse of `parse_address`."""
     host, port = address
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
@@ -89,7 +89,7 @@ def show_address(address: Address) -> str:
 RELAY_VIPS = 255 * 256
 
 
-def subnet_of(address: str, subnets: Iterable[str]) -> str:
+def find_subnet(address: str, subnets: Iterable[str]) -> str:
     """Return the first IPv4 subnet that contains the address, or "" if none does."""
     ip = ipaddress.IPv4Address(address)
     return next((subnet for subnet in subnets if ip in ipaddress.IPv4Network(subnet)), "")
@@ -100,15 +100,15 @@ def is_loopback(host: str) -> bool:
     return ipaddress.ip_address(host).is_loopback
 
 
-def page_url(host: str) -> str:
+def web_ui_url(host: str) -> str:
     """Return the URL of the web UI on the manager at `host`."""
-    return own_url((host, PAGE_PORT))
+    return endpoint_url((host, WEB_UI_PORT))
 
 
-def own_url(address: Address) -> str:
+def endpoint_url(address: Address) -> str:
     """Return the URL of one of Skep's HTTP endpoints: plain HTTP on loopback, otherwise HTTPS."""
     scheme = "http" if is_loopback(address[0]) else "https"
-    return f"{scheme}://{show_address(address)}"
+    return f"{scheme}://{format_address(address)}"
 
 
 def relay_vip(block: int, node_number: int, index: int) -> str:

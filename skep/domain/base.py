@@ -32,7 +32,7 @@ SECOND_NS = 1_000_000_000
 MAX_TIME_NS = 2**63 - 1
 """The largest representable time (the maximum int64)."""
 
-_LEARNING = threading.Lock()
+_DECODER_LOCK = threading.Lock()
 
 S = TypeVar("S", bound="Struct")
 T = TypeVar("T", bound=type)
@@ -100,9 +100,9 @@ def pairs(items: Mapping[str, str] | Iterable[tuple[str, str]]) -> Pairs:
     return tuple(sorted(dict(items).items()))
 
 
-def lookup(of: Pairs, key: str) -> str | None:
+def lookup(items: Pairs, key: str) -> str | None:
     """Return the value of `key`, or None if it is absent."""
-    return next((value for name, value in of if name == key), None)
+    return next((value for name, value in items if name == key), None)
 
 
 if TYPE_CHECKING:
@@ -115,18 +115,18 @@ else:
     replace = msgspec.structs.replace
 
 
-def shielded(of: Struct, *secret: str) -> str:
+def redacted_repr(struct: Struct, *secret: str) -> str:
     """Return the `repr` of an object with the named fields redacted."""
     fields = (
-        f"{name}={'...' if name in secret else repr(getattr(of, name))}"
-        for name in of.__struct_fields__
+        f"{name}={'...' if name in secret else repr(getattr(struct, name))}"
+        for name in struct.__struct_fields__
     )
-    return f"{type(of).__name__}({', '.join(fields)})"
+    return f"{type(struct).__name__}({', '.join(fields)})"
 
 
-def encode(of: Struct) -> bytes:
+def encode(struct: Struct) -> bytes:
     """Encode an object as a msgpack map keyed by field name, so that fields can be added later."""
-    return msgspec.msgpack.encode(of)
+    return msgspec.msgpack.encode(struct)
 
 
 def decoder(kind: type[S]) -> Callable[[bytes], S]:
@@ -136,16 +136,16 @@ def decoder(kind: type[S]) -> Callable[[bytes], S]:
     """
     # msgspec analyzes a type on first use, and crashes the process if two threads do so
     # concurrently.
-    with _LEARNING:
+    with _DECODER_LOCK:
         return msgspec.msgpack.Decoder(kind).decode
 
 
-def bare(of: Any) -> Any:
+def unwrap_type(annotation: Any) -> Any:
     """Return the underlying type, without NewType wrappers and "| None"."""
-    while hasattr(of, "__supertype__"):
-        of = of.__supertype__
-    if typing.get_origin(of) in (typing.Union, types.UnionType):
-        inner = [arg for arg in typing.get_args(of) if arg is not type(None)]
-        assert len(inner) == 1, of
-        return bare(inner[0])
-    return of
+    while hasattr(annotation, "__supertype__"):
+        annotation = annotation.__supertype__
+    if typing.get_origin(annotation) in (typing.Union, types.UnionType):
+        inner = [arg for arg in typing.get_args(annotation) if arg is not type(None)]
+        assert len(inner) == 1, annotation
+        return unwrap_type(inner[0])
+    return annotation

@@ -24,10 +24,10 @@ from skep.domain.rows.objects import Service
 from skep.domain.spec.routing import TO_HTTPS, Routing, routing_of
 from skep.domain.spec.rules import Claim, Requests, alternatives, key_of, rule_of
 from skep.domain.spec.service import ServiceSpec
-from skep.domain.spec.stacklabel import labelled_stack
+from skep.domain.spec.stacklabel import labeled_stack
 
 _ROUTERS, _MIDDLEWARES = "traefik.http.routers.", "traefik.http.middlewares."
-_REMEMBERED = 4096
+_CACHE_SIZE = 4096
 # Matches only plain host names. Anything else may contain escapes, which Traefik would resolve.
 _HOST = re.compile(r"Host\(`([a-z0-9._-]+)`\)")
 ALL_HOSTS = "*"
@@ -42,7 +42,7 @@ class Claimant(NamedTuple):
     name: str
     stack: str
     labels: Pairs
-    created_ns: int = 0
+    created_at_ns: int = 0
     claims: tuple[Claim, ...] = ()
 
 
@@ -63,11 +63,11 @@ class _Router(NamedTuple):
     requests: tuple[Requests, ...]
 
 
-def claimant(service: Service) -> Claimant:
+def to_claimant(service: Service) -> Claimant:
     """Return the `Claimant` for a service. A service that is being removed claims nothing."""
     labels = () if service.is_removing else routing_of(service.spec).labels
-    stack = service.stack_id or labelled_stack(service.spec.labels)
-    return Claimant(service.id, service.name, stack, labels, service.created_ns, service.claims)
+    stack = service.stack_id or labeled_stack(service.spec.labels)
+    return Claimant(service.id, service.name, stack, labels, service.created_at_ns, service.claims)
 
 
 def claims_after(service: Service, spec: ServiceSpec, now_ns: int) -> tuple[Claim, ...]:
@@ -98,7 +98,7 @@ def count_routes(spec: ServiceSpec) -> int:
     return max(len(routing.hosts), sum(len(router.requests) for router in _routers(routing.labels)))
 
 
-@functools.lru_cache(_REMEMBERED)
+@functools.lru_cache(_CACHE_SIZE)
 def _hosts_of(routing: Routing) -> frozenset[str]:
     return frozenset(routing.hosts) | {
         next((match[1] for key in requests if (match := _HOST.fullmatch(key))), ALL_HOSTS)
@@ -107,7 +107,7 @@ def _hosts_of(routing: Routing) -> frozenset[str]:
     }
 
 
-def conflicts(claimants: Iterable[Claimant]) -> list[Conflict]:
+def find_conflicts(claimants: Iterable[Claimant]) -> list[Conflict]:
     """Return the conflicts over requests that several services claim."""
     routers_by_key: defaultdict[str, list[tuple[Claimant, _Router]]] = defaultdict(list)
     for candidate in claimants:
@@ -119,7 +119,7 @@ def conflicts(claimants: Iterable[Claimant]) -> list[Conflict]:
         if len({candidate.name for candidate, _ in routers}) == 1:
             continue
         winners: list[tuple[Claimant, _Router]] = []
-        for entry in _ranked(key, routers):
+        for entry in _rank_routers(key, routers):
             winner = next((earlier for earlier in winners if _excludes(earlier, entry)), None)
             if winner is None:
                 winners.append(entry)
@@ -128,14 +128,14 @@ def conflicts(claimants: Iterable[Claimant]) -> list[Conflict]:
     return results
 
 
-def _owner(each: Claimant) -> str:
+def _owner(candidate: Claimant) -> str:
     """Return the name of the stack, or "/NAME" for a standalone service (stack names contain no
     "/").
     """
-    return each.stack or f"/{each.name}"
+    return candidate.stack or f"/{candidate.name}"
 
 
-def _ranked(
+def _rank_routers(
     key: str, routers: Collection[tuple[Claimant, _Router]]
 ) -> list[tuple[Claimant, _Router]]:
     """Sort routers by precedence: the owner with the oldest claim, then the highest priority.
@@ -146,25 +146,27 @@ def _ranked(
     owners = dict.fromkeys(_owner(entry) for entry, _ in by_age)
     positions = {owner: position for position, owner in enumerate(owners)}
 
-    def rank(of: tuple[Claimant, _Router]) -> tuple[int, int]:
-        priority = of[1].priority
+    def rank(entry: tuple[Claimant, _Router]) -> tuple[int, int]:
+        priority = entry[1].priority
         number = int(priority) if priority.isdecimal() and len(priority) <= _DIGITS_LIMIT else 0
-        return positions[_owner(of[0])], -(number or len(key))
+        return positions[_owner(entry[0])], -(number or len(key))
 
     return sorted(by_age, key=rank)
 
 
-def _since_ns(key: str, each: Claimant) -> int:
-    return next((c.since_ns for c in each.claims if c.requests == key), each.created_ns)
+def _since_ns(key: str, candidate: Claimant) -> int:
+    return next(
+        (c.since_ns for c in candidate.claims if c.requests == key), candidate.created_at_ns
+    )
 
 
-def _excludes(one: tuple[Claimant, _Router], other: tuple[Claimant, _Router]) -> bool:
+def _excludes(left: tuple[Claimant, _Router], right: tuple[Claimant, _Router]) -> bool:
     """Return whether two routers for the same requests conflict.
 
     A host name belongs to one stack for both HTTP and HTTPS, but one service may redirect to
     another.
     """
-    (first, router), (second, later) = one, other
+    (first, router), (second, later) = left, right
     if first.name == second.name:
         return False
     if router.entry_points & later.entry_points:
@@ -177,7 +179,7 @@ def _keys(labels: Pairs) -> set[str]:
     return {key_of(requests) for router in _routers(labels) for requests in router.requests}
 
 
-@functools.lru_cache(_REMEMBERED)
+@functools.lru_cache(_CACHE_SIZE)
 def _routers(labels: Pairs) -> tuple[_Router, ...]:
     fields: defaultdict[str, dict[str, str]] = defaultdict(dict)
     redirects = {TO_HTTPS}
@@ -203,7 +205,7 @@ def _routers(labels: Pairs) -> tuple[_Router, ...]:
     )
 
 
-def without(labels: Pairs, lost: Collection[tuple[str, str]]) -> Pairs:
+def drop_lost_requests(labels: Pairs, lost: Collection[tuple[str, str]]) -> Pairs:
     """Return a service's labels without the `lost` requests, given as (router name, key)."""
     rules = {}
     for router in _routers(labels):
@@ -222,29 +224,34 @@ def without(labels: Pairs, lost: Collection[tuple[str, str]]) -> Pairs:
     return pairs(result)
 
 
-def settled(claimants: Collection[Claimant]) -> Mapping[str, Pairs]:
+def resolve_claims(claimants: Collection[Claimant]) -> Mapping[str, Pairs]:
     """Return the labels to pass to Traefik, by service name, with all conflicts resolved.
 
     No two routers match the same requests, and all names are unique across services.
     """
     lost: defaultdict[str, set[tuple[str, str]]] = defaultdict(set)
-    for item in conflicts(claimants):
+    for item in find_conflicts(claimants):
         lost[item.loser].add((item.router, item.requests))
-    rows = sorted(claimants, key=lambda item: (item.created_ns, item.name))
+    rows = sorted(claimants, key=lambda item: (item.created_at_ns, item.name))
     defined: dict[tuple[str, str], ServiceId] = {}
     for row in rows:
-        for subject in _things(row.labels):
+        for subject in _label_subjects(row.labels):
             defined.setdefault((row.stack, subject), row.id)
-    return {row.name: _named(row, without(row.labels, lost[row.name]), defined) for row in rows}
+    return {
+        row.name: _qualify_names(row, drop_lost_requests(row.labels, lost[row.name]), defined)
+        for row in rows
+    }
 
 
-def _named(one: Claimant, labels: Pairs, defined: Mapping[tuple[str, str], ServiceId]) -> Pairs:
+def _qualify_names(
+    source: Claimant, labels: Pairs, defined: Mapping[tuple[str, str], ServiceId]
+) -> Pairs:
     """Return the labels with every defined or referenced name suffixed by its owner's ID."""
-    subjects = _things(labels)
+    subjects = _label_subjects(labels)
 
     def qualify(kind: str, name: str) -> str:
         thing = f"traefik.http.{kind}s.{name}"
-        owner = one.id if thing in subjects else defined.get((one.stack, thing))
+        owner = source.id if thing in subjects else defined.get((source.stack, thing))
         if owner is None and kind == "middleware":
             owner = defined.get(("", thing))
         return f"{name}-{owner}" if owner else name
@@ -256,10 +263,10 @@ def _named(one: Claimant, labels: Pairs, defined: Mapping[tuple[str, str], Servi
         if last in ("middlewares", "service"):
             used = (reference.strip().removesuffix("@swarm") for reference in value.split(","))
             value = ",".join(qualify(last.removesuffix("s"), reference) for reference in used)
-        result[f"traefik.http.{kinds}.{name}-{one.id}.{field}"] = value
+        result[f"traefik.http.{kinds}.{name}-{source.id}.{field}"] = value
     return pairs(result)
 
 
-def _things(labels: Pairs) -> set[str]:
+def _label_subjects(labels: Pairs) -> set[str]:
     """Return the objects that the labels configure, such as "traefik.http.routers.web"."""
     return {".".join(label.split(".")[:4]) for label, _ in labels}

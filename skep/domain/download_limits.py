@@ -63,7 +63,7 @@ async def read_limited(what: str, chunks: AsyncIterable[bytes], limit_bytes: int
     return bytes(data)
 
 
-class Pace:
+class StallDetector:
     """Detects a stalled or very slow download. Times are monotonic seconds."""
 
     def __init__(self, what: str, now: float) -> None:

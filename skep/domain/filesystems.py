@@ -16,11 +16,11 @@ from skep.domain.base import lookup
 from skep.domain.rows.nodes import Node
 from skep.domain.volumes import NETWORK_FILESYSTEMS
 
-MOUNTS_NOTE = "mounts.network"
+MOUNTS_ATTRIBUTE = "mounts.network"
 """One line per relevant mount: a `Filesystem` value, a space, and the mount point."""
 
 # Every manager stores every node's description.
-NOTE_LIMIT_BYTES = 16 * 1024
+ATTRIBUTE_LIMIT_BYTES = 16 * 1024
 # Container engines and the agent mount these while a task runs; they are not for bind mounts.
 _TRANSIENT = re.compile(r"/volumes/[^/]+/_data$|^/(proc|sys|dev|run/skep-volumes)/")
 _OCTAL_ESCAPE = re.compile(r"\\([0-7]{3})")
@@ -55,7 +55,7 @@ def describe_mounts(mountinfo: str) -> str:
         for path, kind in sorted(mounts.items())
         if any(_contains(parent, path) for parent in remote)
     )
-    return note if len(note.encode()) <= NOTE_LIMIT_BYTES else ""
+    return note if len(note.encode()) <= ATTRIBUTE_LIMIT_BYTES else ""
 
 
 def filesystem_of(node: Node, path: str) -> Filesystem:
@@ -66,7 +66,7 @@ def filesystem_of(node: Node, path: str) -> Filesystem:
     """
     kinds = {kind.value: kind for kind in Filesystem}
     longest, filesystem = "", Filesystem.LOCAL
-    for line in (lookup(node.description.notes, MOUNTS_NOTE) or "").splitlines():
+    for line in (lookup(node.description.attributes, MOUNTS_ATTRIBUTE) or "").splitlines():
         word, _, mount_point = line.partition(" ")
         if len(mount_point) > len(longest) and _contains(mount_point, path):
             longest, filesystem = mount_point, kinds.get(word, Filesystem.LOCAL)

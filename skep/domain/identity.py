@@ -48,7 +48,7 @@ class Role(enum.Enum):
         return self in (Role.WORKER, Role.MANAGER)
 
     @property
-    def is_person(self) -> bool:
+    def is_user(self) -> bool:
         """Whether this is the role of a user."""
         return self in (Role.VIEWER, Role.DEPLOYER, Role.ADMIN)
 
@@ -92,9 +92,9 @@ class IssuedIdentity(Struct, frozen=True, kw_only=True):
     """The PEM certificates that the CA issues to a node or a user."""
 
     uri: str
-    begins_ns: int
+    starts_at_ns: int = msgspec.field(name="begins_ns")
     """Wall time at which `certificate` becomes valid: one hour before it was issued."""
-    expires_ns: int
+    expires_at_ns: int = msgspec.field(name="expires_ns")
     """Wall time at which `certificate` expires."""
     authority_serial: int = 1
     """`Authority.serial` at the time of issue."""
@@ -120,7 +120,7 @@ class Caller(Struct, frozen=True, kw_only=True):
     identity: Identity
     serial: str
     """Serial number of the certificate, in hexadecimal."""
-    expires_ns: int
+    expires_at_ns: int = msgspec.field(name="expires_ns")
     """Wall time at which the certificate expires."""
     key: str = ""
     """SHA-256 of the public key, if known."""

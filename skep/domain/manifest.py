@@ -34,7 +34,7 @@ class References(msgspec.Struct, frozen=True):
     manifests: tuple[Blob, ...]
 
 
-def references(data: bytes) -> References:
+def parse_references(data: bytes) -> References:
     """Parse a manifest or an index. Raise Rejected if it is invalid or exceeds a limit."""
     check_size("the manifest", len(data), DOCUMENT_LIMIT_BYTES)
     try:
@@ -99,6 +99,6 @@ def layers_of(manifest: bytes, config: bytes) -> tuple[Layer, ...]:
     )
 
 
-def _unique(found: tuple[_Descriptor, ...]) -> tuple[Blob, ...]:
-    sizes = {descriptor.digest: descriptor.size for descriptor in found}
+def _unique(descriptors: tuple[_Descriptor, ...]) -> tuple[Blob, ...]:
+    sizes = {descriptor.digest: descriptor.size for descriptor in descriptors}
     return tuple(Blob(digest=digest, size_bytes=size) for digest, size in sizes.items())

@@ -9,7 +9,7 @@ from itertools import groupby
 from skep.domain.address import (
     GLUSTER_BRICK_PORTS,
     GLUSTER_PORT,
-    OWN_PORTS,
+    SKEP_PORTS,
     VXLAN_PORT,
     WIREGUARD_PORT,
 )
@@ -34,7 +34,7 @@ class Reservation:
 
 RESERVATIONS = (
     Reservation(
-        OWN_PORTS, tuple(Protocol), f"ports {OWN_PORTS[0]} to {OWN_PORTS[-1]} on all nodes"
+        SKEP_PORTS, tuple(Protocol), f"ports {SKEP_PORTS[0]} to {SKEP_PORTS[-1]} on all nodes"
     ),
     Reservation(
         range(VXLAN_PORT, VXLAN_PORT + 1), (Protocol.UDP,), f"port {VXLAN_PORT}/udp for networks"

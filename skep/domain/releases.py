@@ -12,7 +12,7 @@ from collections.abc import Collection, Iterable, Iterator
 
 from skep.domain.base import SECOND_NS, encode, pairs, replace
 from skep.domain.fencing import without_default_fencing
-from skep.domain.options.templates import with_texts
+from skep.domain.options.templates import map_strings
 from skep.domain.spec.hooks import Hook
 from skep.domain.spec.order import Condition, Dependency
 from skep.domain.spec.routing import is_on_ingress
@@ -41,7 +41,7 @@ RELEASE = "SKEP_RELEASE"
 _DIGITS = 12
 
 
-def identity(spec: ServiceSpec) -> tuple[TaskSpec, tuple[Port, ...], bool]:
+def release_identity(spec: ServiceSpec) -> tuple[TaskSpec, tuple[Port, ...], bool]:
     """Return the part of a spec that requires new tasks when it changes.
 
     Constraints, the restart and stop policies, and aliases do not require new tasks. Preferences,
@@ -59,15 +59,15 @@ def identity(spec: ServiceSpec) -> tuple[TaskSpec, tuple[Port, ...], bool]:
         networks=tuple(NetworkUse(network=name) for name in networks),
         run=replace(
             with_stop_policy(spec.task.run, stop_policy(RunSpec())),
-            configs=_in_order(spec.task.run.configs),
-            secrets=_in_order(spec.task.run.secrets),
+            configs=_sorted_files(spec.task.run.configs),
+            secrets=_sorted_files(spec.task.run.secrets),
         ),
     )
     host_ports = tuple(port for port in spec.ports if port.mode is PortMode.HOST)
     return task, host_ports, is_on_ingress(spec)
 
 
-def with_kept(
+def with_preserved_fields(
     new: ServiceSpec, old: ServiceSpec, replicas_kept: Collection[str] = ()
 ) -> ServiceSpec:
     """Return the new spec with the fields that carry over from the old one.
@@ -81,7 +81,7 @@ def with_kept(
     return replace(new, replicas=old.replicas) if is_kept else new
 
 
-def _in_order(uses: Iterable[FileReference]) -> tuple[FileReference, ...]:
+def _sorted_files(uses: Iterable[FileReference]) -> tuple[FileReference, ...]:
     """Sort file references, because their order in a stack file is not significant."""
     return tuple(sorted(uses, key=lambda use: (use.target, use.name, use.id)))
 
@@ -140,16 +140,18 @@ def needs_steps(old: ServiceSpec, new: ServiceSpec) -> bool:
     """Return whether a change is a new release that has steps to run. A restart is not a
     release.
     """
-    return bool(step_jobs(new)) and identity(with_kept(old, new)) != identity(new)
+    return bool(step_jobs(new)) and release_identity(
+        with_preserved_fields(old, new)
+    ) != release_identity(new)
 
 
-def with_release(stack: StackSpec, present: Iterable[ServiceSpec], new: ServiceSpec) -> StackSpec:
+def with_release(stack: StackSpec, current: Iterable[ServiceSpec], new: ServiceSpec) -> StackSpec:
     """Return the stack with a `new` release of one service and its steps.
 
     All other services stay as they are in `current`, even if they were changed or removed since the
     stack was deployed.
     """
-    specs = {item.name: item for item in present}
+    specs = {item.name: item for item in current}
     is_scaled = new.name in specs and specs[new.name].replicas != new.replicas
     specs |= {item.name: item for item in (new, *step_jobs(new))}
     replicas_kept = (
@@ -169,30 +171,30 @@ def with_release(stack: StackSpec, present: Iterable[ServiceSpec], new: ServiceS
     )
 
 
-def step_run(own: RunSpec, step: Hook) -> RunSpec:
+def step_run(service_run: RunSpec, step: Hook) -> RunSpec:
     """Return the run spec of a pre-start step, based on the service's settings.
 
     As with `docker run`, the image's entrypoint applies.
     """
-    if step.image not in ("", own.image):
+    if step.image not in ("", service_run.image):
         # These settings are specific to the service's image.
-        own = replace(own, user="", working_dir="", image_digest="")
-    is_privileged = step.is_privileged or own.container.is_privileged
+        service_run = replace(service_run, user="", working_dir="", image_digest="")
+    is_privileged = step.is_privileged or service_run.container.is_privileged
     return replace(
-        own,
-        image=step.image or own.image,
+        service_run,
+        image=step.image or service_run.image,
         command=(),
         args=step.command,
-        user=step.user or own.user,
-        working_dir=step.working_dir or own.working_dir,
-        env=pairs({**dict(own.env), **dict(step.env)}),
-        container=replace(own.container, is_privileged=is_privileged),
+        user=step.user or service_run.user,
+        working_dir=step.working_dir or service_run.working_dir,
+        env=pairs({**dict(service_run.env), **dict(step.env)}),
+        container=replace(service_run.container, is_privileged=is_privileged),
     )
 
 
-def _job(of: ServiceSpec, step: Hook, number: int, release: str) -> ServiceSpec:
+def _job(spec: ServiceSpec, step: Hook, number: int, release: str) -> ServiceSpec:
     """Return the job for one step, with the service's image, environment, networks and mounts."""
-    task, run = of.task, step_run(_of_first_replica(of), step)
+    task, run = spec.task, step_run(_first_replica_run(spec), step)
     run = replace(
         run,
         env=pairs({**dict(run.env), RELEASE: release}),
@@ -202,7 +204,7 @@ def _job(of: ServiceSpec, step: Hook, number: int, release: str) -> ServiceSpec:
         pre_stop=(),
     )
     return ServiceSpec(
-        name=f"{of.name}-pre-start-{number}",
+        name=f"{spec.name}-pre-start-{number}",
         task=replace(
             task,
             run=run,
@@ -216,20 +218,20 @@ def _job(of: ServiceSpec, step: Hook, number: int, release: str) -> ServiceSpec:
     )
 
 
-def _of_first_replica(of: ServiceSpec) -> RunSpec:
+def _first_replica_run(spec: ServiceSpec) -> RunSpec:
     """Return the run spec of the first replica, whose volume names may depend on its slot."""
-    substitutions = (("{{.Task.Slot}}", "1"), ("{{.Service.Name}}", of.name))
+    substitutions = (("{{.Task.Slot}}", "1"), ("{{.Service.Name}}", spec.name))
 
     def substitute(text: str, _: str) -> str:
         for template, value in substitutions:
             text = text.replace(template, value)
         return text
 
-    return with_texts(of.task.run, substitute)
+    return map_strings(spec.task.run, substitute)
 
 
 def _digest(spec: ServiceSpec) -> str:
     """Return a short digest that identifies a release."""
-    task, ports, is_reachable = identity(spec)
+    task, ports, is_reachable = release_identity(spec)
     parts: Iterator[bytes] = map(encode, (task, *ports))
     return hashlib.sha256(b"".join(parts) + bytes([is_reachable])).hexdigest()[:_DIGITS]

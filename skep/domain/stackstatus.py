@@ -24,7 +24,7 @@ from skep.domain.messages.control import (
 from skep.domain.rows.problems import Phase, ProblemCode
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.updates import StackUpdate, UpdateState
-from skep.domain.spec.order import Condition, Dependency, optional
+from skep.domain.spec.order import Condition, Dependency, optional_dependencies
 
 _UPDATE_STATUSES = {
     UpdateState.UPDATING: StackStatus.UPDATING,
@@ -115,10 +115,10 @@ def desired_revision(stack: Stack, view: ServiceView) -> int:
     This is the current revision, unless the service was rolled back and the stack was not.
     """
     service = view.service
-    if service.asked_revision == service.revision:
+    if service.requested_revision == service.revision:
         return service.revision
     tasks = (spec.task for spec in stack.spec.services if spec.name == service.name)
-    return service.revision if service.spec.task in tasks else service.asked_revision
+    return service.revision if service.spec.task in tasks else service.requested_revision
 
 
 def service_verdict(stack: Stack, view: ServiceView) -> StackVerdict:
@@ -167,7 +167,7 @@ def _find_warnings(stack: Stack, services: Sequence[ServiceView]) -> Iterable[St
     update = stack.update
     if update is not None and (update.state.is_active or has_failed(update)):
         return
-    optional_names = optional(stack.spec.dependencies)
+    optional_names = optional_dependencies(stack.spec.dependencies)
     listed_names = {spec.name for spec in stack.spec.services}
     for view in services:
         name = view.service.name

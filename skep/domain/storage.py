@@ -13,7 +13,7 @@ import re
 from collections.abc import Iterable
 
 from skep.domain.base import Struct, lookup, replace
-from skep.domain.options.templates import may_become
+from skep.domain.options.templates import may_expand_to
 from skep.domain.rows.objects import Task
 from skep.domain.spec.service import DOCKER, ServiceMode, ServiceSpec, UpdateOrder
 from skep.domain.spec.storage import LOCAL, Mount, MountKind
@@ -76,7 +76,7 @@ class Storage(Struct, frozen=True):
     def may_be(self, name: str) -> bool:
         """Return whether this may be the volume or host path with this name in some slot."""
         is_path = name.startswith("/")
-        return is_path is (self.kind is StorageKind.BIND) and may_become(self.name, name)
+        return is_path is (self.kind is StorageKind.BIND) and may_expand_to(self.name, name)
 
     def may_reach(self, name: str) -> bool:
         """Return whether `may_be` holds, or `name` is a host path above or below this one."""

@@ -29,7 +29,7 @@ from skep.domain.storage import StorageKind, writable_storage_of
 KERNEL = "kernel"
 UNLESS_IMAGES = " unless its image has one"
 # Templates whose values differ between two tasks of one slot.
-_UNIQUE = (".Task.ID", ".Task.Name", ".Task.Address")
+_PER_TASK_TEMPLATES = (".Task.ID", ".Task.Name", ".Task.Address")
 _OWN_ADDRESS = (".Task.Address", "SKEP_TASK_ADDRESS")
 
 
@@ -42,7 +42,7 @@ class Obstacle(Struct, frozen=True):
     """How to remove the obstacle, or "" if there is no way."""
 
 
-def obstacle(
+def find_obstacle(
     spec: ServiceSpec,
     tasks: Iterable[Task],
     nodes: Iterable[Node],
@@ -59,14 +59,19 @@ def obstacle(
     """
     old = (spec,) if running is None else tuple(running)
     tasks = tuple(tasks)
-    reasons = (_stored(spec, tasks), _held(spec), _written(spec, tasks), _untested(spec, tasks))
-    for obstacles in (*reasons, _unknown(spec, old), _shared_ports(old, nodes)):
+    reasons = (
+        _storage_obstacles(spec, tasks),
+        _exclusive_resource_obstacles(spec),
+        _written_file_obstacles(spec, tasks),
+        _health_check_obstacles(spec, tasks),
+    )
+    for obstacles in (*reasons, _unknown_write_obstacles(spec, old), _port_obstacles(old, nodes)):
         if (first := next(obstacles, None)) is not None:
             return first
     return None
 
 
-def decided(
+def resolve_policy(
     policy: UpdatePolicy, obstacle: Obstacle | None, *, is_rollback: bool = False
 ) -> UpdatePolicy:
     """Return the policy with its order and failure action filled in.
@@ -81,7 +86,7 @@ def decided(
     )
 
 
-def _untested(spec: ServiceSpec, tasks: Iterable[Task]) -> Iterator[Obstacle]:
+def _health_check_obstacles(spec: ServiceSpec, tasks: Iterable[Task]) -> Iterator[Obstacle]:
     """Yield an obstacle if tasks have no health check.
 
     Whether the image has one is inferred from the tasks of the previous release.
@@ -102,7 +107,7 @@ def _is_started(task: Task) -> bool:
     return task.status.state is TaskState.RUNNING
 
 
-def _stored(spec: ServiceSpec, tasks: Iterable[Task]) -> Iterator[Obstacle]:
+def _storage_obstacles(spec: ServiceSpec, tasks: Iterable[Task]) -> Iterator[Obstacle]:
     """Yield an obstacle for any storage that both tasks would write to."""
     targets = [target for task in tasks if not task.is_terminal for target, _ in task.volumes]
     for storage in writable_storage_of(spec):
@@ -117,7 +122,7 @@ def _stored(spec: ServiceSpec, tasks: Iterable[Task]) -> Iterator[Obstacle]:
         yield Obstacle(f"an anonymous volume at {target}", remedy)
 
 
-def _held(spec: ServiceSpec) -> Iterator[Obstacle]:
+def _exclusive_resource_obstacles(spec: ServiceSpec) -> Iterator[Obstacle]:
     """Yield an obstacle for each resource that only one task of a slot can hold at a time."""
     run = spec.task.run
     container = run.container
@@ -127,15 +132,15 @@ def _held(spec: ServiceSpec) -> Iterator[Obstacle]:
         yield Obstacle("a port published in host mode", "publish it in ingress mode")
     if container.network_mode == "host":
         yield Obstacle("host networking", "remove 'network_mode'")
-    if container.hostname and not _names(_UNIQUE, container.hostname):
+    if container.hostname and not _mentions_any(_PER_TASK_TEMPLATES, container.hostname):
         yield Obstacle(f"the hostname {container.hostname}", "remove 'hostname'")
     if container.devices or container.device_requests or container.is_privileged:
         yield Obstacle("access to host devices")
-    if _names((".Task.Slot",), *_texts(spec)):
+    if _mentions_any((".Task.Slot",), *_texts(spec)):
         yield Obstacle("its slot number in its command or environment")
 
 
-def _written(spec: ServiceSpec, tasks: Iterable[Task]) -> Iterator[Obstacle]:
+def _written_file_obstacles(spec: ServiceSpec, tasks: Iterable[Task]) -> Iterator[Obstacle]:
     """Yield an obstacle for files that process tasks write to without a volume.
 
     An exited task predicts what its successor will write to, until a task of a later release has
@@ -143,28 +148,33 @@ def _written(spec: ServiceSpec, tasks: Iterable[Task]) -> Iterator[Obstacle]:
     """
     if spec.task.engine != PROCESS:
         return
-    healthy = [task for task in tasks if task.healthy_ns is not None]
-    _, latest = max(((task.healthy_ns or 0, task.revision) for task in healthy), default=(0, 0))
+    healthy = [task for task in tasks if task.healthy_at_ns is not None]
+    _, latest = max(((task.healthy_at_ns or 0, task.revision) for task in healthy), default=(0, 0))
     for task in healthy:
         path = task.status.written_file
         if path and (task.revision == latest or not task.is_terminal):
             yield Obstacle(f"host files that it writes to, such as {path}")
 
 
-def _unknown(spec: ServiceSpec, running: Iterable[ServiceSpec]) -> Iterator[Obstacle]:
+def _unknown_write_obstacles(
+    spec: ServiceSpec, running: Iterable[ServiceSpec]
+) -> Iterator[Obstacle]:
     """Yield an obstacle if written files are unknown. Workers detect them after a health check."""
     checks = [old.task.run.health for old in running if old.task.engine == PROCESS]
     if spec.task.engine == PROCESS and not all(check and check.has_test for check in checks):
         yield Obstacle("running tasks without a health check, which may write to the same files")
 
 
-def _shared_ports(running: Iterable[ServiceSpec], nodes: Iterable[Node]) -> Iterator[Obstacle]:
+def _port_obstacles(running: Iterable[ServiceSpec], nodes: Iterable[Node]) -> Iterator[Obstacle]:
     """Yield an obstacle if the old task may hold the port that the new task needs.
 
     In the relay plane, processes share the node's network, and most applications listen on all
     addresses unless they are given one.
     """
-    if all(spec.task.engine != PROCESS or _names(_OWN_ADDRESS, *_texts(spec)) for spec in running):
+    if all(
+        spec.task.engine != PROCESS or _mentions_any(_OWN_ADDRESS, *_texts(spec))
+        for spec in running
+    ):
         return
     if any(node.description.plane != KERNEL for node in nodes if node.runs_tasks):
         yield Obstacle(
@@ -179,5 +189,5 @@ def _texts(spec: ServiceSpec) -> tuple[str, ...]:
     return *run.command, *run.args, *(value for _, value in run.env)
 
 
-def _names(words: Iterable[str], *texts: str) -> bool:
+def _mentions_any(words: Iterable[str], *texts: str) -> bool:
     return any(word in text for word in words for text in texts)

@@ -14,7 +14,7 @@ from skep.domain.spec.service import RunSpec, ServiceSpec
 from skep.domain.spec.storage import LOCAL, SHARED, Mount, MountKind
 from skep.errors import Rejected
 
-STORAGE_NOTE = "storage."
+STORAGE_ATTRIBUTE = "storage."
 """Prefix of the node attribute that reports support for a volume driver, whose name follows. The
 value is "ready", or `NOT_READY` followed by a colon and the reason.
 """
@@ -36,7 +36,7 @@ NETWORK_FILESYSTEMS = frozenset(
 """File system types that have the same files on every machine that mounts them."""
 
 
-def why_invalid_name(name: str) -> str:
+def volume_name_problem(name: str) -> str:
     """Describe why a volume name is invalid, or return "" if it is valid.
 
     Stored names also need this check, because earlier releases stored any template result.
@@ -60,44 +60,45 @@ def _is_shared(options: Pairs) -> bool:
     return any(word.strip().lower().startswith("addr=") for word in words)
 
 
-def has_storage(notes: Pairs, run: RunSpec) -> bool:
+def has_storage(attributes: Pairs, run: RunSpec) -> bool:
     """Return whether a node with these attributes can use all volumes of a service.
 
     Nodes do not report the container engine's own drivers, which are assumed to work.
     """
     return all(
-        mount.kind is not MountKind.VOLUME or can_use(notes, mount.driver) for mount in run.mounts
+        mount.kind is not MountKind.VOLUME or can_use(attributes, mount.driver)
+        for mount in run.mounts
     )
 
 
-def can_use(notes: Pairs, driver: str) -> bool:
+def can_use(attributes: Pairs, driver: str) -> bool:
     """Return whether a node with these attributes can use volumes of this driver."""
     if driver in _NODE_DRIVERS:
         return True
-    value = lookup(notes, STORAGE_NOTE + driver)
-    return driver != SHARED if value is None else wire_text.split_note(value)[0] != NOT_READY
+    value = lookup(attributes, STORAGE_ATTRIBUTE + driver)
+    return driver != SHARED if value is None else wire_text.split_attribute(value)[0] != NOT_READY
 
 
-def why_not_usable(notes: Pairs) -> str:
+def shared_storage_problem(attributes: Pairs) -> str:
     """Return why a node cannot use shared volumes, or "" if it reports no problem."""
-    state, reason = wire_text.split_note(lookup(notes, STORAGE_NOTE + SHARED) or "")
+    state, reason = wire_text.split_attribute(lookup(attributes, STORAGE_ATTRIBUTE + SHARED) or "")
     return reason if state == NOT_READY else ""
 
 
-def is_named_late(mount: Mount) -> bool:
+def is_templated_shared_volume(mount: Mount) -> bool:
     """Return whether a mount is a shared volume with a templated name."""
     return mount.kind is MountKind.VOLUME and mount.driver == SHARED and "{{" in mount.source
 
 
 def slot_volumes(
-    spec: ServiceSpec, task: Task, stack: str, which: Callable[[Mount], bool] = is_node_local
+    spec: ServiceSpec, task: Task, stack: str, predicate: Callable[[Mount], bool] = is_node_local
 ) -> Iterator[tuple[str, Mount]]:
     """Yield the name and mount of each volume of a task's slot that matches `predicate`.
 
     Volumes whose names depend on the task or node are omitted, as they do not belong to the slot.
     """
     for mount in spec.task.run.mounts:
-        if not which(mount):
+        if not predicate(mount):
             continue
         if name := slot_name_of(mount, spec, task, stack):
             yield name, mount
@@ -125,7 +126,7 @@ def slot_name_of(
     )
     try:
         name = expand_name(source, values)
-        if mount.kind is MountKind.VOLUME and why_invalid_name(name):
+        if mount.kind is MountKind.VOLUME and volume_name_problem(name):
             return ""
         return name if expand_name(source, elsewhere) == name else ""
     except Rejected:

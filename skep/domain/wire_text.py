@@ -88,9 +88,9 @@ def split_subject(message: str) -> tuple[str, str]:
 # Node descriptions.
 
 
-def split_note(note: str) -> tuple[str, str]:
+def split_attribute(attribute: str) -> tuple[str, str]:
     """Split a "STATE" or "STATE: REASON" node attribute into the state and the reason."""
-    state, _, reason = note.partition(":")
+    state, _, reason = attribute.partition(":")
     return state.strip(), reason.strip()
 
 

@@ -32,11 +32,11 @@ class Advice:
 
     parts: tuple[str | Command, ...] = ()
 
-    def __add__(self, other: Advice | str) -> Advice:
-        return Advice((*self.parts, *as_advice(other).parts))
+    def __add__(self, suffix: Advice | str) -> Advice:
+        return Advice((*self.parts, *as_advice(suffix).parts))
 
-    def __radd__(self, other: str) -> Advice:
-        return as_advice(other) + self
+    def __radd__(self, prefix: str) -> Advice:
+        return as_advice(prefix) + self
 
     def __bool__(self) -> bool:
         return bool(self.parts)

@@ -63,25 +63,25 @@ class Change(msgspec.Struct, frozen=True, kw_only=True):
         return f"task {self.name} ({short_id(self.id)}){location}"
 
 
-class Sight:
+class ClusterSnapshot:
     """The cluster's state, built from an initial listing and the watch events since."""
 
     def __init__(self, rows: Iterable[AnyRow] = ()) -> None:
-        self._read: dict[str, AnyRow] = {}
+        self._rows: dict[str, AnyRow] = {}
         self._reported: dict[str, AnyRow] = {}
-        self._last_ns = 0
-        self.read(rows)
+        self._last_event_at_ns = 0
+        self.reset(rows)
 
-    def read(self, rows: Iterable[AnyRow]) -> None:
+    def reset(self, rows: Iterable[AnyRow]) -> None:
         """Replace all known state with a new listing."""
-        self._read = {row.id: row for row in rows}
+        self._rows = {row.id: row for row in rows}
         self._reported = {}
 
     def all(self, kind: type[R]) -> list[R]:
         """Return the latest known state of all objects of one kind."""
-        return [row for row in self._read.values() if isinstance(row, kind)]
+        return [row for row in self._rows.values() if isinstance(row, kind)]
 
-    def take(self, event: WatchEvent, *, has_steps: bool = True) -> Change | None:
+    def apply(self, event: WatchEvent, *, include_steps: bool = True) -> Change | None:
         """Apply a watch event and describe it. Return None if it is not of interest to users.
 
         Unless `include_steps` is set, a task's intermediate startup states are omitted.
@@ -89,7 +89,7 @@ class Sight:
         if event.is_resync:
             return Change(
                 version=event.version,
-                time=self._last_ns / SECOND_NS,
+                time=self._last_event_at_ns / SECOND_NS,
                 kind="resync",
                 id="",
                 name="",
@@ -102,60 +102,60 @@ class Sight:
         row = row or event.network or event.config or event.secret
         if row is None or event.action is None:
             return None
-        old = self._before(row, event.version)
+        old = self._previous(row, event.version)
         is_removed = event.action is WatchAction.REMOVE
         # Removals have no timestamp, so reuse the latest one. Timestamps never decrease in a
         # stream.
-        self._last_ns = max(self._last_ns, row.updated_ns)
-        description = _removal(row) if is_removed else _words(old, row)
+        self._last_event_at_ns = max(self._last_event_at_ns, row.updated_at_ns)
+        description = _describe_removal(row) if is_removed else _describe(old, row)
         if event.action is WatchAction.CREATE and not isinstance(row, Task):
             verb = "joined" if isinstance(row, Node) else "created"
             description = f"{verb}, {description}" if description else verb
-        self._note(row, event.version, is_removed=is_removed)
-        if not has_steps and event.action is WatchAction.UPDATE:
+        self._record(row, event.version, is_removed=is_removed)
+        if not include_steps and event.action is WatchAction.UPDATE:
             description = "" if isinstance(row, Task) and transitions.is_step(row) else description
         is_bad = not is_removed and transitions.is_bad(old, row)
         return (
             None
             if not description
-            else self._change(row, event.version, description, is_bad=is_bad)
+            else self._build_change(row, event.version, description, is_bad=is_bad)
         )
 
-    def _before(self, row: AnyRow, version: int) -> AnyRow | None:
+    def _previous(self, row: AnyRow, version: int) -> AnyRow | None:
         reported = self._reported.get(row.id)
         if reported is not None:
             return reported
         # A listing that is newer than the event does not show the previous state.
-        listed = self._read.get(row.id)
+        listed = self._rows.get(row.id)
         return listed if listed is not None and listed.version < version else None
 
-    def _note(self, row: AnyRow, version: int, *, is_removed: bool) -> None:
-        current = self._read.get(row.id)
+    def _record(self, row: AnyRow, version: int, *, is_removed: bool) -> None:
+        current = self._rows.get(row.id)
         if is_removed:
             self._reported.pop(row.id, None)
             if current is not None and current.version <= version:
-                del self._read[row.id]
+                del self._rows[row.id]
             return
         self._reported[row.id] = row
         if current is None or current.version <= version:
-            self._read[row.id] = row
+            self._rows[row.id] = row
 
-    def _change(self, row: AnyRow, version: int, what: str, *, is_bad: bool) -> Change:
-        service, node, stack = self._of(row)
+    def _build_change(self, row: AnyRow, version: int, description: str, *, is_bad: bool) -> Change:
+        service, node, stack = self._owners(row)
         return Change(
             version=version,
-            time=self._last_ns / SECOND_NS,
+            time=self._last_event_at_ns / SECOND_NS,
             kind=KINDS[type(row)],
             id=row.id,
             name=row.name,
-            what=what,
+            what=description,
             service=service,
             node=node,
             stack=stack,
             is_bad=is_bad,
         )
 
-    def _of(self, row: AnyRow) -> tuple[str | None, str | None, str | None]:
+    def _owners(self, row: AnyRow) -> tuple[str | None, str | None, str | None]:
         """Return the names of the service, node and stack that an object belongs to."""
         if isinstance(row, Node):
             return None, row.name, None
@@ -167,54 +167,54 @@ class Sight:
             return None, None, row.stack or None
         if isinstance(row, Service):
             return row.name, None, self._name(row.stack_id)
-        service = self._read.get(row.service_id)
+        service = self._rows.get(row.service_id)
         stack_id = service.stack_id if isinstance(service, Service) else None
         return row.service_name, self._name(row.node_id), self._name(stack_id)
 
-    def _name(self, of: str | None) -> str | None:
-        if of is None:
+    def _name(self, object_id: str | None) -> str | None:
+        if object_id is None:
             return None
-        row = self._read.get(of)
-        return short_id(of) if row is None else row.name
+        row = self._rows.get(object_id)
+        return short_id(object_id) if row is None else row.name
 
 
-def _words(old: AnyRow | None, row: AnyRow) -> str:
+def _describe(old: AnyRow | None, row: AnyRow) -> str:
     match row:
         case Task():
-            phrases = transitions.of_task(old if isinstance(old, Task) else None, row)
+            phrases = transitions.describe_task(old if isinstance(old, Task) else None, row)
         case Service():
-            phrases = transitions.of_service(old if isinstance(old, Service) else None, row)
+            phrases = transitions.describe_service(old if isinstance(old, Service) else None, row)
         case Node():
-            phrases = transitions.of_node(old if isinstance(old, Node) else None, row)
+            phrases = transitions.describe_node(old if isinstance(old, Node) else None, row)
         case Stack():
-            phrases = transitions.of_stack(old if isinstance(old, Stack) else None, row)
+            phrases = transitions.describe_stack(old if isinstance(old, Stack) else None, row)
         case Network():
-            phrases = transitions.of_network(old if isinstance(old, Network) else None, row)
+            phrases = transitions.describe_network(old if isinstance(old, Network) else None, row)
         case Config():
             old_labels = old.spec.labels if isinstance(old, Config) else None
-            phrases = transitions.of_file(old_labels, row.spec.labels)
+            phrases = transitions.describe_file(old_labels, row.spec.labels)
         case SecretView():
             old_labels = old.labels if isinstance(old, SecretView) else None
-            phrases = transitions.of_file(old_labels, row.labels)
+            phrases = transitions.describe_file(old_labels, row.labels)
     return "; ".join(phrases)
 
 
-def _removal(row: AnyRow) -> str:
+def _describe_removal(row: AnyRow) -> str:
     is_history = isinstance(row, Task) and row.is_terminal
     return "pruned" if is_history else "removed"
 
 
-def fits(change: Change, filters: dict[str, list[str]]) -> bool:
+def matches(change: Change, filters: dict[str, list[str]]) -> bool:
     """Return whether an event matches at least one value of every filter key.
 
     A resync always matches, so that users learn that they missed events.
     """
     return change.kind == "resync" or all(
-        _is_one_of(key, getattr(change, key), values) for key, values in filters.items()
+        _matches_any(key, getattr(change, key), values) for key, values in filters.items()
     )
 
 
-def _is_one_of(key: str, name: str | None, values: list[str]) -> bool:
+def _matches_any(key: str, name: str | None, values: list[str]) -> bool:
     if name is None:
         return False
     # As elsewhere, a stack's service can be referenced by its short name.

@@ -5,12 +5,12 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Mapping, Sequence
 
-from skep.domain.messages.history import Curve
+from skep.domain.messages.history import Series
 from skep.explain.text import data_size
 
 _BARS = "▁▂▃▄▅▆▇█"
 # Number of trailing points that are averaged for the current value.
-PRESENT = 3
+RECENT_POINTS = 3
 
 NAMES: Mapping[str, str] = {
     "cpu": "CPU",
@@ -32,7 +32,7 @@ NAMES: Mapping[str, str] = {
 """The display name of each metric."""
 
 
-def by_name(curves: Iterable[Curve]) -> dict[str, dict[str, Sequence[float]]]:
+def group_by_name(curves: Iterable[Series]) -> dict[str, dict[str, Sequence[float]]]:
     """Group the points of the series by object name and then by metric."""
     grouped: dict[str, dict[str, Sequence[float]]] = {}
     for curve in curves:
@@ -40,13 +40,13 @@ def by_name(curves: Iterable[Curve]) -> dict[str, dict[str, Sequence[float]]]:
     return grouped
 
 
-def present(points: Sequence[float]) -> float | None:
+def current_value(points: Sequence[float]) -> float | None:
     """Return the average of the latest points, or None if they have no data."""
-    values = [point for point in points[-PRESENT:] if not math.isnan(point)]
+    values = [point for point in points[-RECENT_POINTS:] if not math.isnan(point)]
     return sum(values) / len(values) if values else None
 
 
-def amount(measure: str, value: float | None) -> str:
+def format_value(measure: str, value: float | None) -> str:
     """Format a metric value with its unit."""
     if value is None or math.isnan(value):
         return "-"
@@ -64,7 +64,7 @@ def amount(measure: str, value: float | None) -> str:
     return f"{value:.1f}/s"
 
 
-def bars(points: Sequence[float], width: int) -> str:
+def sparkline(points: Sequence[float], width: int) -> str:
     """Render points as a sparkline of at most `width` characters.
 
     Bars are scaled to the highest point. Intervals without data are blank.

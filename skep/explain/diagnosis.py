@@ -7,7 +7,7 @@ from collections.abc import Mapping
 import msgspec
 
 from skep.domain.messages.control import DiagnoseNetworkResponse
-from skep.explain.text import counted
+from skep.explain.text import pluralize
 
 
 class NodeReport(msgspec.Struct, frozen=True, kw_only=True):
@@ -31,12 +31,14 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     """
 
     version: int
-    is_well: bool
+    is_healthy: bool = msgspec.field(name="is_well")
     nodes: tuple[NodeReport, ...]
     differences: tuple[str, ...]
 
 
-def report(answer: DiagnoseNetworkResponse, names: Mapping[str, str], version: int) -> Report:
+def build_report(
+    response: DiagnoseNetworkResponse, names: Mapping[str, str], version: int
+) -> Report:
     """Build the report for all nodes, which are expected to have applied `version`.
 
     On a retry, pass the version from the earlier response.
@@ -49,44 +51,45 @@ def report(answer: DiagnoseNetworkResponse, names: Mapping[str, str], version: i
             applied_version=entry.applied_version,
             problems=entry.problems,
             differences=entry.differences,
-            facts=entry.facts,
+            facts=entry.details,
         )
-        for entry in answer.diagnoses
+        for entry in response.diagnoses
     ]
     nodes += [
-        NodeReport(node=name, silent=reason or "no response") for name, reason in answer.silent
+        NodeReport(node=name, silent=reason or "no response")
+        for name, reason in response.unresponsive
     ]
     nodes.sort(key=lambda entry: entry.node)
-    is_healthy = not answer.differences and not any(_trouble(entry, version) for entry in nodes)
+    is_healthy = not response.differences and not any(_problems(entry, version) for entry in nodes)
     return Report(
-        version=answer.version,
-        is_well=is_healthy,
+        version=response.version,
+        is_healthy=is_healthy,
         nodes=tuple(nodes),
-        differences=answer.differences,
+        differences=response.differences,
     )
 
 
-def is_behind(answer: DiagnoseNetworkResponse, version: int) -> bool:
+def is_behind(response: DiagnoseNetworkResponse, version: int) -> bool:
     """Return whether any node has yet to apply `version`."""
-    return any(entry.applied_version < version for entry in answer.diagnoses)
+    return any(entry.applied_version < version for entry in response.diagnoses)
 
 
-def _trouble(node: NodeReport, version: int) -> list[str]:
+def _problems(node: NodeReport, version: int) -> list[str]:
     if node.silent:
         return ["no response"]
     problems = []
     if node.applied_version is not None and node.applied_version < version:
         problems.append(f"behind by {version - node.applied_version}")
     if node.problems:
-        problems.append(counted(len(node.problems), "problem"))
+        problems.append(pluralize(len(node.problems), "problem"))
     if node.differences:
-        problems.append(counted(len(node.differences), "difference"))
+        problems.append(pluralize(len(node.differences), "difference"))
     return problems
 
 
 def status(node: NodeReport, version: int) -> str:
     """Return a node's short status, such as "in sync"."""
-    return ", ".join(_trouble(node, version)) or "in sync"
+    return ", ".join(_problems(node, version)) or "in sync"
 
 
 def versions(node: NodeReport, version: int) -> str:
@@ -99,21 +102,22 @@ def versions(node: NodeReport, version: int) -> str:
     return f"{node.applied_version} of {version}{received}"
 
 
-def details(found: Report) -> list[str]:
+def details(network_report: Report) -> list[str]:
     """Return one line for each problem in a report."""
     lines = []
-    for node in found.nodes:
+    for node in network_report.nodes:
         lines += [f"{node.node}: no response: {node.silent}"] if node.silent else []
         lines += [f"{node.node}: failed to apply: {text}" for text in node.problems]
         lines += [f"{node.node}: mismatch: {text}" for text in node.differences]
-    return [*lines, *(f"mismatch: {text}" for text in found.differences)]
+    return [*lines, *(f"mismatch: {text}" for text in network_report.differences)]
 
 
-def summary(found: Report, version: int) -> str:
+def summary(network_report: Report, version: int) -> str:
     """Summarize how many nodes are out of sync."""
-    out_of_sync = [node for node in found.nodes if _trouble(node, version)]
+    out_of_sync = [node for node in network_report.nodes if _problems(node, version)]
     if not out_of_sync:
-        return f"the managers and {counted(len(found.nodes), 'node')} are out of sync"
+        return f"the managers and {pluralize(len(network_report.nodes), 'node')} are out of sync"
     return (
-        f"{len(out_of_sync)} of {counted(len(found.nodes), 'node')} out of sync with the managers"
+        f"{len(out_of_sync)} of {pluralize(len(network_report.nodes), 'node')} out of sync with "
+        "the managers"
     )

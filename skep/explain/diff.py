@@ -11,10 +11,10 @@ import msgspec
 
 from skep.domain.base import replace
 from skep.domain.options.hooks import STEPS
-from skep.domain.options.items import CONFIGS, NETWORKS, mount_text
-from skep.domain.options.option import Option, parts_text, value_at, written
-from skep.domain.options.ports import port_text
-from skep.domain.options.service import ONLY_CONTAINERS, PLAIN, SERVICE
+from skep.domain.options.items import CONFIGS, NETWORKS, format_mount
+from skep.domain.options.option import Option, format_key_values, to_stack_file, value_at
+from skep.domain.options.ports import format_port
+from skep.domain.options.service import CONTAINER_ONLY, DEFAULT_SPEC, SERVICE
 from skep.domain.spec.hooks import Hook
 from skep.domain.spec.service import Balance, Fencing, NetworkUse, Port, ServiceSpec, StackSpec
 from skep.domain.spec.storage import FileReference
@@ -24,7 +24,7 @@ _TEST = "task.run.health.test"
 # Maximum number of field names in a summary, so that it fits in a table row.
 SUMMARY_LIMIT = 4
 # Shown where a spec uses the image's value.
-IMAGES_OWN = "image default"
+IMAGE_DEFAULT = "image default"
 
 Field = tuple[str, str]
 
@@ -58,21 +58,21 @@ def changes(old: ServiceSpec, new: ServiceSpec) -> list[Change]:
     ]
 
 
-def summary(found: Sequence[Change]) -> str:
+def summary(field_changes: Sequence[Change]) -> str:
     """Return the distinct top-level names of the changed fields, separated by commas."""
-    names = list(dict.fromkeys(_short(change.field) for change in found))
+    names = list(dict.fromkeys(_top_level_name(change.field) for change in field_changes))
     more = f" and {len(names) - SUMMARY_LIMIT} more" if len(names) > SUMMARY_LIMIT else ""
     return ", ".join(names[:SUMMARY_LIMIT]) + more
 
 
-def _short(field: str) -> str:
+def _top_level_name(field: str) -> str:
     first, _, rest = field.partition(".")
     return rest.partition(".")[0] if first == "deploy" else first
 
 
-def lines(found: Sequence[Change]) -> Iterator[str]:
+def lines(field_changes: Sequence[Change]) -> Iterator[str]:
     """Yield diff lines, with "-" for each old value and "+" for each new value."""
-    for change in found:
+    for change in field_changes:
         for mark, value in (("-", change.old), ("+", change.new)):
             if value is not None:
                 yield f"{mark} {change.field}: {value}"
@@ -84,7 +84,7 @@ def lines(found: Sequence[Change]) -> Iterator[str]:
 def _fields(spec: ServiceSpec) -> Iterator[Field]:
     if spec.task.run.image_digest:
         yield "image digest", spec.task.run.image_digest
-    yield from _said(spec, SERVICE)
+    yield from _format_options(spec, SERVICE)
     if spec.fencing is Fencing.KEEP:
         yield "x-on-disconnect", "keep"
     yield "x-engine", spec.task.engine
@@ -94,30 +94,32 @@ def _fields(spec: ServiceSpec) -> Iterator[Field]:
 
 def container_fields(spec: ServiceSpec) -> Iterator[Field]:
     """Return the container-only fields that differ from their defaults."""
-    options = (option for option in SERVICE if option.field.startswith(ONLY_CONTAINERS))
-    return _said(spec, (o for o in options if value_at(spec, o.field) != value_at(PLAIN, o.field)))
+    options = (option for option in SERVICE if option.field.startswith(CONTAINER_ONLY))
+    return _format_options(
+        spec, (o for o in options if value_at(spec, o.field) != value_at(DEFAULT_SPEC, o.field))
+    )
 
 
-def _said(spec: ServiceSpec, options: Iterable[Option]) -> Iterator[Field]:
+def _format_options(spec: ServiceSpec, options: Iterable[Option]) -> Iterator[Field]:
     """Yield a spec's settings, including defaults but omitting empty and disabled settings."""
     for option in options:
         value = value_at(spec, option.field)
-        is_off = value is False and value_at(PLAIN, option.field) is False
+        is_off = value is False and value_at(DEFAULT_SPEC, option.field) is False
         is_empty = value in (None, "", ()) and (value is None or option.field != _TEST)
         if option.key and not is_empty and not is_off:
-            formatter = _SHOWN.get(option.field)
+            formatter = _FORMATTERS.get(option.field)
             yield from (
-                formatter(value) if formatter else _flat(option.key, option.type.write(value))
+                formatter(value) if formatter else _flatten(option.key, option.type.write(value))
             )
 
 
-def _flat(path: str, value: Any) -> Iterator[Field]:
+def _flatten(path: str, value: Any) -> Iterator[Field]:
     if isinstance(value, dict):
         for name, inner in value.items():
-            yield from _flat(f"{path}.{name}", inner)
+            yield from _flatten(f"{path}.{name}", inner)
     elif isinstance(value, list) and any(isinstance(item, dict) for item in value):
         for number, item in enumerate(value):
-            yield from _flat(f"{path}[{number}]", item)
+            yield from _flatten(f"{path}[{number}]", item)
     elif isinstance(value, list):
         yield path, ", ".join(map(str, value))
     elif isinstance(value, float):
@@ -131,14 +133,16 @@ def _ports(ports: tuple[Port, ...]) -> Iterator[Field]:
     for port in ports:
         name = f" ({port.name})" if port.name else ""
         is_default = port.balance is Balance.ROUND_ROBIN
-        texts.append(f"{port_text(port)}{name}{'' if is_default else f' by {port.balance.value}'}")
+        texts.append(
+            f"{format_port(port)}{name}{'' if is_default else f' by {port.balance.value}'}"
+        )
     yield "ports", ", ".join(texts)
 
 
 def _networks(uses: tuple[NetworkUse, ...]) -> Iterator[Field]:
     for use in uses:
         names = f"as {', '.join(use.aliases)}" if use.aliases else "attached"
-        more = parts_text(replace(use, aliases=()), NETWORKS.options).partition(",")[2]
+        more = format_key_values(replace(use, aliases=()), NETWORKS.options).partition(",")[2]
         yield f"networks.{use.network}", f"{names}, {more}" if more else names
 
 
@@ -146,24 +150,24 @@ def _files(kind: str, uses: tuple[FileReference, ...]) -> Iterator[Field]:
     for use in uses:
         # Include the ID, because the name may now refer to a different object.
         version = f" ({use.id})" if use.id else ""
-        text = parts_text(replace(use, target=use.target or use.name), CONFIGS.options)
+        text = format_key_values(replace(use, target=use.target or use.name), CONFIGS.options)
         yield f"{kind}.{use.target or use.name}", f"{text}{version}"
 
 
 def _hooks(kind: str, hooks: tuple[Hook, ...]) -> Iterator[Field]:
     for number, hook in enumerate(hooks):
-        options = written(replace(hook, command=()), STEPS.options)
-        yield f"{kind}[{number}]", shlex.join(hook.command) or IMAGES_OWN
-        yield from _flat(f"{kind}[{number}]", options)
+        options = to_stack_file(replace(hook, command=()), STEPS.options)
+        yield f"{kind}[{number}]", shlex.join(hook.command) or IMAGE_DEFAULT
+        yield from _flatten(f"{kind}[{number}]", options)
 
 
 def health_test(test: tuple[str, ...]) -> str:
     """Format a health check's command."""
-    kind, *words = test or (IMAGES_OWN,)
+    kind, *words = test or (IMAGE_DEFAULT,)
     return words[0] if kind == "CMD-SHELL" else shlex.join(words) or kind
 
 
-_SHOWN: Mapping[str, Callable[[Any], Iterable[Field]]] = {
+_FORMATTERS: Mapping[str, Callable[[Any], Iterable[Field]]] = {
     "task.run.command": lambda words: [("entrypoint", shlex.join(words))],
     "task.run.args": lambda words: [("command", shlex.join(words))],
     _TEST: lambda test: [("healthcheck.test", health_test(test))],
@@ -171,7 +175,7 @@ _SHOWN: Mapping[str, Callable[[Any], Iterable[Field]]] = {
         f"task.run.{kind}": functools.partial(_hooks, kind)
         for kind in ("pre_start", "post_start", "pre_stop")
     },
-    "task.run.mounts": lambda mounts: [(f"volumes.{at.target}", mount_text(at)) for at in mounts],
+    "task.run.mounts": lambda mounts: [(f"volumes.{at.target}", format_mount(at)) for at in mounts],
     "task.run.configs": functools.partial(_files, "configs"),
     "task.run.secrets": functools.partial(_files, "secrets"),
     "task.networks": _networks,

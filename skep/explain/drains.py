@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Task
 from skep.explain.advice import Advice, command
-from skep.explain.text import clock, printable
+from skep.explain.text import format_time, printable
 
 NAMED_LIMIT = 3
 
@@ -17,15 +17,17 @@ def jobs_text(node: Node, tasks: Iterable[Task]) -> str:
 
     `tasks` can include tasks on other nodes.
     """
-    names = [task.name for task in tasks if task.node_id == node.id and task.is_at_work]
+    names = [task.name for task in tasks if task.node_id == node.id and task.is_active_job_task]
     if not names or node.jobs_end_ns is None:
         return ""
     more = ", ..." if len(names) > NAMED_LIMIT else ""
     listed_names = ", ".join(names[:NAMED_LIMIT])
-    return printable(f"waiting for jobs until {clock(node.jobs_end_ns)}: {listed_names}{more}")
+    return printable(
+        f"waiting for jobs until {format_time(node.jobs_end_ns)}: {listed_names}{more}"
+    )
 
 
-def end_jobs(node: Node) -> Advice:
+def stop_jobs_advice(node: Node) -> Advice:
     """Return advice on stopping a drained node's jobs immediately."""
     return "to stop them now: " + command(
         f"skep node update {node.name} --availability drain --job-deadline 0"

@@ -9,7 +9,7 @@ from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Task
 from skep.domain.rows.updates import UpdateStatus
 from skep.domain.spec.service import ServiceSpec, UpdateOrder, UpdatePolicy
-from skep.domain.updates import decided, obstacle
+from skep.domain.updates import find_obstacle, resolve_policy
 
 # Maximum number of services to list in a warning.
 NAMED_LIMIT = 5
@@ -26,7 +26,9 @@ def warning(views: Iterable[ServiceView], tasks: Sequence[Task], nodes: Sequence
         spec = view.service.spec
         service_tasks = [task for task in tasks if task.service_id == view.service.id]
         blocker = (
-            None if _starts_first(view.service.update) else obstacle(spec, service_tasks, nodes)
+            None
+            if _starts_first(view.service.update)
+            else find_obstacle(spec, service_tasks, nodes)
         )
         if blocker is not None and may_interrupt(spec) and _is_all_at_once(view):
             remedy = f"; {blocker.remedy}" if blocker.remedy else ""
@@ -60,7 +62,7 @@ def _is_all_at_once(view: ServiceView) -> bool:
     return view.desired > 0 and (parallelism == 0 or view.desired <= parallelism)
 
 
-def policy_words(
+def describe_policy(
     policy: UpdatePolicy,
     spec: ServiceSpec,
     tasks: Iterable[Task],
@@ -69,8 +71,8 @@ def policy_words(
     is_rollback: bool = False,
 ) -> tuple[str, str]:
     """Describe the order and failure action of a service's next update or rollback."""
-    blocker = obstacle(spec, tasks, nodes)
-    effective = decided(policy, blocker, is_rollback=is_rollback)
+    blocker = find_obstacle(spec, tasks, nodes)
+    effective = resolve_policy(policy, blocker, is_rollback=is_rollback)
     assert effective.order is not None
     assert effective.failure_action is not None
     order = effective.order.value.replace("_", "-")

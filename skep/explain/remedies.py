@@ -6,7 +6,7 @@ import re
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from skep.domain.address import OWN_PORTS
+from skep.domain.address import SKEP_PORTS
 from skep.domain.base import lookup
 from skep.domain.messages.control import ServiceView
 from skep.domain.messages.endpoints import SERVICE_PORTS, service_ports
@@ -16,7 +16,7 @@ from skep.domain.rows.problems import Cause, ProblemCode
 from skep.explain.advice import Advice, as_advice, command, logs_command
 from skep.explain.text import printable
 
-PORT_HIGHEST = 65535
+MAX_PORT = 65535
 DNS_PORT = 53
 
 
@@ -65,7 +65,7 @@ _REMEDIES = {
     ),
 }
 # With these problems, the process did start and may have written logs.
-_BEGAN = (
+_STARTED_CODES = (
     ProblemCode.OTHER,
     ProblemCode.NO_HEALTH_PROGRAM,
     ProblemCode.OUT_OF_MEMORY,
@@ -73,34 +73,38 @@ _BEGAN = (
 )
 
 
-def remedy(causes: Iterable[Cause | None]) -> Remedy | None:
+def find_remedy(causes: Iterable[Cause | None]) -> Remedy | None:
     """Return the remedy for the first cause that has one."""
     return next(
         (_REMEDIES[cause.code] for cause in causes if cause and cause.code in _REMEDIES), None
     )
 
 
-def never_began(cause: Cause | None) -> bool:
+def cannot_start(cause: Cause | None) -> bool:
     """Return whether the cause prevents a task from starting until its service is updated."""
-    return remedy([cause]) is not None and not has_output(cause)
+    return find_remedy([cause]) is not None and not may_have_logs(cause)
 
 
-def has_output(cause: Cause | None) -> bool:
+def may_have_logs(cause: Cause | None) -> bool:
     """Return whether a task that failed with this cause may have logs."""
-    return cause is None or cause.code in _BEGAN
+    return cause is None or cause.code in _STARTED_CODES
 
 
-def look(service: str, cause: Cause | None) -> Advice:
+def fix_or_logs_advice(service: str, cause: Cause | None) -> Advice:
     """Suggest a fix for the cause, or else checking the logs. Empty if neither applies."""
-    fix = remedy([cause])
+    fix = find_remedy([cause])
     if fix is not None:
         return f"{fix.advice}: " + command(f"skep service update {service} {fix.flags}")
-    return "check the logs: " + logs_command(service) if has_output(cause) else Advice()
+    return "check the logs: " + logs_command(service) if may_have_logs(cause) else Advice()
 
 
-def mend(service: str, cause: Cause | None) -> Advice:
+def fix_spec_advice(service: str, cause: Cause | None) -> Advice:
     """Suggest how to fix the spec of a failed update."""
-    return look(service, cause) if remedy([cause]) else as_advice("fix the spec and update again")
+    return (
+        fix_or_logs_advice(service, cause)
+        if find_remedy([cause])
+        else as_advice("fix the spec and update again")
+    )
 
 
 def causes(view: ServiceView) -> list[Cause]:
@@ -110,7 +114,7 @@ def causes(view: ServiceView) -> list[Cause]:
     return [*(problem.cause for problem in view.problems), *failed]
 
 
-def other_program(node: Node, cause: Cause) -> Advice:
+def port_conflict_advice(node: Node, cause: Cause) -> Advice:
     """Return the start of the advice for a port that a host process holds or used to hold.
 
     netproxy never takes over such a port automatically.
@@ -126,10 +130,10 @@ def other_program(node: Node, cause: Cause) -> Advice:
 
 
 def _ports(cause: Cause) -> list[int]:
-    return [int(port) for port in re.findall("[0-9]{1,5}", lookup(cause.facts, "ports") or "")]
+    return [int(port) for port in re.findall("[0-9]{1,5}", lookup(cause.details, "ports") or "")]
 
 
-def republish(service: Service, cause: Cause) -> Advice | str:
+def republish_advice(service: Service, cause: Cause) -> Advice | str:
     """Suggest an alternative for a conflicting published port, or return "" if no port is fixed."""
     published_ports = {
         port.published: port for port in service.spec.ports if port.published is not None
@@ -140,7 +144,7 @@ def republish(service: Service, cause: Cause) -> Advice | str:
     if not affected:
         return ""
     published = affected[0]
-    is_free = published < PORT_HIGHEST and published + 1 not in OWN_PORTS
+    is_free = published < MAX_PORT and published + 1 not in SKEP_PORTS
     alternative = published + 1 if is_free else published - 1
     target = f"{published_ports[published].target}/{published_ports[published].protocol.value}"
     return f", such as {alternative}: " + command(
@@ -149,7 +153,7 @@ def republish(service: Service, cause: Cause) -> Advice | str:
     )
 
 
-def name_server(service: Service) -> list[str]:
+def dns_port_advice(service: Service) -> list[str]:
     """Return advice for DNS services, which conflict with the built-in DNS server.
 
     The built-in server also listens on port 53 in each task's network namespace.
@@ -170,7 +174,7 @@ _IMAGE = re.compile(r"[a-z0-9][a-z0-9._:/@-]*")
 _TASK = re.compile(r"(.+)\.[0-9]+")
 
 
-def not_an_image(view: ServiceView) -> list[str]:
+def image_as_command_hint(view: ServiceView) -> list[str]:
     """Return a hint if the process engine cannot find a command that looks like an image name."""
     service, run = view.service, view.service.spec.task.run
     words = (*run.command, *run.args)
@@ -185,7 +189,7 @@ def not_an_image(view: ServiceView) -> list[str]:
     ]
 
 
-def not_a_service(ref: str) -> str:
+def task_as_service_hint(ref: str) -> str:
     """Return a hint if a service reference looks like a task name, or "" otherwise."""
     match = _TASK.fullmatch(ref)
     if match is None:

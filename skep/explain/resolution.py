@@ -11,21 +11,21 @@ import msgspec
 
 from skep.domain.base import SECOND_NS
 from skep.domain.messages.control import ServiceView
-from skep.domain.messages.endpoints import Diagnosis, NameAnswer, Probe
+from skep.domain.messages.endpoints import Diagnosis, NameResolution, Probe
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Service, Task
 from skep.domain.spec.service import NetworkUse, ServiceSpec
-from skep.explain.text import counted
+from skep.explain.text import pluralize
 
 # Minimum similarity for a "did you mean" suggestion.
-CLOSENESS = 0.7
+SIMILARITY_CUTOFF = 0.7
 NAMES_SHOWN = 10
 UNKNOWN = "unknown"
 VIP = "vip"
 _TASK_NAME = re.compile(r"(?P<service>.+)\.[0-9]+")
 
 
-class Tried(msgspec.Struct, frozen=True, kw_only=True):
+class EndpointProbe(msgspec.Struct, frozen=True, kw_only=True):
     """An endpoint that the name resolves to, and the result of connecting to it."""
 
     task: str
@@ -36,7 +36,7 @@ class Tried(msgspec.Struct, frozen=True, kw_only=True):
     error: str
 
 
-class Story(msgspec.Struct, frozen=True, kw_only=True):
+class Resolution(msgspec.Struct, frozen=True, kw_only=True):
     """How a name resolves for a task."""
 
     name: str
@@ -48,7 +48,7 @@ class Story(msgspec.Struct, frozen=True, kw_only=True):
     network: str
     service: str
     addresses: tuple[str, ...]
-    endpoints: tuple[Tried, ...]
+    endpoints: tuple[EndpointProbe, ...]
     why: str
     applied_version: int
     version: int
@@ -59,26 +59,26 @@ class Story(msgspec.Struct, frozen=True, kw_only=True):
 
 
 @dataclass(frozen=True)
-class Scene:
+class ResolutionInput:
     """The objects needed to explain a lookup. `uses` holds the networks in the task's spec."""
 
     task: Task
     uses: Sequence[NetworkUse]
     diagnosis: Diagnosis
-    answer: NameAnswer
+    response: NameResolution
     version: int
     services: Sequence[ServiceView] = ()
     tasks: Sequence[Task] = ()
     nodes: Sequence[Node] = ()
 
 
-def explain(scene: Scene) -> Story:
+def explain(inputs: ResolutionInput) -> Resolution:
     """Explain how the name resolves, and suggest fixes."""
-    response = scene.answer
-    nodes = {str(node.id): node.name for node in scene.nodes}
-    names = {str(task.id): task.name for task in scene.tasks}
+    response = inputs.response
+    nodes = {str(node.id): node.name for node in inputs.nodes}
+    names = {str(task.id): task.name for task in inputs.tasks}
     probes = tuple(
-        Tried(
+        EndpointProbe(
             task=names.get(probe.task_id, probe.task_id),
             task_id=probe.task_id,
             node=nodes.get(probe.node_id, probe.node_id),
@@ -88,85 +88,94 @@ def explain(scene: Scene) -> Story:
         )
         for probe in response.probes
     )
-    node_id = scene.diagnosis.node_id
-    return Story(
+    node_id = inputs.diagnosis.node_id
+    return Resolution(
         name=response.name,
-        task=scene.task.name,
+        task=inputs.task.name,
         node=nodes.get(node_id, node_id),
-        plane=scene.diagnosis.plane,
+        plane=inputs.diagnosis.plane,
         kind=response.kind,
         network=response.network,
         service=response.service,
         addresses=response.addresses,
         endpoints=probes,
-        why=response.why,
-        applied_version=scene.diagnosis.applied_version,
-        version=scene.version,
-        advice=tuple(_unknown(scene) if response.kind == UNKNOWN else _known(scene)),
+        why=response.reason,
+        applied_version=inputs.diagnosis.applied_version,
+        version=inputs.version,
+        advice=tuple(
+            _unresolved_advice(inputs) if response.kind == UNKNOWN else _resolved_advice(inputs)
+        ),
         sharing=response.sharing,
     )
 
 
-def lines(story: Story) -> list[str]:
+def lines(resolution: Resolution) -> list[str]:
     """Format a resolution as lines of text."""
-    source = f"for {story.task} on {story.node} ({story.plane} plane)"
-    if story.kind == UNKNOWN:
-        detail = f": {story.why}" if story.why else ""
-        output = [f"{story.name}, {source}: name not found{detail}"]
+    source = f"for {resolution.task} on {resolution.node} ({resolution.plane} plane)"
+    if resolution.kind == UNKNOWN:
+        detail = f": {resolution.why}" if resolution.why else ""
+        output = [f"{resolution.name}, {source}: name not found{detail}"]
     else:
-        kind = "virtual IP" if story.kind == VIP else "task addresses"
-        network = f" on network {story.network}" if story.network else ""
-        names = ", ".join((story.service, *story.sharing))
-        owner = f"services {names}" if story.sharing else f"service {names}"
-        output = [f"{story.name}, {source}: {kind} of {owner}{network}"]
-        output.append(f"  addresses  {', '.join(story.addresses) or 'none'}")
-    task_width = max((len(f"{item.task} on {item.node}") for item in story.endpoints), default=0)
-    address_width = max((len(item.address) for item in story.endpoints), default=0)
-    for index, item in enumerate(story.endpoints):
+        kind = "virtual IP" if resolution.kind == VIP else "task addresses"
+        network = f" on network {resolution.network}" if resolution.network else ""
+        names = ", ".join((resolution.service, *resolution.sharing))
+        owner = f"services {names}" if resolution.sharing else f"service {names}"
+        output = [f"{resolution.name}, {source}: {kind} of {owner}{network}"]
+        output.append(f"  addresses  {', '.join(resolution.addresses) or 'none'}")
+    task_width = max(
+        (len(f"{item.task} on {item.node}") for item in resolution.endpoints), default=0
+    )
+    address_width = max((len(item.address) for item in resolution.endpoints), default=0)
+    for index, item in enumerate(resolution.endpoints):
         label = "endpoints" if index == 0 else ""
         endpoint = f"{item.task} on {item.node}".ljust(task_width)
         output.append(
-            f"  {label.ljust(9)}  {endpoint}  {item.address.ljust(address_width)}  {_outcome(item)}"
+            f"  {label.ljust(9)}  {endpoint}  {item.address.ljust(address_width)}  "
+            f"{_probe_result(item)}"
         )
-    if story.kind != UNKNOWN and story.why:
-        output.append(f"  reason     {story.why}")
-    is_current = story.applied_version >= story.version
-    behind = "" if is_current else f", {story.version - story.applied_version} behind the managers"
-    output.append(f"  as of      version {story.applied_version}{behind}")
-    return [*output, *(f"  -> {item}" for item in story.advice)]
+    if resolution.kind != UNKNOWN and resolution.why:
+        output.append(f"  reason     {resolution.why}")
+    is_current = resolution.applied_version >= resolution.version
+    behind = (
+        ""
+        if is_current
+        else f", {resolution.version - resolution.applied_version} behind the managers"
+    )
+    output.append(f"  as of      version {resolution.applied_version}{behind}")
+    return [*output, *(f"  -> {item}" for item in resolution.advice)]
 
 
-def _outcome(each: Tried) -> str:
-    if each.latency_s is not None:
-        return f"{each.latency_s * 1000:.1f} ms"
-    return f"failed: {each.error}" if each.error else "not probed: the service declares no port"
+def _probe_result(probe: EndpointProbe) -> str:
+    if probe.latency_s is not None:
+        return f"{probe.latency_s * 1000:.1f} ms"
+    return f"failed: {probe.error}" if probe.error else "not probed: the service declares no port"
 
 
 # -------------------------------------------------------------------------------- advice
 
 
-def _known(scene: Scene) -> Iterable[str]:
-    probes = scene.answer.probes
+def _resolved_advice(inputs: ResolutionInput) -> Iterable[str]:
+    probes = inputs.response.probes
     if not probes:
-        yield f"no tasks are ready to serve: skep service why {scene.answer.service}"
+        yield f"no tasks are ready to serve: skep service why {inputs.response.service}"
     elif all(probe.latency_ns is None and not probe.error for probe in probes):
         yield (
             "to probe the endpoints, declare a port that the tasks listen on: skep service update "
-            f"{scene.answer.service} --expose-add PORT"
+            f"{inputs.response.service} --expose-add PORT"
         )
     elif all(probe.latency_ns is None for probe in probes):
         yield (
-            f"no response from {counted(len(probes), 'endpoint')}; check that the tasks listen on "
-            f"this address and port: skep service logs {scene.answer.service}"
+            f"no response from {pluralize(len(probes), 'endpoint')}; check that the tasks listen "
+            f"on this address and port: skep service logs {inputs.response.service}"
         )
     else:
-        yield from _failing_nodes(scene, probes)
+        yield from _failing_nodes(inputs, probes)
 
 
-def _failing_nodes(scene: Scene, probes: Sequence[Probe]) -> Iterable[str]:
+def _failing_nodes(inputs: ResolutionInput, probes: Sequence[Probe]) -> Iterable[str]:
     failing = {probe.node_id for probe in probes if probe.latency_ns is None}
     failing -= {probe.node_id for probe in probes if probe.latency_ns is not None}
-    names = [node.name for node in scene.nodes if node.id in failing]
+    names = [node.name for node in inputs.nodes if node.id in failing]
     if names:
         yield (
             f"no endpoint on {', '.join(names)} responds; check the node's network: skep network "
@@ -174,72 +183,76 @@ def _failing_nodes(scene: Scene, probes: Sequence[Probe]) -> Iterable[str]:
         )
 
 
-def _unknown(scene: Scene) -> Iterable[str]:
-    networks = {use.network for use in scene.uses}
+def _unresolved_advice(inputs: ResolutionInput) -> Iterable[str]:
+    networks = {use.network for use in inputs.uses}
     if not networks:
         yield (
-            f"{scene.task.service_name} is not attached to a network, and names resolve only "
-            f"within networks: skep service update {scene.task.service_name} --network-add NETWORK"
+            f"{inputs.task.service_name} is not attached to a network, and names resolve only "
+            f"within networks: skep service update {inputs.task.service_name} --network-add NETWORK"
         )
         return
-    query = _plain(scene.answer.name)
-    matches = [s for s in _services(scene) if query in _all_names(s.spec)]
+    query = _service_name(inputs.response.name)
+    matches = [s for s in _services(inputs) if query in _all_names(s.spec)]
     if matches:
         for service in matches:
-            yield _elsewhere(scene, service, networks, query)
+            yield _unreachable_advice(inputs, service, networks, query)
         return
-    names = sorted({name for s in _services(scene) for name in _names_on(s.spec, networks)})
-    if similar := difflib.get_close_matches(query, names, 1, CLOSENESS):
+    names = sorted({name for s in _services(inputs) for name in _names_on(s.spec, networks)})
+    if similar := difflib.get_close_matches(query, names, 1, SIMILARITY_CUTOFF):
         yield f"did you mean {similar[0]}?"
         return
-    by_name = {name: s for s in _services(scene) for name in _all_names(s.spec)}
-    if similar := difflib.get_close_matches(query, sorted(by_name), 1, CLOSENESS):
+    by_name = {name: s for s in _services(inputs) for name in _all_names(s.spec)}
+    if similar := difflib.get_close_matches(query, sorted(by_name), 1, SIMILARITY_CUTOFF):
         service = by_name[similar[0]]
-        yield f"did you mean {similar[0]}? {_elsewhere(scene, service, networks, similar[0])}"
+        yield (
+            f"did you mean {similar[0]}? "
+            f"{_unreachable_advice(inputs, service, networks, similar[0])}"
+        )
         return
     listing = ", ".join(names[:NAMES_SHOWN]) or "none"
     more = f" and {len(names) - NAMES_SHOWN} more" if len(names) > NAMES_SHOWN else ""
     yield f"names on {_listed(networks)}: {listing}{more}"
 
 
-def _elsewhere(scene: Scene, service: Service, own: set[str], wanted: str) -> str:
+def _unreachable_advice(
+    inputs: ResolutionInput, service: Service, source_networks: set[str], query: str
+) -> str:
     """Explain why a service that has this name does not resolve from the task's networks."""
     target_networks = [use.network for use in service.spec.task.networks]
-    source = scene.task.service_name
+    source = inputs.task.service_name
     if not target_networks:
-        first = min(own)
+        first = min(source_networks)
         return (
             f"service {service.name} is not attached to a network: skep service update "
             f"{service.name} --network-add {first}"
         )
-    shared = own.intersection(target_networks)
+    shared = source_networks.intersection(target_networks)
     if not shared:
         return (
             f"service {service.name} is on {_listed(target_networks)}, but {source} is on "
-            f"{_listed(own)}; names resolve only within a network: skep service update {source} "
-            f"--network-add {target_networks[0]}"
+            f"{_listed(source_networks)}; names resolve only within a network: skep service "
+            f"update {source} --network-add {target_networks[0]}"
         )
-    if wanted in _names_on(service.spec, own):
+    if query in _names_on(service.spec, source_networks):
         return (
             f"service {service.name} is also on {_listed(shared)}, but its addresses are not "
             f"allocated yet or have not reached this node: skep service why {service.name}; skep "
             "network doctor"
         )
     return (
-        f"{wanted} is an alias on another network; on {_listed(shared)}, use the name "
-        f"{service.name}"
+        f"{query} is an alias on another network; on {_listed(shared)}, use the name {service.name}"
     )
 
 
-def _plain(name: str) -> str:
+def _service_name(name: str) -> str:
     """Extract the service name from a DNS name such as "tasks.web" or "web.2"."""
     plain = name.rstrip(".").removeprefix("tasks.")
     numbered = _TASK_NAME.fullmatch(plain)
     return numbered["service"] if numbered else plain
 
 
-def _services(scene: Scene) -> list[Service]:
-    return [view.service for view in scene.services]
+def _services(inputs: ResolutionInput) -> list[Service]:
+    return [view.service for view in inputs.services]
 
 
 def _names_on(spec: ServiceSpec, networks: Iterable[str]) -> list[str]:

@@ -29,7 +29,7 @@ from skep.explain.advice import (
     logs_command,
     rollback_command,
 )
-from skep.explain.text import counted, listed, span
+from skep.explain.text import format_duration, join_names, pluralize
 
 # Additional findings are rarely read and usually repeat earlier findings.
 FINDINGS_LIMIT = 12
@@ -57,70 +57,76 @@ class Finding(msgspec.Struct, frozen=True, kw_only=True):
     """The commands in `advice` that have an equivalent in the web UI."""
 
 
-class Story(msgspec.Struct, frozen=True, kw_only=True):
+class Diagnosis(msgspec.Struct, frozen=True, kw_only=True):
     """The diagnosis of one service. `is_healthy` means that it has converged and has no
     problems.
     """
 
     service: str
-    is_well: bool
+    is_healthy: bool = msgspec.field(name="is_well")
     summary: str
     findings: tuple[Finding, ...] = ()
 
 
 @dataclass(frozen=True)
-class Scene:
+class DiagnosisInput:
     """The objects needed to diagnose a service."""
 
     view: ServiceView
     tasks: Sequence[Task]
     nodes: Sequence[Node]
     revisions: Sequence[Revision] = ()
-    others: Sequence[Observation] = ()
+    extra_findings: Sequence[Observation] = ()
     """Findings that were derived from other data, such as metrics."""
     now_ns: int = 0
     """The wall-clock time at which the objects were read."""
-    at: str = ""
+    cli_flags: str = ""
     """Flags to append to suggested commands, such as " --context test"."""
     name: str = field(init=False)
-    by_id: dict[NodeId, Node] = field(init=False)
+    nodes_by_id: dict[NodeId, Node] = field(init=False)
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "name", self.view.service.name)
-        object.__setattr__(self, "by_id", {node.id: node for node in self.nodes})
+        object.__setattr__(self, "nodes_by_id", {node.id: node for node in self.nodes})
 
     @property
     def service(self) -> Service:
         """The service being diagnosed."""
         return self.view.service
 
-    def by_age(self) -> list[Task]:
+    def tasks_by_age(self) -> list[Task]:
         """Return the service's tasks, oldest first."""
-        return sorted(self.tasks, key=lambda task: (task.created_ns, task.version, task.id))
+        return sorted(self.tasks, key=lambda task: (task.created_at_ns, task.version, task.id))
 
 
-def explain(scene: Scene) -> Story:
+def explain(inputs: DiagnosisInput) -> Diagnosis:
     """Diagnose a service that is not a job, or any service that is being removed."""
-    service = scene.service
+    service = inputs.service
     if service.is_removing:
-        return _removing(scene)
-    findings = [*_slots(scene), *_update(scene), *_ports(scene), *_nodes(scene), *scene.others]
-    has_no_nodes = service.spec.mode is ServiceMode.GLOBAL and not scene.view.desired
-    if not findings and (has_no_nodes or not scene.view.is_converged):
-        findings = [Observation(about="service", what=what) for what in state.problems(scene.view)]
-    is_healthy = scene.view.is_converged and not findings
-    summary = _summary(scene, is_well=is_healthy)
-    if is_healthy and (last := slots.last_failure(scene.by_age(), scene.now_ns)):
+        return _diagnose_removal(inputs)
+    findings = [
+        *_slot_findings(inputs),
+        *_update_findings(inputs),
+        *_port_findings(inputs),
+        *_node_findings(inputs),
+        *inputs.extra_findings,
+    ]
+    has_no_nodes = service.spec.mode is ServiceMode.GLOBAL and not inputs.view.desired
+    if not findings and (has_no_nodes or not inputs.view.is_converged):
+        findings = [Observation(about="service", what=what) for what in state.problems(inputs.view)]
+    is_healthy = inputs.view.is_converged and not findings
+    summary = _summary(inputs, is_healthy=is_healthy)
+    if is_healthy and (last := slots.last_failure(inputs.tasks_by_age(), inputs.now_ns)):
         summary += f"; {last}"
-    return Story(
-        service=scene.name,
-        is_well=is_healthy,
+    return Diagnosis(
+        service=inputs.name,
+        is_healthy=is_healthy,
         summary=summary,
-        findings=with_context((*findings, *_disk_warnings(scene)), scene.at),
+        findings=render_findings((*findings, *_disk_warnings(inputs)), inputs.cli_flags),
     )
 
 
-def with_context(observations: Iterable[Observation], at: str) -> tuple[Finding, ...]:
+def render_findings(observations: Iterable[Observation], cli_flags: str) -> tuple[Finding, ...]:
     """Convert observations to findings, appending `cli_flags` to each suggested command."""
     findings = []
     for observation in observations:
@@ -129,47 +135,47 @@ def with_context(observations: Iterable[Observation], at: str) -> tuple[Finding,
             Finding(
                 about=observation.about,
                 what=observation.what,
-                advice=advice.render(at),
+                advice=advice.render(cli_flags),
                 actions=advice.actions,
             )
         )
     return tuple(findings)
 
 
-def grouped(verdicts: Iterable[tuple[str, slots.Verdict | None]]) -> list[Observation]:
+def group_findings(verdicts: Iterable[tuple[str, slots.SlotProblem | None]]) -> list[Observation]:
     """Return one observation for each distinct problem, listing all slots that have it."""
-    names: dict[slots.Verdict, list[str]] = {}
+    names: dict[slots.SlotProblem, list[str]] = {}
     for name, verdict in verdicts:
         if verdict is not None:
             names.setdefault(verdict, []).append(name)
     return [
-        Observation(about=listed(about), what=what, advice=advice)
+        Observation(about=join_names(about), what=what, advice=advice)
         for (what, advice), about in names.items()
     ]
 
 
-def lines(story: Story) -> list[str]:
+def lines(diagnosis: Diagnosis) -> list[str]:
     """Format a diagnosis as a summary line followed by its findings."""
-    output = [story.summary]
-    width = max((len(finding.about) for finding in story.findings), default=0)
-    for finding in story.findings:
+    output = [diagnosis.summary]
+    width = max((len(finding.about) for finding in diagnosis.findings), default=0)
+    for finding in diagnosis.findings:
         output.append(f"  {finding.about.ljust(width)}  {finding.what}")
         if finding.advice:
             output.append(f"  {' ' * width}  -> {finding.advice}")
     return output
 
 
-def _summary(scene: Scene, *, is_well: bool) -> str:
-    view, service = scene.view, scene.service
-    text = f"{scene.name}: {view.running} of {view.desired} running, revision {service.revision}"
+def _summary(inputs: DiagnosisInput, *, is_healthy: bool) -> str:
+    view, service = inputs.view, inputs.service
+    text = f"{inputs.name}: {view.running} of {view.desired} running, revision {service.revision}"
     if not view.desired:
         is_global = service.spec.mode is ServiceMode.GLOBAL
         state_text = "no eligible nodes" if is_global else "scaled to 0"
-        text = f"{scene.name}: {state_text}, revision {service.revision}"
-    if is_well:
+        text = f"{inputs.name}: {state_text}, revision {service.revision}"
+    if is_healthy:
         update = service.update
-        if update is not None and update.ended_ns is not None:
-            ago = span(scene.now_ns - update.ended_ns)
+        if update is not None and update.finished_at_ns is not None:
+            ago = format_duration(inputs.now_ns - update.finished_at_ns)
             if update.state is not UpdateState.ROLLBACK_COMPLETED:
                 return f"{text}, updated {ago} ago; converged"
             # A rollback creates a new revision.
@@ -184,10 +190,10 @@ def _summary(scene: Scene, *, is_well: bool) -> str:
     return f"{text}; not converged"
 
 
-def _removing(scene: Scene) -> Story:
-    remaining = [task for task in scene.tasks if not task.is_terminal]
-    names = sorted({_node_name(scene, task) for task in remaining if task.node_id})
-    message = f"waiting for {counted(len(remaining), 'task')} to stop"
+def _diagnose_removal(inputs: DiagnosisInput) -> Diagnosis:
+    remaining = [task for task in inputs.tasks if not task.is_terminal]
+    names = sorted({_node_name(inputs, task) for task in remaining if task.node_id})
+    message = f"waiting for {pluralize(len(remaining), 'task')} to stop"
     if names:
         message += f" on {', '.join(names)}"
     finding = Observation(
@@ -195,76 +201,76 @@ def _removing(scene: Scene) -> Story:
         what=message,
         advice="no action needed: the service is removed once its tasks have stopped",
     )
-    return Story(
-        service=scene.name,
-        is_well=False,
-        summary=f"{scene.name}: being removed",
-        findings=with_context([finding], scene.at),
+    return Diagnosis(
+        service=inputs.name,
+        is_healthy=False,
+        summary=f"{inputs.name}: being removed",
+        findings=render_findings([finding], inputs.cli_flags),
     )
 
 
 # -------------------------------------------------------------------------------- slots
 
 
-def _slots(scene: Scene) -> list[Observation]:
+def _slot_findings(inputs: DiagnosisInput) -> list[Observation]:
     """Return findings for failing slots. Slots with the same problem share a finding."""
     histories: dict[int, list[Task]] = {}
-    for task in scene.by_age():
+    for task in inputs.tasks_by_age():
         if task.desired_state is not DesiredState.REMOVE:
             histories.setdefault(task.slot, []).append(task)
-    findings = grouped(
-        (_slot_name(scene, history[-1]), _verdict(scene, history))
+    findings = group_findings(
+        (_slot_name(inputs, history[-1]), _diagnose_slot(inputs, history))
         for _, history in sorted(histories.items())
     )
-    missing = scene.view.desired - len(histories)
+    missing = inputs.view.desired - len(histories)
     if missing > 0:
         findings.append(
             Observation(
                 about="slots",
-                what=f"{counted(missing, 'task')} not created yet",
+                what=f"{pluralize(missing, 'task')} not created yet",
                 advice="if this persists, check the manager logs",
             )
         )
     if len(findings) > FINDINGS_LIMIT:
         more = len(findings) - FINDINGS_LIMIT
         rest = Observation(
-            about="…", what=f"and {more} more", advice=command(f"skep service ps {scene.name}")
+            about="…", what=f"and {more} more", advice=command(f"skep service ps {inputs.name}")
         )
         findings = [*findings[:FINDINGS_LIMIT], rest]
     return findings
 
 
-def _verdict(scene: Scene, history: Sequence[Task]) -> slots.Verdict | None:
-    problem = slots.verdict(history, scene.service, scene.by_id, scene.now_ns)
-    node = scene.by_id.get(history[-1].pinned_node_id or NodeId(""))
+def _diagnose_slot(inputs: DiagnosisInput, history: Sequence[Task]) -> slots.SlotProblem | None:
+    problem = slots.diagnose_slot(history, inputs.service, inputs.nodes_by_id, inputs.now_ns)
+    node = inputs.nodes_by_id.get(history[-1].pinned_node_id or NodeId(""))
     cause = history[-1].status.cause
     if problem is None or node is None or not cause or cause.code is not ProblemCode.PORT_HELD:
         return problem
     # Only the ingress router has this problem.
-    return problem[0], remedies.other_program(node, cause) + "run the router on other nodes"
+    return problem[0], remedies.port_conflict_advice(node, cause) + "run the router on other nodes"
 
 
-def _slot_name(scene: Scene, task: Task) -> str:
+def _slot_name(inputs: DiagnosisInput, task: Task) -> str:
     """Return the display name of a task's slot. For a global service, it includes the node."""
     if task.pinned_node_id is None:
         return task.name
-    node = scene.by_id.get(task.pinned_node_id)
-    return f"{scene.name} on {node.name if node is not None else task.pinned_node_id}"
+    node = inputs.nodes_by_id.get(task.pinned_node_id)
+    return f"{inputs.name} on {node.name if node is not None else task.pinned_node_id}"
 
 
-def _node_name(scene: Scene, task: Task) -> str:
-    node = scene.by_id.get(task.node_id) if task.node_id else None
+def _node_name(inputs: DiagnosisInput, task: Task) -> str:
+    node = inputs.nodes_by_id.get(task.node_id) if task.node_id else None
     return node.name if node is not None else str(task.node_id)
 
 
 # ------------------------------------------------------------------------------- update
 
 
-def _update(scene: Scene) -> list[Observation]:
-    update = scene.service.update
+def _update_findings(inputs: DiagnosisInput) -> list[Observation]:
+    update = inputs.service.update
     if update is None or update.state is UpdateState.COMPLETED:
         return []
-    if update.state is UpdateState.ROLLBACK_COMPLETED and not scene.service.is_rolled_back:
+    if update.state is UpdateState.ROLLBACK_COMPLETED and not inputs.service.is_rolled_back:
         # A user requested the rollback, or has changed the service since.
         return []
     describers = {
@@ -274,134 +280,138 @@ def _update(scene: Scene) -> list[Observation]:
         UpdateState.ROLLBACK_PAUSED: _rollback_paused,
         UpdateState.ROLLBACK_COMPLETED: _rolled_back,
     }
-    what, advice = describers[update.state](scene, update)
+    what, advice = describers[update.state](inputs, update)
     return [Observation(about="update", what=what, advice=advice)]
 
 
-def _updating(scene: Scene, update: UpdateStatus) -> tuple[str, Advice | str]:
+def _updating(inputs: DiagnosisInput, update: UpdateStatus) -> tuple[str, Advice | str]:
     policy = update.policy
-    task_revision = scene.service.task_revision
+    task_revision = inputs.service.task_revision
     healthy_tasks = [
         task
-        for task in scene.tasks
-        if task.revision == task_revision and task.is_wanted and task.healthy_ns is not None
+        for task in inputs.tasks
+        if task.revision == task_revision and task.is_wanted and task.healthy_at_ns is not None
     ]
     order = "start-first" if policy.order is UpdateOrder.START_FIRST else "stop-first"
     if update.may_stop_first:
         order += " if capacity allows"
     parallelism = "all at once" if policy.parallelism == 0 else f"{policy.parallelism} at a time"
     what = (
-        f"updating to {_named(scene, update.revision)} for "
-        f"{span(scene.now_ns - update.started_ns)} ({parallelism}, {order}): {len(healthy_tasks)} "
-        f"of {scene.view.desired} slots updated and "
-        f"healthy{_failed(scene, update)}{_because(update)}"
+        f"updating to {_revision_text(inputs, update.revision)} for "
+        f"{format_duration(inputs.now_ns - update.started_at_ns)} ({parallelism}, {order}): "
+        f"{len(healthy_tasks)} of {inputs.view.desired} slots updated and "
+        f"healthy{_failed_slots_text(inputs, update)}{_reason_suffix(update)}"
     )
     threshold = f"if more than {policy.max_failure_ratio:.0%} of the slots fail"
     outcomes = {
         FailureAction.PAUSE: f"{threshold}, the update pauses",
         FailureAction.CONTINUE: "the update continues even if slots fail",
         FailureAction.ROLLBACK: (
-            f"{threshold}, the service rolls back to {_named(scene, update.base_revision)}"
+            f"{threshold}, the service rolls back to {_revision_text(inputs, update.base_revision)}"
         ),
     }
     outcome = outcomes[policy.failure_action or FailureAction.PAUSE]
-    return what, f"{outcome}; to roll back now: " + rollback_command(scene.name)
+    return what, f"{outcome}; to roll back now: " + rollback_command(inputs.name)
 
 
-def _paused(scene: Scene, update: UpdateStatus) -> tuple[str, Advice | str]:
+def _paused(inputs: DiagnosisInput, update: UpdateStatus) -> tuple[str, Advice | str]:
     what = (
-        f"update to {_named(scene, update.revision)} paused "
-        f"{_ago(scene, update)}{_failed(scene, update)}{_because(update)}; manual action required"
+        f"update to {_revision_text(inputs, update.revision)} paused "
+        f"{_ago(inputs, update)}{_failed_slots_text(inputs, update)}{_reason_suffix(update)}; "
+        "manual action required"
     )
     return what, join(
         (
-            "to resume: " + command(f"skep service update {scene.name}"),
-            "to roll back: " + rollback_command(scene.name),
-            "or " + remedies.mend(scene.name, update.cause),
+            "to resume: " + command(f"skep service update {inputs.name}"),
+            "to roll back: " + rollback_command(inputs.name),
+            "or " + remedies.fix_spec_advice(inputs.name, update.cause),
         )
     )
 
 
-def _rolling_back(scene: Scene, update: UpdateStatus) -> tuple[str, Advice | str]:
+def _rolling_back(inputs: DiagnosisInput, update: UpdateStatus) -> tuple[str, Advice | str]:
     what = (
-        f"rolling back from {_named(scene, update.revision)} to "
-        f"{_named(scene, update.base_revision)} for "
-        f"{span(scene.now_ns - update.started_ns)}{_failed(scene, update)}{_because(update)}"
+        f"rolling back from {_revision_text(inputs, update.revision)} to "
+        f"{_revision_text(inputs, update.base_revision)} for "
+        f"{format_duration(inputs.now_ns - update.started_at_ns)}"
+        f"{_failed_slots_text(inputs, update)}{_reason_suffix(update)}"
     )
-    if not remedies.has_output(update.cause):
+    if not remedies.may_have_logs(update.cause):
         return what, "no action needed"
     return what, "no action needed; check the logs of the failed revision: " + logs_command(
-        scene.name
+        inputs.name
     )
 
 
-def _rollback_paused(scene: Scene, update: UpdateStatus) -> tuple[str, Advice | str]:
+def _rollback_paused(inputs: DiagnosisInput, update: UpdateStatus) -> tuple[str, Advice | str]:
     what = (
         f"rollback from revision {update.revision} to {update.base_revision} also failed and "
-        f"paused {_ago(scene, update)}{_failed(scene, update)}{_because(update)}"
+        f"paused {_ago(inputs, update)}{_failed_slots_text(inputs, update)}{_reason_suffix(update)}"
     )
     return what, join(
         (
-            "fix the spec and update again: " + command(f"skep service update {scene.name} ..."),
-            "list the revisions: " + command(f"skep service history {scene.name}"),
+            "fix the spec and update again: " + command(f"skep service update {inputs.name} ..."),
+            "list the revisions: " + command(f"skep service history {inputs.name}"),
         )
     )
 
 
-def _rolled_back(scene: Scene, update: UpdateStatus) -> tuple[str, Advice | str]:
+def _rolled_back(inputs: DiagnosisInput, update: UpdateStatus) -> tuple[str, Advice | str]:
     what = (
-        f"the latest update, to {_named(scene, update.revision)}, failed "
-        f"{_ago(scene, update)}{_because(update)}; rolled back to "
-        f"{_named(scene, update.base_revision)}"
+        f"the latest update, to {_revision_text(inputs, update.revision)}, failed "
+        f"{_ago(inputs, update)}{_reason_suffix(update)}; rolled back to "
+        f"{_revision_text(inputs, update.base_revision)}"
     )
-    advice = remedies.mend(scene.name, update.cause) + "; list the revisions: "
-    advice += command(f"skep service history {scene.name}")
-    if remedies.has_output(update.cause):
-        advice += "; check the logs: " + logs_command(scene.name)
+    advice = remedies.fix_spec_advice(inputs.name, update.cause) + "; list the revisions: "
+    advice += command(f"skep service history {inputs.name}")
+    if remedies.may_have_logs(update.cause):
+        advice += "; check the logs: " + logs_command(inputs.name)
     return what, advice
 
 
-def _named(scene: Scene, number: int) -> str:
+def _revision_text(inputs: DiagnosisInput, number: int) -> str:
     """Format a revision number with its image, if known."""
-    images = {revision.number: revision.spec.task.run.image for revision in scene.revisions}
+    images = {revision.number: revision.spec.task.run.image for revision in inputs.revisions}
     return f"revision {number} ({images[number]})" if images.get(number) else f"revision {number}"
 
 
-def _ago(scene: Scene, update: UpdateStatus) -> str:
-    since = update.ended_ns if update.ended_ns is not None else update.started_ns
-    return f"{span(scene.now_ns - since)} ago"
+def _ago(inputs: DiagnosisInput, update: UpdateStatus) -> str:
+    since = update.finished_at_ns if update.finished_at_ns is not None else update.started_at_ns
+    return f"{format_duration(inputs.now_ns - since)} ago"
 
 
-def _failed(scene: Scene, update: UpdateStatus) -> str:
+def _failed_slots_text(inputs: DiagnosisInput, update: UpdateStatus) -> str:
     if not update.failed_slots:
         return ""
-    if scene.service.spec.mode is ServiceMode.GLOBAL:
-        names = {task.slot: _slot_name(scene, task) for task in scene.tasks}
+    if inputs.service.spec.mode is ServiceMode.GLOBAL:
+        names = {task.slot: _slot_name(inputs, task) for task in inputs.tasks}
         return f", {', '.join(names.get(n, str(n)) for n in update.failed_slots)} failed"
     noun = "slot" if len(update.failed_slots) == 1 else "slots"
     return f", {noun} {', '.join(map(str, update.failed_slots))} failed"
 
 
-def _because(update: UpdateStatus) -> str:
+def _reason_suffix(update: UpdateStatus) -> str:
     return f": {update.reason}" if update.reason else ""
 
 
 # ---------------------------------------------------------------------- ports and nodes
 
 
-def _ports(scene: Scene) -> list[Observation]:
+def _port_findings(inputs: DiagnosisInput) -> list[Observation]:
     """Return findings for ports that netproxy could not publish or that are not allocated yet."""
     findings = []
-    nodes = {node.name: node for node in scene.nodes}
-    for problem in scene.view.problems:
-        cause, name = problem.cause, lookup(problem.cause.facts, "node")
+    nodes = {node.name: node for node in inputs.nodes}
+    for problem in inputs.view.problems:
+        cause, name = problem.cause, lookup(problem.cause.details, "node")
         if cause.code in (ProblemCode.PORT, ProblemCode.PORT_HELD) and name in nodes:
             advice = "for details: " + command("skep network doctor")
-            if lookup(cause.facts, "ports"):
-                advice = remedies.other_program(nodes[name], cause)
-                advice += "publish a different port" + remedies.republish(scene.service, cause)
+            if lookup(cause.details, "ports"):
+                advice = remedies.port_conflict_advice(nodes[name], cause)
+                advice += "publish a different port" + remedies.republish_advice(
+                    inputs.service, cause
+                )
             findings.append(Observation(about=f"port on {name}", what=problem.text, advice=advice))
-    for port in scene.service.shown_ports:
+    for port in inputs.service.effective_ports:
         if port.published is None:
             findings.append(
                 Observation(
@@ -411,13 +421,13 @@ def _ports(scene: Scene) -> list[Observation]:
     return findings
 
 
-def _disk_warnings(scene: Scene) -> list[Observation]:
+def _disk_warnings(inputs: DiagnosisInput) -> list[Observation]:
     """Return warnings for nearly full disks. They do not make the service unhealthy.
 
     This covers the nodes that run the service, or all nodes while it has pending tasks.
     """
-    has_pending = any(t.is_wanted and t.status.state is TaskState.PENDING for t in scene.tasks)
-    node_ids = {task.node_id for task in scene.tasks if task.is_wanted}
+    has_pending = any(t.is_wanted and t.status.state is TaskState.PENDING for t in inputs.tasks)
+    node_ids = {task.node_id for task in inputs.tasks if task.is_wanted}
     return [
         Observation(
             about=f"node {node.name}",
@@ -426,29 +436,29 @@ def _disk_warnings(scene: Scene) -> list[Observation]:
                 "free up disk space or enlarge the disk; Skep never deletes volumes automatically"
             ),
         )
-        for node in scene.nodes
+        for node in inputs.nodes
         if node.description.disk_warning
         and node.state is NodeState.READY
         and (has_pending or node.id in node_ids)
     ]
 
 
-def _nodes(scene: Scene) -> list[Observation]:
+def _node_findings(inputs: DiagnosisInput) -> list[Observation]:
     """Return findings for nodes that are down, drained, paused, or out of disk space.
 
     A node is reported only if it has tasks of the service, or the service has pending tasks.
     """
     findings = []
-    has_pending = any(t.is_wanted and t.status.state is TaskState.PENDING for t in scene.tasks)
-    for node in scene.nodes:
+    has_pending = any(t.is_wanted and t.status.state is TaskState.PENDING for t in inputs.tasks)
+    for node in inputs.nodes:
         if not node.runs_tasks:
             continue
-        node_tasks = [t for t in scene.tasks if t.node_id == node.id and not t.is_terminal]
+        node_tasks = [t for t in inputs.tasks if t.node_id == node.id and not t.is_terminal]
         if not node_tasks and not has_pending:
             continue
-        ago = span(scene.now_ns - node.updated_ns)
+        ago = format_duration(inputs.now_ns - node.updated_at_ns)
         tasks = (
-            f"{counted(len(node_tasks), 'task')} affected"
+            f"{pluralize(len(node_tasks), 'task')} affected"
             if node_tasks
             else "no tasks can be scheduled on it"
         )
@@ -464,16 +474,16 @@ def _nodes(scene: Scene) -> list[Observation]:
             )
         elif node.availability is Availability.DRAIN and (node_tasks or has_pending):
             what = f"drained; {tasks}"
-            advice = _activate(node)
+            advice = _activate_advice(node)
         elif node.availability is Availability.PAUSE and has_pending:
             what = "paused: not accepting new tasks"
-            advice = _activate(node)
+            advice = _activate_advice(node)
         else:
             continue
         findings.append(Observation(about=f"node {node.name}", what=what, advice=advice))
     return findings
 
 
-def _activate(node: Node) -> Advice:
+def _activate_advice(node: Node) -> Advice:
     line = f"skep node update {node.name} --availability active"
     return "to reactivate it: " + command(line, "availability", node.name, availability="active")

@@ -22,48 +22,52 @@ from skep.explain.advice import (
     restart_command,
     rollback_command,
 )
-from skep.explain.text import clock, counted, short_id, span, times
+from skep.explain.text import format_duration, format_time, pluralize, short_id, times
 
 _NODE_LABELS = "node.labels."
 
-Verdict = tuple[str, Advice | str]
+SlotProblem = tuple[str, Advice | str]
 """A description of the problem, and the suggested fix."""
 
 
-def verdict(
+def diagnose_slot(
     history: Sequence[Task], service: Service, nodes: Mapping[NodeId, Node], now_ns: int
-) -> Verdict | None:
+) -> SlotProblem | None:
     """Return a slot's problem, or None if it is healthy. `history` has its tasks, oldest first."""
     for index, candidate in enumerate(history, start=1):
-        if _serves(candidate, service, nodes) and not _awaits_successor(candidate, history[index:]):
-            return memory.verdict(candidate, service, now_ns)
-    task = _lead(history, service)
+        if _is_serving(candidate, service, nodes) and not _awaits_replacement(
+            candidate, history[index:]
+        ):
+            return memory.diagnose_oom(candidate, service, now_ns)
+    task = _primary_task(history, service)
     is_latest = task is history[-1]
     history = history[: history.index(task) + 1]
     if task.is_terminal:
-        return _ended(history, service, now_ns, is_newest=is_latest)
+        return _diagnose_terminated(history, service, now_ns, is_latest=is_latest)
     if not task.is_wanted:
-        return f"{_task(task, nodes)} is stopping and will be replaced", ""
+        return f"{_task_text(task, nodes)} is stopping and will be replaced", ""
     if task.start_at_ns is not None and task.start_at_ns > now_ns:
-        wait = f"back-off: restarting in {span(task.start_at_ns - now_ns)}"
-        return _and_failures(wait, history, service, now_ns)
+        wait = f"back-off: restarting in {format_duration(task.start_at_ns - now_ns)}"
+        return _with_failure_count(wait, history, service, now_ns)
     previous = next((old for old in reversed(history[:-1]) if not old.is_terminal), None)
-    is_retained = previous is not None and previous.is_wanted and previous.lost_ns is None
+    is_retained = previous is not None and previous.is_wanted and previous.lost_at_ns is None
     if previous is not None and task.desired_state is DesiredState.READY and not is_retained:
-        return waits(previous, service, nodes, now_ns)
+        return diagnose_waiting(previous, service, nodes, now_ns)
     state = task.status.state
     if state in (TaskState.NEW, TaskState.PENDING):
-        message, advice = _unplaced(task, service, nodes, now_ns)
+        message, advice = _diagnose_pending(task, service, nodes, now_ns)
         if (
             previous is not None
-            and previous.lost_ns is not None
+            and previous.lost_at_ns is not None
             and previous.revision == task.revision
         ):
-            message += f"; {_task(previous, nodes)} is kept if its node reconnects"
+            message += f"; {_task_text(previous, nodes)} is kept if its node reconnects"
         elif previous is not None and is_retained:
-            message = f"{_task(previous, nodes)} is still running; its replacement is {message}"
+            message = (
+                f"{_task_text(previous, nodes)} is still running; its replacement is {message}"
+            )
             is_start_first = service.spec.update.order is UpdateOrder.START_FIRST
-            if is_start_first and "resources" in _refusals(task):
+            if is_start_first and "resources" in _failed_filters(task):
                 option = "--update-order stop-first"
                 advice += "; or stop the old task first: " + command(
                     f"skep service update {service.name} {option}"
@@ -71,37 +75,39 @@ def verdict(
         return message, advice
     if state in STARTING:
         retained = previous if is_retained else None
-        return _starting(history, service, nodes, now_ns, retained)
-    return _running(task, service, nodes, now_ns) or _looping(history, service, nodes, now_ns)
+        return _diagnose_starting(history, service, nodes, now_ns, retained)
+    return _diagnose_running(task, service, nodes, now_ns) or _diagnose_crash_loop(
+        history, service, nodes, now_ns
+    )
 
 
-def _looping(
+def _diagnose_crash_loop(
     history: Sequence[Task], service: Service, nodes: Mapping[NodeId, Node], now_ns: int
-) -> Verdict | None:
+) -> SlotProblem | None:
     """Diagnose a running task that follows repeated restarts. Return None for other tasks."""
     task = history[-1]
     if not task.steady_after_ns:
         return None
-    uptime = span(now_ns - (task.healthy_ns or now_ns))
+    uptime = format_duration(now_ns - (task.healthy_at_ns or now_ns))
     message = (
-        f"restarted {times(task.attempt)}; {_task(task, nodes)} has been running for {uptime} and "
-        f"is considered stable after {span(task.steady_after_ns)}"
+        f"restarted {times(task.attempt)}; {_task_text(task, nodes)} has been running for "
+        f"{uptime} and is considered stable after {format_duration(task.steady_after_ns)}"
     )
     completed = [old for old in history if old.status.state is TaskState.COMPLETE]
     if completed and not any(old.status.state in FAILURES for old in history):
-        message += f"; the previous task exited ({_end(completed[-1])})"
+        message += f"; the previous task exited ({_exit_reason(completed[-1])})"
         return message, "a service's process must keep running; for one-time work, use a job"
-    return _and_failures(message, history, service, now_ns)
+    return _with_failure_count(message, history, service, now_ns)
 
 
-def _serves(task: Task, service: Service, nodes: Mapping[NodeId, Node]) -> bool:
+def _is_serving(task: Task, service: Service, nodes: Mapping[NodeId, Node]) -> bool:
     """Return whether a task is healthy, up to date, and on a node where it can stay."""
     node = nodes.get(task.node_id) if task.node_id else None
     return (
         task.is_wanted
         and task.status.state is TaskState.RUNNING
         and task.status.is_healthy
-        and task.lost_ns is None
+        and task.lost_at_ns is None
         and task.revision == service.task_revision
         and not task.steady_after_ns
         and node is not None
@@ -110,7 +116,7 @@ def _serves(task: Task, service: Service, nodes: Mapping[NodeId, Node]) -> bool:
     )
 
 
-def _awaits_successor(task: Task, later: Sequence[Task]) -> bool:
+def _awaits_replacement(task: Task, later: Sequence[Task]) -> bool:
     """Return whether a task is waiting for a replacement among the `later` tasks of its slot.
 
     This happens during a restart, or if the task must leave its node and no other node has
@@ -127,35 +133,37 @@ def _awaits_successor(task: Task, later: Sequence[Task]) -> bool:
     )
 
 
-def _lead(history: Sequence[Task], service: Service) -> Task:
+def _primary_task(history: Sequence[Task], service: Service) -> Task:
     """Return the task that best represents the slot, ignoring tasks of a rolled-back update."""
     current = [task for task in history if task.revision == service.task_revision]
     fallback = (current or history)[-1]
     desired = next((task for task in reversed(history) if task.is_wanted), fallback)
-    if desired.lost_ns is None or not desired.is_wanted:
+    if desired.lost_at_ns is None or not desired.is_wanted:
         return desired
     # An attempt to replace a lost task is more informative than the lost task.
-    later = [task for task in history if task.created_ns >= desired.lost_ns]
+    later = [task for task in history if task.created_at_ns >= desired.lost_at_ns]
     return next((t for t in reversed(later) if t.revision == desired.revision), desired)
 
 
-def _running(
+def _diagnose_running(
     task: Task, service: Service, nodes: Mapping[NodeId, Node], now_ns: int
-) -> Verdict | None:
+) -> SlotProblem | None:
     node = nodes.get(task.node_id) if task.node_id else None
     if node is None or node.state is NodeState.DOWN:
         name = task.node_id if node is None else node.name
         return f"node {name} is down; {_after_loss(task)}", ""
     if not task.status.is_healthy:
-        ago = span(now_ns - task.status.since_ns)
+        ago = format_duration(now_ns - task.status.since_ns)
         return (
-            f"{_task(task, nodes)} failed its health check (running for {ago}) and is being "
+            f"{_task_text(task, nodes)} failed its health check (running for {ago}) and is being "
             "replaced",
             "check the logs: " + logs_command(service.name),
         )
-    if node.availability is Availability.DRAIN and task.is_at_work and node.jobs_end_ns:
-        message = f"node {node.name} is drained; the task may run until {clock(node.jobs_end_ns)}"
-        return message, drains.end_jobs(node)
+    if node.availability is Availability.DRAIN and task.is_active_job_task and node.jobs_end_ns:
+        message = (
+            f"node {node.name} is drained; the task may run until {format_time(node.jobs_end_ns)}"
+        )
+        return message, drains.stop_jobs_advice(node)
     if node.availability is Availability.DRAIN:
         message = "moved" if task.pinned_node_id is None else "stopped"
         return f"node {node.name} is drained; the task is being {message}", ""
@@ -179,22 +187,25 @@ def _after_loss(task: Task) -> str:
     )
 
 
-def waits(before: Task, service: Service, nodes: Mapping[NodeId, Node], now_ns: int) -> Verdict:
+def diagnose_waiting(
+    previous: Task, service: Service, nodes: Mapping[NodeId, Node], now_ns: int
+) -> SlotProblem:
     """Diagnose a replacement task that is waiting for the previous task to stop."""
-    node = nodes.get(before.node_id) if before.node_id else None
-    if before.lost_ns is not None and service.spec.task.is_exclusive:
-        return _waits_for_certainty(before, service, nodes, now_ns)
+    node = nodes.get(previous.node_id) if previous.node_id else None
+    if previous.lost_at_ns is not None and service.spec.task.is_exclusive:
+        return _diagnose_fencing(previous, service, nodes, now_ns)
     if node is not None and node.state is NodeState.DOWN:
-        return f"waiting briefly for {_task(before, nodes)}: the node is down", ""
+        return f"waiting briefly for {_task_text(previous, nodes)}: the node is down", ""
     if node is not None and node.description.disk_problem:
-        return f"waiting for {_task(before, nodes)} to stop: the node's disk is full", ""
-    if problem := _engine_problem(before, service, nodes):
-        return f"waiting for {_task(before, nodes)} to stop; {problem}", ""
+        return f"waiting for {_task_text(previous, nodes)} to stop: the node's disk is full", ""
+    if problem := _engine_problem(previous, service, nodes):
+        return f"waiting for {_task_text(previous, nodes)} to stop; {problem}", ""
     run = service.spec.task.run
-    since = span(now_ns - before.updated_ns)
+    since = format_duration(now_ns - previous.updated_at_ns)
     return (
-        f"waiting for {_task(before, nodes)} to stop: stopping for {since} (drain timeout "
-        f"{span(run.drain_ns)}, then stop grace period {span(run.stop_grace_ns)})",
+        f"waiting for {_task_text(previous, nodes)} to stop: stopping for {since} (drain timeout "
+        f"{format_duration(run.drain_ns)}, then stop grace period "
+        f"{format_duration(run.stop_grace_ns)})",
         "if the task ignores its stop signal, lower --stop-grace-period; if its connections are "
         "never idle, lower --drain-timeout",
     )
@@ -205,86 +216,88 @@ def _engine_problem(task: Task, service: Service, nodes: Mapping[NodeId, Node]) 
     engine, node = service.spec.task.engine, nodes.get(task.node_id) if task.node_id else None
     if node is None or engine in node.description.engines:
         return ""
-    return dict(node.description.notes).get(engine, "")
+    return dict(node.description.attributes).get(engine, "")
 
 
-def _waits_for_certainty(
-    before: Task, service: Service, nodes: Mapping[NodeId, Node], now_ns: int
-) -> Verdict:
+def _diagnose_fencing(
+    previous: Task, service: Service, nodes: Mapping[NodeId, Node], now_ns: int
+) -> SlotProblem:
     """Diagnose a replacement that cannot start until a lost task is guaranteed to have stopped."""
-    since = span(now_ns - (before.lost_ns or now_ns))
-    fencing_timeout = span(service.spec.task.stop_after_disconnect_ns or 0)
-    grace = span(service.spec.task.run.stop_grace_ns)
+    since = format_duration(now_ns - (previous.lost_at_ns or now_ns))
+    fencing_timeout = format_duration(service.spec.task.stop_after_disconnect_ns or 0)
+    grace = format_duration(service.spec.task.run.stop_grace_ns)
     return (
-        f"waiting for {_task(before, nodes)} to be fenced, because it must never run twice: the "
-        f"node was lost {since} ago and stops the task {fencing_timeout} after losing contact "
-        f"with the leader, plus a stop grace period of {grace}",
+        f"waiting for {_task_text(previous, nodes)} to be fenced, because it must never run "
+        f"twice: the node was lost {since} ago and stops the task {fencing_timeout} after losing "
+        f"contact with the leader, plus a stop grace period of {grace}",
         "if the node reconnects before then, the task is kept",
     )
 
 
-def _starting(
+def _diagnose_starting(
     history: Sequence[Task],
     service: Service,
     nodes: Mapping[NodeId, Node],
     now_ns: int,
-    kept: Task | None,
-) -> Verdict:
+    retained: Task | None,
+) -> SlotProblem:
     """Diagnose a task that is preparing or starting. `retained` is the old task, if still
     running.
     """
     task = history[-1]
-    if kept is not None and task.status.state is TaskState.READY:
-        what = f"{_task(task, nodes)} is ready and starts when the update reaches this slot"
-        return f"{what}; {_task(kept, nodes)} keeps running until then", ""
-    since = span(now_ns - (task.status.since_ns or task.updated_ns))
+    if retained is not None and task.status.state is TaskState.READY:
+        what = f"{_task_text(task, nodes)} is ready and starts when the update reaches this slot"
+        return f"{what}; {_task_text(retained, nodes)} keeps running until then", ""
+    since = format_duration(now_ns - (task.status.since_ns or task.updated_at_ns))
     node = nodes.get(task.node_id) if task.node_id else None
     if node is not None and node.state is NodeState.DOWN:
         return f"node {node.name} went down while the task was starting; {_after_loss(task)}", ""
     is_held = task.desired_state is DesiredState.READY and task.status.state is TaskState.READY
     if is_held and has_writable_storage(service.spec, history):
         return (
-            f"{_task(task, nodes)} has been ready for {since} and is waiting for the service that "
-            "previously used its storage to stop",
+            f"{_task_text(task, nodes)} has been ready for {since} and is waiting for the service "
+            "that previously used its storage to stop",
             "'" + command("skep service ls") + "' lists that service until it has stopped",
         )
     cause = task.status.cause
     may_start = cause is None or cause.code is not ProblemCode.PORT_HELD
     has_health_check = may_start and service.spec.task.run.health is not None
     if task.status.state is TaskState.STARTING and has_health_check:
-        what = f"{_task(task, nodes)} started {since} ago and is not healthy yet"
+        what = f"{_task_text(task, nodes)} started {since} ago and is not healthy yet"
         if task.status.message not in ("", TaskState.STARTING.value):
             what += f": {task.status.message}"
     else:
         state, message = task.status.state.value, task.status.message
         reason = f": {message}" if message not in ("", state) else ""
-        what = f"{_task(task, nodes)} has been {state} for {since}{reason}"
+        what = f"{_task_text(task, nodes)} has been {state} for {since}{reason}"
     if (problem := _engine_problem(task, service, nodes)) and problem not in what:
         what += f"; {problem}"
-    if kept is not None:
-        what += f"; {_task(kept, nodes)} is still running"
-    return _and_failures(what, history, service, now_ns)
+    if retained is not None:
+        what += f"; {_task_text(retained, nodes)} is still running"
+    return _with_failure_count(what, history, service, now_ns)
 
 
-def _ended(history: Sequence[Task], service: Service, now_ns: int, *, is_newest: bool) -> Verdict:
+def _diagnose_terminated(
+    history: Sequence[Task], service: Service, now_ns: int, *, is_latest: bool
+) -> SlotProblem:
     """Diagnose a slot with no live task, which either gets a new task or is not restarted."""
     task = history[-1]
     # A rollback replaces a task that predates the update.
     is_rolling_back = (
-        not is_newest and service.update is not None and service.update.state.is_active
+        not is_latest and service.update is not None and service.update.state.is_active
     )
     if task.is_wanted or task.revision != service.task_revision or is_rolling_back:
-        message = f"exited {_when(task, now_ns)} ({_end(task)}) and will be replaced"
-        return _and_failures(message, history, service, now_ns)
+        message = f"exited {_exited_ago(task, now_ns)} ({_exit_reason(task)}) and will be replaced"
+        return _with_failure_count(message, history, service, now_ns)
     policy = service.spec.restart
-    steps = [remedies.look(service.name, task.status.cause)]
-    if not remedies.never_began(task.status.cause):
+    steps = [remedies.fix_or_logs_advice(service.name, task.status.cause)]
+    if not remedies.cannot_start(task.status.cause):
         steps.insert(0, "to run it again: " + restart_command(service.name))
     advice = join(steps)
     if task.status.state is TaskState.COMPLETE:
-        message = f"completed {_when(task, now_ns)} ({_end(task)})"
+        message = f"completed {_exited_ago(task, now_ns)} ({_exit_reason(task)})"
     else:
-        message = f"failed {_when(task, now_ns)}: {_end(task)}"
+        message = f"failed {_exited_ago(task, now_ns)}: {_exit_reason(task)}"
     if policy.condition is RestartCondition.NONE:
         return f"{message}; not restarting: the restart condition is none", advice
     if policy.condition is RestartCondition.ON_FAILURE and task.status.state is TaskState.COMPLETE:
@@ -292,62 +305,68 @@ def _ended(history: Sequence[Task], service: Service, now_ns: int, *, is_newest:
     if policy.max_attempts:
         return (
             f"{message}; not restarting: reached the limit of "
-            f"{counted(policy.max_attempts, 'attempt')}",
+            f"{pluralize(policy.max_attempts, 'attempt')}",
             advice,
         )
     return f"{message}; not restarting because of the restart policy", advice
 
 
-def _and_failures(what: str, history: Sequence[Task], service: Service, now_ns: int) -> Verdict:
+def _with_failure_count(
+    message: str, history: Sequence[Task], service: Service, now_ns: int
+) -> SlotProblem:
     """Append how often the slot has failed with the current spec, and suggest a fix."""
     revision = history[-1].revision
     failed = [t for t in history if t.status.state in FAILURES and t.revision == revision]
     if not failed:
-        return what, ""
+        return message, ""
     # Old tasks are pruned from the history, but `attempt` counts all of them.
     last = history[-1]
     count = max(len(failed), last.attempt + (1 if last.is_terminal else 0))
-    first_ns = failed[0].ended_ns or failed[0].status.since_ns
+    first_ns = failed[0].finished_at_ns or failed[0].status.since_ns
     failures = f"failed {times(count)}"
     if len(failed) > 1:
         recent = "" if len(failed) == count else f", the last {len(failed)}"
-        failures += f"{recent} within {span(now_ns - first_ns)}"
-    exit_reason, cause = _end(failed[-1]), failed[-1].status.cause
+        failures += f"{recent} within {format_duration(now_ns - first_ns)}"
+    exit_reason, cause = _exit_reason(failed[-1]), failed[-1].status.cause
     # Detach for jobs, because the command would otherwise wait for a run that can take hours.
     restart = restart_command(service.name, detach=service.spec.mode.is_job)
     retry = "after fixing the cause, retry immediately: " + restart
-    steps: list[Advice | str] = [remedies.look(service.name, cause) or retry]
-    if remedies.has_output(cause):
-        steps += remedies.name_server(service)
+    steps: list[Advice | str] = [remedies.fix_or_logs_advice(service.name, cause) or retry]
+    if remedies.may_have_logs(cause):
+        steps += remedies.dns_port_advice(service)
     if service.previous_revision is not None and not _ever_ran(history, revision):
         rollback = f"to roll back to revision {service.previous_revision}"
         steps.append(f"{rollback}: " + rollback_command(service.name))
-    if wire_text.without_attempts(exit_reason) not in what:
+    if wire_text.without_attempts(exit_reason) not in message:
         failures += f", last error: {exit_reason}"
-    return f"{what}; {failures}", join(steps)
+    return f"{message}; {failures}", join(steps)
 
 
 def _ever_ran(history: Sequence[Task], revision: int) -> bool:
-    return any(t.revision == revision and t.healthy_ns is not None for t in history)
+    return any(t.revision == revision and t.healthy_at_ns is not None for t in history)
 
 
-def _unplaced(task: Task, service: Service, nodes: Mapping[NodeId, Node], now_ns: int) -> Verdict:
-    since = span(now_ns - (task.status.since_ns or task.created_ns))
+def _diagnose_pending(
+    task: Task, service: Service, nodes: Mapping[NodeId, Node], now_ns: int
+) -> SlotProblem:
+    since = format_duration(now_ns - (task.status.since_ns or task.created_at_ns))
     reason = task.status.error or task.status.message or "not processed by the managers yet"
     if task.status.state is TaskState.NEW:
         return f"waiting for address and port allocation for {since}: {reason}", ""
-    failed_filters = _refusals(task)
-    advice = [text for name, text in _advice(service, nodes).items() if name in failed_filters]
+    failed_filters = _failed_filters(task)
+    advice = [
+        text for name, text in _filter_advice(service, nodes).items() if name in failed_filters
+    ]
     return f"pending for {since}: {reason}", join(advice)
 
 
-def _refusals(task: Task) -> Collection[str]:
+def _failed_filters(task: Task) -> Collection[str]:
     """Return the names of the scheduler filters that rejected the task."""
     cause = task.status.cause
-    return dict(cause.facts) if cause and cause.code is ProblemCode.NO_NODE else ()
+    return dict(cause.details) if cause and cause.code is ProblemCode.NO_NODE else ()
 
 
-def _advice(service: Service, nodes: Mapping[NodeId, Node]) -> dict[str, Advice | str]:
+def _filter_advice(service: Service, nodes: Mapping[NodeId, Node]) -> dict[str, Advice | str]:
     """Return the suggested fix for each scheduler filter."""
     task = service.spec.task
     reserved = []
@@ -371,7 +390,7 @@ def _advice(service: Service, nodes: Mapping[NodeId, Node]) -> dict[str, Advice 
             "is missing: "
         )
         + command("skep node inspect NODE --pretty"),
-        "constraints": _unmet(task.placement.constraints, nodes.values()),
+        "constraints": _constraint_advice(task.placement.constraints, nodes.values()),
         "max replicas": f"max replicas per node is {max_replicas}: raise the limit, or add a node",
         "platform": f"the service supports only these platforms: {', '.join(platforms)}",
         "host port": (
@@ -381,7 +400,7 @@ def _advice(service: Service, nodes: Mapping[NodeId, Node]) -> dict[str, Advice 
     }
 
 
-def _unmet(constraints: Sequence[str], nodes: Iterable[Node]) -> Advice:
+def _constraint_advice(constraints: Sequence[str], nodes: Iterable[Node]) -> Advice:
     """Suggest fixes for constraints, naming any that no node with an engine satisfies."""
     usable = [node for node in nodes if node.description.engines]
     parsed = [(text, parse_constraint(text)) for text in constraints]
@@ -408,7 +427,7 @@ def _size(size_bytes: int) -> str:
     return f"{size_bytes / 2**30:.1f} GiB"
 
 
-def _task(task: Task, nodes: Mapping[NodeId, Node]) -> str:
+def _task_text(task: Task, nodes: Mapping[NodeId, Node]) -> str:
     node = nodes.get(task.node_id) if task.node_id else None
     location = f" on {node.name}" if node is not None else ""
     return f"task {short_id(task.id)}{location}"
@@ -421,15 +440,15 @@ def last_failure(tasks: Sequence[Task], now_ns: int) -> str:
     failed = [task for task in tasks if task.status.state in FAILURES]
     if not failed:
         return ""
-    return f"{failed[-1].name} failed {_when(failed[-1], now_ns)}: {_end(failed[-1])}"
+    return f"{failed[-1].name} failed {_exited_ago(failed[-1], now_ns)}: {_exit_reason(failed[-1])}"
 
 
-def _when(task: Task, now_ns: int) -> str:
-    at_ns = task.ended_ns or task.status.since_ns or task.updated_ns
-    return f"{span(now_ns - at_ns)} ago"
+def _exited_ago(task: Task, now_ns: int) -> str:
+    at_ns = task.finished_at_ns or task.status.since_ns or task.updated_at_ns
+    return f"{format_duration(now_ns - at_ns)} ago"
 
 
-def _end(task: Task) -> str:
+def _exit_reason(task: Task) -> str:
     """Describe why a task terminated."""
     status = task.status
     code = "" if status.exit_code is None else f"exit code {status.exit_code}"

@@ -11,26 +11,26 @@ from skep.domain.rows.stacks import Stack
 from skep.domain.rows.updates import StackUpdate, UpdateState
 from skep.domain.stackstatus import is_automatic_rollback, is_settled
 from skep.explain.advice import Advice, as_advice, command, join, logs_command
-from skep.explain.services import Finding, Observation, Story, lines, with_context
-from skep.explain.stacks import failure, joined, waiting_reasons
-from skep.explain.text import span
+from skep.explain.services import Diagnosis, Finding, Observation, lines, render_findings
+from skep.explain.stacks import failure, waiting_reasons, with_reason
+from skep.explain.text import format_duration
 
 
-class StackStory(msgspec.Struct, frozen=True, kw_only=True):
+class StackDiagnosis(msgspec.Struct, frozen=True, kw_only=True):
     """The diagnosis of a stack."""
 
     stack: str
-    is_well: bool
+    is_healthy: bool = msgspec.field(name="is_well")
     summary: str
     findings: tuple[Finding, ...] = ()
     """Findings about the stack's update and about services that are waiting for other services."""
-    services: tuple[Story, ...] = ()
+    services: tuple[Diagnosis, ...] = ()
     """Diagnoses of the services that cause the problem."""
 
 
 def explain(
-    whole: StackView, stories: Iterable[Story], now_ns: int = 0, at: str = ""
-) -> StackStory:
+    view: StackView, diagnoses: Iterable[Diagnosis], now_ns: int = 0, cli_flags: str = ""
+) -> StackDiagnosis:
     """Diagnose a stack from the diagnoses of its services.
 
     Args:
@@ -39,17 +39,17 @@ def explain(
         now_ns: The wall-clock time at which the objects were read.
         cli_flags: Flags to append to suggested commands.
     """
-    stack = whole.stack
-    findings = [] if stack.update is None else _update(stack, stack.update, now_ns)
+    stack = view.stack
+    findings = [] if stack.update is None else _update_findings(stack, stack.update, now_ns)
     is_rolled_back = stack.update is not None and is_automatic_rollback(stack.update)
     retained = stack.update.partial.services if stack.update and stack.update.partial else ()
-    waiting = sorted(waiting_reasons(whole).items())
+    waiting = sorted(waiting_reasons(view).items())
     findings += [Observation(about=name, what=what) for name, what in waiting]
     unhealthy = [
         diagnosis
-        for diagnosis in stories
-        if not diagnosis.is_well
-        and diagnosis.service not in whole.waiting
+        for diagnosis in diagnoses
+        if not diagnosis.is_healthy
+        and diagnosis.service not in view.waiting
         # The stack's finding already reports the rollback.
         and not (
             is_rolled_back
@@ -57,39 +57,45 @@ def explain(
             and all(finding.about == "update" for finding in diagnosis.findings)
         )
     ]
-    summary = f"{stack.name}: revision {stack.revision}, {_counts(whole)}"
-    if whole.waiting and whole.causes:
-        summary += f"; blocked by {' and '.join(whole.causes)}"
-    return StackStory(
+    summary = f"{stack.name}: revision {stack.revision}, {_counts(view)}"
+    if view.waiting and view.causes:
+        summary += f"; blocked by {' and '.join(view.causes)}"
+    return StackDiagnosis(
         stack=stack.name,
-        is_well=not findings and not unhealthy,
+        is_healthy=not findings and not unhealthy,
         summary=summary,
-        findings=with_context(findings, at),
+        findings=render_findings(findings, cli_flags),
         services=tuple(unhealthy),
     )
 
 
-def lines_of_stack(story: StackStory) -> list[str]:
+def stack_lines(diagnosis: StackDiagnosis) -> list[str]:
     """Format a stack's diagnosis as lines of text."""
-    stack_part = Story(
-        service="", is_well=story.is_well, summary=story.summary, findings=story.findings
+    stack_part = Diagnosis(
+        service="",
+        is_healthy=diagnosis.is_healthy,
+        summary=diagnosis.summary,
+        findings=diagnosis.findings,
     )
-    return [*lines(stack_part), *(line for service in story.services for line in lines(service))]
+    return [
+        *lines(stack_part),
+        *(line for service in diagnosis.services for line in lines(service)),
+    ]
 
 
-def _counts(whole: StackView) -> str:
-    names = {view.service.name for view in whole.services}
+def _counts(stack_view: StackView) -> str:
+    names = {view.service.name for view in stack_view.services}
     # Include services that have not been created yet.
-    total = len(names.union(spec.name for spec in whole.stack.spec.services))
-    converged = sum(map(is_settled, whole.services))
+    total = len(names.union(spec.name for spec in stack_view.stack.spec.services))
+    converged = sum(map(is_settled, stack_view.services))
     return f"{converged} of {total} services converged" if total else "no services"
 
 
-def _update(stack: Stack, update: StackUpdate, now_ns: int) -> list[Observation]:
+def _update_findings(stack: Stack, update: StackUpdate, now_ns: int) -> list[Observation]:
     """Return findings for the progress or failure of a stack's update."""
-    name, reason = stack.name, joined("", failure(update))
-    ago = f"{span(now_ns - (update.ended_ns or update.started_ns))} ago"
-    elapsed = span(now_ns - update.started_ns)
+    name, reason = stack.name, with_reason("", failure(update))
+    ago = f"{format_duration(now_ns - (update.finished_at_ns or update.started_at_ns))} ago"
+    elapsed = format_duration(now_ns - update.started_at_ns)
     partial = update.partial
     base = update.base_revision if partial is None else partial.rollback_to
     line = f"skep stack rollback {name} --to {base}"
@@ -109,11 +115,15 @@ def _update(stack: Stack, update: StackUpdate, now_ns: int) -> list[Observation]
             advice = join((redeploy, rollback_advice, logs_advice))
         case UpdateState.ROLLBACK_STARTED:
             what = (
-                f"revision {update.revision} failed{reason}; rolling back{_to(base)} for {elapsed}"
+                f"revision {update.revision} failed{reason}; rolling back{_to_revision(base)} for "
+                f"{elapsed}"
             )
             advice = as_advice("no action needed")
         case UpdateState.ROLLBACK_PAUSED:
-            what = f"rollback from revision {update.revision}{_to(base)} also failed {ago}{reason}"
+            what = (
+                f"rollback from revision {update.revision}{_to_revision(base)} also failed "
+                f"{ago}{reason}"
+            )
             advice = "deploy a working stack; list the revisions: " + command(
                 f"skep stack history {name}"
             )
@@ -133,5 +143,5 @@ def _update(stack: Stack, update: StackUpdate, now_ns: int) -> list[Observation]
     return findings
 
 
-def _to(revision: int | None) -> str:
+def _to_revision(revision: int | None) -> str:
     return f" to revision {revision}" if revision else ""

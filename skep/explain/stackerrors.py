@@ -6,7 +6,7 @@ import re
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from skep.stackfile import ReadStack
+from skep.stackfile import ParsedStack
 
 # Manager errors start with the path of a request field, which does not appear in the file.
 _FIELD = re.compile(
@@ -16,7 +16,7 @@ _FIELD = re.compile(
 )
 
 
-def placed(message: str, stack: ReadStack) -> str:
+def with_file_location(message: str, stack: ParsedStack) -> str:
     """Replace the request field path in a manager's error with its location in the stack files."""
     match = _FIELD.match(message)
     if match is None:
@@ -31,10 +31,10 @@ def placed(message: str, stack: ReadStack) -> str:
     if number >= len(objects[kind]):
         return message
     spec = objects[kind][number]
-    location = stack.places.get((kind, spec.name), "")
+    location = stack.locations.get((kind, spec.name), "")
     if match["used"]:
         # Report an unknown config or secret at the line that references it.
         use = getattr(spec.task.run, f"{match['used']}s")[int(match["use"])]
-        location = stack.places.get((match["used"], use.name), location)
+        location = stack.locations.get((match["used"], use.name), location)
     rest = message[match.end() :].lstrip(".: ")
     return f"{location}{': ' if location else ''}{kind} '{spec.name}': {rest}"

@@ -16,7 +16,7 @@ from skep.domain.rows.updates import StackUpdate
 from skep.domain.spec.order import Condition
 from skep.domain.stackstatus import desired_revision, is_automatic_rollback
 from skep.explain import state
-from skep.explain.text import listed
+from skep.explain.text import join_names
 
 # The color class and the title of each status.
 _STATUSES = {
@@ -55,31 +55,31 @@ def status_line(view: StackView) -> tuple[str, str]:
         case StackStatus.EMPTY | StackStatus.CONVERGED | StackStatus.REMOVING:
             return severity, title
         case StackStatus.DEGRADED:
-            return severity, joined(title, "; ".join(warning_lines(view)))
+            return severity, with_reason(title, "; ".join(warning_lines(view)))
         case StackStatus.CONVERGING:
             service_severity, title, _ = state.describe_service(_worst_cause(view))
             is_bad = view.verdict is StackVerdict.FAILED or state.is_failing(_worst_cause(view))
-            return "bad" if is_bad else service_severity or severity, joined(
+            return "bad" if is_bad else service_severity or severity, with_reason(
                 title, _cause_text(view)
             )
         case StackStatus.ROLLED_BACK if update is not None and is_automatic_rollback(update):
             title = title if update.partial is None else "Converged, partially rolled back"
-            return severity, joined(title, failure(update))
+            return severity, with_reason(title, failure(update))
         case StackStatus.ROLLED_BACK:
             names = [
                 service.service.name
                 for service in view.services
                 if desired_revision(view.stack, service) != service.service.revision
             ]
-            return severity, joined(title, listed(names))
-    return severity, joined(title, (failure(update) if update else "") or _cause_text(view))
+            return severity, with_reason(title, join_names(names))
+    return severity, with_reason(title, (failure(update) if update else "") or _cause_text(view))
 
 
 def warning_lines(view: StackView) -> list[str]:
     """Return one line for each of a stack's warnings."""
     services = {service.service.name: service for service in view.services}
     return [
-        joined(
+        with_reason(
             _WARNINGS[warning.code].format(warning.service),
             state.describe_service(services[warning.service]).reason,
         )
@@ -116,7 +116,7 @@ def _cause_text(view: StackView) -> str:
     worst = _worst_cause(view)
     name, reason = worst.service.name, state.describe_service(worst).reason
     other_causes = [cause for cause in view.causes if cause != name]
-    also = f"; also {listed(other_causes)}" if other_causes else ""
+    also = f"; also {join_names(other_causes)}" if other_causes else ""
     return f"{'waiting for ' if view.waiting else ''}{_with_name(name, reason)}{also}"
 
 
@@ -127,7 +127,7 @@ def failure(update: StackUpdate) -> str:
 
 def _with_name(name: str, reason: str) -> str:
     """Prefix a reason with a service's name, unless that would repeat the name."""
-    return reason if reason.startswith(name) else joined(name, reason)
+    return reason if reason.startswith(name) else with_reason(name, reason)
 
 
 def downgrade_warning(names: Sequence[str]) -> str:
@@ -145,6 +145,6 @@ def partial_note(revision: StackRevision) -> str:
     return f"not rolled back to protect data: {', '.join(revision.partial.services)}"
 
 
-def joined(what: str, why: str) -> str:
+def with_reason(text: str, reason: str) -> str:
     """Return "text: reason", or only the text if there is no reason."""
-    return f"{what}: {why}" if why else what
+    return f"{text}: {reason}" if reason else text

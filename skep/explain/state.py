@@ -11,33 +11,33 @@ from typing import NamedTuple
 from skep.domain.messages.control import ServiceView
 from skep.domain.rows.problems import Phase, Problem, ProblemCode
 from skep.explain.memory import killed_text
-from skep.explain.text import listed, times
+from skep.explain.text import join_names, times
 
 
-class Words(NamedTuple):
+class PhaseText(NamedTuple):
     """The display text for a phase."""
 
-    look: str
+    severity: str
     """The color class: "good", "busy", "bad", or "" for neutral."""
     status: str
     """The name of the phase in lists."""
-    doing: str
+    activity: str
     """What the service is doing, for progress output."""
 
 
 PHASES = {
-    Phase.STARTING: Words("busy", "Converging", "starting"),
-    Phase.CONVERGED: Words("good", "Converged", "running"),
-    Phase.COMPLETED: Words("good", "Complete", "completed"),
-    Phase.UPDATING: Words("busy", "Updating", "updating"),
-    Phase.PAUSED: Words("bad", "Update paused", "update paused"),
-    Phase.ROLLING_BACK: Words("busy", "Rolling back", "rolling back"),
-    Phase.ROLLBACK_PAUSED: Words("bad", "Rollback paused", "rollback paused"),
-    Phase.ROLLED_BACK: Words("busy", "Converged, rolled back", "running"),
-    Phase.GAVE_UP: Words("bad", "Failed", "failed"),
-    Phase.REMOVING: Words("busy", "Removing", "removing"),
-    Phase.RUNNING: Words("busy", "Running", "running"),
-    Phase.WAITING: Words("", "Waiting", "waiting"),
+    Phase.STARTING: PhaseText("busy", "Converging", "starting"),
+    Phase.CONVERGED: PhaseText("good", "Converged", "running"),
+    Phase.COMPLETED: PhaseText("good", "Complete", "completed"),
+    Phase.UPDATING: PhaseText("busy", "Updating", "updating"),
+    Phase.PAUSED: PhaseText("bad", "Update paused", "update paused"),
+    Phase.ROLLING_BACK: PhaseText("busy", "Rolling back", "rolling back"),
+    Phase.ROLLBACK_PAUSED: PhaseText("bad", "Rollback paused", "rollback paused"),
+    Phase.ROLLED_BACK: PhaseText("busy", "Converged, rolled back", "running"),
+    Phase.GAVE_UP: PhaseText("bad", "Failed", "failed"),
+    Phase.REMOVING: PhaseText("busy", "Removing", "removing"),
+    Phase.RUNNING: PhaseText("busy", "Running", "running"),
+    Phase.WAITING: PhaseText("", "Waiting", "waiting"),
 }
 # In these phases, the update's reason is shown before the problems of individual slots.
 _WITH_REASON = (
@@ -51,7 +51,7 @@ _WITH_REASON = (
 class Description(NamedTuple):
     """The parts of a service's status line."""
 
-    look: str
+    severity: str
     """The color class; see `PhaseText`."""
     title: str
     reason: str
@@ -76,7 +76,7 @@ def is_failing(view: ServiceView) -> bool:
     return has_problems or view.phase in (Phase.PAUSED, Phase.ROLLBACK_PAUSED)
 
 
-def of_service(view: ServiceView) -> tuple[str, str]:
+def status_line(view: ServiceView) -> tuple[str, str]:
     """Return a service's color class and status, such as "Update paused: 2 of 3 slots failed"."""
     severity, title, reason = describe_service(view)
     return severity, f"{title}: {reason}" if reason else title
@@ -89,7 +89,7 @@ def problems(view: ServiceView) -> tuple[str, ...]:
 
 def problem_text(problem: Problem) -> str:
     """Describe a problem, including its first slot or its node, and the restart count."""
-    code, facts = problem.cause.code, dict(problem.cause.facts)
+    code, facts = problem.cause.code, dict(problem.cause.details)
     if code is ProblemCode.NO_ADDRESS:
         return f"no virtual IP allocated on network {facts.get('network', '?')} yet"
     # Release 0.2.0 stored whatever cause a worker reported.
@@ -97,7 +97,7 @@ def problem_text(problem: Problem) -> str:
     if code is ProblemCode.PROCESSES_KILLED and problem.slots and has_count:
         return f"{problem.slots[0]}: {killed_text(int(facts['processes']))}"
     if problem.nodes:
-        return f"not yet applied on {listed(problem.nodes)}: {problem.text}"
+        return f"not yet applied on {join_names(problem.nodes)}: {problem.text}"
     is_node_problem = code in (ProblemCode.PORT, ProblemCode.PORT_HELD) and not problem.slots
     location = facts.get("node", "") if is_node_problem else next(iter(problem.slots), "")
     restarts = f", restarted {times(problem.restarts)}" if problem.restarts else ""

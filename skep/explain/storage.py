@@ -10,7 +10,7 @@ from skep.domain.options.constraints import are_met
 from skep.domain.options.values import duration_text
 from skep.domain.releases import step_jobs
 from skep.domain.rows.nodes import Node, has_engine
-from skep.domain.rows.objects import Task, Volume, VolumePlace
+from skep.domain.rows.objects import Task, Volume, VolumeLocation
 from skep.domain.spec.service import DOCKER, Fencing, ServiceMode, ServiceSpec, UpdateOrder
 from skep.domain.storage import (
     Storage,
@@ -42,7 +42,7 @@ def placement_notes(
     lines: list[str] = []
     for spec in changed:
         lines += _fencing(spec, nodes)
-        lines += _held_back(spec, volumes, nodes)
+        lines += _pinning_conflicts(spec, volumes, nodes)
         lines += _locality(spec, stack, volumes, nodes)
     return list(dict.fromkeys(lines))
 
@@ -57,9 +57,9 @@ def anonymous_volume_notes(specs: Sequence[ServiceSpec], tasks: Sequence[Task]) 
     for spec in (spec for spec in specs if spec.name not in steps):
         service_tasks = [task for task in tasks if task.service_name == spec.name]
         prepared = (
-            task for task in service_tasks if task.status.volumes or task.healthy_ns is not None
+            task for task in service_tasks if task.status.volumes or task.healthy_at_ns is not None
         )
-        latest = max(prepared, key=lambda task: task.created_ns, default=None)
+        latest = max(prepared, key=lambda task: task.created_at_ns, default=None)
         targets = {
             normalize_path(mount.target) for mount in spec.task.run.mounts if is_anonymous(mount)
         }
@@ -116,17 +116,17 @@ def drain_notes(
     ]
 
 
-def _pins(spec: ServiceSpec, volumes: Iterable[Volume]) -> Iterator[tuple[Volume, VolumePlace]]:
+def _pins(spec: ServiceSpec, volumes: Iterable[Volume]) -> Iterator[tuple[Volume, VolumeLocation]]:
     """Yield the volumes that pin a service's slots to nodes, with their locations."""
     local = [storage for storage in storage_of(spec) if storage.is_local]
     for volume in volumes:
         is_retained = volume.anonymous is not None and may_retain_anonymous_volumes(spec)
         if is_retained or any(storage.may_be(volume.name) for storage in local):
-            locations = (place for place in volume.places if place.service_name == spec.name)
+            locations = (place for place in volume.locations if place.service_name == spec.name)
             yield from ((volume, place) for place in locations if not place.is_network)
 
 
-def _held_back(
+def _pinning_conflicts(
     spec: ServiceSpec, volumes: Sequence[Volume], nodes: Sequence[Node]
 ) -> Iterator[str]:
     by_id = {node.id: node for node in nodes}
@@ -206,7 +206,7 @@ def _locality(
                 f"warning: tasks of {names} will not see the same files in {storage.name}: "
                 "containers and processes have separate local volumes; use 'driver: shared'"
             )
-        elif reason := _why_split(users, group, volumes, nodes):
+        elif reason := _split_reason(users, group, volumes, nodes):
             remedy = (
                 "use a network file system, or a shared volume"
                 if storage.kind is StorageKind.BIND
@@ -231,7 +231,7 @@ def _mounts(spec: ServiceSpec, storage: Storage, nodes: Sequence[Node]) -> bool:
     return any(shares_files(storage, candidate) for candidate in local_storage_of(spec, nodes))
 
 
-def _why_split(
+def _split_reason(
     users: Sequence[ServiceSpec],
     group: Sequence[ServiceSpec],
     volumes: Sequence[Volume],

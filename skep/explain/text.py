@@ -19,9 +19,9 @@ def printable(text: str) -> str:
     return "".join(char if char.isprintable() else " " for char in text)
 
 
-def short_id(of: str) -> str:
+def short_id(object_id: str) -> str:
     """Return a prefix of an ID that is long enough to be unique in practice."""
-    return of[:ID_SHOWN]
+    return object_id[:ID_SHOWN]
 
 
 def width(text: str) -> int:
@@ -29,31 +29,31 @@ def width(text: str) -> int:
     return len(text) if text.isascii() else sum(map(_columns, text))
 
 
-def fit(text: str, room: int) -> str:
+def fit(text: str, max_width: int) -> str:
     """Truncate printable text to `max_width` columns, adding an ellipsis if needed."""
-    if width(text) <= room:
+    if width(text) <= max_width:
         return text
     used, prefix = 0, ""
     for char in text:
         used += _columns(char)
-        if used > room - 1:
+        if used > max_width - 1:
             break
         prefix += char
-    return prefix + "…" if room > 0 else ""
+    return prefix + "…" if max_width > 0 else ""
 
 
-def pad(text: str, room: int) -> str:
+def pad(text: str, columns: int) -> str:
     """Pad or truncate printable text to exactly `columns` columns."""
-    truncated = fit(text, room)
-    return truncated + " " * (room - width(truncated))
+    truncated = fit(text, columns)
+    return truncated + " " * (columns - width(truncated))
 
 
-def clock(time_ns: int) -> str:
+def format_time(time_ns: int) -> str:
     """Format a timestamp in the local time zone."""
     return time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(time_ns / SECOND_NS))
 
 
-def seconds(time_ns: int | None) -> float | None:
+def to_seconds(time_ns: int | None) -> float | None:
     """Convert a timestamp from nanoseconds to seconds, for JSON output."""
     return None if time_ns is None else time_ns / SECOND_NS
 
@@ -63,8 +63,8 @@ def age(seconds: float) -> str:
     for name, length in (("day", 86400), ("hour", 3600), ("minute", 60)):
         number = int(seconds // length)
         if number >= 1 and (number >= 2 or name != "day"):
-            return counted(number, name)
-    return counted(max(0, int(seconds)), "second")
+            return pluralize(number, name)
+    return pluralize(max(0, int(seconds)), "second")
 
 
 def ago(at_s: float) -> str:
@@ -72,7 +72,7 @@ def ago(at_s: float) -> str:
     return f"{age(time.time() - at_s)} ago"
 
 
-def span(duration_ns: int) -> str:
+def format_duration(duration_ns: int) -> str:
     """Format a duration compactly, such as "0.4 s", "12 s", "3 min", "2 h" or "4 days"."""
     seconds = max(0, duration_ns) / SECOND_NS
     if seconds < 1:
@@ -86,13 +86,13 @@ def span(duration_ns: int) -> str:
     return f"{seconds // 86400:.0f} days"
 
 
-def counted(number: int, noun: str) -> str:
+def pluralize(number: int, noun: str) -> str:
     """Format a count with its noun, such as "1 task", "3 tasks" or "2 registries"."""
     plural = f"{noun[:-1]}ies" if noun.endswith("ry") else f"{noun}s"
     return f"{number} {noun if number == 1 else plural}"
 
 
-def listed(names: Sequence[str]) -> str:
+def join_names(names: Sequence[str]) -> str:
     """Join names with commas, abbreviating a long list with "and N more"."""
     if len(names) <= NAMES_SHOWN:
         return ", ".join(names)
@@ -117,7 +117,7 @@ def megabytes(size_bytes: int) -> str:
 def data_size(size_bytes: int) -> str:
     """Format a size in a suitable unit, such as "151 bytes", "12 KiB" or "20.1 MiB"."""
     if size_bytes < 2**10:
-        return counted(size_bytes, "byte")
+        return pluralize(size_bytes, "byte")
     return f"{size_bytes / 2**10:.0f} KiB" if size_bytes < 2**20 else megabytes(size_bytes)
 
 

@@ -14,9 +14,9 @@ from skep.domain.rows.updates import StackUpdate, UpdateState, UpdateStatus
 from skep.domain.spec.service import ServiceSpec, TaskSpec
 from skep.explain.memory import killed_text
 from skep.explain.stacks import failure
-from skep.explain.text import counted
+from skep.explain.text import pluralize
 
-_UPDATE_WORDS = {
+_UPDATE_MESSAGES = {
     UpdateState.UPDATING: "update to revision {} started",
     UpdateState.PAUSED: "update to revision {} paused",
     UpdateState.COMPLETED: "update to revision {} completed",
@@ -25,7 +25,7 @@ _UPDATE_WORDS = {
     UpdateState.ROLLBACK_COMPLETED: "rollback from revision {} completed",
 }
 
-_WANTED_WORDS = {
+_DESIRED_STATE_MESSAGES = {
     DesiredState.READY: "waiting to start",
     DesiredState.RUNNING: "start requested",
     DesiredState.SHUTDOWN: "stop requested",
@@ -38,18 +38,18 @@ _BAD_UPDATES = (UpdateState.PAUSED, UpdateState.ROLLBACK_STARTED, UpdateState.RO
 
 def is_bad(old: object, new: object) -> bool:
     """Return whether an object has a failure that its old version did not have."""
-    return bool(_troubles(new) - _troubles(old))
+    return bool(_failures(new) - _failures(old))
 
 
-def _troubles(row: object) -> set[str]:
+def _failures(row: object) -> set[str]:
     conditions = {}
     match row:
         case Task(status=status):
             conditions = {
                 "failed": status.state in FAILURES,
                 "unhealthy": not status.is_healthy,
-                "killed": status.memory_killed_ns != 0,
-                "lost": row.lost_ns is not None,
+                "killed": status.memory_killed_at_ns != 0,
+                "lost": row.lost_at_ns is not None,
             }
         case Node():
             conditions = {"down": row.state is NodeState.DOWN}
@@ -58,25 +58,25 @@ def _troubles(row: object) -> set[str]:
     return {name for name, is_set in conditions.items() if is_set}
 
 
-def of_task(old: Task | None, new: Task) -> list[str]:
+def describe_task(old: Task | None, new: Task) -> list[str]:
     """Describe changes to a task's state, health and desired state."""
     phrases = []
     status = new.status
     if old is None or old.status.state is not status.state:
         before = "" if old is None else f"{old.status.state.value} -> "
-        phrases.append(_because(f"{before}{status.state.value}", _reason(new)))
+        phrases.append(_with_reason(f"{before}{status.state.value}", _reason(new)))
     elif old.status.error != status.error and status.error:
-        phrases.append(_because(status.state.value, status.error))
+        phrases.append(_with_reason(status.state.value, status.error))
     if old is not None and old.status.is_healthy != status.is_healthy:
         phrases.append("healthy again" if status.is_healthy else "unhealthy")
     kills = status.memory_kills - (0 if old is None else old.status.memory_kills)
     if kills > 0:
         phrases.append(killed_text(kills))
-    if old is not None and (old.lost_ns is None) != (new.lost_ns is None):
-        phrases.append("node reconnected" if new.lost_ns is None else "node lost")
+    if old is not None and (old.lost_at_ns is None) != (new.lost_at_ns is None):
+        phrases.append("node reconnected" if new.lost_at_ns is None else "node lost")
     old_desired_state = DesiredState.RUNNING if old is None else old.desired_state
     if new.desired_state is not old_desired_state and not new.is_terminal:
-        phrases.append(_WANTED_WORDS[new.desired_state])
+        phrases.append(_DESIRED_STATE_MESSAGES[new.desired_state])
     return phrases
 
 
@@ -97,15 +97,15 @@ def _reason(task: Task) -> str:
     return ""
 
 
-def of_service(old: Service | None, new: Service) -> list[str]:
+def describe_service(old: Service | None, new: Service) -> list[str]:
     """Describe changes to a service's spec, update and ports, and its removal."""
     phrases = []
     if old is None:
         count = str(new.spec.replicas) if new.spec.mode.is_counted else "one per node"
         phrases.append(f"revision {new.revision}, replicas: {count}")
     elif old.revision != new.revision:
-        phrases.append(", ".join([f"revision {new.revision}", *_spec(old.spec, new.spec)]))
-    phrases += _update(old.update if old else None, new.update)
+        phrases.append(", ".join([f"revision {new.revision}", *_describe_spec(old.spec, new.spec)]))
+    phrases += _describe_update(old.update if old else None, new.update)
     if new.is_removing and not (old and old.is_removing):
         phrases.append("being removed")
     ports = [
@@ -118,7 +118,7 @@ def of_service(old: Service | None, new: Service) -> list[str]:
     return phrases
 
 
-def _spec(old: ServiceSpec, new: ServiceSpec) -> list[str]:
+def _describe_spec(old: ServiceSpec, new: ServiceSpec) -> list[str]:
     phrases = []
     if old.replicas != new.replicas:
         phrases.append(f"scaled {old.replicas} -> {new.replicas}")
@@ -129,87 +129,87 @@ def _spec(old: ServiceSpec, new: ServiceSpec) -> list[str]:
         phrases.append(f"image {after} has a new digest")
     if old.task.force_update != new.task.force_update:
         phrases.append("forced")
-    plain_old = replace(old, replicas=new.replicas, task=_unmarked(old))
-    if plain_old != replace(new, task=_unmarked(new)):
+    plain_old = replace(old, replicas=new.replicas, task=_without_image_and_force(old))
+    if plain_old != replace(new, task=_without_image_and_force(new)):
         phrases.append("spec changed")
     return phrases
 
 
-def _unmarked(spec: ServiceSpec) -> TaskSpec:
+def _without_image_and_force(spec: ServiceSpec) -> TaskSpec:
     run = replace(spec.task.run, image="", image_digest="")
     return replace(spec.task, run=run, force_update=0)
 
 
-def _update(old: UpdateStatus | None, new: UpdateStatus | None) -> list[str]:
+def _describe_update(old: UpdateStatus | None, new: UpdateStatus | None) -> list[str]:
     if new is None or new == old:
         return []
     is_same = old is not None and (old.state, old.revision) == (new.state, new.revision)
     if not is_same:
-        message = _UPDATE_WORDS[new.state].format(new.revision)
+        message = _UPDATE_MESSAGES[new.state].format(new.revision)
         reason = new.reason
         # A rollback's reason was already reported when it started.
         reported = old.reason if old is not None and old.revision == new.revision else ""
         if reported:
             reason = "" if reason == reported else reason.removeprefix(f"{reported}; ")
-        return [_because(message, reason)]
+        return [_with_reason(message, reason)]
     newly_failed = sorted(set(new.failed_slots) - set(old.failed_slots if old else ()))
     if newly_failed:
         slots = ", ".join(map(str, newly_failed))
-        return [_because(f"slot {slots} failed during the update", new.reason)]
+        return [_with_reason(f"slot {slots} failed during the update", new.reason)]
     return [new.message] if old and new.message != old.message and new.message else []
 
 
-_STORING = {
+_STORAGE_ROLE_MESSAGES = {
     "": "no longer stores shared volumes",
     "copy": "now stores a replica of shared volumes",
     "arbiter": "now the arbiter for shared volumes",
 }
 
 
-def of_node(old: Node | None, new: Node) -> list[str]:
+def describe_node(old: Node | None, new: Node) -> list[str]:
     """Describe changes to a node's state, availability, storage role and labels."""
     phrases = []
     if old is None or old.state is not new.state:
         before = "" if old is None else f"{old.state.value} -> "
         reason = new.message if new.state is NodeState.DOWN else ""
-        phrases.append(_because(f"{before}{new.state.value}", reason))
+        phrases.append(_with_reason(f"{before}{new.state.value}", reason))
     if old is None:
         return phrases
     if old.availability is not new.availability:
         phrases.append(f"availability {old.availability.value} -> {new.availability.value}")
     if old.storage_role != new.storage_role:
-        phrases.append(_STORING[new.storage_role])
+        phrases.append(_STORAGE_ROLE_MESSAGES[new.storage_role])
     phrases += [
         f"label {key}={value}" for key, value in new.labels if (key, value) not in old.labels
     ]
     keys = {key for key, _ in new.labels}
     phrases += [f"label {key} removed" for key, _ in old.labels if key not in keys]
-    if _described(old.description) != _described(new.description):
+    if _without_attributes(old.description) != _without_attributes(new.description):
         phrases.append("description changed")
     return phrases
 
 
-def _described(description: NodeDescription) -> NodeDescription:
+def _without_attributes(description: NodeDescription) -> NodeDescription:
     # Attributes can differ after each restart even if the machine has not changed.
-    return replace(description, notes=())
+    return replace(description, attributes=())
 
 
-def of_stack(old: Stack | None, new: Stack) -> list[str]:
+def describe_stack(old: Stack | None, new: Stack) -> list[str]:
     """Describe changes to a stack's revision and update."""
     phrases = []
     if old is None or old.revision != new.revision:
-        phrases.append(f"revision {new.revision}, {counted(len(new.spec.services), 'service')}")
+        phrases.append(f"revision {new.revision}, {pluralize(len(new.spec.services), 'service')}")
     before, update = old.update if old else None, new.update
     if update is None or update == before:
         return phrases
     if before is None or (before.state, before.revision) != (update.state, update.revision):
         is_reported = before is not None and before.reason == update.reason
         reason = "" if is_reported else failure(update)
-        phrases.append(_because(_UPDATE_WORDS[update.state].format(update.revision), reason))
+        phrases.append(_with_reason(_UPDATE_MESSAGES[update.state].format(update.revision), reason))
     return phrases
 
 
-def of_network(old: Network | None, new: Network) -> list[str]:
+def describe_network(old: Network | None, new: Network) -> list[str]:
     """Describe changes to a network's subnets and labels, and its removal."""
     phrases = []
     if new.vni is not None and (old is None or old.vni is None):
@@ -227,10 +227,10 @@ def of_network(old: Network | None, new: Network) -> list[str]:
     return phrases
 
 
-def of_file(old: Pairs | None, new: Pairs) -> list[str]:
+def describe_file(old: Pairs | None, new: Pairs) -> list[str]:
     """Describe changes to the labels of a config or secret, which is otherwise immutable."""
     return ["labels changed"] if old is not None and old != new else []
 
 
-def _because(what: str, reason: str) -> str:
-    return f"{what}: {reason}" if reason else what
+def _with_reason(text: str, reason: str) -> str:
+    return f"{text}: {reason}" if reason else text

@@ -8,12 +8,12 @@ from collections.abc import Mapping, Sequence
 from skep.explain.text import printable
 
 # Minimum similarity for a "did you mean" suggestion.
-CLOSENESS = 0.75
+SIMILARITY_CUTOFF = 0.75
 LISTED_LIMIT = 3
 
 _SERVICE = "--credential-spec --isolation"
 # Docker options that Skep does not support yet.
-NOT_YET: Mapping[str, frozenset[str]] = {
+UNSUPPORTED_OPTIONS: Mapping[str, frozenset[str]] = {
     command: frozenset(names.split())
     for command, names in (
         ("service create", f"{_SERVICE} --generic-resource"),
@@ -35,41 +35,43 @@ NOT_YET: Mapping[str, frozenset[str]] = {
 }
 
 # Docker options that are unnecessary in Skep.
-_INSTEAD = {
+_OPTION_HINTS = {
     "--with-registry-auth": (
         "nodes use the cluster's registry credentials; see 'skep registry login'"
     ),
 }
 
 
-def problem(command: str, name: str, known: Sequence[str], *, runs: bool) -> str:
+def unknown_option_message(
+    command: str, name: str, options: Sequence[str], *, takes_command: bool
+) -> str:
     """Return the error for an unknown option of a command such as "service create".
 
     If `takes_command` is set, the message notes that the option may belong to the command to run.
     """
-    unsupported = NOT_YET.get(command, frozenset())
+    unsupported = UNSUPPORTED_OPTIONS.get(command, frozenset())
     if name in unsupported or f"{name}-add" in unsupported:
         return f"'{name}' is not supported yet"
-    if name in _INSTEAD:
-        return f"'{name}' is not needed: {_INSTEAD[name]}"
-    suggestion = _meant(name, known)
+    if name in _OPTION_HINTS:
+        return f"'{name}' is not needed: {_OPTION_HINTS[name]}"
+    suggestion = _suggest_option(name, options)
     if suggestion:
         return f"unrecognized arguments: {name}; did you mean {suggestion}"
-    hint = "; put options for the command to run after '--'" if runs else ""
+    hint = "; put options for the command to run after '--'" if takes_command else ""
     return f"unrecognized arguments: {name}{hint}"
 
 
-def _meant(name: str, known: Sequence[str]) -> str:
+def _suggest_option(name: str, options: Sequence[str]) -> str:
     """Return the option that the user most likely meant, or "" if none is similar."""
     if not name.startswith("--"):
         return ""
-    longer = [option for option in known if option.startswith(f"{name}-")]
+    longer = [option for option in options if option.startswith(f"{name}-")]
     if f"{name}-add" in longer:
         return f"{name}-add"
     if longer:
         return f"one of {name}-..." if len(longer) > LISTED_LIMIT else " or ".join(longer)
-    plain = {option[2:]: option for option in known if option.startswith("--")}
-    close = difflib.get_close_matches(name[2:], plain, 1, CLOSENESS)
+    plain = {option[2:]: option for option in options if option.startswith("--")}
+    close = difflib.get_close_matches(name[2:], plain, 1, SIMILARITY_CUTOFF)
     shorter = [option for option in plain.values() if name.startswith(f"{option}-")]
     return plain[close[0]] if close else max(shorter, key=len, default="")
 
@@ -77,7 +79,7 @@ def _meant(name: str, known: Sequence[str]) -> str:
 # ---------------------------------------------------------------------------------- commands
 
 # Docker commands that have different names in Skep.
-_COMMANDS_INSTEAD = {
+_COMMAND_HINTS = {
     "swarm": "'skep init' creates a cluster, and 'skep join' adds a node to it",
     "run": "'skep service create' runs an image or a command",
     "info": "'skep cluster status' and 'skep node ls' describe the cluster",
@@ -97,13 +99,13 @@ Commands = Mapping[str, Sequence[str]]
 """The commands in each group. The key "" holds the top-level commands."""
 
 
-def command_problem(group: str, word: str, commands: Commands) -> str:
+def unknown_command_message(group: str, word: str, commands: Commands) -> str:
     """Return the error for an unknown command. `group` is empty for top-level commands."""
     full_name = f"{group} {word}".strip()
     message = f"unknown command '{printable(full_name)}'"
-    if full_name in _COMMANDS_INSTEAD:
-        return f"{message}; {_COMMANDS_INSTEAD[full_name]}"
-    if close := difflib.get_close_matches(word, commands[group], 1, CLOSENESS):
+    if full_name in _COMMAND_HINTS:
+        return f"{message}; {_COMMAND_HINTS[full_name]}"
+    if close := difflib.get_close_matches(word, commands[group], 1, SIMILARITY_CUTOFF):
         return f"{message}; did you mean 'skep {f'{group} {close[0]}'.strip()}'"
     elsewhere = [
         f"'skep {other_group} {word}'" for other_group in commands if word in commands[other_group]

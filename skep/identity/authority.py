@@ -14,7 +14,7 @@ from skep.runtime.env import Ids
 _JOIN_ROLES = {Role.WORKER: Role.JOIN_WORKER, Role.MANAGER: Role.JOIN_MANAGER}
 
 
-def found(cluster_id: ClusterId, wall_ns: int, ids: Ids) -> Authority:
+def create_authority(cluster_id: ClusterId, wall_ns: int, ids: Ids) -> Authority:
     """Create the CA for a new cluster, with a new root certificate and join keys."""
     root = certificates.new_root(cluster_id, wall_ns)
     return Authority(
@@ -27,40 +27,40 @@ def found(cluster_id: ClusterId, wall_ns: int, ids: Ids) -> Authority:
     )
 
 
-def with_new_join_key(of: Authority, role: Role, life: Lifetime, ids: Ids) -> Authority:
+def with_new_join_key(ca: Authority, role: Role, lifetime: Lifetime, ids: Ids) -> Authority:
     """Return the CA with a new join key for `role`, which invalidates the previous one.
 
     A lifetime of 0 seconds means the lifetime of the root.
     """
-    key = _join_key(ClusterId(of.id), _root(of), role, life, ids)
-    return replace(of, manager_join=key) if role is Role.MANAGER else replace(of, worker_join=key)
+    key = _join_key(ClusterId(ca.id), _root(ca), role, lifetime, ids)
+    return replace(ca, manager_join=key) if role is Role.MANAGER else replace(ca, worker_join=key)
 
 
-def with_new_root(of: Authority, wall_ns: int, ids: Ids) -> Authority:
+def with_new_root(ca: Authority, wall_ns: int, ids: Ids) -> Authority:
     """Return the CA with a new signing root. The old root remains trusted; see `Authority`.
 
     The join keys are rotated too, because join tokens pin the root.
     """
-    cluster_id = ClusterId(of.id)
+    cluster_id = ClusterId(ca.id)
     root = certificates.new_root(cluster_id, wall_ns)
     return replace(
-        of,
+        ca,
         certificate=root.certificate,
         key=root.key,
-        roots=of.certificate + root.certificate,
-        cross_signed=certificates.cross_sign(_root(of), root.certificate),
-        serial=of.serial + 1,
+        roots=ca.certificate + root.certificate,
+        cross_signed=certificates.cross_sign(_root(ca), root.certificate),
+        serial=ca.serial + 1,
         worker_join=_join_key(
-            cluster_id, root, Role.WORKER, Lifetime(wall_ns, of.worker_join.life_s), ids
+            cluster_id, root, Role.WORKER, Lifetime(wall_ns, ca.worker_join.life_s), ids
         ),
         manager_join=_join_key(
-            cluster_id, root, Role.MANAGER, Lifetime(wall_ns, of.manager_join.life_s), ids
+            cluster_id, root, Role.MANAGER, Lifetime(wall_ns, ca.manager_join.life_s), ids
         ),
     )
 
 
 def issue(
-    of: Authority, public: bytes, identity: Identity, wall_ns: int, life_s: float | None = None
+    ca: Authority, public: bytes, identity: Identity, wall_ns: int, life_s: float | None = None
 ) -> IssuedIdentity:
     """Issue an identity for a PEM public key.
 
@@ -71,14 +71,14 @@ def issue(
         Rejected: The public key is invalid.
     """
     if life_s is None:
-        life_s = of.node_life_s if identity.role.is_node else certificates.USER_LIFE_S
-    issued = certificates.issue(_root(of), of.roots, public, identity, Lifetime(wall_ns, life_s))
-    certificate = issued.certificate + of.cross_signed
-    return replace(issued, certificate=certificate, authority_serial=of.serial)
+        life_s = ca.node_life_s if identity.role.is_node else certificates.USER_LIFE_S
+    issued = certificates.issue(_root(ca), ca.roots, public, identity, Lifetime(wall_ns, life_s))
+    certificate = issued.certificate + ca.cross_signed
+    return replace(issued, certificate=certificate, authority_serial=ca.serial)
 
 
 def issue_server(
-    of: Authority, public: bytes, hosts: Iterable[str], wall_ns: int, life_s: float
+    ca: Authority, public: bytes, hosts: Iterable[str], wall_ns: int, life_s: float
 ) -> bytes:
     """Issue a PEM certificate chain for a server that external clients reach at `hosts`.
 
@@ -86,30 +86,30 @@ def issue_server(
         Rejected: The public key is invalid.
     """
     lifetime = Lifetime(wall_ns, life_s)
-    return certificates.sign_server(_root(of), public, hosts, lifetime) + of.cross_signed
+    return certificates.sign_server(_root(ca), public, hosts, lifetime) + ca.cross_signed
 
 
-def issue_storage(of: Authority, public: bytes, node_id: str) -> bytes:
+def issue_storage(ca: Authority, public: bytes, node_id: str) -> bytes:
     """Issue a PEM certificate chain for a node's GlusterFS. Raise Rejected if the key is
     invalid.
     """
-    return certificates.sign_storage(_root(of), public, node_id) + of.cross_signed
+    return certificates.sign_storage(_root(ca), public, node_id) + ca.cross_signed
 
 
-def _root(of: Authority) -> KeyPair:
-    return KeyPair(of.certificate, of.key)
+def _root(ca: Authority) -> KeyPair:
+    return KeyPair(ca.certificate, ca.key)
 
 
 def _join_key(
-    cluster_id: ClusterId, root: KeyPair, role: Role, life: Lifetime, ids: Ids
+    cluster_id: ClusterId, root: KeyPair, role: Role, lifetime: Lifetime, ids: Ids
 ) -> JoinKey:
     key = certificates.new_key()
     identity = Identity(cluster_id=cluster_id, role=_JOIN_ROLES[role], name=ids.new_id())
-    cert_lifetime = life._replace(life_s=life.life_s or certificates.ROOT_LIFE_S)
+    cert_lifetime = lifetime._replace(life_s=lifetime.life_s or certificates.ROOT_LIFE_S)
     certificate = certificates.sign(root, certificates.public_key(key), identity, cert_lifetime)
     return JoinKey(
         id=identity.name,
         secret=certificates.secret_of(key),
         certificate=certificate,
-        life_s=int(life.life_s),
+        life_s=int(lifetime.life_s),
     )

@@ -37,7 +37,7 @@ BACKDATING_S = 3_600
 # Roots, and the certificates for Skep's components, are valid from the Unix epoch. Otherwise a
 # machine with a slow clock could not connect to anything, and a certificate issued by a leader with
 # a fast clock would be rejected until that time arrived.
-BEGINNING = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)
+EPOCH = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)
 
 
 class KeyPair(NamedTuple):
@@ -81,19 +81,19 @@ def key_from_secret(secret: bytes) -> bytes:
 
 def secret_of(private: bytes) -> bytes:
     """Return the 32-byte secret of a PEM private key. This is the inverse of `key_from_secret`."""
-    return _private(private).private_numbers().private_value.to_bytes(32, "big")
+    return _load_private_key(private).private_numbers().private_value.to_bytes(32, "big")
 
 
 def public_key(private: bytes) -> bytes:
     """Return the PEM public key for a private key. Raise Rejected if the key is invalid."""
-    return _public_pem(_private(private).public_key())
+    return _public_pem(_load_private_key(private).public_key())
 
 
 def key_digest(public: bytes) -> str:
     """Return the hex SHA-256 digest of a PEM public key. Raise Rejected if the key is invalid."""
     from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
-    der = _public(public).public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
+    der = _load_public_key(public).public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
     return hashlib.sha256(der).hexdigest()
 
 
@@ -104,7 +104,7 @@ def new_root(cluster_id: ClusterId, wall_ns: int, life_s: float = ROOT_LIFE_S) -
 
     key = ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, f"skep {cluster_id}")])
-    dates = (BEGINNING, Lifetime(wall_ns, life_s).bounds()[1])
+    dates = (EPOCH, Lifetime(wall_ns, life_s).bounds()[1])
     builder = _builder(name, key.public_key(), dates, is_ca=True)
     builder = builder.issuer_name(name)
     return KeyPair(_pem(builder.sign(key, _sha256())), _private_pem(key))
@@ -122,7 +122,7 @@ def sign(root: KeyPair, public: bytes, identity: Identity, lifetime: Lifetime) -
     from cryptography import x509
     from cryptography.x509.oid import ExtendedKeyUsageOID
 
-    issuer, issuer_key = _certificate(root.certificate), _private(root.key)
+    issuer, issuer_key = _load_certificate(root.certificate), _load_private_key(root.key)
     not_after = lifetime.bounds()[1]
     names: list[x509.GeneralName] = [x509.UniformResourceIdentifier(identity.uri)]
     if identity.role is Role.MANAGER:
@@ -134,11 +134,11 @@ def sign(root: KeyPair, public: bytes, identity: Identity, lifetime: Lifetime) -
     subject = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, identity.name[:64])])
     dates = (issuer.not_valid_before_utc, min(not_after, issuer.not_valid_after_utc))
     builder = (
-        _builder(subject, _public(public), dates, is_ca=False)
+        _builder(subject, _load_public_key(public), dates, is_ca=False)
         .issuer_name(issuer.subject)
         .add_extension(x509.ExtendedKeyUsage(usages), critical=False)
         .add_extension(x509.SubjectAlternativeName(names), critical=True)
-        .add_extension(_authority_of(issuer), critical=False)
+        .add_extension(_authority_key_id(issuer), critical=False)
     )
     return _pem(builder.sign(issuer_key, _sha256()))
 
@@ -154,7 +154,7 @@ def sign_server(root: KeyPair, public: bytes, hosts: Iterable[str], lifetime: Li
     from cryptography import x509
     from cryptography.x509.oid import ExtendedKeyUsageOID
 
-    issuer, issuer_key = _certificate(root.certificate), _private(root.key)
+    issuer, issuer_key = _load_certificate(root.certificate), _load_private_key(root.key)
     not_before, not_after = lifetime.bounds()
     names: list[x509.GeneralName] = []
     for host in dict.fromkeys(hosts):
@@ -165,11 +165,11 @@ def sign_server(root: KeyPair, public: bytes, hosts: Iterable[str], lifetime: Li
     subject = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, "skep manager")])
     dates = (not_before, min(not_after, issuer.not_valid_after_utc))
     builder = (
-        _builder(subject, _public(public), dates, is_ca=False)
+        _builder(subject, _load_public_key(public), dates, is_ca=False)
         .issuer_name(issuer.subject)
         .add_extension(x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH]), critical=False)
         .add_extension(x509.SubjectAlternativeName(names), critical=False)
-        .add_extension(_authority_of(issuer), critical=False)
+        .add_extension(_authority_key_id(issuer), critical=False)
     )
     return _pem(builder.sign(issuer_key, _sha256()))
 
@@ -185,33 +185,33 @@ def sign_storage(root: KeyPair, public: bytes, node_id: str) -> bytes:
     from cryptography import x509
     from cryptography.x509.oid import ExtendedKeyUsageOID
 
-    issuer = _certificate(root.certificate)
+    issuer = _load_certificate(root.certificate)
     subject = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, node_id[:64])])
     usages = [ExtendedKeyUsageOID.CLIENT_AUTH, ExtendedKeyUsageOID.SERVER_AUTH]
     dates = (issuer.not_valid_before_utc, issuer.not_valid_after_utc)
     builder = (
-        _builder(subject, _public(public), dates, is_ca=False)
+        _builder(subject, _load_public_key(public), dates, is_ca=False)
         .issuer_name(issuer.subject)
         .add_extension(x509.ExtendedKeyUsage(usages), critical=False)
-        .add_extension(_authority_of(issuer), critical=False)
+        .add_extension(_authority_key_id(issuer), critical=False)
     )
-    return _pem(builder.sign(_private(root.key), _sha256()))
+    return _pem(builder.sign(_load_private_key(root.key), _sha256()))
 
 
 def issue(
-    root: KeyPair, roots: bytes, public: bytes, caller: Identity, at: Lifetime
+    root: KeyPair, roots: bytes, public: bytes, identity: Identity, lifetime: Lifetime
 ) -> IssuedIdentity:
     """Issue the certificates that a node or user needs. Raise Rejected if the key is invalid."""
-    certificate = sign(root, public, caller, at)
+    certificate = sign(root, public, identity, lifetime)
     renewal = b""
-    if caller.role.is_node:
-        role = Role.RENEW_MANAGER if caller.role is Role.MANAGER else Role.RENEW_WORKER
-        renewal_identity = Identity(cluster_id=caller.cluster_id, role=role, name=caller.name)
-        renewal = sign(root, public, renewal_identity, Lifetime(at.wall_ns, ROOT_LIFE_S))
+    if identity.role.is_node:
+        role = Role.RENEW_MANAGER if identity.role is Role.MANAGER else Role.RENEW_WORKER
+        renewal_identity = Identity(cluster_id=identity.cluster_id, role=role, name=identity.name)
+        renewal = sign(root, public, renewal_identity, Lifetime(lifetime.wall_ns, ROOT_LIFE_S))
     return IssuedIdentity(
-        uri=caller.uri,
-        begins_ns=at.wall_ns - BACKDATING_S * SECOND_NS,
-        expires_ns=read_caller(certificate).expires_ns,
+        uri=identity.uri,
+        starts_at_ns=lifetime.wall_ns - BACKDATING_S * SECOND_NS,
+        expires_at_ns=read_caller(certificate).expires_at_ns,
         certificate=certificate,
         renewal=renewal,
         roots=roots,
@@ -224,23 +224,25 @@ def cross_sign(older: KeyPair, newer: bytes) -> bytes:
     With this certificate in the chain, nodes that trust only the old root accept certificates
     issued by the new one.
     """
-    issuer, subject = _certificate(older.certificate), _certificate(newer)
+    issuer, subject = _load_certificate(older.certificate), _load_certificate(newer)
     not_after = min(subject.not_valid_after_utc, issuer.not_valid_after_utc)
     dates = (subject.not_valid_before_utc, not_after)
     builder = (
         _builder(subject.subject, subject.public_key(), dates, is_ca=True)
         .issuer_name(issuer.subject)
-        .add_extension(_authority_of(issuer), critical=False)
+        .add_extension(_authority_key_id(issuer), critical=False)
     )
-    return _pem(builder.sign(_private(older.key), _sha256()))
+    return _pem(builder.sign(_load_private_key(older.key), _sha256()))
 
 
 def digest(certificate: bytes) -> bytes:
     """Return the SHA-256 fingerprint of a PEM certificate. Join tokens use it to pin the root."""
-    return _certificate(certificate).fingerprint(_sha256())
+    return _load_certificate(certificate).fingerprint(_sha256())
 
 
-def find(chain: tuple[bytes, ...], *, root: bytes, public: bytes) -> tuple[bytes, bytes]:
+def find_join_certificates(
+    chain: tuple[bytes, ...], *, root: bytes, public: bytes
+) -> tuple[bytes, bytes]:
     """Find the root and the join certificate in the chain that a manager presents.
 
     Args:
@@ -287,7 +289,7 @@ def read_caller(certificate: bytes) -> Caller:
     """
     from cryptography import x509
 
-    parsed = _certificate(certificate)
+    parsed = _load_certificate(certificate)
     try:
         names = parsed.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
         public, expires = _public_pem(parsed.public_key()), parsed.not_valid_after_utc
@@ -303,13 +305,13 @@ def read_caller(certificate: bytes) -> Caller:
         identity=parse_uri(uris[0]),
         serial=f"{parsed.serial_number:x}",
         key=key_digest(public),
-        expires_ns=int(expires.timestamp()) * SECOND_NS,
+        expires_at_ns=int(expires.timestamp()) * SECOND_NS,
     )
 
 
 def expires_ns(certificate: bytes) -> int:
     """Return the expiration time of a PEM certificate as a Unix timestamp in nanoseconds."""
-    return int(_certificate(certificate).not_valid_after_utc.timestamp()) * SECOND_NS
+    return int(_load_certificate(certificate).not_valid_after_utc.timestamp()) * SECOND_NS
 
 
 class Issuer(NamedTuple):
@@ -324,7 +326,7 @@ def issuer_of(certificate: bytes) -> Issuer:
     """Return the issuer that appears in certificates signed by this PEM certificate."""
     from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
-    parsed = _certificate(certificate)
+    parsed = _load_certificate(certificate)
     key = parsed.public_key().public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
     subject = parsed.subject.public_bytes()
     return Issuer(base64.b64encode(subject).decode(), base64.b64encode(key).decode())
@@ -333,7 +335,7 @@ def issuer_of(certificate: bytes) -> Issuer:
 # ------------------------------------------------------------------------------------ PEM and keys
 
 
-def _certificate(data: bytes) -> x509.Certificate:
+def _load_certificate(data: bytes) -> x509.Certificate:
     from cryptography import x509
 
     try:
@@ -348,7 +350,7 @@ def _pem(certificate: x509.Certificate) -> bytes:
     return certificate.public_bytes(Encoding.PEM)
 
 
-def _private(data: bytes) -> EllipticCurvePrivateKey:
+def _load_private_key(data: bytes) -> EllipticCurvePrivateKey:
     from cryptography.exceptions import UnsupportedAlgorithm
     from cryptography.hazmat.primitives.asymmetric import ec
     from cryptography.hazmat.primitives.serialization import load_pem_private_key
@@ -362,7 +364,7 @@ def _private(data: bytes) -> EllipticCurvePrivateKey:
     return key
 
 
-def _public(data: bytes) -> EllipticCurvePublicKey:
+def _load_public_key(data: bytes) -> EllipticCurvePublicKey:
     from cryptography.exceptions import UnsupportedAlgorithm
     from cryptography.hazmat.primitives.asymmetric import ec
     from cryptography.hazmat.primitives.serialization import load_pem_public_key
@@ -400,7 +402,7 @@ def _sha256() -> hashes.SHA256:
     return hashes.SHA256()
 
 
-def _authority_of(issuer: x509.Certificate) -> x509.AuthorityKeyIdentifier:
+def _authority_key_id(issuer: x509.Certificate) -> x509.AuthorityKeyIdentifier:
     from cryptography import x509
 
     key_id = issuer.extensions.get_extension_for_class(x509.SubjectKeyIdentifier).value

@@ -44,8 +44,8 @@ def metadata(row: Object | SecretView, *, index: int | None = None) -> dict[str,
     return {
         "ID": row.id,
         "Version": {"Index": row.version if index is None else index},
-        "CreatedAt": timestamp(row.created_ns),
-        "UpdatedAt": timestamp(row.updated_ns),
+        "CreatedAt": timestamp(row.created_at_ns),
+        "UpdatedAt": timestamp(row.updated_at_ns),
     }
 
 
@@ -75,11 +75,11 @@ def update_status(update: UpdateStatus) -> dict[str, Any]:
     """Return the `UpdateStatus` of a service. `CompletedAt` is omitted until the update ends."""
     status = {
         "State": update.state.value,
-        "StartedAt": timestamp(update.started_ns),
+        "StartedAt": timestamp(update.started_at_ns),
         "Message": update.message,
     }
-    if update.ended_ns is not None:
-        status["CompletedAt"] = timestamp(update.ended_ns)
+    if update.finished_at_ns is not None:
+        status["CompletedAt"] = timestamp(update.finished_at_ns)
     return status
 
 
@@ -103,7 +103,7 @@ def network_summary(
     return {
         "Name": network.name,
         "Id": network.id,
-        "Created": timestamp(network.created_ns),
+        "Created": timestamp(network.created_at_ns),
         "Scope": "swarm",
         "Driver": driver,
         "EnableIPv4": True,
@@ -141,7 +141,7 @@ def inspect_service(view: ServiceView) -> dict[str, Any]:
         "Spec": spec,
         "Endpoint": {
             "Spec": spec["EndpointSpec"],
-            "Ports": PORTS.to_docker(service.shown_ports),
+            "Ports": PORTS.to_docker(service.effective_ports),
             "VirtualIPs": [virtual_ip(vip.network_id, vip.address) for vip in service.vips],
         },
         "ServiceStatus": task_counts(

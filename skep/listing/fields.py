@@ -32,7 +32,7 @@ class Field(NamedTuple, Generic[T]):
     """Formats the value for display."""
     is_hidden: bool = False
     """Whether the column is only available to templates."""
-    look: Callable[[T], str] | None = None
+    severity: Callable[[T], str] | None = None
     """Returns a severity such as "good" or "bad", which colors the text on terminals."""
 
 
@@ -54,6 +54,8 @@ def listing(
         cells=[[printable(f.text(f.value(obj))) for f in columns] for obj in objects],
         as_json=rows(objects, fields),
         notes=notes,
-        looks=[(i, [f.look(obj) for obj in objects]) for i, f in enumerate(columns) if f.look],
+        looks=[
+            (i, [f.severity(obj) for obj in objects]) for i, f in enumerate(columns) if f.severity
+        ],
         key=key,
     )

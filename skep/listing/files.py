@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 from skep.domain.messages.files import ConfigView, SecretView
-from skep.explain.text import ago, seconds
+from skep.explain.text import ago, to_seconds
 from skep.listing.fields import Field, Fields
 from skep.listing.objects import labels_text
 
 FIELDS: Fields[SecretView] = (
     Field("id", "ID", lambda view: view.id),
     Field("name", "NAME", lambda view: view.name),
-    Field("created", "CREATED", lambda view: seconds(view.created_ns), ago),
-    Field("updated", "UPDATED", lambda view: seconds(view.updated_ns), ago),
+    Field("created", "CREATED", lambda view: to_seconds(view.created_at_ns), ago),
+    Field("updated", "UPDATED", lambda view: to_seconds(view.updated_at_ns), ago),
     Field("services", "SERVICES", lambda view: len(view.services)),
     Field("", "LABELS", lambda view: labels_text(view.labels), is_hidden=True),
     Field("stack", "", lambda view: view.stack),
@@ -27,8 +27,8 @@ def without_data(view: ConfigView) -> SecretView:
         id=config.id,
         name=config.name,
         version=config.version,
-        created_ns=config.created_ns,
-        updated_ns=config.updated_ns,
+        created_at_ns=config.created_at_ns,
+        updated_at_ns=config.updated_at_ns,
         labels=config.spec.labels,
         stack=config.stack,
         services=view.services,

@@ -42,12 +42,12 @@ def services(views: Iterable[ServiceView], filters: Filters) -> list[ServiceView
     ]
 
 
-def nodes(found: Iterable[Node], filters: Filters) -> list[Node]:
+def nodes(candidates: Iterable[Node], filters: Filters) -> list[Node]:
     """Return the matching nodes."""
     roles = filters.get("role")
     return [
         node
-        for node in found
+        for node in candidates
         if matches(filters, node.name, node.id, node.labels)
         and (roles is None or node.role.value in roles)
     ]
@@ -60,11 +60,11 @@ def files(views: Iterable[SecretView], filters: Filters) -> list[SecretView]:
 
 
 async def networks(
-    cluster: Cluster, filters: Filters, *, is_stale: bool = False
+    cluster: Cluster, filters: Filters, *, allow_stale: bool = False
 ) -> list[NetworkView]:
     """Return the matching networks, sorted by name. Raises NotFound for an unknown stack."""
-    views = await of_stacks(
-        filters, lambda stack: cluster.networks.list(stack=stack, is_stale=is_stale)
+    views = await read_per_stack(
+        filters, lambda stack: cluster.networks.list(stack=stack, allow_stale=allow_stale)
     )
     # Two values can refer to the same stack, one by name and one by ID.
     by_id = {view.network.id: view for view in views}
@@ -77,7 +77,7 @@ async def networks(
     ]
 
 
-async def of_stacks(
+async def read_per_stack(
     filters: Filters, read: Callable[[str | None], Awaitable[tuple[V, ...]]]
 ) -> list[V]:
     """Call `read` for each stack in the filters, or once with None, and join the results.
@@ -102,7 +102,7 @@ def volumes(
             nodes is None
             or any(
                 node_names.get(location.node_id, location.node_id) in nodes
-                for location in view.volume.places
+                for location in view.volume.locations
             )
         )
         and (dangling is None or str(not view.services).lower() in dangling)
@@ -110,15 +110,15 @@ def volumes(
 
 
 async def tasks(
-    cluster: Cluster, found: Iterable[Task], filters: Filters, *, is_stale: bool = False
+    cluster: Cluster, candidates: Iterable[Task], filters: Filters, *, allow_stale: bool = False
 ) -> list[Task]:
     """Return the matching tasks. Raises NotFound for an unknown node."""
     refs = filters.get("node", ())
-    nodes = {(await cluster.nodes.get(ref, is_stale=is_stale)).id for ref in refs}
+    nodes = {(await cluster.nodes.get(ref, allow_stale=allow_stale)).id for ref in refs}
     states = filters.get("desired-state")
     return [
         task
-        for task in found
+        for task in candidates
         if matches(filters, task.name, task.id)
         and (not nodes or task.node_id in nodes)
         and (states is None or task.desired_state.value in states)

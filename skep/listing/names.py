@@ -5,36 +5,36 @@ from __future__ import annotations
 from skep.client import Cluster
 
 
-async def names(cluster: Cluster, kind: str, of: str) -> list[str]:
+async def names(cluster: Cluster, kind: str, service: str) -> list[str]:
     """Return the names of all objects of a kind, such as "services", allowing stale reads.
 
     For the kind "revisions", return the revision numbers of `service`.
     """
     match kind:
         case "nodes":
-            return [node.name for node in await cluster.nodes.list(is_stale=True)]
+            return [node.name for node in await cluster.nodes.list(allow_stale=True)]
         case "jobs":
-            return [view.service.name for view in await cluster.jobs.list(is_stale=True)]
+            return [view.service.name for view in await cluster.jobs.list(allow_stale=True)]
         case "revisions":
-            if not of:
+            if not service:
                 return []
-            revisions = await cluster.services.history(of, is_stale=True)
+            revisions = await cluster.services.history(service, allow_stale=True)
             return [str(revision.number) for revision in revisions]
         case "networks":
-            return [view.network.name for view in await cluster.networks.list(is_stale=True)]
+            return [view.network.name for view in await cluster.networks.list(allow_stale=True)]
         case "configs":
-            return [view.config.name for view in await cluster.configs.list(is_stale=True)]
+            return [view.config.name for view in await cluster.configs.list(allow_stale=True)]
         case "secrets":
-            return [view.name for view in await cluster.secrets.list(is_stale=True)]
+            return [view.name for view in await cluster.secrets.list(allow_stale=True)]
         case "registries":
-            return [view.name for view in await cluster.registries.list(is_stale=True)]
+            return [view.name for view in await cluster.registries.list(allow_stale=True)]
         case "volumes":
-            return [view.volume.name for view in await cluster.volumes.list(is_stale=True)]
+            return [view.volume.name for view in await cluster.volumes.list(allow_stale=True)]
         case "stacks":
-            return [stack.name for stack in await cluster.stacks.list(is_stale=True)]
+            return [stack.name for stack in await cluster.stacks.list(allow_stale=True)]
         case "tasks":
-            tasks = await cluster.tasks.list(is_stale=True)
+            tasks = await cluster.tasks.list(allow_stale=True)
             return sorted({task.name for task in tasks if task.is_wanted})
     suffix = "=" if kind == "scale" else ""
-    views = await cluster.services.list(is_stale=True)
+    views = await cluster.services.list(allow_stale=True)
     return [f"{view.service.name}{suffix}" for view in views]

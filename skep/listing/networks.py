@@ -23,7 +23,7 @@ def _status(view: NetworkView) -> str:
 
 def _created(view: NetworkView) -> str:
     """Format the creation time as Docker does, such as "2026-01-31 08:00:00.25 +0000 UTC"."""
-    whole_s, rest_ns = divmod(view.network.created_ns, SECOND_NS)
+    whole_s, rest_ns = divmod(view.network.created_at_ns, SECOND_NS)
     fraction = f".{rest_ns:09}".rstrip("0").rstrip(".")
     return f"{time.strftime('%Y-%m-%d %H:%M:%S', time.gmtime(whole_s))}{fraction} +0000 UTC"
 

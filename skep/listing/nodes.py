@@ -6,11 +6,11 @@ from collections.abc import Collection
 
 from skep.domain.base import lookup
 from skep.domain.messages.managers import ListManagersResponse
-from skep.domain.rows.nodes import RELEASE_NOTE, Node, NodeRole, NodeState
+from skep.domain.rows.nodes import RELEASE_ATTRIBUTE, Node, NodeRole, NodeState
 from skep.listing.fields import Field, Fields
 
 
-def _look(node: Node) -> str:
+def _severity(node: Node) -> str:
     return {NodeState.READY: "good", NodeState.DOWN: "bad"}.get(node.state, "")
 
 
@@ -26,7 +26,7 @@ def duplicate_warning(node: Node) -> str:
 
 def fields(
     managers: ListManagersResponse,
-    called: str = "",
+    manager_address: str = "",
     outdated: Collection[str] | None = None,
     *,
     show_duplicates: bool = False,
@@ -41,8 +41,10 @@ def fields(
         show_duplicates: Whether tables get a column with the addresses of duplicate nodes.
     """
     reachable = {view.node_id for view in managers.managers if view.is_reachable}
-    serving = {view.node_id for view in managers.managers if view.control_address == called}
-    releases = {view.node_id: view.figures.release for view in managers.managers if view.figures}
+    serving = {
+        view.node_id for view in managers.managers if view.control_address == manager_address
+    }
+    releases = {view.node_id: view.metrics.release for view in managers.managers if view.metrics}
 
     def is_leader(node: Node) -> bool:
         return node.role is NodeRole.MANAGER and node.id == managers.leader_id
@@ -60,7 +62,7 @@ def fields(
 
     def engine(node: Node) -> str:
         """Return Skep's version as the engine version, as the Docker API does."""
-        release = lookup(node.description.notes, RELEASE_NOTE) or releases.get(node.id)
+        release = lookup(node.description.attributes, RELEASE_ATTRIBUTE) or releases.get(node.id)
         return f"skep {release}" if release else ""
 
     def tls_status(node: Node) -> str:
@@ -74,7 +76,9 @@ def fields(
         Field("", "HOSTNAME", lambda node: node.name, is_hidden=True),
         Field("address", "ADDRESS", address),
         Field("role", "ROLE", lambda node: node.role.value),
-        Field("status", "STATUS", lambda node: node.state.value, str.capitalize, look=_look),
+        Field(
+            "status", "STATUS", lambda node: node.state.value, str.capitalize, severity=_severity
+        ),
         Field("availability", "AVAILABILITY", lambda node: node.availability.value, str.capitalize),
         Field("", "MANAGER STATUS", manager_status),
         Field(

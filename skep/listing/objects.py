@@ -12,24 +12,24 @@ from skep.domain.base import Pairs
 from skep.domain.rows.objects import Task
 
 
-def plain(of: Any) -> Any:
+def to_json_value(obj: Any) -> Any:
     """Convert a domain object to JSON-compatible values, including fields with default values.
 
     String pairs become an object, and bytes become base64.
     """
-    if isinstance(of, msgspec.Struct):
+    if isinstance(obj, msgspec.Struct):
         fields = {}
-        for field in msgspec.structs.fields(of):
-            value = getattr(of, field.name)
-            fields[field.encode_name] = dict(value) if field.type == Pairs else plain(value)
-        return fields | ({"name": of.name} if isinstance(of, Task) else {})
-    if isinstance(of, enum.Enum):
-        return of.value
-    if isinstance(of, bytes):
-        return base64.b64encode(of).decode()
-    if isinstance(of, tuple | list):
-        return [plain(item) for item in of]
-    return of
+        for field in msgspec.structs.fields(obj):
+            value = getattr(obj, field.name)
+            fields[field.encode_name] = dict(value) if field.type == Pairs else to_json_value(value)
+        return fields | ({"name": obj.name} if isinstance(obj, Task) else {})
+    if isinstance(obj, enum.Enum):
+        return obj.value
+    if isinstance(obj, bytes):
+        return base64.b64encode(obj).decode()
+    if isinstance(obj, tuple | list):
+        return [to_json_value(item) for item in obj]
+    return obj
 
 
 def labels_text(labels: Pairs) -> str:

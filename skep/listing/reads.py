@@ -14,7 +14,7 @@ from skep.domain.rows.objects import Task
 from skep.listing import files, filters, networks, nodes, services, stacks, tasks
 from skep.listing.docker import inspect_config, inspect_network, inspect_secret, inspect_service
 from skep.listing.fields import listing
-from skep.listing.objects import plain
+from skep.listing.objects import to_json_value
 from skep.listing.rows import Listing
 
 Read = Callable[[Cluster, ShowRequest], Awaitable[Any]]
@@ -29,7 +29,7 @@ def _filters(request: ShowRequest) -> filters.Filters:
 
 
 async def _services(cluster: Cluster, request: ShowRequest) -> Listing:
-    views = await cluster.services.list(is_stale=request.is_stale)
+    views = await cluster.services.list(allow_stale=request.allow_stale)
     return listing(filters.services(views, _filters(request)), services.FIELDS)
 
 
@@ -40,7 +40,7 @@ async def _stack_services(cluster: Cluster, request: ShowRequest) -> Listing:
 
 
 async def _nodes(cluster: Cluster, request: ShowRequest) -> Listing:
-    all_nodes = await cluster.nodes.list(is_stale=request.is_stale)
+    all_nodes = await cluster.nodes.list(allow_stale=request.allow_stale)
     matching = filters.nodes(all_nodes, _filters(request))
     notes = [
         f"skep: warning: {node.name}: {node.description.disk_alert}"
@@ -52,7 +52,7 @@ async def _nodes(cluster: Cluster, request: ShowRequest) -> Listing:
             from skep.explain import drains
 
             if text := drains.jobs_text(node, await cluster.tasks.list(node=node.id)):
-                notes.append(f"{node.name} {text}; {drains.end_jobs(node).render()}")
+                notes.append(f"{node.name} {text}; {drains.stop_jobs_advice(node).render()}")
     outdated = await _outdated(cluster) if request.has_certificates else None
     managers = await cluster.managers.snapshot()
     warnings = [nodes.duplicate_warning(node) for node in matching if node.duplicates]
@@ -76,28 +76,28 @@ async def _outdated(cluster: Cluster) -> Collection[str] | None:
 async def _tasks_of_services(cluster: Cluster, request: ShowRequest) -> Listing:
     service_tasks: list[Task] = []
     for ref in request.refs:
-        view = await cluster.services.get(ref, is_stale=request.is_stale)
+        view = await cluster.services.get(ref, allow_stale=request.allow_stale)
         service_tasks += await cluster.tasks.list(
-            service=view.service.id, is_all=True, is_stale=request.is_stale
+            service=view.service.id, all=True, allow_stale=request.allow_stale
         )
     return await _tasks(cluster, service_tasks, request)
 
 
 async def _tasks_anywhere(cluster: Cluster, request: ShowRequest) -> Listing:
     """List all tasks of the given services and stacks, or else the tasks that should run."""
-    allow_stale = request.is_stale
+    allow_stale = request.allow_stale
     if not request.refs:
-        all_tasks = await cluster.tasks.list(is_all=request.is_all, is_stale=allow_stale)
-        selected = [task for task in all_tasks if task.is_wanted or request.is_all]
+        all_tasks = await cluster.tasks.list(all=request.all, allow_stale=allow_stale)
+        selected = [task for task in all_tasks if task.is_wanted or request.all]
         return await _tasks(cluster, selected, request)
     by_id: dict[str, Task] = {}
     for ref in request.refs:
         try:
-            service = (await cluster.services.get(ref, is_stale=allow_stale)).service.id
-            tasks = await cluster.tasks.list(service=service, is_all=True, is_stale=allow_stale)
+            service = (await cluster.services.get(ref, allow_stale=allow_stale)).service.id
+            tasks = await cluster.tasks.list(service=service, all=True, allow_stale=allow_stale)
         except NotFound as error:
             try:
-                tasks = await cluster.tasks.list(stack=ref, is_all=True, is_stale=allow_stale)
+                tasks = await cluster.tasks.list(stack=ref, all=True, allow_stale=allow_stale)
             except NotFound:
                 raise error from None
         by_id |= {task.id: task for task in tasks}
@@ -108,70 +108,72 @@ async def _tasks_of_nodes(cluster: Cluster, request: ShowRequest) -> Listing:
     node_tasks: list[Task] = []
     for ref in request.refs:
         node = await cluster.nodes.get(ref)
-        node_tasks += await cluster.tasks.list(node=node.id, is_all=request.is_all)
+        node_tasks += await cluster.tasks.list(node=node.id, all=request.all)
     return await _tasks(cluster, node_tasks, request)
 
 
 async def _tasks_of_stack(cluster: Cluster, request: ShowRequest) -> Listing:
     (stack,) = request.refs
-    return await _tasks(cluster, await cluster.tasks.list(stack=stack, is_all=True), request)
+    return await _tasks(cluster, await cluster.tasks.list(stack=stack, all=True), request)
 
 
-async def _tasks(cluster: Cluster, found: Sequence[Task], request: ShowRequest) -> Listing:
-    allow_stale = request.is_stale
-    matching = await filters.tasks(cluster, found, _filters(request), is_stale=allow_stale)
-    return await tasks.listed(cluster, matching, is_whole=request.is_whole, is_stale=allow_stale)
+async def _tasks(cluster: Cluster, candidates: Sequence[Task], request: ShowRequest) -> Listing:
+    allow_stale = request.allow_stale
+    matching = await filters.tasks(cluster, candidates, _filters(request), allow_stale=allow_stale)
+    return await tasks.build_listing(
+        cluster, matching, no_trunc=request.no_trunc, allow_stale=allow_stale
+    )
 
 
-async def _whole_services(cluster: Cluster, request: ShowRequest) -> list[Any]:
+async def _inspect_services(cluster: Cluster, request: ShowRequest) -> list[Any]:
     """Return each service in both Docker's format and Skep's."""
     views = [await cluster.services.get(ref) for ref in request.refs]
-    return [(inspect_service(view), plain(view)) for view in views]
+    return [(inspect_service(view), to_json_value(view)) for view in views]
 
 
-async def _whole_nodes(cluster: Cluster, request: ShowRequest) -> list[Any]:
-    return [(None, plain(await cluster.nodes.get(ref))) for ref in request.refs]
+async def _inspect_nodes(cluster: Cluster, request: ShowRequest) -> list[Any]:
+    return [(None, to_json_value(await cluster.nodes.get(ref))) for ref in request.refs]
 
 
 async def _stacks(cluster: Cluster, request: ShowRequest) -> Listing:
-    overview = await cluster.stacks.overview(is_stale=request.is_stale)
+    overview = await cluster.stacks.overview(allow_stale=request.allow_stale)
     return listing(overview.stacks, stacks.FIELDS, key="name")
 
 
 async def _networks(cluster: Cluster, request: ShowRequest) -> Listing:
-    views = await filters.networks(cluster, _filters(request), is_stale=request.is_stale)
+    views = await filters.networks(cluster, _filters(request), allow_stale=request.allow_stale)
     return listing(views, networks.FIELDS)
 
 
-async def _whole_networks(cluster: Cluster, request: ShowRequest) -> list[Any]:
+async def _inspect_networks(cluster: Cluster, request: ShowRequest) -> list[Any]:
     views = [await cluster.networks.get(ref) for ref in request.refs]
-    return [(inspect_network(view), plain(view)) for view in views]
+    return [(inspect_network(view), to_json_value(view)) for view in views]
 
 
 async def _configs(cluster: Cluster, request: ShowRequest) -> Listing:
-    requested, allow_stale = _filters(request), request.is_stale
-    views = await filters.of_stacks(
-        requested, lambda stack: cluster.configs.list(stack=stack, is_stale=allow_stale)
+    requested, allow_stale = _filters(request), request.allow_stale
+    views = await filters.read_per_stack(
+        requested, lambda stack: cluster.configs.list(stack=stack, allow_stale=allow_stale)
     )
     return listing(filters.files(map(files.without_data, views), requested), files.FIELDS)
 
 
 async def _secrets(cluster: Cluster, request: ShowRequest) -> Listing:
-    requested, allow_stale = _filters(request), request.is_stale
-    views = await filters.of_stacks(
-        requested, lambda stack: cluster.secrets.list(stack=stack, is_stale=allow_stale)
+    requested, allow_stale = _filters(request), request.allow_stale
+    views = await filters.read_per_stack(
+        requested, lambda stack: cluster.secrets.list(stack=stack, allow_stale=allow_stale)
     )
     return listing(filters.files(views, requested), files.SECRET_FIELDS)
 
 
-async def _whole_configs(cluster: Cluster, request: ShowRequest) -> list[Any]:
+async def _inspect_configs(cluster: Cluster, request: ShowRequest) -> list[Any]:
     views = [await cluster.configs.get(ref) for ref in request.refs]
-    return [(inspect_config(view), plain(view)) for view in views]
+    return [(inspect_config(view), to_json_value(view)) for view in views]
 
 
-async def _whole_secrets(cluster: Cluster, request: ShowRequest) -> list[Any]:
+async def _inspect_secrets(cluster: Cluster, request: ShowRequest) -> list[Any]:
     views = [await cluster.secrets.get(ref) for ref in request.refs]
-    return [(inspect_secret(view), plain(view)) for view in views]
+    return [(inspect_secret(view), to_json_value(view)) for view in views]
 
 
 async def _names(cluster: Cluster, request: ShowRequest) -> list[str]:
@@ -185,19 +187,19 @@ READS: Mapping[str, Read] = {
     "service.ls": _services,
     "service.ps": _tasks_of_services,
     "service.ps_anywhere": _tasks_anywhere,
-    "service.inspect": _whole_services,
+    "service.inspect": _inspect_services,
     "node.ls": _nodes,
     "node.ps": _tasks_of_nodes,
-    "node.inspect": _whole_nodes,
+    "node.inspect": _inspect_nodes,
     "stack.services": _stack_services,
     "stack.ps": _tasks_of_stack,
     "wholestack.ls": _stacks,
     "network.ls": _networks,
-    "network.inspect": _whole_networks,
+    "network.inspect": _inspect_networks,
     "files.ls_configs": _configs,
     "files.ls_secrets": _secrets,
-    "files.inspect_configs": _whole_configs,
-    "files.inspect_secrets": _whole_secrets,
+    "files.inspect_configs": _inspect_configs,
+    "files.inspect_secrets": _inspect_secrets,
     "names": _names,
 }
 """Read functions by command. List commands return a `Listing`, inspect commands return pairs of

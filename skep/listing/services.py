@@ -11,7 +11,7 @@ from skep.domain.spec.imagename import without_digest
 from skep.domain.spec.service import Port, PortMode, ProxyProtocol
 from skep.explain import state
 from skep.listing.fields import Field, Fields
-from skep.listing.objects import plain
+from skep.listing.objects import to_json_value
 
 _PORT_KEYS = (
     "published",
@@ -26,19 +26,19 @@ _PORT_KEYS = (
 
 def port_rows(ports: Iterable[Port]) -> list[dict[str, Any]]:
     """Return ports as JSON rows. `published` is null until a port is allocated."""
-    return [{key: plain(port)[key] for key in _PORT_KEYS} for port in ports]
+    return [{key: to_json_value(port)[key] for key in _PORT_KEYS} for port in ports]
 
 
 def ports_text(ports: Iterable[Port]) -> str:
     """Format ports as Docker does, such as "*:8080->80/tcp", followed by any special options."""
     return ", ".join(
         f"{port.host_ip or '*'}:{'?' if port.published is None else port.published}"
-        f"->{port.target}/{port.protocol.value}{_marks(port)}"
+        f"->{port.target}/{port.protocol.value}{_port_options(port)}"
         for port in ports
     )
 
 
-def _marks(port: Port) -> str:
+def _port_options(port: Port) -> str:
     options = ["host"] if port.mode is PortMode.HOST else []
     if port.proxy_protocol is not ProxyProtocol.NONE:
         options.append(f"PROXY {port.proxy_protocol.value}")
@@ -64,7 +64,7 @@ def _completions(view: ServiceView) -> int | None:
 
 def _run_state(view: ServiceView) -> str | None:
     """Return the state of a job's latest run."""
-    run = view.service.newest_run
+    run = view.service.latest_run
     return None if run is None else run.status
 
 
@@ -74,12 +74,12 @@ FIELDS: Fields[ServiceView] = (
     Field("mode", "MODE", lambda view: view.service.spec.mode.value, lambda x: x.replace("-", " ")),
     Field("", "REPLICAS", _replicas),
     Field("image", "IMAGE", lambda view: without_digest(view.service.spec.task.run.image)),
-    Field("", "PORTS", lambda view: ports_text(view.service.shown_ports)),
+    Field("", "PORTS", lambda view: ports_text(view.service.effective_ports)),
     Field(
         "",
         "STATUS",
-        lambda view: state.of_service(view)[1],
-        look=lambda view: state.of_service(view)[0],
+        lambda view: state.status_line(view)[1],
+        severity=lambda view: state.status_line(view)[0],
     ),
     Field("phase", "", lambda view: view.phase.value),
     Field("running", "", lambda view: view.running),
@@ -88,7 +88,7 @@ FIELDS: Fields[ServiceView] = (
     Field("failed", "", lambda view: view.phase is Phase.GAVE_UP),
     Field("rolled_back", "", lambda view: view.service.is_rolled_back),
     Field("removing", "", lambda view: view.service.is_removing),
-    Field("ports", "", lambda view: port_rows(view.service.shown_ports)),
+    Field("ports", "", lambda view: port_rows(view.service.effective_ports)),
     Field("problems", "", lambda view: list(state.problems(view))),
     Field("update", "", lambda view: view.service.update and view.service.update.state.value),
     Field("update_message", "", lambda view: getattr(view.service.update, "message", "")),

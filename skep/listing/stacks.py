@@ -7,13 +7,13 @@ import time
 from skep.domain.base import SECOND_NS
 from skep.domain.messages.control import StackStatus, StackView
 from skep.explain.stacks import status_line, warning_lines
-from skep.explain.text import printable, seconds, span
+from skep.explain.text import format_duration, printable, to_seconds
 from skep.listing.fields import Field, Fields
 
 
-def _left(at_s: float | None) -> str:
+def _time_left(at_s: float | None) -> str:
     """Format the time until a preview expires, such as "in 3 days"."""
-    return "" if at_s is None else f"in {span(int(at_s * SECOND_NS) - time.time_ns())}"
+    return "" if at_s is None else f"in {format_duration(int(at_s * SECOND_NS) - time.time_ns())}"
 
 
 FIELDS: Fields[StackView] = (
@@ -25,9 +25,9 @@ FIELDS: Fields[StackView] = (
         "STATUS",
         lambda view: status_line(view)[1],
         printable,
-        look=lambda view: status_line(view)[0],
+        severity=lambda view: status_line(view)[0],
     ),
-    Field("expires", "EXPIRES", lambda view: seconds(view.stack.expires_ns), _left),
+    Field("expires", "EXPIRES", lambda view: to_seconds(view.stack.expires_at_ns), _time_left),
     Field("is_well", "", lambda view: view.status is StackStatus.CONVERGED),
     Field("verdict", "", lambda view: view.verdict.value),
     Field("warnings", "", warning_lines),

@@ -14,13 +14,13 @@ from skep.domain.rows.objects import Task
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.spec.imagename import without_digest
 from skep.domain.spec.service import Port, PortMode, ServiceSpec
-from skep.explain.text import ago, fit, printable, seconds
+from skep.explain.text import ago, fit, printable, to_seconds
 from skep.listing.fields import Field, Fields, listing
 from skep.listing.rows import Listing
 from skep.listing.services import port_rows, ports_text
 
 # Width of the error column, unless --no-trunc is given.
-ERROR_SHOWN = 60
+ERROR_WIDTH = 60
 # Exit code of a task that was killed after ignoring its stop signal.
 EXIT_KILLED = 128 + 9
 # The data plane in which tasks have routable network addresses.
@@ -30,53 +30,53 @@ Specs = Mapping[tuple[str, int], ServiceSpec]
 """The known specs, keyed by service ID and revision."""
 
 
-async def listed(
-    cluster: Cluster, tasks: Sequence[Task], *, is_whole: bool, is_stale: bool = False
+async def build_listing(
+    cluster: Cluster, tasks: Sequence[Task], *, no_trunc: bool, allow_stale: bool = False
 ) -> Listing:
     """Return a listing of tasks with their nodes, specs and networks.
 
     Errors are truncated unless `no_trunc` is set.
     """
-    nodes = await cluster.nodes.list(is_stale=is_stale)
-    specs = await _specs(cluster, tasks, is_stale=is_stale)
+    nodes = await cluster.nodes.list(allow_stale=allow_stale)
+    specs = await _specs(cluster, tasks, allow_stale=allow_stale)
     networks: dict[str, str] = {}
     if any(task.attachments for task in tasks):
         # Older clusters do not support networks.
         with contextlib.suppress(client.Unsupported):
-            views = await cluster.networks.list(is_stale=is_stale)
+            views = await cluster.networks.list(allow_stale=allow_stale)
             networks = {view.network.id: view.network.name for view in views}
-    ordered = in_order(tasks)
-    return listing(ordered, fields(ordered, nodes, specs, networks, is_whole=is_whole))
+    ordered = sort_tasks(tasks)
+    return listing(ordered, fields(ordered, nodes, specs, networks, no_trunc=no_trunc))
 
 
-async def _specs(cluster: Cluster, tasks: Iterable[Task], *, is_stale: bool) -> Specs:
+async def _specs(cluster: Cluster, tasks: Iterable[Task], *, allow_stale: bool) -> Specs:
     specs = {}
     for service_id in dict.fromkeys(task.service_id for task in tasks):
         # The service may have been removed, and older clusters do not retain revisions.
         with contextlib.suppress(client.NotFound, client.Unsupported):
-            revisions = await cluster.services.history(service_id, is_stale=is_stale)
+            revisions = await cluster.services.history(service_id, allow_stale=allow_stale)
             ports: Sequence[Port] = ()
             if any(
                 port.published is None for revision in revisions for port in revision.spec.ports
             ):
-                view = await cluster.services.get(service_id, is_stale=is_stale)
-                ports = view.service.shown_ports
+                view = await cluster.services.get(service_id, allow_stale=allow_stale)
+                ports = view.service.effective_ports
             for revision in revisions:
-                allocated = tuple(_numbered(port, ports) for port in revision.spec.ports)
+                allocated = tuple(_with_published_port(port, ports) for port in revision.spec.ports)
                 specs[(str(service_id), revision.number)] = replace(revision.spec, ports=allocated)
     return specs
 
 
-def _numbered(port: Port, among: Iterable[Port]) -> Port:
+def _with_published_port(port: Port, allocated: Iterable[Port]) -> Port:
     """Return the port with its allocated published port, if it has one."""
     if port.published is not None:
         return port
     return next(
-        (candidate for candidate in among if replace(candidate, published=None) == port), port
+        (candidate for candidate in allocated if replace(candidate, published=None) == port), port
     )
 
 
-def in_order(tasks: Iterable[Task]) -> list[Task]:
+def sort_tasks(tasks: Iterable[Task]) -> list[Task]:
     """Sort tasks by service and slot, with desired tasks first and then the most recent."""
     return sorted(
         tasks,
@@ -84,7 +84,7 @@ def in_order(tasks: Iterable[Task]) -> list[Task]:
             task.service_name,
             task.slot,
             not task.is_wanted,
-            -(task.created_ns or task.version),
+            -(task.created_at_ns or task.version),
         ),
     )
 
@@ -95,7 +95,7 @@ def fields(
     specs: Specs | None = None,
     networks: Mapping[str, str] | None = None,
     *,
-    is_whole: bool = True,
+    no_trunc: bool = True,
 ) -> Fields[Task]:
     """Return the fields for `tasks`, which must be sorted with `sort_tasks`.
 
@@ -103,17 +103,17 @@ def fields(
     """
     # The first task of each slot.
     current = {(task.service_id, task.slot): task.id for task in reversed(tasks)}
-    context = _Surroundings(
+    context = _TaskContext(
         nodes={node.id: node for node in nodes},
         specs=specs or {},
         networks=networks or {},
         current=frozenset(current.values()),
     )
-    return (*_columns(tasks, context, is_whole=is_whole), *_details(context))
+    return (*_columns(tasks, context, no_trunc=no_trunc), *_details(context))
 
 
 @dataclass(frozen=True, kw_only=True)
-class _Surroundings:
+class _TaskContext:
     """The objects that tasks refer to: nodes by ID, specs, and network names by ID.
 
     `current` holds the IDs of the tasks that have not been replaced.
@@ -154,34 +154,34 @@ class _Surroundings:
         return ", ".join(f"{name} {address}" for name, address in addresses.items())
 
     def error(self, task: Task) -> str:
-        return task.status.error or _loss(task, self.spec(task))
+        return task.status.error or _lost_node_text(task, self.spec(task))
 
 
-def _columns(tasks: Sequence[Task], around: _Surroundings, *, is_whole: bool) -> Fields[Task]:
+def _columns(tasks: Sequence[Task], context: _TaskContext, *, no_trunc: bool) -> Fields[Task]:
     """Return the table columns, each next to its equivalent for other formats."""
 
     def error(task: Task) -> str:
-        text = printable(around.error(task) or _notable(task))
-        return text if is_whole else fit(text, ERROR_SHOWN)
+        text = printable(context.error(task) or _diagnostic_message(task))
+        return text if no_trunc else fit(text, ERROR_WIDTH)
 
     def process_address(task: Task) -> str:
-        return "" if around.is_in_kernel(task) else task.address
+        return "" if context.is_in_kernel(task) else task.address
 
-    has_ports = any(map(around.ports, tasks))
-    has_networks = any(map(around.addresses_text, tasks))
-    has_processes = not tasks or not all(map(around.is_in_kernel, tasks))
+    has_ports = any(map(context.ports, tasks))
+    has_networks = any(map(context.addresses_text, tasks))
+    has_processes = not tasks or not all(map(context.is_in_kernel, tasks))
     return (
         Field("id", "ID", lambda task: task.id),
-        Field("", "NAME", lambda t: t.name if t.id in around.current else f" \\_ {t.name}"),
+        Field("", "NAME", lambda t: t.name if t.id in context.current else f" \\_ {t.name}"),
         Field("name", "NAME", lambda task: task.name, is_hidden=True),
-        Field("image", "IMAGE", around.image),
-        Field("node", "NODE", around.node),
+        Field("image", "IMAGE", context.image),
+        Field("node", "NODE", context.node),
         Field("desired_state", "", lambda task: task.desired_state.value),
         Field("", "DESIRED STATE", _desired_state),
-        Field("", "CURRENT STATE", state_text, look=_look),
-        Field("ports", "", lambda task: port_rows(around.ports(task))),
-        Field("", "PORTS", lambda task: ports_text(around.ports(task)), is_hidden=not has_ports),
-        Field("", "NETWORKS" if has_networks else "", around.addresses_text),
+        Field("", "CURRENT STATE", state_text, severity=_severity),
+        Field("ports", "", lambda task: port_rows(context.ports(task))),
+        Field("", "PORTS", lambda task: ports_text(context.ports(task)), is_hidden=not has_ports),
+        Field("", "NETWORKS" if has_networks else "", context.addresses_text),
         # Processes without a network namespace are reached at this address instead.
         Field("", "ADDRESS" if has_processes else "", process_address),
         Field("pid", "PID", lambda task: task.status.pid),
@@ -189,10 +189,10 @@ def _columns(tasks: Sequence[Task], around: _Surroundings, *, is_whole: bool) ->
     )
 
 
-def _details(around: _Surroundings) -> Fields[Task]:
+def _details(context: _TaskContext) -> Fields[Task]:
     """Return the fields that tables do not show."""
     return (
-        Field("error", "", around.error),
+        Field("error", "", context.error),
         Field("service", "", lambda task: task.service_name),
         Field("slot", "", lambda task: task.slot),
         Field("state", "", lambda task: task.status.state.value),
@@ -202,15 +202,15 @@ def _details(around: _Surroundings) -> Fields[Task]:
         Field("exit_code", "", lambda task: task.status.exit_code),
         Field("address", "", lambda task: task.address),
         Field("revision", "", lambda task: task.revision),
-        Field("is_current", "", lambda task: task.id in around.current),
-        Field("networks", "", around.addresses),
+        Field("is_current", "", lambda task: task.id in context.current),
+        Field("networks", "", context.addresses),
         Field("run", "", lambda task: task.run),
         Field("container_id", "", lambda task: task.status.container_id.hex()),
     )
 
 
 def _since(task: Task) -> float:
-    return seconds(task.status.since_ns or task.updated_ns) or 0.0
+    return to_seconds(task.status.since_ns or task.updated_at_ns) or 0.0
 
 
 def state_text(task: Task) -> str:
@@ -221,7 +221,7 @@ def state_text(task: Task) -> str:
     return f"{text} {ago(_since(task))}" if _since(task) else text
 
 
-def _look(task: Task) -> str:
+def _severity(task: Task) -> str:
     state = task.status.state
     if state in (TaskState.FAILED, TaskState.REJECTED):
         return "bad"
@@ -236,16 +236,16 @@ def _desired_state(task: Task) -> str:
     return "Complete" if is_to_complete else task.desired_state.value.capitalize()
 
 
-def _loss(task: Task, spec: ServiceSpec | None) -> str:
+def _lost_node_text(task: Task, spec: ServiceSpec | None) -> str:
     """Return the error text for a task on a lost node, or "" for any other task."""
-    if task.lost_ns is None or task.is_terminal:
+    if task.lost_at_ns is None or task.is_terminal:
         return ""
     if spec is not None and spec.task.is_exclusive:
         return "node lost: will be replaced once it is guaranteed to have stopped"
     return "node lost: may still be running until it is replaced"
 
 
-def _notable(task: Task) -> str:
+def _diagnostic_message(task: Task) -> str:
     """Return the status message if it explains why a task has not started or was killed.
 
     This is what users look for when a service is stuck or an update is slow.

@@ -22,7 +22,9 @@ PURGE_DEADLINE_S = 120.0
 
 
 @contextlib.contextmanager
-def opened(of: home.Home, asked: core.Wanted) -> Iterator[core.LocalCluster]:
+def open_cluster(
+    cluster_home: home.Home, options: core.ClusterOptions
+) -> Iterator[core.LocalCluster]:
     """Load a cluster, creating it if it does not exist.
 
     The cluster's address block is reserved until the context exits, so that its processes have time
@@ -32,49 +34,50 @@ def opened(of: home.Home, asked: core.Wanted) -> Iterator[core.LocalCluster]:
         OperationError: The options do not match the existing cluster, or another cluster is using
             its addresses.
     """
-    cluster = of.load()
+    cluster = cluster_home.load()
     if cluster is not None:
-        _check_same(cluster, asked)
-        is_down = all(state.found is None for state in processes.states(of, cluster))
-        with home.reserved(cluster.block) as is_free:
+        _check_options_match(cluster, options)
+        is_down = all(state.running is None for state in processes.states(cluster_home, cluster))
+        with home.reserve_block(cluster.block) as is_free:
             if is_down and (not is_free or home.is_listening(cluster.block, cluster.ports)):
                 raise OperationError(
-                    f"addresses 127.{cluster.block}.0.x of cluster '{of.name}' are in use by "
-                    "another cluster; stop that cluster, or remove this one with 'skep down'",
+                    f"addresses 127.{cluster.block}.0.x of cluster '{cluster_home.name}' are in "
+                    "use by another cluster; stop that cluster, or remove this one with 'skep "
+                    "down'",
                     ErrorKind.REFUSED,
                 )
-            save(of, cluster)
+            save(cluster_home, cluster)
             yield cluster
         return
-    taken = home.blocks_in_folders()
+    taken = home.allocated_blocks()
     ids = new_ids()
     while True:
         block = core.choose_block(taken)
-        with home.reserved(block) as is_free:
+        with home.reserve_block(block) as is_free:
             is_free = is_free and not namespaces.is_taken(block)
             if is_free and not home.is_listening(block, core.Ports()):
-                cluster = core.plan_cluster(of.name, asked, block, ids)
-                save(of, cluster)
+                cluster = core.plan_cluster(cluster_home.name, options, block, ids)
+                save(cluster_home, cluster)
                 yield cluster
                 return
         taken.add(block)
 
 
-def save(of: home.Home, cluster: core.LocalCluster) -> None:
+def save(cluster_home: home.Home, cluster: core.LocalCluster) -> None:
     """Save a cluster and create any missing identities."""
     # Imported lazily, because it is slow to load and few commands need it.
     from skep.localcluster import identities
 
-    of.save(cluster)
-    identities.prepare(of, cluster, new_ids())
+    cluster_home.save(cluster)
+    identities.prepare(cluster_home, cluster, new_ids())
 
 
-def _check_same(cluster: core.LocalCluster, asked: core.Wanted) -> None:
+def _check_options_match(cluster: core.LocalCluster, options: core.ClusterOptions) -> None:
     for flag, requested, actual in (
-        ("--plane", asked.plane and asked.plane.value, cluster.plane.value),
-        ("--engine", asked.engine, cluster.engine),
-        ("--managers", asked.managers, len(cluster.managers())),
-        ("--workers", asked.workers, len(cluster.workers())),
+        ("--plane", options.plane and options.plane.value, cluster.plane.value),
+        ("--engine", options.engine, cluster.engine),
+        ("--managers", options.managers, len(cluster.managers())),
+        ("--workers", options.workers, len(cluster.workers())),
     ):
         if requested not in (None, actual):
             raise OperationError(
@@ -92,97 +95,110 @@ def new_ids() -> Ids:
 
 
 def start(
-    of: home.Home,
+    cluster_home: home.Home,
     cluster: core.LocalCluster,
-    wanted: Iterable[core.LocalProcess],
+    requested: Iterable[core.LocalProcess],
     warn: Callable[[str], None],
 ) -> list[core.LocalProcess]:
     """Start the requested processes that are not already running, and return them.
 
     Problems that do not prevent startup are passed to `warn`.
     """
-    running = {state.process for state in processes.states(of, cluster) if state.found}
-    missing = [process for process in wanted if process not in running]
+    running = {state.process for state in processes.states(cluster_home, cluster) if state.running}
+    missing = [process for process in requested if process not in running]
     environ = {**os.environ, "PYTHONUNBUFFERED": "1"}
-    namespaces.make(cluster, warn)
+    namespaces.create(cluster, warn)
     for process in missing:
         if process.kind is core.Kind.MANAGER:
             # Configuration written by an earlier release may be missing required settings.
-            of.save_config(cluster, process)
+            cluster_home.save_config(cluster, process)
         procs.start_detached(
             (
-                *namespaces.entering(cluster, process.node),
+                *namespaces.command_prefix(cluster, process.node),
                 sys.executable,
-                *of.arguments(cluster, process),
+                *cluster_home.arguments(cluster, process),
             ),
-            log=of.log(process),
-            folder=of.node(process.node),
+            log=cluster_home.log_path(process),
+            cwd=cluster_home.node_dir(process.node),
             environ=environ,
         )
     return missing
 
 
-def stop(found: list[procs.Found]) -> list[procs.Found]:
+def stop(running: list[procs.ProcessInfo]) -> list[procs.ProcessInfo]:
     """Stop processes with SIGTERM, then SIGKILL. Return the processes that were killed."""
-    return procs.end(found, STOP_GRACE_S)
+    return procs.terminate(running, STOP_GRACE_S)
 
 
-def kill(found: Iterable[procs.Found]) -> None:
+def kill(running: Iterable[procs.ProcessInfo]) -> None:
     """Kill processes and wait for them to exit."""
-    killed = [process for process in found if procs.send(process, signal.SIGKILL)]
-    procs.wait_gone(killed, STOP_GRACE_S)
+    killed = [process for process in running if procs.send_signal(process, signal.SIGKILL)]
+    procs.wait_for_exit(killed, STOP_GRACE_S)
 
 
-def remove_node(of: home.Home, cluster: core.LocalCluster, node: core.LocalNode) -> None:
+def remove_node(cluster_home: home.Home, cluster: core.LocalCluster, node: core.LocalNode) -> None:
     """Stop a manager that was removed from the cluster, and delete its entry and data."""
-    stop([s.found for s in processes.states(of, cluster) if s.found and s.process.node == node])
+    stop(
+        [
+            s.running
+            for s in processes.states(cluster_home, cluster)
+            if s.running and s.process.node == node
+        ]
+    )
     namespaces.remove_node(cluster, node)
-    of.save(core.without(cluster, node))
-    shutil.rmtree(of.node(node), ignore_errors=True)
+    cluster_home.save(core.without_node(cluster, node))
+    shutil.rmtree(cluster_home.node_dir(node), ignore_errors=True)
 
 
-def take_down(of: home.Home, cluster: core.LocalCluster, report: Callable[[str], None]) -> None:
+def tear_down(
+    cluster_home: home.Home, cluster: core.LocalCluster, report: Callable[[str], None]
+) -> None:
     """Stop the agents, their tasks and the other processes, then delete the cluster's directory.
 
     `report` is called with a message when a step is slow.
     """
-    _end_nodes(of, cluster, cluster.nodes, report)
+    _stop_nodes(cluster_home, cluster, cluster.nodes, report)
     namespaces.remove(cluster)
-    of.remove()
+    cluster_home.remove()
 
 
 def reset_worker(
-    of: home.Home, cluster: core.LocalCluster, node: core.LocalNode, report: Callable[[str], None]
+    cluster_home: home.Home,
+    cluster: core.LocalCluster,
+    node: core.LocalNode,
+    report: Callable[[str], None],
 ) -> None:
     """Stop a worker that was removed from the cluster, stop its tasks, and delete its data.
 
     When restarted, the worker joins as a new node with the same name.
     """
-    _end_nodes(of, cluster, (node,), report)
-    shutil.rmtree(of.node(node), ignore_errors=True)
-    save(of, core.with_new_id(cluster, node, new_ids()))
+    _stop_nodes(cluster_home, cluster, (node,), report)
+    shutil.rmtree(cluster_home.node_dir(node), ignore_errors=True)
+    save(cluster_home, core.with_new_id(cluster, node, new_ids()))
 
 
-def _end_nodes(
-    of: home.Home,
+def _stop_nodes(
+    cluster_home: home.Home,
     cluster: core.LocalCluster,
     nodes: Collection[core.LocalNode],
     report: Callable[[str], None],
 ) -> None:
     workers = [node for node in cluster.workers() if node in nodes]
-    running = [s for s in processes.states(of, cluster) if s.found and s.process.node in nodes]
-    stop([s.found for s in running if s.found and s.process.kind is core.Kind.AGENT])
-    _purge_tasks(of, cluster, workers, report)
-    stop([s.found for s in running if s.found and s.process.kind is not core.Kind.AGENT])
-    for node, result in clean_nodes(of, cluster, workers, "--force"):
+    running = [
+        s for s in processes.states(cluster_home, cluster) if s.running and s.process.node in nodes
+    ]
+    stop([s.running for s in running if s.running and s.process.kind is core.Kind.AGENT])
+    _purge_tasks(cluster_home, cluster, workers, report)
+    stop([s.running for s in running if s.running and s.process.kind is not core.Kind.AGENT])
+    for node, result in clean_nodes(cluster_home, cluster, workers, "--force"):
         if result.returncode:
             raise OperationError(
-                f"failed to clean up {node.name}: {reason(result)}; run 'skep down' again"
+                f"failed to clean up {node.name}: {netproxy_error(result)}; run 'skep down' again"
             )
 
 
 def _purge_tasks(
-    of: home.Home,
+    cluster_home: home.Home,
     cluster: core.LocalCluster,
     nodes: Iterable[core.LocalNode],
     report: Callable[[str], None],
@@ -191,15 +207,15 @@ def _purge_tasks(
 
     All nodes are purged in parallel. Each task gets its configured stop signal and grace period.
     """
-    nodes_with_tasks = [node for node in nodes if (of.node(node) / "tasks").is_dir()]
+    nodes_with_tasks = [node for node in nodes if (cluster_home.node_dir(node) / "tasks").is_dir()]
     commands = [
         (
             *(sys.executable, "-P", "-m", "skep.worker.purge"),
-            str(of.node(node) / "tasks"),
+            str(cluster_home.node_dir(node) / "tasks"),
             node.node_id,
             cluster.cluster_id,
-            str(of.node(node) / "agent"),
-            *_containers(of, cluster, node),
+            str(cluster_home.node_dir(node) / "agent"),
+            *_container_args(cluster_home, cluster, node),
         )
         for node in nodes_with_tasks
     ]
@@ -210,7 +226,7 @@ def _purge_tasks(
             "grace period)"
         )
 
-    results = procs.run_together(commands, timeout_s=PURGE_DEADLINE_S, on_slow=report_slow)
+    results = procs.run_parallel(commands, timeout_s=PURGE_DEADLINE_S, on_slow=report_slow)
     for node, result in zip(nodes_with_tasks, results, strict=True):
         if result.returncode == -signal.SIGKILL:
             raise OperationError(
@@ -219,39 +235,53 @@ def _purge_tasks(
                 ErrorKind.TIMED_OUT,
             )
         if result.returncode:
-            detail = procs.last_word(result)
+            detail = procs.last_error_line(result)
             raise OperationError(
                 f"failed to stop tasks on {node.name}: {detail}; run 'skep down' again"
             )
 
 
-def _containers(of: home.Home, cluster: core.LocalCluster, node: core.LocalNode) -> tuple[str, ...]:
+def _container_args(
+    cluster_home: home.Home, cluster: core.LocalCluster, node: core.LocalNode
+) -> tuple[str, ...]:
     if not cluster.docker:
         return ()
-    return ("--docker", cluster.docker, "--containers", str(of.node(node) / "containers"))
+    return (
+        "--docker",
+        cluster.docker,
+        "--containers",
+        str(cluster_home.node_dir(node) / "containers"),
+    )
 
 
 def clean_nodes(
-    of: home.Home, cluster: core.LocalCluster, nodes: Iterable[core.LocalNode], *flags: str
+    cluster_home: home.Home,
+    cluster: core.LocalCluster,
+    nodes: Iterable[core.LocalNode],
+    *flags: str,
 ) -> list[tuple[core.LocalNode, subprocess.CompletedProcess[str]]]:
     """Run `netproxy --clean` on the nodes in parallel to remove DNS servers and kernel state."""
     netproxies = {p.node: p for p in core.processes(cluster) if p.kind is core.Kind.NETPROXY}
-    existing = [node for node in nodes if of.node(node).is_dir()]
+    existing = [node for node in nodes if cluster_home.node_dir(node).is_dir()]
     commands = [
         (
             # Task namespaces can remain after the node's namespace is gone.
-            *(namespaces.entering(cluster, node) if namespaces.is_there(cluster, node) else ()),
+            *(
+                namespaces.command_prefix(cluster, node)
+                if namespaces.can_enter(cluster, node)
+                else ()
+            ),
             sys.executable,
-            *of.arguments(cluster, netproxies[node]),
+            *cluster_home.arguments(cluster, netproxies[node]),
             "--clean",
             *flags,
         )
         for node in existing
     ]
-    results = procs.run_together(commands, timeout_s=PURGE_DEADLINE_S)
+    results = procs.run_parallel(commands, timeout_s=PURGE_DEADLINE_S)
     return list(zip(existing, results, strict=True))
 
 
-def reason(done: subprocess.CompletedProcess[str]) -> str:
+def netproxy_error(result: subprocess.CompletedProcess[str]) -> str:
     """Return the error message of a failed netproxy."""
-    return procs.last_word(done).removeprefix("netproxy: ")
+    return procs.last_error_line(result).removeprefix("netproxy: ")

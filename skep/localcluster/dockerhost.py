@@ -13,15 +13,15 @@ from typing import Any
 from skep.errors import ErrorKind, OperationError
 from skep.worker.engine.docker.core.capabilities import is_podman
 from skep.worker.engine.docker.core.daemonfile import RUNTIME
-from skep.worker.engine.docker.core.description import why_unfit
+from skep.worker.engine.docker.core.description import find_unsupported_reason
 
 DEFAULT = "unix:///var/run/docker.sock"
 PODMAN = "unix:///run/podman/podman.sock"
-LOOK_DEADLINE_S = 10.0
+REQUEST_TIMEOUT_S = 10.0
 _UNIX = "unix://"
 
 
-def chosen(host: str | None) -> str:
+def select_host(host: str | None) -> str:
     """Return the engine's address.
 
     The order of precedence is `host`, $DOCKER_HOST, Docker's socket, and Podman's socket.
@@ -29,7 +29,7 @@ def chosen(host: str | None) -> str:
     Raises:
         OperationError: The address is not a Unix socket.
     """
-    address = host or os.environ.get("DOCKER_HOST") or _present()
+    address = host or os.environ.get("DOCKER_HOST") or _default_host()
     if not address.startswith(_UNIX):
         raise OperationError(
             f"--docker-host {address}: a local cluster requires an engine on this machine; "
@@ -39,20 +39,22 @@ def chosen(host: str | None) -> str:
     return address
 
 
-def _present() -> str:
+def _default_host() -> str:
     sockets = (Path(host.removeprefix(_UNIX)) for host in (DEFAULT, PODMAN))
     has_docker, has_podman = (path.exists() for path in sockets)
     return PODMAN if has_podman and not has_docker else DEFAULT
 
 
-def look(host: str, warn: Callable[[str], None], *, is_kernel: bool) -> None:
+def check_engine(host: str, warn: Callable[[str], None], *, is_kernel: bool) -> None:
     """Check that the engine responds, and warn about missing features.
 
     Raises:
         OperationError: The engine is unreachable or unsupported.
     """
     try:
-        info, version = (_ask(host.removeprefix(_UNIX), path) for path in ("/info", "/version"))
+        info, version = (
+            _get_json(host.removeprefix(_UNIX), path) for path in ("/info", "/version")
+        )
     except (OSError, ValueError, http.client.HTTPException) as error:
         reason = getattr(error, "strerror", None) or error
         raise OperationError(
@@ -60,7 +62,7 @@ def look(host: str, warn: Callable[[str], None], *, is_kernel: bool) -> None:
             "podman.socket, specify another engine with --docker-host, or omit '--engine docker'",
             ErrorKind.UNREACHABLE,
         ) from None
-    if problem := why_unfit(info):
+    if problem := find_unsupported_reason(info):
         raise OperationError(f"cannot use the engine at {host}: {problem}", ErrorKind.REFUSED)
     if not is_kernel:
         warn(
@@ -94,8 +96,8 @@ class _UnixConnection(http.client.HTTPConnection):
         self.sock.connect(self._path)
 
 
-def _ask(socket_path: str, path: str) -> dict[str, Any]:
-    connection = _UnixConnection(socket_path, LOOK_DEADLINE_S)
+def _get_json(socket_path: str, path: str) -> dict[str, Any]:
+    connection = _UnixConnection(socket_path, REQUEST_TIMEOUT_S)
     try:
         connection.request("GET", path)
         response = connection.getresponse()

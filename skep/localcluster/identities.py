@@ -14,35 +14,43 @@ from skep.domain.identity import Identity, Role
 from skep.domain.rows.authority import Authority
 from skep.identity import authority, certificates
 from skep.identity.adapters.credentials import write_identity
-from skep.manager.adapters.authority import read_founding_authority, write_founding_authority
+from skep.manager.adapters.authority import read_bootstrap_ca, write_bootstrap_ca
 from skep.runtime.env import Ids
 
 ADMIN = "admin"
 
 
-def prepare(of: home.Home, cluster: core.LocalCluster, ids: Ids) -> None:
+def prepare(cluster_home: home.Home, cluster: core.LocalCluster, ids: Ids) -> None:
     """Issue any missing node and admin identities, creating the CA if needed."""
-    missing = [node for node in cluster.nodes if not (of.node(node) / "identity/cert.pem").exists()]
-    if not missing and (of.identity / "cert.pem").exists():
+    missing = [
+        node
+        for node in cluster.nodes
+        if not (cluster_home.node_dir(node) / "identity/cert.pem").exists()
+    ]
+    if not missing and (cluster_home.identity / "cert.pem").exists():
         return
     cluster_id = ClusterId(cluster.cluster_id)
-    of.identity.mkdir(mode=0o700, parents=True, exist_ok=True)
-    issuer = read_founding_authority(of.identity)
+    cluster_home.identity.mkdir(mode=0o700, parents=True, exist_ok=True)
+    issuer = read_bootstrap_ca(cluster_home.identity)
     is_new = issuer is None
     if issuer is None:
-        issuer = authority.found(cluster_id, time.time_ns(), ids)
-        write_founding_authority(of.identity, issuer)
+        issuer = authority.create_authority(cluster_id, time.time_ns(), ids)
+        write_bootstrap_ca(cluster_home.identity, issuer)
     for node in missing:
         role = Role.MANAGER if node.role is core.Role.MANAGER else Role.WORKER
-        identity_dir = of.node(node) / "identity"
+        identity_dir = cluster_home.node_dir(node) / "identity"
         _issue(identity_dir, issuer, Identity(cluster_id=cluster_id, role=role, name=node.node_id))
         if is_new and role is Role.MANAGER:
-            write_founding_authority(identity_dir, issuer)
-    if not (of.identity / "cert.pem").exists():
-        _issue(of.identity, issuer, Identity(cluster_id=cluster_id, role=Role.ADMIN, name=ADMIN))
+            write_bootstrap_ca(identity_dir, issuer)
+    if not (cluster_home.identity / "cert.pem").exists():
+        _issue(
+            cluster_home.identity,
+            issuer,
+            Identity(cluster_id=cluster_id, role=Role.ADMIN, name=ADMIN),
+        )
 
 
-def _issue(folder: Path, issuer: Authority, identity: Identity) -> None:
+def _issue(directory: Path, issuer: Authority, identity: Identity) -> None:
     key = certificates.new_key()
     issued = authority.issue(issuer, certificates.public_key(key), identity, time.time_ns())
-    write_identity(folder, issued, key)
+    write_identity(directory, issued, key)

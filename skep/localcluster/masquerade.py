@@ -15,20 +15,20 @@ from pathlib import Path
 from skep.errors import Rejected, Retryable
 from skep.netproxy.kernel.nft.adapters.nft import Nft
 
-FORWARDS = Path("/proc/sys/net/ipv4/ip_forward")
-_DOCKERS_CHAIN = "DOCKER-USER"
+IP_FORWARD = Path("/proc/sys/net/ipv4/ip_forward")
+_DOCKER_USER_CHAIN = "DOCKER-USER"
 
 
-def begin(interface: str, subnet: str, warn: Callable[[str], None]) -> None:
+def enable(interface: str, subnet: str, warn: Callable[[str], None]) -> None:
     """Enable forwarding and masquerading for a subnet. This is idempotent.
 
     Failures are only warnings, because the cluster is still useful without outbound access.
     """
     try:
-        _translate(interface, subnet)
-        if FORWARDS.read_text().strip() == "0":
-            FORWARDS.write_text("1")
-        for rule in _passing(interface):
+        _add_nat_table(interface, subnet)
+        if IP_FORWARD.read_text().strip() == "0":
+            IP_FORWARD.write_text("1")
+        for rule in _accept_rules(interface):
             if not _iptables("--check", rule):
                 _iptables("--insert", rule)
         problems = [
@@ -42,18 +42,18 @@ def begin(interface: str, subnet: str, warn: Callable[[str], None]) -> None:
         warn(f"tasks cannot connect to other machines: {problem}")
 
 
-def end(interface: str) -> None:
+def disable(interface: str) -> None:
     """Remove the masquerading and firewall rules. This is idempotent.
 
     IP forwarding stays enabled, because other software may depend on it.
     """
     with contextlib.suppress(Rejected, Retryable):
         Nft().delete(interface)
-    for rule in _passing(interface):
+    for rule in _accept_rules(interface):
         _iptables("--delete", rule)
 
 
-def _translate(interface: str, subnet: str) -> None:
+def _add_nat_table(interface: str, subnet: str) -> None:
     rule = f'ip saddr {subnet} oifname != "{interface}" masquerade'
     Nft().run(
         f"table ip {interface}\n"
@@ -64,7 +64,7 @@ def _translate(interface: str, subnet: str) -> None:
     )
 
 
-def _passing(interface: str) -> tuple[tuple[str, ...], ...]:
+def _accept_rules(interface: str) -> tuple[tuple[str, ...], ...]:
     replies = ("--match", "conntrack", "--ctstate", "RELATED,ESTABLISHED")
     return (
         ("--in-interface", interface, "--jump", "ACCEPT"),
@@ -77,5 +77,5 @@ def _iptables(action: str, rule: tuple[str, ...]) -> bool:
     program = shutil.which("iptables")
     if program is None:
         return False
-    command = (program, "--wait", action, _DOCKERS_CHAIN, *rule)
+    command = (program, "--wait", action, _DOCKER_USER_CHAIN, *rule)
     return subprocess.run(command, capture_output=True, check=False).returncode == 0

@@ -20,14 +20,14 @@ from pathlib import Path
 from skep.discovery.local import core, procs
 from skep.errors import ErrorKind, OperationError
 
-NAMED = Path("/run/netns")
+NETNS_DIR = Path("/run/netns")
 # The last octet of the host's address on the bridge, higher than any node's.
-OWN_NUMBER = 254
+HOST_NUMBER = 254
 # Interface names in the underlay. They cannot clash with node ports, which contain a dash.
 BRIDGE, MACHINE_PORT = "bridge", "machine"
 
 
-def make(cluster: core.LocalCluster, warn: Callable[[str], None]) -> None:
+def create(cluster: core.LocalCluster, warn: Callable[[str], None]) -> None:
     """Create any missing namespaces and links. The relay data plane needs none.
 
     Raises:
@@ -41,15 +41,15 @@ def make(cluster: core.LocalCluster, warn: Callable[[str], None]) -> None:
             "--plane",
             ErrorKind.REFUSED,
         )
-    if not (NAMED / _underlay(cluster)).exists():
+    if not (NETNS_DIR / _underlay(cluster)).exists():
         _make_underlay(cluster)
-    if not _is_link(_cable(cluster.block)):
+    if not _link_exists(_host_interface(cluster.block)):
         _connect_machine(cluster)
     from skep.localcluster import masquerade
 
-    masquerade.begin(_cable(cluster.block), f"172.30.{cluster.block}.0/24", warn)
+    masquerade.enable(_host_interface(cluster.block), f"172.30.{cluster.block}.0/24", warn)
     for node in cluster.nodes:
-        if not (NAMED / cluster.namespace(node)).exists():
+        if not (NETNS_DIR / cluster.namespace(node)).exists():
             _make_node(cluster, node)
 
 
@@ -61,19 +61,19 @@ def remove(cluster: core.LocalCluster) -> None:
 
 def remove_block(block: int) -> None:
     """Remove the namespaces and host interface of the cluster that uses this block."""
-    if _is_link(_cable(block)):
+    if _link_exists(_host_interface(block)):
         from skep.localcluster import masquerade
 
-        masquerade.end(_cable(block))
-        _run("link", "delete", _cable(block))
-    for path in NAMED.glob(f"skep-{block}-*"):
+        masquerade.disable(_host_interface(block))
+        _run("link", "delete", _host_interface(block))
+    for path in NETNS_DIR.glob(f"skep-{block}-*"):
         _run("netns", "delete", path.name)
 
 
 def blocks_of(pids: Iterable[int]) -> set[int]:
     """Return the blocks of the clusters that these processes run in."""
     inodes = {_inode(procs.PROC / str(pid) / "ns/net") for pid in pids} - {None}
-    namespace_paths = (path for path in NAMED.glob("skep-*-*") if _inode(path) in inodes)
+    namespace_paths = (path for path in NETNS_DIR.glob("skep-*-*") if _inode(path) in inodes)
     return {int(path.name.split("-")[1]) for path in namespace_paths}
 
 
@@ -89,28 +89,28 @@ def remove_node(cluster: core.LocalCluster, node: core.LocalNode) -> None:
     if cluster.plane is not core.Plane.KERNEL:
         return
     # Deleting the namespace would also remove the link, but only after a delay.
-    if _is_link(_port(cluster, node), _underlay(cluster)):
+    if _link_exists(_port(cluster, node), _underlay(cluster)):
         _run("-n", _underlay(cluster), "link", "delete", _port(cluster, node))
-    if (NAMED / cluster.namespace(node)).exists():
+    if (NETNS_DIR / cluster.namespace(node)).exists():
         _run("netns", "delete", cluster.namespace(node))
 
 
 def is_taken(block: int) -> bool:
     """Return whether any cluster on this machine has namespaces or links for this block."""
-    return any(NAMED.glob(f"skep-{block}-*")) or _is_link(_cable(block))
+    return any(NETNS_DIR.glob(f"skep-{block}-*")) or _link_exists(_host_interface(block))
 
 
-def is_there(cluster: core.LocalCluster, node: core.LocalNode) -> bool:
+def can_enter(cluster: core.LocalCluster, node: core.LocalNode) -> bool:
     """Return whether commands can run on this node, which may require its namespace."""
-    path = NAMED / cluster.namespace(node)
+    path = NETNS_DIR / cluster.namespace(node)
     return cluster.plane is not core.Plane.KERNEL or path.exists()
 
 
-def entering(cluster: core.LocalCluster, node: core.LocalNode) -> tuple[str, ...]:
+def command_prefix(cluster: core.LocalCluster, node: core.LocalNode) -> tuple[str, ...]:
     """Return the prefix that runs a command in the node's network namespace."""
     if cluster.plane is not core.Plane.KERNEL:
         return ()
-    return (_tool("nsenter"), f"--net={NAMED / cluster.namespace(node)}", "--")
+    return (_find_tool("nsenter"), f"--net={NETNS_DIR / cluster.namespace(node)}", "--")
 
 
 def _underlay(cluster: core.LocalCluster) -> str:
@@ -118,42 +118,42 @@ def _underlay(cluster: core.LocalCluster) -> str:
     return f"skep-{cluster.block}-underlay"
 
 
-def _cable(block: int) -> str:
+def _host_interface(block: int) -> str:
     """Return the name of the host's interface on the bridge."""
     return f"skep{block}"
 
 
 def _port(cluster: core.LocalCluster, node: core.LocalNode) -> str:
-    return f"{_cable(cluster.block)}-{node.name}"
+    return f"{_host_interface(cluster.block)}-{node.name}"
 
 
-def _is_link(name: str, namespace: str = "") -> bool:
+def _link_exists(name: str, namespace: str = "") -> bool:
     if not namespace:
         # Unlike /sys, this reflects the current network namespace.
         return any(name == interface for _, interface in socket.if_nameindex())
-    command = (_tool("ip"), "-n", namespace, "link", "show", name)
+    command = (_find_tool("ip"), "-n", namespace, "link", "show", name)
     return subprocess.run(command, capture_output=True, check=False).returncode == 0
 
 
 def _make_underlay(cluster: core.LocalCluster) -> None:
-    underlay, host_interface = _underlay(cluster), _cable(cluster.block)
+    underlay, host_interface = _underlay(cluster), _host_interface(cluster.block)
     _run("netns", "add", underlay)
     _batch(f"link add {BRIDGE} type bridge\nlink set {BRIDGE} up\n", underlay)
-    if not _is_link(host_interface):
+    if not _link_exists(host_interface):
         return
     # An earlier release started this cluster, with the bridge in the host's namespace.
     _run("link", "delete", host_interface)
     for port in (_port(cluster, node) for node in cluster.nodes):
-        if _is_link(port):
+        if _link_exists(port):
             _run("link", "set", port, "netns", underlay)
             _run("-n", underlay, "link", "set", port, "master", BRIDGE, "up")
 
 
 def _connect_machine(cluster: core.LocalCluster) -> None:
-    underlay, host_interface = _underlay(cluster), _cable(cluster.block)
+    underlay, host_interface = _underlay(cluster), _host_interface(cluster.block)
     _batch(
         f"link add {host_interface} type veth peer name {MACHINE_PORT} netns {underlay}\n"
-        f"addr add 172.30.{cluster.block}.{OWN_NUMBER}/24 dev {host_interface}\n"
+        f"addr add 172.30.{cluster.block}.{HOST_NUMBER}/24 dev {host_interface}\n"
         f"link set {host_interface} up\n"
     )
     _run("-n", underlay, "link", "set", MACHINE_PORT, "master", BRIDGE, "up")
@@ -170,7 +170,7 @@ def _make_node(cluster: core.LocalCluster, node: core.LocalNode) -> None:
     _batch(
         f"link set lo up\nlink set eth0 address {_mac(cluster.host(node))} up\n"
         f"addr add {cluster.host(node)}/24 dev eth0\n"
-        f"route add default via 172.30.{cluster.block}.{OWN_NUMBER}\n",
+        f"route add default via 172.30.{cluster.block}.{HOST_NUMBER}\n",
         namespace,
     )
 
@@ -191,13 +191,13 @@ def _batch(lines: str, namespace: str = "") -> None:
 
 def _run(*arguments: str, text: str = "") -> None:
     result = subprocess.run(
-        (_tool("ip"), *arguments), input=text, capture_output=True, text=True, check=False
+        (_find_tool("ip"), *arguments), input=text, capture_output=True, text=True, check=False
     )
     if result.returncode:
         raise OperationError(f"ip {' '.join(arguments)}: {result.stderr.strip()}")
 
 
-def _tool(name: str) -> str:
+def _find_tool(name: str) -> str:
     path = shutil.which(name)
     if path is None:
         package = {"ip": "iproute2", "nsenter": "util-linux"}[name]

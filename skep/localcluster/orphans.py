@@ -12,7 +12,7 @@ from skep.localcluster import namespaces
 ROUNDS = 3
 
 
-def end(folder: Path, grace_s: float) -> int:
+def terminate(directory: Path, grace_s: float) -> int:
     """Stop a deleted cluster's processes and tasks, and remove its namespaces.
 
     Processes are killed if they are still running after `grace_s`. Returns the number of processes
@@ -20,21 +20,21 @@ def end(folder: Path, grace_s: float) -> int:
     """
     count, blocks = 0, set[int]()
     for _ in range(ROUNDS):
-        running = _running(folder)
+        running = _find_processes(directory)
         count += len(running)
         blocks |= namespaces.blocks_of(process.pid for process in running)
-        procs.end(running, grace_s)
+        procs.terminate(running, grace_s)
     for block in blocks:
         namespaces.remove_block(block)
     return count
 
 
-def _running(folder: Path) -> list[procs.Found]:
+def _find_processes(directory: Path) -> list[procs.ProcessInfo]:
     """Return the processes with a node's file on their command line, and their descendants.
 
     Only session leaders match, which excludes an editor that has such a file open.
     """
-    prefix = f"{folder}/nodes/"
+    prefix = f"{directory}/nodes/"
     pids = [
         pid
         for pid, arguments in procs.command_lines()

@@ -13,12 +13,12 @@ from random import SystemRandom
 from skep.errors import ErrorKind, OperationError, Rejected
 from skep.manager.raft.offline import bootstrap
 from skep.manager.store.core.command import Database
-from skep.manager.store.core.snapshot import pieces
+from skep.manager.store.core.snapshot import snapshot_chunks
 from skep.runtime.disk import RealDisk
 
 
 @contextmanager
-def manager_disk(folder: Path) -> Iterator[RealDisk]:
+def manager_disk(directory: Path) -> Iterator[RealDisk]:
     """Open a stopped manager's disk as the user that owns the directory.
 
     Root switches to that user for the duration, and other users are rejected. Otherwise the manager
@@ -28,8 +28,8 @@ def manager_disk(folder: Path) -> Iterator[RealDisk]:
         Rejected, OSError: The disk cannot be opened, for example because the manager is running or
             the directory belongs to another user.
     """
-    with _as_owner(folder):
-        disk = RealDisk(folder)
+    with _as_owner(directory):
+        disk = RealDisk(directory)
         try:
             yield disk
         finally:
@@ -37,8 +37,8 @@ def manager_disk(folder: Path) -> Iterator[RealDisk]:
 
 
 @contextmanager
-def _as_owner(folder: Path) -> Iterator[None]:
-    if not folder.exists() or (status := folder.stat()).st_uid == os.geteuid():
+def _as_owner(directory: Path) -> Iterator[None]:
+    if not directory.exists() or (status := directory.stat()).st_uid == os.geteuid():
         yield
         return
     if os.geteuid() != 0:
@@ -47,7 +47,7 @@ def _as_owner(folder: Path) -> Iterator[None]:
         except KeyError:
             owner = f"#{status.st_uid}"
         raise Rejected(
-            f"{folder} is owned by another user; run this command as that user: sudo -u {owner}"
+            f"{directory} is owned by another user; run this command as that user: sudo -u {owner}"
         )
     group = os.getegid()
     os.setegid(status.st_gid)
@@ -59,10 +59,12 @@ def _as_owner(folder: Path) -> Iterator[None]:
         os.setegid(group)
 
 
-def plant_database(folder: Path, database: Database) -> None:
+def write_initial_database(directory: Path, database: Database) -> None:
     """Write the database that a new manager starts from. Raise OperationError on failure."""
     try:
-        with manager_disk(folder) as disk:
-            asyncio.run(bootstrap(disk, SystemRandom(), database.version, pieces(database)))
+        with manager_disk(directory) as disk:
+            asyncio.run(
+                bootstrap(disk, SystemRandom(), database.version, snapshot_chunks(database))
+            )
     except (OSError, Rejected) as error:
         raise OperationError(f"nothing was restored: {error}", ErrorKind.REFUSED) from None

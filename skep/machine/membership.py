@@ -14,10 +14,10 @@ from typing import Any, NamedTuple
 from skep.client.adapters.join import call, join
 from skep.client.errors import ClientError
 from skep.discovery import layout
-from skep.discovery.layout import AGENT, MANAGER, NETPROXY, Addresses, Layout, NodePlace
+from skep.discovery.layout import AGENT, MANAGER, NETPROXY, Addresses, Layout, NodeSettings
 from skep.domain.base import ClusterId, NodeId, replace
 from skep.domain.identity import Identity, Role
-from skep.domain.messages.attach import router_folder
+from skep.domain.messages.attach import router_directory
 from skep.domain.messages.joining import (
     REMOVED,
     GetOwnNodeRequest,
@@ -31,25 +31,30 @@ from skep.domain.rows.nodes import Availability, Node, NodeDescription, NodeRole
 from skep.domain.spec.service import DOCKER, PROCESS
 from skep.errors import CallError, Code, ErrorKind, OperationError, Rejected, Retryable
 from skep.identity import authority, certificates
-from skep.identity.adapters.credentials import Credentials, read_note, replace_file, write_identity
-from skep.machine.managerdisk import plant_database
-from skep.manager.adapters.authority import write_founding_authority
+from skep.identity.adapters.credentials import (
+    Credentials,
+    read_identity_metadata,
+    replace_file,
+    write_identity,
+)
+from skep.machine.managerdisk import write_initial_database
+from skep.manager.adapters.authority import write_bootstrap_ca
 from skep.manager.identity.core.joining import node_id_of, raft_id_of
 from skep.manager.resources.core.losses import restore_database
 from skep.manager.store.core.command import Database
 from skep.nodesetup import host
-from skep.nodesetup.manager import drop_manager, write_manager
+from skep.nodesetup.manager import remove_manager, write_manager
 from skep.runtime.env import RandomIds
 from skep.worker.adapters.fingerprint import read_claim
 from skep.worker.storage.adapters.gluster import MOUNTS, Gluster
 
 # Daemons start in about a second, but can take longer on a busy machine.
 START_DEADLINE_S = 60.0
-LOOK_PERIOD_S = 0.1
+POLL_INTERVAL_S = 0.1
 PURGE_DEADLINE_S = 120.0
 
 
-class Founding(NamedTuple):
+class BootstrapConfig(NamedTuple):
     """The settings of a new cluster. See `Cluster` and `Authority`."""
 
     address_pools: tuple[str, ...] = ()
@@ -62,7 +67,7 @@ class Founding(NamedTuple):
 # -------------------------------------------------------------------------------- initialization
 
 
-def found(of: Layout, name: str, addresses: Addresses, founding: Founding) -> None:
+def init_cluster(paths: Layout, name: str, addresses: Addresses, config: BootstrapConfig) -> None:
     """Write the configuration for a new single-node cluster, without starting anything.
 
     manager.json is written last.
@@ -70,28 +75,28 @@ def found(of: Layout, name: str, addresses: Addresses, founding: Founding) -> No
     Raises:
         OperationError: The machine cannot isolate networks, or the backup cannot be restored.
     """
-    plane = _plane(of)
+    plane = _select_plane(paths)
     ids, wall_ns = RandomIds(random.SystemRandom()), time.time_ns()
     cluster_id = ClusterId(ids.new_id())
-    issuer = authority.found(cluster_id, wall_ns, ids)
-    if founding.certificate_life_s is not None:
-        issuer = replace(issuer, node_life_s=int(founding.certificate_life_s))
+    issuer = authority.create_authority(cluster_id, wall_ns, ids)
+    if config.certificate_life_s is not None:
+        issuer = replace(issuer, node_life_s=int(config.certificate_life_s))
     # An interrupted command may have left a restored database that no manager has used.
-    shutil.rmtree(of.manager_state / "raft", ignore_errors=True)
-    host.make_folders(of)
-    host.make_manager_folders(of)
+    shutil.rmtree(paths.manager_state / "raft", ignore_errors=True)
+    host.create_directories(paths)
+    host.create_manager_directories(paths)
     key, manager_key = certificates.new_key(), certificates.new_key()
     node_id = node_id_of(certificates.key_digest(certificates.public_key(key)))
     for directory, role, private_key in (
-        (of.agent_identity, Role.WORKER, key),
-        (of.manager_identity, Role.MANAGER, manager_key),
+        (paths.agent_identity, Role.WORKER, key),
+        (paths.manager_identity, Role.MANAGER, manager_key),
     ):
         identity = Identity(cluster_id=cluster_id, role=role, name=node_id)
         issued = authority.issue(issuer, certificates.public_key(private_key), identity, wall_ns)
         write_identity(directory, issued, private_key)
-    write_founding_authority(of.manager_identity, issuer)
-    docker = host.docker_address() if of.is_real else ""
-    settings = NodePlace(
+    write_bootstrap_ca(paths.manager_identity, issuer)
+    docker = host.docker_address() if paths.is_real else ""
+    settings = NodeSettings(
         name=name,
         node_id=node_id,
         cluster_id=cluster_id,
@@ -100,44 +105,44 @@ def found(of: Layout, name: str, addresses: Addresses, founding: Founding) -> No
         plane=plane,
         docker=docker,
     )
-    _write_worker(of, settings)
+    _write_worker(paths, settings)
     extra: dict[str, object] = {"default_engine": DOCKER if docker else PROCESS}
-    if founding.address_pools:
-        extra["address_pools"] = founding.address_pools
-    if founding.subnet_prefix is not None:
-        extra["subnet_prefix"] = founding.subnet_prefix
+    if config.address_pools:
+        extra["address_pools"] = config.address_pools
+    if config.subnet_prefix is not None:
+        extra["subnet_prefix"] = config.subnet_prefix
     raft_id = raft_id_of(certificates.key_digest(certificates.public_key(manager_key)))
     block = layout.block_of(addresses.advertised)
-    if founding.backup is not None:
-        _restore(of, settings, block, founding.backup, founding.availability)
-    write_manager(of, layout.manager_config(of, settings, raft_id, extra, block))
+    if config.backup is not None:
+        _restore(paths, settings, block, config.backup, config.availability)
+    write_manager(paths, layout.manager_config(paths, settings, raft_id, extra, block))
 
 
 def _restore(
-    of: Layout, place: NodePlace, block: int, old: Database, availability: Availability
+    paths: Layout, settings: NodeSettings, block: int, backup: Database, availability: Availability
 ) -> None:
     """Restore a backup as the manager's database, adding this node so that services can start."""
     now_ns = time.time_ns()
-    database = restore_database(old, ClusterId(place.cluster_id), block, now_ns)
-    previous = next((node for node in old.tables.all(Node) if node.name == place.name), None)
-    description = NodeDescription(hostname=place.name, address=place.addresses.advertised)
+    database = restore_database(backup, ClusterId(settings.cluster_id), block, now_ns)
+    previous = next((node for node in backup.tables.all(Node) if node.name == settings.name), None)
+    description = NodeDescription(hostname=settings.name, address=settings.addresses.advertised)
     database.tables.put(
         Node(
-            id=NodeId(place.node_id),
-            name=place.name,
+            id=NodeId(settings.node_id),
+            name=settings.name,
             role=NodeRole.WORKER,
             description=description,
             labels=previous.labels if previous else (),
             availability=availability,
-            created_ns=now_ns,
-            updated_ns=now_ns,
+            created_at_ns=now_ns,
+            updated_at_ns=now_ns,
         )
     )
-    with host.manager_files(of) as directory:
-        plant_database(directory, database)
+    with host.manager_files(paths) as directory:
+        write_initial_database(directory, database)
 
 
-def _plane(of: Layout) -> str:
+def _select_plane(paths: Layout) -> str:
     """Return the data plane for this node.
 
     The relay is only for nodes that share a machine, as in tests.
@@ -145,7 +150,7 @@ def _plane(of: Layout) -> str:
     Raises:
         OperationError: The machine cannot isolate networks.
     """
-    if not of.is_real:
+    if not paths.is_real:
         return "relay"
     if problem := host.plane_problem():
         raise OperationError(
@@ -159,24 +164,24 @@ def setup_docker() -> None:
     """Configure Docker to run Skep's containers."""
     from skep.worker.engine.docker.adapters import setup
 
-    setup.install(setup.FOLDER)
-    if setup.configure(setup.DAEMON_FILE, setup.FOLDER / setup.PROGRAM):
-        pid = setup.running_dockerd(setup.PID_FILE)
+    setup.install(setup.INSTALL_DIR)
+    if setup.configure(setup.DAEMON_FILE, setup.INSTALL_DIR / setup.PROGRAM):
+        pid = setup.find_dockerd_pid(setup.PID_FILE)
         if pid is not None:
             setup.reload_dockerd(pid)
 
 
-def _write_worker(of: Layout, place: NodePlace) -> None:
-    if place.docker:
+def _write_worker(paths: Layout, settings: NodeSettings) -> None:
+    if settings.docker:
         setup_docker()
-    host.write(of.file(NETPROXY), layout.netproxy_config(of, place))
-    host.write(of.file(AGENT), layout.agent_config(of, place))
+    host.write(paths.config_file(NETPROXY), layout.netproxy_config(paths, settings))
+    host.write(paths.config_file(AGENT), layout.agent_config(paths, settings))
 
 
 # -------------------------------------------------------------------------------------- joining
 
 
-class Invitation(NamedTuple):
+class JoinTarget(NamedTuple):
     """The arguments of `skep join`: the join token and a manager's host and port."""
 
     token: JoinToken
@@ -185,8 +190,8 @@ class Invitation(NamedTuple):
 
 
 def join_cluster(
-    of: Layout,
-    invitation: Invitation,
+    paths: Layout,
+    target: JoinTarget,
     name: str,
     addresses: Addresses,
     availability: Availability = Availability.ACTIVE,
@@ -202,9 +207,9 @@ def join_cluster(
         OperationError: The manager is unreachable, or the machine cannot isolate networks.
         CallError: The manager rejected the request.
     """
-    plane = _plane(of)
-    host.make_folders(of)
-    key_path = of.agent_identity / "key.pem"
+    plane = _select_plane(paths)
+    host.create_directories(paths)
+    key_path = paths.agent_identity / "key.pem"
     if not key_path.exists():
         replace_file(key_path, certificates.new_key())
     key = key_path.read_bytes()
@@ -215,40 +220,40 @@ def join_cluster(
         availability=availability,
     )
     try:
-        response = asyncio.run(join(invitation.token, invitation.host, invitation.port, request))
+        response = asyncio.run(join(target.token, target.host, target.port, request))
     except OSError as error:
         hint = "check that this is a manager's address and that its firewall allows this machine"
-        if invitation.port != layout.PORTS.control:
+        if target.port != layout.PORTS.control:
             hint = f"managers usually listen on port {layout.PORTS.control}"
         raise OperationError(
-            f"cannot connect to a manager at {invitation.host}:{invitation.port}: "
+            f"cannot connect to a manager at {target.host}:{target.port}: "
             f"{error.strerror or error}; {hint}",
             ErrorKind.UNREACHABLE,
         ) from None
-    write_identity(of.agent_identity, response.identity)
-    settings = NodePlace(
+    write_identity(paths.agent_identity, response.identity)
+    settings = NodeSettings(
         name=name,
         node_id=response.node_id,
         cluster_id=response.cluster_id,
         addresses=addresses,
         managers=response.managers,
         plane=plane,
-        docker=host.docker_address() if of.is_real else "",
+        docker=host.docker_address() if paths.is_real else "",
     )
-    _write_worker(of, settings)
+    _write_worker(paths, settings)
     return response.is_manager
 
 
 # -------------------------------------------------------------------------------------- waiting
 
 
-def own_node(of: Layout) -> Node:
+def get_own_node(paths: Layout) -> Node:
     """Fetch this node's record from the cluster. Raise CallError if the call fails."""
-    credentials, request = Credentials(of.agent_identity), GetOwnNodeRequest()
-    return asyncio.run(call(layout.managers(of), credentials, "GetOwnNode", request, Node))
+    credentials, request = Credentials(paths.agent_identity), GetOwnNodeRequest()
+    return asyncio.run(call(layout.managers(paths), credentials, "GetOwnNode", request, Node))
 
 
-def until_ready(of: Layout, *, is_manager: bool) -> Node:
+def wait_until_ready(paths: Layout, *, is_manager: bool) -> Node:
     """Wait until the node is ready for tasks and, if it is a manager, its manager is running.
 
     Raises:
@@ -258,7 +263,7 @@ def until_ready(of: Layout, *, is_manager: bool) -> Node:
     reason = ""
     while time.monotonic() < deadline:
         try:
-            node = own_node(of)
+            node = get_own_node(paths)
             if node.state is NodeState.READY and (node.control_address or not is_manager):
                 return node
             reason = f"its state is {node.state.value}"
@@ -266,7 +271,7 @@ def until_ready(of: Layout, *, is_manager: bool) -> Node:
             if error.code is not Code.UNAVAILABLE and error.code is not Code.PERMISSION_DENIED:
                 raise
             reason = error.message
-        time.sleep(LOOK_PERIOD_S)
+        time.sleep(POLL_INTERVAL_S)
     raise OperationError(
         f"this node is not ready after {START_DEADLINE_S:g} s: {reason}; see 'journalctl -u "
         f"{AGENT} -u {NETPROXY} -u {MANAGER}'",
@@ -277,19 +282,19 @@ def until_ready(of: Layout, *, is_manager: bool) -> Node:
 # -------------------------------------------------------------------------------------- leaving
 
 
-def check_leaving(of: Layout) -> None:
+def check_can_leave(paths: Layout) -> None:
     """Raise OperationError if leaving would lose volume data. This changes nothing."""
     try:
-        credentials = Credentials(of.agent_identity)
-        request = LeaveRequest(machine=_read_claim(of))
-        asyncio.run(call(layout.managers(of), credentials, "CheckLeave", request, LeaveResponse))
+        credentials = Credentials(paths.agent_identity)
+        request = LeaveRequest(machine=_read_claim(paths))
+        asyncio.run(call(layout.managers(paths), credentials, "CheckLeave", request, LeaveResponse))
     except (CallError, Rejected, OSError) as error:
         # Any other problem is reported by the later steps.
         if isinstance(error, CallError) and error.code is Code.FAILED_PRECONDITION:
             raise OperationError(error.message, ErrorKind.REFUSED) from None
 
 
-def leave(of: Layout, *, is_forced: bool) -> None:
+def leave(paths: Layout, *, force: bool) -> None:
     """Stop this node's tasks, leave the cluster, and delete all of Skep's data.
 
     It is safe to call this again after an interruption.
@@ -298,70 +303,72 @@ def leave(of: Layout, *, is_forced: bool) -> None:
         OperationError: Cleanup failed, or `force` is false and the cluster rejected the request or
             is unreachable.
     """
-    agent = layout.read(of.file(AGENT)) or _former_agent(of)
-    host.stop(of, AGENT)
+    agent = layout.read(paths.config_file(AGENT)) or _recover_agent_config(paths)
+    host.stop(paths, AGENT)
     if agent:
-        _end_tasks(of, agent)
+        _purge_tasks(paths, agent)
         try:
-            credentials = Credentials(of.agent_identity)
-            request = LeaveRequest(is_forced=is_forced, machine=_read_claim(of))
-            asyncio.run(call(layout.managers(of), credentials, "Leave", request, LeaveResponse))
+            credentials = Credentials(paths.agent_identity)
+            request = LeaveRequest(force=force, machine=_read_claim(paths))
+            asyncio.run(call(layout.managers(paths), credentials, "Leave", request, LeaveResponse))
         except (CallError, Rejected, OSError) as error:
             is_rejected = isinstance(error, CallError) and error.code is Code.FAILED_PRECONDITION
             # With force, even the last manager can leave, although it cannot be demoted first.
-            if is_rejected and not is_forced:
+            if is_rejected and not force:
                 raise OperationError(
                     f"{error}. This node's tasks have been stopped; to restart them, run: "
                     f"systemctl start {AGENT}",
                     ErrorKind.REFUSED,
                 ) from None
-            if not is_forced and not is_removed(error):
+            if not force and not is_removed(error):
                 raise OperationError(
                     "this node's tasks have been stopped, but the cluster is unreachable: "
                     f"{error}; try again, or use --force and then run this on a manager: skep "
                     f"node rm {agent['name']}",
                     ErrorKind.UNREACHABLE,
                 ) from None
-    _leave_storage(of, agent)
-    host.stop(of, NETPROXY)
-    if of.file(NETPROXY).exists():
-        _run_module("skep.netproxy.main", "--config", str(of.file(NETPROXY)), "--clean", "--force")
-    drop_manager(of)
-    for directory in (of.netproxy_state, of.agent_state, router_folder(of.attach)):
+    _leave_storage(paths, agent)
+    host.stop(paths, NETPROXY)
+    if paths.config_file(NETPROXY).exists():
+        _run_module(
+            "skep.netproxy.main", "--config", str(paths.config_file(NETPROXY)), "--clean", "--force"
+        )
+    remove_manager(paths)
+    for directory in (paths.netproxy_state, paths.agent_state, router_directory(paths.attach)):
         shutil.rmtree(directory, ignore_errors=True)
     for unit in (NETPROXY, AGENT):
-        of.file(unit).unlink(missing_ok=True)
+        paths.config_file(unit).unlink(missing_ok=True)
 
 
 def _read_claim(machine: Layout) -> MachineClaim | None:
     """Identify this machine, so that a copy of a node cannot remove the original."""
-    agent = layout.read(machine.file(AGENT))
+    agent = layout.read(machine.config_file(AGENT))
     return None if agent is None else read_claim(Path(agent["data_dir"]), agent["address"])
 
 
-def _former_agent(of: Layout) -> dict[str, Any]:
+def _recover_agent_config(paths: Layout) -> dict[str, Any]:
     """Reconstruct enough of a lost agent configuration to leave the cluster."""
-    if not of.has_tasks:
+    if not paths.has_tasks:
         return {}
     try:
-        identity = read_note(of.agent_identity).identity
+        identity = read_identity_metadata(paths.agent_identity).identity
     except Rejected:
         return {}
-    docker = host.docker_address() if of.is_real else ""
+    docker = host.docker_address() if paths.is_real else ""
     no_addresses = Addresses("", "", "")
-    settings = NodePlace(
+    settings = NodeSettings(
         identity.name, identity.name, identity.cluster_id, no_addresses, (), "relay", docker
     )
-    return layout.agent_config(of, settings)
+    return layout.agent_config(paths, settings)
 
 
-def _leave_storage(of: Layout, agent: dict[str, str]) -> None:
+def _leave_storage(paths: Layout, agent: dict[str, str]) -> None:
     """Remove this node from the cluster's storage. Raise OperationError on failure."""
-    if (of.agent_state / "storage").exists():
+    if (paths.agent_state / "storage").exists():
         node_id = NodeId(agent["node_id"])
-        directory = of.agent_state / "storage"
+        directory = paths.agent_state / "storage"
         try:
-            Gluster(node_id, directory, MOUNTS / node_id, of.agent_identity).leave()
+            Gluster(node_id, directory, MOUNTS / node_id, paths.agent_identity).leave()
         except Retryable as error:
             raise OperationError(f"failed to shut down storage on this node: {error}") from None
 
@@ -371,10 +378,10 @@ def is_removed(error: Exception) -> bool:
     return isinstance(error, (CallError, ClientError)) and REMOVED in error.details
 
 
-def _end_tasks(of: Layout, agent: dict[str, str]) -> None:
-    if not (of.agent_state / "tasks").is_dir():
+def _purge_tasks(paths: Layout, agent: dict[str, str]) -> None:
+    if not (paths.agent_state / "tasks").is_dir():
         return
-    containers = of.agent_state / "containers"
+    containers = paths.agent_state / "containers"
     docker = ("--docker", agent["docker"], "--containers", str(containers))
     _run_module(
         "skep.worker.purge",

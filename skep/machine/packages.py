@@ -27,9 +27,9 @@ class PackageFile(NamedTuple):
 def read_package(path: Path) -> PackageFile:
     """Read a package file. Raise OperationError if it is not a Skep package."""
     data = path.read_bytes()
-    control = _control(data)
+    control = _extract_control(data)
     if control is None:
-        control = _asked(path)
+        control = _control_from_dpkg(path)
     fields = dict(re.findall(r"^(\w+): (.*)$", control, re.MULTILINE))
     if fields.get("Package") != "skep":
         raise OperationError(
@@ -38,7 +38,7 @@ def read_package(path: Path) -> PackageFile:
     return PackageFile(fields["Version"], fields["Architecture"], data)
 
 
-def _asked(path: Path) -> str:
+def _control_from_dpkg(path: Path) -> str:
     """Read a package's control file using dpkg-deb. Raise OperationError on failure."""
     dpkg = shutil.which("dpkg-deb")
     if dpkg is None:
@@ -55,7 +55,7 @@ def _asked(path: Path) -> str:
     return result.stdout
 
 
-def _control(data: bytes) -> str | None:
+def _extract_control(data: bytes) -> str | None:
     """Extract the control file from a package, as described in deb(5).
 
     Returns "" if there is no control file, and None if its compression is not supported.

@@ -17,14 +17,14 @@ from pathlib import Path
 from skep.domain.rows.objects import DEFAULT_ADDRESS_POOLS
 
 # Private ranges. Docker's bridge networks start at 172.17.0.0.
-_OTHER_POOLS = ("172.20.0.0/14", "192.168.0.0/16")
+_FALLBACK_POOLS = ("172.20.0.0/14", "192.168.0.0/16")
 _ROUTES = Path("/proc/net/route")
 # The second file lists the upstream servers behind 127.0.0.53 in the first.
 _RESOLVERS = (Path("/etc/resolv.conf"), Path("/run/systemd/resolve/resolv.conf"))
 # The name prefix of Skep's devices, which an earlier cluster may have left behind.
-_OWN_PREFIX = "skep"
+_DEVICE_PREFIX = "skep"
 ROUTE_DEADLINE_S = 3.0
-PERIOD_S = 0.05
+POLL_INTERVAL_S = 0.05
 
 
 def used_networks() -> list[IPv4Network]:
@@ -33,19 +33,19 @@ def used_networks() -> list[IPv4Network]:
     for path in _RESOLVERS:
         with contextlib.suppress(OSError):
             texts.append(path.read_text())
-    return [*routed(_ROUTES.read_text()), *name_servers("\n".join(texts))]
+    return [*parse_routes(_ROUTES.read_text()), *name_servers("\n".join(texts))]
 
 
-def overlaps() -> list[tuple[IPv4Network, IPv4Network]]:
+def find_overlaps() -> list[tuple[IPv4Network, IPv4Network]]:
     """Return each cluster range that overlaps a host network, paired with that network.
 
     Waits briefly for the cluster's routes, which appear soon after the node is ready.
     """
     deadline = time.monotonic() + ROUTE_DEADLINE_S
-    while not (ranges := list(routed(_ROUTES.read_text(), of_cluster=True))):
+    while not (ranges := list(parse_routes(_ROUTES.read_text(), cluster_routes=True))):
         if time.monotonic() > deadline:
             return []
-        time.sleep(PERIOD_S)
+        time.sleep(POLL_INTERVAL_S)
     used = used_networks()
     return [
         (cluster_range, host_range)
@@ -55,7 +55,7 @@ def overlaps() -> list[tuple[IPv4Network, IPv4Network]]:
     ]
 
 
-def routed(table: str, *, of_cluster: bool = False) -> Iterator[IPv4Network]:
+def parse_routes(table: str, *, cluster_routes: bool = False) -> Iterator[IPv4Network]:
     """Yield the destinations in a /proc/net/route table, except the default route.
 
     If `cluster_routes` is true, only routes through Skep's devices are included. Otherwise, all
@@ -63,9 +63,9 @@ def routed(table: str, *, of_cluster: bool = False) -> Iterator[IPv4Network]:
     """
     for line in table.splitlines()[1:]:
         device, target, gateway, *_, mask = line.split()[:8]
-        if int(mask, 16) and device.startswith(_OWN_PREFIX) == of_cluster:
+        if int(mask, 16) and device.startswith(_DEVICE_PREFIX) == cluster_routes:
             yield IPv4Network((_address(target), _address(mask)))
-        if int(gateway, 16) and not of_cluster:
+        if int(gateway, 16) and not cluster_routes:
             yield IPv4Network(_address(gateway))
 
 
@@ -89,7 +89,7 @@ def free_pools(used: Iterable[IPv4Network], subnet_prefix: int) -> tuple[str, ..
     An empty result selects the default pools, either because they are free or because no pool is.
     """
     taken = list(used)
-    for pools in (DEFAULT_ADDRESS_POOLS, *((pool,) for pool in _OTHER_POOLS)):
+    for pools in (DEFAULT_ADDRESS_POOLS, *((pool,) for pool in _FALLBACK_POOLS)):
         ranges = [IPv4Network(pool) for pool in pools]
         if any(candidate.prefixlen > subnet_prefix for candidate in ranges):
             continue

@@ -27,9 +27,9 @@ UNITS = (MANAGER, NETPROXY, AGENT)
 _SIOCGIFADDR = 0x8915
 
 
-def require_root(of: Layout, command: str) -> None:
+def require_root(paths: Layout, command: str) -> None:
     """Raise OperationError unless the process has permission to change this machine."""
-    if of.is_real and os.geteuid() != 0:
+    if paths.is_real and os.geteuid() != 0:
         raise OperationError(
             f"'skep {command}' requires root because it configures this machine; use sudo",
             ErrorKind.INVALID,
@@ -37,10 +37,10 @@ def require_root(of: Layout, command: str) -> None:
 
 
 @contextlib.contextmanager
-def locked(of: Layout) -> Iterator[None]:
+def locked(paths: Layout) -> Iterator[None]:
     """Hold a lock that keeps other commands and the agent from changing this node's setup."""
-    of.config.mkdir(parents=True, exist_ok=True, mode=0o755)
-    with open(of.config / ".lock", "w") as file:
+    paths.config.mkdir(parents=True, exist_ok=True, mode=0o755)
+    with open(paths.config / ".lock", "w") as file:
         # Any process that can open the file, such as a task, could hold the lock indefinitely.
         os.fchmod(file.fileno(), 0o600)
         fcntl.flock(file, fcntl.LOCK_EX)
@@ -57,34 +57,34 @@ def write(path: Path, config: dict[str, Any], user: str = "") -> None:
         shutil.chown(path, user, user)
 
 
-def make_folders(of: Layout) -> None:
+def create_directories(paths: Layout) -> None:
     """Create the agent and netproxy directories, and the system users."""
-    if of.is_real:
+    if paths.is_real:
         for user in (layout.MANAGER_USER, layout.TASK_USER):
             ensure_user(user)
-    for directory in (of.agent_state, of.netproxy_state, of.agent_identity):
+    for directory in (paths.agent_state, paths.netproxy_state, paths.agent_identity):
         directory.mkdir(parents=True, exist_ok=True, mode=0o700)
-    (of.root / "run").mkdir(exist_ok=True)
+    (paths.root / "run").mkdir(exist_ok=True)
 
 
-def make_manager_folders(of: Layout) -> None:
+def create_manager_directories(paths: Layout) -> None:
     """Create the manager's directories, owned by the manager's user."""
-    for directory in (of.manager_state, of.manager_identity):
+    for directory in (paths.manager_state, paths.manager_identity):
         directory.mkdir(parents=True, exist_ok=True, mode=0o700)
-        if of.is_real:
+        if paths.is_real:
             shutil.chown(directory, layout.MANAGER_USER, layout.MANAGER_USER)
 
 
 @contextlib.contextmanager
-def manager_files(of: Layout) -> Iterator[Path]:
+def manager_files(paths: Layout) -> Iterator[Path]:
     """Yield the manager's directory for root to write to, then return it to the manager's user."""
-    directory = of.manager_state
-    if of.is_real:
+    directory = paths.manager_state
+    if paths.is_real:
         shutil.chown(directory, "root", "root")
     try:
         yield directory
     finally:
-        if of.is_real:
+        if paths.is_real:
             for path in (*directory.rglob("*"), directory):
                 shutil.chown(path, layout.MANAGER_USER, layout.MANAGER_USER)
 
@@ -110,16 +110,16 @@ def run(*command: str) -> None:
         raise OperationError(f"{' '.join(command[:3])}: {output.splitlines()[-1]}")
 
 
-def has_systemd(of: Layout) -> bool:
+def has_systemd(paths: Layout) -> bool:
     """Return whether this machine is running systemd."""
-    return of.is_real and SYSTEMD.is_dir()
+    return paths.is_real and SYSTEMD.is_dir()
 
 
-def start(of: Layout, *units: str) -> bool:
+def start(paths: Layout, *units: str) -> bool:
     """Enable and start units. Return False if the machine is not running systemd."""
-    if not has_systemd(of):
+    if not has_systemd(paths):
         return False
-    if missing := [unit for unit in units if not _is_known(unit)]:
+    if missing := [unit for unit in units if not _unit_exists(unit)]:
         raise OperationError(
             f"systemd unit {missing[0]} not found; install the Skep package: apt install "
             "./skep_*.deb"
@@ -128,15 +128,15 @@ def start(of: Layout, *units: str) -> bool:
     return True
 
 
-def stop(of: Layout, *units: str) -> None:
+def stop(paths: Layout, *units: str) -> None:
     """Stop and disable units."""
-    if has_systemd(of):
+    if has_systemd(paths):
         for unit in units:
-            if _is_known(unit):
+            if _unit_exists(unit):
                 run("systemctl", "disable", "--quiet", "--now", unit)
 
 
-def _is_known(unit: str) -> bool:
+def _unit_exists(unit: str) -> bool:
     result = subprocess.run(("systemctl", "cat", unit), capture_output=True, check=False)
     return result.returncode == 0
 
@@ -163,7 +163,7 @@ def docker_address() -> str:
 # ------------------------------------------------------------------------------------ addresses
 
 
-def addresses(advertised: str, listening: str, data: str, toward: str) -> Addresses:
+def resolve_addresses(advertised: str, listening: str, data: str, toward: str) -> Addresses:
     """Resolve this node's addresses from the command-line options.
 
     The default is the local address that is used to reach `toward`.
@@ -171,15 +171,17 @@ def addresses(advertised: str, listening: str, data: str, toward: str) -> Addres
     Raises:
         OperationError: An option is invalid, or there is no route to `toward`.
     """
-    default = _address("--advertise-addr", advertised) if advertised else _own_address(toward)
+    default = (
+        _resolve_address("--advertise-addr", advertised) if advertised else _source_address(toward)
+    )
     return Addresses(
         advertised=default,
-        listening=_address("--listen-addr", listening) if listening else default,
-        data=_address("--data-path-addr", data) if data else default,
+        listening=_resolve_address("--listen-addr", listening) if listening else default,
+        data=_resolve_address("--data-path-addr", data) if data else default,
     )
 
 
-def _address(option: str, text: str) -> str:
+def _resolve_address(option: str, text: str) -> str:
     """Resolve an IP address or interface name. Raise OperationError if it is neither."""
     host, colon, port = text.rpartition(":")
     if colon and port.isdecimal() and host.count(":") == 0:
@@ -203,7 +205,7 @@ def _address(option: str, text: str) -> str:
     return socket.inet_ntoa(response[20:24])
 
 
-def _own_address(toward: str) -> str:
+def _source_address(toward: str) -> str:
     """Return the source address of the route to `toward`, without sending any packets."""
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
         try:

@@ -7,7 +7,7 @@ import shutil
 
 from skep.client.adapters.join import call
 from skep.discovery import layout
-from skep.discovery.layout import AGENT, MANAGER, Addresses, Layout, NodePlace
+from skep.discovery.layout import AGENT, MANAGER, Addresses, Layout, NodeSettings
 from skep.domain.messages.joining import (
     BecomeManagerRequest,
     BecomeManagerResponse,
@@ -18,27 +18,27 @@ from skep.identity.adapters.credentials import Credentials, replace_file, write_
 from skep.nodesetup import host
 
 
-def write_manager(of: Layout, config: dict[str, object]) -> None:
+def write_manager(paths: Layout, config: dict[str, object]) -> None:
     """Write manager.json, readable only by the manager's user."""
-    host.write(of.file(MANAGER), config, layout.MANAGER_USER if of.is_real else "")
+    host.write(paths.config_file(MANAGER), config, layout.MANAGER_USER if paths.is_real else "")
 
 
-def become_manager(of: Layout, advertised: str = "", listening: str = "") -> None:
+def become_manager(paths: Layout, advertised: str = "", listening: str = "") -> None:
     """Configure this node's manager without starting it. Do nothing if it already exists.
 
     Raises:
         OperationError: This machine has not joined a cluster.
         CallError: The cluster is unreachable or rejected the request.
     """
-    if of.file(MANAGER).exists():
+    if paths.config_file(MANAGER).exists():
         return
-    agent = layout.read(of.file(AGENT))
+    agent = layout.read(paths.config_file(AGENT))
     if agent is None:
         raise OperationError(
             "this machine is not part of a cluster; see 'skep join --help'", ErrorKind.REFUSED
         )
-    host.make_manager_folders(of)
-    key_path = of.manager_identity / "key.pem"
+    host.create_manager_directories(paths)
+    key_path = paths.manager_identity / "key.pem"
     if not key_path.exists():
         replace_file(key_path, certificates.new_key())
     key = key_path.read_bytes()
@@ -50,15 +50,15 @@ def become_manager(of: Layout, advertised: str = "", listening: str = "") -> Non
     )
     response = asyncio.run(
         call(
-            layout.managers(of),
-            Credentials(of.agent_identity),
+            layout.managers(paths),
+            Credentials(paths.agent_identity),
             "BecomeManager",
             request,
             BecomeManagerResponse,
         )
     )
-    write_identity(of.manager_identity, response.identity)
-    settings = NodePlace(
+    write_identity(paths.manager_identity, response.identity)
+    settings = NodeSettings(
         name=response.name,
         node_id=response.node_id,
         cluster_id=response.cluster_id,
@@ -66,13 +66,15 @@ def become_manager(of: Layout, advertised: str = "", listening: str = "") -> Non
         managers=(),
         plane=agent["plane"],
     )
-    config = layout.manager_config(of, settings, response.raft_id, {"joins": True}, response.block)
-    write_manager(of, config)
+    config = layout.manager_config(
+        paths, settings, response.raft_id, {"joins": True}, response.block
+    )
+    write_manager(paths, config)
 
 
-def drop_manager(of: Layout) -> None:
+def remove_manager(paths: Layout) -> None:
     """Stop this machine's manager and delete its data."""
-    host.stop(of, MANAGER)
+    host.stop(paths, MANAGER)
     # Delete the configuration last, so that an interrupted removal can be retried.
-    shutil.rmtree(of.manager_state, ignore_errors=True)
-    of.file(MANAGER).unlink(missing_ok=True)
+    shutil.rmtree(paths.manager_state, ignore_errors=True)
+    paths.config_file(MANAGER).unlink(missing_ok=True)

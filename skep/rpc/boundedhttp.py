@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any
 from skep.domain.download_limits import (
     RESPONSE_DEADLINE_S,
     RESPONSE_LIMIT_BYTES,
-    Pace,
+    StallDetector,
     check_size,
     read_limited,
 )
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     import aiohttp
 
 CONNECT_DEADLINE_S = 5.0
-SILENCE_S = 20.0
+READ_TIMEOUT_S = 20.0
 CHUNK_BYTES = 256 * 1024
 # The same limit as in Go, and therefore in Docker.
 REDIRECTS_LIMIT = 10
@@ -64,7 +64,7 @@ class Response:
         self._response = response
         self._deadline = deadline
 
-    async def read(self, what: str, limit_bytes: int = RESPONSE_LIMIT_BYTES) -> bytes:
+    async def read(self, description: str, limit_bytes: int = RESPONSE_LIMIT_BYTES) -> bytes:
         """Read the whole body. `description` identifies it in error messages.
 
         Raises:
@@ -73,28 +73,30 @@ class Response:
         """
         with _convert_errors():
             async with asyncio.timeout_at(self._deadline):
-                return await read_limited(what, self.stream(what, limit_bytes), limit_bytes)
+                return await read_limited(
+                    description, self.stream(description, limit_bytes), limit_bytes
+                )
 
-    async def stream(self, what: str, limit_bytes: int) -> AsyncIterator[bytes]:
+    async def stream(self, description: str, limit_bytes: int) -> AsyncIterator[bytes]:
         """Yield the body in chunks.
 
         Raises:
             LimitExceeded: The body is longer than `limit_bytes`.
-            TooSlow: The transfer falls below the minimum rate set by `Pace`.
+            TooSlow: The transfer falls below the minimum rate set by `StallDetector`.
             HttpFailed: The connection fails or stalls.
         """
-        check_size(what, self._response.content_length or 0, limit_bytes)
+        check_size(description, self._response.content_length or 0, limit_bytes)
         now = asyncio.get_running_loop().time
-        pace, size_bytes = Pace(what, now()), 0
+        pace, size_bytes = StallDetector(description, now()), 0
         while True:
             with _convert_errors():
                 # Chunked encoding can keep a connection busy without any content.
-                async with asyncio.timeout(SILENCE_S):
+                async with asyncio.timeout(READ_TIMEOUT_S):
                     chunk = await self._response.content.read(CHUNK_BYTES)
             if not chunk:
                 return
             size_bytes += len(chunk)
-            check_size(what, size_bytes, limit_bytes)
+            check_size(description, size_bytes, limit_bytes)
             pace.add(len(chunk), now())
             yield chunk
 
@@ -148,7 +150,9 @@ class BoundedHttp:
             self._session = aiohttp.ClientSession(
                 # With a shared limit, one slow server could hold all connections.
                 connector=aiohttp.TCPConnector(limit=0, socket_factory=self._open_socket),
-                timeout=aiohttp.ClientTimeout(sock_connect=CONNECT_DEADLINE_S, sock_read=SILENCE_S),
+                timeout=aiohttp.ClientTimeout(
+                    sock_connect=CONNECT_DEADLINE_S, sock_read=READ_TIMEOUT_S
+                ),
                 headers={"Accept-Encoding": "identity"},
                 auto_decompress=False,
                 cookie_jar=aiohttp.DummyCookieJar(),

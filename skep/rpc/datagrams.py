@@ -9,13 +9,13 @@ from collections.abc import Callable
 from typing import Any
 
 from skep.domain.address import parse_address
-from skep.runtime.env import Answer, DatagramSocket
+from skep.runtime.env import DatagramSocket, SendReply
 
 # While datagrams keep arriving, the socket is polled at this interval rather than read once per
 # datagram, because waking the event loop costs more than the read.
 READ_INTERVAL_S = 0.05
 # Maximum number of datagrams per read, to avoid blocking the event loop.
-READ_AT_ONCE = 512
+READ_BATCH_SIZE = 512
 SIZE_LIMIT_BYTES = 2048
 # Holds several seconds of heartbeats from 1,000 workers while the process is busy. The kernel
 # accounts 768 bytes per datagram, and may grant a smaller buffer.
@@ -25,11 +25,11 @@ BUFFER_BYTES = 4 << 20
 class UdpSockets:
     """An implementation of `skep.runtime.env.Datagrams` over UDP."""
 
-    def listen(self, address: str, receive: Callable[[bytes, Answer], None]) -> DatagramSocket:
-        return _Listening(address, receive)
+    def listen(self, address: str, receive: Callable[[bytes, SendReply], None]) -> DatagramSocket:
+        return _ListeningSocket(address, receive)
 
     async def connect(self, address: str, receive: Callable[[bytes], None]) -> DatagramSocket:
-        family, resolved = await _resolved(*parse_address(address))
+        family, resolved = await _resolve(*parse_address(address))
         connected = socket.socket(family, socket.SOCK_DGRAM)
         connected.setblocking(False)
         try:
@@ -37,11 +37,11 @@ class UdpSockets:
         except OSError:
             connected.close()
             raise
-        return _Connected(connected, receive)
+        return _ConnectedSocket(connected, receive)
 
 
-class _Listening:
-    def __init__(self, address: str, receive: Callable[[bytes, Answer], None]) -> None:
+class _ListeningSocket:
+    def __init__(self, address: str, receive: Callable[[bytes, SendReply], None]) -> None:
         self._receive = receive
         self._loop = asyncio.get_running_loop()
         self._timer: asyncio.TimerHandle | None = None
@@ -55,7 +55,7 @@ class _Listening:
         except OSError:
             self._socket.close()
             raise
-        _enlarge(self._socket)
+        _enlarge_receive_buffer(self._socket)
         self._loop.add_reader(self._socket, self._read_first)
 
     def send(self, data: bytes) -> None:
@@ -73,7 +73,7 @@ class _Listening:
 
     def _read(self) -> None:
         """Drain the socket and schedule the next poll, or wait for readability if it was empty."""
-        for count in range(READ_AT_ONCE):
+        for count in range(READ_BATCH_SIZE):
             try:
                 data, sender = self._socket.recvfrom(SIZE_LIMIT_BYTES)
             except BlockingIOError:
@@ -84,15 +84,15 @@ class _Listening:
                 break
             except OSError:
                 continue  # An earlier reply was refused.
-            self._receive(data, lambda reply, to=sender: self._answer(reply, to))  # type: ignore[misc]
+            self._receive(data, lambda reply, to=sender: self._reply(reply, to))  # type: ignore[misc]
         self._timer = self._loop.call_later(READ_INTERVAL_S, self._read)
 
-    def _answer(self, data: bytes, to: tuple[str, int]) -> None:
+    def _reply(self, data: bytes, address: tuple[str, int]) -> None:
         with contextlib.suppress(OSError):
-            self._socket.sendto(data, to)
+            self._socket.sendto(data, address)
 
 
-class _Connected:
+class _ConnectedSocket:
     def __init__(self, connected: socket.socket, receive: Callable[[bytes], None]) -> None:
         self._socket = connected
         self._receive = receive
@@ -114,7 +114,7 @@ class _Connected:
             self._receive(self._socket.recv(SIZE_LIMIT_BYTES))
 
 
-async def _resolved(host: str, port: int) -> tuple[int, tuple[Any, ...]]:
+async def _resolve(host: str, port: int) -> tuple[int, tuple[Any, ...]]:
     """Resolve a host to its address family and socket address. Raise OSError on failure."""
     try:
         addresses = socket.getaddrinfo(host, port, flags=socket.AI_NUMERICHOST)
@@ -123,10 +123,10 @@ async def _resolved(host: str, port: int) -> tuple[int, tuple[Any, ...]]:
     return addresses[0][0], addresses[0][4]
 
 
-def _enlarge(bound: socket.socket) -> None:
+def _enlarge_receive_buffer(sock: socket.socket) -> None:
     """Enlarge the receive buffer, beyond the system limit if running as root."""
     force = 33  # SO_RCVBUFFORCE, which the socket module does not expose
     try:
-        bound.setsockopt(socket.SOL_SOCKET, force, BUFFER_BYTES)
+        sock.setsockopt(socket.SOL_SOCKET, force, BUFFER_BYTES)
     except OSError:
-        bound.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, BUFFER_BYTES)
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, BUFFER_BYTES)

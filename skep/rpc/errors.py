@@ -63,7 +63,7 @@ def as_call_error(error: BaseException) -> CallError:
             return CallError(Code.INTERNAL, f"internal error: {type(error).__name__}: {error}")
 
 
-def failure_of(error: BaseException) -> CallFailure:
+def as_call_failure(error: BaseException) -> CallFailure:
     """Convert a handler's exception to a failure response on a pipelined stream."""
     call_error = as_call_error(error)
     return CallFailure(
@@ -87,7 +87,7 @@ def handler_error(status: grpc.StatusCode, text: str | None, metadata: Any) -> C
     return CallError(_FROM_GRPC.get(status, Code.UNKNOWN), text or "", details)
 
 
-def found_no_connection(error: grpc.aio.AioRpcError) -> bool:
+def is_connect_failure(error: grpc.aio.AioRpcError) -> bool:
     """Return whether the request was never sent because no connection could be established."""
     return (
         error.code() is grpc.StatusCode.UNAVAILABLE
@@ -97,14 +97,14 @@ def found_no_connection(error: grpc.aio.AioRpcError) -> bool:
 
 
 def from_rpc_error(
-    address: str, error: grpc.aio.AioRpcError, *, broken: Code = Code.UNKNOWN
+    address: str, error: grpc.aio.AioRpcError, *, broken_code: Code = Code.UNKNOWN
 ) -> CallError:
     """Convert a gRPC error to a CallError, using `broken_code` if the connection broke."""
     if is_from_handler(error.trailing_metadata()):
         return handler_error(error.code(), error.details(), error.trailing_metadata())
     text = error.details() or ""
     code = _FROM_GRPC.get(error.code(), Code.UNKNOWN)
-    if code is Code.UNAVAILABLE and not found_no_connection(error):
-        code = broken
+    if code is Code.UNAVAILABLE and not is_connect_failure(error):
+        code = broken_code
     refused = _NO_CONNECTION.fullmatch(text)
     return CallError(code, f"{address}: {refused[1] if refused else text}")

@@ -19,4 +19,4 @@ def decode_request(method: str, data: bytes) -> bytes:
 
 def encode_response(method: str, data: bytes) -> bytes:
     """Convert a MessagePack response to JSON."""
-    return msgspec.json.encode(codec.decode(METHODS[method].answer, data))
+    return msgspec.json.encode(codec.decode(METHODS[method].response, data))

@@ -18,10 +18,10 @@ from skep.domain.identity import original_caller
 from skep.domain.messages.calls import (
     CONTROL,
     METHOD,
-    AnswerBatch,
     Call,
-    CallAnswer,
     CallBatch,
+    CallResponse,
+    ResponseBatch,
     take_frame,
 )
 from skep.errors import CallError, Code, Rejected, StreamBroken
@@ -66,30 +66,30 @@ class _PipelinedChannel:
         self._clock = clock
         self._tasks = tasks
         self._opening = asyncio.Lock()
-        self._line: _Line | None = None
+        self._call_stream: _CallStream | None = None
         self._has_called = False
         self._no_link_until = -math.inf
 
     async def call(self, method: str, request: bytes, *, deadline_s: float) -> bytes:
         clock = self._clock
         deadline = clock.now() + deadline_s
-        if self._line is not None and self._line.is_over:
+        if self._call_stream is not None and self._call_stream.is_closed:
             # Make the next call unary again: its error gives the cause, such as a revoked
             # certificate.
-            closed_stream, self._line, self._has_called = self._line, None, False
+            closed_stream, self._call_stream, self._has_called = self._call_stream, None, False
             await closed_stream.close()
         if not self._has_called:
             self._has_called = True
             return await self._channel.call(method, request, deadline_s=deadline - clock.now())
-        call_stream = self._line
-        if call_stream is None or call_stream.is_over:
+        call_stream = self._call_stream
+        if call_stream is None or call_stream.is_closed:
             try:
-                call_stream = await clock.within(deadline_s, self._connected(deadline_s))
+                call_stream = await clock.within(deadline_s, self._get_call_stream(deadline_s))
             except TimeoutError:
                 raise CallError(
                     Code.UNAVAILABLE, f"{self._address}: timed out connecting"
                 ) from None
-        response = call_stream.ask(method.removeprefix(CONTROL), request)
+        response = call_stream.submit(method.removeprefix(CONTROL), request)
         try:
             return await clock.within(deadline - clock.now(), response)
         except TimeoutError:
@@ -106,32 +106,32 @@ class _PipelinedChannel:
         return await self._channel.open(method, deadline_s=deadline_s)
 
     async def close(self) -> None:
-        if self._line is not None:
-            await self._line.close()
+        if self._call_stream is not None:
+            await self._call_stream.close()
         await self._channel.close()
 
-    async def _connected(self, deadline_s: float) -> _Line:
+    async def _get_call_stream(self, deadline_s: float) -> _CallStream:
         async with self._opening:
-            if self._line is None or self._line.is_over:
+            if self._call_stream is None or self._call_stream.is_closed:
                 stream = await self._open_link(deadline_s)
                 if stream is None:
                     stream = await self._channel.open(METHOD, deadline_s=deadline_s)
-                self._line = _Line(self._tasks, stream, self._address)
-            return self._line
+                self._call_stream = _CallStream(self._tasks, stream, self._address)
+            return self._call_stream
 
     async def _open_link(self, deadline_s: float) -> Stream | None:
         clock, link = self._clock, self._link()
         if link is None or clock.now() < self._no_link_until:
             return None
         try:
-            return await clock.within(deadline_s / 2, _opened(link, deadline_s))
+            return await clock.within(deadline_s / 2, _open_link_stream(link, deadline_s))
         except TimeoutError:
             # The link drops packets silently, for example because of a firewall.
             self._no_link_until = clock.now() + LINK_RETRY_S
             return None
 
 
-async def _opened(link: Channel, deadline_s: float) -> Stream | None:
+async def _open_link_stream(link: Channel, deadline_s: float) -> Stream | None:
     """Open a stream on a link and wait for the manager's initial empty frame.
 
     Return None if it does not arrive. Older managers do not serve this stream.
@@ -149,39 +149,39 @@ async def _opened(link: Channel, deadline_s: float) -> Stream | None:
     return stream if is_served else None
 
 
-class _Line:
+class _CallStream:
     """A pipelined stream, with its unsent calls and the calls that await a response."""
 
     def __init__(self, tasks: Spawn, stream: Stream, address: str) -> None:
-        self.is_over = False
+        self.is_closed = False
         self._stream = stream
         self._address = address
         self._last_id = 0
         self._unsent: deque[Call] = deque()
-        self._waiting: dict[int, asyncio.Future[bytes]] = {}
+        self._pending: dict[int, asyncio.Future[bytes]] = {}
         self._has_unsent = asyncio.Event()
-        self._work = (
+        self._io_tasks = (
             tasks.spawn("calls/reader", self._read()),
             tasks.spawn("calls/writer", self._write()),
         )
 
-    def ask(self, method: str, request: bytes) -> asyncio.Future[bytes]:
+    def submit(self, method: str, request: bytes) -> asyncio.Future[bytes]:
         """Queue a call for the next frame. The future resolves to the response or a CallError."""
         self._last_id += 1
         caller = original_caller(method)
         call = Call(id=self._last_id, method=method, data=request, caller=caller)
         response: asyncio.Future[bytes] = asyncio.Future()
-        self._waiting[call.id] = response
-        response.add_done_callback(lambda _: self._waiting.pop(call.id, None))
+        self._pending[call.id] = response
+        response.add_done_callback(lambda _: self._pending.pop(call.id, None))
         self._unsent.append(call)
         self._has_unsent.set()
         return response
 
     async def close(self) -> None:
         """Close the stream and fail its pending calls. This is idempotent."""
-        for task in self._work:
+        for task in self._io_tasks:
             task.cancel()
-        self._end(CallError(Code.UNKNOWN, f"{self._address}: connection closed locally"))
+        self._fail_all(CallError(Code.UNKNOWN, f"{self._address}: connection closed locally"))
         await self._stream.close()
 
     async def _write(self) -> None:
@@ -192,38 +192,38 @@ class _Line:
                 while calls := take_frame(self._unsent):
                     await self._stream.send(codec.encode(CallBatch(calls=calls)))
         except (StreamBroken, CallError) as error:
-            self._end(error)
+            self._fail_all(error)
 
     async def _read(self) -> None:
         reason: Exception = StreamBroken(f"{self._address}: the manager closed the stream")
         try:
             while (frame := await self._stream.receive()) is not None:
-                for response in codec.decode(AnswerBatch, frame).answers:
-                    self._settle(response)
+                for response in codec.decode(ResponseBatch, frame).responses:
+                    self._resolve(response)
         except (StreamBroken, CallError, Rejected) as error:
             reason = error
-        self._end(reason)
+        self._fail_all(reason)
 
-    def _settle(self, answer: CallAnswer) -> None:
-        future = self._waiting.get(answer.id)
+    def _resolve(self, response: CallResponse) -> None:
+        future = self._pending.get(response.id)
         if future is None or future.done():
             return  # The caller is no longer waiting.
-        if answer.failure is None:
-            future.set_result(answer.data)
+        if response.failure is None:
+            future.set_result(response.data)
             return
-        failure = answer.failure
+        failure = response.failure
         code = Code[failure.code] if failure.code in Code.__members__ else Code.UNKNOWN
         future.set_exception(CallError(code, failure.message, dict(failure.details)))
 
-    def _end(self, why: Exception) -> None:
+    def _fail_all(self, reason: Exception) -> None:
         """Fail all pending calls. Unsent calls get UNAVAILABLE, so they are retried elsewhere."""
-        self.is_over = True
+        self.is_closed = True
         unsent = {call.id for call in self._unsent}
         self._unsent.clear()
-        for call_id, future in tuple(self._waiting.items()):
+        for call_id, future in tuple(self._pending.items()):
             if not future.done():
                 code = Code.UNAVAILABLE if call_id in unsent else Code.UNKNOWN
-                text = str(why)
+                text = str(reason)
                 if not text.startswith(f"{self._address}:"):
                     text = f"{self._address}: {text}"
                 future.set_exception(CallError(code, text))

@@ -18,7 +18,7 @@ from skep.rpc.boundedhttp import BoundedHttp, Route
 HUB_SERVER = "registry-1.docker.io"
 """The host name of the Docker Hub registry."""
 # Where Docker Engine looks for the CA certificates of private registries, by registry name.
-AUTHORITIES = Path("/etc/docker/certs.d")
+DOCKER_CERTS_DIR = Path("/etc/docker/certs.d")
 _PARAMETER = re.compile(r'\b([A-Za-z]{1,32})="([^"]*)"')
 
 
@@ -34,19 +34,19 @@ class Challenge(NamedTuple):
     parameters: Mapping[str, str]
 
 
-def challenge_of(header: str) -> Challenge:
+def parse_challenge(header: str) -> Challenge:
     """Parse a `WWW-Authenticate` header."""
     scheme, _, rest = header.partition(" ")
     parameters = {name.lower(): value for name, value in _PARAMETER.findall(rest)}
     return Challenge(scheme.lower(), parameters)
 
 
-async def authorization(  # noqa: PLR0913 - one argument per part of the request
+async def get_authorization_header(  # noqa: PLR0913 - one argument per part of the request
     http: BoundedHttp,
     route: Route,
     url: str,
-    question: str,
-    login: tuple[str, str] | None,
+    www_authenticate: str,
+    credentials: tuple[str, str] | None,
     scope: str = "",
 ) -> str:
     """Return the `Authorization` header that satisfies a registry's challenge.
@@ -67,15 +67,15 @@ async def authorization(  # noqa: PLR0913 - one argument per part of the request
         LimitExceeded: The token response is too large.
         HttpFailed: The token request failed.
     """
-    challenge = challenge_of(question)
-    basic = "" if login is None else base64.b64encode(":".join(login).encode()).decode()
+    challenge = parse_challenge(www_authenticate)
+    basic = "" if credentials is None else base64.b64encode(":".join(credentials).encode()).decode()
     if challenge.scheme == "basic":
         return basic and f"Basic {basic}"
     realm = urlsplit(challenge.parameters.get("realm", ""))
     # Never send a password over a less secure scheme than the registry itself uses.
     if challenge.scheme != "bearer" or realm.scheme not in ("https", urlsplit(url).scheme):
         return ""
-    query = {"client_id": "docker"} | ({"account": login[0]} if login else {})
+    query = {"client_id": "docker"} | ({"account": credentials[0]} if credentials else {})
     optional_params = {"service": challenge.parameters.get("service", ""), "scope": scope}
     query |= {name: value for name, value in optional_params.items() if value}
     headers = {"Authorization": f"Basic {basic}"} if basic else {}
@@ -92,13 +92,13 @@ async def authorization(  # noqa: PLR0913 - one argument per part of the request
     return token and f"Bearer {token}"
 
 
-def trusted(server: str) -> ssl.SSLContext:
+def create_registry_tls_context(server: str) -> ssl.SSLContext:
     """Create a TLS context that trusts the system CAs and Docker's CAs for this registry.
 
     This function does blocking file I/O.
     """
     context = ssl.create_default_context()
-    for path in (AUTHORITIES / server).glob("*.crt"):
+    for path in (DOCKER_CERTS_DIR / server).glob("*.crt"):
         try:
             context.load_verify_locations(path)
         except (OSError, ssl.SSLError):

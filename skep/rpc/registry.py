@@ -39,7 +39,7 @@ INDEX_TYPES = (
 )
 _MANIFEST_TYPE = "application/vnd.oci.image.manifest.v1+json"
 # Engines send a few kilobytes at a time.
-PIECE_BYTES = 256 * 1024
+CHUNK_BYTES = 256 * 1024
 # RFC 6838. The value is validated because it is sent as a header.
 _MEDIA_TYPE = re.compile(r"[\w!#$&^.+-]{1,127}/[\w!#$&^.+-]{1,127}", re.ASCII)
 _PATH = re.compile(r"/v2/(?P<name>.+)/(?P<kind>manifests|blobs/uploads|blobs)/(?P<rest>[^/]*)")
@@ -102,7 +102,7 @@ class RegistryEndpoint:
         from aiohttp.http import HttpProcessingError
 
         errors = create_rejection_log(__name__, HttpProcessingError, web.RequestPayloadError)
-        server = web.Server(self._answer, access_log=None, auto_decompress=False, logger=errors)
+        server = web.Server(self._handle, access_log=None, auto_decompress=False, logger=errors)
         self._runner = web.ServerRunner(server, shutdown_timeout=0.5)
         await self._runner.setup()
         loop = asyncio.get_running_loop()
@@ -119,11 +119,11 @@ class RegistryEndpoint:
 
     # ------------------------------------------------------------------------------ requests
 
-    async def _answer(self, request: web.BaseRequest) -> web.StreamResponse:
+    async def _handle(self, request: web.BaseRequest) -> web.StreamResponse:
         from aiohttp import web
 
         try:
-            self._check(request)
+            self._authenticate(request)
             if request.path.rstrip("/") == "/v2":
                 return web.json_response({}, headers={"Docker-Distribution-Api-Version": _VERSION})
             match = _PATH.fullmatch(request.path)
@@ -131,10 +131,10 @@ class RegistryEndpoint:
                 raise RegistryError(404, "NOT_FOUND", f"unknown registry path {request.path}")
             name, rest = match["name"], match["rest"]
             if match["kind"] == "manifests":
-                return await self._manifest(request, name, rest)
+                return await self._handle_manifest(request, name, rest)
             if match["kind"] == "blobs":
-                return await self._blob(request, name, rest)
-            return await self._upload(request, name, rest)
+                return await self._handle_blob(request, name, rest)
+            return await self._handle_upload(request, name, rest)
         except RegistryError as error:
             # Any local user can connect, so rate-limit the log of authentication failures.
             logger = self._rejections if error.status == 401 else log
@@ -148,24 +148,24 @@ class RegistryEndpoint:
             log.info("%s %s cut=yes", request.method, request.path)
             return web.Response(status=400)
 
-    def _check(self, request: web.BaseRequest) -> None:
+    def _authenticate(self, request: web.BaseRequest) -> None:
         scheme, _, encoded = request.headers.get("Authorization", "").partition(" ")
         credentials = encoded.encode(errors="replace")
         if scheme.lower() != "basic" or not hmac.compare_digest(credentials, self._expected):
             raise RegistryError(401, "UNAUTHORIZED", "this registry is reserved for Skep")
 
-    async def _manifest(
+    async def _handle_manifest(
         self, request: web.BaseRequest, name: str, reference: str
     ) -> web.StreamResponse:
         from aiohttp import web
 
         if request.method == "PUT":
-            data = await _whole(request)
+            data = await _read_manifest_body(request)
             digest = await self._registry.put_manifest(name, reference, data)
             location = f"/v2/{name}/manifests/{digest}"
             headers = {"Location": location, "Docker-Content-Digest": digest}
             return web.Response(status=201, headers=headers)
-        _only(request, "GET", "HEAD")
+        _require_method(request, "GET", "HEAD")
         manifest = await self._registry.manifest(name, reference)
         if manifest is None:
             raise RegistryError(404, "MANIFEST_UNKNOWN", f"manifest {name}:{reference} not found")
@@ -174,10 +174,12 @@ class RegistryEndpoint:
             headers["Docker-Content-Digest"] = reference
         return web.Response(body=manifest, headers=headers)
 
-    async def _blob(self, request: web.BaseRequest, name: str, digest: str) -> web.StreamResponse:
+    async def _handle_blob(
+        self, request: web.BaseRequest, name: str, digest: str
+    ) -> web.StreamResponse:
         from aiohttp import web
 
-        _only(request, "GET", "HEAD")
+        _require_method(request, "GET", "HEAD")
         size = await self._registry.size(name, digest) if is_digest(digest) else None
         if size is None:
             raise RegistryError(404, "BLOB_UNKNOWN", f"blob {digest} not found")
@@ -201,7 +203,7 @@ class RegistryEndpoint:
         await response.prepare(request)
         if request.method == "GET":
             try:
-                async with contextlib.aclosing(self._pieces(name, digest, start)) as chunks:
+                async with contextlib.aclosing(self._read_blob(name, digest, start)) as chunks:
                     async for data in chunks:
                         await response.write(data)
             except ConnectionError:
@@ -210,7 +212,7 @@ class RegistryEndpoint:
                     request.transport.close()
         return response
 
-    async def _pieces(self, name: str, digest: str, start: int) -> Any:
+    async def _read_blob(self, name: str, digest: str, start: int) -> Any:
         """Yield a blob's content. On failure, reset the connection so that the engine retries."""
         try:
             async for data in self._registry.read(name, digest, start):
@@ -219,17 +221,19 @@ class RegistryEndpoint:
             log.warning("blob=%s transfer aborted why=%s", digest, error)
             raise ConnectionResetError(str(error)) from error
 
-    async def _upload(self, request: web.BaseRequest, name: str, upload: str) -> web.StreamResponse:
+    async def _handle_upload(
+        self, request: web.BaseRequest, name: str, upload: str
+    ) -> web.StreamResponse:
         from aiohttp import web
 
-        _only(request, "POST", "PATCH", "PUT")
+        _require_method(request, "POST", "PATCH", "PUT")
         if request.method == "POST":
             # Cross-repository mounts are unnecessary, because blobs are shared by all repositories.
             upload = self._ids.new_id()
             self._sizes[upload] = 0
         elif upload not in self._sizes:
             raise RegistryError(404, "BLOB_UPLOAD_UNKNOWN", f"upload {upload} not found")
-        async for data in _pieces_of(request):
+        async for data in _iter_body_chunks(request):
             await self._registry.write(name, upload, data)
             self._sizes[upload] += len(data)
         digest = parse_qs(request.query_string).get("digest", [""])[0]
@@ -250,7 +254,7 @@ class RegistryEndpoint:
 _VERSION = "registry/2.0"
 
 
-class _Typed(msgspec.Struct, frozen=True):
+class _ManifestHeader(msgspec.Struct, frozen=True):
     """The fields that determine a manifest's type. Decoding the rest could use far more memory."""
 
     media_type: str | None = msgspec.field(name="mediaType", default=None)
@@ -260,7 +264,7 @@ class _Typed(msgspec.Struct, frozen=True):
 def media_type(manifest: bytes) -> str:
     """Return the media type that a manifest declares, or infer it if there is none."""
     with contextlib.suppress(ValueError, msgspec.DecodeError, RecursionError):
-        header = msgspec.json.decode(manifest, type=_Typed)
+        header = msgspec.json.decode(manifest, type=_ManifestHeader)
         if header.media_type and _MEDIA_TYPE.fullmatch(header.media_type):
             return header.media_type
         if len(header.manifests):
@@ -268,12 +272,12 @@ def media_type(manifest: bytes) -> str:
     return _MANIFEST_TYPE
 
 
-def _only(request: web.BaseRequest, *methods: str) -> None:
+def _require_method(request: web.BaseRequest, *methods: str) -> None:
     if request.method not in methods:
         raise RegistryError(405, "UNSUPPORTED", f"method {request.method} is not allowed")
 
 
-async def _whole(request: web.BaseRequest) -> bytes:
+async def _read_manifest_body(request: web.BaseRequest) -> bytes:
     data = bytearray()
     async for chunk in request.content.iter_any():
         data += chunk
@@ -282,12 +286,12 @@ async def _whole(request: web.BaseRequest) -> bytes:
     return bytes(data)
 
 
-async def _pieces_of(request: web.BaseRequest) -> AsyncIterator[bytes]:
+async def _iter_body_chunks(request: web.BaseRequest) -> AsyncIterator[bytes]:
     """Yield a request's body, coalesced into larger chunks."""
     data = bytearray()
     async for chunk in request.content.iter_any():
         data += chunk
-        if len(data) >= PIECE_BYTES:
+        if len(data) >= CHUNK_BYTES:
             yield bytes(data)
             data.clear()
     if data:

@@ -19,9 +19,9 @@ from skep.runtime.env import CallHandler, Listener, Meter, Service, Stream, Stre
 # Large enough for an assignment chunk or a full stack file, but too small to stall the event loop.
 MESSAGE_LIMIT_BYTES = 8 * 1024 * 1024
 # The protobuf and JSON parsers cannot be interrupted. The largest config fits, even in base64.
-FOREIGN_LIMIT_BYTES = 1536 * 1024
+CONVERSION_LIMIT_BYTES = 1536 * 1024
 # A small message is converted before authorization, so that a denial is logged with its subject.
-DESCRIBED_LIMIT_BYTES = 1024
+PREAUTH_LIMIT_BYTES = 1024
 STOP_GRACE_S = 0.5
 
 OPTIONS = (
@@ -58,14 +58,14 @@ JSON = ("skep-encoding", "json")
 async def listen(
     address: str,
     service: Service,
-    reflected: tuple[str, ...],
+    reflected_services: tuple[str, ...],
     credentials: Credentials | FixedCredentials | None,
 ) -> Listener:
     """Start a server on "host:port" or "unix:/path". Raise OSError if the address is in use."""
-    gate = _Gate(service, is_open=credentials is None and service.authorize is None)
+    gate = _AccessControl(service, is_open=credentials is None and service.authorize is None)
     server = grpc.aio.server(options=_SERVER_OPTIONS)
     server.add_generic_rpc_handlers(
-        (_Handler(service, gate), StandardServices(reflected, gate.guarded))
+        (_Handler(service, gate), StandardServices(reflected_services, gate.wrap_handler))
     )
     try:
         if credentials is None:
@@ -85,7 +85,7 @@ def _server_credentials(credentials: Credentials | FixedCredentials) -> grpc.Ser
     loaded_version = credentials.version
 
     def configuration() -> Any:
-        key, chain, roots = credentials.present
+        key, chain, roots = credentials.tls_material
         return grpc.ssl_server_certificate_configuration([(key, chain)], roots)
 
     # Called from a gRPC thread for every handshake.
@@ -99,11 +99,11 @@ def _server_credentials(credentials: Credentials | FixedCredentials) -> grpc.Ser
     return grpc.dynamic_ssl_server_credentials(configuration(), fetch, True)
 
 
-class _Gate:
+class _AccessControl:
     """Authenticates and authorizes every call, including health checks."""
 
     def __init__(self, service: Service, *, is_open: bool) -> None:
-        self._recognize = service.recognize
+        self._recognize = service.authenticate
         self._authorize = service.authorize
         self._guard = service.guard
         self._is_open = is_open
@@ -131,7 +131,7 @@ class _Gate:
         if self._authorize is not None:
             self._authorize(method, request)
 
-    def guarded(self, method: str, handler: Any) -> Any:
+    def wrap_handler(self, method: str, handler: Any) -> Any:
         """Wrap a third-party handler so that its calls are authorized and metered."""
         kinds = (handler.request_streaming, handler.response_streaming)
         name = "_".join("stream" if is_stream else "unary" for is_stream in kinds)
@@ -193,7 +193,7 @@ class _GrpcListener:
 class _Handler(grpc.GenericRpcHandler):
     """Looks up the handler for a call by its full method name and message encoding."""
 
-    def __init__(self, service: Service, gate: _Gate) -> None:
+    def __init__(self, service: Service, gate: _AccessControl) -> None:
         self._service = service
         self._gate = gate
         self._handlers: dict[str, Any] = {
@@ -223,7 +223,9 @@ class _Handler(grpc.GenericRpcHandler):
             )
             if not is_json:
                 converter.prepare()
-            serve = _serve_foreign_call(method, self._service.calls[method], self._gate, converter)
+            serve = _serve_converted_call(
+                method, self._service.calls[method], self._gate, converter
+            )
             return grpc.unary_unary_rpc_method_handler(serve)
         from skep.rpc import protobuf_codec
 
@@ -232,14 +234,14 @@ class _Handler(grpc.GenericRpcHandler):
         def handle(stream: Stream) -> Awaitable[None]:
             convert = partial(_convert_request, self._gate.meter)
             return self._service.streams[method](
-                protobuf_codec.ForeignStream(stream, method, convert)
+                protobuf_codec.ProtobufStream(stream, method, convert)
             )
 
         return grpc.stream_stream_rpc_method_handler(_serve_stream(method, handle, self._gate))
 
 
 def _serve_call(
-    method: str, handler: CallHandler, gate: _Gate
+    method: str, handler: CallHandler, gate: _AccessControl
 ) -> Callable[[bytes, Any], Awaitable[bytes]]:
     async def serve(request: bytes, context: Any) -> bytes:
         await gate.check(method, context, request)
@@ -255,7 +257,7 @@ def _serve_call(
 
 
 def _serve_stream(
-    method: str, handler: StreamHandler, gate: _Gate
+    method: str, handler: StreamHandler, gate: _AccessControl
 ) -> Callable[[Any, Any], Awaitable[None]]:
     async def serve(_requests: Any, context: Any) -> None:
         await gate.check(method, context)
@@ -269,21 +271,23 @@ def _serve_stream(
     return serve
 
 
-def _serve_foreign_call(
-    method: str, handler: CallHandler, gate: _Gate, form: Any
+def _serve_converted_call(
+    method: str, handler: CallHandler, gate: _AccessControl, converter: Any
 ) -> Callable[[bytes, Any], Awaitable[bytes]]:
     """Return a handler that converts requests and responses using the `converter` module."""
 
     async def handle(data: bytes) -> bytes:
-        if len(data) > DESCRIBED_LIMIT_BYTES:
+        if len(data) > PREAUTH_LIMIT_BYTES:
             await gate.authorize(method)
         try:
-            request = await _convert_request(gate.meter, partial(form.decode_request, method), data)
+            request = await _convert_request(
+                gate.meter, partial(converter.decode_request, method), data
+            )
         except Rejected:
             await gate.authorize(method)
             raise
         await gate.authorize(method, request)
-        response = bytes(form.encode_response(method, await handler(request)))
+        response = bytes(converter.encode_response(method, await handler(request)))
         gate.meter.hold_response_in_task(len(response))
         return response
 
@@ -302,9 +306,9 @@ async def _convert_request(meter: Meter, convert: Callable[[bytes], bytes], data
     """Convert a protobuf or JSON message to MessagePack, within the caller's limits."""
     caller = current_caller.get()
     is_trusted = caller is None or caller.identity.role in (Role.ADMIN, Role.MANAGER)
-    if not is_trusted and len(data) > FOREIGN_LIMIT_BYTES:
+    if not is_trusted and len(data) > CONVERSION_LIMIT_BYTES:
         raise BudgetExceeded(
-            f"message size of {len(data)} bytes exceeds the limit of {FOREIGN_LIMIT_BYTES} for "
+            f"message size of {len(data)} bytes exceeds the limit of {CONVERSION_LIMIT_BYTES} for "
             "protobuf and JSON; split it into smaller requests"
         )
     await meter.wait()

@@ -20,9 +20,9 @@ class StandardServices(grpc.GenericRpcHandler):
     `wrap_handler` adds authorization to a method's handler.
     """
 
-    def __init__(self, reflected: tuple[str, ...], guarded: Callable[[str, Any], Any]) -> None:
+    def __init__(self, reflected: tuple[str, ...], wrap_handler: Callable[[str, Any], Any]) -> None:
         self._reflected = reflected
-        self._guarded = guarded
+        self._wrap_handler = wrap_handler
         self._handlers: list[grpc.GenericRpcHandler] | None = None
 
     def service(self, handler_call_details: Any) -> Any:
@@ -34,7 +34,7 @@ class StandardServices(grpc.GenericRpcHandler):
             self._handlers = _load(self._reflected)
         candidates = (handler.service(handler_call_details) for handler in self._handlers)
         handler = next((handler for handler in candidates if handler is not None), None)
-        return handler and self._guarded(method.removeprefix("/"), handler)
+        return handler and self._wrap_handler(method.removeprefix("/"), handler)
 
 
 class _Registry:

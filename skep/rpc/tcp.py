@@ -27,12 +27,12 @@ import msgspec
 from skep.domain.identity import Identity, Role, manager_host
 from skep.errors import CallError, Code, Rejected, Retryable, StreamBroken
 from skep.identity.adapters.credentials import Credentials
-from skep.identity.adapters.tls import HANDSHAKE_DEADLINE_S, Contexts
+from skep.identity.adapters.tls import HANDSHAKE_DEADLINE_S, TlsContexts
 from skep.identity.certificates import read_caller
 from skep.runtime.env import Listener, Service, Stream
 from skep.runtime.rejections import create_rejection_log
 
-_HEAD = struct.Struct(">IB")
+_HEADER = struct.Struct(">IB")
 _DATA, _OPEN, _GOODBYE, _ERROR = 0, 1, 2, 3
 
 # Maximum unread data per stream. Above this, reading pauses and the sender is blocked.
@@ -42,7 +42,7 @@ SEND_LIMIT_BYTES = 1024 * 1024
 OPEN_DEADLINE_S = 5.0
 # Drop a connection when sent data stays unacknowledged for this long. After an outage, TCP may
 # otherwise wait a minute before it retransmits.
-UNACKNOWLEDGED_MS = 15_000
+TCP_USER_TIMEOUT_MS = 15_000
 
 logger = logging.getLogger(__name__)
 
@@ -70,7 +70,7 @@ class _TcpStream:
         self._limit = frame_limit_bytes
         connection = writer.get_extra_info("socket")
         if connection.family != socket.AF_UNIX:
-            connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, UNACKNOWLEDGED_MS)
+            connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, TCP_USER_TIMEOUT_MS)
         name = writer.get_extra_info("peername") or writer.get_extra_info("sockname")
         self.peer = ":".join(map(str, name[:2])) if isinstance(name, tuple) else f"unix:{name}"
         tls: ssl.SSLObject | None = writer.get_extra_info("ssl_object")
@@ -79,13 +79,13 @@ class _TcpStream:
             b"" if peer_certificate is None else ssl.DER_cert_to_PEM_cert(peer_certificate).encode()
         )
 
-    def check_peer(self, own: Identity, role: Role) -> None:
+    def check_peer(self, identity: Identity, role: Role) -> None:
         """Raise StreamBroken unless the peer has the given role in this cluster."""
         try:
             peer = read_caller(self.certificate).identity
         except Rejected as error:
             raise StreamBroken(str(error)) from error
-        if (peer.cluster_id, peer.role) != (own.cluster_id, role):
+        if (peer.cluster_id, peer.role) != (identity.cluster_id, role):
             raise StreamBroken(f"{peer.uri} is not a {role.value} of this cluster")
 
     async def send(self, frame: bytes) -> None:
@@ -113,7 +113,7 @@ class _TcpStream:
 
     def _write(self, kind: int, frame: bytes) -> None:
         assert len(frame) <= self._limit, f"a frame of {len(frame)} bytes"
-        self._writer.write(_HEAD.pack(len(frame), kind) + frame)
+        self._writer.write(_HEADER.pack(len(frame), kind) + frame)
 
     async def receive(self) -> bytes | None:
         kind, data = await self.receive_kind()
@@ -131,7 +131,7 @@ class _TcpStream:
     async def receive_kind(self) -> tuple[int, bytes]:
         """Return the kind and data of the next frame. If canceled, the stream must be closed."""
         try:
-            length, kind = _HEAD.unpack(await self._reader.readexactly(_HEAD.size))
+            length, kind = _HEADER.unpack(await self._reader.readexactly(_HEADER.size))
             if length > self._limit:
                 raise StreamBroken(f"frame of {length} bytes exceeds the limit of {self._limit}")
             return kind, await self._reader.readexactly(length)
@@ -145,7 +145,7 @@ class _TcpStream:
     def end(self, kind: int, data: bytes) -> None:
         """Send a final frame and close the stream."""
         if not self._writer.is_closing():
-            self._writer.write(_HEAD.pack(len(data), kind) + data)
+            self._writer.write(_HEADER.pack(len(data), kind) + data)
             self._writer.close()
 
 
@@ -153,12 +153,12 @@ class _TcpListener:
     """An `env.Listener` for a TCP or Unix socket."""
 
     def __init__(
-        self, service: Service, frame_limit_bytes: int, own: Identity | None, peers: Role
+        self, service: Service, frame_limit_bytes: int, identity: Identity | None, peer_role: Role
     ) -> None:
         self._service = service
         self._limit = frame_limit_bytes
-        self._own = own
-        self._peers = peers
+        self._identity = identity
+        self._peer_role = peer_role
         self._streams: dict[asyncio.Task[Any], _TcpStream] = {}
         self._rejections = create_rejection_log(__name__)
         self.server: asyncio.Server | None = None
@@ -174,8 +174,8 @@ class _TcpListener:
 
     async def _serve(self, stream: _TcpStream) -> None:
         try:
-            if self._own is not None:
-                stream.check_peer(self._own, self._peers)
+            if self._identity is not None:
+                stream.check_peer(self._identity, self._peer_role)
             async with asyncio.timeout(OPEN_DEADLINE_S):
                 kind, method = await stream.receive_kind()
             handler = self._service.streams.get(method.decode(errors="replace"))
@@ -207,12 +207,12 @@ class _TcpChannel:
     """An `env.Channel` to a TCP or Unix socket address."""
 
     def __init__(
-        self, address: str, frame_limit_bytes: int, contexts: Contexts | None, peers: Role
+        self, address: str, frame_limit_bytes: int, contexts: TlsContexts | None, peer_role: Role
     ) -> None:
         self._address = address
         self._limit = frame_limit_bytes
         self._contexts = contexts
-        self._peers = peers
+        self._peer_role = peer_role
 
     async def call(self, method: str, request: bytes, *, deadline_s: float) -> bytes:
         """Raise CallError, because this transport supports only streams."""
@@ -227,7 +227,7 @@ class _TcpChannel:
                 contexts = None
             elif contexts is not None:
                 tls_options = {"ssl": contexts.client(), "server_hostname": ""}
-                if self._peers is Role.MANAGER:
+                if self._peer_role is Role.MANAGER:
                     tls_options["server_hostname"] = manager_host(contexts.identity.cluster_id)
                 else:
                     # Only manager certificates have a host name. The identity is checked below.
@@ -246,7 +246,7 @@ class _TcpChannel:
         stream = _TcpStream(reader, writer, self._limit)
         try:
             if contexts is not None:
-                stream.check_peer(contexts.identity, self._peers)
+                stream.check_peer(contexts.identity, self._peer_role)
             await stream.send_kind(_OPEN, method.encode())
         except BaseException:
             await stream.close()
@@ -267,20 +267,20 @@ class TcpTransport:
         self,
         frame_limit_bytes: int,
         credentials: Credentials | None = None,
-        peers: Role = Role.MANAGER,
+        peer_role: Role = Role.MANAGER,
     ) -> None:
         self._limit = frame_limit_bytes
-        self._peers = peers
-        self._contexts: Contexts | None = None
+        self._peer_role = peer_role
+        self._contexts: TlsContexts | None = None
         if credentials is not None:
-            self._contexts = Contexts(credentials, takes_expired=peers is Role.MANAGER)
+            self._contexts = TlsContexts(credentials, allow_expired=peer_role is Role.MANAGER)
 
     async def listen(self, address: str, service: Service) -> Listener:
         assert not service.calls, "this transport supports only streams"
         path, host, port = _parse(address)
         contexts = None if path else self._contexts
         identity = None if contexts is None else contexts.identity
-        listener = _TcpListener(service, self._limit, identity, self._peers)
+        listener = _TcpListener(service, self._limit, identity, self._peer_role)
         limit = RECEIVE_LIMIT_BYTES // 2
         if path:
             listener.server = await asyncio.start_unix_server(listener.accept, path, limit=limit)
@@ -297,7 +297,7 @@ class TcpTransport:
         return listener
 
     def channel(self, address: str) -> _TcpChannel:
-        return _TcpChannel(address, self._limit, self._contexts, self._peers)
+        return _TcpChannel(address, self._limit, self._contexts, self._peer_role)
 
 
 def _parse(address: str) -> tuple[str, str, int]:

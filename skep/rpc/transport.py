@@ -20,12 +20,12 @@ from typing import Any
 
 from skep.domain.identity import manager_host, original_caller
 from skep.errors import NEEDS_IDENTITY, CallError, Code, StreamBroken
-from skep.identity.adapters.credentials import Credentials, FixedCredentials, IdentityNote
+from skep.identity.adapters.credentials import Credentials, FixedCredentials, IdentityMetadata
 from skep.rpc.errors import (
-    found_no_connection,
     from_rpc_error,
     grpc,
     handler_error,
+    is_connect_failure,
     is_from_handler,
 )
 from skep.rpc.server import CALLER, MSGPACK, OPTIONS, listen
@@ -42,9 +42,12 @@ _CHANNEL_OPTIONS = (
 )
 
 # gRPC's messages for a certificate with an untrusted root.
-_UNTRUSTED = ("self signed certificate in certificate chain", "unable to get local issuer")
+_UNTRUSTED_ROOT_ERRORS = (
+    "self signed certificate in certificate chain",
+    "unable to get local issuer",
+)
 # gRPC's messages for a certificate that is not valid according to the local clock.
-_UNTIMELY = ("certificate has expired", "certificate is not yet valid")
+_VALIDITY_ERRORS = ("certificate has expired", "certificate is not yet valid")
 
 
 class GrpcTransport:
@@ -81,10 +84,10 @@ class _GrpcChannel:
 
     async def call(self, method: str, request: bytes, *, deadline_s: float) -> bytes:
         try:
-            rpc: Any = self._connected().unary_unary(f"/{method}")
+            rpc: Any = self._get_channel().unary_unary(f"/{method}")
             response = await rpc(request, timeout=deadline_s, metadata=_metadata(method))
         except grpc.aio.AioRpcError as error:
-            self._look_at_own_certificate(error)
+            self._raise_if_certificate_error(error)
             raise from_rpc_error(self._address, error) from None
         except grpc.aio.UsageError as error:
             raise CallError(Code.UNAVAILABLE, f"{self._address}: {error}") from None
@@ -94,7 +97,7 @@ class _GrpcChannel:
         return bytes(response)
 
     async def open(self, method: str, *, deadline_s: float) -> Stream:
-        rpc: Any = self._connected().stream_stream(f"/{method}")(metadata=_metadata(method))
+        rpc: Any = self._get_channel().stream_stream(f"/{method}")(metadata=_metadata(method))
         try:
             async with asyncio.timeout(deadline_s):
                 await rpc.wait_for_connection()
@@ -102,9 +105,9 @@ class _GrpcChannel:
             rpc.cancel()
             raise CallError(Code.UNAVAILABLE, f"{self._address} is not responding") from None
         except grpc.aio.AioRpcError as error:
-            self._look_at_own_certificate(error)
+            self._raise_if_certificate_error(error)
             # No request has been sent yet, so even a broken connection is safe to retry.
-            raise from_rpc_error(self._address, error, broken=Code.UNAVAILABLE) from None
+            raise from_rpc_error(self._address, error, broken_code=Code.UNAVAILABLE) from None
         return _ClientStream(self._address, rpc)
 
     async def close(self) -> None:
@@ -112,7 +115,7 @@ class _GrpcChannel:
             channel, self._channel = self._channel, None
             await channel.close(None)
 
-    def _connected(self) -> grpc.aio.Channel:
+    def _get_channel(self) -> grpc.aio.Channel:
         if self._credentials is None:
             if self._channel is None:
                 self._channel = grpc.aio.insecure_channel(self._address, options=_CHANNEL_OPTIONS)
@@ -121,7 +124,7 @@ class _GrpcChannel:
             # A channel keeps the certificate it was created with. Open streams hold a reference to
             # the old channel and keep working.
             self._version = self._credentials.version
-            key, chain, roots = self._credentials.present
+            key, chain, roots = self._credentials.tls_material
             host = manager_host(self._credentials.identity.cluster_id)
             self._channel = grpc.aio.secure_channel(
                 self._address,
@@ -130,15 +133,15 @@ class _GrpcChannel:
             )
         return self._channel
 
-    def _look_at_own_certificate(self, error: grpc.aio.AioRpcError) -> None:
+    def _raise_if_certificate_error(self, error: grpc.aio.AioRpcError) -> None:
         """Raise a descriptive CallError if a certificate problem prevented the connection.
 
         Servers reject expired certificates without giving a reason. Connections that broke after
         being established are ignored here, because the call may have taken effect.
         """
-        if not found_no_connection(error):
+        if not is_connect_failure(error):
             return
-        if any(text in (error.details() or "") for text in _UNTRUSTED):
+        if any(text in (error.details() or "") for text in _UNTRUSTED_ROOT_ERRORS):
             reason = (
                 "the server's certificate is signed by an untrusted root: either it belongs to a "
                 "different cluster, or the cluster has rotated its root CA and you need a new "
@@ -146,7 +149,7 @@ class _GrpcChannel:
             )
             raise CallError(Code.UNAVAILABLE, f"{self._address}: {reason}") from None
         now = datetime.datetime.now().astimezone().isoformat(" ", "minutes")
-        if any(text in (error.details() or "") for text in _UNTIMELY):
+        if any(text in (error.details() or "") for text in _VALIDITY_ERRORS):
             reason = (
                 f"the server's certificate is not valid at the local time {now}: check this "
                 "machine's clock ('timedatectl' shows whether it is synchronized)"
@@ -159,15 +162,17 @@ class _GrpcChannel:
             )
             details = {NEEDS_IDENTITY: "true"}
             raise CallError(Code.UNAVAILABLE, f"{self._address}: {reason}", details) from None
-        metadata = None if self._credentials is None else self._credentials.note
-        if metadata is not None and (reason := _why_refused(metadata, error.details() or "", now)):
+        metadata = None if self._credentials is None else self._credentials.metadata
+        if metadata is not None and (
+            reason := _explain_rejection(metadata, error.details() or "", now)
+        ):
             raise CallError(Code.UNAVAILABLE, f"{self._address}: {reason}") from None
 
 
-def _why_refused(note: IdentityNote, details: str, now: str) -> str:
+def _explain_rejection(metadata: IdentityMetadata, details: str, now: str) -> str:
     """Return a likely reason why the server rejected our certificate, or "" if there is none."""
-    certificate = f"the certificate of {note.identity.role.value} {note.identity.name}"
-    if note.expires_ns < time.time_ns():
+    certificate = f"the certificate of {metadata.identity.role.value} {metadata.identity.name}"
+    if metadata.expires_ns < time.time_ns():
         return f"{certificate} has expired according to this machine's clock ({now})"
     if "Socket closed" in details:
         return (
@@ -201,12 +206,12 @@ class _ClientStream:
     def __init__(self, peer: str, rpc: Any) -> None:
         self.peer = peer
         self._rpc = rpc
-        self._takes_frames = True
+        self._is_writable = True
 
     async def send(self, frame: bytes) -> None:
         if self._rpc.done():
-            raise await self._ended()
-        if not self._takes_frames:
+            raise await self._final_error()
+        if not self._is_writable:
             raise StreamBroken(f"{self.peer}: the server closed the stream")
         try:
             # If the stream has ended, `write` replaces the remaining frames and the status with its
@@ -214,7 +219,7 @@ class _ClientStream:
             await self._rpc._cython_call.send_serialized_message(frame)
         except grpc.aio.InternalError:
             # This frame is lost, like any other in flight. `receive` still returns the rest.
-            self._takes_frames = False
+            self._is_writable = False
         except asyncio.CancelledError:
             self._rpc.cancel()
             raise
@@ -223,7 +228,7 @@ class _ClientStream:
         try:
             frame = await self._rpc.read()
         except grpc.aio.AioRpcError as error:
-            raise self._why(error) from None
+            raise self._convert_error(error) from None
         except asyncio.CancelledError:
             if _is_cancelled():
                 raise
@@ -233,12 +238,12 @@ class _ClientStream:
     async def close(self) -> None:
         self._rpc.cancel()
 
-    def _why(self, error: grpc.aio.AioRpcError) -> CallError | StreamBroken:
+    def _convert_error(self, error: grpc.aio.AioRpcError) -> CallError | StreamBroken:
         if is_from_handler(error.trailing_metadata()):
             return from_rpc_error(self.peer, error)
         return StreamBroken(f"{self.peer}: {error.details()}")
 
-    async def _ended(self) -> CallError | StreamBroken:
+    async def _final_error(self) -> CallError | StreamBroken:
         """Return the error that explains why a finished stream can no longer be written to."""
         if self._rpc.cancelled():
             return StreamBroken(f"{self.peer}: connection closed locally")

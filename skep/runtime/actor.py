@@ -60,41 +60,41 @@ class Mailbox(Generic[M]):
         self.limit = limit
         self._overflow = overflow
         self._key = key
-        self._waiting: OrderedDict[Hashable, M] = OrderedDict()
+        self._queue: OrderedDict[Hashable, M] = OrderedDict()
         self._urgent: OrderedDict[Hashable, M] = OrderedDict()
         self._serial = 0
-        self._takers: deque[asyncio.Future[None]] = deque()
-        self._givers: deque[asyncio.Future[None]] = deque()
-        self.deepest = 0
+        self._getters: deque[asyncio.Future[None]] = deque()
+        self._putters: deque[asyncio.Future[None]] = deque()
+        self.max_depth = 0
 
     def __len__(self) -> int:
-        return len(self._waiting) + len(self._urgent)
+        return len(self._queue) + len(self._urgent)
 
-    def send(self, message: M, *, is_urgent: bool = False) -> None:
+    def send(self, message: M, *, urgent: bool = False) -> None:
         """Enqueue a message without waiting. Raise InboxFull if the mailbox is full."""
         key = self._key_of(message)
-        is_queued = key in self._waiting or key in self._urgent
+        is_queued = key in self._queue or key in self._urgent
         if not is_queued and len(self) >= self.limit:
             raise InboxFull(f"{self.name}: mailbox is full ({self.limit} messages)")
-        if is_urgent or key in self._urgent:
-            self._waiting.pop(key, None)
+        if urgent or key in self._urgent:
+            self._queue.pop(key, None)
             self._urgent[key] = message
         else:
-            self._waiting[key] = message
-        self.deepest = max(self.deepest, len(self))
-        _wake_one(self._takers)
+            self._queue[key] = message
+        self.max_depth = max(self.max_depth, len(self))
+        _wake_one(self._getters)
 
     async def put(self, message: M) -> None:
         """Enqueue a message, waiting for space if necessary. Requires the WAIT policy."""
         assert self._overflow is Overflow.WAIT, self.name
         while len(self) >= self.limit:
-            await self._wait_in(self._givers)
+            await self._wait_in(self._putters)
         self.send(message)
 
     async def take(self) -> M:
         """Wait for a message and dequeue it. Cancellation does not lose a message."""
         while not len(self):
-            await self._wait_in(self._takers)
+            await self._wait_in(self._getters)
         return self._take_first()
 
     def take_waiting(self, limit: int) -> list[M]:
@@ -102,8 +102,8 @@ class Mailbox(Generic[M]):
         return [self._take_first() for _ in range(min(limit, len(self)))]
 
     def _take_first(self) -> M:
-        _, message = (self._urgent or self._waiting).popitem(last=False)
-        _wake_one(self._givers)
+        _, message = (self._urgent or self._queue).popitem(last=False)
+        _wake_one(self._putters)
         return message
 
     def _key_of(self, message: M) -> Hashable:
@@ -134,9 +134,11 @@ def _wake_one(queue: deque[asyncio.Future[None]]) -> None:
             return
 
 
-async def all_done(env: Env, name: str, works: Iterable[Coroutine[Any, Any, None]]) -> None:
+async def run_concurrently(
+    env: Env, name: str, coroutines: Iterable[Coroutine[Any, Any, None]]
+) -> None:
     """Run coroutines concurrently. If one fails, cancel the rest and raise its error."""
-    tasks = [env.spawn(name, coroutine) for coroutine in works]
+    tasks = [env.spawn(name, coroutine) for coroutine in coroutines]
     try:
         await asyncio.gather(*tasks)
     finally:
@@ -150,10 +152,10 @@ class Reply(Generic[T]):
     def __init__(self) -> None:
         self._future: asyncio.Future[T] = asyncio.Future()
 
-    def set(self, answer: T) -> None:
+    def set(self, result: T) -> None:
         """Complete the reply with a result."""
         if not self._future.done():
-            self._future.set_result(answer)
+            self._future.set_result(result)
 
     def fail(self, error: BaseException) -> None:
         """Complete the reply with an error."""
@@ -165,7 +167,9 @@ class Reply(Generic[T]):
         return await self._future
 
 
-async def ask(env: Env, mailbox: Mailbox[M], make: Callable[[Reply[T]], M], deadline_s: float) -> T:
+async def ask(
+    env: Env, mailbox: Mailbox[M], make_message: Callable[[Reply[T]], M], deadline_s: float
+) -> T:
     """Send the message built by `make_message` to an actor and wait for the reply.
 
     If the actor replies with an error, that error is raised.
@@ -175,7 +179,7 @@ async def ask(env: Env, mailbox: Mailbox[M], make: Callable[[Reply[T]], M], dead
         InboxFull: The mailbox is full.
     """
     reply: Reply[T] = Reply()
-    mailbox.send(make(reply))
+    mailbox.send(make_message(reply))
     return await env.clock.within(deadline_s, reply.wait())
 
 
@@ -240,7 +244,7 @@ class KeyedQueue(Generic[K]):
     name: str
     work: Callable[[K], Awaitable[None]]
     on_error: Callable[[K, Exception], None]
-    width: int = 1
+    concurrency: int = 1
     _keys: dict[K, _KeyState] = field(default_factory=dict)
     _ready: deque[K] = field(default_factory=deque)
     _running: set[asyncio.Task[None]] = field(default_factory=set)
@@ -257,7 +261,7 @@ class KeyedQueue(Generic[K]):
         state.is_hinted = True
         if not state.is_running:
             self._ready.append(key)
-            self._start_some()
+            self._start_ready()
 
     def close(self) -> None:
         """Cancel running work and ignore further hints."""
@@ -265,8 +269,8 @@ class KeyedQueue(Generic[K]):
         for task in tuple(self._running):
             task.cancel()
 
-    def _start_some(self) -> None:
-        while self._ready and len(self._running) < self.width:
+    def _start_ready(self) -> None:
+        while self._ready and len(self._running) < self.concurrency:
             key = self._ready.popleft()
             self._keys[key] = _KeyState(is_running=True)
             task = self.env.spawn(f"{self.name}:{key}", self._run_one(key))
@@ -276,7 +280,7 @@ class KeyedQueue(Generic[K]):
     def _done(self, task: asyncio.Task[None]) -> None:
         self._running.discard(task)
         if not self._is_closed:
-            self._start_some()
+            self._start_ready()
 
     async def _run_one(self, key: K) -> None:
         try:

@@ -69,7 +69,7 @@ def walk_beneath(root: Path | str, excluded: Collection[str] = ()) -> Iterator[E
 
 
 @contextlib.contextmanager
-def open_beneath(root: Path | str, below: str) -> Iterator[str]:
+def open_beneath(root: Path | str, relative_path: str) -> Iterator[str]:
     """Open the directory `relative_path` under `root`, following links only in `root` itself.
 
     Yields a path that refers to the directory in this process even if it is renamed. This function
@@ -81,7 +81,7 @@ def open_beneath(root: Path | str, below: str) -> Iterator[str]:
     flags = os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC
     fd = os.open(root, flags)
     try:
-        for name in Path(below).parts:
+        for name in Path(relative_path).parts:
             parent_fd, fd = fd, os.open(name, flags | os.O_NOFOLLOW, dir_fd=fd)
             os.close(parent_fd)
         yield f"/proc/self/fd/{fd}/."

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator
 
-PIECE_BYTES = 256 * 1024
+CHUNK_BYTES = 256 * 1024
 
 
-async def in_pieces(parts: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
+async def coalesce_chunks(parts: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
     """Yield the same data in chunks of about `CHUNK_BYTES`."""
     buffer = bytearray()
     async for part in parts:
         buffer += part
-        if len(buffer) >= PIECE_BYTES:
+        if len(buffer) >= CHUNK_BYTES:
             yield bytes(buffer)
             buffer.clear()
     if buffer:

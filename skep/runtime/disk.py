@@ -60,18 +60,18 @@ class _File:
     async def sync(self) -> None:
         await self.write(())
 
-    async def write(self, parts: Iterable[bytes], *, is_alone: bool = False) -> None:
+    async def write(self, parts: Iterable[bytes], *, low_latency: bool = False) -> None:
         if self._fd < 0:
             raise OSError(errno.EBADF, os.strerror(errno.EBADF))
-        if is_alone and self._quick_syncs >= QUICK_SYNCS and self._executor.is_idle:
-            self._write(self._fd, parts, is_alone)
+        if low_latency and self._quick_syncs >= QUICK_SYNCS and self._executor.is_idle:
+            self._write(self._fd, parts, low_latency)
         else:
             loop = asyncio.get_running_loop()
-            await loop.run_in_executor(self._executor, self._write, self._fd, parts, is_alone)
+            await loop.run_in_executor(self._executor, self._write, self._fd, parts, low_latency)
 
-    def _write(self, fd: int, parts: Iterable[bytes], is_padded: bool) -> None:
+    def _write(self, fd: int, parts: Iterable[bytes], pad: bool) -> None:
         started_at = time.monotonic()
-        diskwork.append(fd, parts, is_padded=is_padded)
+        diskwork.append(fd, parts, pad=pad)
         is_quick = time.monotonic() - started_at < QUICK_SYNC_S
         self._quick_syncs = self._quick_syncs + 1 if is_quick else 0
 
@@ -126,15 +126,15 @@ class RealDisk:
             ) from None
 
     @property
-    def folder(self) -> str:
+    def directory(self) -> str:
         return str(self._root)
 
     def open(self, path: str) -> _File:
         full_path = self._root / path
         if not full_path.exists():
-            diskwork.make_folder(full_path.parent)
+            diskwork.make_directory(full_path.parent)
             file = _File(full_path, self._executor)
-            diskwork.sync_folder(full_path.parent)
+            diskwork.sync_directory(full_path.parent)
             return file
         return _File(full_path, self._executor)
 
@@ -154,14 +154,14 @@ class RealDisk:
         await self._in_thread(diskwork.replace, self._root / path, data)
 
     async def write(self, path: str, parts: Iterable[bytes]) -> None:
-        replacement = diskwork.Replacement(self._root / path, parts)
+        replacement = diskwork.AtomicWriter(self._root / path, parts)
         try:
-            while await self._in_thread(replacement.go_on):
+            while await self._in_thread(replacement.write_next_slice):
                 pass
-            await self._in_thread(replacement.finish)
+            await self._in_thread(replacement.commit)
         except BaseException:
             # After a cancellation, the thread may still be writing.
-            self._executor.submit(replacement.give_up)
+            self._executor.submit(replacement.abort)
             raise
 
     def remove(self, path: str) -> None:
@@ -173,8 +173,8 @@ class RealDisk:
         else:
             full_path.unlink(missing_ok=True)
 
-    def set_aside(self, path: str, why: str) -> None:
-        quarantine.set_aside(self._root, self._root / path, why)
+    def quarantine_file(self, path: str, reason: str) -> None:
+        quarantine.quarantine_path(self._root, self._root / path, reason)
 
     async def discard(self, path: str) -> None:
         await self._in_thread((self._root / path).unlink, True)
@@ -194,6 +194,6 @@ class RealDisk:
         self._executor.shutdown(wait=True)
         os.close(self._lock_fd)
 
-    async def _in_thread(self, work: Callable[P, T], *args: P.args, **named: P.kwargs) -> T:
+    async def _in_thread(self, work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
         loop = asyncio.get_running_loop()
-        return await loop.run_in_executor(self._executor, lambda: work(*args, **named))
+        return await loop.run_in_executor(self._executor, lambda: work(*args, **kwargs))

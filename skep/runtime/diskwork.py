@@ -33,7 +33,7 @@ def write_all(fd: int, data: bytes) -> None:
         view = view[os.write(fd, view) :]
 
 
-def append(fd: int, parts: Iterable[bytes], *, is_padded: bool = False) -> None:
+def append(fd: int, parts: Iterable[bytes], *, pad: bool = False) -> None:
     """Write the parts at the current offset and sync the file.
 
     With `pad`, add zero padding if the write reaches the end of the file. Raises OSError on
@@ -41,7 +41,7 @@ def append(fd: int, parts: Iterable[bytes], *, is_padded: bool = False) -> None:
     """
     for data in slices(parts):
         write_all(fd, data)
-    if is_padded and not os.pread(fd, 1, end := position(fd)):
+    if pad and not os.pread(fd, 1, end := position(fd)):
         os.pwrite(fd, bytes(PADDING_BYTES), end)
     os.fdatasync(fd)
 
@@ -51,7 +51,7 @@ def position(fd: int) -> int:
     return os.lseek(fd, 0, os.SEEK_CUR)
 
 
-class Replacement:
+class AtomicWriter:
     """Replaces a file atomically, using a temporary file in the same directory.
 
     The temporary file has a fixed name, so each path can have only one writer at a time.
@@ -63,10 +63,10 @@ class Replacement:
         self._slices = slices(parts)
         self._fd = -1
 
-    def go_on(self) -> bool:
+    def write_next_slice(self) -> bool:
         """Write and sync one slice, which keeps each sync short. Return False if none is left."""
         if self._fd < 0:
-            make_folder(self._path.parent)
+            make_directory(self._path.parent)
             # An existing file may be left over from a crash, or be another user's symlink.
             self._temporary.unlink(missing_ok=True)
             flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
@@ -78,14 +78,14 @@ class Replacement:
         os.fsync(self._fd)
         return True
 
-    def finish(self) -> None:
+    def commit(self) -> None:
         """Rename the temporary file into place and sync the directory."""
         os.rename(self._temporary, self._path)
         os.close(self._fd)
         self._fd = -1
-        sync_folder(self._path.parent)
+        sync_directory(self._path.parent)
 
-    def give_up(self) -> None:
+    def abort(self) -> None:
         """Remove the temporary file to free its disk space."""
         if self._fd >= 0:
             os.close(self._fd)
@@ -95,25 +95,25 @@ class Replacement:
 
 def replace(path: Path, data: bytes) -> None:
     """Replace a file atomically. Raise OSError on failure."""
-    replacement = Replacement(path, (data,))
+    replacement = AtomicWriter(path, (data,))
     try:
-        while replacement.go_on():
+        while replacement.write_next_slice():
             pass
-        replacement.finish()
+        replacement.commit()
     except BaseException:
-        replacement.give_up()
+        replacement.abort()
         raise
 
 
-def make_folder(path: Path) -> None:
+def make_directory(path: Path) -> None:
     """Create a directory and any missing parents, syncing each parent."""
     if not path.is_dir():
-        make_folder(path.parent)
+        make_directory(path.parent)
         path.mkdir(exist_ok=True, mode=0o700)
-        sync_folder(path.parent)
+        sync_directory(path.parent)
 
 
-def sync_folder(path: Path) -> None:
+def sync_directory(path: Path) -> None:
     """Sync a directory, which makes its entries durable."""
     fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:

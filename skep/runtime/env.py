@@ -226,7 +226,7 @@ class Service:
     The caller is in `skep.domain.identity.current_caller`. None allows everything, which is meant
     for sockets in private directories.
     """
-    recognize: Callable[[], Awaitable[None]] | None = None
+    authenticate: Callable[[], Awaitable[None]] | None = None
     """Awaited before `authorize`.
 
     Refreshes the service's state if the caller is unknown, and raises CallError if that fails.
@@ -271,7 +271,7 @@ class Transport(Protocol):
         """Return a channel to `address`."""
 
 
-Answer = Callable[[bytes], None]
+SendReply = Callable[[bytes], None]
 """Sends a reply to the sender of a datagram."""
 
 
@@ -288,7 +288,7 @@ class DatagramSocket(Protocol):
 class Datagrams(Protocol):
     """Small, unauthenticated messages that can be lost, duplicated or reordered."""
 
-    def listen(self, address: str, receive: Callable[[bytes, Answer], None]) -> DatagramSocket:
+    def listen(self, address: str, receive: Callable[[bytes, SendReply], None]) -> DatagramSocket:
         """Receive datagrams on "host:port". Raise OSError if the address is in use."""
 
     async def connect(self, address: str, receive: Callable[[bytes], None]) -> DatagramSocket:
@@ -307,7 +307,7 @@ class File(Protocol):
     async def sync(self) -> None:
         """Make all appended data durable. After an OSError, the file must not be used again."""
 
-    async def write(self, parts: Iterable[bytes], *, is_alone: bool = False) -> None:
+    async def write(self, parts: Iterable[bytes], *, low_latency: bool = False) -> None:
         """Append and sync in the disk thread, which also consumes the iterator.
 
         After an OSError, the file must not be used again.
@@ -348,7 +348,7 @@ class Disk(Protocol):
     """The data directory of a process. All paths are relative to it."""
 
     @property
-    def folder(self) -> str:
+    def directory(self) -> str:
         """The path of the directory, for use in messages."""
 
     def open(self, path: str) -> File:
@@ -373,7 +373,7 @@ class Disk(Protocol):
     def remove(self, path: str) -> None:
         """Remove a file or directory tree, if it exists."""
 
-    def set_aside(self, path: str, why: str) -> None:
+    def quarantine_file(self, path: str, reason: str) -> None:
         """Quarantine an unreadable file and log the reason. See `skep.runtime.quarantine`."""
 
     async def discard(self, path: str) -> None:

@@ -26,11 +26,11 @@ def runner() -> asyncio.Runner:
 
 def _new_loop() -> asyncio.AbstractEventLoop:
     loop = uvloop.new_event_loop()
-    loop.set_exception_handler(_report)
+    loop.set_exception_handler(_handle_loop_exception)
     return loop
 
 
-def _report(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+def _handle_loop_exception(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
     """Report a loop exception, unless it is a write to a closed transport.
 
     uvloop's TLS layer hits that error when a peer resets a busy connection. The stream then breaks

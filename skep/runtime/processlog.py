@@ -11,14 +11,14 @@ LINE = "level=%(levelname)s from=%(name)s {marks}%(message)s"
 TIME = "at=%(asctime)s.%(msecs)03dZ "
 
 
-def write_log(handler: logging.Handler | None = None, marks: str = "") -> None:
+def configure_logging(handler: logging.Handler | None = None, prefix: str = "") -> None:
     """Configure logging to `handler`, or to stderr by default.
 
     Every line contains `prefix`, and a timestamp unless the systemd journal adds one. If the
     interpreter crashes, the stacks of all threads are written to stderr.
     """
     faulthandler.enable()
-    line = LINE.format(marks=f"{marks} " if marks else "")
+    line = LINE.format(marks=f"{prefix} " if prefix else "")
     formatter: logging.Formatter
     if handler is None and _has_journal():
         formatter = _JournalFormatter(line)

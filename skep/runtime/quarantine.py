@@ -21,9 +21,9 @@ T = TypeVar("T")
 
 log = logging.getLogger(__name__)
 
-FOLDER = ".unreadable"
+QUARANTINE_DIR = ".unreadable"
 # Errors that indicate a resource shortage rather than a problem with the file.
-_PASSING = (errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.EAGAIN, errno.EINTR)
+_TRANSIENT_ERRNOS = (errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.EAGAIN, errno.EINTR)
 
 
 def load(disk: Disk, path: str, decode: Callable[[bytes], T]) -> T | None:
@@ -36,23 +36,23 @@ def load(disk: Disk, path: str, decode: Callable[[bytes], T]) -> T | None:
         data = disk.read(path)
         return None if data is None else decode(data)
     except (msgspec.DecodeError, OSError) as error:
-        raise_passing(error)
-        disk.set_aside(path, str(error))
+        raise_if_transient(error)
+        disk.quarantine_file(path, str(error))
         return None
 
 
-def raise_passing(error: Exception) -> None:
+def raise_if_transient(error: Exception) -> None:
     """Re-raise the error if it is transient, meaning that the file may be readable later."""
-    if isinstance(error, OSError) and error.errno in _PASSING:
+    if isinstance(error, OSError) and error.errno in _TRANSIENT_ERRNOS:
         raise error
 
 
-def set_aside(root: Path, path: Path, why: object) -> None:
+def quarantine_path(root: Path, path: Path, reason: object) -> None:
     """Move a file or directory under `root` to `root/.unreadable` and log the reason.
 
     If it cannot be moved, it is left in place.
     """
-    directory = root / FOLDER
+    directory = root / QUARANTINE_DIR
     name = ".".join(path.relative_to(root).parts)
     target, number = directory / name, 1
     try:
@@ -62,15 +62,15 @@ def set_aside(root: Path, path: Path, why: object) -> None:
             target = directory / f"{name}.{number}"
         path.rename(target)
     except OSError as error:
-        log.error("record=%s unreadable why=%r moved=no: %s", path, str(why), error)
+        log.error("record=%s unreadable why=%r moved=no: %s", path, str(reason), error)
     else:
-        log.error("record=%s unreadable why=%r moved=%s", path, str(why), target)
+        log.error("record=%s unreadable why=%r moved=%s", path, str(reason), target)
 
 
-def make_way(path: Path) -> None:
+def quarantine_if_directory(path: Path) -> None:
     """Quarantine a directory that occupies the path of a file or socket."""
     if path.is_dir() and not path.is_symlink():
-        set_aside(path.parent, path, "is a directory")
+        quarantine_path(path.parent, path, "is a directory")
 
 
 def count(roots: Iterable[Path]) -> int:
@@ -78,9 +78,11 @@ def count(roots: Iterable[Path]) -> int:
     return sum(len(_names(root)) for root in roots)
 
 
-def notes(name: str, roots: Iterable[Path]) -> tuple[tuple[str, str], ...]:
+def node_attributes(name: str, roots: Iterable[Path]) -> tuple[tuple[str, str], ...]:
     """Return a node attribute that summarizes the quarantined records, or () if there are none."""
-    summaries = [f"{len(names)} in {root / FOLDER}" for root in roots if (names := _names(root))]
+    summaries = [
+        f"{len(names)} in {root / QUARANTINE_DIR}" for root in roots if (names := _names(root))
+    ]
     if not summaries:
         return ()
     return (
@@ -93,6 +95,6 @@ def notes(name: str, roots: Iterable[Path]) -> tuple[tuple[str, str], ...]:
 
 def _names(root: Path) -> list[str]:
     try:
-        return os.listdir(root / FOLDER)
+        return os.listdir(root / QUARANTINE_DIR)
     except OSError:
         return []

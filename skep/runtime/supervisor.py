@@ -21,9 +21,9 @@ log = logging.getLogger(__name__)
 
 RESTART_LIMIT = 5
 RESTART_WINDOW_S = 60.0
-FIRST_BACKOFF_S = 0.05
+INITIAL_BACKOFF_S = 0.05
 # Long enough for another component to recover; five restarts still fit in the window.
-LONGEST_BACKOFF_S = 5.0
+MAX_BACKOFF_S = 5.0
 # An actor that takes longer than this to stop after cancellation has a bug, which is logged.
 STOP_DEADLINE_S = 5.0
 
@@ -66,7 +66,7 @@ class Supervisor:
         assert not self._tasks, f"{self._name} was started twice"
         for child in self._children:
             self._tasks[child.name] = self._env.spawn(
-                f"{self._name}/{child.name}", self._keep_up(child)
+                f"{self._name}/{child.name}", self._supervise(child)
             )
 
     async def stop(self) -> None:
@@ -79,7 +79,7 @@ class Supervisor:
             if pending:
                 log.error("supervisor=%s child=%s did not stop in time", self._name, name)
 
-    async def _keep_up(self, child: Child) -> None:
+    async def _supervise(self, child: Child) -> None:
         failures: list[Monotonic] = []
         while not self._is_stopping:
             try:
@@ -112,7 +112,7 @@ class Supervisor:
                 self._on_escalate(failure)
                 return
             self.restarts[child.name] += 1
-            backoff_s = backoff_delay(len(failures) - 1, FIRST_BACKOFF_S, LONGEST_BACKOFF_S)
+            backoff_s = backoff_delay(len(failures) - 1, INITIAL_BACKOFF_S, MAX_BACKOFF_S)
             await self._env.clock.sleep(backoff_s)
 
 

@@ -10,8 +10,8 @@ from skep.stackfile.errors import NeedsContainerError, StackFileError
 from skep.stackfile.nodes import decode
 from skep.stackfile.preview import name_problem, read_preview
 from skep.stackfile.stack import (
-    Reading,
-    ReadStack,
+    ParsedStack,
+    ReadOptions,
     StackText,
     raw_values,
     read,
@@ -24,8 +24,8 @@ __all__ = [
     "PROFILES_VARIABLE",
     "ImageBuild",
     "NeedsContainerError",
-    "ReadStack",
-    "Reading",
+    "ParsedStack",
+    "ReadOptions",
     "StackFileError",
     "StackText",
     "build_values",

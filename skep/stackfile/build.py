@@ -10,14 +10,14 @@ import re
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, NamedTuple
 
-from skep.domain.spec.imagename import DEFAULT_TAG, OWN_SERVER, parse_image
+from skep.domain.spec.imagename import BUILTIN_REGISTRY, DEFAULT_TAG, parse_image
 from skep.errors import Rejected
 from skep.stackfile import keys
 from skep.stackfile.files import Files, Origin
 from skep.stackfile.merge import as_build
-from skep.stackfile.paths import path_of
-from skep.stackfile.reader import Place
-from skep.stackfile.writer import tree_values, without_variables
+from skep.stackfile.paths import resolve_path
+from skep.stackfile.reader import Cursor
+from skep.stackfile.writer import escape_dollars, tree_values
 
 IMAGE = "task.run.image"
 PULL_POLICY = "task.run.container.pull_policy"
@@ -44,7 +44,7 @@ class ImageBuild(NamedTuple):
     """The Compose keys under `build`, with paths made absolute."""
     repository: str
     """Repository of the image in the built-in registry."""
-    place: str
+    location: str
     """Location of the `build` section, as file:line:column."""
     image: str = ""
     """The service's `image` value, if it has one."""
@@ -60,11 +60,11 @@ class ImageBuild(NamedTuple):
     """Whether `.git` must be excluded from all build contexts."""
 
     @property
-    def own_image(self) -> str:
+    def cluster_image(self) -> str:
         """The image reference in the built-in registry, without a digest."""
-        return f"{OWN_SERVER}/{self.repository}:{self.tag}"
+        return f"{BUILTIN_REGISTRY}/{self.repository}:{self.tag}"
 
-    def called(self, cursor: Place) -> ImageBuild:
+    def with_image(self, cursor: Cursor) -> ImageBuild:
         """Return a copy that uses the given `image` value. Raise StackFileError if it is
         invalid.
         """
@@ -76,19 +76,21 @@ class ImageBuild(NamedTuple):
         return self._replace(image=text, tag=tag or DEFAULT_TAG)
 
 
-def read_build(cursor: Place, service: str, stack: str, secrets: Files) -> ImageBuild:
+def read_build(cursor: Cursor, service: str, stack: str, secrets: Files) -> ImageBuild:
     """Parse the `build` section of the service with this full name.
 
     Raises:
         StackFileError: The section is invalid, or the stack name is not valid in an image name.
     """
     key = service.removeprefix(f"{stack}_")
-    fields = Place(as_build(cursor.node), cursor.path, cursor.source, cursor.engine).fields(
+    fields = Cursor(as_build(cursor.node), cursor.path, cursor.source, cursor.engine).fields(
         keys.BUILD
     )
-    options = {name: _READERS.get(name, _plain)(child) for name, child in fields.found.items()}
+    options = {
+        name: _READERS.get(name, _read_untyped)(child) for name, child in fields.by_key.items()
+    }
     if "context" not in options:
-        options["context"] = path_of(cursor, ".")
+        options["context"] = resolve_path(cursor, ".")
     if not _PART.fullmatch(stack):
         raise cursor.deploy_error(
             f"cannot build images for stack '{stack[:60]}': the stack name is part of the image "
@@ -112,7 +114,7 @@ def read_build(cursor: Place, service: str, stack: str, secrets: Files) -> Image
         key=key,
         options=options,
         repository=f"{stack}/{component}",
-        place=cursor.where(),
+        location=cursor.location(),
         secrets=build_secrets,
     )
 
@@ -132,7 +134,7 @@ def build_values(builds: Iterable[ImageBuild]) -> dict[str, Any]:
             key: {secret.origin.key: secret.origin.value} for key, secret in build.secrets.items()
         }
     sections = {"services": services} | ({"secrets": secrets} if secrets else {})
-    return {key: without_variables(value) for key, value in sections.items()}
+    return {key: escape_dollars(value) for key, value in sections.items()}
 
 
 def with_builds(values: dict[str, Any], builds: Iterable[ImageBuild]) -> dict[str, Any]:
@@ -151,39 +153,39 @@ def is_remote(context: str) -> bool:
     return _REMOTE.match(context) is not None
 
 
-def _plain(cursor: Place) -> Any:
+def _read_untyped(cursor: Cursor) -> Any:
     """Read a value of any type as plain data, with variables interpolated."""
     if cursor.is_list:
-        return [_plain(item) for item in cursor.items()]
+        return [_read_untyped(item) for item in cursor.items()]
     if not cursor.is_scalar:
-        return {key.text: _plain(value) for key, value in cursor.entries()}
+        return {key.text: _read_untyped(value) for key, value in cursor.entries()}
     if not cursor.is_null:
         cursor.text()
     return tree_values(cursor.node)
 
 
-def _context(cursor: Place) -> str:
+def _context(cursor: Cursor) -> str:
     """Read a build context: a local directory, made absolute, or a remote reference."""
     text = cursor.text().strip()
-    return text if is_remote(text) else path_of(cursor, text)
+    return text if is_remote(text) else resolve_path(cursor, text)
 
 
-def _contexts(cursor: Place) -> dict[str, str]:
+def _contexts(cursor: Cursor) -> dict[str, str]:
     contexts = cursor.variables({})
     return {
-        name: text if is_remote(text) else path_of(cursor, text)
+        name: text if is_remote(text) else resolve_path(cursor, text)
         for name, text in contexts.items()
         if text is not None
     }
 
 
-def _variables(cursor: Place) -> dict[str, str]:
+def _variables(cursor: Cursor) -> dict[str, str]:
     """Read build arguments, omitting any that have no value and are not set in the environment."""
     variables = cursor.variables(cursor.source.environ)
     return {name: value for name, value in variables.items() if value is not None}
 
 
-_READERS: Mapping[str, Callable[[Place], Any]] = {
+_READERS: Mapping[str, Callable[[Cursor], Any]] = {
     "context": _context,
     "additional_contexts": _contexts,
     "args": _variables,

@@ -29,8 +29,8 @@ from skep.domain.options.types import amount
 from skep.domain.spec.container import BlockLimit, DeviceRequest, PullPolicy, Ulimit
 from skep.stackfile import keys
 from skep.stackfile.dotenv import read_env_files
-from skep.stackfile.paths import path_of
-from skep.stackfile.reader import Fields, Place, Readers
+from skep.stackfile.paths import resolve_path
+from skep.stackfile.reader import Cursor, Fields, Readers
 
 _PATH = "task.run.container."
 # The pull policy of images that are built locally.
@@ -41,7 +41,7 @@ _SECCOMP_WORDS = ("unconfined", "builtin")
 _OLD_SIGN = re.compile(r"(apparmor|label|seccomp|systempaths|no-new-privileges):")
 
 
-def container_values(fields: Fields, read: Mapping[str, Any]) -> dict[str, Any]:
+def container_values(fields: Fields, parsed: Mapping[str, Any]) -> dict[str, Any]:
     """Read the container settings that depend on several keys, keyed by spec field.
 
     `parsed` holds the values that were already read from single keys.
@@ -49,7 +49,7 @@ def container_values(fields: Fields, read: Mapping[str, Any]) -> dict[str, Any]:
     no_requests: tuple[DeviceRequest, ...] = ()
     requests = f"{_PATH}device_requests"
     gpus = fields.read("gpus", read_gpus, no_requests)
-    settings: dict[str, Any] = {requests: (*gpus, *read.get(requests, ()))}
+    settings: dict[str, Any] = {requests: (*gpus, *parsed.get(requests, ()))}
     if "cgroupns_mode" in fields:
         # Docker's name for this key.
         settings |= Fields({"cgroup": fields["cgroupns_mode"]}).values(SERVICE)
@@ -58,33 +58,33 @@ def container_values(fields: Fields, read: Mapping[str, Any]) -> dict[str, Any]:
     settings[f"{_PATH}block_weight"] = weight
     # Labels in the stack file override those of label files.
     from_files: dict[str, str] = fields.read("label_file", read_env_files, {})
-    labels: Pairs = fields.read("labels", Place.labels, ())
+    labels: Pairs = fields.read("labels", Cursor.labels, ())
     settings[f"{_PATH}labels"] = tuple(sorted((from_files | dict(labels)).items()))
     return settings
 
 
-def _hosts(cursor: Place) -> tuple[str, ...]:
+def _hosts(cursor: Cursor) -> tuple[str, ...]:
     """Read `extra_hosts` as "name:address" strings."""
     rows: list[str] = []
     if cursor.is_list:
         for item in cursor.items():
-            rows += item.several(_named_host)
+            rows += item.attempt_list(_named_host)
         return tuple(dict.fromkeys(rows))
     for key, child in cursor.entries():
         for item in child.items() if child.is_list else [child]:
-            rows += item.several(functools.partial(_address, key.text))
+            rows += item.attempt_list(functools.partial(_address, key.text))
     return tuple(dict.fromkeys(rows))
 
 
-def _address(name: str, cursor: Place) -> list[str]:
+def _address(name: str, cursor: Cursor) -> list[str]:
     return [_host(name, cursor.text())]
 
 
-def _named_host(cursor: Place) -> list[str]:
+def _named_host(cursor: Cursor) -> list[str]:
     text = cursor.text().strip()
     match = re.match(r"(?P<name>[^=:]+)[=:](?P<address>.+)", text)
     if not match:
-        cursor.refuse_deploy(
+        cursor.add_deploy_error(
             f"invalid extra host '{text[:60]}': must be HOST=ADDRESS, such as 'db=10.1.2.3'"
         )
         return [text]
@@ -98,11 +98,11 @@ def _host(name: str, address: str) -> str:
     return f"{name.strip()}:{address}"
 
 
-def _security(cursor: Place) -> tuple[str, ...]:
+def _security(cursor: Cursor) -> tuple[str, ...]:
     return tuple(dict.fromkeys(item.attempt(_security_option, "?") for item in cursor.items()))
 
 
-def _security_option(cursor: Place) -> str:
+def _security_option(cursor: Cursor) -> str:
     """Read a security option. Like the Docker CLI, replace a seccomp profile's path with its
     JSON.
     """
@@ -110,23 +110,23 @@ def _security_option(cursor: Place) -> str:
     match = _SECCOMP.fullmatch(text)
     if not match or match["file"] in _SECCOMP_WORDS or match["file"].startswith("{"):
         return text
-    path = path_of(cursor, match["file"])
+    path = resolve_path(cursor, match["file"])
     try:
-        profile = json.loads(cursor.file(path))
+        profile = json.loads(cursor.read_file(path))
     except ValueError:
         raise cursor.error(f"invalid seccomp profile {path}: not valid JSON") from None
     return f"seccomp={json.dumps(profile, separators=(',', ':'))}"
 
 
-def _ulimits(cursor: Place) -> tuple[Ulimit, ...]:
+def _ulimits(cursor: Cursor) -> tuple[Ulimit, ...]:
     """Read `ulimits`. Each is a single number, or a soft and a hard limit."""
     ulimits: list[Ulimit] = []
     for key, child in cursor.entries():
-        ulimits += child.several(functools.partial(_ulimit, key.text))
+        ulimits += child.attempt_list(functools.partial(_ulimit, key.text))
     return tuple(ulimits)
 
 
-def _ulimit(name: str, cursor: Place) -> list[Ulimit]:
+def _ulimit(name: str, cursor: Cursor) -> list[Ulimit]:
     if cursor.is_scalar:
         both = cursor.value(ULIMIT_SIZE)
         return [Ulimit(name=name, soft=both, hard=both)]
@@ -141,7 +141,7 @@ def _ulimit(name: str, cursor: Place) -> list[Ulimit]:
     return [Ulimit(name=name, soft=soft, hard=hard)]
 
 
-def read_gpus(cursor: Place) -> tuple[DeviceRequest, ...]:
+def read_gpus(cursor: Cursor) -> tuple[DeviceRequest, ...]:
     """Read `gpus`, which is "all" or a list of device requests, and add the "gpu" capability."""
     if cursor.is_scalar:
         if cursor.text().strip() != "all":
@@ -153,39 +153,39 @@ def read_gpus(cursor: Place) -> tuple[DeviceRequest, ...]:
     )
 
 
-def read_requests(cursor: Place, of: Type = REQUESTS) -> tuple[DeviceRequest, ...]:
+def read_requests(cursor: Cursor, value_type: Type = REQUESTS) -> tuple[DeviceRequest, ...]:
     """Read device requests. A request without a count or IDs asks for all devices."""
     return tuple(
         request
         if request.device_ids or request.count is not None
         else replace(request, count=ALL_DEVICES)
         for item in cursor.items()
-        for request in item.several(lambda child: child.item(of))
+        for request in item.attempt_list(lambda child: child.item(value_type))
     )
 
 
-def _block_limits(cursor: Place) -> tuple[BlockLimit, ...]:
+def _block_limits(cursor: Cursor) -> tuple[BlockLimit, ...]:
     fields = cursor.fields(keys.BLKIO)
     limits: list[BlockLimit] = []
     for kind in (BLOCK_WEIGHT, *BLOCK_RATES):
-        for item in fields[kind].several(Place.items) if kind in fields else ():
-            limits += item.several(functools.partial(_block_limit, kind))
+        for item in fields[kind].attempt_list(Cursor.items) if kind in fields else ():
+            limits += item.attempt_list(functools.partial(_block_limit, kind))
     return tuple(limits)
 
 
-def _block_limit(kind: str, cursor: Place) -> list[BlockLimit]:
+def _block_limit(kind: str, cursor: Cursor) -> list[BlockLimit]:
     is_weight = kind == BLOCK_WEIGHT
     name = "weight" if is_weight else "rate"
     fields = cursor.fields(keys.Section(kind, frozenset(("path", name))))
     if "path" not in fields or name not in fields:
         raise cursor.error(f"{kind} requires 'path' and '{name}'")
     parse = (lambda text: values.integer(text, 10, 1000)) if is_weight else values.size_bytes
-    rate = fields.read(name, lambda child: child.parsed(parse), None)
-    path = fields.read("path", Place.text, "")
+    rate = fields.read(name, lambda child: child.parse_with(parse), None)
+    path = fields.read("path", Cursor.text, "")
     return [] if rate is None else [BlockLimit(kind=kind, path=path, rate=rate)]
 
 
-def _pull_policy(cursor: Place) -> PullPolicy | None:
+def _pull_policy(cursor: Cursor) -> PullPolicy | None:
     """Read `pull_policy`. Return None for an image that is built locally."""
     is_built = cursor.source.can_build and cursor.text().strip() == BUILD
     return None if is_built else cursor.value(PULL_POLICY)

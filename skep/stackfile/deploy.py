@@ -14,11 +14,11 @@ from skep.domain.spec.modes import NO_REPLICAS
 from skep.domain.spec.service import FailureAction, Fencing, Platform, RestartCondition, ServiceMode
 from skep.stackfile import keys
 from skep.stackfile.container import read_requests
-from skep.stackfile.reader import Fields, Place, Readers
+from skep.stackfile.reader import Cursor, Fields, Readers
 
 _OPTIONS = {option.field: option for option in SERVICE}
 # Legacy Compose keys and the spec fields that they set.
-_OLDER = {
+_LEGACY_KEYS = {
     "cpus": "task.limits.cpu_nano",
     "mem_limit": "task.limits.memory_bytes",
     "pids_limit": "task.limits.pids",
@@ -36,20 +36,20 @@ _CONDITIONS = {
 _ONLY_VARIANTS = {("arm64", "v8"), ("aarch64", "v8"), ("amd64", "v1"), ("x86_64", "v1")}
 
 
-def deploy_values(fields: Fields, deployed: Fields) -> dict[str, Any]:
+def deploy_values(fields: Fields, deploy: Fields) -> dict[str, Any]:
     """Read the `deploy` section and its legacy equivalents, keyed by spec field."""
-    settings = _values(deployed, "deploy")
-    for key, field in _OLDER.items():
-        _add_older(fields, settings, key, field)
-    if "restart" in fields and "restart_policy" in deployed:
+    settings = _values(deploy, "deploy")
+    for key, field in _LEGACY_KEYS.items():
+        _apply_legacy_key(fields, settings, key, field)
+    if "restart" in fields and "restart_policy" in deploy:
         fields["restart"].warn(
             "'restart' is ignored because deploy.restart_policy is set; remove it"
         )
     else:
-        settings |= fields.several("restart", _restart)
+        settings |= fields.read_settings("restart", _restart)
     settings["task.placement.platforms"] = fields.read("platform", _platforms, None)
-    settings["task.stop_after_disconnect_ns"] = _stop_after_disconnect_ns(fields, deployed)
-    is_set = any("x-on-disconnect" in section for section in (fields, deployed))
+    settings["task.stop_after_disconnect_ns"] = _stop_after_disconnect_ns(fields, deploy)
+    is_set = any("x-on-disconnect" in section for section in (fields, deploy))
     if is_set and settings["task.stop_after_disconnect_ns"] is None:
         settings["fencing"] = Fencing.KEEP
     return settings
@@ -65,11 +65,11 @@ def _values(fields: Fields, path: str) -> dict[str, Any]:
     return settings
 
 
-def _add_older(fields: Fields, found: dict[str, Any], key: str, field: str) -> None:
+def _apply_legacy_key(fields: Fields, settings: dict[str, Any], key: str, field: str) -> None:
     """Apply a legacy key. If its `deploy` equivalent is also set, the values must match."""
     option = _OPTIONS[field]
 
-    def read(cursor: Place) -> Any:
+    def read(cursor: Cursor) -> Any:
         # As in Docker, -1 means an unlimited number of processes.
         is_unlimited = key == "pids_limit" and cursor.text().strip() == "-1"
         return None if is_unlimited else cursor.value(option.type)
@@ -77,39 +77,39 @@ def _add_older(fields: Fields, found: dict[str, Any], key: str, field: str) -> N
     value = fields.read(key, read, None)
     if value is None:
         return
-    if found.get(field, value) != value:
+    if settings.get(field, value) != value:
         problem = fields[key].error(
             f"conflicts with {option.key}, which has a different value; remove one of them"
         )
         fields[key].source.problems.add(problem)
     if problem_text := option.type.problem(value):
-        fields[key].refuse_deploy(f"{key}: {problem_text}")
-    found[field] = value
+        fields[key].add_deploy_error(f"{key}: {problem_text}")
+    settings[field] = value
 
 
-def check_replicas(fields: Fields, deployed: Fields, mode: ServiceMode) -> bool:
+def check_replicas(fields: Fields, deploy: Fields, mode: ServiceMode) -> bool:
     """Validate `replicas` against the mode, and return whether the file determines the task count.
 
     Global services run one task per node, so they cannot set `replicas`.
     """
     explicit = [
-        child for child in (deployed.get("replicas"), fields.get("scale")) if child is not None
+        child for child in (deploy.get("replicas"), fields.get("scale")) if child is not None
     ]
     for cursor in explicit if not mode.is_counted else ():
-        cursor.refuse_deploy(f"{cursor.name}: {NO_REPLICAS}")
+        cursor.add_deploy_error(f"{cursor.name}: {NO_REPLICAS}")
     return bool(explicit) or not mode.is_counted
 
 
-def _stop_after_disconnect_ns(fields: Fields, deployed: Fields) -> int | None:
+def _stop_after_disconnect_ns(fields: Fields, deploy: Fields) -> int | None:
     """Read `x-on-disconnect`, which can be set on the service or under `deploy`."""
 
-    def read(cursor: Place) -> int | None:
-        return cursor.parsed(values.on_disconnect)
+    def read(cursor: Cursor) -> int | None:
+        return cursor.parse_with(values.on_disconnect)
 
     key = "x-on-disconnect"
-    if key not in deployed:
+    if key not in deploy:
         return fields.read(key, read, None)
-    timeout_ns = deployed.read(key, read, None)
+    timeout_ns = deploy.read(key, read, None)
     if key in fields and fields.read(key, read, None) != timeout_ns:
         fields[key].source.problems.add(
             fields[key].error(
@@ -119,7 +119,7 @@ def _stop_after_disconnect_ns(fields: Fields, deployed: Fields) -> int | None:
     return timeout_ns
 
 
-def _restart(cursor: Place) -> dict[str, Any]:
+def _restart(cursor: Cursor) -> dict[str, Any]:
     word, colon, count = cursor.text().strip().partition(":")
     condition = _CONDITIONS.get(word)
     is_counted = condition is RestartCondition.ON_FAILURE and bool(colon)
@@ -129,12 +129,12 @@ def _restart(cursor: Place) -> dict[str, Any]:
             f"got '{cursor.text()[:40]}'"
         )
     attempts = (
-        cursor.parsed(lambda _: values.integer(count, 0, COUNT_LIMIT)) if is_counted else None
+        cursor.parse_with(lambda _: values.integer(count, 0, COUNT_LIMIT)) if is_counted else None
     )
     return {"task.restart.condition": condition, "task.restart.max_attempts": attempts}
 
 
-def _condition(cursor: Place) -> RestartCondition:
+def _condition(cursor: Cursor) -> RestartCondition:
     """Read `restart_policy.condition`. The values of `restart` are also accepted."""
     word = cursor.text().strip().lower().replace("_", "-")
     condition: RestartCondition = _CONDITIONS.get(word) or cursor.value(
@@ -143,7 +143,7 @@ def _condition(cursor: Place) -> RestartCondition:
     return condition
 
 
-def _rollback_action(cursor: Place) -> FailureAction:
+def _rollback_action(cursor: Cursor) -> FailureAction:
     """Read a rollback's failure action. As in Swarm, "rollback" is treated as "pause"."""
     action = cursor.choice({member.value: member for member in FailureAction})
     if action is not FailureAction.ROLLBACK:
@@ -152,7 +152,7 @@ def _rollback_action(cursor: Place) -> FailureAction:
     return FailureAction.PAUSE
 
 
-def _labels(cursor: Place) -> Pairs:
+def _labels(cursor: Cursor) -> Pairs:
     """Read service labels, dropping invalid names with a warning.
 
     As in Swarm, a list item "name: value" is treated as a label name in its entirety.
@@ -165,22 +165,22 @@ def _labels(cursor: Place) -> Pairs:
     return tuple(pair for pair in labels if LABEL_KEY.fullmatch(pair[0]))
 
 
-def _constraints(cursor: Place) -> tuple[str, ...]:
+def _constraints(cursor: Cursor) -> tuple[str, ...]:
     """Read placement constraints, preserving duplicates."""
     constraints: list[str] = []
     for item in cursor.items():
-        constraints += item.several(lambda child: child.item(CONSTRAINTS))
+        constraints += item.attempt_list(lambda child: child.item(CONSTRAINTS))
     return tuple(constraints)
 
 
-def _preferences(cursor: Place) -> tuple[str, ...]:
+def _preferences(cursor: Cursor) -> tuple[str, ...]:
     preferences: list[str] = []
     for item in cursor.items():
-        preferences += item.several(_preference)
+        preferences += item.attempt_list(_preference)
     return tuple(preferences)
 
 
-def _preference(cursor: Place) -> list[str]:
+def _preference(cursor: Cursor) -> list[str]:
     error_count = cursor.source.problems.count
     spread = cursor.fields(keys.PREFERENCE).get("spread")
     if spread is None:
@@ -201,8 +201,8 @@ def _preference(cursor: Place) -> list[str]:
     return [text]
 
 
-def _platforms(cursor: Place) -> tuple[Platform, ...]:
-    system, arch, variant = cursor.parsed(values.platform)
+def _platforms(cursor: Cursor) -> tuple[Platform, ...]:
+    system, arch, variant = cursor.parse_with(values.platform)
     if variant and (arch, variant) not in _ONLY_VARIANTS:
         cursor.warn(
             f"platform variant '{variant[:40]}' is ignored: tasks can run on any {arch} node"
@@ -210,7 +210,7 @@ def _platforms(cursor: Place) -> tuple[Platform, ...]:
     return (Platform(os=system, arch=arch),)
 
 
-def warn_of_unwatched(fields: Fields) -> None:
+def warn_if_healthcheck_needed(fields: Fields) -> None:
     """Warn about updates that need a health check to work as expected."""
     order, monitor = fields.get("order"), fields.get("monitor")
     if order and order.text().strip().lower() == "start-first":
@@ -218,7 +218,7 @@ def warn_of_unwatched(fields: Fields) -> None:
             "start-first without a healthcheck: a new task is considered ready as soon as it "
             "starts, so requests may fail during an update; add 'healthcheck'"
         )
-    if monitor and monitor.parsed(values.duration_ns) > 0:
+    if monitor and monitor.parse_with(values.duration_ns) > 0:
         monitor.warn(
             "monitor without a healthcheck only detects tasks that exit, not tasks that are "
             "unhealthy; add 'healthcheck'"

@@ -16,10 +16,10 @@ from collections.abc import Callable, Mapping
 
 from skep.domain.messages.control import STACK_FILE_LIMIT_BYTES
 from skep.stackfile import keys
-from skep.stackfile.errors import Mark, StackFileError, at, error_at
-from skep.stackfile.interpolate import BadVariable, Budget, interpolate
-from skep.stackfile.paths import path_of
-from skep.stackfile.reader import Place
+from skep.stackfile.errors import Mark, StackFileError, error_at, format_location
+from skep.stackfile.interpolate import Budget, InterpolationError, interpolate
+from skep.stackfile.paths import resolve_path
+from skep.stackfile.reader import Cursor
 
 _START = re.compile(r"[ \t]*(?:export[ \t]+)?(?P<name>[A-Za-z0-9_.\[\]-]+)[ \t]*")
 _BLANK = re.compile(r"[ \t]*(?:#[^\n]*)?(?:\n|\Z)")
@@ -39,7 +39,7 @@ def read_dotenv(
     file: str,
     environ: Mapping[str, str],
     warn: Callable[[str], None],
-    skips_odd_lines: bool = False,
+    skip_invalid_lines: bool = False,
 ) -> dict[str, str]:
     """Parse an environment file and return its variables.
 
@@ -54,7 +54,7 @@ def read_dotenv(
     Raises:
         StackFileError: The file is too large or contains an invalid line.
     """
-    parser = _Run(text.replace("\r\n", "\n"), file, environ, warn)
+    parser = _DotenvParser(text.replace("\r\n", "\n"), file, environ, warn)
     if len(text) > STACK_FILE_LIMIT_BYTES:
         raise parser.error(
             0, f"file exceeds the limit of {STACK_FILE_LIMIT_BYTES} characters; use fewer variables"
@@ -62,42 +62,42 @@ def read_dotenv(
     position = 0
     while position < len(parser.text):
         try:
-            position = parser.variable(position)
+            position = parser.parse_variable(position)
         except StackFileError as error:
-            if not skips_odd_lines:
+            if not skip_invalid_lines:
                 raise
             warn(f"{error}; skipping this line")
             position = parser.next_line(position)
-    return parser.found
+    return parser.variables
 
 
-class _Run:
+class _DotenvParser:
     def __init__(
         self, text: str, file: str, environ: Mapping[str, str], warn: Callable[[str], None]
     ) -> None:
         self.text = text
-        self.found: dict[str, str] = {}
+        self.variables: dict[str, str] = {}
         self._file = file
         self._budget = Budget()
         self._environ = environ
-        self._known = ChainMap(dict(environ), self.found)
-        self._breaks = [match.start() for match in re.finditer("\n", self.text)]
+        self._scope = ChainMap(dict(environ), self.variables)
+        self._newlines = [match.start() for match in re.finditer("\n", self.text)]
         self._warn = warn
-        self._told: set[str] = set()
+        self._warned: set[str] = set()
 
     def error(self, position: int, message: str) -> StackFileError:
         return error_at(self._mark(position), message)
 
     def _mark(self, position: int) -> Mark:
-        line = bisect.bisect_left(self._breaks, position)
-        return Mark(line + 1, position - (self._breaks[line - 1] if line else -1), self._file)
+        line = bisect.bisect_left(self._newlines, position)
+        return Mark(line + 1, position - (self._newlines[line - 1] if line else -1), self._file)
 
     def next_line(self, position: int) -> int:
         """Return the offset of the line after the one that contains `position`."""
         end = self.text.find("\n", position)
         return len(self.text) if end < 0 else end + 1
 
-    def variable(self, position: int) -> int:
+    def parse_variable(self, position: int) -> int:
         """Parse one variable, blank line or comment, and return the offset that follows it."""
         blank = _BLANK.match(self.text, position)
         if blank:
@@ -110,14 +110,14 @@ class _Run:
             blank = _BLANK.match(self.text, position)
             if blank:
                 if start["name"] in self._environ:
-                    self.found[start["name"]] = self._environ[start["name"]]
+                    self.variables[start["name"]] = self._environ[start["name"]]
                 return blank.end()
             raise self.error(position, f"missing '=' after '{start['name'][:60]}'")
         position += 1
         while self.text[position : position + 1] in (" ", "\t"):
             position += 1
         value, position = self._value(position)
-        self.found[start["name"]] = value
+        self.variables[start["name"]] = value
         return position
 
     def _value(self, position: int) -> tuple[str, int]:
@@ -139,13 +139,13 @@ class _Run:
         if "$" not in raw:
             return raw
         try:
-            value, unset = interpolate(raw, self._known, self._budget)
-        except BadVariable as error:
+            value, unset = interpolate(raw, self._scope, self._budget)
+        except InterpolationError as error:
             raise self.error(position, str(error)) from None
         for name in unset:
-            if name not in self._told:
-                self._told.add(name)
-                where = at(self._mark(position))
+            if name not in self._warned:
+                self._warned.add(name)
+                where = format_location(self._mark(position))
                 self._warn(f"{where}: variable '{name}' is not set; defaulting to an empty string")
         return value
 
@@ -153,32 +153,32 @@ class _Run:
 _RAW = "raw"
 
 
-def read_env_files(cursor: Place) -> dict[str, str]:
+def read_env_files(cursor: Cursor) -> dict[str, str]:
     """Read the variables from one or more files. Later files take precedence."""
     variables: dict[str, str] = {}
     for item in cursor.items() if cursor.is_list else [cursor]:
         empty: dict[str, str] = {}
-        variables |= item.attempt(functools.partial(_file, dict(variables)), empty)
+        variables |= item.attempt(functools.partial(_read_env_file, dict(variables)), empty)
     return variables
 
 
-def _file(before: dict[str, str], cursor: Place) -> dict[str, str]:
+def _read_env_file(earlier: dict[str, str], cursor: Cursor) -> dict[str, str]:
     if cursor.is_scalar:
-        return _read(cursor, cursor.text(), before, is_raw=False)
+        return _read(cursor, cursor.text(), earlier, raw=False)
     fields = cursor.fields(keys.ENV_FILE)
     if "path" not in fields:
         raise cursor.error("an env file entry requires 'path'")
-    is_required = fields.read("required", Place.truth, True)
-    file_format = fields.read("format", Place.text, "")
+    is_required = fields.read("required", Cursor.boolean, True)
+    file_format = fields.read("format", Cursor.text, "")
     if file_format not in ("", _RAW):
         raise fields["format"].error(f"format must be 'raw', got '{file_format[:40]}'")
     path = fields["path"]
-    if not is_required and _is_missing(path, path_of(path, path.text())):
+    if not is_required and _is_missing(path, resolve_path(path, path.text())):
         return {}
-    return _read(path, path.text(), before, is_raw=file_format == _RAW)
+    return _read(path, path.text(), earlier, raw=file_format == _RAW)
 
 
-def _is_missing(cursor: Place, path: str) -> bool:
+def _is_missing(cursor: Cursor, path: str) -> bool:
     try:
         cursor.source.open(path)
     except FileNotFoundError:
@@ -188,16 +188,16 @@ def _is_missing(cursor: Place, path: str) -> bool:
     return False
 
 
-def _read(cursor: Place, name: str, before: dict[str, str], *, is_raw: bool) -> dict[str, str]:
-    path = path_of(cursor, name)
+def _read(cursor: Cursor, name: str, earlier: dict[str, str], *, raw: bool) -> dict[str, str]:
+    path = resolve_path(cursor, name)
     try:
-        text = cursor.file(path).decode("utf-8-sig")
+        text = cursor.read_file(path).decode("utf-8-sig")
     except UnicodeDecodeError:
         raise cursor.error(f"{path}: not valid UTF-8") from None
-    if is_raw:
+    if raw:
         return read_raw(text, cursor.source.environ)
     try:
-        scope = {**before, **cursor.source.environ}
+        scope = {**earlier, **cursor.source.environ}
         return read_dotenv(text, file=name, environ=scope, warn=cursor.source.warn)
     except StackFileError as error:
         # Report the location in the stack file first. The message has the one in the env file.

@@ -10,9 +10,9 @@ from skep.errors import Rejected
 T = TypeVar("T")
 
 # Enough to fix a file in one pass, but few enough to read.
-SHOWN_LIMIT = 10
+MAX_REPORTED_ERRORS = 10
 # Aliases can repeat an error many times, so the number of stored errors is limited.
-KEPT_LIMIT = 1000
+MAX_STORED_ERRORS = 1000
 
 
 class Mark(NamedTuple):
@@ -36,68 +36,70 @@ class StackFileError(Rejected):
         *,
         mark: Mark,
         field: str = "",
-        others: tuple[str, ...] = (),
-        is_readable: bool = False,
+        additional_errors: tuple[str, ...] = (),
+        is_deploy_only: bool = False,
     ) -> None:
         super().__init__(message, field=field)
         self.file = mark.file
         self.line = mark.line
         self.column = mark.column
-        self.others = others
-        self.is_readable = is_readable
+        self.additional_errors = additional_errors
+        self.is_deploy_only = is_deploy_only
 
 
 class NeedsContainerError(StackFileError):
     """A service that runs as a plain process uses a key that requires a container engine."""
 
 
-def at(mark: Mark) -> str:
+def format_location(mark: Mark) -> str:
     """Format a position as file:line:column, which editors and terminals recognize."""
     return f"{mark.file}:{mark.line}:{mark.column}"
 
 
 def error_at(
-    mark: Mark, text: str, *, field: str = "", is_readable: bool = False
+    mark: Mark, text: str, *, field: str = "", is_deploy_only: bool = False
 ) -> StackFileError:
     """Return an error with its location prepended to the message."""
-    return StackFileError(f"{at(mark)}: {text}", mark=mark, field=field, is_readable=is_readable)
+    return StackFileError(
+        f"{format_location(mark)}: {text}", mark=mark, field=field, is_deploy_only=is_deploy_only
+    )
 
 
-class Problems:
+class ErrorCollector:
     """Collects the errors in a stack's files, so that they are reported together."""
 
     def __init__(self) -> None:
-        self._found: list[StackFileError] = []
+        self._errors: list[StackFileError] = []
         self.count = 0
 
     def add(self, error: StackFileError) -> None:
         """Record an error."""
         self.count += 1
-        if len(self._found) < KEPT_LIMIT:
-            self._found.append(error)
+        if len(self._errors) < MAX_STORED_ERRORS:
+            self._errors.append(error)
 
-    def since(self, count: int) -> StackFileError | None:
+    def first_since(self, count: int) -> StackFileError | None:
         """Return the first error after the initial `count` that is not deploy-only, if any."""
-        return next((error for error in self._found[count:] if not error.is_readable), None)
+        return next((error for error in self._errors[count:] if not error.is_deploy_only), None)
 
-    def attempt(self, how: Callable[[], T], default: T) -> T:
+    def attempt(self, function: Callable[[], T], default: T) -> T:
         """Call `function`. If it raises StackFileError, record the error and return `default`."""
         try:
-            return how()
+            return function()
         except StackFileError as error:
             self.add(error)
             return default
 
     def check(self, files: Sequence[str]) -> None:
         """Raise the first recorded error in file order, if any, with the rest attached to it."""
-        self._raise(self._sorted(self._found, files))
+        self._raise(self._sorted(self._errors, files))
 
-    def check_readable(self, files: Sequence[str]) -> tuple[str, ...]:
+    def check_displayable(self, files: Sequence[str]) -> tuple[str, ...]:
         """Return the deploy-only errors in file order. Raise StackFileError if there are others."""
         self._raise(
-            self._sorted((stored for stored in self._found if not stored.is_readable), files)
+            self._sorted((stored for stored in self._errors if not stored.is_deploy_only), files)
         )
-        return tuple(str(error) for error in self._sorted(self._found, files))
+        return tuple(str(error) for error in self._sorted(self._errors, files))
 
     def _sorted(
         self, errors: Iterable[StackFileError], files: Sequence[str]
@@ -114,9 +116,9 @@ class Problems:
         if not errors:
             return
         first, *rest = errors
-        others = [str(error) for error in rest[: SHOWN_LIMIT - 1]]
-        if len(rest) >= SHOWN_LIMIT:
-            hidden = len(rest) - SHOWN_LIMIT + 1
+        others = [str(error) for error in rest[: MAX_REPORTED_ERRORS - 1]]
+        if len(rest) >= MAX_REPORTED_ERRORS:
+            hidden = len(rest) - MAX_REPORTED_ERRORS + 1
             others.append(f"{hidden} more not shown; fix the errors above first")
-        first.others = tuple(others)
+        first.additional_errors = tuple(others)
         raise first

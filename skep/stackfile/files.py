@@ -29,9 +29,9 @@ from skep.domain.spec.storage import (
 from skep.errors import Rejected
 from skep.stackfile import keys
 from skep.stackfile.errors import StackFileError
-from skep.stackfile.networks import read_external, warn_beside_external
-from skep.stackfile.paths import path_of
-from skep.stackfile.reader import Place
+from skep.stackfile.networks import read_external, warn_ignored_external_keys
+from skep.stackfile.paths import resolve_path
+from skep.stackfile.reader import Cursor
 
 F = TypeVar("F", ConfigSpec, SecretSpec)
 
@@ -57,11 +57,11 @@ class Origin(NamedTuple):
     """Whether the content is a template that is expanded for each task."""
 
 
-class ReadFile(NamedTuple):
+class ParsedFile(NamedTuple):
     """A config or secret, identified by its full name. It is external if `origin` is None."""
 
     name: str
-    place: Place
+    cursor: Cursor
     data: bytes = b""
     labels: Pairs = ()
     origin: Origin | None = None
@@ -73,52 +73,52 @@ class Files:
 
     kind: str
     stack_name: str
-    by_key: dict[str, ReadFile]
+    by_key: dict[str, ParsedFile]
 
     @property
-    def _folder(self) -> str:
+    def _target_dir(self) -> str:
         """The base directory of targets. It is stripped so that absolute and relative forms
         match.
         """
         return _SECRETS if self.kind == "secret" else ""
 
-    def uses(self, cursor: Place) -> tuple[FileReference, ...]:
+    def read_references(self, cursor: Cursor) -> tuple[FileReference, ...]:
         """Read a service's list of configs or secrets."""
         references: list[FileReference] = []
         for item in cursor.items():
-            references += item.several(self._use)
+            references += item.attempt_list(self._read_reference)
         return tuple(references)
 
-    def _use(self, cursor: Place) -> list[FileReference]:
+    def _read_reference(self, cursor: Cursor) -> list[FileReference]:
         if cursor.is_scalar:
             key = cursor.text().strip()
-            return [FileReference(name=self._named(cursor, key).name, target=key)]
-        fields, settings = cursor.parts(CONFIGS)
+            return [FileReference(name=self._lookup(cursor, key).name, target=key)]
+        fields, settings = cursor.read_struct_fields(CONFIGS)
         if "source" not in fields:
             raise cursor.error(
                 f"'source' is required: it names a {self.kind} in the top-level '{self.kind}s:' "
                 "section"
             )
         key = fields["source"].text().strip()
-        settings["name"] = self._named(fields["source"], key).name
-        settings["target"] = settings.get("target", key).removeprefix(self._folder)
-        return [cursor.made(CONFIGS, settings)]
+        settings["name"] = self._lookup(fields["source"], key).name
+        settings["target"] = settings.get("target", key).removeprefix(self._target_dir)
+        return [cursor.build_struct(CONFIGS, settings)]
 
-    def _named(self, cursor: Place, key: str) -> ReadFile:
+    def _lookup(self, cursor: Cursor, key: str) -> ParsedFile:
         file = self.by_key.get(key)
         if file is None:
             hint = keys.did_you_mean(key, self.by_key) or "; add it there"
-            cursor.refuse_deploy(
+            cursor.add_deploy_error(
                 f"{self.kind} '{key[:60]}' is not defined in the top-level '{self.kind}s:' "
                 f"section{hint}"
             )
-            file = ReadFile(f"{self.stack_name}_{key}", cursor)
+            file = ParsedFile(f"{self.stack_name}_{key}", cursor)
         return file
 
-    def add(self, cursor: Place, path: str, data: bytes) -> str:
+    def add(self, cursor: Cursor, path: str, data: bytes) -> str:
         """Add a local file as a config or secret, and return its full name."""
         origin = Origin("file", path)
-        relative_path = posixpath.relpath(path, cursor.folder) if cursor.folder else path
+        relative_path = posixpath.relpath(path, cursor.directory) if cursor.directory else path
         base_key = (
             re.sub("[^A-Za-z0-9_.-]+", "-", relative_path)[-KEY_LIMIT:].strip("-_.") or self.kind
         )
@@ -127,10 +127,12 @@ class Files:
             number += 1
             key = f"{base_key}_{number}"
         return self.by_key.setdefault(
-            key, ReadFile(f"{self.stack_name}_{key}", cursor, data, (), origin)
+            key, ParsedFile(f"{self.stack_name}_{key}", cursor, data, (), origin)
         ).name
 
-    def used(self, names: Set[str], elsewhere: Set[str] = frozenset()) -> list[ReadFile]:
+    def select_used(
+        self, names: Set[str], other_used_keys: Set[str] = frozenset()
+    ) -> list[ParsedFile]:
         """Return the configs or secrets in `names`, sorted by name.
 
         Warns about the unused ones, except for those in `other_used_keys`.
@@ -139,14 +141,14 @@ class Files:
         for key, file in self.by_key.items():
             if file.name in names:
                 files.append(file)
-            elif file.origin and key not in elsewhere:
-                file.place.warn(
+            elif file.origin and key not in other_used_keys:
+                file.cursor.warn(
                     f"this {self.kind} is not used by any service and will not be created"
                 )
         return sorted(files, key=lambda file: file.name)
 
 
-class SentFiles:
+class UploadedFiles:
     """Local files that a service bind-mounts read-only, which must be uploaded to the nodes.
 
     World-readable files become configs, and all other files become secrets.
@@ -157,7 +159,7 @@ class SentFiles:
         self.configs: list[FileReference] = []
         self.secrets: list[FileReference] = []
 
-    def take(self, cursor: Place, path: str, target: str) -> bool:
+    def try_upload(self, cursor: Cursor, path: str, target: str) -> bool:
         """Add the file at `path` to the upload. Return False if it is missing, empty or too
         large.
         """
@@ -183,7 +185,7 @@ class SentFiles:
         return True
 
 
-def specs_of(kind: type[F], files: Iterable[ReadFile]) -> tuple[F, ...]:
+def specs_of(kind: type[F], files: Iterable[ParsedFile]) -> tuple[F, ...]:
     """Return the specs of the configs or secrets to create, omitting external ones."""
     return tuple(
         kind(
@@ -194,38 +196,40 @@ def specs_of(kind: type[F], files: Iterable[ReadFile]) -> tuple[F, ...]:
     )
 
 
-def read_configs(cursor: Place | None, stack_name: str) -> Files:
+def read_configs(cursor: Cursor | None, stack_name: str) -> Files:
     """Read the top-level `configs` section, recording any errors."""
     read = functools.partial(_file, keys.CONFIG, CONFIG_LIMIT_BYTES)
     return Files("config", stack_name, _read(cursor, stack_name, read))
 
 
-def read_secrets(cursor: Place | None, stack_name: str) -> Files:
+def read_secrets(cursor: Cursor | None, stack_name: str) -> Files:
     """Read the top-level `secrets` section, recording any errors."""
     read = functools.partial(_file, keys.SECRET, SECRET_LIMIT_BYTES)
     return Files("secret", stack_name, _read(cursor, stack_name, read))
 
 
 def _read(
-    cursor: Place | None, stack_name: str, read: Callable[[ReadFile, str, Place], ReadFile]
-) -> dict[str, ReadFile]:
-    files: dict[str, ReadFile] = {}
-    for key, value in cursor.several(Place.entries) if cursor else []:
-        key_cursor = Place(key, value.path, value.source, value.engine)
-        default = ReadFile(f"{stack_name}_{key.text}", key_cursor)
+    cursor: Cursor | None, stack_name: str, read: Callable[[ParsedFile, str, Cursor], ParsedFile]
+) -> dict[str, ParsedFile]:
+    files: dict[str, ParsedFile] = {}
+    for key, value in cursor.attempt_list(Cursor.entries) if cursor else []:
+        key_cursor = Cursor(key, value.path, value.source, value.engine)
+        default = ParsedFile(f"{stack_name}_{key.text}", key_cursor)
         file = value.attempt(functools.partial(read, default, key.text), default)
         key_cursor.attempt(functools.partial(_check_name, file.name), None)
         files[key.text] = file
     return files
 
 
-def _file(section: keys.Section, limit: int, plain: ReadFile, key: str, cursor: Place) -> ReadFile:
+def _file(
+    section: keys.Section, limit: int, default: ParsedFile, key: str, cursor: Cursor
+) -> ParsedFile:
     fields = cursor.fields(section)
     is_external, old_name = fields.read("external", read_external, (False, ""))
-    name = fields.read("name", Place.text, old_name)
+    name = fields.read("name", Cursor.text, old_name)
     if is_external:
-        warn_beside_external(fields, section.name.removeprefix("a "))
-        return ReadFile(name or key, plain.place)
+        warn_ignored_external_keys(fields, section.name.removeprefix("a "))
+        return ParsedFile(name or key, default.cursor)
     sources = [source for source in _SOURCES if source in fields]
     if len(sources) != 1:
         choices = "one of 'file', 'content', 'environment' or 'external: true'"
@@ -236,65 +240,65 @@ def _file(section: keys.Section, limit: int, plain: ReadFile, key: str, cursor: 
     fallback: tuple[Origin | None, bytes] = (None, UNKNOWN)
     origin, data = source_cursor.attempt(functools.partial(_content, sources[0]), fallback)
     if not data:
-        source_cursor.refuse_deploy(f"'{key[:60]}' is empty")
+        source_cursor.add_deploy_error(f"'{key[:60]}' is empty")
     if len(data) > limit:
-        source_cursor.refuse_deploy(
+        source_cursor.add_deploy_error(
             f"'{key[:60]}' is {len(data)} bytes, but {section.name} is limited to {limit} bytes "
             f"({limit // 1024} KiB)"
         )
     no_labels: Pairs = ()
-    labels = fields.read("labels", Place.labels, no_labels)
+    labels = fields.read("labels", Cursor.labels, no_labels)
     is_template = fields.read("template_driver", _template_driver, False)
     if is_template:
         source_cursor.attempt(functools.partial(_check_template, section, data), None)
     if origin is not None:
         origin = origin._replace(labels=labels, is_template=is_template)
-    return ReadFile(name or plain.name, plain.place, data, labels, origin)
+    return ParsedFile(name or default.name, default.cursor, data, labels, origin)
 
 
-def _template_driver(cursor: Place) -> bool:
+def _template_driver(cursor: Cursor) -> bool:
     """Read `template_driver` and return True. "golang" is the only supported driver."""
     return cursor.choice({TEMPLATE_DRIVER: True})
 
 
-def _check_template(section: keys.Section, data: bytes, cursor: Place) -> None:
+def _check_template(section: keys.Section, data: bytes, cursor: Cursor) -> None:
     try:
         if section is keys.CONFIG:
             check_config(ConfigSpec(name="config", data=data, is_template=True), "")
         else:
             check_secret(SecretSpec(name="secret", data=data, is_template=True), "")
     except Rejected as error:
-        cursor.refuse_deploy(str(error).removeprefix(f"{error.field}: "))
+        cursor.add_deploy_error(str(error).removeprefix(f"{error.field}: "))
 
 
-def _content(source: str, cursor: Place) -> tuple[Origin | None, bytes]:
+def _content(source: str, cursor: Cursor) -> tuple[Origin | None, bytes]:
     text = cursor.text()
     if source == "file":
-        path = path_of(cursor, text.strip())
+        path = resolve_path(cursor, text.strip())
         return Origin(source, path), _file_content(cursor, path)
     if source == "content":
         return Origin(source, text), text.encode()
     variable = text.strip()
     value = cursor.source.environ.get(variable)
     if value is None:
-        cursor.refuse_deploy(
+        cursor.add_deploy_error(
             f"variable '{variable[:60]}' is not set; set it in the environment or with --env-file"
         )
         return Origin(source, variable), UNKNOWN
     return Origin(source, variable), value.encode("utf-8", "surrogateescape")
 
 
-def _file_content(cursor: Place, path: str) -> bytes:
+def _file_content(cursor: Cursor, path: str) -> bytes:
     """Read a file's content. A read error prevents deployment, but not displaying the stack."""
     try:
-        return cursor.file(path)
+        return cursor.read_file(path)
     except StackFileError as error:
-        error.is_readable = True
+        error.is_deploy_only = True
         cursor.source.problems.add(error)
         return UNKNOWN
 
 
-def _check_name(name: str, cursor: Place) -> None:
+def _check_name(name: str, cursor: Cursor) -> None:
     if len(name) > NAME_LIMIT or not values.FILE_NAME.fullmatch(name):
         raise cursor.error(
             f"invalid name '{name[:80]}': use up to {NAME_LIMIT} letters, digits, '-', '_' and "

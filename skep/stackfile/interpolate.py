@@ -23,7 +23,7 @@ _BRACE = re.compile(r"[{}]")
 _OPERATORS = (":-", ":?", ":+", "-", "?", "+")
 
 
-class BadVariable(ValueError):
+class InterpolationError(ValueError):
     """Interpolation failed. `position` is the offset of the dollar sign."""
 
     def __init__(self, message: str, position: int) -> None:
@@ -58,7 +58,7 @@ def interpolate(
         InterpolationError: The syntax is invalid, a required variable is not set, or the values
             exceed `budget`.
     """
-    interpolator = _Run(text, environ, budget or Budget())
+    interpolator = _Interpolator(text, environ, budget or Budget())
     result, _ = interpolator.expand(0, depth=0, is_taken=True)
     return Interpolated(result, interpolator.unset)
 
@@ -75,7 +75,7 @@ def _closing_braces(text: str) -> dict[int, int]:
     return closing
 
 
-class _Run:
+class _Interpolator:
     def __init__(self, text: str, environ: Mapping[str, str], budget: Budget) -> None:
         self.text = text
         self.budget = budget
@@ -84,13 +84,13 @@ class _Run:
         self.dollar = 0
         self.closing = _closing_braces(text)
 
-    def _bad(self, message: str, dollar: int | None = None) -> BadVariable:
-        return BadVariable(message, self.dollar if dollar is None else dollar)
+    def _error(self, message: str, dollar: int | None = None) -> InterpolationError:
+        return InterpolationError(message, self.dollar if dollar is None else dollar)
 
     def _spend(self, value: str) -> str:
         self.budget.remaining -= len(value)
         if self.budget.remaining < 0:
-            raise self._bad(
+            raise self._error(
                 f"variables expand to more than {EXPANSION_LIMIT >> 20} MiB; move large values to "
                 "configs or secrets"
             )
@@ -105,7 +105,7 @@ class _Run:
         `end`, or at the next one if the braces are unbalanced.
         """
         if depth > DEPTH_LIMIT:
-            raise self._bad(f"variables are nested more than {DEPTH_LIMIT} levels deep")
+            raise self._error(f"variables are nested more than {DEPTH_LIMIT} levels deep")
         out: list[str] = []
         start = self.dollar
         text = self.text
@@ -132,7 +132,7 @@ class _Run:
                 out.append(char)
                 position += 1
         if depth:
-            raise self._bad(
+            raise self._error(
                 "unterminated '${'; add a closing '}', or use '$$' for a literal dollar sign", start
             )
         return "".join(out), position
@@ -142,7 +142,7 @@ class _Run:
         closing = self.closing.get(position - 1)
         match = _NAME.match(self.text, position)
         if not match:
-            raise self._bad(
+            raise self._error(
                 "'${' must be followed by a variable name; use '$$' for a literal dollar sign"
             )
         name, position = match.group(), match.end()
@@ -159,7 +159,7 @@ class _Run:
             end=closing,
         )
         if not kind and end != position:
-            raise self._bad(
+            raise self._error(
                 f"unexpected {self.text[position]!r} after '${{{name}'; use '${{NAME}}', "
                 "'${NAME:-default}' or '${NAME:?message}'",
                 dollar,
@@ -172,7 +172,7 @@ class _Run:
             return value, end + 1
         if kind == "?" and is_taken:
             reason = f": {word}" if word else ""
-            raise self._bad(
+            raise self._error(
                 f"variable '{name}' must be set{reason}; set it in the environment or with "
                 "--env-file",
                 dollar,

@@ -13,7 +13,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field, replace
 
 from skep.domain.options.option import Type
-from skep.domain.options.service import ONLY_CONTAINERS
+from skep.domain.options.service import CONTAINER_ONLY
 from skep.domain.options.service import SERVICE as OPTIONS
 
 
@@ -31,7 +31,7 @@ class Section:
     ignored: Mapping[str, str] = field(default_factory=dict)
     """Keys that only cause a warning, with the reason why they have no effect."""
 
-    def known(self) -> frozenset[str]:
+    def known_keys(self) -> frozenset[str]:
         """Return every key that this section recognizes, whether or not it is supported."""
         return self.supported | self.container | self.unsupported.keys() | self.ignored.keys()
 
@@ -49,19 +49,23 @@ def _unsupported(text: str) -> dict[str, str]:
     return dict.fromkeys(text.split(), "")
 
 
-def _options(path: str, also: str = "", container: str = "", **more: Mapping[str, str]) -> Section:
+def _options(
+    path: str, extra_keys: str = "", container: str = "", **kwargs: Mapping[str, str]
+) -> Section:
     """Build the section of a service at `path` from its options, plus `extra_keys`."""
     prefix = f"{path}." if path else ""
-    supported, container_only = set(also.split()), set(container.split())
+    supported, container_only = set(extra_keys.split()), set(container.split())
     for option in OPTIONS:
         if option.key.startswith(prefix):
             key = option.key.removeprefix(prefix).partition(".")[0]
-            (container_only if option.field.startswith(ONLY_CONTAINERS) else supported).add(key)
+            (container_only if option.field.startswith(CONTAINER_ONLY) else supported).add(key)
     name = path.rpartition(".")[2] or "a service"
-    return Section(name, frozenset(supported - {""}), frozenset(container_only - supported), **more)
+    return Section(
+        name, frozenset(supported - {""}), frozenset(container_only - supported), **kwargs
+    )
 
 
-def of_items(name: str, of: Type, path: str = "") -> Section:
+def item_section(name: str, value_type: Type, path: str = "") -> Section:
     """Build the section at `path` within a list item, such as a mount."""
 
     def direct_children(known: Mapping[str, str]) -> dict[str, str]:
@@ -73,14 +77,14 @@ def of_items(name: str, of: Type, path: str = "") -> Section:
 
     supported = {
         option.key.removeprefix(path).partition(".")[0]
-        for option in of.options
+        for option in value_type.options
         if option.key.startswith(path)
     }
     return Section(
         name,
         frozenset(supported - {""}),
-        unsupported=direct_children(of.unsupported),
-        ignored=direct_children(of.ignored),
+        unsupported=direct_children(value_type.unsupported),
+        ignored=direct_children(value_type.ignored),
     )
 
 
@@ -163,7 +167,7 @@ SCHEDULE = _options("x-schedule")
 LOGGING = Section("logging", supported=_set("driver options"))
 LOG_OPTIONS = Section("options", supported=_set("max-size max-file"))
 # The other options of Docker's file-based log drivers, which Skep ignores.
-LOG_NOTES = _set("compress env env-regex labels labels-regex max-buffer-size mode tag")
+IGNORED_LOG_OPTIONS = _set("compress env env-regex labels labels-regex max-buffer-size mode tag")
 BLKIO = _options(
     "blkio_config",
     "weight_device device_read_bps device_read_iops device_write_bps device_write_iops weight",
@@ -208,7 +212,7 @@ EXTENSIONS = (
 )
 
 
-def did_you_mean(word: str, known: Collection[str]) -> str:
+def did_you_mean(word: str, candidates: Collection[str]) -> str:
     """Return a hint such as "; did you mean 'x'?", or "" if no candidate is similar."""
-    matches = difflib.get_close_matches(word.lower(), sorted(known), n=1, cutoff=0.7)
+    matches = difflib.get_close_matches(word.lower(), sorted(candidates), n=1, cutoff=0.7)
     return f"; did you mean '{matches[0]}'?" if matches else ""

@@ -14,9 +14,9 @@ from collections.abc import Mapping
 from skep.stackfile import keys, nodes
 from skep.stackfile.dotenv import read_dotenv
 from skep.stackfile.errors import Mark, StackFileError
-from skep.stackfile.merge import merged, settled, with_entries
-from skep.stackfile.paths import path_of
-from skep.stackfile.reader import Fields, Place
+from skep.stackfile.merge import merge_trees, strip_merge_tags, with_entries
+from skep.stackfile.paths import resolve_path
+from skep.stackfile.reader import Cursor, Fields
 from skep.stackfile.source import Source
 from skep.stackfile.variables import Variables
 
@@ -29,69 +29,75 @@ Chain = tuple[str, ...]
 """The files or services visited so far, for cycle detection."""
 
 
-class Links:
+class IncludeResolver:
     """Merges trees with the files that they include and the services that they extend.
 
     `display_dir` is the stack's directory as it appears in messages.
     """
 
-    def __init__(self, source: Source, shown_folder: str) -> None:
+    def __init__(self, source: Source, display_dir: str) -> None:
         self._source = source
-        self._shown_folder = shown_folder
+        self._display_dir = display_dir
         self._loaded = 0
 
-    def resolved(self, tree: nodes.Node, variables: Variables, chain: Chain = ()) -> nodes.Node:
+    def resolve(self, tree: nodes.Node, variables: Variables, chain: Chain = ()) -> nodes.Node:
         """Return a file's tree with variables interpolated, and `include` and `extends`
         resolved.
         """
-        tree = variables.put_in(tree)
+        tree = variables.interpolate_tree(tree)
         if not isinstance(tree, nodes.Mapping):
             return tree
         sections = {key.text: value for key, value in tree.entries}
         if "include" in sections:
-            cursor = Place(sections["include"], "include", self._source)
+            cursor = Cursor(sections["include"], "include", self._source)
             tree = _without(tree, "include")
             for include in [] if cursor.is_null else cursor.items():
                 # Stop at the first error, because a missing include would cause many more.
-                base = self._included(include, variables, chain)
-                tree = merged(base, tree, self._source.problems)
-        return self._extended(tree, variables)
+                base = self._load_include(include, variables, chain)
+                tree = merge_trees(base, tree, self._source.problems)
+        return self._resolve_extends(tree, variables)
 
     # ------------------------------------------------------------------------------ include
 
-    def _included(self, cursor: Place, variables: Variables, chain: Chain) -> nodes.Node:
+    def _load_include(self, cursor: Cursor, variables: Variables, chain: Chain) -> nodes.Node:
         fields = Fields({"path": cursor}) if cursor.is_scalar else cursor.fields(keys.INCLUDE)
         paths = _items(fields.get("path"))
         if not paths:
             raise cursor.error("an include entry requires 'path'")
-        directory = posixpath.dirname(path_of(paths[0], paths[0].text()))
+        directory = posixpath.dirname(resolve_path(paths[0], paths[0].text()))
         directory = fields.read(
-            "project_directory", lambda child: path_of(child, child.text()), directory
+            "project_directory", lambda child: resolve_path(child, child.text()), directory
         )
-        scope = variables.beside(self._variables(cursor, directory, _items(fields.get("env_file"))))
+        scope = variables.with_defaults(
+            self._variables(cursor, directory, _items(fields.get("env_file")))
+        )
         combined: nodes.Node | None = None
         for child in paths:
-            path = path_of(child, child.text())
+            path = resolve_path(child, child.text())
             if path in chain:
                 raise child.error(f"circular include: {path} includes itself; remove one 'include'")
-            tree = self.resolved(self._tree(child, path, directory), scope, (*chain, path))
+            tree = self.resolve(self._load_file(child, path, directory), scope, (*chain, path))
             combined = (
-                settled(tree) if combined is None else merged(combined, tree, self._source.problems)
+                strip_merge_tags(tree)
+                if combined is None
+                else merge_trees(combined, tree, self._source.problems)
             )
         assert combined is not None
         return _without(combined, *_NOT_INCLUDED)
 
-    def _variables(self, cursor: Place, folder: str, env_files: list[Place]) -> Mapping[str, str]:
+    def _variables(
+        self, cursor: Cursor, directory: str, env_files: list[Cursor]
+    ) -> Mapping[str, str]:
         """Read the variables from `env_files`, or from `.env` in the included file's directory."""
         variables: dict[str, str] = {}
         for env_file in env_files:
-            path = path_of(env_file, env_file.text())
-            text = env_file.file(path).decode("utf-8-sig", "replace")
+            path = resolve_path(env_file, env_file.text())
+            text = env_file.read_file(path).decode("utf-8-sig", "replace")
             variables |= self._read_variables(text, path)
         if not env_files:
-            path = posixpath.join(folder, ".env")
+            path = posixpath.join(directory, ".env")
             try:
-                text = cursor.file(path).decode("utf-8-sig", "replace")
+                text = cursor.read_file(path).decode("utf-8-sig", "replace")
             except StackFileError:
                 # The .env file is optional.
                 return variables
@@ -101,15 +107,15 @@ class Links:
     def _read_variables(self, text: str, path: str) -> dict[str, str]:
         return read_dotenv(
             text,
-            file=self._shown(path),
+            file=self._display_path(path),
             environ=self._source.environ,
             warn=self._source.warn,
-            skips_odd_lines=True,
+            skip_invalid_lines=True,
         )
 
     # ------------------------------------------------------------------------------ extends
 
-    def _extended(self, tree: nodes.Node, variables: Variables) -> nodes.Node:
+    def _resolve_extends(self, tree: nodes.Node, variables: Variables) -> nodes.Node:
         """Return the tree with each service merged over the service that it extends."""
         services = _services(tree)
         if services is None or not any(_is_extended(service) for _, service in services.entries):
@@ -117,9 +123,11 @@ class Links:
         assert isinstance(tree, nodes.Mapping)
         entries = []
         for key, value in services.entries:
-            resolve = functools.partial(self._service, services=services, variables=variables)
+            resolve = functools.partial(
+                self._resolve_service, services=services, variables=variables
+            )
             entries.append(
-                (key, self._place(key, value).attempt(resolve, _without(value, "extends")))
+                (key, self._service_cursor(key, value).attempt(resolve, _without(value, "extends")))
             )
         resolved = with_entries(services, tuple(entries))
         return with_entries(
@@ -129,11 +137,11 @@ class Links:
             ),
         )
 
-    def _place(self, name: nodes.Scalar, service: nodes.Node) -> Place:
-        return Place(service, f"services.{name.text}", self._source)
+    def _service_cursor(self, name: nodes.Scalar, service: nodes.Node) -> Cursor:
+        return Cursor(service, f"services.{name.text}", self._source)
 
-    def _service(
-        self, cursor: Place, services: nodes.Mapping, variables: Variables, chain: Chain = ()
+    def _resolve_service(
+        self, cursor: Cursor, services: nodes.Mapping, variables: Variables, chain: Chain = ()
     ) -> nodes.Node:
         """Return a service merged over the service that it extends, if any."""
         if not _is_extended(cursor.node):
@@ -152,10 +160,10 @@ class Links:
             name = fields["service"]
             if "file" in fields:
                 file = fields["file"]
-                path = path_of(file, file.text())
-                tree = self._tree(file, path, posixpath.dirname(path))
-                services = _services(variables.put_in(tree)) or NONE
-        location = extends.where()
+                path = resolve_path(file, file.text())
+                tree = self._load_file(file, path, posixpath.dirname(path))
+                services = _services(variables.interpolate_tree(tree)) or NONE
+        location = extends.location()
         if location in chain:
             raise extends.error(
                 f"circular 'extends': service '{name.text()[:60]}' extends itself; remove one "
@@ -163,34 +171,34 @@ class Links:
             )
         for key, value in services.entries:
             if key.text == name.text():
-                base = self._service(
-                    self._place(key, value), services, variables, (*chain, location)
+                base = self._resolve_service(
+                    self._service_cursor(key, value), services, variables, (*chain, location)
                 )
-                return merged(
-                    settled(base), overrides, self._source.problems, ("services", key.text)
+                return merge_trees(
+                    strip_merge_tags(base), overrides, self._source.problems, ("services", key.text)
                 )
         hint = keys.did_you_mean(name.text(), [key.text for key, _ in services.entries])
         raise name.error(f"cannot extend service '{name.text()[:60]}': not found{hint}")
 
     # -------------------------------------------------------------------------------- files
 
-    def _tree(self, cursor: Place, path: str, folder: str) -> nodes.Node:
+    def _load_file(self, cursor: Cursor, path: str, directory: str) -> nodes.Node:
         """Load and parse a file that the stack file references at `cursor`."""
         self._loaded += 1
         if self._loaded > LOADED_LIMIT:
             raise cursor.error(f"too many included files: the limit is {LOADED_LIMIT}")
-        display_path = self._shown(path)
-        text = nodes.decode(cursor.file(path), file=display_path)
-        self._source.folders[display_path] = folder
+        display_path = self._display_path(path)
+        text = nodes.decode(cursor.read_file(path), file=display_path)
+        self._source.directories_by_file[display_path] = directory
         return nodes.compose(text, display_path)
 
-    def _shown(self, path: str) -> str:
+    def _display_path(self, path: str) -> str:
         """Return a path for messages, relative to the working directory like the stack file's."""
-        relative = posixpath.relpath(path, self._source.folder or "/")
-        return posixpath.normpath(posixpath.join(self._shown_folder, relative))
+        relative = posixpath.relpath(path, self._source.directory or "/")
+        return posixpath.normpath(posixpath.join(self._display_dir, relative))
 
 
-def _items(cursor: Place | None) -> list[Place]:
+def _items(cursor: Cursor | None) -> list[Cursor]:
     """Return the items of a list, or a single value as a one-item list."""
     if cursor is None:
         return []

@@ -15,11 +15,11 @@ from collections.abc import Iterator
 from dataclasses import replace
 
 from skep.domain.options.option import Shape
-from skep.domain.options.ports import short_ports
+from skep.domain.options.ports import parse_short_ports
 from skep.domain.options.service import SERVICE
 from skep.domain.options.values import BadValue
 from skep.stackfile import keys, nodes
-from skep.stackfile.errors import Problems, at, error_at
+from skep.stackfile.errors import ErrorCollector, error_at, format_location
 from skep.stackfile.nodes import OVERRIDE, RESET, Mapping, Node, Scalar, Sequence
 
 Path = tuple[str, ...]
@@ -48,50 +48,52 @@ _LOGGING = ("logging",)
 _DEPENDS_ON = ("depends_on",)
 
 
-def settled(node: Node) -> Node:
+def strip_merge_tags(node: Node) -> Node:
     """Return a tree without its `!reset` values and merge tags."""
     if isinstance(node, Scalar):
         return replace(node, tag="") if node.tag else node
     if isinstance(node, Sequence):
-        items = tuple(settled(item) for item in node.items if item.tag != RESET)
+        items = tuple(strip_merge_tags(item) for item in node.items if item.tag != RESET)
         return _sequence(node, items)
-    entries = tuple((key, settled(value)) for key, value in node.entries if value.tag != RESET)
+    entries = tuple(
+        (key, strip_merge_tags(value)) for key, value in node.entries if value.tag != RESET
+    )
     return with_entries(node, entries)
 
 
-def merged(base: Node, over: Node, problems: Problems, path: Path = ()) -> Node:
+def merge_trees(base: Node, override: Node, problems: ErrorCollector, path: Path = ()) -> Node:
     """Merge `override` into `base`, which must already be free of merge tags."""
-    if over.tag == OVERRIDE:
-        return settled(over)
+    if override.tag == OVERRIDE:
+        return strip_merge_tags(override)
     within = path[2:] if path[:1] == ("services",) else ()
-    over_is_null = isinstance(over, Scalar) and over.is_null and within not in _COMMANDS
+    over_is_null = isinstance(override, Scalar) and override.is_null and within not in _COMMANDS
     if over_is_null or (isinstance(base, Scalar) and base.is_null):
-        return base if over_is_null else settled(over)
+        return base if over_is_null else strip_merge_tags(override)
     if within in _REPLACED:
-        return settled(over)
-    base, over = (_in_one_form(node, path, within) for node in (base, over))
-    if isinstance(base, Mapping) and isinstance(over, Mapping):
-        if within == _LOGGING and not _is_same_driver(base, over):
-            return settled(over)
-        return _merged_maps(base, over, problems, path)
-    if isinstance(base, Sequence) and isinstance(over, Sequence):
-        return _merged_lists(base, over, problems, path)
-    if type(base) is not type(over) and _is_read(path):
+        return strip_merge_tags(override)
+    base, override = (_normalize(node, path, within) for node in (base, override))
+    if isinstance(base, Mapping) and isinstance(override, Mapping):
+        if within == _LOGGING and not _is_same_driver(base, override):
+            return strip_merge_tags(override)
+        return _merge_maps(base, override, problems, path)
+    if isinstance(base, Sequence) and isinstance(override, Sequence):
+        return _merge_lists(base, override, problems, path)
+    if type(base) is not type(override) and _is_read(path):
         name = path[-1] if path else "the file"
         problems.add(
             error_at(
-                over.mark,
-                f"cannot merge {name}: it is {_kind(over)} here, but {_kind(base)} at "
-                f"{at(base.mark)}; use the same form in both files, or tag it with '!override' to "
-                "replace it",
+                override.mark,
+                f"cannot merge {name}: it is {_kind(override)} here, but {_kind(base)} at "
+                f"{format_location(base.mark)}; use the same form in both files, or tag it with "
+                "'!override' to replace it",
             )
         )
-    return settled(over)
+    return strip_merge_tags(override)
 
 
-def _in_one_form(node: Node, path: Path, within: Path) -> Node:
+def _normalize(node: Node, path: Path, within: Path) -> Node:
     if _is_by_name(path) or within == _NETWORKS:
-        return _named(node, is_name=within == _NETWORKS)
+        return _list_to_map(node, names_only=within == _NETWORKS)
     if within in _HOSTS:
         return _as_hosts(node)
     if within == _DEPENDS_ON:
@@ -101,15 +103,17 @@ def _in_one_form(node: Node, path: Path, within: Path) -> Node:
     return _as_list(node) if within in _LISTED else node
 
 
-def _merged_lists(base: Sequence, over: Sequence, problems: Problems, path: Path) -> Sequence:
+def _merge_lists(
+    base: Sequence, override: Sequence, problems: ErrorCollector, path: Path
+) -> Sequence:
     within = path[2:] if path[:1] == ("services",) else ()
     if within == _PORTS:
-        return _merged_ports(base, over)
+        return _merge_ports(base, override)
     if within in _BY_TARGET:
-        return _merged_by_target(base, over, within[0])
+        return _merge_by_target(base, override, within[0])
     if path[:1] == _NETWORKS and path[2:] == _SUBNETS:
-        return _merged_subnets(base, over, problems, path)
-    return _sequence(base, (*base.items, *settled_items(over)))
+        return _merge_subnets(base, override, problems, path)
+    return _sequence(base, (*base.items, *strip_reset_items(override)))
 
 
 def _is_by_name(path: Path) -> bool:
@@ -120,33 +124,33 @@ def _is_by_name(path: Path) -> bool:
     )
 
 
-def settled_items(node: Sequence) -> tuple[Node, ...]:
+def strip_reset_items(node: Sequence) -> tuple[Node, ...]:
     """Return the items of a list, omitting those tagged `!reset`."""
-    return tuple(settled(item) for item in node.items if item.tag != RESET)
+    return tuple(strip_merge_tags(item) for item in node.items if item.tag != RESET)
 
 
-def _merged_maps(base: Mapping, over: Mapping, problems: Problems, path: Path) -> Mapping:
+def _merge_maps(base: Mapping, override: Mapping, problems: ErrorCollector, path: Path) -> Mapping:
     entries = {key.text: (key, value) for key, value in base.entries}
-    if len(path) == 2 and path[0] in _OBJECTS and _is_external(over):
+    if len(path) == 2 and path[0] in _OBJECTS and _is_external(override):
         entries = {
             key: entry for key, entry in entries.items() if key == "name" or key.startswith("x-")
         }
     by_name = _is_by_name(path)
-    for key, value in over.entries:
+    for key, value in override.entries:
         existing = entries.get(key.text)
         if value.tag == RESET:
             entries.pop(key.text, None)
         elif existing is None or by_name or (key.text.startswith("x-") and path != ("services",)):
             # Replace instead of merging. A null variable is meaningful (it takes its value from the
             # environment), and the merge rules of other tools' extensions are unknown.
-            entries[key.text] = (key, settled(value))
+            entries[key.text] = (key, strip_merge_tags(value))
         else:
-            result = merged(existing[1], value, problems, (*path, key.text))
+            result = merge_trees(existing[1], value, problems, (*path, key.text))
             entries[key.text] = (key if result.mark == value.mark else existing[0], result)
     return with_entries(base, tuple(entries.values()))
 
 
-def _named(node: Node, *, is_name: bool) -> Node:
+def _list_to_map(node: Node, *, names_only: bool) -> Node:
     """Convert a list of "name=value" items, or of bare names with `names_only`, to a map.
 
     Any other value is returned unchanged, and is reported later when it is read.
@@ -157,7 +161,7 @@ def _named(node: Node, *, is_name: bool) -> Node:
     for item in node.items:
         if not isinstance(item, Scalar) or item.is_null or item.error:
             return node
-        name, separator, text = (item.text, "", "") if is_name else item.text.partition("=")
+        name, separator, text = (item.text, "", "") if names_only else item.text.partition("=")
         value = Scalar(item.mark, text, is_plain=not separator, tag=item.tag)
         entries[name] = (Scalar(item.mark, name), value)
     return with_entries(Mapping(node.mark, (), 1, node.tag), tuple(entries.values()), tag=node.tag)
@@ -168,34 +172,34 @@ def dependencies_by_name(node: Node) -> Node:
 
     As in Compose, merging the result overrides an earlier file's `condition`, but not `restart`.
     """
-    named = _named(node, is_name=True)
+    named = _list_to_map(node, names_only=True)
     if named is node or not isinstance(named, Mapping):
         return node
-    entries = tuple((key, _plain_dependency(value)) for key, value in named.entries)
+    entries = tuple((key, _default_dependency(value)) for key, value in named.entries)
     return with_entries(named, entries, tag=node.tag)
 
 
-def _plain_dependency(of: Node) -> Node:
+def _default_dependency(node: Node) -> Node:
     defaults = {"condition": "service_started", "required": "true"}
     entries = tuple(
-        (Scalar(of.mark, key), Scalar(of.mark, value)) for key, value in defaults.items()
+        (Scalar(node.mark, key), Scalar(node.mark, value)) for key, value in defaults.items()
     )
-    return with_entries(Mapping(of.mark, (), 1), entries, tag=of.tag)
+    return with_entries(Mapping(node.mark, (), 1), entries, tag=node.tag)
 
 
-def _is_same_driver(base: Mapping, over: Mapping) -> bool:
-    drivers = [_text(node, "driver") for node in (base, over)]
+def _is_same_driver(base: Mapping, override: Mapping) -> bool:
+    drivers = [_text(node, "driver") for node in (base, override)]
     return "" in drivers or drivers[0] == drivers[1]
 
 
-def _merged_ports(base: Sequence, over: Sequence) -> Sequence:
+def _merge_ports(base: Sequence, override: Sequence) -> Sequence:
     """Merge two port lists. An override replaces a base port that publishes the same thing."""
     rows: list[Node] = []
     indexes: dict[Path, int] = {}
     for key, node in _ports(base.items):
         indexes.setdefault(key, len(rows))
         rows.append(node)
-    for key, node in _ports(settled_items(over)):
+    for key, node in _ports(strip_reset_items(override)):
         if key in indexes:
             rows[indexes[key]] = node
         else:
@@ -203,14 +207,16 @@ def _merged_ports(base: Sequence, over: Sequence) -> Sequence:
     return _sequence(base, tuple(rows))
 
 
-def _merged_subnets(base: Sequence, over: Sequence, problems: Problems, path: Path) -> Sequence:
+def _merge_subnets(
+    base: Sequence, override: Sequence, problems: ErrorCollector, path: Path
+) -> Sequence:
     """Merge two subnet lists, combining the entries for the same subnet."""
     rows = list(base.items)
-    for node in settled_items(over):
+    for node in strip_reset_items(override):
         subnet = _text(node, "subnet") if isinstance(node, Mapping) else ""
         for index, row in enumerate(rows):
             if subnet and isinstance(row, Mapping) and _text(row, "subnet") == subnet:
-                rows[index] = merged(row, node, problems, (*path, "[]"))
+                rows[index] = merge_trees(row, node, problems, (*path, "[]"))
                 break
         else:
             rows.append(node)
@@ -253,10 +259,10 @@ def _as_list(node: Node) -> Node:
     return Sequence(node.mark, (node,), 1 + node.size) if isinstance(node, Scalar) else node
 
 
-def _merged_by_target(base: Sequence, over: Sequence, key: str) -> Sequence:
+def _merge_by_target(base: Sequence, override: Sequence, key: str) -> Sequence:
     """Merge two lists of mounts, devices or files. An override replaces the same target."""
     rows: dict[str, Node] = {}
-    for node in (*base.items, *settled_items(over)):
+    for node in (*base.items, *strip_reset_items(override)):
         rows[_target(node, key)] = node
     return _sequence(base, tuple(rows.values()))
 
@@ -280,7 +286,7 @@ def _ports(items: tuple[Node, ...]) -> Iterator[tuple[Path, Node]]:
             yield (target, published, protocol, _text(item, "host_ip")), item
         elif isinstance(item, Scalar):
             try:
-                ports = short_ports(item.text.strip())
+                ports = parse_short_ports(item.text.strip())
             except BadValue:
                 yield (item.text,), item
                 continue
@@ -314,20 +320,24 @@ def _is_read(path: Path) -> bool:
     return not path or path[0] in keys.TOP.supported
 
 
-def _sequence(like: Sequence, items: tuple[Node, ...]) -> Sequence:
-    return Sequence(like.mark, items, _bounded(like, 1 + sum(item.size for item in items)))
+def _sequence(original: Sequence, items: tuple[Node, ...]) -> Sequence:
+    return Sequence(
+        original.mark, items, _check_size(original, 1 + sum(item.size for item in items))
+    )
 
 
-def with_entries(like: Mapping, entries: tuple[tuple[Scalar, Node], ...], tag: str = "") -> Mapping:
+def with_entries(
+    original: Mapping, entries: tuple[tuple[Scalar, Node], ...], tag: str = ""
+) -> Mapping:
     """Return a map with the same position as `original` and the given entries."""
     size = 1 + sum(1 + value.size for _, value in entries)
-    return Mapping(like.mark, entries, _bounded(like, size), tag)
+    return Mapping(original.mark, entries, _check_size(original, size), tag)
 
 
-def _bounded(like: Node, size: int) -> int:
+def _check_size(node: Node, size: int) -> int:
     if size > nodes.NODE_LIMIT:
         text = (
             f"the merged files exceed the limit of {nodes.NODE_LIMIT} YAML nodes; merge fewer files"
         )
-        raise error_at(like.mark, text)
+        raise error_at(node.mark, text)
     return size

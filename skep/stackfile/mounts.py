@@ -11,45 +11,45 @@ from skep.domain.options import values
 from skep.domain.options.items import MOUNTS, PROPAGATIONS
 from skep.domain.spec.storage import Mount, MountKind
 from skep.stackfile import keys, nodes
-from skep.stackfile.files import SentFiles
-from skep.stackfile.paths import path_of
-from skep.stackfile.reader import Fields, Place
+from skep.stackfile.files import UploadedFiles
+from skep.stackfile.paths import resolve_path
+from skep.stackfile.reader import Cursor, Fields
 from skep.stackfile.volumes import Volumes
 
 # Fields that a mount takes from the volume's definition in the file.
-_OF_VOLUMES = ("source", "driver", "driver_options", "labels", "is_movable")
+_VOLUME_FIELDS = ("source", "driver", "driver_options", "labels", "is_movable")
 _WINDOWS = re.compile(r"(?:^|:)[A-Za-z]:\\")
 # Options for Docker Desktop and SELinux, which have no effect on nodes.
-_UNHEEDED = ("z", "Z", "cached", "delegated", "consistent")
+_IGNORED_OPTIONS = ("z", "Z", "cached", "delegated", "consistent")
 _TMPFS_FLAGS = re.compile(
     r"(?:no)?(?:exec|suid|dev|atime|diratime|relatime)|strictatime|sync|async"
 )
 _TMPFS_VALUES = ("uid", "gid", "nr_inodes", "nr_blocks", "mpol", "huge")
 
 
-def read_mounts(fields: Fields, volumes: Volumes, sent: SentFiles) -> tuple[Mount, ...]:
+def read_mounts(fields: Fields, volumes: Volumes, uploads: UploadedFiles) -> tuple[Mount, ...]:
     """Read a service's mounts in file order, except for files that are added to `uploads`.
 
     Duplicate targets are detected later, when the complete spec is validated.
     """
     mounts: list[Mount] = []
-    empty: list[Place] = []
-    for item in fields.read("volumes", Place.items, empty):
-        mounts += item.several(functools.partial(_mounts, volumes, sent))
+    empty: list[Cursor] = []
+    for item in fields.read("volumes", Cursor.items, empty):
+        mounts += item.attempt_list(functools.partial(_mounts, volumes, uploads))
     tmpfs = fields.get("tmpfs")
     if tmpfs is not None:
-        items = [tmpfs] if tmpfs.is_scalar else tmpfs.attempt(Place.items, empty)
+        items = [tmpfs] if tmpfs.is_scalar else tmpfs.attempt(Cursor.items, empty)
         for item in items:
-            mounts += item.several(lambda child: [child.parsed(short_tmpfs)])
+            mounts += item.attempt_list(lambda child: [child.parse_with(short_tmpfs)])
     return tuple(mounts)
 
 
-def are_volumes(cursor: Place) -> bool:
+def has_only_named_volumes(cursor: Cursor) -> bool:
     """Return whether `volumes:` lists only named volumes, which process services support too."""
     return cursor.is_list and all(map(_is_volume, cursor.items()))
 
 
-def _is_volume(cursor: Place) -> bool:
+def _is_volume(cursor: Cursor) -> bool:
     if isinstance(cursor.node, nodes.Scalar):
         return re.match(r"[A-Za-z0-9{][^:/]*:/", cursor.node.text) is not None
     if not isinstance(cursor.node, nodes.Mapping):
@@ -60,13 +60,17 @@ def _is_volume(cursor: Place) -> bool:
     return is_volume and source is not None
 
 
-def _mounts(volumes: Volumes, sent: SentFiles, cursor: Place) -> list[Mount]:
-    mounts, source = _short(cursor, volumes) if cursor.is_scalar else _long(cursor, volumes)
+def _mounts(volumes: Volumes, uploads: UploadedFiles, cursor: Cursor) -> list[Mount]:
+    mounts, source = (
+        _read_short_syntax(cursor, volumes)
+        if cursor.is_scalar
+        else _read_long_syntax(cursor, volumes)
+    )
     if not mounts or source is None or source.startswith("/"):
         return mounts
     (mount,) = mounts
     path = mount.source
-    if mount.is_read_only and sent.take(cursor, path, mount.target):
+    if mount.is_read_only and uploads.try_upload(cursor, path, mount.target):
         return []
     advice = ""
     if not mount.is_read_only and cursor.source.file_mode(path):
@@ -78,7 +82,7 @@ def _mounts(volumes: Volumes, sent: SentFiles, cursor: Place) -> list[Mount]:
 # ---------------------------------------------------------------------------- short syntax
 
 
-def _short(cursor: Place, volumes: Volumes) -> tuple[list[Mount], str | None]:
+def _read_short_syntax(cursor: Cursor, volumes: Volumes) -> tuple[list[Mount], str | None]:
     """Read a mount in the short syntax. Return it and, for a bind mount, its source as written."""
     text = cursor.text().strip()
     if _WINDOWS.search(text):
@@ -89,15 +93,15 @@ def _short(cursor: Place, volumes: Volumes) -> tuple[list[Mount], str | None]:
     is_bind = source.startswith(("/", "~", "."))
     settings = _options(cursor, options, is_bind=is_bind)
     if is_bind:
-        path = path_of(cursor, source)
+        path = resolve_path(cursor, source)
         return [Mount(kind=MountKind.BIND, target=target, source=path, **settings)], source
     anonymous = Mount(kind=MountKind.VOLUME, target=target)
     return [
-        replace(volumes.mounted(cursor, source, target) if source else anonymous, **settings)
+        replace(volumes.build_mount(cursor, source, target) if source else anonymous, **settings)
     ], None
 
 
-def _split(cursor: Place, text: str) -> tuple[str, str, list[str]]:
+def _split(cursor: Cursor, text: str) -> tuple[str, str, list[str]]:
     """Split the short syntax into source, target and options."""
     parts = text.split(":")
     if len(parts) > 3 or not all(parts):
@@ -111,7 +115,7 @@ def _split(cursor: Place, text: str) -> tuple[str, str, list[str]]:
     return parts[0], parts[1], parts[2].split(",") if len(parts) == 3 else []
 
 
-def _options(cursor: Place, words: list[str], *, is_bind: bool) -> dict[str, Any]:
+def _options(cursor: Cursor, words: list[str], *, is_bind: bool) -> dict[str, Any]:
     settings: dict[str, Any] = {}
     for word in words:
         if word in ("ro", "rw"):
@@ -120,7 +124,7 @@ def _options(cursor: Place, words: list[str], *, is_bind: bool) -> dict[str, Any
             settings["propagation"] = word
         elif not is_bind and word == "nocopy":
             settings["is_no_copy"] = True
-        elif word in _UNHEEDED:
+        elif word in _IGNORED_OPTIONS:
             cursor.warn(f"mount option '{word}' is ignored")
         else:
             hint = keys.did_you_mean(word, ("ro", "rw", "nocopy", *PROPAGATIONS))
@@ -159,8 +163,8 @@ def short_tmpfs(text: str) -> Mount:
 # ----------------------------------------------------------------------------- long syntax
 
 
-def _long(cursor: Place, volumes: Volumes) -> tuple[list[Mount], str | None]:
-    fields, settings = cursor.parts(MOUNTS)
+def _read_long_syntax(cursor: Cursor, volumes: Volumes) -> tuple[list[Mount], str | None]:
+    fields, settings = cursor.read_struct_fields(MOUNTS)
     source, kind = settings.get("source"), settings.get("kind", MountKind.VOLUME)
     if "type" in fields and "kind" not in settings:
         # The other keys cannot be validated without a valid type.
@@ -168,9 +172,11 @@ def _long(cursor: Place, volumes: Volumes) -> tuple[list[Mount], str | None]:
     if kind is MountKind.BIND:
         if source is None:
             raise cursor.error("a mount of type 'bind' requires 'source', a path on the node")
-        settings["source"] = fields["source"].attempt(lambda child: path_of(child, source), "/")
+        settings["source"] = fields["source"].attempt(
+            lambda child: resolve_path(child, source), "/"
+        )
     elif kind is MountKind.VOLUME and source:
-        volume = volumes.mounted(fields["source"], source, settings.get("target", ""))
-        settings = {name: getattr(volume, name) for name in _OF_VOLUMES} | settings
+        volume = volumes.build_mount(fields["source"], source, settings.get("target", ""))
+        settings = {name: getattr(volume, name) for name in _VOLUME_FIELDS} | settings
         settings["source"] = volume.source
-    return [cursor.made(MOUNTS, settings)], source if kind is MountKind.BIND else None
+    return [cursor.build_struct(MOUNTS, settings)], source if kind is MountKind.BIND else None

@@ -19,12 +19,12 @@ from skep.domain.options.items import NETWORKS
 from skep.domain.spec.service import NetworkSpec, NetworkUse
 from skep.errors import Rejected
 from skep.stackfile import keys, nodes
-from skep.stackfile.reader import Fields, Place
+from skep.stackfile.reader import Cursor, Fields
 
 DEFAULT = "default"
 ENCRYPTED = "encrypted"
 # The stack file key for each spec field.
-_PLACES = {
+_KEYS_BY_FIELD = {
     "name": "name",
     "subnet": "ipam",
     "gateway": "ipam",
@@ -32,10 +32,10 @@ _PLACES = {
     "options": "driver_opts",
 }
 # The only keys that apply to an external object.
-_OF_EXTERNAL = ("external", "name")
+_EXTERNAL_KEYS = ("external", "name")
 
 
-class ReadNetwork(NamedTuple):
+class ParsedNetwork(NamedTuple):
     """A network defined in a stack file. External networks are referenced but not created.
 
     `cursor` points to its key, or is None for the implicit default network.
@@ -43,7 +43,7 @@ class ReadNetwork(NamedTuple):
 
     spec: NetworkSpec
     is_external: bool = False
-    place: Place | None = None
+    cursor: Cursor | None = None
 
 
 @dataclass(frozen=True)
@@ -51,12 +51,12 @@ class Networks:
     """The networks available to a stack's services, by their key in the file."""
 
     stack_name: str
-    by_key: Mapping[str, ReadNetwork]
+    by_key: Mapping[str, ParsedNetwork]
 
-    def uses(self, cursor: Place | None, short_name: str) -> tuple[NetworkUse, ...]:
+    def read_attachments(self, cursor: Cursor | None, short_name: str) -> tuple[NetworkUse, ...]:
         """Read a service's networks, sorted by name. Their order in the file is irrelevant."""
         # As in Docker, an empty list means the default network.
-        settings_by_key = (dict(self._named(cursor)) if cursor else {}) or {DEFAULT: {}}
+        settings_by_key = (dict(self._read_settings(cursor)) if cursor else {}) or {DEFAULT: {}}
         attachments = {}
         for key, settings in settings_by_key.items():
             aliases = tuple(dict.fromkeys((short_name, *settings.get("aliases", ()))))
@@ -69,35 +69,35 @@ class Networks:
         network = self.by_key.get(key)
         return network.spec.name if network else f"{self.stack_name}_{key}"
 
-    def _named(self, cursor: Place) -> list[tuple[str, dict[str, Any]]]:
+    def _read_settings(self, cursor: Cursor) -> list[tuple[str, dict[str, Any]]]:
         """Return the key of each of a service's networks, with the service's settings for it."""
         rows: list[tuple[str, dict[str, Any]]] = []
         if cursor.is_list:
             for item in cursor.items():
-                key = item.attempt(Place.text, DEFAULT)
+                key = item.attempt(Cursor.text, DEFAULT)
                 self._check_known(key, item)
                 rows.append((key, {}))
             return rows
         for name, child in cursor.entries():
-            key_cursor = Place(name, child.path, child.source, child.engine)
+            key_cursor = Cursor(name, child.path, child.source, child.engine)
             self._check_known(name.text, key_cursor)
             parsed = (
                 None
-                if says_nothing(child)
-                else child.attempt(lambda use: use.parts(NETWORKS), None)
+                if is_null_or_empty(child)
+                else child.attempt(lambda use: use.read_struct_fields(NETWORKS), None)
             )
             rows.append((name.text, parsed[1] if parsed else {}))
         return rows
 
-    def _check_known(self, key: str, cursor: Place) -> None:
+    def _check_known(self, key: str, cursor: Cursor) -> None:
         if key in self.by_key:
             return
         hint = keys.did_you_mean(key, self.by_key) or "; add it there"
-        cursor.refuse_deploy(
+        cursor.add_deploy_error(
             f"network '{key[:60]}' is not defined in the top-level 'networks:' section{hint}"
         )
 
-    def made(self, used: set[str]) -> tuple[NetworkSpec, ...]:
+    def select_used(self, used: set[str]) -> tuple[NetworkSpec, ...]:
         """Return the networks to create, sorted by name: those that are used and not external."""
         specs = []
         for network in self.by_key.values():
@@ -105,13 +105,13 @@ class Networks:
                 continue
             if network.spec.name in used:
                 specs.append(network.spec)
-            elif network.place is not None:
-                network.place.warn(
+            elif network.cursor is not None:
+                network.cursor.warn(
                     "this network is not used by any service and will not be created"
                 )
         return tuple(sorted(specs, key=lambda spec: spec.name))
 
-    def is_of_the_node(self, name: str) -> bool:
+    def is_node_local(self, name: str) -> bool:
         """Return whether `name` is an external network that stands for a node-local network.
 
         In Swarm, such a network has the same effect as `network_mode`.
@@ -120,49 +120,49 @@ class Networks:
             network.is_external and network.spec.name == name for network in self.by_key.values()
         )
 
-    def places(self) -> dict[tuple[str, str], str]:
+    def locations(self) -> dict[tuple[str, str], str]:
         """Return the location of each network's definition, keyed by ("network", full name)."""
         return {
-            ("network", network.spec.name): network.place.where()
+            ("network", network.spec.name): network.cursor.location()
             for network in self.by_key.values()
-            if network.place
+            if network.cursor
         }
 
 
-def read_networks(cursor: Place | None, stack_name: str) -> Networks:
+def read_networks(cursor: Cursor | None, stack_name: str) -> Networks:
     """Read the top-level `networks` section and add the default network.
 
     Errors are recorded, and invalid values are replaced with defaults.
     """
-    networks: dict[str, ReadNetwork] = {}
-    empty: list[tuple[nodes.Scalar, Place]] = []
-    for key, value in cursor.attempt(Place.entries, empty) if cursor else empty:
-        entry = Place(key, value.path, value.source, value.engine)
-        default = ReadNetwork(NetworkSpec(name=f"{stack_name}_{key.text}"), place=entry)
+    networks: dict[str, ParsedNetwork] = {}
+    empty: list[tuple[nodes.Scalar, Cursor]] = []
+    for key, value in cursor.attempt(Cursor.entries, empty) if cursor else empty:
+        entry = Cursor(key, value.path, value.source, value.engine)
+        default = ParsedNetwork(NetworkSpec(name=f"{stack_name}_{key.text}"), cursor=entry)
         read = functools.partial(_network, default, key.text)
-        networks[key.text] = default if says_nothing(value) else value.attempt(read, default)
+        networks[key.text] = default if is_null_or_empty(value) else value.attempt(read, default)
         error_count = entry.source.problems.count
         entry.attempt(functools.partial(_check_name, networks[key.text]), None)
         if entry.source.problems.count > error_count:
             # Use a valid placeholder, or every service on this network would fail too.
-            networks[key.text] = ReadNetwork(
-                NetworkSpec(name=f"network-{len(networks)}"), place=entry
+            networks[key.text] = ParsedNetwork(
+                NetworkSpec(name=f"network-{len(networks)}"), cursor=entry
             )
-    _check_clashes(networks)
-    implicit = ReadNetwork(NetworkSpec(name=f"{stack_name}_{DEFAULT}"))
+    _check_duplicate_names(networks)
+    implicit = ParsedNetwork(NetworkSpec(name=f"{stack_name}_{DEFAULT}"))
     same = (entry for entry in networks.values() if entry.spec.name == implicit.spec.name)
     networks.setdefault(DEFAULT, next(same, implicit))
     return Networks(stack_name, networks)
 
 
-def _network(plain: ReadNetwork, key: str, cursor: Place) -> ReadNetwork:
+def _network(default: ParsedNetwork, key: str, cursor: Cursor) -> ParsedNetwork:
     error_count = cursor.source.problems.count
     fields = cursor.fields(keys.NETWORK)
     is_external, old_name = fields.read("external", read_external, (False, ""))
-    name = fields.read("name", Place.text, old_name)
+    name = fields.read("name", Cursor.text, old_name)
     if is_external:
-        warn_beside_external(fields, "network")
-        return ReadNetwork(NetworkSpec(name=name or key), is_external=True, place=plain.place)
+        warn_ignored_external_keys(fields, "network")
+        return ParsedNetwork(NetworkSpec(name=name or key), is_external=True, cursor=default.cursor)
     fields.read("driver", _check_driver, None)
     fields.read("enable_ipv4", functools.partial(_check_switch, True), None)
     fields.read("enable_ipv6", functools.partial(_check_switch, False), None)
@@ -170,50 +170,50 @@ def _network(plain: ReadNetwork, key: str, cursor: Place) -> ReadNetwork:
     no_options: tuple[Pairs, bool] = ((), False)
     options, is_encrypted = fields.read("driver_opts", _options, no_options)
     spec = NetworkSpec(
-        name=name or plain.spec.name,
+        name=name or default.spec.name,
         driver=DRIVER,
         subnet=subnet,
         gateway=gateway,
-        is_internal=fields.read("internal", Place.truth, False),
-        is_attachable=fields.read("attachable", Place.truth, False),
+        is_internal=fields.read("internal", Cursor.boolean, False),
+        is_attachable=fields.read("attachable", Cursor.boolean, False),
         is_encrypted=is_encrypted,
-        labels=fields.read("labels", Place.labels, ()),
+        labels=fields.read("labels", Cursor.labels, ()),
         options=options,
     )
     if cursor.source.problems.count == error_count:
-        _check_whole(cursor, fields, spec)
-    return ReadNetwork(spec, place=plain.place)
+        _validate_spec(cursor, fields, spec)
+    return ParsedNetwork(spec, cursor=default.cursor)
 
 
-def _check_whole(cursor: Place, fields: Fields, spec: NetworkSpec) -> None:
+def _validate_spec(cursor: Cursor, fields: Fields, spec: NetworkSpec) -> None:
     """Run the manager's validation on the complete spec."""
     try:
         check_network(spec, "network")
     except Rejected as error:
-        key = _PLACES.get(error.field.removeprefix("network."), "")
+        key = _KEYS_BY_FIELD.get(error.field.removeprefix("network."), "")
         text = str(error).removeprefix(f"{error.field}: ")
         culprit = fields.get(key) or cursor
         raise culprit.error(f"{key}: {text}" if key else text) from None
 
 
-def read_external(cursor: Place) -> tuple[bool, str]:
+def read_external(cursor: Cursor) -> tuple[bool, str]:
     """Return whether an object is external, and its name if set with `external: {name: x}`."""
     if cursor.is_scalar:
-        return cursor.truth(), ""
-    return True, cursor.fields(keys.EXTERNAL).read("name", Place.text, "")
+        return cursor.boolean(), ""
+    return True, cursor.fields(keys.EXTERNAL).read("name", Cursor.text, "")
 
 
-def warn_beside_external(fields: Fields, what: str) -> None:
+def warn_ignored_external_keys(fields: Fields, kind: str) -> None:
     """Warn about keys that have no effect on an external object."""
-    for key, cursor in fields.found.items():
-        if key not in _OF_EXTERNAL and not says_nothing(cursor):
+    for key, cursor in fields.by_key.items():
+        if key not in _EXTERNAL_KEYS and not is_null_or_empty(cursor):
             cursor.warn(
-                f"'{key}' is ignored because an external {what} already exists; remove this key "
+                f"'{key}' is ignored because an external {kind} already exists; remove this key "
                 "or 'external'"
             )
 
 
-def _check_driver(cursor: Place) -> None:
+def _check_driver(cursor: Cursor) -> None:
     word = cursor.text().strip()
     if word == "bridge":
         cursor.warn(
@@ -227,12 +227,12 @@ def _check_driver(cursor: Place) -> None:
         )
 
 
-def _check_switch(only: bool, cursor: Place) -> None:
-    if cursor.truth() is not only:
+def _check_switch(expected: bool, cursor: Cursor) -> None:
+    if cursor.boolean() is not expected:
         raise cursor.error("IPv6 is not supported yet; remove the key")
 
 
-def _options(cursor: Place) -> tuple[Pairs, bool]:
+def _options(cursor: Cursor) -> tuple[Pairs, bool]:
     """Return a network's driver options and whether they enable encryption."""
     options = cursor.labels()
     is_encrypted = False
@@ -245,13 +245,13 @@ def _options(cursor: Place) -> tuple[Pairs, bool]:
     return tuple(pair for pair in options if pair[0] != ENCRYPTED), is_encrypted
 
 
-def _ipam(cursor: Place) -> tuple[str, str]:
+def _ipam(cursor: Cursor) -> tuple[str, str]:
     """Read `ipam` and return the subnet and the gateway."""
-    if says_nothing(cursor):
+    if is_null_or_empty(cursor):
         # Older versions of Compose write an empty section.
         return "", ""
     fields = cursor.fields(keys.IPAM)
-    driver = fields.read("driver", Place.text, DEFAULT)
+    driver = fields.read("driver", Cursor.text, DEFAULT)
     if driver != DEFAULT:
         raise fields["driver"].error(
             f"ipam driver '{driver[:40]}' is not supported; the cluster assigns addresses itself, "
@@ -259,36 +259,36 @@ def _ipam(cursor: Place) -> tuple[str, str]:
         )
     if "config" not in fields:
         return "", ""
-    subnets = [item for item in fields["config"].items() if not says_nothing(item)]
+    subnets = [item for item in fields["config"].items() if not is_null_or_empty(item)]
     for item in subnets[1:]:
         item.source.problems.add(
             item.error("only one IPv4 subnet per network is supported; remove the others")
         )
     config = subnets[0].fields(keys.SUBNET) if subnets else Fields({})
-    return config.read("subnet", Place.text, ""), config.read("gateway", Place.text, "")
+    return config.read("subnet", Cursor.text, ""), config.read("gateway", Cursor.text, "")
 
 
-def _check_name(network: ReadNetwork, cursor: Place) -> None:
+def _check_name(network: ParsedNetwork, cursor: Cursor) -> None:
     if problem := values.name_problem("network", network.spec.name):
         raise cursor.error(problem)
 
 
-def _check_clashes(found: Mapping[str, ReadNetwork]) -> None:
-    first: dict[str, Place] = {}
-    for network in found.values():
-        cursor, name = network.place, network.spec.name
+def _check_duplicate_names(networks: Mapping[str, ParsedNetwork]) -> None:
+    first: dict[str, Cursor] = {}
+    for network in networks.values():
+        cursor, name = network.cursor, network.spec.name
         assert cursor is not None
         if name in first:
             cursor.source.problems.add(
                 cursor.error(
-                    f"network '{name}' is already defined at {first[name].where()}; remove one, "
+                    f"network '{name}' is already defined at {first[name].location()}; remove one, "
                     "or give it a different 'name'"
                 )
             )
         first.setdefault(name, cursor)
 
 
-def says_nothing(cursor: Place) -> bool:
+def is_null_or_empty(cursor: Cursor) -> bool:
     """Return whether the value is null or an empty map."""
     node = cursor.node
     return cursor.is_null or (isinstance(node, nodes.Mapping) and not node.entries)

@@ -15,7 +15,7 @@ from dataclasses import dataclass, replace
 import yaml
 
 from skep.domain.messages.control import STACK_FILE_LIMIT_BYTES
-from skep.stackfile.errors import Mark, StackFileError, at, error_at
+from skep.stackfile.errors import Mark, StackFileError, error_at, format_location
 
 # Real stack files have at most 8 levels, and Python's recursion limit is far higher.
 DEPTH_LIMIT = 32
@@ -136,19 +136,19 @@ def compose(text: str, file: str) -> Node:
         mark = min(mark, _end(text, file))
         description = ", ".join(part for part in (error.context, error.problem) if part)
         raise error_at(
-            mark, f"invalid YAML: {description}{_advice(text, mark, description)}"
+            mark, f"invalid YAML: {description}{_syntax_hint(text, mark, description)}"
         ) from None
     except yaml.YAMLError as error:
         raise error_at(Mark(1, 1, file), f"invalid YAML: {error}") from None
 
 
-def _advice(text: str, mark: Mark, words: str) -> str:
+def _syntax_hint(text: str, mark: Mark, description: str) -> str:
     """Return a hint about the likely cause of a syntax error, or ""."""
     line = text.split("\n")[mark.line - 1]
     indent = line[: len(line) - len(line.lstrip())]
     if "\t" in indent:
         return "; indent with spaces, not tabs"
-    if "did not find expected key" in words and mark.column == len(indent) + 1:
+    if "did not find expected key" in description and mark.column == len(indent) + 1:
         return "; check the indentation: sibling keys must start in the same column"
     return ""
 
@@ -235,7 +235,7 @@ class _Composer:
         size = 1
         while not isinstance(event := next(self._events), yaml.SequenceEndEvent):
             item = self._node(event, depth + 1)
-            size = self._grown(size, item, mark)
+            size = self._add_size(size, item, mark)
             items.append(item)
         return Sequence(mark, tuple(items), size)
 
@@ -248,11 +248,11 @@ class _Composer:
             if not isinstance(key, Scalar) or not key.text:
                 raise error_at(key.mark, "a key must be a non-empty string, not a list or a map")
             value = self._node(next(self._events), depth + 1)
-            size = self._grown(size + 1, value, mark)
+            size = self._add_size(size + 1, value, mark)
             is_merge = key.text == "<<" and key.is_plain
             existing = merge if is_merge else entries.get(key.text)
             if existing:
-                first = at(existing[0].mark)
+                first = format_location(existing[0].mark)
                 raise error_at(
                     key.mark,
                     f"duplicate key '{key.text}' (first defined at {first}); remove one",
@@ -262,14 +262,14 @@ class _Composer:
             else:
                 entries[key.text] = (key, value)
         if merge:
-            for base in self._merged(merge[1]):
+            for base in self._merge_sources(merge[1]):
                 for key, value in base.entries:
                     if key.text not in entries:
                         entries[key.text] = (key, value)
-                        size = self._grown(size + 1, value, mark)
+                        size = self._add_size(size + 1, value, mark)
         return Mapping(mark, tuple(entries.values()), size)
 
-    def _merged(self, node: Node) -> list[Mapping]:
+    def _merge_sources(self, node: Node) -> list[Mapping]:
         """Return the maps that a merge key refers to. For duplicate keys, the first map wins."""
         candidates = node.items if isinstance(node, Sequence) else (node,)
         mappings = []
@@ -279,7 +279,7 @@ class _Composer:
             mappings.append(candidate)
         return mappings
 
-    def _grown(self, size: int, child: Node, mark: Mark) -> int:
+    def _add_size(self, size: int, child: Node, mark: Mark) -> int:
         size += child.size
         if size > NODE_LIMIT:
             raise error_at(mark, f"aliases expand this value to more than {NODE_LIMIT} YAML nodes")

@@ -18,7 +18,7 @@ from skep.domain.spec.order import Condition, Dependency
 from skep.domain.spec.service import DOCKER, RestartCondition, ServiceMode, ServiceSpec
 from skep.stackfile import keys, nodes
 from skep.stackfile.merge import dependencies_by_name
-from skep.stackfile.reader import Fields, Place
+from skep.stackfile.reader import Cursor, Fields
 from skep.stackfile.variables import PROFILES_VARIABLE
 
 KEY = "depends_on"
@@ -29,19 +29,19 @@ _JOBS = {
 }
 
 
-class PlacedDependency(NamedTuple):
+class ParsedDependency(NamedTuple):
     """A dependency and its position in the file."""
 
     spec: Dependency
-    place: Place
+    cursor: Cursor
 
 
-Order = tuple[PlacedDependency, ...]
+Order = tuple[ParsedDependency, ...]
 """The dependencies of a stack, sorted by service name."""
 
 
-def read_order(
-    services: Mapping[str, Place], left_out: Mapping[str, tuple[str, ...]], prefix: str
+def read_dependencies(
+    services: Mapping[str, Cursor], disabled: Mapping[str, tuple[str, ...]], prefix: str
 ) -> Order:
     """Read and validate the dependencies between services.
 
@@ -50,16 +50,16 @@ def read_order(
         disabled: The profiles of each service that is not deployed.
         prefix: The prefix that turns a key into a full service name.
     """
-    dependencies: list[PlacedDependency] = []
-    empty: dict[str, Place] = {}
+    dependencies: list[ParsedDependency] = []
+    empty: dict[str, Cursor] = {}
     for name, service in services.items():
-        for target, cursor in service.attempt(_written, empty).items():
+        for target, cursor in service.attempt(_dependency_entries, empty).items():
             read = functools.partial(_read, service=prefix + name, on=prefix + target)
             spec = cursor.attempt(read, None)
-            if spec is None or (target in left_out and not spec.is_required):
+            if spec is None or (target in disabled and not spec.is_required):
                 continue
             if target in services:
-                dependencies.append(PlacedDependency(spec, cursor))
+                dependencies.append(ParsedDependency(spec, cursor))
             elif not spec.is_required:
                 # Compose prints this for a service that its profiles leave out.
                 cursor.warn(
@@ -67,13 +67,15 @@ def read_order(
                     "is ignored"
                 )
             else:
-                cursor.source.problems.add(cursor.error(_missing(name, target, services, left_out)))
+                cursor.source.problems.add(
+                    cursor.error(_missing_dependency_message(name, target, services, disabled))
+                )
     dependencies.sort(key=lambda dependency: (dependency.spec.service, dependency.spec.on))
-    _check_circles(dependencies, prefix)
+    _check_cycles(dependencies, prefix)
     return tuple(dependencies)
 
 
-def _written(service: Place) -> dict[str, Place]:
+def _dependency_entries(service: Cursor) -> dict[str, Cursor]:
     """Return a service's dependencies in the long syntax, keyed by the service depended on."""
     is_map = isinstance(service.node, nodes.Mapping)
     by_key = {key.text: cursor for key, cursor in service.entries()} if is_map else {}
@@ -88,7 +90,7 @@ def _written(service: Place) -> dict[str, Place]:
     return {key.text: child for key, child in cursor.entries()}
 
 
-def _read(cursor: Place, service: str, on: str) -> Dependency:
+def _read(cursor: Cursor, service: str, on: str) -> Dependency:
     fields = cursor.fields(keys.DEPENDENCY)
     if "condition" not in fields:
         raise cursor.error(f"'condition' is required; use one of {', '.join(_CONDITIONS)}")
@@ -96,27 +98,28 @@ def _read(cursor: Place, service: str, on: str) -> Dependency:
         service=service,
         on=on,
         condition=fields["condition"].choice(_CONDITIONS),
-        is_required=fields.read("required", Place.truth, True),
-        is_restarted=fields.read("restart", Place.truth, False),
+        is_required=fields.read("required", Cursor.boolean, True),
+        is_restarted=fields.read("restart", Cursor.boolean, False),
     )
 
 
-def _missing(
-    name: str, on: str, services: Mapping[str, Place], left_out: Mapping[str, tuple[str, ...]]
+def _missing_dependency_message(
+    name: str, target: str, services: Mapping[str, Cursor], disabled: Mapping[str, tuple[str, ...]]
 ) -> str:
-    if on not in left_out:
+    if target not in disabled:
         hint = (
-            keys.did_you_mean(on, [*services, *left_out]) or "; define it, or remove the dependency"
+            keys.did_you_mean(target, [*services, *disabled])
+            or "; define it, or remove the dependency"
         )
-        return f"service '{name}' depends on undefined service '{on[:60]}'{hint}"
+        return f"service '{name}' depends on undefined service '{target[:60]}'{hint}"
     return (
-        f"service '{name}' depends on '{on}', which is disabled because none of its profiles is "
-        f"in {PROFILES_VARIABLE}: {', '.join(left_out[on])}; enable one of them, or set "
+        f"service '{name}' depends on '{target}', which is disabled because none of its profiles "
+        f"is in {PROFILES_VARIABLE}: {', '.join(disabled[target])}; enable one of them, or set "
         "'required: false'"
     )
 
 
-def _check_circles(order: Iterable[PlacedDependency], prefix: str) -> None:
+def _check_cycles(order: Iterable[ParsedDependency], prefix: str) -> None:
     """Record an error if the dependencies form a cycle."""
     needs: dict[str, list[str]] = {}
     cursors = {}
@@ -138,14 +141,14 @@ def _check_circles(order: Iterable[PlacedDependency], prefix: str) -> None:
 # ------------------------------------------------------------------------- awaited services
 
 
-def completed(order: Iterable[Dependency]) -> frozenset[str]:
+def awaited_jobs(order: Iterable[Dependency]) -> frozenset[str]:
     """Return the services that another service needs to run to completion."""
     return frozenset(
         dependency.on for dependency in order if dependency.condition is Condition.COMPLETED
     )
 
 
-def job_values(fields: Fields, deployed: Fields, found: Mapping[str, Any]) -> dict[str, Any]:
+def job_values(fields: Fields, deploy: Fields, settings: Mapping[str, Any]) -> dict[str, Any]:
     """Return the implied settings of a service that others need to run to completion.
 
     Such a service becomes a job, is not retried unless it has a restart policy, and never runs
@@ -157,35 +160,35 @@ def job_values(fields: Fields, deployed: Fields, found: Mapping[str, Any]) -> di
             "on deploy; remove 'x-schedule', or remove their 'depends_on'"
         )
     overrides: dict[str, Any] = {}
-    mode = found["mode"]
+    mode = settings["mode"]
     if mode in _JOBS:
         overrides["mode"] = _JOBS[mode]
-        _refuse_endless(fields, deployed, found)
+        _reject_always_restart(fields, deploy, settings)
         for name in ("update_config", "rollback_config"):
-            if name in deployed:
-                deployed[name].warn(
+            if name in deploy:
+                deploy[name].warn(
                     "this section is ignored: other services wait for this service to complete, "
                     "which makes it a job, and jobs do not have rolling updates"
                 )
-        policies = [field for field in found if field.startswith(("update.", "rollback."))]
+        policies = [field for field in settings if field.startswith(("update.", "rollback."))]
         overrides |= dict.fromkeys(policies)
-    if not any(field.startswith("task.restart.") for field in found):
+    if not any(field.startswith("task.restart.") for field in settings):
         overrides["task.restart.condition"] = RestartCondition.NONE
-    if "x-on-disconnect" not in fields and "x-on-disconnect" not in deployed:
+    if "x-on-disconnect" not in fields and "x-on-disconnect" not in deploy:
         overrides["task.stop_after_disconnect_ns"] = STOP_AFTER_DISCONNECT_NS
     return overrides
 
 
-def _refuse_endless(fields: Fields, deployed: Fields, found: Mapping[str, Any]) -> None:
-    is_explicit = "restart" in fields and "restart_policy" not in deployed
-    if is_explicit and found.get("task.restart.condition") is RestartCondition.ANY:
+def _reject_always_restart(fields: Fields, deploy: Fields, settings: Mapping[str, Any]) -> None:
+    is_explicit = "restart" in fields and "restart_policy" not in deploy
+    if is_explicit and settings.get("task.restart.condition") is RestartCondition.ANY:
         raise fields["restart"].error(
             "other services wait for this service to complete, but a service that always restarts "
             "never completes; use 'on-failure', or remove 'restart'"
         )
 
 
-def warn_of_unchecked(order: Order, services: Iterable[ServiceSpec]) -> None:
+def warn_missing_healthchecks(order: Order, services: Iterable[ServiceSpec]) -> None:
     """Warn about `service_healthy` dependencies on services that have no health check."""
     health = {service.name: (service.task.run.health, service.task.engine) for service in services}
     for spec, cursor in order:
@@ -204,14 +207,14 @@ def warn_of_unchecked(order: Order, services: Iterable[ServiceSpec]) -> None:
 # -------------------------------------------------------------------------------------- writing
 
 
-def write_job(values: dict[str, Any], of: ServiceSpec) -> None:
+def write_job(values: dict[str, Any], service: ServiceSpec) -> None:
     """Write out the settings that `job_values` would otherwise infer for a service."""
     policy = values["deploy"].setdefault("restart_policy", {})
-    policy["condition"] = word(of.task.restart.condition)
+    policy["condition"] = word(service.task.restart.condition)
     values.setdefault("x-on-disconnect", "keep")
 
 
-def order_values(order: Iterable[Dependency], service: str, prefix: str) -> Any:
+def dependency_values(order: Iterable[Dependency], service: str, prefix: str) -> Any:
     """Return a service's `depends_on` value, using the short syntax where possible."""
     dependencies = {
         dependency.on.removeprefix(prefix): dependency
@@ -223,13 +226,13 @@ def order_values(order: Iterable[Dependency], service: str, prefix: str) -> Any:
         for dependency in dependencies.values()
     ):
         return list(dependencies)
-    return {name: _long(dependency) for name, dependency in dependencies.items()}
+    return {name: _long_syntax(dependency) for name, dependency in dependencies.items()}
 
 
-def _long(of: Dependency) -> dict[str, Any]:
-    entry: dict[str, Any] = {"condition": of.condition.value}
-    if not of.is_required:
+def _long_syntax(dependency: Dependency) -> dict[str, Any]:
+    entry: dict[str, Any] = {"condition": dependency.condition.value}
+    if not dependency.is_required:
         entry["required"] = False
-    if of.is_restarted:
+    if dependency.is_restarted:
         entry["restart"] = True
     return entry

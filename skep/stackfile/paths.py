@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import posixpath
 
-from skep.stackfile.reader import Place
+from skep.stackfile.reader import Cursor
 
 
-def path_of(cursor: Place, text: str) -> str:
+def resolve_path(cursor: Cursor, text: str) -> str:
     """Return an absolute path, expanding `~` and resolving against the stack file's directory."""
     if text == "~" or text.startswith("~/"):
         home = cursor.source.environ.get("HOME", "")
@@ -16,9 +16,9 @@ def path_of(cursor: Place, text: str) -> str:
         text = home + text[1:]
     if text.startswith("/"):
         return posixpath.normpath(text)
-    if not cursor.folder:
+    if not cursor.directory:
         raise cursor.error(
             f"cannot resolve relative path '{text[:60]}' because the stack has no base directory; "
             "use an absolute path"
         )
-    return posixpath.normpath(posixpath.join(cursor.folder, text))
+    return posixpath.normpath(posixpath.join(cursor.directory, text))

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import re
 
-from skep.domain.options.templates import with_texts
+from skep.domain.options.templates import map_strings
 from skep.domain.spec.service import RunSpec
 
 _BRACES = "{{"
@@ -22,26 +22,26 @@ _PLAIN = (
     *("pre_start", "post_start", "pre_stop"),
 )
 # A hook's environment supports templates, like the service's.
-_OF_HOOKS = re.compile(r"[a-z_]+\[[0-9]+\]\.env\.")
+_HOOK_ENV_PATH = re.compile(r"[a-z_]+\[[0-9]+\]\.env\.")
 
 
-def with_plain_braces(run: RunSpec) -> RunSpec:
+def escape_braces(run: RunSpec) -> RunSpec:
     """Return the spec with braces escaped in the settings that are not templates."""
     return _replaced(run, _BRACES, _BRACES_AS_TEMPLATE)
 
 
-def with_written_texts(run: RunSpec) -> tuple[RunSpec, bool]:
+def unescape_braces(run: RunSpec) -> tuple[RunSpec, bool]:
     """Reverse `escape_braces`, and return the spec and whether it contains real templates.
 
     A spec with real templates in these settings is returned unchanged.
     """
     unescaped = _replaced(run, _BRACES_AS_TEMPLATE, _BRACES)
-    has_templates = with_plain_braces(unescaped) != run
+    has_templates = escape_braces(unescaped) != run
     return (run if has_templates else unescaped), has_templates
 
 
 def _replaced(run: RunSpec, old: str, new: str) -> RunSpec:
     def change(text: str, path: str) -> str:
-        return text if _OF_HOOKS.match(path) else text.replace(old, new)
+        return text if _HOOK_ENV_PATH.match(path) else text.replace(old, new)
 
-    return with_texts(run, change, _PLAIN)
+    return map_strings(run, change, _PLAIN)

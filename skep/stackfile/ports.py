@@ -7,54 +7,54 @@ from typing import Any
 from skep.domain.base import replace
 from skep.domain.options import values
 from skep.domain.options.option import Option
-from skep.domain.options.ports import PORT_LIMIT, PORTS, short_ports
+from skep.domain.options.ports import PORT_LIMIT, PORTS, parse_short_ports
 from skep.domain.spec.service import Port, PortMode
 from skep.stackfile import keys
-from skep.stackfile.reader import Place
+from skep.stackfile.reader import Cursor
 
 _HEADER = "x-proxy-protocol."
 _HEADER_OPTIONS = tuple(option for option in PORTS.options if option.key.startswith(_HEADER))
 
-PlacedPort = tuple[Port, Place]
+PlacedPort = tuple[Port, Cursor]
 
 
-def read_ports(cursor: Place) -> list[PlacedPort]:
+def read_ports(cursor: Cursor) -> list[PlacedPort]:
     """Read the published ports, each with its position in the file."""
     ports: list[PlacedPort] = []
     for item in cursor.items():
-        ports += [(port, item) for port in item.several(_read)]
+        ports += [(port, item) for port in item.attempt_list(_read)]
         if len(ports) > PORT_LIMIT:
             raise item.error(f"too many ports: a service can publish at most {PORT_LIMIT}")
     return ports
 
 
-def _read(item: Place) -> list[Port]:
+def _read(item: Cursor) -> list[Port]:
     if item.is_scalar:
         if item.text().count("/") > 1:
             item.warn("only the first protocol is used; add a separate entry for each protocol")
-        return item.parsed(short_ports)
+        return item.parse_with(parse_short_ports)
     error_count = item.source.problems.count
-    fields = item.fields(keys.of_items("ports", PORTS))
+    fields = item.fields(keys.item_section("ports", PORTS))
     settings = fields.values(
-        PORTS.options, {"published": lambda child: child.parsed(values.port_range)}
+        PORTS.options, {"published": lambda child: child.parse_with(values.port_range)}
     )
-    settings |= fields.several("x-proxy-protocol", _header)
+    settings |= fields.read_settings("x-proxy-protocol", _header)
     if settings.get("mode") is PortMode.HOST and "x-balance" in fields:
         raise fields["x-balance"].error(
             "x-balance cannot be used with mode 'host', which sends all traffic to a single task; "
             "remove x-balance"
         )
-    if error := item.source.problems.since(error_count):
+    if error := item.source.problems.first_since(error_count):
         raise error
     published = settings.pop("published", [None])
-    port: Port = item.made(PORTS, settings)
+    port: Port = item.build_struct(PORTS, settings)
     return [replace(port, published=number) for number in published]
 
 
-def _header(cursor: Place) -> dict[str, Any]:
+def _header(cursor: Cursor) -> dict[str, Any]:
     """Read `x-proxy-protocol`: the header sent to tasks, and whether clients send one."""
     if cursor.is_scalar:
         send_option: Option = _HEADER_OPTIONS[0]
         return {send_option.field: cursor.value(send_option.type)}
-    section = keys.of_items("x-proxy-protocol", PORTS, _HEADER)
+    section = keys.item_section("x-proxy-protocol", PORTS, _HEADER)
     return cursor.fields(section).values(_HEADER_OPTIONS, path=_HEADER)

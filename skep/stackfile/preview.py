@@ -17,7 +17,7 @@ from skep.domain.spec.routing import LABEL_PREFIX
 from skep.domain.spec.service import ServiceSpec, StackSpec
 from skep.domain.spec.storage import ConfigSpec, FileReference, Mount, SecretSpec
 from skep.stackfile.build import ImageBuild
-from skep.stackfile.stack import Reading, ReadStack, StackText, name_of, read
+from skep.stackfile.stack import ParsedStack, ReadOptions, StackText, name_of, read
 
 VARIABLE = "SKEP_PREVIEW"
 """The variable that holds the preview's name during interpolation."""
@@ -31,7 +31,7 @@ _TEXT = r"`[^`]*`|\"(?:[^\"\\]|\\.)*\""
 _HOSTS = re.compile(rf"\b(Host(?:Header|Regexp)?)\(((?:{_TEXT}|[\s,])*)\)", re.IGNORECASE)
 _ROUTER = re.compile(r"(traefik\.http\.routers\.[^.]+\.)(.+)", re.IGNORECASE)
 
-Own = Collection[tuple[str, str]]
+OwnedObjects = Collection[tuple[str, str]]
 """The (kind, name) pairs of the objects that a stack owns, as in `ParsedStack.locations`."""
 
 
@@ -47,26 +47,26 @@ def name_problem(name: str) -> str:
     )
 
 
-def read_preview(files: Sequence[StackText], reading: Reading, name: str) -> ReadStack:
+def read_preview(files: Sequence[StackText], options: ReadOptions, name: str) -> ParsedStack:
     """Read a stack from its files as the preview `name`. Raise StackFileError if it is invalid."""
-    reading = dataclasses.replace(reading, environ={**reading.environ, VARIABLE: name})
-    stack_name = f"{name_of(files, reading) or 'stack'}-{name}"
-    stack = read(files, dataclasses.replace(reading, name=stack_name))
+    options = dataclasses.replace(options, environ={**options.environ, VARIABLE: name})
+    stack_name = f"{name_of(files, options) or 'stack'}-{name}"
+    stack = read(files, dataclasses.replace(options, name=stack_name))
     owned = {
         *(("network", item.name) for item in stack.spec.networks),
-        *(item for item in stack.places if item[0] == "volume"),
+        *(item for item in stack.locations if item[0] == "volume"),
         *(("config", item.name) for item in stack.configs),
         *(("secret", item.name) for item in stack.secrets),
     }
 
     def file(spec: ConfigSpec | SecretSpec, kind: str) -> str:
-        return _own_name(stack.spec.name, owned, kind, spec.name)
+        return _scoped_name(stack.spec.name, owned, kind, spec.name)
 
     return stack._replace(
-        spec=preview(stack.spec, name, owned),
-        places={
-            (kind, _own_name(stack.spec.name, owned, kind, item)): location
-            for (kind, item), location in stack.places.items()
+        spec=isolate_preview(stack.spec, name, owned),
+        locations={
+            (kind, _scoped_name(stack.spec.name, owned, kind, item)): location
+            for (kind, item), location in stack.locations.items()
         },
         configs=tuple(replace(item, name=file(item, "config")) for item in stack.configs),
         secrets=tuple(
@@ -89,7 +89,7 @@ def _isolate_build(build: ImageBuild) -> ImageBuild:
     return build._replace(options=options, tags_image=False)
 
 
-def preview(spec: StackSpec, name: str, own: Own = ()) -> StackSpec:
+def isolate_preview(spec: StackSpec, name: str, owned: OwnedObjects = ()) -> StackSpec:
     """Return a spec that does not conflict with the original stack.
 
     Published ports are assigned automatically, host names are prefixed with `name` and a dot, and
@@ -97,7 +97,7 @@ def preview(spec: StackSpec, name: str, own: Own = ()) -> StackSpec:
     """
 
     def named(kind: str, item: str) -> str:
-        return _own_name(spec.name, own, kind, item)
+        return _scoped_name(spec.name, owned, kind, item)
 
     return replace(
         spec,
@@ -109,24 +109,24 @@ def preview(spec: StackSpec, name: str, own: Own = ()) -> StackSpec:
     )
 
 
-def _own_name(stack: str, own: Own, kind: str, name: str) -> str:
-    is_named = name.startswith(f"{stack}_") or (kind, name) not in own
+def _scoped_name(stack: str, owned: OwnedObjects, kind: str, name: str) -> str:
+    is_named = name.startswith(f"{stack}_") or (kind, name) not in owned
     return name if is_named else f"{stack}_{name}"
 
 
-Named = Callable[[str, str], str]
+RenameFunction = Callable[[str, str], str]
 
 
-def _service(spec: ServiceSpec, name: str, named: Named) -> ServiceSpec:
+def _service(spec: ServiceSpec, name: str, rename: RenameFunction) -> ServiceSpec:
     run = spec.task.run
     run = replace(
         run,
-        mounts=tuple(_mount(item, named) for item in run.mounts),
-        configs=tuple(_file(item, "config", named) for item in run.configs),
-        secrets=tuple(_file(item, "secret", named) for item in run.secrets),
+        mounts=tuple(_mount(item, rename) for item in run.mounts),
+        configs=tuple(_file(item, "config", rename) for item in run.configs),
+        secrets=tuple(_file(item, "secret", rename) for item in run.secrets),
     )
     networks = tuple(
-        replace(item, network=named("network", item.network)) for item in spec.task.networks
+        replace(item, network=rename("network", item.network)) for item in spec.task.networks
     )
     return replace(
         spec,
@@ -137,12 +137,12 @@ def _service(spec: ServiceSpec, name: str, named: Named) -> ServiceSpec:
     )
 
 
-def _mount(mount: Mount, named: Named) -> Mount:
-    return replace(mount, source=named("volume", mount.source)) if mount.source else mount
+def _mount(mount: Mount, rename: RenameFunction) -> Mount:
+    return replace(mount, source=rename("volume", mount.source)) if mount.source else mount
 
 
-def _file(use: FileReference, kind: str, named: Named) -> FileReference:
-    name = named(kind, use.name)
+def _file(use: FileReference, kind: str, rename: RenameFunction) -> FileReference:
+    name = rename(kind, use.name)
     return use if name == use.name else replace(use, name=name, target=use.target or use.name)
 
 
@@ -164,11 +164,11 @@ def _labels(labels: Pairs, name: str) -> Pairs:
     return pairs(rewritten)
 
 
-def _matcher(found: re.Match[str], name: str) -> str:
+def _matcher(match: re.Match[str], name: str) -> str:
     def text(value: re.Match[str]) -> str:
         quote, host = value[0][0], value[0][1:-1]
         if host.startswith("^"):
             return f"{quote}^{name}[.]{host[1:]}{quote}"
         return f"{quote}{name}.{host}{quote}"
 
-    return f"{found[1]}({re.sub(_TEXT, text, found[2])})"
+    return f"{match[1]}({re.sub(_TEXT, text, match[2])})"

@@ -12,27 +12,33 @@ from typing import Any, TypeVar
 from skep.domain.base import Pairs, pairs
 from skep.domain.messages.control import LABEL_LIMIT
 from skep.domain.options import values
-from skep.domain.options.option import Option, Shape, Type, made
+from skep.domain.options.option import Option, Shape, Type, build_struct
 from skep.domain.spec.service import DOCKER, PROCESS
 from skep.domain.spec.storage import CONFIG_LIMIT_BYTES
 from skep.stackfile import keys, nodes
-from skep.stackfile.errors import Mark, NeedsContainerError, StackFileError, at, error_at
+from skep.stackfile.errors import (
+    Mark,
+    NeedsContainerError,
+    StackFileError,
+    error_at,
+    format_location,
+)
 from skep.stackfile.source import Source
 
 T = TypeVar("T")
 
-SAY_DOCKER = "set 'x-engine: docker'"
+USE_DOCKER_HINT = "set 'x-engine: docker'"
 
-Readers = Mapping[str, "Callable[[Place], Any]"]
+Readers = Mapping[str, "Callable[[Cursor], Any]"]
 """Custom readers, keyed by spec field."""
 NO_READERS: Readers = MappingProxyType({})
 # Characters that are invalid in process arguments: NUL, and non-UTF-8 bytes from the environment.
 _UNUSABLE = re.compile("[\0\ud800-\udfff]")
-_TRUTHS = {"true": True, "yes": True, "on": True, "false": False, "no": False, "off": False}
+_BOOLEANS = {"true": True, "yes": True, "on": True, "false": False, "no": False, "off": False}
 
 
 @dataclass(frozen=True)
-class Place:
+class Cursor:
     """A YAML node with its path, such as "services.web.ports[0]", and the engine that applies."""
 
     node: nodes.Node
@@ -48,35 +54,37 @@ class Place:
 
     def deploy_error(self, text: str, mark: Mark | None = None) -> StackFileError:
         """Return an error that prevents deployment but still allows the stack to be displayed."""
-        return error_at(mark or self.node.mark, text, field=self.path, is_readable=True)
+        return error_at(mark or self.node.mark, text, field=self.path, is_deploy_only=True)
 
-    def refuse_deploy(self, text: str, mark: Mark | None = None) -> None:
+    def add_deploy_error(self, text: str, mark: Mark | None = None) -> None:
         """Record an error that prevents deployment, and continue parsing."""
         self.source.problems.add(self.deploy_error(text, mark))
 
     def warn(self, text: str) -> None:
         """Report a warning."""
-        self.source.warn(f"{self.where()}: {text}")
+        self.source.warn(f"{self.location()}: {text}")
 
-    def attempt(self, how: Callable[[Place], T], default: T) -> T:
+    def attempt(self, read: Callable[[Cursor], T], default: T) -> T:
         """Call `read` on this node. If it fails, record the error and return `default`."""
-        return self.source.problems.attempt(lambda: how(self), default)
+        return self.source.problems.attempt(lambda: read(self), default)
 
-    def several(self, how: Callable[[Place], list[T]]) -> list[T]:
+    def attempt_list(self, read: Callable[[Cursor], list[T]]) -> list[T]:
         """Call `read` on this node. If it fails, record the error and return an empty list."""
         empty: list[T] = []
-        return self.attempt(how, empty)
+        return self.attempt(read, empty)
 
-    def where(self, mark: Mark | None = None) -> str:
+    def location(self, mark: Mark | None = None) -> str:
         """Return the position of this node, or of `mark`, as file:line:column."""
-        return at(mark or self.node.mark)
+        return format_location(mark or self.node.mark)
 
-    def needs_container(self, what: str, advice: str, mark: Mark | None = None) -> StackFileError:
+    def needs_container(
+        self, feature: str, advice: str, mark: Mark | None = None
+    ) -> StackFileError:
         """Return an error for a feature that requires a container engine."""
         mark = mark or self.node.mark
         return NeedsContainerError(
-            f"engine '{self.engine}' does not support '{what}' ({at(mark)}): it requires a "
-            f"container engine; {advice}",
+            f"engine '{self.engine}' does not support '{feature}' ({format_location(mark)}): it "
+            f"requires a container engine; {advice}",
             mark=mark,
             field=self.path,
         )
@@ -86,14 +94,14 @@ class Place:
         """The key of this value, or of the list that it belongs to."""
         return self.path.rpartition(".")[2].partition("[")[0] or "the file"
 
-    def about(self, problem: str) -> str:
+    def describe(self, problem: str) -> str:
         """Prefix a validation message with the name of this key."""
         return f"{self.name}{'' if problem.startswith('must ') else ':'} {problem}"
 
-    def _expected(self, what: str) -> StackFileError:
+    def _type_error(self, expected: str) -> StackFileError:
         name = self.path.rpartition(".")[2] or "the file"
         actual = {nodes.Mapping: "a map", nodes.Sequence: "a list"}.get(type(self.node))
-        return self.error(f"{name} must be {what}, got {actual or self._quoted()}")
+        return self.error(f"{name} must be {expected}, got {actual or self._quoted()}")
 
     def _quoted(self) -> str:
         assert isinstance(self.node, nodes.Scalar)
@@ -103,11 +111,11 @@ class Place:
     # ------------------------------------------------------------------------------- files
 
     @property
-    def folder(self) -> str:
+    def directory(self) -> str:
         """The absolute base directory for relative paths, or "" if there is none."""
-        return self.source.folders.get(self.node.mark.file, self.source.folder)
+        return self.source.directories_by_file.get(self.node.mark.file, self.source.directory)
 
-    def file(self, path: str) -> bytes:
+    def read_file(self, path: str) -> bytes:
         """Read a file that this node refers to, reporting any error at this node."""
         try:
             data = self.source.open(path)
@@ -137,26 +145,26 @@ class Place:
         """Whether the value is a list."""
         return isinstance(self.node, nodes.Sequence)
 
-    def items(self) -> list[Place]:
+    def items(self) -> list[Cursor]:
         """Return a cursor for each item of a list."""
         if not isinstance(self.node, nodes.Sequence):
-            raise self._expected("a list")
+            raise self._type_error("a list")
         return [
-            Place(node, f"{self.path}[{number}]", self.source, self.engine)
+            Cursor(node, f"{self.path}[{number}]", self.source, self.engine)
             for number, node in enumerate(self.node.items)
         ]
 
-    def entries(self) -> list[tuple[nodes.Scalar, Place]]:
+    def entries(self) -> list[tuple[nodes.Scalar, Cursor]]:
         """Return the keys of a map, each with a cursor for its value."""
         if not isinstance(self.node, nodes.Mapping):
-            raise self._expected("a map")
+            raise self._type_error("a map")
         prefix = f"{self.path}." if self.path else ""
         return [
-            (key, Place(value, f"{prefix}{key.text}", self.source, self.engine))
+            (key, Cursor(value, f"{prefix}{key.text}", self.source, self.engine))
             for key, value in self.node.entries
         ]
 
-    def fields(self, section: keys.Section, but: frozenset[str] = frozenset()) -> Fields:
+    def fields(self, section: keys.Section, ignored: frozenset[str] = frozenset()) -> Fields:
         """Return the fields of a section that are set.
 
         An error is recorded for each unsupported key that is not in `ignored`.
@@ -170,9 +178,11 @@ class Place:
             elif key.text in section.ignored:
                 if not value.is_null:
                     reason = section.ignored[key.text]
-                    self.source.warn(f"{at(key.mark)}: '{key.text}' is ignored: {reason}")
-            elif key.text not in but and not self._is_ignored(key, section):
-                self.source.problems.add(value._refused(key, section))
+                    self.source.warn(
+                        f"{format_location(key.mark)}: '{key.text}' is ignored: {reason}"
+                    )
+            elif key.text not in ignored and not self._is_ignored(key, section):
+                self.source.problems.add(value._unsupported_key_error(key, section))
         return Fields(by_key)
 
     def _is_read(self, key: str, section: keys.Section) -> bool:
@@ -186,14 +196,14 @@ class Place:
         # Other tools use extension fields too, but a misspelled Skep extension is an error.
         return key.text.startswith("x-") and not keys.did_you_mean(key.text, section.extensions)
 
-    def _refused(self, key: nodes.Scalar, section: keys.Section) -> StackFileError:
+    def _unsupported_key_error(self, key: nodes.Scalar, section: keys.Section) -> StackFileError:
         word = key.text
         if word in section.container:
-            return self.needs_container(word, f"remove the key, or {SAY_DOCKER}", key.mark)
+            return self.needs_container(word, f"remove the key, or {USE_DOCKER_HINT}", key.mark)
         if word in section.unsupported:
             advice = section.unsupported[word] or "remove the key"
             return self.error(f"'{word}' is not supported; {advice}", key.mark)
-        hint = keys.did_you_mean(word, section.known()) or "; remove it"
+        hint = keys.did_you_mean(word, section.known_keys()) or "; remove it"
         return self.error(f"unknown key '{word[:60]}' in {section.name}{hint}", key.mark)
 
     # ----------------------------------------------------------------------------- scalars
@@ -201,12 +211,12 @@ class Place:
     def text(self) -> str:
         """Read a string."""
         if not isinstance(self.node, nodes.Scalar) or self.is_null:
-            raise self._expected("a string")
+            raise self._type_error("a string")
         if self.node.error:
             raise self.node.error
-        return self._usable(self.node.text)
+        return self._validate_text(self.node.text)
 
-    def _usable(self, text: str) -> str:
+    def _validate_text(self, text: str) -> str:
         match = _UNUSABLE.search(text)
         if match:
             description = "a NUL character" if match.group() == "\0" else "invalid UTF-8"
@@ -215,7 +225,7 @@ class Place:
             )
         return text
 
-    def parsed(self, parse: Callable[[str], T]) -> T:
+    def parse_with(self, parse: Callable[[str], T]) -> T:
         """Read a string and parse it with a function from `skep.domain.options.values`."""
         text = self.text().strip()
         try:
@@ -224,26 +234,26 @@ class Place:
             name = self.path.rpartition(".")[2]
             raise self.error(f"{name}: {error}") from None
 
-    def truth(self) -> bool:
+    def boolean(self) -> bool:
         """Read a boolean."""
-        return self.choice(_TRUTHS, shown="true or false")
+        return self.choice(_BOOLEANS, description="true or false")
 
-    def choice(self, of: Mapping[str, T], *, shown: str = "") -> T:
+    def choice(self, choices: Mapping[str, T], *, description: str = "") -> T:
         """Read one of the keys of `choices`, ignoring case, and return its value."""
         word = self.text().strip()
-        if word.lower() not in of:
+        if word.lower() not in choices:
             name = self.path.rpartition(".")[2]
-            expected = shown or _listed(tuple(of))
+            expected = description or _format_choices(tuple(choices))
             raise self.error(f"{name} must be {expected}, got '{word[:40]}'")
-        return of[word.lower()]
+        return choices[word.lower()]
 
-    def value(self, of: Type) -> Any:
+    def value(self, value_type: Type) -> Any:
         """Read a value of this type; None means "not set"."""
-        match of.shape:
+        match value_type.shape:
             case Shape.TRUTH:
-                return self.truth()
+                return self.boolean()
             case Shape.CHOICE:
-                return self.choice(of.choices)
+                return self.choice(value_type.choices)
             case Shape.MAP:
                 return self.labels()
             case Shape.ONE_OR_MORE if self.is_scalar:
@@ -251,40 +261,44 @@ class Place:
             case Shape.LIST | Shape.ONE_OR_MORE | Shape.ITEMS:
                 items: dict[Any, None] = {}
                 for item in self.items():
-                    items |= dict.fromkeys(item.several(lambda child: child.item(of)))
+                    items |= dict.fromkeys(item.attempt_list(lambda child: child.item(value_type)))
                 return tuple(items)
-        return self.text() if of.parse is str else self.parsed(of.parse)
+        return self.text() if value_type.parse is str else self.parse_with(value_type.parse)
 
-    def item(self, of: Type) -> list[Any]:
+    def item(self, value_type: Type) -> list[Any]:
         """Read a list item. One item, such as a port range, can expand to several values."""
-        if of.kind is not None and not (self.is_scalar and of.parse is not str):
-            return [self.made(of, self.parts(of)[1])]
-        value = self.text() if of.parse is str else self.parsed(of.parse)
+        if value_type.kind is not None and not (self.is_scalar and value_type.parse is not str):
+            return [self.build_struct(value_type, self.read_struct_fields(value_type)[1])]
+        value = self.text() if value_type.parse is str else self.parse_with(value_type.parse)
         items = value if isinstance(value, list) else [value]
-        for problem in filter(None, map(of.problem, items)):
-            self.refuse_deploy(self.about(problem))
+        for problem in filter(None, map(value_type.problem, items)):
+            self.add_deploy_error(self.describe(problem))
         return items
 
-    def parts(self, of: Type, own: Readers = NO_READERS) -> tuple[Fields, dict[str, Any]]:
+    def read_struct_fields(
+        self, value_type: Type, readers: Readers = NO_READERS
+    ) -> tuple[Fields, dict[str, Any]]:
         """Read an item in the long syntax. Return its fields, and its values by struct field.
 
         `readers` overrides the default readers for specific fields.
         """
         error_count = self.source.problems.count
-        fields = self.fields(keys.of_items(self.name, of))
-        settings = fields.values(of.options, own)
-        for name in {option.key.partition(".")[0] for option in of.options if "." in option.key}:
-            subsection = fields.section(name, keys.of_items(name, of, f"{name}."))
-            settings |= subsection.values(of.options, path=f"{name}.")
-        if error := self.source.problems.since(error_count):
+        fields = self.fields(keys.item_section(self.name, value_type))
+        settings = fields.values(value_type.options, readers)
+        for name in {
+            option.key.partition(".")[0] for option in value_type.options if "." in option.key
+        }:
+            subsection = fields.section(name, keys.item_section(name, value_type, f"{name}."))
+            settings |= subsection.values(value_type.options, path=f"{name}.")
+        if error := self.source.problems.first_since(error_count):
             # Stop here, or the missing value would cause a second error for the same mistake.
             raise error
         return fields, settings
 
-    def made(self, of: Type, found: Mapping[str, Any]) -> Any:
+    def build_struct(self, value_type: Type, settings: Mapping[str, Any]) -> Any:
         """Build the struct for an item, reporting invalid values at this node."""
         try:
-            return made(of, found)
+            return build_struct(value_type, settings)
         except values.BadValue as error:
             raise self.error(str(error)) from None
 
@@ -294,12 +308,14 @@ class Place:
         """Read a command, given as a list or as a string that is split into words."""
         if self.is_scalar:
             is_container = self.engine == DOCKER
-            return self.parsed(values.words if is_container else values.words_with_templates)
+            return self.parse_with(
+                values.split_command if is_container else values.split_templated_command
+            )
         return self.texts()
 
     def texts(self) -> tuple[str, ...]:
         """Read a list of strings."""
-        return tuple(item.attempt(Place.text, "") for item in self.items())
+        return tuple(item.attempt(Cursor.text, "") for item in self.items())
 
     def variables(self, fallback: Mapping[str, str]) -> dict[str, str | None]:
         """Read a map or a list of "name=value" items.
@@ -309,7 +325,7 @@ class Place:
         variables: dict[str, str | None] = {}
         for name, value in self._named_values():
             if value is None and name in fallback:
-                value = self._usable(fallback[name])
+                value = self._validate_text(fallback[name])
             variables[name] = value
         return variables
 
@@ -324,7 +340,7 @@ class Place:
     def _named_values(self) -> list[tuple[str, str | None]]:
         rows: list[tuple[str, str | None] | None] = []
         if self.is_list:
-            rows += [item.attempt(Place._named_text, None) for item in self.items()]
+            rows += [item.attempt(Cursor._named_text, None) for item in self.items()]
         else:
             for key, cursor in self.entries():
                 rows.append(cursor.attempt(functools.partial(_named_entry, key.text), None))
@@ -337,14 +353,14 @@ class Place:
     def _checked_name(self, name: str) -> str:
         if not name or "=" in name:
             raise self.error("invalid variable or label name; use NAME=value")
-        return self._usable(name)
+        return self._validate_text(name)
 
 
-def _named_entry(name: str, cursor: Place) -> tuple[str, str | None]:
+def _named_entry(name: str, cursor: Cursor) -> tuple[str, str | None]:
     return cursor._checked_name(name), None if cursor.is_null else cursor.text()
 
 
-def _listed(choices: tuple[str, ...]) -> str:
+def _format_choices(choices: tuple[str, ...]) -> str:
     return " or ".join(f"'{choice}'" for choice in choices)
 
 
@@ -352,32 +368,32 @@ def _listed(choices: tuple[str, ...]) -> str:
 class Fields:
     """The fields of a section that are set, by key."""
 
-    found: Mapping[str, Place]
+    by_key: Mapping[str, Cursor]
 
     def __contains__(self, key: str) -> bool:
-        return key in self.found
+        return key in self.by_key
 
-    def __getitem__(self, key: str) -> Place:
-        return self.found[key]
+    def __getitem__(self, key: str) -> Cursor:
+        return self.by_key[key]
 
-    def get(self, key: str) -> Place | None:
+    def get(self, key: str) -> Cursor | None:
         """Return the cursor for a field, or None if it is not set."""
-        return self.found.get(key)
+        return self.by_key.get(key)
 
-    def read(self, key: str, how: Callable[[Place], T], default: T) -> T:
+    def read(self, key: str, read: Callable[[Cursor], T], default: T) -> T:
         """Read a field. Return `default` if it is absent, or if it is invalid, which is
         recorded.
         """
-        cursor = self.found.get(key)
-        return default if cursor is None else cursor.attempt(how, default)
+        cursor = self.by_key.get(key)
+        return default if cursor is None else cursor.attempt(read, default)
 
-    def several(self, key: str, how: Callable[[Place], dict[str, Any]]) -> dict[str, Any]:
+    def read_settings(self, key: str, read: Callable[[Cursor], dict[str, Any]]) -> dict[str, Any]:
         """Read a field that sets several spec fields. Return {} if it is absent or invalid."""
         empty: dict[str, Any] = {}
-        return self.read(key, how, empty)
+        return self.read(key, read, empty)
 
     def values(
-        self, options: Iterable[Option], own: Readers = NO_READERS, path: str = ""
+        self, options: Iterable[Option], readers: Readers = NO_READERS, path: str = ""
     ) -> dict[str, Any]:
         """Read the given options and return their values by spec field.
 
@@ -389,20 +405,22 @@ class Fields:
         settings = {}
         for option in options:
             is_below = option.key.startswith(path)
-            cursor = self.found.get(option.key.removeprefix(path)) if is_below else None
+            cursor = self.by_key.get(option.key.removeprefix(path)) if is_below else None
             if cursor is None:
                 continue
-            read = own.get(option.field, functools.partial(Place.value, of=option.type))
+            read = readers.get(
+                option.field, functools.partial(Cursor.value, value_type=option.type)
+            )
             value = cursor.attempt(read, None)
             if value is None:
                 continue
             settings[option.field] = value
-            if option.field in own:
+            if option.field in readers:
                 continue
             # List items are validated individually, or later with the complete spec.
             problem = "" if isinstance(value, tuple) else option.type.problem(value)
             if value != "" and problem:
-                cursor.refuse_deploy(cursor.about(problem))
+                cursor.add_deploy_error(cursor.describe(problem))
         return settings
 
     def section(self, key: str, section: keys.Section) -> Fields:

@@ -16,19 +16,19 @@ from skep.domain.spec.hooks import Hook
 from skep.domain.spec.service import DOCKER, HealthCheck, HttpRoute
 from skep.stackfile import keys
 from skep.stackfile.dotenv import read_env_files
-from skep.stackfile.reader import SAY_DOCKER, Fields, Place, Readers
+from skep.stackfile.reader import USE_DOCKER_HINT, Cursor, Fields, Readers
 
 NO_TEST = ("NONE",)
 
 
-def check_command(cursor: Place, fields: Fields, found: Mapping[str, Any]) -> None:
+def check_command(cursor: Cursor, fields: Fields, settings: Mapping[str, Any]) -> None:
     """Raise an error if a service has nothing to run. `settings` holds the values read so far."""
     words: tuple[str, ...] = ()
     for key, field in (("entrypoint", "task.run.command"), ("command", "task.run.args")):
-        if key in fields and field not in found:
+        if key in fields and field not in settings:
             # The value is invalid and has already been reported.
             return
-        words += found.get(field, ())
+        words += settings.get(field, ())
     image, build = fields.get("image"), fields.get("build")
     if cursor.engine == DOCKER:
         if build is not None and cursor.source.can_build:
@@ -52,7 +52,8 @@ def check_command(cursor: Place, fields: Fields, found: Mapping[str, Any]) -> No
         if image is not None:
             raise image.needs_container(
                 "image without command",
-                f"{SAY_DOCKER} to run the image, or add a 'command' to run directly on the node",
+                f"{USE_DOCKER_HINT} to run the image, or add a 'command' to run directly on the "
+                "node",
             )
         raise cursor.deploy_error("nothing to run; add 'command'")
     elif not words[0]:
@@ -61,7 +62,7 @@ def check_command(cursor: Place, fields: Fields, found: Mapping[str, Any]) -> No
         )
 
 
-def environment(cursor: Place, fields: Fields) -> Pairs:
+def environment(cursor: Cursor, fields: Fields) -> Pairs:
     """Read a service's environment variables. `environment` overrides `env_file`.
 
     A name without a value removes the variable, unless it is set in the local environment.
@@ -69,35 +70,35 @@ def environment(cursor: Place, fields: Fields) -> Pairs:
     from_files: dict[str, str] = fields.read("env_file", read_env_files, {})
     empty: dict[str, str | None] = {}
     inline = fields.read("environment", lambda child: child.variables(cursor.source.environ), empty)
-    return _set(from_files | inline)
+    return _drop_unset(from_files | inline)
 
 
-def _set(variables: Mapping[str, str | None]) -> Pairs:
+def _drop_unset(variables: Mapping[str, str | None]) -> Pairs:
     """Return the variables that have a value."""
     return pairs({name: value for name, value in variables.items() if value is not None})
 
 
-def _image(cursor: Place) -> str:
+def _image(cursor: Cursor) -> str:
     return cursor.text().strip() if cursor.engine == DOCKER else cursor.text()
 
 
-def _entrypoint(cursor: Place) -> tuple[str, ...]:
+def _entrypoint(cursor: Cursor) -> tuple[str, ...]:
     """Read `entrypoint`. An empty value clears the image's entrypoint."""
     return cursor.words() or (("",) if cursor.engine == DOCKER else ())
 
 
-def _folder(cursor: Place) -> str:
+def _working_dir(cursor: Cursor) -> str:
     """Read `working_dir`. For processes, it can be relative to the stack file's directory."""
     text = cursor.text()
-    if cursor.engine == DOCKER or not cursor.folder or "{{" in text:
+    if cursor.engine == DOCKER or not cursor.directory or "{{" in text:
         return text
-    return posixpath.normpath(posixpath.join(cursor.folder, text))
+    return posixpath.normpath(posixpath.join(cursor.directory, text))
 
 
-def health(cursor: Place) -> HealthCheck:
+def health(cursor: Cursor) -> HealthCheck:
     """Read a service's `healthcheck` section."""
     fields = cursor.fields(keys.HEALTHCHECK)
-    if "disable" in fields and fields["disable"].attempt(Place.truth, True):
+    if "disable" in fields and fields["disable"].attempt(Cursor.boolean, True):
         return HealthCheck(test=NO_TEST)
     test = fields.get("test")
     # As in Docker, an empty list means "not set".
@@ -105,7 +106,7 @@ def health(cursor: Place) -> HealthCheck:
     if is_inherited and cursor.engine != DOCKER:
         raise cursor.needs_container(
             "healthcheck without test",
-            f"there is no image to inherit a test from: add 'test', or {SAY_DOCKER}",
+            f"there is no image to inherit a test from: add 'test', or {USE_DOCKER_HINT}",
         )
     if "start_interval" in fields and "start_period" not in fields:
         fields["start_interval"].warn("start_interval has no effect without start_period")
@@ -113,7 +114,7 @@ def health(cursor: Place) -> HealthCheck:
     return HealthCheck(**settings)
 
 
-def _test(cursor: Place) -> tuple[str, ...]:
+def _test(cursor: Cursor) -> tuple[str, ...]:
     if cursor.is_scalar:
         return ("CMD-SHELL", cursor.text())
     test = cursor.texts()
@@ -128,36 +129,38 @@ def _test(cursor: Place) -> tuple[str, ...]:
     )
 
 
-def _routes(cursor: Place) -> tuple[HttpRoute, ...]:
+def _routes(cursor: Cursor) -> tuple[HttpRoute, ...]:
     """Read one route or a list of them."""
     routes: dict[HttpRoute, None] = {}
     for item in cursor.items() if cursor.is_list else (cursor,):
-        routes |= dict.fromkeys(item.several(lambda child: child.item(ROUTES)))
+        routes |= dict.fromkeys(item.attempt_list(lambda child: child.item(ROUTES)))
     return tuple(routes)
 
 
-_OF_HOOKS: Readers = {
-    "command": Place.words,
-    "working_dir": _folder,
-    "env": lambda cursor: _set(cursor.variables(cursor.source.environ)),
+_HOOK_READERS: Readers = {
+    "command": Cursor.words,
+    "working_dir": _working_dir,
+    "env": lambda cursor: _drop_unset(cursor.variables(cursor.source.environ)),
 }
 
 
-def _hooks(of: Type, cursor: Place) -> tuple[Hook, ...]:
+def _hooks(value_type: Type, cursor: Cursor) -> tuple[Hook, ...]:
     """Read a list of hooks, preserving their order and any duplicates."""
 
-    def read(item: Place) -> list[Hook]:
-        return [item.made(of, item.parts(of, _OF_HOOKS)[1])]
+    def read(item: Cursor) -> list[Hook]:
+        return [
+            item.build_struct(value_type, item.read_struct_fields(value_type, _HOOK_READERS)[1])
+        ]
 
-    return tuple(hook for item in cursor.items() for hook in item.several(read))
+    return tuple(hook for item in cursor.items() for hook in item.attempt_list(read))
 
 
 READERS: Readers = {
     "routes": _routes,
     "task.run.image": _image,
     "task.run.command": _entrypoint,
-    "task.run.args": Place.words,
-    "task.run.working_dir": _folder,
+    "task.run.args": Cursor.words,
+    "task.run.working_dir": _working_dir,
     "task.run.pre_start": partial(_hooks, STEPS),
     "task.run.post_start": partial(_hooks, HOOKS),
     "task.run.pre_stop": partial(_hooks, HOOKS),

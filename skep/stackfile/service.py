@@ -28,41 +28,41 @@ from skep.domain.spec.storage import BACKUP_LABEL, FileReference
 from skep.errors import Rejected
 from skep.stackfile import container, keys, nodes, run
 from skep.stackfile.build import IMAGE, PULL_POLICY, ImageBuild, read_build
-from skep.stackfile.deploy import check_replicas, deploy_values, warn_of_unwatched
+from skep.stackfile.deploy import check_replicas, deploy_values, warn_if_healthcheck_needed
 from skep.stackfile.errors import StackFileError
-from skep.stackfile.files import Files, SentFiles
+from skep.stackfile.files import Files, UploadedFiles
 from skep.stackfile.logs import read_log
-from skep.stackfile.mounts import are_volumes, read_mounts
+from skep.stackfile.mounts import has_only_named_volumes, read_mounts
 from skep.stackfile.networks import Networks
 from skep.stackfile.order import job_values
-from skep.stackfile.plaintexts import with_plain_braces
+from skep.stackfile.plaintexts import escape_braces
 from skep.stackfile.ports import PlacedPort, read_ports
-from skep.stackfile.reader import Fields, Place, Readers
+from skep.stackfile.reader import Cursor, Fields, Readers
 from skep.stackfile.volumes import Volumes
 
 BRIDGE = "bridge"
 _MODE = "task.run.container.network_mode"
 _MAC_ADDRESS = "task.run.container.mac_address"
 # These fields depend on other keys, so they are read separately.
-_APART = (
+_READ_SEPARATELY = (
     *("task.run.env", "task.run.mounts", "task.run.configs", "task.run.secrets", "task.networks"),
     *("task.run.container.labels", "task.placement.platforms", "ports"),
     "task.stop_after_disconnect_ns",
 )
-_OPTIONS = tuple(option for option in SERVICE if option.field not in _APART)
+_OPTIONS = tuple(option for option in SERVICE if option.field not in _READ_SEPARATELY)
 _READERS: Readers = {**run.READERS, **container.READERS}
 
 
-class ReadService(NamedTuple):
+class ParsedService(NamedTuple):
     """A parsed service, with the positions of its ports and its image build, if any."""
 
     spec: ServiceSpec
     ports: list[PlacedPort]
-    is_scaled: bool
+    has_explicit_replicas: bool
     build: ImageBuild | None = None
 
 
-class Parts(NamedTuple):
+class StackContext(NamedTuple):
     """The stack-level objects that services can refer to.
 
     `awaited_jobs` holds the full names of the services that others need to run to completion.
@@ -73,10 +73,10 @@ class Parts(NamedTuple):
     volumes: Volumes
     configs: Files
     secrets: Files
-    completed: frozenset[str] = frozenset()
+    awaited_jobs: frozenset[str] = frozenset()
 
 
-def read_service(cursor: Place, name: str, parts: Parts) -> ReadService:
+def read_service(cursor: Cursor, name: str, context: StackContext) -> ParsedService:
     """Read a service, given its full name.
 
     Errors are recorded, and invalid values are replaced with defaults.
@@ -90,24 +90,24 @@ def read_service(cursor: Place, name: str, parts: Parts) -> ReadService:
     default_mode = ServiceMode.REPLICATED_JOB if is_job else ServiceMode.REPLICATED
     settings: dict[str, Any] = {"mode": default_mode}
     settings |= fields.values(_OPTIONS, _READERS) | deploy_values(fields, deploy)
-    if name in parts.completed:
+    if name in context.awaited_jobs:
         empty: dict[str, Any] = {}
         settings |= cursor.attempt(lambda _: job_values(fields, deploy, settings), empty)
     settings |= _values(cursor, fields)
     cursor.attempt(lambda child: run.check_command(child, fields, settings), None)
-    build = _build(fields, settings, name, parts) if cursor.source.can_build else None
+    build = _build(fields, settings, name, context) if cursor.source.can_build else None
     no_ports: list[PlacedPort] = []
     ports = fields.read("ports", read_ports, no_ports)
     if cursor.engine == DOCKER:
-        settings |= container.container_values(fields, settings) | _mounted(fields, parts)
+        settings |= container.container_values(fields, settings) | _mount_settings(fields, context)
     elif "volumes" in fields:
-        uploads = SentFiles(parts.configs, parts.secrets)
-        settings["task.run.mounts"] = read_mounts(fields, parts.volumes, uploads)
+        uploads = UploadedFiles(context.configs, context.secrets)
+        settings["task.run.mounts"] = read_mounts(fields, context.volumes, uploads)
     settings["labels"] = _with_routes(fields, settings)
     if "x-backup" in fields:
-        commands = fields.several("x-backup", _backup_commands)
+        commands = fields.read_settings("x-backup", _backup_commands)
         settings["labels"] = pairs({**dict(settings["labels"]), **commands})
-    settings |= _networked(cursor, fields, settings, name, parts)
+    settings |= _network_settings(cursor, fields, settings, name, context)
     if ports and settings.get(_MODE) == "host":
         fields["ports"].warn(
             "'ports' is ignored: the service uses the host network, so it is reachable on the "
@@ -117,51 +117,55 @@ def read_service(cursor: Place, name: str, parts: Parts) -> ReadService:
     settings["ports"] = tuple(port for port, _ in ports)
     if settings["mode"] is not ServiceMode.REPLICATED:
         settings.pop("fencing", None)  # Only replicated services are fenced by default.
-    spec = _made(cursor, name, settings)
+    spec = _build_spec(cursor, name, settings)
     # Process services also allow templates in the command and the health check.
-    if not fields.read("x-template", Place.truth, cursor.engine != DOCKER):
-        spec = with_value(spec, "task.run", with_plain_braces(spec.task.run))
+    if not fields.read("x-template", Cursor.boolean, cursor.engine != DOCKER):
+        spec = with_value(spec, "task.run", escape_braces(spec.task.run))
     if cursor.engine != DOCKER:
         fields.read("labels", _container_labels, None)
     has_explicit_replicas = check_replicas(fields, deploy, spec.mode)
     if problems.count == error_count:
-        _check_whole(cursor, spec)
-        _warn(deploy, spec, ports)
-    return ReadService(spec, ports, has_explicit_replicas, build)
+        _validate_spec(cursor, spec)
+        _warn_about_updates(deploy, spec, ports)
+    return ParsedService(spec, ports, has_explicit_replicas, build)
 
 
-def _build(fields: Fields, found: dict[str, Any], name: str, parts: Parts) -> ImageBuild | None:
+def _build(
+    fields: Fields, settings: dict[str, Any], name: str, context: StackContext
+) -> ImageBuild | None:
     """Read a service's `build` section, and point its image at the built-in registry.
 
     The image is set in `settings` without a digest, which is added after the build.
     """
     section, policy = fields.get("build"), fields.get("pull_policy")
     if section is None and policy is not None and policy.text().strip() == container.BUILD:
-        policy.refuse_deploy("pull_policy 'build' requires a 'build' section; add 'build'")
+        policy.add_deploy_error("pull_policy 'build' requires a 'build' section; add 'build'")
     if section is None:
         return None
     build = section.attempt(
-        lambda section: read_build(section, name, parts.stack_name, parts.secrets), None
+        lambda section: read_build(section, name, context.stack_name, context.secrets), None
     )
     if build is not None:
-        build = fields.read("image", build.called, build)
-        build = build._replace(platform=fields.read("platform", Place.text, ""))
-        found |= {IMAGE: build.own_image, PULL_POLICY: None}
+        build = fields.read("image", build.with_image, build)
+        build = build._replace(platform=fields.read("platform", Cursor.text, ""))
+        settings |= {IMAGE: build.cluster_image, PULL_POLICY: None}
     return build
 
 
-def _section(cursor: Place) -> keys.Section:
+def _section(cursor: Cursor) -> keys.Section:
     """Return the keys allowed in a service. Process services can only mount named volumes."""
     if cursor.engine == DOCKER or not isinstance(cursor.node, nodes.Mapping):
         return keys.SERVICE
     by_key = {key.text: value for key, value in cursor.entries()}
     is_process = "image" not in by_key and "volumes" in by_key
     return (
-        keys.SERVICE_WITH_VOLUMES if is_process and are_volumes(by_key["volumes"]) else keys.SERVICE
+        keys.SERVICE_WITH_VOLUMES
+        if is_process and has_only_named_volumes(by_key["volumes"])
+        else keys.SERVICE
     )
 
 
-def _backup_commands(cursor: Place) -> dict[str, str]:
+def _backup_commands(cursor: Cursor) -> dict[str, str]:
     """Read `x-backup` as labels holding the commands that `skep volume backup` runs in a task."""
     fields = cursor.fields(keys.BACKUP)
     return {
@@ -169,40 +173,46 @@ def _backup_commands(cursor: Place) -> dict[str, str]:
     }
 
 
-def _values(cursor: Place, fields: Fields) -> dict[str, Any]:
+def _values(cursor: Cursor, fields: Fields) -> dict[str, Any]:
     """Read the settings that depend on several keys, keyed by spec field."""
     settings: dict[str, Any] = {"task.run.env": run.environment(cursor, fields)}
     if "healthcheck" in fields:
         settings["task.run.health"] = fields.read("healthcheck", run.health, None)
     if "x-schedule" in fields:
         settings["schedule"] = fields.read("x-schedule", _schedule, None)
-    return settings | fields.several("logging", read_log)
+    return settings | fields.read_settings("logging", read_log)
 
 
-def _schedule(cursor: Place) -> Schedule:
-    readers: Readers = {"deadline_ns": lambda child: child.parsed(values.duration_ns)}
+def _schedule(cursor: Cursor) -> Schedule:
+    readers: Readers = {"deadline_ns": lambda child: child.parse_with(values.duration_ns)}
     settings = cursor.fields(keys.SCHEDULE).values(SCHEDULE, readers)
     if "cron" not in settings:
         raise cursor.error("'cron' is required, for example cron: \"0 3 * * *\"")
     return Schedule(**settings)
 
 
-def _mounted(fields: Fields, parts: Parts) -> dict[str, Any]:
-    uploads = SentFiles(parts.configs, parts.secrets)
+def _mount_settings(fields: Fields, context: StackContext) -> dict[str, Any]:
+    uploads = UploadedFiles(context.configs, context.secrets)
     empty: tuple[FileReference, ...] = ()
     return {
-        "task.run.mounts": read_mounts(fields, parts.volumes, uploads),
-        "task.run.configs": (*fields.read("configs", parts.configs.uses, empty), *uploads.configs),
-        "task.run.secrets": (*fields.read("secrets", parts.secrets.uses, empty), *uploads.secrets),
+        "task.run.mounts": read_mounts(fields, context.volumes, uploads),
+        "task.run.configs": (
+            *fields.read("configs", context.configs.read_references, empty),
+            *uploads.configs,
+        ),
+        "task.run.secrets": (
+            *fields.read("secrets", context.secrets.read_references, empty),
+            *uploads.secrets,
+        ),
     }
 
 
-def _made(cursor: Place, name: str, found: dict[str, Any]) -> ServiceSpec:
+def _build_spec(cursor: Cursor, name: str, settings: dict[str, Any]) -> ServiceSpec:
     """Build a spec from the given settings. A value of None keeps the default."""
     # A container without a stop signal uses its image's.
     run_spec = RunSpec(stop_signal="") if cursor.engine == DOCKER else RunSpec()
     spec = ServiceSpec(name=name, task=TaskSpec(run=run_spec, engine=cursor.engine))
-    for field, value in found.items():
+    for field, value in settings.items():
         if value is not None:
             spec = with_value(spec, field, value)
     return spec
@@ -211,19 +221,19 @@ def _made(cursor: Place, name: str, found: dict[str, Any]) -> ServiceSpec:
 # ------------------------------------------------------------------------------------- networks
 
 
-def _networked(
-    cursor: Place, fields: Fields, found: dict[str, Any], name: str, parts: Parts
+def _network_settings(
+    cursor: Cursor, fields: Fields, settings: dict[str, Any], name: str, context: StackContext
 ) -> dict[str, Any]:
     """Read a service's networks or its network mode."""
-    networks, section = parts.networks, fields.get("networks")
-    short_name = name.removeprefix(f"{parts.stack_name}_")
-    mode = found.get(_MODE)
+    networks, section = context.networks, fields.get("networks")
+    short_name = name.removeprefix(f"{context.stack_name}_")
+    mode = settings.get(_MODE)
     if mode == BRIDGE and section is None and "ports" in fields:
         fields["network_mode"].warn(
             "network_mode is ignored: published ports route to tasks on all nodes and require a "
             "cluster network, so the service uses the stack's default network"
         )
-        return {_MODE: None, "task.networks": networks.uses(None, short_name)}
+        return {_MODE: None, "task.networks": networks.read_attachments(None, short_name)}
     if mode:
         if section is not None:
             section.source.problems.add(
@@ -234,12 +244,14 @@ def _networked(
             )
         return {}
     no_uses: tuple[NetworkUse, ...] = ()
-    used = cursor.attempt(lambda _: networks.uses(section, short_name), no_uses)
+    used = cursor.attempt(lambda _: networks.read_attachments(section, short_name), no_uses)
     if cursor.engine == DOCKER:
         if "ports" in fields or len(used) > 1:
-            used = _besides_bridge(cursor, networks, used) or networks.uses(None, short_name)
+            used = _without_bridge(cursor, networks, used) or networks.read_attachments(
+                None, short_name
+            )
         # The external networks `host`, `none` and `bridge` mean the same as `network_mode`.
-        modes = [use.network for use in used if networks.is_of_the_node(use.network)]
+        modes = [use.network for use in used if networks.is_node_local(use.network)]
         if modes and len(used) > 1:
             cursor.source.problems.add(
                 cursor.error(
@@ -249,7 +261,7 @@ def _networked(
             )
         if modes:
             return {_MODE: modes[0]}
-        if found.get(_MAC_ADDRESS):
+        if settings.get(_MAC_ADDRESS):
             fields["mac_address"].warn(
                 "mac_address is ignored: the cluster assigns MAC addresses on its networks"
             )
@@ -257,15 +269,15 @@ def _networked(
     return {"task.networks": used}
 
 
-def _besides_bridge(
-    cursor: Place, networks: Networks, used: tuple[NetworkUse, ...]
+def _without_bridge(
+    cursor: Cursor, networks: Networks, used: tuple[NetworkUse, ...]
 ) -> tuple[NetworkUse, ...]:
     """Return a service's networks without the external `bridge` network.
 
     Swarm needs that network for outbound access, which Skep's tasks always have.
     """
     remaining = tuple(
-        use for use in used if use.network != BRIDGE or not networks.is_of_the_node(BRIDGE)
+        use for use in used if use.network != BRIDGE or not networks.is_node_local(BRIDGE)
     )
     if remaining != used:
         cursor.warn(f"network '{BRIDGE}' is a node-local network and is ignored")
@@ -275,7 +287,7 @@ def _besides_bridge(
 # --------------------------------------------------------------------------------------- engine
 
 
-def with_engine(cursor: Place) -> Place:
+def with_engine(cursor: Cursor) -> Cursor:
     """Return the cursor with the engine from its `x-engine` key, if it has one."""
     if isinstance(cursor.node, nodes.Mapping):
         for key, value in cursor.entries():
@@ -284,7 +296,7 @@ def with_engine(cursor: Place) -> Place:
     return cursor
 
 
-def image_without_engine(cursor: Place) -> Place | None:
+def image_without_engine(cursor: Cursor) -> Cursor | None:
     """Return the `image` or `build` key of a service that would default to the process engine.
 
     Such a service must run as a container, because its command is meant for the image and must not
@@ -296,7 +308,7 @@ def image_without_engine(cursor: Place) -> Place | None:
     return None if "x-engine" in by_key else by_key.get("image", by_key.get("build"))
 
 
-def _engine(cursor: Place) -> str:
+def _engine(cursor: Cursor) -> str:
     word = cursor.text()
     if word not in ENGINES:
         supported = " and ".join(f"'{engine}'" for engine in ENGINES)
@@ -307,21 +319,21 @@ def _engine(cursor: Place) -> str:
 # --------------------------------------------------------------------------------------- checks
 
 
-def _with_routes(fields: Fields, found: dict[str, Any]) -> Pairs:
+def _with_routes(fields: Fields, settings: dict[str, Any]) -> Pairs:
     """Return a service's labels.
 
     If none of them is a Traefik label, the container's Traefik labels are added, because that is
     where Compose files put them.
     """
     empty: Pairs = ()
-    service_labels = dict(found.get("labels") or empty)
+    service_labels = dict(settings.get("labels") or empty)
     if not any(name.startswith(LABEL_PREFIX) for name in service_labels):
-        labels = fields.read("labels", Place.labels, empty)
+        labels = fields.read("labels", Cursor.labels, empty)
         service_labels |= {name: value for name, value in labels if name.startswith(LABEL_PREFIX)}
     return pairs(service_labels)
 
 
-def _container_labels(cursor: Place) -> None:
+def _container_labels(cursor: Cursor) -> None:
     if not all(name.startswith(LABEL_PREFIX) for name, _ in cursor.labels()):
         cursor.warn(
             "'labels' applies to containers, and this service runs as a process; use "
@@ -329,13 +341,13 @@ def _container_labels(cursor: Place) -> None:
         )
 
 
-def _warn(deployed: Fields, spec: ServiceSpec, ports: list[PlacedPort]) -> None:
+def _warn_about_updates(deploy: Fields, spec: ServiceSpec, ports: list[PlacedPort]) -> None:
     """Warn about update settings that will not work as expected."""
     health = spec.task.run.health
     for name in ("update_config", "rollback_config"):
-        is_updated = name in deployed and not spec.mode.is_job
+        is_updated = name in deploy and not spec.mode.is_job
         if is_updated and (health is None or health.test == run.NO_TEST):
-            warn_of_unwatched(deployed.section(name, keys.SECTIONS[f"deploy.{name}"]))
+            warn_if_healthcheck_needed(deploy.section(name, keys.SECTIONS[f"deploy.{name}"]))
     host_ports = [port_cursor for port, port_cursor in ports if port.mode is PortMode.HOST]
     if host_ports and UpdateOrder.START_FIRST in (spec.update.order, spec.rollback.order):
         host_ports[0].warn(
@@ -344,7 +356,7 @@ def _warn(deployed: Fields, spec: ServiceSpec, ports: list[PlacedPort]) -> None:
         )
 
 
-def _check_whole(cursor: Place, spec: ServiceSpec) -> None:
+def _validate_spec(cursor: Cursor, spec: ServiceSpec) -> None:
     """Run the manager's validation on the complete spec."""
     try:
         check_service(spec, spec.name)
@@ -354,7 +366,7 @@ def _check_whole(cursor: Place, spec: ServiceSpec) -> None:
             return
         text = str(error).removeprefix(f"{error.field}: ")
         field = error.field.removeprefix(f"{spec.name}.")
-        cursor.source.problems.add(_blamed(cursor, field, text))
+        cursor.source.problems.add(_error_for_field(cursor, field, text))
 
 
 def _keys() -> dict[str, str]:
@@ -371,7 +383,7 @@ def _keys() -> dict[str, str]:
 _KEYS = _keys()
 
 
-def _blamed(cursor: Place, field: str, text: str) -> StackFileError:
+def _error_for_field(cursor: Cursor, field: str, text: str) -> StackFileError:
     """Return an error located at the key that a spec field was read from."""
     candidates = [
         candidate for candidate in _KEYS if re.match(rf"{re.escape(candidate)}(?![a-z_])", field)
@@ -388,7 +400,7 @@ def _blamed(cursor: Place, field: str, text: str) -> StackFileError:
     return cursor.deploy_error(f"{path}: {text}")
 
 
-def _child(cursor: Place, name: str) -> Place:
+def _child(cursor: Cursor, name: str) -> Cursor:
     """Return the child with this key or index, or `cursor` itself if there is none."""
     if cursor.is_list:
         items = cursor.items()

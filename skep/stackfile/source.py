@@ -6,7 +6,7 @@ import stat
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 
-from skep.stackfile.errors import Problems
+from skep.stackfile.errors import ErrorCollector
 
 
 @dataclass(frozen=True)
@@ -17,13 +17,13 @@ class Source:
     files. See `ReadOptions` for `open`, `mode` and `can_build`.
     """
 
-    folder: str
+    directory: str
     environ: Mapping[str, str]
     warn: Callable[[str], None]
-    problems: Problems
+    problems: ErrorCollector
     open: Callable[[str], bytes]
     mode: Callable[[str], int]
-    folders: dict[str, str] = field(default_factory=dict)
+    directories_by_file: dict[str, str] = field(default_factory=dict)
     can_build: bool = False
 
     def file_mode(self, path: str) -> int:

@@ -12,7 +12,7 @@ from types import MappingProxyType
 from typing import Any, NamedTuple
 
 from skep.domain.base import replace
-from skep.domain.checks.service import collide, overlap
+from skep.domain.checks.service import ports_collide, ports_overlap
 from skep.domain.options import values
 from skep.domain.releases import step_jobs, with_steps
 from skep.domain.spec.preview import allowance_problem
@@ -20,16 +20,16 @@ from skep.domain.spec.service import DOCKER, PROCESS, Port, Protocol, RunSpec, S
 from skep.domain.spec.storage import ConfigSpec, MountKind, SecretSpec
 from skep.stackfile import keys, nodes
 from skep.stackfile.build import ImageBuild
-from skep.stackfile.errors import Mark, Problems, error_at
+from skep.stackfile.errors import ErrorCollector, Mark, error_at
 from skep.stackfile.files import Origin, read_configs, read_secrets, specs_of
-from skep.stackfile.links import Links
-from skep.stackfile.merge import merged, settled
+from skep.stackfile.links import IncludeResolver
+from skep.stackfile.merge import merge_trees, strip_merge_tags
 from skep.stackfile.networks import read_networks
-from skep.stackfile.order import Order, completed, read_order, warn_of_unchecked
-from skep.stackfile.reader import Place
+from skep.stackfile.order import Order, awaited_jobs, read_dependencies, warn_missing_healthchecks
+from skep.stackfile.reader import Cursor
 from skep.stackfile.service import (
-    Parts,
-    ReadService,
+    ParsedService,
+    StackContext,
     image_without_engine,
     read_service,
     with_engine,
@@ -40,7 +40,7 @@ from skep.stackfile.variables import (
     NAME_VARIABLE,
     PROFILES_VARIABLE,
     Variables,
-    name_in,
+    find_stack_name,
 )
 from skep.stackfile.volumes import read_volumes
 from skep.stackfile.writer import tree_values
@@ -66,7 +66,7 @@ def _no_file(path: str) -> bytes:
 
 
 @dataclass(frozen=True)
-class Reading:
+class ReadOptions:
     """Options for reading stack files."""
 
     environ: Mapping[str, str]
@@ -74,7 +74,7 @@ class Reading:
     name: str = ""
     """The stack name. Defaults to `name:` in the files, and then to `fallback_name`."""
     fallback_name: str = ""
-    folder: str = ""
+    directory: str = ""
     """The absolute base directory for relative paths, or "" if there is none."""
     warn: Callable[[str], None] = _quiet
     """Receives warnings."""
@@ -92,11 +92,11 @@ class Reading:
     """Whether the caller builds the images of services with `build`, and adds their digests."""
 
 
-class ReadStack(NamedTuple):
+class ParsedStack(NamedTuple):
     """A parsed stack, with the locations of its objects in the files."""
 
     spec: StackSpec
-    places: Mapping[tuple[str, str], str]
+    locations: Mapping[tuple[str, str], str]
     """The file:line:column of each object, by a key such as ("service", full name).
 
     Covers services, networks, non-external volumes, configs and secrets.
@@ -117,23 +117,23 @@ class ReadStack(NamedTuple):
     """The images to build before deploying."""
 
 
-def raw_values(files: Sequence[StackText], reading: Reading) -> dict[str, Any]:
+def raw_values(files: Sequence[StackText], options: ReadOptions) -> dict[str, Any]:
     """Merge the files into plain values, without interpolating or validating them.
 
     Raises:
         StackFileError: The files cannot be parsed or merged.
     """
-    problems = Problems()
+    problems = ErrorCollector()
     source = Source(
-        reading.folder, reading.environ, reading.warn, problems, reading.open, reading.mode
+        options.directory, options.environ, options.warn, problems, options.open, options.mode
     )
-    variables = Variables(reading.environ, reading.warn, is_raw=True)
-    node = _whole_tree(files, _trees(files), source, variables)
+    variables = Variables(options.environ, options.warn, raw=True)
+    node = _merge_files(files, _trees(files), source, variables)
     problems.check([file.file for file in files])
     sections = {
-        key.text: tree_values(child.node) for key, child in Place(node, "", source).entries()
+        key.text: tree_values(child.node) for key, child in Cursor(node, "", source).entries()
     }
-    name = reading.name or sections.pop("name", None) or reading.fallback_name
+    name = options.name or sections.pop("name", None) or options.fallback_name
     return {"name": name, **sections} if name else sections
 
 
@@ -147,27 +147,27 @@ def _trees(files: Sequence[StackText]) -> list[nodes.Node]:
     return [nodes.compose(file.text, file.file) for file in files]
 
 
-def _whole_tree(
+def _merge_files(
     files: Sequence[StackText],
     trees: Sequence[nodes.Node],
     source: Source,
     variables: Variables,
 ) -> nodes.Node:
     """Resolve each file's includes and extends, and merge the results."""
-    links = Links(source, posixpath.dirname(files[0].file))
-    first, *rest = [links.resolved(tree, variables) for tree in trees]
-    result = settled(first)
+    links = IncludeResolver(source, posixpath.dirname(files[0].file))
+    first, *rest = [links.resolve(tree, variables) for tree in trees]
+    result = strip_merge_tags(first)
     for tree in rest:
-        result = merged(result, tree, source.problems)
+        result = merge_trees(result, tree, source.problems)
     return result
 
 
-def name_of(files: Sequence[StackText], reading: Reading) -> str:
+def name_of(files: Sequence[StackText], options: ReadOptions) -> str:
     """Return the stack's name, or "" if it has none. Raise StackFileError on invalid YAML."""
-    return reading.name or name_in(_trees(files), reading.environ) or reading.fallback_name
+    return options.name or find_stack_name(_trees(files), options.environ) or options.fallback_name
 
 
-def read(files: Sequence[StackText], reading: Reading) -> ReadStack:
+def read(files: Sequence[StackText], options: ReadOptions) -> ParsedStack:
     """Read a stack from its files. Later files override earlier ones.
 
     All validation runs even if the stack is only displayed.
@@ -175,31 +175,31 @@ def read(files: Sequence[StackText], reading: Reading) -> ReadStack:
     Raises:
         StackFileError: A file is invalid. No other exception is raised.
     """
-    problems = Problems()
+    problems = ErrorCollector()
     trees = _trees(files)
-    explicit_name = reading.name or name_in(trees, reading.environ)
-    name = explicit_name or reading.fallback_name
-    environ = {**reading.environ, **({NAME_VARIABLE: name} if name else {})}
-    source = Source(reading.folder, environ, reading.warn, problems, reading.open, reading.mode)
-    source = dataclasses.replace(source, can_build=reading.can_build)
-    node = _whole_tree(files, trees, source, Variables(environ, reading.warn))
+    explicit_name = options.name or find_stack_name(trees, options.environ)
+    name = explicit_name or options.fallback_name
+    environ = {**options.environ, **({NAME_VARIABLE: name} if name else {})}
+    source = Source(options.directory, environ, options.warn, problems, options.open, options.mode)
+    source = dataclasses.replace(source, can_build=options.can_build)
+    node = _merge_files(files, trees, source, Variables(environ, options.warn))
     stack = problems.attempt(
-        lambda: _read(with_engine(Place(node, "", source, reading.default_engine)), reading), None
+        lambda: _read(with_engine(Cursor(node, "", source, options.default_engine)), options), None
     )
     names = [file.file for file in files]
     deploy_errors: tuple[str, ...] = ()
-    if reading.for_deploy:
+    if options.for_deploy:
         problems.check(names)
     else:
-        deploy_errors = problems.check_readable(names)
+        deploy_errors = problems.check_displayable(names)
     assert stack is not None
     return stack._replace(is_named=bool(explicit_name), deploy_errors=deploy_errors)
 
 
-def _read(top: Place, reading: Reading) -> ReadStack:
+def _read(top: Cursor, options: ReadOptions) -> ParsedStack:
     fields = top.fields(keys.TOP)
-    stack_name = reading.name or fields.read("name", Place.text, reading.fallback_name)
-    name_cursor = fields["name"] if not reading.name and "name" in fields else top
+    stack_name = options.name or fields.read("name", Cursor.text, options.fallback_name)
+    name_cursor = fields["name"] if not options.name and "name" in fields else top
     if not stack_name:
         raise top.error("the stack has no name; specify one, or add 'name:' to the file")
     if error := values.name_problem("stack", stack_name):
@@ -208,26 +208,28 @@ def _read(top: Place, reading: Reading) -> ReadStack:
         stack_name = "stack"
     if "services" not in fields or not fields["services"].entries():
         raise top.error("the stack has no services; add at least one under 'services:'")
-    enabled: list[tuple[nodes.Scalar, Place]] = []
+    enabled: list[tuple[nodes.Scalar, Cursor]] = []
     disabled: dict[str, tuple[str, ...]] = {}
     empty: tuple[str, ...] = ()
     for key, cursor in fields["services"].entries():
-        profiles = cursor.attempt(functools.partial(_missing_profiles, key.mark), empty)
+        profiles = cursor.attempt(functools.partial(_inactive_profiles, key.mark), empty)
         if profiles:
             disabled[key.text] = profiles
         else:
             enabled.append((key, cursor))
-    order = read_order({key.text: cursor for key, cursor in enabled}, disabled, f"{stack_name}_")
-    context = Parts(
+    order = read_dependencies(
+        {key.text: cursor for key, cursor in enabled}, disabled, f"{stack_name}_"
+    )
+    context = StackContext(
         stack_name,
         read_networks(fields.get("networks"), stack_name),
         read_volumes(fields.get("volumes"), stack_name),
         read_configs(fields.get("configs"), stack_name),
         read_secrets(fields.get("secrets"), stack_name),
-        completed(spec for spec, _ in order),
+        awaited_jobs(spec for spec, _ in order),
     )
-    services: list[ReadService] = []
-    images: list[Place] = []
+    services: list[ParsedService] = []
+    images: list[Cursor] = []
     locations: dict[tuple[str, str], str] = {}
     for key, cursor in enabled:
         if "x-engine" not in fields and (image := image_without_engine(cursor)):
@@ -236,28 +238,28 @@ def _read(top: Place, reading: Reading) -> ReadStack:
         parsed = cursor.attempt(functools.partial(_service, key, context), None)
         if parsed:
             services.append(parsed)
-            locations["service", parsed.spec.name] = cursor.where(key.mark)
-    if images and not reading.has_containers:
+            locations["service", parsed.spec.name] = cursor.location(key.mark)
+    if images and not options.has_containers:
         # They all have the same problem, so report it only once.
-        images[0].refuse_deploy(
+        images[0].add_deploy_error(
             "this image requires a container engine, but no node has one; install Docker on a "
             "node and run 'skep node setup-docker' there (for a local cluster, use 'skep up "
             "--engine docker'), or set 'x-engine: process' to ignore the image and run the "
             "command directly on the node"
         )
-    _check_clashes(services)
+    _check_port_conflicts(services)
     _check_steps(services, {f"{stack_name}_{key.text}": cursor for key, cursor in enabled})
-    warn_of_unchecked(order, [service.spec for service in services])
-    stack = _whole(services, locations, context, order)
+    warn_missing_healthchecks(order, [service.spec for service in services])
+    stack = _build_stack(services, locations, context, order)
     allowances = fields.read("x-previews", _read_allowances, empty)
     omitted = tuple(sorted(f"{stack_name}_{key}" for key in disabled))
     return stack._replace(spec=replace(stack.spec, preview_allow=allowances, omitted=omitted))
 
 
-def _read_allowances(cursor: Place) -> tuple[str, ...]:
+def _read_allowances(cursor: Cursor) -> tuple[str, ...]:
     """Read `x-previews`, which lists the outside resources that the stack's previews can use."""
 
-    def read_item(item: Place) -> str:
+    def read_item(item: Cursor) -> str:
         if problem := allowance_problem(item.text()):
             raise item.error(problem)
         return item.text()
@@ -266,62 +268,67 @@ def _read_allowances(cursor: Place) -> tuple[str, ...]:
     return () if allow is None else tuple(map(read_item, allow.items()))
 
 
-def _whole(
-    services: list[ReadService], places: dict[tuple[str, str], str], parts: Parts, order: Order
-) -> ReadStack:
+def _build_stack(
+    services: list[ParsedService],
+    locations: dict[tuple[str, str], str],
+    context: StackContext,
+    order: Order,
+) -> ParsedStack:
     """Build the stack from its services and the networks, configs and secrets that they use."""
     specs = tuple(service.spec for service in services)
     runs = [spec.task.run for spec in specs]
     networks_used = {item.network for spec in specs for item in spec.task.networks}
-    networks = parts.networks.made(networks_used)
-    parts.volumes.warn_of_unused(mount.source for run in runs for mount in run.mounts)
-    configs = parts.configs.used({use.name for run in runs for use in run.configs})
+    networks = context.networks.select_used(networks_used)
+    context.volumes.warn_unused(mount.source for run in runs for mount in run.mounts)
+    configs = context.configs.select_used({use.name for run in runs for use in run.configs})
     builds = tuple(service.build for service in services if service.build)
     build_secrets = {name for build in builds for name in build.secrets}
-    secrets = parts.secrets.used({use.name for run in runs for use in run.secrets}, build_secrets)
+    secrets = context.secrets.select_used(
+        {use.name for run in runs for use in run.secrets}, build_secrets
+    )
     files = {("config", item.name): item for item in configs} | {
         ("secret", item.name): item for item in secrets
     }
     stack = StackSpec(
-        name=parts.stack_name,
+        name=context.stack_name,
         services=specs,
         networks=networks,
-        replicas_kept=tuple(item.spec.name for item in services if not item.is_scaled),
+        replicas_kept=tuple(item.spec.name for item in services if not item.has_explicit_replicas),
         dependencies=tuple(spec for spec, _ in order),
     )
-    return ReadStack(
+    return ParsedStack(
         with_steps(stack),
-        places
-        | parts.networks.places()
-        | parts.volumes.places()
-        | {key: item.place.where() for key, item in files.items()},
+        locations
+        | context.networks.locations()
+        | context.volumes.locations()
+        | {key: item.cursor.location() for key, item in files.items()},
         specs_of(ConfigSpec, configs),
         specs_of(SecretSpec, secrets),
         {key: item.origin for key, item in files.items() if item.origin},
-        undefined=_undefined(runs, networks_used, parts),
+        undefined=_undefined(runs, networks_used, context),
         builds=builds,
     )
 
 
-def _check_steps(services: Iterable[ReadService], places: Mapping[str, Place]) -> None:
+def _check_steps(services: Iterable[ParsedService], cursors: Mapping[str, Cursor]) -> None:
     """Record an error for each `pre_start` step whose job name is taken or too long."""
     names = {service.spec.name for service in services}
     for service in services:
         for job in step_jobs(service.spec):
             prefix = f"a 'pre_start' step of this service runs as the job '{job.name}'"
             if job.name in names:
-                places[service.spec.name].refuse_deploy(
+                cursors[service.spec.name].add_deploy_error(
                     f"{prefix}, but a service with that name already exists; rename that service"
                 )
             elif len(job.name) > values.NAME_LIMIT:
-                places[service.spec.name].refuse_deploy(
+                cursors[service.spec.name].add_deploy_error(
                     f"{prefix}, which is {len(job.name)} characters long, but the limit is "
                     f"{values.NAME_LIMIT}; shorten the stack name or the service name"
                 )
 
 
 def _undefined(
-    runs: Iterable[RunSpec], networks: Set[str], parts: Parts
+    runs: Iterable[RunSpec], networks: Set[str], context: StackContext
 ) -> frozenset[tuple[str, str]]:
     """Return the (kind, full name) of each object that is used but not defined."""
     volumes, configs, secrets = set(), set(), set()
@@ -331,12 +338,12 @@ def _undefined(
         }
         configs |= {use.name for use in run.configs}
         secrets |= {use.name for use in run.secrets}
-    defined = parts.networks.by_key.values()
+    defined = context.networks.by_key.values()
     undefined = {("network", name) for name in networks - {item.spec.name for item in defined}}
     for kind, names, definitions in (
-        ("volume", volumes, parts.volumes),
-        ("config", configs, parts.configs),
-        ("secret", secrets, parts.secrets),
+        ("volume", volumes, context.volumes),
+        ("config", configs, context.configs),
+        ("secret", secrets, context.secrets),
     ):
         undefined |= {
             (kind, name) for name in names - {item.name for item in definitions.by_key.values()}
@@ -344,41 +351,41 @@ def _undefined(
     return frozenset(undefined)
 
 
-def _service(key: nodes.Scalar, parts: Parts, cursor: Place) -> ReadService:
-    full_name = f"{parts.stack_name}_{key.text}"
+def _service(key: nodes.Scalar, context: StackContext, cursor: Cursor) -> ParsedService:
+    full_name = f"{context.stack_name}_{key.text}"
     if error := values.name_problem("service", key.text):
-        cursor.refuse_deploy(error, key.mark)
+        cursor.add_deploy_error(error, key.mark)
     elif len(full_name) > values.NAME_LIMIT:
-        cursor.refuse_deploy(
+        cursor.add_deploy_error(
             f"service name '{full_name}' is {len(full_name)} characters long, but the limit is "
             f"{values.NAME_LIMIT}; shorten the stack name or the service name",
             key.mark,
         )
     if cursor.is_null:
         raise cursor.error(f"service '{key.text}' is empty; add 'image' or 'command'", key.mark)
-    return read_service(cursor, full_name, parts)
+    return read_service(cursor, full_name, context)
 
 
-def _check_clashes(services: list[ReadService]) -> None:
+def _check_port_conflicts(services: list[ParsedService]) -> None:
     """Record an error for each port that is published twice."""
-    taken: dict[tuple[int, Protocol], list[tuple[ReadService, Port, Place]]] = {}
+    taken: dict[tuple[int, Protocol], list[tuple[ParsedService, Port, Cursor]]] = {}
     for service in services:
         for port, cursor in service.ports:
             if port.published is None:
                 continue
             earlier = taken.setdefault((port.published, port.protocol), [])
             for owner, earlier_port, earlier_cursor in earlier:
-                if (overlap if owner is service else collide)(port, earlier_port):
-                    cursor.refuse_deploy(
-                        f"port {port.published} is already published at {earlier_cursor.where()}; "
-                        "use a different port for one of them"
+                if (ports_overlap if owner is service else ports_collide)(port, earlier_port):
+                    cursor.add_deploy_error(
+                        f"port {port.published} is already published at "
+                        f"{earlier_cursor.location()}; use a different port for one of them"
                     )
                     break
             else:
                 earlier.append((service, port, cursor))
 
 
-def _missing_profiles(mark: Mark, cursor: Place) -> tuple[str, ...]:
+def _inactive_profiles(mark: Mark, cursor: Cursor) -> tuple[str, ...]:
     """Return a service's profiles if none of them is active, and warn at `mark`; otherwise ()."""
     if cursor.is_scalar or cursor.is_list:
         return ()
@@ -390,7 +397,7 @@ def _missing_profiles(mark: Mark, cursor: Place) -> tuple[str, ...]:
     if not names or ALL_PROFILES in active or active.intersection(names):
         return ()
     cursor.source.warn(
-        f"{cursor.where(mark)}: skipping this service because none of its profiles is in "
+        f"{cursor.location(mark)}: skipping this service because none of its profiles is in "
         f"{PROFILES_VARIABLE}: {', '.join(names)}"
     )
     return names

@@ -6,8 +6,8 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
 
 from skep.stackfile import keys, nodes
-from skep.stackfile.errors import Mark, at, error_at
-from skep.stackfile.interpolate import BadVariable, Budget, interpolate
+from skep.stackfile.errors import Mark, error_at, format_location
+from skep.stackfile.interpolate import Budget, InterpolationError, interpolate
 
 # As in Compose, this holds the stack name and overrides the value from the environment.
 NAME_VARIABLE = "COMPOSE_PROJECT_NAME"
@@ -24,7 +24,7 @@ _NAMED = frozenset(
 )
 
 
-def name_in(trees: Iterable[nodes.Node], environ: Mapping[str, str]) -> str:
+def find_stack_name(trees: Iterable[nodes.Node], environ: Mapping[str, str]) -> str:
     """Return the interpolated `name` from a stack's files, or "" if it is missing or invalid."""
     name = ""
     for tree in trees:
@@ -33,7 +33,7 @@ def name_in(trees: Iterable[nodes.Node], environ: Mapping[str, str]) -> str:
                 name = value.text
     try:
         return interpolate(name, environ).text
-    except BadVariable:
+    except InterpolationError:
         return ""
 
 
@@ -44,54 +44,54 @@ class Variables:
     """
 
     def __init__(
-        self, environ: Mapping[str, str], warn: Callable[[str], None], *, is_raw: bool = False
+        self, environ: Mapping[str, str], warn: Callable[[str], None], *, raw: bool = False
     ) -> None:
-        self._is_raw = is_raw
+        self._is_raw = raw
         self.environ = environ
         self._warn = warn
         self._budget = Budget()
-        self._told: set[str] = set()
+        self._warned: set[str] = set()
         # Nodes that are shared through aliases are interpolated once. Holding a reference to them
         # prevents their `id()` from being reused.
-        self._done: dict[tuple[int, bool], tuple[nodes.Node, nodes.Node]] = {}
+        self._cache: dict[tuple[int, bool], tuple[nodes.Node, nodes.Node]] = {}
 
-    def beside(self, others: Mapping[str, str]) -> Variables:
+    def with_defaults(self, defaults: Mapping[str, str]) -> Variables:
         """Return a copy that falls back to `defaults` for variables that are not set."""
-        merged = Variables({**others, **self.environ}, self._warn, is_raw=self._is_raw)
+        merged = Variables({**defaults, **self.environ}, self._warn, raw=self._is_raw)
         merged._budget = self._budget
         return merged
 
-    def put_in(self, node: nodes.Node, *, is_named: bool = False) -> nodes.Node:
+    def interpolate_tree(self, node: nodes.Node, *, has_user_keys: bool = False) -> nodes.Node:
         """Return the interpolated tree. If a scalar fails, the error is stored in that scalar."""
         if self._is_raw:
             return node
         if isinstance(node, nodes.Scalar):
             return self._scalar(node) if "$" in node.text else node
-        key = (id(node), is_named)
-        if key not in self._done:
-            self._done[key] = (node, self._compound(node, is_named))
-        return self._done[key][1]
+        key = (id(node), has_user_keys)
+        if key not in self._cache:
+            self._cache[key] = (node, self._compound(node, has_user_keys))
+        return self._cache[key][1]
 
-    def _compound(self, node: nodes.Sequence | nodes.Mapping, is_named: bool) -> nodes.Node:
+    def _compound(self, node: nodes.Sequence | nodes.Mapping, has_user_keys: bool) -> nodes.Node:
         if isinstance(node, nodes.Sequence):
-            return replace(node, items=tuple(self.put_in(item) for item in node.items))
+            return replace(node, items=tuple(self.interpolate_tree(item) for item in node.items))
         entries = []
         for name, value in node.entries:
-            if is_named or not name.text.startswith("x-") or name.text in keys.EXTENSIONS:
-                is_map_of_names = not is_named and name.text in _NAMED
-                value = self.put_in(value, is_named=is_map_of_names)
+            if has_user_keys or not name.text.startswith("x-") or name.text in keys.EXTENSIONS:
+                is_map_of_names = not has_user_keys and name.text in _NAMED
+                value = self.interpolate_tree(value, has_user_keys=is_map_of_names)
             entries.append((name, value))
         return replace(node, entries=tuple(entries))
 
     def _scalar(self, node: nodes.Scalar) -> nodes.Scalar:
         try:
             result = interpolate(node.text, self.environ, self._budget)
-        except BadVariable as error:
+        except InterpolationError as error:
             return replace(node, error=error_at(_dollar(node, error.position), str(error)))
         for name, position in result.unset.items():
-            if name not in self._told:
-                self._told.add(name)
-                location = at(_dollar(node, position))
+            if name not in self._warned:
+                self._warned.add(name)
+                location = format_location(_dollar(node, position))
                 self._warn(
                     f"{location}: variable '{name}' is not set; defaulting to an empty string"
                 )

@@ -11,15 +11,15 @@ from skep.domain.base import Pairs
 from skep.domain.options.items import VOLUME_NAME
 from skep.domain.spec.storage import Mount, MountKind
 from skep.stackfile import keys
-from skep.stackfile.networks import read_external, says_nothing
-from skep.stackfile.reader import Fields, Place
+from skep.stackfile.networks import is_null_or_empty, read_external
+from skep.stackfile.reader import Cursor, Fields
 
 
-class ReadVolume(NamedTuple):
+class ParsedVolume(NamedTuple):
     """A volume's full name and the settings that nodes use to create it."""
 
     name: str
-    place: Place
+    cursor: Cursor
     driver: str = ""
     driver_options: Pairs = ()
     labels: Pairs = ()
@@ -32,19 +32,19 @@ class Volumes:
     """The volumes available to a stack's services, by their key in the file."""
 
     stack_name: str
-    by_key: Mapping[str, ReadVolume]
+    by_key: Mapping[str, ParsedVolume]
 
-    def mounted(self, cursor: Place, key: str, target: str) -> Mount:
+    def build_mount(self, cursor: Cursor, key: str, target: str) -> Mount:
         """Return a mount of the volume with this key at `target`."""
         volume = self.by_key.get(key)
         if volume is None:
             hint = keys.did_you_mean(key, self.by_key) or (
                 f"; add it there, or use './{key}' to mount a directory"
             )
-            cursor.refuse_deploy(
+            cursor.add_deploy_error(
                 f"volume '{key[:60]}' is not defined in the top-level 'volumes:' section{hint}"
             )
-            volume = ReadVolume(f"{self.stack_name}_{key}", cursor)
+            volume = ParsedVolume(f"{self.stack_name}_{key}", cursor)
         return Mount(
             kind=MountKind.VOLUME,
             target=target,
@@ -55,55 +55,55 @@ class Volumes:
             is_movable=volume.is_movable,
         )
 
-    def places(self) -> dict[tuple[str, str], str]:
+    def locations(self) -> dict[tuple[str, str], str]:
         """Return the location of each non-external volume, for `ParsedStack.locations`."""
         owned = (volume for volume in self.by_key.values() if not volume.is_external)
-        return {("volume", volume.name): volume.place.where() for volume in owned}
+        return {("volume", volume.name): volume.cursor.location() for volume in owned}
 
-    def warn_of_unused(self, used: Iterable[str]) -> None:
+    def warn_unused(self, used: Iterable[str]) -> None:
         """Warn about volumes that no service uses."""
         names = set(used)
         for volume in self.by_key.values():
             if volume.name not in names:
-                volume.place.warn("this volume is not used by any service and will not be created")
+                volume.cursor.warn("this volume is not used by any service and will not be created")
 
 
-def read_volumes(cursor: Place | None, stack_name: str) -> Volumes:
+def read_volumes(cursor: Cursor | None, stack_name: str) -> Volumes:
     """Read the top-level `volumes` section, recording any errors."""
-    volumes: dict[str, ReadVolume] = {}
-    for key, value in cursor.several(Place.entries) if cursor else []:
-        key_cursor = Place(key, value.path, value.source, value.engine)
-        default = ReadVolume(f"{stack_name}_{key.text}", key_cursor)
+    volumes: dict[str, ParsedVolume] = {}
+    for key, value in cursor.attempt_list(Cursor.entries) if cursor else []:
+        key_cursor = Cursor(key, value.path, value.source, value.engine)
+        default = ParsedVolume(f"{stack_name}_{key.text}", key_cursor)
         read = functools.partial(_volume, default, key.text)
-        volume = default if says_nothing(value) else value.attempt(read, default)
+        volume = default if is_null_or_empty(value) else value.attempt(read, default)
         key_cursor.attempt(functools.partial(_check_name, volume.name), None)
         volumes[key.text] = volume
     return Volumes(stack_name, volumes)
 
 
-def _volume(plain: ReadVolume, key: str, cursor: Place) -> ReadVolume:
+def _volume(default: ParsedVolume, key: str, cursor: Cursor) -> ParsedVolume:
     fields = cursor.fields(keys.VOLUME)
     is_external, old_name = fields.read("external", read_external, (False, ""))
-    name = fields.read("name", Place.text, old_name)
-    is_movable = fields.read("x-movable", Place.truth, False)
+    name = fields.read("name", Cursor.text, old_name)
+    is_movable = fields.read("x-movable", Cursor.boolean, False)
     if is_external:
-        _refuse_beside_external(fields)
-        return ReadVolume(name or key, plain.place, is_movable=is_movable, is_external=True)
-    driver = fields.read("driver", Place.text, "").strip()
-    return ReadVolume(
-        name or plain.name,
-        plain.place,
+        _reject_external_conflicts(fields)
+        return ParsedVolume(name or key, default.cursor, is_movable=is_movable, is_external=True)
+    driver = fields.read("driver", Cursor.text, "").strip()
+    return ParsedVolume(
+        name or default.name,
+        default.cursor,
         driver="" if driver in ("default", "local") else driver,
-        driver_options=fields.read("driver_opts", Place.labels, ()),
-        labels=fields.read("labels", Place.labels, ()),
+        driver_options=fields.read("driver_opts", Cursor.labels, ()),
+        labels=fields.read("labels", Cursor.labels, ()),
         is_movable=is_movable,
     )
 
 
-def _refuse_beside_external(fields: Fields) -> None:
+def _reject_external_conflicts(fields: Fields) -> None:
     """Record an error for each key that an external volume cannot have, as Docker does."""
-    for key, cursor in fields.found.items():
-        if key not in ("external", "name", "x-movable") and not says_nothing(cursor):
+    for key, cursor in fields.by_key.items():
+        if key not in ("external", "name", "x-movable") and not is_null_or_empty(cursor):
             cursor.source.problems.add(
                 cursor.error(
                     f"'{key}' cannot be set on an external volume, which already exists; remove "
@@ -112,7 +112,7 @@ def _refuse_beside_external(fields: Fields) -> None:
             )
 
 
-def _check_name(name: str, cursor: Place) -> None:
+def _check_name(name: str, cursor: Cursor) -> None:
     # Templates are expanded on the node.
     if "{{" not in name and not VOLUME_NAME.fullmatch(name):
         raise cursor.error(

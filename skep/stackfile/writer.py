@@ -14,8 +14,8 @@ from typing import Any, NamedTuple
 from skep.domain.base import replace
 from skep.domain.fencing import without_default_fencing
 from skep.domain.options.items import CONFIGS, MOUNTS, NETWORKS
-from skep.domain.options.option import with_value, written
-from skep.domain.options.service import PLAIN, SERVICE
+from skep.domain.options.option import to_stack_file, with_value
+from skep.domain.options.service import DEFAULT_SPEC, SERVICE
 from skep.domain.options.types import word
 from skep.domain.releases import without_steps
 from skep.domain.spec.service import (
@@ -32,8 +32,8 @@ from skep.domain.spec.storage import FileReference, Mount, MountKind
 from skep.stackfile import nodes
 from skep.stackfile.files import TEMPLATE_DRIVER, Origin
 from skep.stackfile.networks import DEFAULT, ENCRYPTED
-from skep.stackfile.order import completed, order_values, write_job
-from skep.stackfile.plaintexts import with_written_texts
+from skep.stackfile.order import awaited_jobs, dependency_values, write_job
+from skep.stackfile.plaintexts import unescape_braces
 
 Undefined = Set[tuple[str, str]]
 """Objects that services use without a definition, such as ("network", full name)."""
@@ -84,7 +84,7 @@ def stack_values(
     engines = {service.task.engine for service in spec.services}
     # Without an engine, a service with an image is a container.
     is_engine_named = engines != {PROCESS} or any(run.image for run in runs)
-    awaited = completed(spec.dependencies)
+    awaited = awaited_jobs(spec.dependencies)
     services: Values = {}
     for service in spec.services:
         short_name = service.name.removeprefix(prefix)
@@ -95,17 +95,17 @@ def stack_values(
             services[short_name]["x-engine"] = service.task.engine
         if service.name in awaited:
             write_job(services[short_name], service)
-        if order := order_values(spec.dependencies, service.name, prefix):
+        if order := dependency_values(spec.dependencies, service.name, prefix):
             services[short_name]["depends_on"] = order
 
     def defined(kind: str, keys: Keys) -> Keys:
         return {name: key for name, key in keys.items() if (kind, name) not in undefined}
 
-    sections: Values = _said(
+    sections: Values = _omit_empty(
         {
             "name": spec.name,
             "x-engine": engines.pop() if len(engines) == 1 and is_engine_named else None,
-            "x-previews": _said({"allow": list(spec.preview_allow)}),
+            "x-previews": _omit_empty({"allow": list(spec.preview_allow)}),
             "services": services,
             "networks": _networks(spec, defined("network", names.networks)),
             "volumes": {
@@ -116,21 +116,21 @@ def stack_values(
             "secrets": _files("secret", defined("secret", names.secrets), origins, prefix),
         }
     )
-    return {key: without_variables(value) for key, value in sections.items()}
+    return {key: escape_dollars(value) for key, value in sections.items()}
 
 
-def without_variables(of: Any) -> Any:
+def escape_dollars(data: Any) -> Any:
     """Escape the dollar signs in plain values. Keys are never interpolated, so they are left as
     is.
     """
-    if isinstance(of, dict):
-        return {key: without_variables(value) for key, value in of.items()}
-    if isinstance(of, list):
-        return [without_variables(value) for value in of]
-    return of.replace("$", "$$") if isinstance(of, str) else of
+    if isinstance(data, dict):
+        return {key: escape_dollars(value) for key, value in data.items()}
+    if isinstance(data, list):
+        return [escape_dollars(value) for value in data]
+    return data.replace("$", "$$") if isinstance(data, str) else data
 
 
-def _said(fields: Values) -> Values:
+def _omit_empty(fields: Values) -> Values:
     """Return the fields that have a non-empty value."""
     return {key: value for key, value in fields.items() if value not in (None, "", [], {})}
 
@@ -186,37 +186,37 @@ def _networks(spec: StackSpec, names: Keys) -> Values:
     }
 
 
-def _network(spec: NetworkSpec, usual_name: str) -> Values | None:
-    config = _said({"subnet": spec.subnet, "gateway": spec.gateway})
+def _network(spec: NetworkSpec, default_name: str) -> Values | None:
+    config = _omit_empty({"subnet": spec.subnet, "gateway": spec.gateway})
     definition = {
-        "name": "" if spec.name == usual_name else spec.name,
+        "name": "" if spec.name == default_name else spec.name,
         "attachable": spec.is_attachable or None,
         "internal": spec.is_internal or None,
         "driver_opts": dict(spec.options) | ({ENCRYPTED: "true"} if spec.is_encrypted else {}),
         "labels": dict(spec.labels),
         "ipam": {"config": [config]} if config else {},
     }
-    return _said(definition) or None
+    return _omit_empty(definition) or None
 
 
 def _external(name: str, key: str) -> Values:
     return {"external": True} | ({} if name == key else {"name": name})
 
 
-def _volume(mount: Mount, usual_name: str) -> Values | None:
+def _volume(mount: Mount, default_name: str) -> Values | None:
     definition = {
-        "name": "" if mount.source == usual_name else mount.source,
+        "name": "" if mount.source == default_name else mount.source,
         "driver": mount.driver,
         "driver_opts": dict(mount.driver_options),
         "labels": dict(mount.labels),
     }
-    return _said(definition) or None
+    return _omit_empty(definition) or None
 
 
 def _files_of(
-    runs: Iterable[RunSpec], of: Callable[[RunSpec], tuple[FileReference, ...]]
+    runs: Iterable[RunSpec], get_references: Callable[[RunSpec], tuple[FileReference, ...]]
 ) -> set[str]:
-    return {use.name for run in runs for use in of(run)}
+    return {use.name for run in runs for use in get_references(run)}
 
 
 def _files(kind: str, names: Keys, origins: Origins, prefix: str) -> Values:
@@ -225,7 +225,7 @@ def _files(kind: str, names: Keys, origins: Origins, prefix: str) -> Values:
         origin = origins.get((kind, name))
         definitions[key] = _external(name, key)
         if origin is not None:
-            definitions[key] = {origin.key: origin.value} | _said(
+            definitions[key] = {origin.key: origin.value} | _omit_empty(
                 {
                     "name": "" if name == prefix + key else name,
                     "labels": dict(origin.labels),
@@ -239,15 +239,15 @@ def _files(kind: str, names: Keys, origins: Origins, prefix: str) -> Values:
 
 
 def _service(spec: ServiceSpec, short_name: str, names: Names) -> Values:
-    has_templates, defaults = False, PLAIN
+    has_templates, defaults = False, DEFAULT_SPEC
     spec = without_default_fencing(spec)
     if spec.task.engine == DOCKER:
-        run, has_templates = with_written_texts(spec.task.run)
+        run, has_templates = unescape_braces(spec.task.run)
         spec = with_value(spec, "task.run", run)
         # A container without a stop signal uses its image's.
-        defaults = with_value(PLAIN, "task.run.stop_signal", "")
+        defaults = with_value(DEFAULT_SPEC, "task.run.stop_signal", "")
     run = spec.task.run
-    definition = written(spec, SERVICE, defaults)
+    definition = to_stack_file(spec, SERVICE, defaults)
     definition |= {
         "networks": _uses(spec.task.networks, short_name, names.networks),
         "volumes": MOUNTS.write(
@@ -262,13 +262,15 @@ def _service(spec: ServiceSpec, short_name: str, names: Names) -> Values:
         definition.setdefault("x-on-disconnect", "keep")
     if run.container.log_driver:
         options = dict(run.container.log_options)
-        definition["logging"] = _said({"driver": run.container.log_driver, "options": options})
+        definition["logging"] = _omit_empty(
+            {"driver": run.container.log_driver, "options": options}
+        )
     # Other modes can only have replicas in a stack that is displayed but cannot be deployed.
     is_scaled = spec.mode.is_counted or spec.replicas != 1
     numbers = {"mode": word(spec.mode)} | ({"replicas": spec.replicas} if is_scaled else {})
     definition["deploy"] = {**numbers, **definition.get("deploy", {})}
     order = dict.fromkeys(option.key.partition(".")[0] for option in SERVICE if option.key)
-    definition = _said({key: definition.get(key) for key in (*order, "tmpfs", "x-template")})
+    definition = _omit_empty({key: definition.get(key) for key in (*order, "tmpfs", "x-template")})
     # An empty entrypoint clears the image's entrypoint.
     return definition | ({"entrypoint": []} if run.command == ("",) else {})
 
@@ -279,7 +281,7 @@ def _uses(uses: tuple[NetworkUse, ...], short_name: str, names: Keys) -> Values:
         # A service's short name is always one of its aliases.
         aliases = tuple(alias for alias in use.aliases if alias != short_name)
         attachments[names[use.network]] = (
-            written(replace(use, aliases=aliases), NETWORKS.options) or None
+            to_stack_file(replace(use, aliases=aliases), NETWORKS.options) or None
         )
     return {} if attachments == {DEFAULT: None} else attachments
 
@@ -297,7 +299,7 @@ def _named(mount: Mount, names: Keys) -> Mount:
 
 def _tmpfs(mount: Mount) -> str:
     words = [f"{name}={value}" if value else name for name, value in mount.driver_options]
-    values = written(mount, MOUNTS.options).get("tmpfs", {})
+    values = to_stack_file(mount, MOUNTS.options).get("tmpfs", {})
     words += [f"{name}={value}" for name, value in values.items()]
     return f"{mount.target}:{','.join([*words, 'ro'] if mount.is_read_only else words)}"
 
@@ -305,5 +307,5 @@ def _tmpfs(mount: Mount) -> str:
 def _file(use: FileReference, key: str) -> Any:
     """Return a service's config or secret reference, using the long syntax only if needed."""
     target = "" if use.target == key else use.target or use.name
-    entry = written(replace(use, name=key, target=target), CONFIGS.options)
+    entry = to_stack_file(replace(use, name=key, target=target), CONFIGS.options)
     return key if entry == {"source": key} else entry

@@ -21,7 +21,12 @@ from skep.manager.dockerapi.core.networks import VNI_OPTION
 from skep.manager.dockerapi.core.requests import config_spec, network_spec, secret_spec
 from skep.stackfile.networks import DEFAULT
 from skep.swarmimport.inventory import Row, Swarm
-from skep.swarmimport.services import ReadService, read_leniently, read_service, without_labels
+from skep.swarmimport.services import (
+    ImportedService,
+    read_leniently,
+    read_service,
+    without_stack_labels,
+)
 
 S = TypeVar("S", NetworkSpec, ConfigSpec, SecretSpec)
 
@@ -33,18 +38,18 @@ _PREDEFINED = "com.docker.swarm.predefined"
 
 
 @dataclass(frozen=True, kw_only=True)
-class FoundStack:
+class ImportedStack:
     """A converted stack and its services, with their original names in the Swarm."""
 
     spec: StackSpec
-    services: tuple[ReadService, ...]
+    services: tuple[ImportedService, ...]
 
 
 @dataclass(frozen=True, kw_only=True)
-class Found:
+class Conversion:
     """The objects of a Swarm, converted to Skep specs."""
 
-    stacks: tuple[FoundStack, ...] = ()
+    stacks: tuple[ImportedStack, ...] = ()
     networks: Mapping[str, NetworkSpec] = field(default_factory=dict)
     configs: Mapping[str, ConfigSpec] = field(default_factory=dict)
     secrets: Mapping[str, SecretSpec] = field(default_factory=dict)
@@ -54,13 +59,13 @@ class Found:
     """
     labels: Mapping[str, Pairs] = field(default_factory=dict)
     """Node labels, by node name."""
-    left_out: tuple[str, ...] = ()
+    unsupported: tuple[str, ...] = ()
     """Unsupported objects and settings, except for the settings of converted services."""
     unused: tuple[str, ...] = ()
     """Configs and secrets that no service uses."""
 
 
-def convert(swarm: Swarm) -> Found:
+def convert(swarm: Swarm) -> Conversion:
     """Convert a Swarm's services, networks, configs, secrets and node labels."""
     unsupported: list[str] = []
     services = _services(swarm, unsupported)
@@ -85,19 +90,19 @@ def convert(swarm: Swarm) -> Found:
     for kind in ("config", "secret"):
         rows[kind] = [row for row in rows[kind] if f"{kind} {row['Name']}" not in unused]
     networks = _specs("network", rows["network"], network_spec, unsupported)
-    return Found(
+    return Conversion(
         stacks=tuple(_stack(*item, networks, owners) for item in services.items()),
         networks=networks,
         configs=_specs("config", rows["config"], config_spec, unsupported),
         secrets=_specs("secret", rows["secret"], secret_spec, unsupported),
         owners=owners,
         labels=_labels(swarm, services),
-        left_out=tuple(unsupported),
+        unsupported=tuple(unsupported),
         unused=tuple(unused),
     )
 
 
-def _labels(swarm: Swarm, services: Mapping[str, list[ReadService]]) -> dict[str, Pairs]:
+def _labels(swarm: Swarm, services: Mapping[str, list[ImportedService]]) -> dict[str, Pairs]:
     """Return each node's labels, plus one that lets Skep services take over the Swarm's ports.
 
     Without that label, netproxy treats Docker like any other host process and leaves its ports
@@ -120,10 +125,10 @@ def _labels(swarm: Swarm, services: Mapping[str, list[ReadService]]) -> dict[str
 
 def _stack(
     name: str,
-    services: list[ReadService],
+    services: list[ImportedService],
     networks: Mapping[str, NetworkSpec],
     owners: Mapping[Reference, str],
-) -> FoundStack:
+) -> ImportedStack:
     owned = [
         networks[network_name]
         for network_name in sorted(networks)
@@ -133,7 +138,7 @@ def _stack(
     if default not in networks and ("network", default) in references(specs):
         # For services that are not attached to any network in the Swarm.
         owned.append(NetworkSpec(name=default))
-    return FoundStack(
+    return ImportedStack(
         spec=StackSpec(name=name, services=specs, networks=tuple(owned)), services=tuple(services)
     )
 
@@ -150,22 +155,22 @@ def references(services: Iterable[ServiceSpec]) -> Iterator[Reference]:
 # --------------------------------------------------------------------------------------- services
 
 
-def _services(swarm: Swarm, left_out: list[str]) -> dict[str, list[ReadService]]:
+def _services(swarm: Swarm, unsupported: list[str]) -> dict[str, list[ImportedService]]:
     """Convert the services and group them by stack name."""
-    stacks: dict[str, list[ReadService]] = {}
+    stacks: dict[str, list[ImportedService]] = {}
     # Services without a stack go last, so that they get the names that remain.
     for row in sorted(swarm.services, key=lambda row: (not _stack_of(row), row["Spec"]["Name"])):
         source = row["Spec"]["Name"]
-        stack = _stack_of(row) or _free(_short(source), stacks)
+        stack = _stack_of(row) or _unique_name(_derive_stack_name(source), stacks)
         taken = {service.spec.name for service in stacks.get(stack, ())}
-        name = _free(f"{stack}_{source.removeprefix(f'{stack}_')}", taken)
+        name = _unique_name(f"{stack}_{source.removeprefix(f'{stack}_')}", taken)
         # The stack name is used as a file name.
         if problem := name_problem("service", name):
-            left_out.append(f"service {source} was skipped: {problem}")
+            unsupported.append(f"service {source} was skipped: {problem}")
             continue
         service, problems = read_service(swarm, row, stack, name)
         if service is None:
-            left_out += (f"service {source} was skipped: {problem}" for problem in problems)
+            unsupported += (f"service {source} was skipped: {problem}" for problem in problems)
         else:
             stacks.setdefault(stack, []).append(service)
     return stacks
@@ -176,12 +181,12 @@ def _stack_of(row: Row) -> str:
     return str((row["Spec"].get("Labels") or {}).get(STACK_LABEL, ""))
 
 
-def _short(name: str) -> str:
+def _derive_stack_name(name: str) -> str:
     """Derive a stack name from a service name, short enough that "STACK_SERVICE" is valid."""
     return name[: max(NAME_LIMIT - len(name) - 1, 1)].rstrip("-_")
 
 
-def _free(name: str, taken: Container[str]) -> str:
+def _unique_name(name: str, taken: Container[str]) -> str:
     """Return the name, with a numeric suffix if it is already taken."""
     candidate, number = name, 2
     while candidate in taken:
@@ -193,17 +198,17 @@ def _free(name: str, taken: Container[str]) -> str:
 
 
 def _specs(
-    kind: str, rows: Iterable[Row], read: Callable[[Any], S], left_out: list[str]
+    kind: str, rows: Iterable[Row], read: Callable[[Any], S], unsupported: list[str]
 ) -> dict[str, S]:
     specs = {}
     for row in rows:
         if not FILE_NAME.fullmatch(row["Name"]):
-            left_out.append(f"{kind} {row['Name']!r}: not a valid name in Skep")
+            unsupported.append(f"{kind} {row['Name']!r}: not a valid name in Skep")
             continue
         spec, problems = read_leniently(read, row)
-        left_out += (f"{kind} {row['Name']}: {problem}" for problem in problems)
+        unsupported += (f"{kind} {row['Name']}: {problem}" for problem in problems)
         if spec is not None:
-            specs[spec.name] = replace(spec, labels=without_labels(spec.labels))
+            specs[spec.name] = replace(spec, labels=without_stack_labels(spec.labels))
     return specs
 
 

@@ -28,7 +28,7 @@ _STDOUT = 1
 _CONNECTION_FAILED = 900
 
 
-class RefusedError(Exception):
+class EngineError(Exception):
     """The engine responded with an error."""
 
 
@@ -90,7 +90,7 @@ class Engine:
                 if message.stream == _STDOUT:
                     output += message.data
         if (await execution.inspect())["ExitCode"]:
-            raise RefusedError(f"'{command[0]}' failed in container {container[:12]}")
+            raise EngineError(f"'{command[0]}' failed in container {container[:12]}")
         return bytes(output)
 
     def _call(self, request: Coroutine[Any, Any, T]) -> T:
@@ -99,7 +99,7 @@ class Engine:
             return self._runner.run(asyncio.wait_for(request, CALL_DEADLINE_S))
         except aiodocker.DockerError as error:
             if error.status != _CONNECTION_FAILED:
-                raise RefusedError(error.message) from None
+                raise EngineError(error.message) from None
             reason = error.__context__ or error
         except (OSError, aiohttp.ClientError) as error:
             reason = error

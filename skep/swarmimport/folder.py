@@ -9,30 +9,30 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
-_SECRET_MODE, _MODE, _PROGRAM_MODE = 0o600, 0o644, 0o755
+_SECRET_MODE, _MODE, _EXECUTABLE_MODE = 0o600, 0o644, 0o755
 
 
-class Folder:
+class OutputDirectory:
     """The directory that an import is written to.
 
     `written` lists the files that were created or replaced, `unchanged` the files that already had
     the same content, and `skipped` the files that differ but were not overwritten.
     """
 
-    def __init__(self, path: str, *, overwrites: bool) -> None:
+    def __init__(self, path: str, *, overwrite: bool) -> None:
         self.path = Path(path)
         self.written: list[str] = []
-        self.same: list[str] = []
-        self.kept: list[str] = []
-        self._overwrites = overwrites
+        self.unchanged: list[str] = []
+        self.skipped: list[str] = []
+        self._overwrite = overwrite
 
-    def has(self, name: str) -> bool:
+    def would_skip(self, name: str) -> bool:
         """Return whether the file exists and would not be overwritten."""
-        return (self.path / name).exists() and not self._overwrites
+        return (self.path / name).exists() and not self._overwrite
 
-    def write(self, name: str, data: bytes, *, is_program: bool = False) -> None:
+    def write(self, name: str, data: bytes, *, executable: bool = False) -> None:
         """Write a file. An existing file is replaced only if overwriting is enabled."""
-        self._write(name, data, _PROGRAM_MODE if is_program else _MODE)
+        self._write(name, data, _EXECUTABLE_MODE if executable else _MODE)
 
     def write_secret(self, name: str, data: bytes) -> None:
         """Write a file that only its owner can read."""
@@ -46,10 +46,10 @@ class Folder:
         path = self.path / name
         if path.exists():
             if path.read_bytes() == data:
-                self.same.append(name)
+                self.unchanged.append(name)
                 return
-            if not self._overwrites:
-                self.kept.append(name)
+            if not self._overwrite:
+                self.skipped.append(name)
                 return
             path.unlink()
         # Environment variables in stack files often contain secrets too.

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from skep.errors import ErrorKind, OperationError
-from skep.swarmimport.engine import Engine, RefusedError
+from skep.swarmimport.engine import Engine, EngineError
 
 Row = dict[str, Any]
 """An object as returned by the Docker API."""
@@ -32,17 +32,17 @@ class Swarm:
         )
         return str(next(hostnames, "")).partition(".")[0]
 
-    def running(self, service_id: str) -> Iterator[Row]:
+    def running_tasks(self, service_id: str) -> Iterator[Row]:
         """Yield the running tasks of a service."""
         for task in self.tasks:
             if task.get("ServiceID") == service_id and task["Status"]["State"] == "running":
                 yield task
 
 
-def survey(engine: Engine) -> Swarm:
+def read_swarm(engine: Engine) -> Swarm:
     """Read the Swarm's objects. Raise OperationError if the engine is not a Swarm manager."""
     try:
-        node_id = _manager(engine)
+        node_id = _require_manager(engine)
         services, tasks = _list(engine, "services"), _list(engine, "tasks")
         return Swarm(
             node_id=node_id,
@@ -53,13 +53,13 @@ def survey(engine: Engine) -> Swarm:
             configs=_list(engine, "configs"),
             secrets=_list(engine, "secrets"),
         )
-    except RefusedError as error:
+    except EngineError as error:
         raise OperationError(
             f"cannot read the Swarm at {engine.host}: {error}", ErrorKind.REFUSED
         ) from None
 
 
-def _manager(engine: Engine) -> str:
+def _require_manager(engine: Engine) -> str:
     """Return the engine's node ID. Raise OperationError if it is not a Swarm manager."""
     if (engine.version().get("Platform") or {}).get("Name") == "Skep":
         raise OperationError(

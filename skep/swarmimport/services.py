@@ -20,7 +20,7 @@ from skep.domain.spec.stacklabel import STACK_LABEL
 from skep.domain.spec.storage import FileReference, Mount
 from skep.domain.volumes import is_node_local
 from skep.errors import Rejected
-from skep.stackfile.logs import OWN_DRIVERS
+from skep.stackfile.logs import LOCAL_DRIVERS
 from skep.stackfile.networks import DEFAULT
 from skep.swarmimport.inventory import Row, Swarm, networks_of
 
@@ -28,13 +28,13 @@ from skep.swarmimport.inventory import Row, Swarm, networks_of
 _LABELS = (STACK_LABEL, "com.docker.stack.image")
 
 
-class ReadService(NamedTuple):
+class ImportedService(NamedTuple):
     """A service converted from Swarm."""
 
     source: str
     """The service's name in the Swarm."""
     spec: ServiceSpec
-    left_out: tuple[str, ...]
+    unsupported: tuple[str, ...]
     """Settings that were omitted because Skep does not support them."""
     hints: tuple[str, ...]
     """Notes that the user should read before deploying the service."""
@@ -45,7 +45,7 @@ _UNSET = "task.run.health.unset"
 
 def read_service(
     swarm: Swarm, row: Row, stack: str, name: str
-) -> tuple[ReadService | None, list[str]]:
+) -> tuple[ImportedService | None, list[str]]:
     """Convert a Swarm service, giving it the new name `name`.
 
     Returns:
@@ -68,55 +68,59 @@ def read_service(
     spec, unsupported = read_leniently(read, data)
     if spec is None:
         return None, unsupported
-    spec = _on_networks(_with_log(_without_docker(replace(spec, name=name))), stack)
+    spec = _normalize_networks(
+        _convert_log_options(_without_swarm_fields(replace(spec, name=name))), stack
+    )
     spec = with_value(
         spec,
         "task.placement.constraints",
-        tuple(_constraint(swarm, constraint) for constraint in spec.task.placement.constraints),
+        tuple(
+            _convert_constraint(swarm, constraint) for constraint in spec.task.placement.constraints
+        ),
     )
     hints: list[str] = []
     if spec.mode.is_job:
         hints.append("this is a job, so deploying it runs it again")
-    spec = _at_its_data(swarm, row["ID"], spec, hints)
-    return ReadService(source, spec, tuple(unsupported), tuple(hints)), unsupported
+    spec = _pin_to_volume_node(swarm, row["ID"], spec, hints)
+    return ImportedService(source, spec, tuple(unsupported), tuple(hints)), unsupported
 
 
-def without_labels(labels: Pairs) -> Pairs:
+def without_stack_labels(labels: Pairs) -> Pairs:
     """Return the labels without the ones that `docker stack deploy` adds."""
     return tuple(pair for pair in labels if pair[0] not in _LABELS)
 
 
-def _without_docker(spec: ServiceSpec) -> ServiceSpec:
+def _without_swarm_fields(spec: ServiceSpec) -> ServiceSpec:
     """Return the spec without the IDs, labels and other values that are specific to the Swarm."""
     run = spec.task.run
     run = replace(
         run,
         configs=tuple(map(_without_id, run.configs)),
         secrets=tuple(map(_without_id, run.secrets)),
-        mounts=tuple(map(_without_usual, run.mounts)),
-        container=replace(run.container, labels=without_labels(run.container.labels)),
+        mounts=tuple(map(_without_mount_defaults, run.mounts)),
+        container=replace(run.container, labels=without_stack_labels(run.container.labels)),
     )
     platforms = spec.task.placement.platforms
     if len(platforms) > 1:
         # The Docker CLI lists the image's platforms here, which Skep nodes check themselves.
         spec = with_value(spec, "task.placement.platforms", ())
     task = replace(spec.task, run=run, force_update=0)
-    return replace(spec, task=task, labels=without_labels(spec.labels))
+    return replace(spec, task=task, labels=without_stack_labels(spec.labels))
 
 
-def _without_usual(mount: Mount) -> Mount:
+def _without_mount_defaults(mount: Mount) -> Mount:
     driver = "" if mount.driver == "local" else mount.driver
-    return replace(mount, driver=driver, labels=without_labels(mount.labels))
+    return replace(mount, driver=driver, labels=without_stack_labels(mount.labels))
 
 
 def _without_id(use: FileReference) -> FileReference:
     return replace(use, id="")
 
 
-def _with_log(spec: ServiceSpec) -> ServiceSpec:
+def _convert_log_options(spec: ServiceSpec) -> ServiceSpec:
     """Convert the limits of Docker's standard log drivers to Skep's built-in log settings."""
     container = spec.task.run.container
-    if container.log_driver not in ("", *OWN_DRIVERS):
+    if container.log_driver not in ("", *LOCAL_DRIVERS):
         return spec
     options = dict(container.log_options)
     for option in SERVICE:
@@ -129,7 +133,7 @@ def _with_log(spec: ServiceSpec) -> ServiceSpec:
     return with_value(spec, "task.run.container.log_options", ())
 
 
-def _on_networks(spec: ServiceSpec, stack: str) -> ServiceSpec:
+def _normalize_networks(spec: ServiceSpec, stack: str) -> ServiceSpec:
     """Normalize a service's networks as a stack file would.
 
     A service with no networks joins the stack's default network, and its short name is an alias.
@@ -147,7 +151,7 @@ def _on_networks(spec: ServiceSpec, stack: str) -> ServiceSpec:
     )
 
 
-def _constraint(swarm: Swarm, text: str) -> str:
+def _convert_constraint(swarm: Swarm, text: str) -> str:
     """Rewrite a constraint so that it matches the same nodes in Skep.
 
     In Skep, nodes have different IDs, and their hostnames have no domain.
@@ -167,7 +171,9 @@ def _constraint(swarm: Swarm, text: str) -> str:
 # -------------------------------------------------------------------------------- data of volumes
 
 
-def _at_its_data(swarm: Swarm, service_id: str, spec: ServiceSpec, hints: list[str]) -> ServiceSpec:
+def _pin_to_volume_node(
+    swarm: Swarm, service_id: str, spec: ServiceSpec, hints: list[str]
+) -> ServiceSpec:
     """Constrain a service to the node that holds its volume data.
 
     Skep cannot know that node before the service's first task has run.
@@ -175,7 +181,9 @@ def _at_its_data(swarm: Swarm, service_id: str, spec: ServiceSpec, hints: list[s
     volumes = list(_volumes(spec.task.run.mounts))
     if not volumes or spec.mode is not ServiceMode.REPLICATED:
         return spec
-    hosts = sorted({swarm.hostname(task["NodeID"]) for task in swarm.running(service_id)} - {""})
+    hosts = sorted(
+        {swarm.hostname(task["NodeID"]) for task in swarm.running_tasks(service_id)} - {""}
+    )
     names = ", ".join(volumes)
     if len(hosts) != 1:
         where = f"on {', '.join(hosts)}" if hosts else "on the node that ran its last task"
@@ -242,14 +250,14 @@ def _remove(data: Any, path: str) -> bool:
         # Drop the whole mount or port, which would otherwise fall back to the default kind.
         steps.pop()
     for step in steps[:-1]:
-        data = _inside(data, step)
-    if _inside(data, steps[-1]) is None:
+        data = _child(data, step)
+    if _child(data, steps[-1]) is None:
         return False
     del data[_key(data, steps[-1])]
     return True
 
 
-def _inside(data: Any, step: str | int) -> Any:
+def _child(data: Any, step: str | int) -> Any:
     key = _key(data, step)
     return None if key is None else data[key]
 

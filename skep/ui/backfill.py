@@ -54,7 +54,7 @@ async def past(cluster: Cluster, given: Given) -> list[Step]:
     changed = set[str](services)
     # Removal events have no timestamp.
     write_times = (
-        _row(event).updated_ns for event in events if event.action is not WatchAction.REMOVE
+        _row(event).updated_at_ns for event in events if event.action is not WatchAction.REMOVE
     )
     last_ns = next(write_times, cluster.clock.wall())
 
@@ -72,9 +72,9 @@ async def past(cluster: Cluster, given: Given) -> list[Step]:
     add_step()
     for event in events:
         row = _row(event)
-        if row.updated_ns > last_ns + STEP_NS:
+        if row.updated_at_ns > last_ns + STEP_NS:
             add_step()
-            last_ns = row.updated_ns
+            last_ns = row.updated_at_ns
             # Yield to the manager's other work.
             await cluster.clock.sleep(0)
         state.take(event)
@@ -124,7 +124,9 @@ def _before(event: WatchEvent) -> AnyRow:
     if isinstance(row, Task) and event.action is not WatchAction.REMOVE:
         status = TaskStatus(state=TaskState.RUNNING)
         running = DesiredState.RUNNING
-        return replace(row, status=status, desired_state=running, ended_ns=None, lost_ns=None)
+        return replace(
+            row, status=status, desired_state=running, finished_at_ns=None, lost_at_ns=None
+        )
     return row
 
 

@@ -6,7 +6,7 @@ import shlex
 
 from skep.client import Cluster
 from skep.domain.spec.storage import ConfigSpec, SecretSpec
-from skep.explain.text import listed
+from skep.explain.text import join_names
 from skep.ui.calls import Given, Plan, Wrong, text
 
 
@@ -35,7 +35,7 @@ async def remove(cluster: Cluster, given: Given) -> Plan:
     resources = cluster.secrets if is_secret else cluster.configs
     kind = "secret" if is_secret else "config"
     if services := (await resources.get(ref)).services:
-        raise Wrong(f"{kind} {ref} is in use by {listed(services)}")
+        raise Wrong(f"{kind} {ref} is in use by {join_names(services)}")
     return Plan(
         effects=(f"{kind} {ref} will be removed; no service uses it",),
         command=f"skep {kind} rm {ref}",

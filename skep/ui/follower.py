@@ -19,7 +19,7 @@ from skep import client
 from skep.client import Cluster
 from skep.client.env import ClientEnv
 from skep.client.reading import read_all
-from skep.domain.messages.history import STEP_S, Curve, HistoryOf
+from skep.domain.messages.history import STEP_S, HistoryOf, Series
 from skep.ui.accounts import Account
 from skep.ui.core.metrics import Usage
 from skep.ui.core.view_state import Picture
@@ -268,9 +268,9 @@ class Follower:
             self._changed.set()
         await self._env.clock.sleep(USAGE_PERIOD_S)
 
-    async def _read_series(self, kind: HistoryOf) -> tuple[Curve, ...]:
+    async def _read_series(self, kind: HistoryOf) -> tuple[Series, ...]:
         response = await self._cluster.history.get(kind, since_s=USAGE_WINDOW_S, step_s=STEP_S)
-        return response.curves
+        return response.series
 
     async def _send(self) -> None:
         """Encode pending changes once and send them to all viewers."""

@@ -9,7 +9,7 @@ from skep.client import Cluster
 from skep.domain.base import SECOND_NS
 from skep.domain.rows.nodes import JOB_DEADLINE_NS, Availability, Node, NodeRole
 from skep.explain.drains import NAMED_LIMIT
-from skep.explain.text import counted, listed, span
+from skep.explain.text import format_duration, join_names, pluralize
 from skep.ui.calls import Given, Plan, Wrong, number, text
 
 
@@ -22,11 +22,11 @@ async def availability(cluster: Cluster, given: Given) -> Plan:
         raise Wrong("invalid availability: must be 'active', 'pause' or 'drain'") from None
     deadline_s = number(given, "job_deadline")
     tasks = await cluster.tasks.list(node=node.id)
-    running_jobs = [task.name for task in tasks if task.is_at_work]
-    task_count = counted(len(tasks), "task")
+    running_jobs = [task.name for task in tasks if task.is_active_job_task]
+    task_count = pluralize(len(tasks), "task")
     # Tasks of global services are pinned to this node and cannot move.
     global_services = sorted({task.service_name for task in tasks if task.pinned_node_id})
-    moved_count = counted(sum(not task.pinned_node_id for task in tasks), "task")
+    moved_count = pluralize(sum(not task.pinned_node_id for task in tasks), "task")
     effect = {
         Availability.ACTIVE: (
             f"{node.name} will accept new tasks; tasks on other nodes will not be moved"
@@ -40,12 +40,12 @@ async def availability(cluster: Cluster, given: Given) -> Plan:
     if target is Availability.DRAIN and global_services:
         effects.append(
             "global services will not run on the node while it is drained: "
-            f"{listed(global_services)}"
+            f"{join_names(global_services)}"
         )
     if target is Availability.DRAIN and running_jobs:
         limit_ns = JOB_DEADLINE_NS if deadline_s is None else deadline_s * SECOND_NS
         outcome = (
-            f"have up to {span(limit_ns)} to finish"
+            f"have up to {format_duration(limit_ns)} to finish"
             if limit_ns
             else "will be stopped now and restarted"
         )

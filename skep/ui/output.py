@@ -59,9 +59,9 @@ async def follow(cluster: Cluster, given: Given) -> AsyncGenerator[Lines, None]:
         **_whose(given),
         tail=TAIL if since_s is None else TAIL_LIMIT,
         since_ns=None if since_s is None else cluster.clock.wall() - since_s * SECOND_NS,
-        is_follow=True,
+        follow=True,
         # Skip replaced tasks for a stack, which can have many.
-        has_replaced=not given.get("stack"),
+        include_replaced=not given.get("stack"),
     )
     async with aclosing(events):
         async for event in events:

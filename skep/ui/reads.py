@@ -12,13 +12,13 @@ from skep.domain.base import SECOND_NS, Struct
 from skep.domain.messages.history import HistoryOf
 from skep.domain.rows.images import image_users
 from skep.domain.rows.objects import Revision, Task
-from skep.domain.rows.people import Rights
+from skep.domain.rows.people import Permissions
 from skep.domain.rows.stacks import StackRevision
 from skep.explain import diagnosis
 from skep.explain import diff as differ
-from skep.explain.jobs import explain_any
+from skep.explain.jobs import diagnose
 from skep.explain.services import Finding
-from skep.explain.stack_diagnosis import StackStory
+from skep.explain.stack_diagnosis import StackDiagnosis
 from skep.explain.stacks import partial_note
 from skep.ui import backfill, output, stacks
 from skep.ui.accounts import compute
@@ -84,18 +84,20 @@ class ServiceStory(Struct, frozen=True, kw_only=True):
 
 async def service(cluster: Cluster, given: Given) -> ServiceStory:
     """Return a service's diagnosis, tasks and revisions."""
-    inputs = await cluster.services.scene(text(given, "ref"), at=str(given.get("at", "")))
-    service, explanation = inputs.service, await compute(explain_any, inputs)
-    permissions = await cluster.people.rights(service=service.id)
+    inputs = await cluster.services.diagnosis_input(
+        text(given, "ref"), cli_flags=str(given.get("at", ""))
+    )
+    service, explanation = inputs.service, await compute(diagnose, inputs)
+    permissions = await cluster.users.permissions(service=service.id)
     names = {str(node.id): node.name for node in inputs.nodes}
     sorted_tasks = sorted(
-        inputs.tasks, key=lambda task: (task.is_terminal, task.slot, -task.created_ns)
+        inputs.tasks, key=lambda task: (task.is_terminal, task.slot, -task.created_at_ns)
     )
     return ServiceStory(
         id=service.id,
         name=service.name,
         summary=explanation.summary,
-        is_well=explanation.is_well,
+        is_well=explanation.is_healthy,
         may=allowed_with(service, permissions),
         findings=explanation.findings,
         tasks=tuple(_task(task, names, permissions) for task in sorted_tasks[:TASKS_SHOWN]),
@@ -105,9 +107,11 @@ async def service(cluster: Cluster, given: Given) -> ServiceStory:
     )
 
 
-def _task(task: Task, nodes: dict[str, str], rights: Rights) -> PastTask:
+def _task(task: Task, nodes: dict[str, str], rights: Permissions) -> PastTask:
     status = task.status
-    changed_at_ns = task.ended_ns or task.healthy_ns or status.since_ns or task.created_ns
+    changed_at_ns = (
+        task.finished_at_ns or task.healthy_at_ns or status.since_ns or task.created_at_ns
+    )
     look = viewmodels.look_of(task)
     pinned = nodes.get(task.pinned_node_id or "", "")
     return PastTask(
@@ -119,15 +123,17 @@ def _task(task: Task, nodes: dict[str, str], rights: Rights) -> PastTask:
         state=status.state.value,
         wanted=task.desired_state.value,
         revision=task.revision,
-        created=viewmodels.seconds(task.created_ns),
+        created=viewmodels.seconds(task.created_at_ns),
         since=viewmodels.seconds(changed_at_ns),
         error=status.error or status.message,
         exit_code=status.exit_code,
-        has_terminal=viewmodels.has_process(task) and task.revision in rights.program_revisions,
+        has_terminal=viewmodels.has_process(task) and task.revision in rights.exec_revisions,
     )
 
 
-def _revisions(kept: Sequence[Revision], present: int, rights: Rights) -> tuple[PastRevision, ...]:
+def _revisions(
+    kept: Sequence[Revision], present: int, rights: Permissions
+) -> tuple[PastRevision, ...]:
     """Return the revisions with a summary of their changes, latest first."""
     details = []
     for index, revision in enumerate(kept):
@@ -136,7 +142,7 @@ def _revisions(kept: Sequence[Revision], present: int, rights: Rights) -> tuple[
         details.append(
             PastRevision(
                 number=revision.number,
-                created=viewmodels.seconds(revision.created_ns),
+                created=viewmodels.seconds(revision.created_at_ns),
                 image=revision.spec.task.run.image,
                 what=revision.note
                 if revision.note not in ("", "updated")
@@ -170,7 +176,7 @@ class StackPage(Struct, frozen=True, kw_only=True):
 
     name: str
     revision: int
-    story: StackStory
+    story: StackDiagnosis
     revisions: tuple[PastRevision, ...]
     file: str
     can_deploy: bool
@@ -180,16 +186,16 @@ class StackPage(Struct, frozen=True, kw_only=True):
 async def stack(cluster: Cluster, given: Given) -> StackPage:
     """Return a stack's diagnosis, revisions and stack file."""
     current = await cluster.stacks.get(text(given, "ref"))
-    permissions = await cluster.people.rights(stack=current.name)
+    permissions = await cluster.users.permissions(stack=current.name)
     revisions = await cluster.stacks.history(current.id)
     return StackPage(
         name=current.name,
         revision=current.revision,
-        story=await cluster.stacks.why(current.id, at=str(given.get("at", ""))),
+        story=await cluster.stacks.why(current.id, cli_flags=str(given.get("at", ""))),
         revisions=tuple(
             PastRevision(
                 number=row.number,
-                created=viewmodels.seconds(row.created_ns),
+                created=viewmodels.seconds(row.created_at_ns),
                 image="",
                 what=summary,
                 is_present=row.number == current.revision,
@@ -199,7 +205,7 @@ async def stack(cluster: Cluster, given: Given) -> StackPage:
         ),
         file=await compute(stacks.write, current.spec),
         can_deploy=not permissions.refusal,
-        can_read_output=permissions.can_read_output,
+        can_read_output=permissions.can_read_logs,
     )
 
 
@@ -218,7 +224,7 @@ async def network(cluster: Cluster, given: Given) -> dict[str, object]:
     view = await cluster.networks.get(text(given, "ref"))
     response = await cluster.networks.diagnose()
     names = {str(node.id): node.name for node in await cluster.nodes.list()}
-    report = diagnosis.report(response, names, response.version)
+    report = diagnosis.build_report(response, names, response.version)
     nodes = [
         {
             "node": node_report.node,
@@ -231,7 +237,7 @@ async def network(cluster: Cluster, given: Given) -> dict[str, object]:
     return {
         "services": view.services,
         "tasks": view.tasks,
-        "is_well": report.is_well,
+        "is_well": report.is_healthy,
         "nodes": nodes,
         "details": diagnosis.details(report),
     }
@@ -260,7 +266,10 @@ async def volumes(cluster: Cluster, given: Given) -> list[dict[str, object]]:
             "name": view.volume.name,
             "stack": view.volume.stack,
             "nodes": sorted(
-                {names.get(location.node_id, location.node_id) for location in view.volume.places}
+                {
+                    names.get(location.node_id, location.node_id)
+                    for location in view.volume.locations
+                }
             ),
             "services": view.services,
         }
@@ -277,7 +286,7 @@ async def images(cluster: Cluster, given: Given) -> list[dict[str, object]]:
             "name": f"{image.name}:{image.tag}" if image.tag else image.name,
             "digest": image.digest,
             "size": image.size_bytes,
-            "pushed": image.pushed_ns // SECOND_NS,
+            "pushed": image.pushed_at_ns // SECOND_NS,
             "nodes": sorted(
                 names.get(replica.node_id, "") for replica in image.copies if replica.is_complete
             ),
@@ -301,7 +310,7 @@ async def history(cluster: Cluster, given: Given) -> dict[str, object]:
     response = await cluster.history.get(kind, *names, since_s=since_s, step_s=step_s)
     measures = str(given.get("measures", "")).split(",")
     series_by_name: dict[str, dict[str, tuple[float, ...]]] = {}
-    for series in response.curves:
+    for series in response.series:
         if measures == [""] or series.measure in measures:
             series_by_name.setdefault(series.name, {})[series.measure] = series.points
     # NaN points are encoded as null in JSON.
@@ -309,7 +318,7 @@ async def history(cluster: Cluster, given: Given) -> dict[str, object]:
         "first": response.first_s,
         "step": response.step_s,
         "curves": series_by_name,
-        "marks": response.marks,
+        "marks": response.annotations,
     }
 
 

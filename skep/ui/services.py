@@ -10,7 +10,7 @@ from skep.domain.base import pairs, replace
 from skep.domain.releases import needs_steps
 from skep.domain.spec.service import ServiceSpec
 from skep.explain import diff as differ
-from skep.explain.text import counted
+from skep.explain.text import pluralize
 from skep.ui.accounts import compute
 from skep.ui.calls import Given, Plan, Wrong, number, text
 
@@ -22,7 +22,7 @@ async def scale(cluster: Cluster, given: Given) -> Plan:
     if replicas is None or replicas < 0:
         raise Wrong("invalid replica count: must be 0 or greater")
     current = view.service.spec.replicas
-    effect = f"{name} has {counted(current, 'replica')}; {_more_or_less(replicas - current)}"
+    effect = f"{name} has {pluralize(current, 'replica')}; {_more_or_less(replicas - current)}"
     return Plan(
         effects=(effect,),
         command=f"skep service scale {name}={replicas}",
@@ -33,7 +33,7 @@ async def scale(cluster: Cluster, given: Given) -> Plan:
 def _more_or_less(more: int) -> str:
     if more == 0:
         return "nothing will change"
-    tasks = counted(abs(more), "task")
+    tasks = pluralize(abs(more), "task")
     return f"{tasks} will be started" if more > 0 else f"{tasks} will be stopped"
 
 

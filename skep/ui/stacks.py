@@ -24,11 +24,11 @@ from skep.domain.rows.stacks import default_rollback_target
 from skep.domain.spec.service import DOCKER, ServiceSpec, StackSpec
 from skep.errors import Rejected
 from skep.explain import diff as differ
-from skep.explain.stackerrors import placed
+from skep.explain.stackerrors import with_file_location
 from skep.explain.stacks import downgrade_warning
 from skep.explain.storage import anonymous_volume_notes, placement_notes
-from skep.explain.text import listed
-from skep.stackfile import Reading, ReadStack, StackFileError, StackText
+from skep.explain.text import join_names
+from skep.stackfile import ParsedStack, ReadOptions, StackFileError, StackText
 from skep.ui.accounts import compute, parse
 from skep.ui.calls import Given, Plan, Problem, Wrong, number, text
 
@@ -72,7 +72,7 @@ class ServiceChange(Struct, frozen=True, kw_only=True):
 
 def read(
     given: Given, engine: str, has_containers: bool = True
-) -> tuple[ReadStack, tuple[Problem, ...]]:
+) -> tuple[ParsedStack, tuple[Problem, ...]]:
     """Parse and validate the stack file in a request.
 
     Args:
@@ -106,10 +106,10 @@ def read(
                 )
             return files.get(name, files.get(posixpath.basename(name), b""))
 
-        options = Reading(
+        options = ReadOptions(
             environ=variables,
             name=str(given.get("name") or ""),
-            folder=FOLDER,
+            directory=FOLDER,
             warn=warnings.append,
             open=read_upload,
             default_engine=engine,
@@ -117,7 +117,7 @@ def read(
         )
         stack = stackfile.read([StackText(FILE, text(given, "file"))], options)
     except StackFileError as error:
-        messages = (str(error), *error.others)
+        messages = (str(error), *error.additional_errors)
         raise Wrong("invalid stack file", tuple(map(problem, messages))) from None
     _check(stack)
     return stack, tuple(map(problem, warnings))
@@ -172,12 +172,14 @@ def problem(message: str) -> Problem:
     return Problem(text=text, line=int(match[1]), column=int(match[2]))
 
 
-def refused(message: str, stack: ReadStack) -> Wrong:
+def refused(message: str, stack: ParsedStack) -> Wrong:
     """Convert a manager's validation error to a `BadRequest` with its location in the file."""
-    return Wrong("the stack was rejected by the manager", (problem(placed(message, stack)),))
+    return Wrong(
+        "the stack was rejected by the manager", (problem(with_file_location(message, stack)),)
+    )
 
 
-def _check(stack: ReadStack) -> None:
+def _check(stack: ParsedStack) -> None:
     """Validate a stack as the manager would, and reject relative host paths.
 
     Raises:
@@ -189,7 +191,7 @@ def _check(stack: ReadStack) -> None:
         raise refused(str(error), stack) from None
     problems = [
         problem(
-            f"{stack.places['service', spec.name]}: relative path {path.decode()!r} cannot be "
+            f"{stack.locations['service', spec.name]}: relative path {path.decode()!r} cannot be "
             "resolved on nodes; use an absolute path"
         )
         for spec in stack.spec.services
@@ -260,7 +262,7 @@ def _describe_storage(
 
 
 async def _check_permission(cluster: Cluster, stack: str) -> None:
-    if refusal := (await cluster.people.rights(stack=stack)).refusal:
+    if refusal := (await cluster.users.permissions(stack=stack)).refusal:
         raise Wrong(refusal)
 
 
@@ -278,7 +280,7 @@ async def deploy(cluster: Cluster, given: Given) -> Plan:
     async def send(method: Callable[..., Awaitable[T]]) -> T:
         try:
             return await method(
-                stack.spec, configs=stack.configs, secrets=stack.secrets, is_prune=should_prune
+                stack.spec, configs=stack.configs, secrets=stack.secrets, prune=should_prune
             )
         except (client.InvalidArgument, client.AlreadyExists) as error:
             raise refused(str(error), stack) from None
@@ -308,7 +310,7 @@ async def rollback(cluster: Cluster, given: Given) -> Plan:
             f"revision {revision} not found; available revisions: {', '.join(map(str, specs))}"
         )
     plan = await cluster.stacks.plan(
-        spec, is_prune=True, resolve_image=ResolveImage.NEVER, is_rollback=True
+        spec, prune=True, resolve_image=ResolveImage.NEVER, rollback=True
     )
     services = await compute(_describe_services, plan)
     downgrades = await cluster.stacks.list_downgrades(stack.id, revision)
@@ -338,7 +340,7 @@ async def remove(cluster: Cluster, given: Given) -> Plan:
     return Plan(
         effects=(
             f"{stack.name} will be removed with its services, networks, configs and secrets",
-            f"tasks will be stopped for {listed(services) or 'no services'}",
+            f"tasks will be stopped for {join_names(services) or 'no services'}",
             "volume data will be preserved",
         ),
         command=f"skep stack rm {stack.name}",

@@ -9,7 +9,7 @@ from skep.client import Cluster
 from skep.domain.base import Struct
 from skep.domain.identity import Caller
 from skep.domain.rows.objects import Service
-from skep.domain.rows.people import Rights, UserRole
+from skep.domain.rows.people import Permissions, UserRole
 from skep.ui.accounts import Account
 
 
@@ -92,9 +92,9 @@ OF_SERVICES = ("scale", "resume", "pause", "start", "restart", "restart-service"
 """Actions open to every user who can modify the service, because they submit no new spec."""
 
 
-def allowed_with(service: Service, rights: Rights) -> tuple[str, ...]:
+def allowed_with(service: Service, rights: Permissions) -> tuple[str, ...]:
     """Return the actions a user can perform on a service, plus "output" if logs are readable."""
-    actions = ["output"] if rights.can_read_output else []
+    actions = ["output"] if rights.can_read_logs else []
     if not rights.refusal:
         actions += OF_SERVICES
     if service.revision in rights.revisions:

@@ -68,7 +68,7 @@ def test_slow_release_is_diagnosed_and_rolled_back(page: Browser, shared: LocalC
 
         def has_baseline() -> bool:
             response = shared.sdk.history.get(HistoryOf.HOSTS, "slow", since_s=60, step_s=10)
-            return any(len([p for p in c.points if p == p]) >= 5 for c in response.curves)
+            return any(len([p for p in c.points if p == p]) >= 5 for c in response.series)
 
         eventually(has_baseline, WITHIN_S)
         shared.skep("service", "update", "slow", "--env-add", "WORK_S=0.4", within_s=WITHIN_S)

@@ -21,10 +21,10 @@ from skep.domain.spec.service import PROCESS, HealthCheck, Resources, RunSpec, S
 from skep.runtime.env import Env, LoopClock, LoopSpawn, Random, RandomIds
 from skep.worker.adapters.filling import ConfinedFiller
 from skep.worker.engine.dependencies import Dependencies
-from skep.worker.engine.docker.adapters.api import Api
+from skep.worker.engine.docker.adapters.api import DockerApi
 from skep.worker.engine.docker.adapters.engine import DockerEngine
-from skep.worker.engine.docker.adapters.files import Files, Places, let_go_of_memory
-from skep.worker.engine.docker.adapters.tasks import Setting
+from skep.worker.engine.docker.adapters.files import ContainerFiles, ContainerPaths, unmount_tmpfs
+from skep.worker.engine.docker.adapters.tasks import DockerEngineConfig
 from skep.worker.engine.docker.core.create import Owner
 from skep.worker.engine.network import KERNEL, TaskNetwork
 from skep.worker.engine.protocol import ExistingTask, Exit, NodeFacts
@@ -128,7 +128,7 @@ class Bench:
         self.dockerd = dockerd
         # Unique, because other tests may share the dockerd.
         self.node_id = f"n1{secrets.token_hex(4)}"
-        self.places = Places(root / "containers", self.node_id)
+        self.places = ContainerPaths(root / "containers", self.node_id)
         self.network = Namespaces(self.env, plane)
         self.dependencies = Dependencies()
         self.storage = Storage(DriverPlaces(str(root), str(root)))
@@ -137,7 +137,7 @@ class Bench:
 
     def _engine(self) -> DockerEngine:
         owner = Owner(self.node_id, "cluster")
-        setting = Setting(
+        setting = DockerEngineConfig(
             owner,
             self.places,
             self.network,
@@ -145,7 +145,7 @@ class Bench:
             storage=self.storage,
             filler=self.filler,
         )
-        return DockerEngine(self.env, Api(self.env, self.dockerd.url), setting)
+        return DockerEngine(self.env, DockerApi(self.env, self.dockerd.url), setting)
 
     async def run(self, task_id: str, *command: str, **more: Any) -> TaskId:
         """Prepare and start a task."""
@@ -220,8 +220,8 @@ async def bench(root: Path, dockerd: Dockerd, **more: Any) -> AsyncIterator[Benc
             # Containers of other tests come and go meanwhile.
             with contextlib.suppress(FileNotFoundError):
                 if made.network.prefix in str(link.readlink()):
-                    Files(made.places).unlink(link.name)
-        let_go_of_memory(made.places.secrets)
+                    ContainerFiles(made.places).unlink(link.name)
+        unmount_tmpfs(made.places.secrets)
 
 
 def on_bench(

@@ -219,12 +219,14 @@ def test_a_deployer_gets_no_directory_of_the_node_by_naming_a_volume(site: Site)
     )
     assert site.inside("own_agent.1", "cat /data/canary") == "canary"
     key = certificates.new_key()
-    user = site.cluster.sdk.people.create(
+    user = site.cluster.sdk.users.create(
         "anna", UserRole.DEPLOYER, certificates.public_key(key), stacks=("own*",)
     )
     addresses = site.cluster._plan()[1].control_addresses()
     identity = site.directory / "anna"
-    userfile.put(identity, userfile.of_issued(addresses, user.issued(), key))
+    userfile.install_identity(
+        identity, userfile.from_issued(addresses, user.to_issued_identity(), key)
+    )
     variables = {"SKEP_ADDRESS": ",".join(addresses), "SKEP_IDENTITY": str(identity)}
     as_anna = Commands(site.cluster.environ | variables).run
     rejection = "volume own_host exists on this node with"
@@ -237,7 +239,7 @@ def test_a_deployer_gets_no_directory_of_the_node_by_naming_a_volume(site: Site)
         return replace(admins, task=replace(admins.task, run=replace(admins.task.run, **fields)))
 
     def errors(service: str) -> str:
-        tasks = site.cluster.sdk.tasks.list(service=service, is_all=True)
+        tasks = site.cluster.sdk.tasks.list(service=service, all=True)
         return " ".join(task.status.error for task in tasks)
 
     touch = ("touch", "/data/marker")

@@ -31,7 +31,7 @@ from skep.domain.spec.service import (
     UpdatePolicy,
 )
 from skep.domain.spec.storage import FileReference, SecretSpec
-from skep.worker.core.final_status import FORCED
+from skep.worker.core.final_status import KILLED_MESSAGE
 from tests.support import podman
 from tests.support.dockerd import BUSYBOX, Dockerd, dockerd
 from tests.support.images import BUSYBOX as BUSYBOX_FILE
@@ -88,9 +88,9 @@ class Yard:
 
     def tasks(self, service: Service, *states: TaskState) -> list[Task]:
         """Its tasks in these states, or all, the oldest first."""
-        found = self.net.sdk.tasks.list(service=service.name, is_all=True)
+        found = self.net.sdk.tasks.list(service=service.name, all=True)
         wanted = [task for task in found if not states or task.status.state in states]
-        return sorted(wanted, key=lambda task: task.created_ns)
+        return sorted(wanted, key=lambda task: task.created_at_ns)
 
     def harmed(self, service: Service) -> list[Task]:
         """Its tasks that ended without a request."""
@@ -185,7 +185,7 @@ def test_agents_die_while_they_pull_and_while_they_start(yard: Yard) -> None:
     with served(Registry(bytes_per_s=1_000_000)) as registry:
         spec = yard.spec("pulled", registry.put("team/web", "1", image), replicas=REPLICAS)
         service = yard.create(spec, is_awaited=False)
-        eventually(lambda: registry.sending, CONVERGED_S, "it is being pulled")
+        eventually(lambda: registry.record_message, CONVERGED_S, "it is being pulled")
         yard.kill_agents()
         registry.bytes_per_s = None
         eventually(lambda: yard.running(service), CONVERGED_S, "the first have started")
@@ -285,7 +285,7 @@ def test_what_can_t_run_says_why_and_is_tried_ever_more_rarely(
     service, expected = bad[name], BAD[name]
 
     def pauses() -> list[int]:
-        return [(t.start_at_ns or t.created_ns) - t.created_ns for t in yard.tasks(service)]
+        return [(t.start_at_ns or t.created_at_ns) - t.created_at_ns for t in yard.tasks(service)]
 
     eventually(lambda: pauses()[-1] >= SECOND_NS, CONVERGED_S, "the next attempt takes its time")
     seen = pauses()  # Another attempt may begin at any moment.
@@ -307,7 +307,7 @@ def test_who_ignores_its_stop_signal_is_killed_and_says_so(yard: Yard) -> None:
     service = yard.change(spec, env=pairs({"RELEASE": "two"}))
     yard.converges(service)
     old = yard.tasks(service)[0].status
-    assert (old.state, old.exit_code, old.message) == (TaskState.SHUTDOWN, 137, FORCED)
+    assert (old.state, old.exit_code, old.message) == (TaskState.SHUTDOWN, 137, KILLED_MESSAGE)
     yard.is_left_as_found(service)
 
 

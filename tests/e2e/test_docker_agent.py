@@ -18,14 +18,14 @@ from skep.domain.spec.service import HealthCheck
 from skep.domain.spec.storage import FileReference
 from skep.runtime.disk import RealDisk
 from skep.worker.adapters import description
-from skep.worker.adapters.description import docker_notes, follow_docker
+from skep.worker.adapters.description import docker_notes, watch_docker
 from skep.worker.engine.docker.adapters import api
-from skep.worker.engine.docker.adapters.files import RUN_FOLDER, let_go_of_memory
+from skep.worker.engine.docker.adapters.files import RUN_DIR, unmount_tmpfs
 from skep.worker.engine.docker.core.description import DockerNotes
 from tests.e2e.dockerbench import Bench, assignment, eventually, on_bench
 from tests.support import podman
 from tests.support.dockerd import BUSYBOX, Dockerd, dockerd, why_not
-from tests.unit.worker.test_main import fake_leader, process, until
+from tests.unit.worker.test_main import agent_process, fake_leader, until
 
 pytestmark = pytest.mark.process
 
@@ -68,7 +68,7 @@ def test_containers_outlive_their_agent_and_are_adopted(tmp_path: Path, docker: 
         leader.assignments = {each.task.id: each for each in wanted}
         listener = await leader.serve()
         settings = {"managers": [listener.address], "node_id": NODE_ID, "docker": docker.url}
-        with process(tmp_path, **settings) as agent:
+        with agent_process(tmp_path, **settings) as agent:
             agent.start()
             for name in ("t1", "t2"):
                 await until(name, functools.partial(leader.is_in, name, TaskState.RUNNING))
@@ -76,16 +76,16 @@ def test_containers_outlive_their_agent_and_are_adopted(tmp_path: Path, docker: 
             # Managers ask for this when they decide how to update the service.
             assert leader.stored[TaskId("t1")].has_image_check
             assert not leader.stored[TaskId("t2")].has_image_check
-            found = leader.hellos[-1].description
+            found = leader.registrations[-1].description
             assert found.engines == ("process", "docker")
-            notes = dict(found.notes)
+            notes = dict(found.attributes)
             assert "missing" not in notes["docker.runtime"]
             await until("t3 failed", lambda: leader.state("t3") is TaskState.FAILED)
             status = leader.stored[TaskId("t3")]
             assert status.error == 'executable "/nosuch" not found in the image (exit code 127)'
 
             ids = [docker.inspect(name)["Id"] for name in ("web.1.t1", "web.2.t2")]
-            agent.end(signal.SIGKILL)
+            agent.stop(signal.SIGKILL)
             await until("noticed", lambda: not leader.has_session)
             agent.start()
             await until("back", lambda: leader.has_session)
@@ -97,11 +97,11 @@ def test_containers_outlive_their_agent_and_are_adopted(tmp_path: Path, docker: 
             assert leader.state("t1") is TaskState.RUNNING
 
             for name in ("t1", "t2", "t3"):
-                await leader.want(name, DesiredState.REMOVE)
+                await leader.set_desired_state(name, DesiredState.REMOVE)
             await until("t1 stopped", lambda: leader.state("t1") is TaskState.SHUTDOWN)
             await until("removed", lambda: docker.containers() == [])
-            assert list((RUN_FOLDER / NODE_ID / "secrets").iterdir()) == []
-            agent.end(signal.SIGTERM)
+            assert list((RUN_DIR / NODE_ID / "secrets").iterdir()) == []
+            agent.stop(signal.SIGTERM)
         assert leader.problems == []
         await listener.close()
         disk.close()
@@ -110,24 +110,22 @@ def test_containers_outlive_their_agent_and_are_adopted(tmp_path: Path, docker: 
         asyncio.run(body())
     finally:
         docker.clear()
-        let_go_of_memory(RUN_FOLDER / NODE_ID / "secrets")
+        unmount_tmpfs(RUN_DIR / NODE_ID / "secrets")
 
 
 def test_an_engine_that_stays_away_is_taken_out_until_it_is_back(
     tmp_path: Path, docker: Dockerd, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(description, "DOCKER_PERIOD_S", 0.02)
-    monkeypatch.setattr(description, "AWAY_S", 0.5)
-    monkeypatch.setattr(api, "LOOK_DEADLINE_S", 10.0 if podman.IS_WANTED else 0.5)
+    monkeypatch.setattr(description, "DOCKER_OUTAGE_S", 0.5)
+    monkeypatch.setattr(api, "READ_DEADLINE_S", 10.0 if podman.IS_WANTED else 0.5)
 
     async def body(bench: Bench) -> None:
         output: list[DockerNotes] = []
         await bench.engine.existing()
         first = await docker_notes(bench.engine)
         assert first.engines == ("docker",)
-        following = asyncio.create_task(
-            follow_docker(bench.env, bench.engine, first, output.append)
-        )
+        following = asyncio.create_task(watch_docker(bench.env, bench.engine, first, output.append))
 
         def is_last(*engines: str) -> bool:
             return bool(output) and output[-1].engines == engines
@@ -135,7 +133,7 @@ def test_an_engine_that_stays_away_is_taken_out_until_it_is_back(
         # A short absence has no effect.
         docker.kill(signal.SIGKILL)
         docker.start()
-        await eventually(lambda: bench.engine.watch.gone_since is None)
+        await eventually(lambda: bench.engine.watch.unavailable_since is None)
         assert output == []
 
         docker.kill(signal.SIGKILL)

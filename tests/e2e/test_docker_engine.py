@@ -27,9 +27,9 @@ from skep.domain.spec.stopping import StopPolicy
 from skep.domain.spec.storage import FileReference, Mount, MountKind
 from skep.errors import Rejected, Retryable
 from skep.runtime import quarantine
-from skep.worker.engine.docker.adapters.api import Api
-from skep.worker.engine.docker.adapters.files import Files, hold_in_memory, let_go_of_memory
-from skep.worker.engine.docker.core.records import TRIAL_SUFFIX, ContainerRecord
+from skep.worker.engine.docker.adapters.api import DockerApi
+from skep.worker.engine.docker.adapters.files import ContainerFiles, ensure_tmpfs, unmount_tmpfs
+from skep.worker.engine.docker.core.records import PREFLIGHT_SUFFIX, ContainerRecord
 from skep.worker.engine.protocol import ExistingState
 from tests.e2e.dockerbench import (
     ADDRESS,
@@ -93,7 +93,7 @@ def test_a_task_runs_ends_and_is_removed(tmp_path: Path, docker: Dockerd) -> Non
         assert bench.output("t1") == "hi\n"
         await bench.engine.remove(T1)
         assert bench.ours() == []
-        assert not (bench.places.folder / "t1").exists()
+        assert not (bench.places.directory / "t1").exists()
 
     on_bench(tmp_path, docker, body)
 
@@ -301,12 +301,12 @@ def test_an_agent_takes_over_what_another_has_left(tmp_path: Path, docker: Docke
 
         # The label has the same content if the file is lost, or can't be read.
         await bench.engine.close()
-        (bench.places.folder / "runs" / "container.json").write_text("{")
-        (bench.places.folder / "ends" / "container.json").unlink()
-        (bench.places.folder / "waits" / "container.json").unlink()
-        (bench.places.folder / "waits" / "container.json").mkdir()
+        (bench.places.directory / "runs" / "container.json").write_text("{")
+        (bench.places.directory / "ends" / "container.json").unlink()
+        (bench.places.directory / "waits" / "container.json").unlink()
+        (bench.places.directory / "waits" / "container.json").mkdir()
         again = {each.task_id: each.state for each in await bench.restart()}
-        assert quarantine.count([bench.places.folder]) == 2
+        assert quarantine.count([bench.places.directory]) == 2
         assert again == {
             "runs": ExistingState.RUNNING,
             "ends": ExistingState.ENDED,
@@ -326,7 +326,7 @@ def test_half_done_work_is_done_anew(tmp_path: Path, docker: Dockerd) -> None:
         assert docker.inspect("web.3.t1")["Id"] != first
         assert len(bench.ours()) == 1
         # Started, but its agent died before it could record that.
-        record = bench.places.folder / "t1" / "container.json"
+        record = bench.places.directory / "t1" / "container.json"
         before = record.read_text()
         await bench.engine.start(T1)
         await bench.engine.close()
@@ -445,7 +445,7 @@ def test_a_listing_leaves_what_is_being_prepared_to_whoever_does_so(
     async def body(bench: Bench) -> None:
         await bench.engine.prepare(assignment("t1", *SLEEP), NODE)
         await bench.engine.close()
-        (bench.places.folder / "t1" / "container.json").unlink()
+        (bench.places.directory / "t1" / "container.json").unlink()
         bench.renew()
         # Its container exists, and is recorded when the preparation has ended.
         bench.engine._tasks.preparing[T1] = 0.0
@@ -461,15 +461,15 @@ def test_a_preparation_that_is_given_up_leaves_nothing(
 
     async def body(bench: Bench) -> None:
         is_noting, goes_on = threading.Event(), threading.Event()
-        write = Files.write
+        write = ContainerFiles.write
 
-        def slowly(files: Files, record: ContainerRecord) -> None:
+        def slowly(files: ContainerFiles, record: ContainerRecord) -> None:
             if record.container_id:
                 is_noting.set()
                 assert goes_on.wait(DEADLINE_S)
             write(files, record)
 
-        monkeypatch.setattr(Files, "write", slowly)
+        monkeypatch.setattr(ContainerFiles, "write", slowly)
         wanted = assignment("t1", *SLEEP, on_network=True)
         preparing = asyncio.create_task(bench.engine.prepare(wanted, NODE))
         await eventually(is_noting.is_set)
@@ -492,19 +492,19 @@ def test_a_container_that_is_made_after_its_task_was_given_up_is_removed(
 
     async def body(bench: Bench) -> None:
         is_asked, goes_on = asyncio.Event(), asyncio.Event()
-        create = Api.create
+        create = DockerApi.create
 
-        async def late(api: Api, name: str, body: dict[str, Any]) -> str:
+        async def late(api: DockerApi, name: str, body: dict[str, Any]) -> str:
             await goes_on.wait()
             return await create(api, name, body)
 
-        async def slowly(api: Api, name: str, body: dict[str, Any]) -> str:
+        async def slowly(api: DockerApi, name: str, body: dict[str, Any]) -> str:
             making.append(asyncio.create_task(late(api, name, body)))
             is_asked.set()
             return await asyncio.shield(making[-1])
 
         making: list[asyncio.Task[str]] = []
-        monkeypatch.setattr(Api, "create", slowly)
+        monkeypatch.setattr(DockerApi, "create", slowly)
         preparing = asyncio.create_task(bench.engine.prepare(assignment("t1", *SLEEP), NODE))
         await is_asked.wait()
         preparing.cancel()
@@ -618,13 +618,13 @@ def test_what_a_node_lacks_is_said_before_the_start(
 def test_settings_that_a_node_has_are_tried_once(
     tmp_path: Path, docker: Dockerd, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    made, create = list[str](), Api.create
+    made, create = list[str](), DockerApi.create
 
-    async def noted(api: Api, name: str, body: dict[str, Any]) -> str:
+    async def noted(api: DockerApi, name: str, body: dict[str, Any]) -> str:
         made.append(name)
         return await create(api, name, body)
 
-    monkeypatch.setattr(Api, "create", noted)
+    monkeypatch.setattr(DockerApi, "create", noted)
     container = ContainerSpec(
         sysctls=(("net.ipv4.ip_forward", "1"),), devices=(Device(source="/dev/null"),)
     )
@@ -636,7 +636,7 @@ def test_settings_that_a_node_has_are_tried_once(
         await asyncio.gather(*(bench.engine.prepare(each, NODE) for each in wanted))
         await bench.engine.start(T1)
         assert sorted(bench.ours()) == ["web.3.t1", "web.3.t2"]
-        assert len([name for name in made if name.endswith(TRIAL_SUFFIX)]) == 1
+        assert len([name for name in made if name.endswith(PREFLIGHT_SUFFIX)]) == 1
 
     on_bench(tmp_path, docker, body)
 
@@ -662,7 +662,7 @@ def test_configs_and_secrets_are_files(tmp_path: Path, docker: Dockerd) -> None:
         await bench.engine.start(T1)
         said = await bench.output_has("t1", "Read-only file system")
         assert said.startswith("/conf 640 7 8\n/etc/key 400 0 0\none\ntwo\nthree\n")
-        hold_in_memory(bench.places.secrets)
+        ensure_tmpfs(bench.places.secrets)
         secrets = sorted((bench.places.secrets / "t1").iterdir())
         assert [path.read_bytes() for path in secrets] == [b"two\n", b"three\n"]
         mounts = Path("/proc/mounts").read_text()
@@ -696,13 +696,13 @@ def test_the_first_tasks_of_a_node_share_one_tmpfs(tmp_path: Path) -> None:
 
         def hold(folder: Path = folder, begins: threading.Barrier = begins) -> None:
             begins.wait()
-            hold_in_memory(folder)
+            ensure_tmpfs(folder)
 
         with ThreadPoolExecutor(8) as threads:
             holds = [threads.submit(hold) for _ in range(8)]
         count = Path("/proc/mounts").read_text().count(f" {folder} tmpfs ")
         for _ in range(count):
-            let_go_of_memory(folder)
+            unmount_tmpfs(folder)
         assert [each.exception() for each in holds] == [None] * 8
         assert count == 1
 
@@ -877,7 +877,7 @@ def test_dockerd_comes_and_goes_and_tasks_go_on(tmp_path: Path, docker: Dockerd)
         docker.start()
         exit_ = await bench.ended("t2")
         assert exit_.exit_code == 5
-        await eventually(lambda: bench.engine.watch.gone_since is None)
+        await eventually(lambda: bench.engine.watch.unavailable_since is None)
         assert await bench.engine.probe(T1, HealthCheck(test=("CMD", "true"))) is None
         await bench.engine.stop(T1)
         await bench.ended("t1")

@@ -121,7 +121,7 @@ def archive(*members: tuple[str, str, bytes]) -> bytes:
 
 async def copy_in(bench: Bench, path: str, data: bytes) -> int | None:
     """Copy an archive into the task; returns 0 or the engine's status."""
-    copying = bench.engine.work_for(TaskJob(task="t1", action=TaskAction.WRITE, path=path))
+    copying = bench.engine.start_operation(TaskJob(task="t1", action=TaskAction.WRITE, path=path))
     reading = asyncio.ensure_future(whole(copying))
     await copying.send(data)
     await copying.end_input()
@@ -147,7 +147,7 @@ def test_copied_files_stay_inside_of_the_container(tmp_path: Path, docker: Docke
         assert {b"f0", b"f1", b"f2"} <= set(listing[1].split())
 
         job = TaskJob(task="t1", action=TaskAction.READ, path=f"{outside}/f0")
-        code, said, _ = await whole(bench.engine.work_for(job))
+        code, said, _ = await whole(bench.engine.start_operation(job))
         assert code == 0
         assert b"hello" in said
 
@@ -164,7 +164,7 @@ def test_processes_are_listed_without_environments(tmp_path: Path, docker: Docke
         async def listed(options: str) -> tuple[int | None, bytes]:
             given = (("ps_args", options),)
             job = TaskJob(task="t1", action=TaskAction.PROCESSES, options=given)
-            output = await bench.engine.work_for(job).receive()
+            output = await bench.engine.start_operation(job).receive()
             return output.exit_code, output.data
 
         for options in ("", "aux", "-o pid,args"):

@@ -19,8 +19,8 @@ from skep.domain.messages.session import (
     LeaderMessage,
     LogMessage,
     LogStreamRequest,
-    LogWanted,
-    RegistryLogin,
+    RegistryCredentials,
+    TaskLogRequest,
 )
 from skep.domain.rows.objects import TaskStatus
 from skep.domain.rows.states import DesiredState, TaskState
@@ -32,7 +32,7 @@ from tests.support.dockerd import Dockerd, dockerd, why_not
 from tests.support.images import make_image
 from tests.support.registry import Registry, serving
 from tests.unit.worker.fakes import FakeLeader
-from tests.unit.worker.test_main import Process, fake_leader, process, until
+from tests.unit.worker.test_main import AgentProcess, agent_process, fake_leader, until
 
 pytestmark = pytest.mark.process
 
@@ -77,12 +77,12 @@ def test_from_a_login_that_is_missing_to_a_containers_figures_and_output(
     image = make_image({"big": os.urandom(4_000_000)}, Cmd=["sh", "-c", SCRIPT])
     metrics = free_port()
 
-    async def follow(leader: FakeLeader, agent: Process) -> None:
+    async def follow(leader: FakeLeader, agent: AgentProcess) -> None:
         await until("a login is missed", lambda: "requires authentication: skep" in message(leader))
         assert "skep registry login 127.0.0.1:" in message(leader)
         registry.bytes_per_s = 1_000_000
         leader.logins = (
-            RegistryLogin(server=registry.server, username="keeper", password="honey"),
+            RegistryCredentials(server=registry.server, username="keeper", password="honey"),
         )
         await leader.hang_up()
         await until("how far it is is told", lambda: "% of 5." in message(leader))
@@ -114,18 +114,18 @@ def test_from_a_login_that_is_missing_to_a_containers_figures_and_output(
             leader.assignments = {T1: assigned(assignment("t1", image=name, limits=limits))}
             listener = await leader.serve()
             changes = {"docker": docker.url, "metrics": f"127.0.0.1:{metrics}"}
-            with process(tmp_path, managers=[listener.address], **changes) as agent:
+            with agent_process(tmp_path, managers=[listener.address], **changes) as agent:
                 agent.start()
                 await follow(leader, agent)
                 order = LogStreamRequest(
-                    stream_id="o1", tasks=(LogWanted(task_id=T1),), is_follow=True
+                    stream_id="o1", tasks=(TaskLogRequest(task_id=T1),), follow=True
                 )
                 await leader.send(LeaderMessage(logs=order))
                 await until("its output comes", lambda: bytes(output) == b"ready")
                 await until("a kill is reported", lambda: leader.stored[T1].memory_kills == 1)
                 kills = 'skep_task_memory_kills_total{service="web",slot="3",task="t1"} 1.0'
                 assert kills in await asyncio.to_thread(scraped, metrics)
-                await leader.want("t1", DesiredState.REMOVE)
+                await leader.set_desired_state("t1", DesiredState.REMOVE)
                 await until("it ends", lambda: leader.is_in("t1", TaskState.SHUTDOWN))
                 await until("it is removed", lambda: docker.containers() == [])
             await listener.close()

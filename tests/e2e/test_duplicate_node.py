@@ -49,7 +49,7 @@ def copy_node(source: Path, target: Path) -> str:
 
 def running_pids(cluster: LocalCluster) -> list[int]:
     tasks = cluster.sdk.tasks.list(service="db")
-    return [task.status.pid for task in tasks if task.status.pid and task.lost_ns is None]
+    return [task.status.pid for task in tasks if task.status.pid and task.lost_at_ns is None]
 
 
 def test_a_copy_stays_out_until_an_administrator_accepts_it(tmp_path: Path) -> None:
@@ -74,7 +74,7 @@ def test_a_copy_stays_out_until_an_administrator_accepts_it(tmp_path: Path) -> N
         assert "shut that machine down" in cluster.run("node", "accept-duplicate", "w1").stderr
 
         # `skep leave` on the copy must not remove the original.
-        leaving = LeaveRequest(is_forced=True, machine=read_claim(copy / "agent", address))
+        leaving = LeaveRequest(force=True, machine=read_claim(copy / "agent", address))
         managers = json.loads(config.read_text())["managers"]
         credentials = Credentials(copy / "identity")
         with pytest.raises(CallError, match=REJECTED):

@@ -95,7 +95,7 @@ def test_configs_and_secrets_from_birth_to_death_through_a_leaders_death(
     assert cluster.skep("config", "rm", "conf") == "conf\n"
     assert cluster.skep("secret", "rm", "key") == "key\n"
     assert cluster.run("config", "inspect", "conf").returncode == 1
-    eventually(lambda: len(sdk.nodes.list(is_stale=True)) == 4, NOTICED_S)
+    eventually(lambda: len(sdk.nodes.list(allow_stale=True)) == 4, NOTICED_S)
 
 
 def test_what_is_secret_comes_out_nowhere(cluster: LocalCluster, sdk: sync.Cluster) -> None:

@@ -32,7 +32,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
 def highest(answer: GetHistoryResponse, measure: str) -> dict[str, float]:
     """The highest points of the curves of a measure that have any."""
     found = {}
-    for curve in answer.curves:
+    for curve in answer.series:
         known = [each for each in curve.points if each == each]
         if curve.measure == measure and any(known):
             found[curve.name] = max(known)
@@ -77,7 +77,7 @@ def test_each_manager_has_the_history_also_of_lost_nodes(cluster: LocalCluster) 
         """Whether this manager knows by itself what nodes have used."""
         address = next(row["address"] for row in cluster.nodes() if row["name"] == manager)
         with sync.connect([f"{address}:7410"], identity=cluster.identity) as one:
-            answer = one.history.get(HistoryOf.NODES, since_s=300, step_s=5, is_stale=True)
+            answer = one.history.get(HistoryOf.NODES, since_s=300, step_s=5, allow_stale=True)
         return highest(answer, "memory").keys() == names
 
     eventually(lambda: has_copy("m1"), WITHIN_S)

@@ -48,7 +48,7 @@ async def follow_until(reader: LogReader, wanted: str) -> str:
 
 
 async def wait_for_output(bench: Bench, wanted: str) -> str:
-    with contextlib.closing(await bench.engine.logs(T1, LogQuery(is_follow=True))) as reader:
+    with contextlib.closing(await bench.engine.logs(T1, LogQuery(follow=True))) as reader:
         await follow_until(reader, wanted)
     return await read_output(bench)
 
@@ -57,7 +57,7 @@ def test_hook_output_is_merged_by_time(tmp_path: Path, docker: Dockerd) -> None:
     async def body(bench: Bench) -> None:
         await bench.run("t1", "sh", "-c", "seq 450; exec sleep 1000")
         await bench.output_has("t1", "450")
-        follower = await bench.engine.logs(T1, LogQuery(tail=0, is_follow=True))
+        follower = await bench.engine.logs(T1, LogQuery(tail=0, follow=True))
         following = asyncio.ensure_future(follow_until(follower, "b"))
         await bench.engine.run_hook(T1, run("echo a; printf b"))
         assert await following == "a\nb\n"
@@ -80,7 +80,7 @@ def test_hook_output_is_merged_by_time(tmp_path: Path, docker: Dockerd) -> None:
         for query in (LogQuery(since_ns=since_ns), LogQuery(position=start)):
             assert await read_output(bench, query) == "b\nmain\nc\n"
 
-        stored = bench.places.folder / "t1" / "hooks.log"
+        stored = bench.places.directory / "t1" / "hooks.log"
         await bench.engine.stop(T1, StopPolicy(signal="SIGKILL", grace_ns=0))
         assert stored.exists()
         assert await bench.engine.leftovers.reclaim(T1)
@@ -175,7 +175,7 @@ def test_a_program_that_ends_takes_its_hook_along(tmp_path: Path, docker: Docker
 
 def step(number: int, line: str) -> HookRun:
     hook = Hook(command=("sh", "-c", line), is_per_replica=True)
-    return HookRun(name=f"pre_start.{number}", hook=hook, is_before=True)
+    return HookRun(name=f"pre_start.{number}", hook=hook, is_pre_start=True)
 
 
 def test_steps_before_the_program(tmp_path: Path, docker: Dockerd) -> None:

@@ -22,7 +22,7 @@ from skep.domain.identity import Role
 from skep.domain.spec.storage import ConfigSpec
 from skep.errors import CallError, StreamBroken
 from skep.identity.adapters.credentials import Credentials
-from skep.identity.adapters.tls import Contexts
+from skep.identity.adapters.tls import TlsContexts
 from skep.rpc.server import MESSAGE_LIMIT_BYTES
 from skep.rpc.transport import GrpcTransport
 from tests.support.identities import Identities
@@ -130,21 +130,21 @@ async def no_certificate(port: Port) -> None:
 @functools.cache
 def _shown(folder: Path) -> ssl.SSLContext:
     """A TLS context with the certificate in this folder, which doesn't verify the server."""
-    context = Contexts(Credentials(folder)).client()
+    context = TlsContexts(Credentials(folder)).client()
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
     return context
 
 
 async def another_cluster(port: Port) -> None:
-    await _exchange(port, RNG.randbytes(1000), _shown(port.stranger.folder))
+    await _exchange(port, RNG.randbytes(1000), _shown(port.stranger.directory))
 
 
 async def insider_s_nonsense(port: Port) -> None:
     """With a valid certificate: no HTTP/2, no frames, or a frame that claims to be huge."""
     huge = struct.pack(">IB", 0xFFFFFFFF, 1) + bytes(1000)
     data = RNG.choice((RNG.randbytes(5_000), huge, b""))
-    await _exchange(port, data, _shown(port.insider.folder))
+    await _exchange(port, data, _shown(port.insider.directory))
 
 
 async def insider_s_calls(port: Port) -> None:

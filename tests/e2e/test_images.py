@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from skep.client import Refused
-from skep.localcluster.namespaces import OWN_NUMBER
+from skep.localcluster.namespaces import HOST_NUMBER
 from tests.support import podman
 from tests.support.dockerd import BUSYBOX
 from tests.support.imagepush import push, push_all
@@ -197,7 +197,7 @@ def reachable(shop: Shop, **about: Any) -> Registry:
     if podman.IS_WANTED:
         pytest.skip("its own settings would have to allow this registry")
     network, _, _ = shop.cluster.nodes()[0]["address"].rpartition(".")
-    return Registry(host=f"{network}.{OWN_NUMBER}", **about)
+    return Registry(host=f"{network}.{HOST_NUMBER}", **about)
 
 
 def test_an_image_of_a_registry_leaves_it_once(shop: Shop) -> None:

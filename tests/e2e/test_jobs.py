@@ -62,7 +62,7 @@ def test_a_repaired_job_runs_though_its_last_run_is_tried_without_end(jobs: Loca
     jobs.skep("job", "run", "backup")
 
     def has_failed() -> bool:
-        tasks = jobs.sdk.tasks.list(service="backup", is_all=True)
+        tasks = jobs.sdk.tasks.list(service="backup", all=True)
         return any(task.status.exit_code == 3 for task in tasks)
 
     eventually(has_failed, REPAIRED_WITHIN_S, "a failed task")
@@ -93,5 +93,5 @@ def test_a_drain_waits_for_a_running_job(jobs: LocalCluster, tmp_path: Path) -> 
         jobs.skep(*drain, "--wait")
     finally:
         jobs.skep(*drain[:-1], "active")
-    (task,) = jobs.sdk.tasks.list(service="sums", is_all=True)
+    (task,) = jobs.sdk.tasks.list(service="sums", all=True)
     assert task.status.state is TaskState.COMPLETE

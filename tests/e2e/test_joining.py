@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from skep.client.adapters.join import shown_chain
+from skep.client.adapters.join import fetch_certificate_chain
 from skep.discovery.local import procs
 from skep.domain.messages.joining import JoinToken, parse_token
 from tests.support.load import Load, Report
@@ -179,7 +179,7 @@ def test_machines_join_renew_and_go(tmp_path: Path) -> None:
         first.skep("init", "--name", first.name, "--advertise-addr", first.address, *life)
         first.start()
         eventually(lambda: nodes(first) == {first.name: "ready"}, SOON_S, "the first node")
-        assert len(shown_chain(first.address, 7410)) >= 4
+        assert len(fetch_certificate_chain(first.address, 7410)) >= 4
         refuse_false_tokens(first, second)
         join(first, second, "worker")
         assert "this machine is a worker" in second.run("node", "ls").stderr

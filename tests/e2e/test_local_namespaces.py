@@ -38,7 +38,7 @@ class Machine:
         self.namespace = made.path("n1")
         self.address = made.address("n1")
         self.docker = Dockerd(namespace=self.namespace)
-        wanted = core.Wanted(managers=2, workers=0, plane=core.Plane.KERNEL)
+        wanted = core.ClusterOptions(managers=2, workers=0, plane=core.Plane.KERNEL)
         self.cluster = core.plan_cluster("demo", wanted, BLOCK, RandomIds(random.Random("x")))
 
     def boot(self) -> None:
@@ -51,7 +51,7 @@ class Machine:
         return self._lab.command(self.namespace, *command)
 
     def make(self) -> None:
-        run_in(self.namespace, namespaces.make, self.cluster, print)
+        run_in(self.namespace, namespaces.create, self.cluster, print)
 
     def remove(self) -> None:
         run_in(self.namespace, namespaces.remove, self.cluster)
@@ -61,7 +61,9 @@ class Machine:
 
     def is_connected(self) -> bool:
         """Whether the second node and the machine can reach the first node."""
-        first, second = (namespaces.NAMED / self.cluster.namespace(n) for n in self.cluster.nodes)
+        first, second = (
+            namespaces.NETNS_DIR / self.cluster.namespace(n) for n in self.cluster.nodes
+        )
         address = self.cluster.host(self.cluster.nodes[0]), PORT
         with run_in(first, socket.create_server, address):
             for place in (second, self.namespace):
@@ -76,7 +78,7 @@ class Machine:
         they don't arrive. That machine knows no route except to the network that both machines
         are on."""
         address = self._lab.address("n2"), PORT
-        node = namespaces.NAMED / self.cluster.namespace(self.cluster.nodes[1])
+        node = namespaces.NETNS_DIR / self.cluster.namespace(self.cluster.nodes[1])
         with self._lab.run("n2", socket.create_server, address) as server:
             try:
                 run_in(node, socket.create_connection, address, CONNECT_S).close()
@@ -151,7 +153,7 @@ def test_a_cluster_that_an_earlier_release_has_started_is_connected_anew(machine
         machine.run("ip", "-n", underlay, "link", "set", port, *to)
         machine.run("ip", "link", "set", port, "master", bridge, "up")
     machine.run("ip", "netns", "delete", underlay)
-    run_in(machine.namespace, masquerade.end, bridge)
+    run_in(machine.namespace, masquerade.disable, bridge)
     assert not machine.is_connected()
     machine.make()
     assert machine.is_connected()

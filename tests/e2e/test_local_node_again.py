@@ -23,12 +23,12 @@ CONNECT_S = 3.0
 
 
 def test_a_node_that_is_made_again_is_reached_at_once() -> None:
-    wanted = core.Wanted(managers=2, workers=0, plane=core.Plane.KERNEL)
+    wanted = core.ClusterOptions(managers=2, workers=0, plane=core.Plane.KERNEL)
     cluster = core.plan_cluster("demo", wanted, BLOCK, RandomIds(random.Random("x")))
     first, second = cluster.nodes
 
     def path(node: core.LocalNode) -> Path:
-        return namespaces.NAMED / cluster.namespace(node)
+        return namespaces.NETNS_DIR / cluster.namespace(node)
 
     def connect() -> None:
         address = cluster.host(first), PORT
@@ -36,10 +36,10 @@ def test_a_node_that_is_made_again_is_reached_at_once() -> None:
             run_in(path(second), socket.create_connection, address, CONNECT_S).close()
 
     try:
-        namespaces.make(cluster, print)
+        namespaces.create(cluster, print)
         connect()
         namespaces.remove_node(cluster, first)
-        namespaces.make(cluster, print)
+        namespaces.create(cluster, print)
         connect()
     finally:
         namespaces.remove(cluster)

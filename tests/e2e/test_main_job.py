@@ -20,7 +20,7 @@ from skep.client import ClientError
 from skep.domain.identity import manager_host
 from skep.domain.messages.control import CreateServiceRequest
 from skep.domain.spec.service import RunSpec, ServiceSpec, TaskSpec
-from skep.identity.adapters.credentials import Credentials, read_note
+from skep.identity.adapters.credentials import Credentials, read_identity_metadata
 from tests.support.local_cluster import (
     ROOT,
     LocalCluster,
@@ -302,8 +302,8 @@ def test_bad_input_through_the_api_names_its_field(cluster: LocalCluster) -> Non
         )
     )
     # As a program in any language would: with the three files of an identity.
-    key, chain, roots = Credentials(Path(cluster.identity)).present
-    host = manager_host(read_note(Path(cluster.identity)).identity.cluster_id)
+    key, chain, roots = Credentials(Path(cluster.identity)).tls_material
+    host = manager_host(read_identity_metadata(Path(cluster.identity)).identity.cluster_id)
     with grpc.secure_channel(
         control,
         grpc.ssl_channel_credentials(roots, key, chain),

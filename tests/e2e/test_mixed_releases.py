@@ -85,6 +85,6 @@ def test_a_field_more_disturbs_nobody(cluster: LocalCluster, next_release: Path)
     restart(cluster, follower, ROOT)
     address = cluster.sdk.managers.get(follower).control_address
     with sync.connect([address], identity=cluster.identity, deadline_s=SOON_S) as alone:
-        node = next(node for node in alone.nodes.list(is_stale=True) if node.name == "w1")
+        node = next(node for node in alone.nodes.list(allow_stale=True) if node.name == "w1")
     assert dict(node.labels) == {"last": follower}
     assert {task["id"] for task in cluster.running()} == before

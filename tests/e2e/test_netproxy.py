@@ -31,9 +31,9 @@ from tests.unit.netproxy.support import (
     PORT,
     FakeManager,
     FakeTask,
-    complete,
     eventually,
     fresh_host,
+    full_snapshot,
     request_name,
     service,
 )
@@ -133,9 +133,9 @@ class Process:
 
 async def publish(manager: FakeManager, update: EndpointUpdate, *nodes: Process) -> None:
     for node in nodes:
-        conversation = await manager.follower(node.node_id)
+        conversation = await manager.wait_for_watcher(node.node_id)
         await conversation.send(update)
-        await conversation.acknowledged(update.version)
+        await conversation.wait_for_ack(update.version)
 
 
 @pytest.mark.parametrize("loop", ["asyncio", "uvloop"])
@@ -147,7 +147,9 @@ def test_through_one_node_to_a_task_of_another(loop: str, tmp_path: Path) -> Non
             Process("b", address, tmp_path, loop) as b,
         ):
             task = await FakeTask("t1", "b").start()
-            await publish(manager, complete(5, service(task), entries=(a.entry, b.entry)), a, b)
+            await publish(
+                manager, full_snapshot(5, service(task), entries=(a.entry, b.entry)), a, b
+            )
             assert [await request_name(a.ingress()) for _ in range(20)] == ["t1"] * 20
             assert set(task.peers) == {a.host}
             counted = 'skep_netproxy_connections_total{service="web",way="ingress"} 20.0'
@@ -180,7 +182,7 @@ def test_terminated_it_ends_at_once_and_started_again_it_serves_without_managers
             a = Process("a", address, tmp_path, "uvloop")
             await a.start()
             await task.start()
-            await publish(manager, complete(5, service(task), entries=(a.entry,)), a)
+            await publish(manager, full_snapshot(5, service(task), entries=(a.entry,)), a)
             held, writer = await asyncio.open_connection(*a.ingress())
             await held.readline()
             assert await a.end(signal.SIGTERM) == 0

@@ -257,13 +257,13 @@ def test_names_follow_tasks_that_die(net: Net) -> None:
 
 
 def test_what_an_encrypted_network_carries_is_not_seen_between_nodes(net: Net) -> None:
-    notes = [dict(net.sdk.nodes.get(name).description.notes) for name in net.workers]
+    notes = [dict(net.sdk.nodes.get(name).description.attributes) for name in net.workers]
     lacks = [each["network.encryption"] for each in notes if "network.wireguard-key" not in each]
     if lacks:
         with pytest.raises(ClientError, match="no node supports encryption"):
-            net.network("secret", is_encrypted=True)
+            net.network("secret", encrypt=True)
         pytest.skip(lacks[0])
-    front = net.network("secret", is_encrypted=True)
+    front = net.network("secret", encrypt=True)
     echo = net.peers("echo", on=[front], node="w2")
     agent = net.agent(front, node="w1")
     vni = net.sdk.networks.get(front).network.vni

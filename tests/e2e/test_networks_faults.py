@@ -212,7 +212,7 @@ def test_a_dead_node_s_tasks_are_asked_no_more(net: Net) -> None:
     assert gone
     with contextlib.ExitStack() as dead:
         dead.callback(revive, net, "w2")
-        net.lose("w2")
+        net.set_lost_nodes("w2")
         died = time.monotonic()
         places = [(net.addresses[node], port) for node in ("w1", "w3")]
         # The relay accepts connections itself, and closes those that it can't pass on.

@@ -239,7 +239,7 @@ async def is_under_way(skep: Cluster, service: Service) -> None:
     async with asyncio.timeout(UPDATED_S):
         async for event in skep.watch(from_version=service.version, kinds=["task"]):
             task = event.task
-            if task is None or task.healthy_ns is None:
+            if task is None or task.healthy_at_ns is None:
                 continue
             if (task.service_id, task.revision) == (service.id, service.task_revision):
                 return

@@ -363,7 +363,7 @@ async def play(local: LocalCluster, skep: Cluster, release: Release, serving: Se
     return Ended(
         service=view.service,
         running=view.running,
-        tasks=await skep.tasks.list(service=release.name, is_all=True),
+        tasks=await skep.tasks.list(service=release.name, all=True),
         before=before,
         code=done.returncode,
         output=f"{done.stdout}\n{done.stderr}",
@@ -417,7 +417,7 @@ def test_what_fails_in_one_slot_spreads_to_no_other(name: str, ended: dict[str, 
     # The next slot's task was prepared, and never started.
     new = [task for task in ended[name].tasks if task.revision == 2]
     assert {task.slot for task in new if task.status.state is TaskState.FAILED} == {1}
-    assert {task.slot for task in new if task.healthy_ns is not None} <= {1}
+    assert {task.slot for task in new if task.healthy_at_ns is not None} <= {1}
 
 
 def test_who_hangs_at_stop_is_killed_after_its_grace_period(ended: dict[str, Ended]) -> None:

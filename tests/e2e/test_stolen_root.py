@@ -20,7 +20,7 @@ from skep.domain.rows.authority import Authority
 from skep.domain.rows.people import RenewUserRequest
 from skep.errors import CallError
 from skep.identity import certificates
-from skep.identity.adapters.credentials import Credentials, FixedCredentials, Presented
+from skep.identity.adapters.credentials import Credentials, FixedCredentials, TlsMaterial
 from skep.identity.certificates import KeyPair, Lifetime
 from skep.rpc.transport import GrpcTransport
 from skep.runtime.env import Channel, Stream
@@ -53,7 +53,7 @@ def forged(of: Authority, role: Role, name: str) -> FixedCredentials:
         identity,
         Lifetime(time.time_ns(), certificates.DAY_S),
     )
-    return FixedCredentials(Presented(key, certificate, of.roots))
+    return FixedCredentials(TlsMaterial(key, certificate, of.roots))
 
 
 def channel(manager: Machine, who: Credentials | FixedCredentials) -> Channel:
@@ -107,7 +107,7 @@ def user(manager: Machine, name: str, folder: Path) -> Credentials:
     """A new admin, and the identity in the user's file."""
     file = folder / f"{name}.skep"
     manager.skep("user", "create", name, "--role", "admin", "--file", str(file))
-    userfile.put(folder / name, userfile.read(file))
+    userfile.install_identity(folder / name, userfile.read(file))
     return Credentials(folder / name)
 
 
@@ -134,7 +134,7 @@ def test_a_stolen_root_opens_nothing_and_its_end_cuts_no_node(tmp_path: Path) ->
             "only that node is late",
         )
         renew = RenewUserRequest(
-            request_id="renew", public_key=certificates.public_key(bert.present.key)
+            request_id="renew", public_key=certificates.public_key(bert.tls_material.key)
         )
         await renewed.call("skep.v1.People/RenewUser", codec.encode(renew), deadline_s=CALL_S)
         await skep("ca", "rotate", "--force")

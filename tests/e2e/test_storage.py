@@ -17,7 +17,7 @@ from pathlib import Path
 import pytest
 
 from skep.worker.storage.adapters.gluster import NEEDS_RESTART
-from skep.worker.storage.core.gluster import copy_port
+from skep.worker.storage.core.gluster import brick_port
 from tests.support import writers
 from tests.support.local_cluster import eventually
 from tests.support.storing import (
@@ -158,7 +158,7 @@ def test_shared_volumes_on_the_clusters_own_nodes(tmp_path: Path) -> None:
         wait_stored(first, "n1", "n2", "n3")
 
         create(first, "synced", notes, "--constraint", "node.hostname!=n1")
-        second.lose()
+        second.set_lost_nodes()
         # The next copy is made while nodes have certificates of both roots.
         first.skep("ca", "rotate", "--detach")
         wait_stored(first, "n1", "n4", "n3", is_whole=False)
@@ -183,7 +183,7 @@ def test_shared_volumes_on_the_clusters_own_nodes(tmp_path: Path) -> None:
             "the removed node has lost access",
         )
         # Nor can it open new connections, whosever key it has.
-        port = copy_port(Path(f"/proc/{first.find_pid('glusterfsd')}/cmdline").read_text())
+        port = brick_port(Path(f"/proc/{first.find_pid('glusterfsd')}/cmdline").read_text())
         connect = f"import socket; socket.create_connection(('{first.address}', {port}), 2)"
         said = third.execute("sh", "-c", f'python3 -c "{connect}" 2>&1 || true')
         assert "TimeoutError" in said

@@ -8,7 +8,7 @@ from itertools import count
 
 import pytest
 
-from skep.localcluster.namespaces import OWN_NUMBER
+from skep.localcluster.namespaces import HOST_NUMBER
 from tests.engines.machines import WITHIN_S, Machines
 from tests.support.dockerd import Dockerd
 from tests.support.engines import KINDS
@@ -34,7 +34,7 @@ def test_an_image_of_a_registry_is_shared(machines: Machines, source: Dockerd, t
     run = ("--stop-grace-period", "0s", "--", "sleep", "10000")
     update = ("service", "update", "late", "--constraint-rm", first, "--constraint-add", then)
     try:
-        with served(Registry(host=f"{network}.{OWN_NUMBER}")) as registry:
+        with served(Registry(host=f"{network}.{HOST_NUMBER}")) as registry:
             name = registry.put("team/late", "1", image)
             cluster.skep(*create, *run[:2], name, *run[2:], within_s=WITHIN_S)
         cluster.skep(*update, within_s=WITHIN_S)

@@ -12,7 +12,7 @@ from typing import Protocol
 
 from skep.cli.errors import Exit
 from skep.domain.spec.service import DOCKER
-from skep.stackfile import Reading, ReadStack, StackText, read
+from skep.stackfile import ParsedStack, ReadOptions, StackText, read
 from tests.support.shared import shared
 
 NAME = "s"
@@ -100,12 +100,12 @@ def read_files(
     names: Sequence[str],
     environ: Mapping[str, str],
     warn: Callable[[str], None] = lambda _: None,
-) -> ReadStack:
+) -> ParsedStack:
     """The stack in the files of these names, for containers. Raises StackFileError."""
-    reading = Reading(
+    reading = ReadOptions(
         environ,
         name=NAME,
-        folder="/srv",
+        directory="/srv",
         open=lambda path: files[path.removeprefix("/srv/")].encode(),
         default_engine=DOCKER,
         warn=warn,

@@ -201,7 +201,7 @@ def _story(task: Task, service: Service) -> list[str]:
     has_run = order(status.state) >= order(TaskState.RUNNING) and status.exit_code is not None
     if is_begun or status.state is TaskState.RUNNING or has_run:
         found.append("starts")
-    if task.healthy_ns is not None and service.spec.task.run.health is not None:
+    if task.healthy_at_ns is not None and service.spec.task.run.health is not None:
         found.append("is healthy")
     is_stopped = task.desired_state in (DesiredState.SHUTDOWN, DesiredState.REMOVE)
     if is_stopped and (not task.is_terminal or status.state is TaskState.SHUTDOWN):

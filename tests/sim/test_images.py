@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 import pytest
 
 from skep.client import Cluster, connect
-from skep.domain.messages.session import RegistryLogin
+from skep.domain.messages.session import RegistryCredentials
 from skep.domain.rows.objects import Service
 from skep.domain.spec.service import DOCKER, ENGINES, RunSpec, ServiceSpec, TaskSpec
 from skep.errors import Rejected, Retryable
@@ -43,7 +43,7 @@ class Resolver:
     node: str
     registry: Registry
 
-    async def resolve(self, image: str, login: RegistryLogin | None) -> str:
+    async def resolve(self, image: str, login: RegistryCredentials | None) -> str:
         self.registry.asked_by.append(self.node)
         await self.registry.speaks.wait()
         if self.node in self.registry.distrusted_by:

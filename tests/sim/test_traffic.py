@@ -10,7 +10,12 @@ import pytest
 from skep.domain.base import NetworkId, NodeId, ServiceId, TaskId, replace
 from skep.domain.messages.attach import AttachRequest
 from skep.domain.messages.control import WatchAction
-from skep.domain.messages.endpoints import Endpoint, NetworkEntry, NetworkPlace, ServiceEndpoints
+from skep.domain.messages.endpoints import (
+    Endpoint,
+    NetworkAttachment,
+    NetworkEntry,
+    ServiceEndpoints,
+)
 from skep.domain.rows.nodes import Node, NodeDescription, NodeRole
 from skep.domain.rows.objects import Attachment, Network, Service, Task, TaskStatus, Vip
 from skep.domain.rows.states import DesiredState, TaskState
@@ -22,7 +27,7 @@ from skep.netproxy.core.snapshot import ClusterSnapshot
 from skep.netproxy.dns.core.protocol import Listen
 from skep.netproxy.dns.core.zones import Scope
 from skep.netproxy.kernel.core.plan import Planner
-from skep.netproxy.network.core.names import Names
+from skep.netproxy.network.core.names import ZoneBuilder
 from tests.sim.checkers.connectivity import why_not_connected
 from tests.sim.checkers.traffic import BEHIND_S, NetworkState, TrafficChecker, shared_addresses
 from tests.sim.cluster.plane import FakePlane, Kernel, PlaneBehavior
@@ -92,12 +97,12 @@ class Machine:
             service_id=WEB,
             name="web",
             endpoints=endpoints,
-            networks=(NetworkPlace(network_id=APP, aliases=("also",)),),
+            networks=(NetworkAttachment(network_id=APP, aliases=("also",)),),
             vips=self.service.vips,
         )
         snapshot = ClusterSnapshot(self.version, {WEB: word}, {}, {APP: entry}, frozenset({APP}))
         kernel = self.kernel
-        kernel.zones = Names(KernelAddressing()).zones(snapshot)
+        kernel.zones = ZoneBuilder(KernelAddressing()).zones(snapshot)
         kernel.plan = kernel.before = Planner(HERE).plan(snapshot)
         kernel.attached = {
             each: AttachRequest(

@@ -243,7 +243,7 @@ def run(
     except BaseException:
         # One that is interrupted as well: it holds the lock that `skep down` needs.
         child.kill()
-        procs.wait_gone([found] if found else [], KILLED_S)
+        procs.wait_for_exit([found] if found else [], KILLED_S)
         raise
     return subprocess.CompletedProcess(words, child.returncode, output, errors)
 

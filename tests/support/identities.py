@@ -10,7 +10,7 @@ from skep.domain.base import ClusterId
 from skep.domain.identity import Identity, IssuedIdentity, Role
 from skep.identity import authority, certificates
 from skep.identity.adapters.credentials import Credentials, write_identity
-from skep.manager.adapters.authority import write_founding_authority
+from skep.manager.adapters.authority import write_bootstrap_ca
 from skep.runtime.env import RandomIds
 
 
@@ -20,7 +20,7 @@ class Identities:
     def __init__(self, folder: Path, cluster_id: str = "c1") -> None:
         self.folder = folder
         self.cluster_id = ClusterId(cluster_id)
-        self.authority = authority.found(
+        self.authority = authority.create_authority(
             self.cluster_id, time.time_ns(), RandomIds(random.SystemRandom())
         )
 
@@ -41,7 +41,7 @@ class Identities:
     def founder(self, name: str) -> Path:
         """The folder of a manager that creates the cluster together with others."""
         folder = self.make(Role.MANAGER, name)
-        write_founding_authority(folder, self.authority)
+        write_bootstrap_ca(folder, self.authority)
         return folder
 
     def credentials(self, role: Role, name: str, life_s: float | None = None) -> Credentials:

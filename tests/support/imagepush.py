@@ -9,7 +9,7 @@ from typing import Any
 from unittest import mock
 
 from skep.build.engine import DOCKER, Engine
-from skep.build.push import Sent, send
+from skep.build.push import PushResult, push_image
 from skep.cli.cluster.session import CALL_DEADLINE_S
 from skep.client import connect
 from skep.client.pushtarget import PushTarget
@@ -25,7 +25,7 @@ def push(
     image: str,
     name: str,
     cut: tuple[int, Work] | None = None,
-) -> Sent:
+) -> PushResult:
     """Send an image, which becomes `name` ("shop/web:1"). `cut` is called once so many bytes have
     been sent, before more are. Raises ClientError."""
     write = PushTarget.write if cut is None else _cutting(*cut)
@@ -34,15 +34,15 @@ def push(
     return sent
 
 
-def push_all(docker: Dockerd, cluster: LocalCluster, *images: tuple[str, str]) -> list[Sent]:
+def push_all(docker: Dockerd, cluster: LocalCluster, *images: tuple[str, str]) -> list[PushResult]:
     """Send several images at the same time, each with its new name."""
 
-    async def run() -> list[Sent]:
+    async def run() -> list[PushResult]:
         engine = Engine(DOCKER, (), {**os.environ, "DOCKER_HOST": docker.url})
         managers, identity = cluster.sdk.info().managers, cluster.identity
         async with connect(managers, identity=identity, deadline_s=CALL_DEADLINE_S) as client:
             sending = [
-                send(client.images, engine, await engine.image(image), name, _ignore)
+                push_image(client.images, engine, await engine.inspect_image(image), name, _ignore)
                 for image, name in images
             ]
             return await asyncio.gather(*sending)

@@ -128,7 +128,7 @@ class _Search:
                     waiting.append(following)
             if len(seen) > STEPS_LIMIT:
                 raise Undecided(f"{len(self._answered)} operations, {STEPS_LIMIT} steps")
-        return self._story(furthest)
+        return self._describe(furthest)
 
     def _following(self, place: _Place) -> list[_Place]:
         """The operations that may come next; the most promising one is last."""
@@ -205,7 +205,7 @@ class _Search:
             new[self._places[key]] = value
         return tuple(new)
 
-    def _story(self, place: _Place) -> str:
+    def _describe(self, place: _Place) -> str:
         state = " ".join(f"{key}={place.state[at]}" for key, at in self._places.items())
         due = "\n".join(f"  {self._answered[number]}" for number in self._due(place))
         return f"with {state}, nothing explains all of these:\n{due}"

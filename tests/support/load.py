@@ -72,13 +72,13 @@ class Report:
 
     def versions(self) -> set[str]:
         """The releases that answered."""
-        return self._told(r"version (\S+)")
+        return self._warned(r"version (\S+)")
 
     def nodes(self) -> set[str]:
         """The nodes whose replicas answered."""
-        return self._told(r" on (\w+)")
+        return self._warned(r" on (\w+)")
 
-    def _told(self, pattern: str) -> set[str]:
+    def _warned(self, pattern: str) -> set[str]:
         found = (re.search(pattern, line) for line in self.answered_by)
         return {match.group(1) for match in found if match}
 

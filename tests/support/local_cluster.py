@@ -78,7 +78,7 @@ class LocalCluster(Commands):
     def tasks(self, service: str = WEB) -> list[dict[str, Any]]:
         """The rows of `skep service ps`, including ended tasks, without columns that come from
         specs."""
-        found = tasks.in_order(self.sdk.tasks.list(service=service, is_all=True))
+        found = tasks.sort_tasks(self.sdk.tasks.list(service=service, all=True))
         return fields.rows(found, tasks.fields(found, self.sdk.nodes.list()))
 
     def running(self, service: str = WEB) -> list[dict[str, Any]]:
@@ -113,8 +113,8 @@ class LocalCluster(Commands):
                 "kind": process.kind.name.lower(),
                 "pid": found.pid if found else None,
                 "address": core.address_of(plan, process),
-                "metrics": core.metrics_of(plan, process),
-                "log": str(of.log(process)),
+                "metrics": core.metrics_address(plan, process),
+                "log": str(of.log_path(process)),
             }
             for process, found in processes.states(of, plan)
         ]
@@ -127,8 +127,8 @@ class LocalCluster(Commands):
     def _plan(self) -> tuple[Home, core.LocalCluster]:
         """Its folder, and the files of its nodes there."""
         of = Home("default")
-        of.folder = self.home / of.name
-        of.logs, of.identity = of.folder / "logs", of.folder / "identity"
+        of.directory = self.home / of.name
+        of.logs, of.identity = of.directory / "logs", of.directory / "identity"
         return of, of.require()
 
     def story(self) -> str:
@@ -148,7 +148,7 @@ class LocalCluster(Commands):
         """SIGKILL processes, or all of a node's own processes."""
         of, plan = self._plan()
         wanted = processes.choose(plan, [*names])
-        found = [state.found for state in processes.states(of, plan) if state.process in wanted]
+        found = [state.running for state in processes.states(of, plan) if state.process in wanted]
         assert any(found), f"{names} don't run"
         local.kill(each for each in found if each)
 

@@ -85,7 +85,7 @@ def _kill_what_is_left(folder: Path) -> None:
 def machines(folder: Path, count: int) -> Iterator[tuple[Machine, ...]]:
     """A number of machines, at addresses that no other cluster on this computer uses."""
     for block in reversed(core.BLOCKS):
-        with home.reserved(block) as is_free:
+        with home.reserve_block(block) as is_free:
             if not is_free or home.is_listening(block, core.Ports()):
                 continue
             made = tuple(Machine(folder, block, number) for number in range(1, count + 1))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
-from skep.manager.raft.core.members import Member, Members, in_order
+from skep.manager.raft.core.members import Member, Members, sorted_members
 
 
 def member(raft_id: int, address: str = "", *, is_voter: bool = True, journal: str = "") -> Member:
@@ -16,9 +16,9 @@ def member(raft_id: int, address: str = "", *, is_voter: bool = True, journal: s
 def members(*voters: int, learners: Iterable[int] = (), removed: tuple[int, ...] = ()) -> Members:
     """A configuration of these raft ids."""
     others = (member(raft_id, is_voter=False) for raft_id in learners)
-    return in_order((*map(member, voters), *others), removed)
+    return sorted_members((*map(member, voters), *others), removed)
 
 
 def founded_by(addresses: Mapping[int, str]) -> Members:
     """A cluster of these voters, by raft id."""
-    return in_order(member(raft_id, address) for raft_id, address in addresses.items())
+    return sorted_members(member(raft_id, address) for raft_id, address in addresses.items())

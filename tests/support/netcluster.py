@@ -241,7 +241,7 @@ class Net:
             # Each node compares its kernel with what it should hold, which takes it a while.
             answer = self.sdk.networks.diagnose()
             version = version or answer.version
-            return not answer.silent and not diagnosis.is_behind(answer, version)
+            return not answer.unresponsive and not diagnosis.is_behind(answer, version)
 
         eventually(are_there, within_s, "every node has the managers' word")
 
@@ -249,7 +249,7 @@ class Net:
         """The problems that `skep network doctor` reports."""
         answer = self.sdk.networks.diagnose()
         names = {str(node.id): node.name for node in self.sdk.nodes.list()}
-        found = diagnosis.report(answer, names, 0)
+        found = diagnosis.build_report(answer, names, 0)
         return diagnosis.details(found)
 
     def nodes_of(self, name: str) -> set[str]:
@@ -304,14 +304,14 @@ class Net:
     def _containers_of(self, node: str) -> list[int]:
         """The first processes of a node's containers."""
         assert self.docker is not None
-        ids = {each.name: each.id for each in self.sdk.nodes.list(is_stale=True)}
+        ids = {each.name: each.id for each in self.sdk.nodes.list(allow_stale=True)}
         return [
             int(self.docker.inspect(each["Id"])["State"]["Pid"])
             for each in self.docker.containers()
             if each["Labels"].get("io.skep.node") == ids[node]
         ]
 
-    def lose(self, node: str) -> None:
+    def set_lost_nodes(self, node: str) -> None:
         """Kill all processes of a node, as if its power was cut."""
         if self.is_kernel:
             self.plug(node, is_in=False)

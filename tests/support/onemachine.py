@@ -9,7 +9,7 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from skep.worker.engine.docker.adapters.files import RUN_FOLDER, let_go_of_memory
+from skep.worker.engine.docker.adapters.files import RUN_DIR, unmount_tmpfs
 from tests.support.dockerd import Dockerd
 from tests.support.local_cluster import eventually
 from tests.support.machines import MODULES, Machine
@@ -56,4 +56,4 @@ class Host(Machine):
             self.docker.clear()
             words = ("-m", MODULES["netproxy"], "--config", str(config), "--clean", "--force")
             subprocess.run((*self._prefix, sys.executable, "-P", *words), env=self.environ)
-            let_go_of_memory(RUN_FOLDER / json.loads(config.read_text())["node-id"] / "secrets")
+            unmount_tmpfs(RUN_DIR / json.loads(config.read_text())["node-id"] / "secrets")

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from skep.localcluster.namespaces import OWN_NUMBER
+from skep.localcluster.namespaces import HOST_NUMBER
 
 # Set by `make test SUITE=podman`: "podman" makes the tests use Podman.
 IS_WANTED = os.environ.get("SKEP_TEST_ENGINE") == "podman"
@@ -38,7 +38,7 @@ def configure(folder: Path, data: Path) -> None:
     )
     # Docker allows insecure registries on loopback by default, and in tests also at this machine's
     # address in local clusters. Podman knows no ranges.
-    insecure = ("127.0.0.1", *(f"172.30.{block}.{OWN_NUMBER}" for block in range(256)))
+    insecure = ("127.0.0.1", *(f"172.30.{block}.{HOST_NUMBER}" for block in range(256)))
     (folder / "registries.conf").write_text(
         'unqualified-search-registries = ["docker.io"]\n'
         + "".join(f'[[registry]]\nlocation = "{each}"\ninsecure = true\n' for each in insecure)

@@ -16,12 +16,12 @@ _SLOT = re.compile(r"[\w-]+\.\w+")
 def cause_of(error: str, *, is_started: bool = True) -> Cause | None:
     """The cause that a task's status has beside its error."""
     if error.startswith("unhealthy: "):
-        return causes.of_health_test(error)
+        return causes.classify_health_failure(error)
     if not error.startswith("no suitable node"):
-        return causes.of_failure(error, is_started=is_started)
+        return causes.classify_failure(error, is_started=is_started)
     said = {each.name: re.sub(r"^\d+ nodes? ", "", each.explain(1)) for each in FILTERS}
     facts = sorted((name, "1") for name, words in said.items() if words[:12] in error)
-    return Cause(code=ProblemCode.NO_NODE, facts=tuple(facts))
+    return Cause(code=ProblemCode.NO_NODE, details=tuple(facts))
 
 
 def problem(text: str) -> Problem:
@@ -31,7 +31,7 @@ def problem(text: str) -> Problem:
         found = Problem(cause=cause_of(what) or Cause(), slots=(where,), text=what)
     elif what.startswith("port "):
         cause = port_cause(what)
-        found = Problem(cause=replace(cause, facts=(("node", where), *cause.facts)), text=what)
+        found = Problem(cause=replace(cause, details=(("node", where), *cause.details)), text=what)
     else:
         found = Problem(cause=cause_of(text) or Cause(), text=text)
     assert problem_text(found) == text

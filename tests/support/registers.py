@@ -131,7 +131,9 @@ class Clerk:
         """A manager's possibly stale view of a node; None if it has none."""
         node, _ = self._rng.choice(self._registers)
         try:
-            return await self._caller().call("GetNode", GetRequest(ref=node, is_stale=True), Node)
+            return await self._caller().call(
+                "GetNode", GetRequest(ref=node, allow_stale=True), Node
+            )
         except (NotFound, Unavailable, OutcomeUnknown):
             return None
 

@@ -39,7 +39,7 @@ class Registry:
     host: str = "127.0.0.1"
     port: int = 0
     asked: list[str] = field(default_factory=list)
-    sending: int = 0
+    record_message: int = 0
     """The number of blobs being sent."""
     _manifests: dict[tuple[str, str], tuple[str, bytes]] = field(default_factory=dict)
     _blobs: dict[str, bytes] = field(default_factory=dict)
@@ -102,7 +102,7 @@ class Registry:
         if self.bytes_per_s is None or request.method == "HEAD":
             return web.Response(body=blob, headers=headers)
         response = web.StreamResponse(headers={**headers, "Content-Length": str(len(blob))})
-        self.sending += 1
+        self.record_message += 1
         try:
             await response.prepare(request)
             for place in range(0, len(blob), _PIECE):
@@ -110,7 +110,7 @@ class Registry:
                 await response.write(piece)
                 await asyncio.sleep(len(piece) / self.bytes_per_s)
         finally:
-            self.sending -= 1
+            self.record_message -= 1
         return response
 
     def _login(self, request: web.Request) -> str | None:

@@ -14,7 +14,7 @@ from collections import Counter
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
-from skep.worker.engine.docker.adapters.files import LINKS_FOLDER, RUN_FOLDER
+from skep.worker.engine.docker.adapters.files import LINKS_DIR, RUN_DIR
 from tests.support.dockerd import Dockerd
 from tests.support.local_cluster import eventually, is_alive
 from tests.support.netcluster import Net
@@ -68,7 +68,7 @@ class Remains:
         self._net.change_port(node, "delete")
         for target in mounts(self._places(node)):
             subprocess.run(("umount", "--lazy", target), check=True)
-        shutil.rmtree(RUN_FOLDER / self._ids[node], ignore_errors=True)
+        shutil.rmtree(RUN_DIR / self._ids[node], ignore_errors=True)
         self._net.namespace(node).unlink()
         for folder in reversed(list(self._cgroups(node))):
             folder.rmdir()
@@ -82,19 +82,19 @@ class Remains:
 
     def _places(self, node: str) -> tuple[str, ...]:
         """The mount points of a node."""
-        return f"{RUN_FOLDER / self._ids[node]}/", str(self._net.namespace(node))
+        return f"{RUN_DIR / self._ids[node]}/", str(self._net.namespace(node))
 
     def _files(self, node: str) -> Iterator[Path]:
         """Namespaces and secrets of tasks, and the agent's records of containers."""
         kept = self._net.cluster.home / "default" / "nodes" / node / "containers"
-        for folder in (RUN_FOLDER / self._ids[node], kept):
+        for folder in (RUN_DIR / self._ids[node], kept):
             yield from folder.rglob("*")
         yield from self._container_links(node)
 
     def _container_links(self, node: str) -> Iterator[Path]:
         """The links that show the runtime each container's network namespace."""
         targets = (*self._places(node), f"/skep/{self._ids[node]}/")
-        for path in LINKS_FOLDER.glob("*"):
+        for path in LINKS_DIR.glob("*"):
             with contextlib.suppress(FileNotFoundError):
                 if os.readlink(path).startswith(targets):
                     yield path
@@ -102,7 +102,7 @@ class Remains:
     def _links(self, node: str) -> Iterator[str]:
         """Veths, bridges and VXLAN devices in a node's namespace and in those that it has
         created."""
-        home = RUN_FOLDER / self._ids[node]
+        home = RUN_DIR / self._ids[node]
         for place in (self._net.namespace(node), home / "sandbox", home / "tunnel"):
             if os.path.ismount(place):
                 words = ("nsenter", f"--net={place}", "ip", "-json", "link")

@@ -163,7 +163,7 @@ class StoringMachine(Commands):
                     return pid
         raise AssertionError(f"no {name} runs on {self.name}")
 
-    def lose(self) -> None:
+    def set_lost_nodes(self) -> None:
         """Cut it off, and kill all that runs there."""
         self._lab.cut(self.name)
         self.kill()

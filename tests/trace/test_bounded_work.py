@@ -20,7 +20,7 @@ from skep.domain.spec.service import (
     UpdateOrder,
     UpdatePolicy,
 )
-from skep.manager.allocator.core.numbers import ports_for
+from skep.manager.allocator.core.numbers import allocate_ports
 from skep.manager.dispatcher.core.assignments import SentAssignments
 from skep.manager.dispatcher.core.dependencies import Dependencies
 from skep.manager.orchestrator.core.reconcile import reconcile
@@ -69,9 +69,9 @@ def test_ports_are_checked_and_allocated_in_linear_time(stage: Stage) -> None:
     on_addresses = spec(ports=tuple(ports), exposed=exposed)
     assert count_calls(lambda: check_ports(on_addresses, "spec")) < 20 * 400
     service = stage.create(spec(ports=(Port(target=80),) * 200))
-    allocated = replace(service, ports=ports_for(service, ()))
-    assert ports_for(allocated, ()) == allocated.ports
-    assert count_calls(lambda: ports_for(allocated, ())) < 40 * 200
+    allocated = replace(service, ports=allocate_ports(service, ()))
+    assert allocate_ports(allocated, ()) == allocated.ports
+    assert count_calls(lambda: allocate_ports(allocated, ())) < 40 * 200
 
 
 def test_thousands_of_stored_preferences_do_not_stop_the_scheduler(stage: Stage) -> None:
@@ -100,12 +100,12 @@ def test_costly_tasks_are_placed_in_parts_and_do_not_delay_others(
 def test_a_volume_never_grows_beyond_a_command(
     stage: Stage, monkeypatch: pytest.MonkeyPatch, volume: str
 ) -> None:
-    monkeypatch.setattr(volumes, "PLACES_LIMIT_BYTES", 1_000)
+    monkeypatch.setattr(volumes, "LOCATIONS_LIMIT_BYTES", 1_000)
     stage.create(app("web", replicas=50, mounts=mount(volume)))
     stage.run()
     waiting = [task for task in stage.tasks() if task.node_id is None]
     assert 0 < len(waiting) < 40
-    assert all(volumes.FULL in task.status.error for task in waiting)
+    assert all(volumes.TOO_MANY_LOCATIONS in task.status.error for task in waiting)
     stage.fail("web.1")
     stage.advance(10)
     assert stage.task("web.1").node_id is not None
@@ -140,7 +140,7 @@ def test_an_update_without_room_is_linear_in_replicas() -> None:
                 pass
         snapshot = read_snapshot(stage.store.tables, stage.service(), stage.clock.wall())
         calls = count_calls(lambda: reconcile(snapshot))
-        assert len(snapshot.room_checks) >= replicas
+        assert len(snapshot.capacity_checks) >= replicas
         return calls
 
     assert measure(64) < 4.5 * measure(16)

@@ -137,7 +137,7 @@ def test_an_update_without_an_author_gets_a_deployer_s_permissions(stage: Stage)
 
 def _replace_with_bad_release(stage: Stage, user: User) -> None:
     """Prune `old` at once, by giving its port to a service that fails."""
-    deploy(stage, user, shop(app("new", CRASHING, ports=PORTS)), is_prune=True)
+    deploy(stage, user, shop(app("new", CRASHING, ports=PORTS)), prune=True)
 
 
 def test_a_rollback_restores_what_has_run_after_its_author_is_removed(stage: Stage) -> None:

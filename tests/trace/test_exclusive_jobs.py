@@ -20,10 +20,10 @@ from skep.domain.spec.service import (
     ServiceSpec,
 )
 from skep.errors import CallError
-from skep.explain.jobs import explain_any, progress_text
-from skep.explain.services import Scene, lines
-from skep.explain.state import of_service
-from skep.manager.dispatcher.core.liveness import mark_ended
+from skep.explain.jobs import diagnose, progress_text
+from skep.explain.services import DiagnosisInput, lines
+from skep.explain.state import status_line
+from skep.manager.dispatcher.core.liveness import mark_fenced_tasks
 from skep.manager.resources.core.status import service_view
 from tests.trace.support.events import stage
 from tests.trace.support.stage import Stage, spec
@@ -79,7 +79,7 @@ def begin(of: Stage, spec: ServiceSpec) -> Task:
 
 def is_certain(of: Stage, node: str) -> None:
     """The node has been silent until its exclusive tasks have certainly ended."""
-    of.store.commit(lambda tx: mark_ended(tx, NodeId(node), CERTAIN_S, 100))
+    of.store.commit(lambda tx: mark_fenced_tasks(tx, NodeId(node), CERTAIN_S, 100))
     of.run()
 
 
@@ -333,8 +333,8 @@ def why(of: Stage) -> str:
     """The output of `skep service why`."""
     view = service_view(of.store.tables, of.service())
     nodes = tuple(of.store.tables.all(Node))
-    scene = Scene(view=view, tasks=of.tasks(), nodes=nodes, now_ns=of.store.wall_ns)
-    return "\n".join(lines(explain_any(scene)))
+    scene = DiagnosisInput(view=view, tasks=of.tasks(), nodes=nodes, now_ns=of.store.wall_ns)
+    return "\n".join(lines(diagnose(scene)))
 
 
 def test_a_waiting_run_says_for_what_and_how_to_end_that(stage: Stage) -> None:
@@ -343,7 +343,7 @@ def test_a_waiting_run_says_for_what_and_how_to_end_that(stage: Stage) -> None:
     stage.run()
     stage.advance(300.0)
     view = service_view(stage.store.tables, stage.service())
-    assert of_service(view) == ("", "Waiting: run 2: run 1 has not finished")
+    assert status_line(view) == ("", "Waiting: run 2: run 1 has not finished")
     assert (view.running, view.is_converged) == (1, False)
     assert progress_text(view) == "web: run 2 waiting: run 1 has not finished"
     assert why(stage) == (
@@ -352,7 +352,7 @@ def test_a_waiting_run_says_for_what_and_how_to_end_that(stage: Stage) -> None:
         f"not overlap\n         -> to abort it: skep service restart -d {old.id[:12]}"
     )
     end(stage)
-    assert of_service(service_view(stage.store.tables, stage.service())) == ("busy", "Running")
+    assert status_line(service_view(stage.store.tables, stage.service())) == ("busy", "Running")
 
 
 def test_a_waiting_run_says_when_a_lost_task_has_certainly_ended(stage: Stage) -> None:

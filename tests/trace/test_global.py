@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from skep.domain.base import SECOND_NS, replace
-from skep.domain.rows.nodes import ENCRYPTION_NOTE, Availability
+from skep.domain.rows.nodes import ENCRYPTION_ATTRIBUTE, Availability
 from skep.domain.rows.objects import Task
 from skep.domain.rows.states import TaskState
 from skep.domain.rows.updates import UpdateState
@@ -27,7 +27,7 @@ from skep.domain.spec.service import (
     UpdateOrder,
     UpdatePolicy,
 )
-from skep.explain.state import of_service, problems
+from skep.explain.state import problems, status_line
 from skep.manager.orchestrator.core.slots import is_running
 from skep.manager.resources.core.status import service_view
 from tests.trace.support.events import assert_events, stage, status_of
@@ -182,7 +182,7 @@ def test_a_lost_node_keeps_its_task_when_it_returns(stage: Stage) -> None:
 
 def test_a_rebooted_node_gets_a_new_task(stage: Stage) -> None:
     started(stage)
-    stage.lose("n1")
+    stage.set_lost_nodes("n1")
     stage.run()
     assert_events(
         stage,
@@ -206,7 +206,7 @@ def test_a_rebooted_node_gets_a_new_task(stage: Stage) -> None:
 
 def test_a_removed_node_leaves_no_slot(stage: Stage) -> None:
     started(stage)
-    stage.lose("n1")
+    stage.set_lost_nodes("n1")
     stage.run()
     stage.remove_node("n1")
     stage.run()
@@ -225,7 +225,7 @@ def test_a_removed_node_leaves_no_slot(stage: Stage) -> None:
 
 # ---------------------------------------------------------------------- encrypted networks
 
-WIREGUARD = ((ENCRYPTION_NOTE, "wireguard by the kernel"),)
+WIREGUARD = ((ENCRYPTION_ATTRIBUTE, "wireguard by the kernel"),)
 ON_ENCRYPTED = (NetworkUse(network="private"),)
 
 
@@ -422,7 +422,7 @@ def test_a_node_lost_during_an_update_is_not_a_failure(stage: Stage) -> None:
     started(stage)
     stage.update(everywhere(image="v2", update=UpdatePolicy(monitor_ns=0)))
     stage.settle()
-    stage.lose("n1")
+    stage.set_lost_nodes("n1")
     stage.run()
     stage.advance(400)
     stage.run()
@@ -693,7 +693,7 @@ def test_a_full_node_keeps_a_release_from_no_other(
     view = service_view(stage.store.tables, stage.service())
     assert (view.running, view.desired, view.is_converged) == (3, 3, True)
     why = f"not yet applied on {on}: no suitable node (insufficient resources on 1 node)"
-    assert of_service(view) == ("good", f"Converged: {why}")
+    assert status_line(view) == ("good", f"Converged: {why}")
     rest(stage, 600)
     assert status_of(stage).state is UpdateState.COMPLETED
     # It gets the release when there is room.
@@ -800,11 +800,11 @@ def test_a_node_that_can_not_start_a_release_keeps_it_from_no_other(
     assert has(stage) == {"n1": 2, "n2": 2, "n3": 2} | {node: 1}
     assert status_of(stage).state is UpdateState.COMPLETED
     view = service_view(stage.store.tables, stage.service())
-    assert of_service(view) == ("good", f"Converged: not yet applied on {node}: exit 1")
+    assert status_line(view) == ("good", f"Converged: not yet applied on {node}: exit 1")
     # It tries again.
     rest(stage, 60)
     assert has(stage) == {"n1": 2, "n2": 2, "n3": 2}
-    assert of_service(service_view(stage.store.tables, stage.service())) == ("good", "Converged")
+    assert status_line(service_view(stage.store.tables, stage.service())) == ("good", "Converged")
 
 
 def test_a_release_that_two_nodes_can_not_start_has_failed(stage: Stage) -> None:

@@ -13,7 +13,7 @@ from skep.domain.spec.jobs import RunState, Schedule
 from skep.domain.spec.service import RestartCondition, RestartPolicy, ServiceMode, ServiceSpec
 from skep.manager.resources.core.status import service_view
 from skep.manager.services import revisions
-from skep.manager.services.runs import retried
+from skep.manager.services.runs import retry_job
 from skep.manager.store.core.transaction import Transaction
 from tests.trace.support.events import stage
 from tests.trace.support.stage import Stage, spec
@@ -44,7 +44,7 @@ def go_back(of: Stage, to: int, *, is_automatic: bool = False) -> Service:
         row = tx.get(Revision, revision_id(service.id, to))
         assert row is not None
         return revisions.roll_back(
-            tx, service, row, "its stack", is_automatic=is_automatic, begins_run=is_automatic
+            tx, service, row, "its stack", automatic=is_automatic, start_run=is_automatic
         )
 
     back = of.store.commit(write)
@@ -57,7 +57,7 @@ def retry(of: Stage) -> bool:
 
     def write(tx: Transaction) -> bool:
         service = of.service()
-        again = retried(service, tx.now_ns, tx.tasks_of_service(service.id))
+        again = retry_job(service, tx.now_ns, tx.tasks_of_service(service.id))
         if again is not None:
             tx.update(again)
         return again is not None
@@ -111,7 +111,7 @@ def test_a_change_that_is_part_of_a_rollback_runs_nothing(stage: Stage) -> None:
     end(stage)
 
     def write(tx: Transaction) -> Service:
-        return revisions.change(tx, stage.service(), migration(2), begins_run=False)
+        return revisions.change(tx, stage.service(), migration(2), start_run=False)
 
     assert stage.store.commit(write).spec == migration(2)
     stage.run()

@@ -26,7 +26,7 @@ from skep.domain.spec.service import (
 )
 from skep.errors import CallError, Rejected
 from skep.explain.state import problems
-from skep.manager.reconciler.index import Followed
+from skep.manager.reconciler.index import LiveIndex
 from skep.manager.resources.core.networks import network_views, update_network
 from skep.manager.resources.core.status import service_view
 from tests.support.effort import measured
@@ -312,7 +312,7 @@ def test_a_network_that_was_full_under_an_earlier_release_grows() -> None:
 def test_a_node_that_is_off_keeps_no_network_from_growing() -> None:
     stage = stage_with(net())
     stage.register("n3", notes=())
-    stage.lose("n3")
+    stage.set_lost_nodes("n3")
     stage.create(on("back", replicas=253))
     stage.run()
     assert {task.status.state for task in stage.tasks()} == {TaskState.RUNNING}
@@ -480,7 +480,7 @@ def test_a_removed_nodes_address_is_given_back() -> None:
     stage.run()
     assert stage.node("n6").ingress_address == ""
     gone = stage.node("n1").ingress_address
-    stage.lose("n1")
+    stage.set_lost_nodes("n1")
     stage.remove_node("n1")
     stage.run()
     assert stage.node("n6").ingress_address == gone
@@ -513,7 +513,7 @@ def test_a_network_stays_while_a_task_of_a_silent_node_may_be_on_it() -> None:
     stage.run()
     lost = stage.task("web.1")
     assert lost.node_id is not None
-    stage.lose(lost.node_id)
+    stage.set_lost_nodes(lost.node_id)
     stage.run()
     stage.update(spec())
     for _ in range(3):
@@ -589,7 +589,7 @@ def test_one_new_task_among_ten_thousand_takes_little_work() -> None:
         stage.store.tables.put(_running(service, number, networks))
     # Other tests check the invariants, which would take longer than what is measured here.
     stage.store.on_commit = lambda changes: None
-    Followed.passes_per_check = None
+    LiveIndex.passes_per_check = None
     stage.restart("allocator")
 
     def longest_pass(number: int) -> int:

@@ -13,7 +13,7 @@ from skep.domain.rows.nodes import Availability
 from skep.domain.rows.states import TaskState
 from skep.domain.spec.service import ServiceSpec, UpdateOrder, UpdatePolicy
 from skep.errors import CallError
-from skep.manager.dispatcher.core.liveness import mark_ended
+from skep.manager.dispatcher.core.liveness import mark_fenced_tasks
 from skep.manager.orchestrator.core.slots import is_running
 from tests.trace.support.events import assert_events, stage
 from tests.trace.support.stage import Stage, spec
@@ -29,7 +29,7 @@ def once(**changes: Any) -> ServiceSpec:
 
 def silent_for(stage: Stage, node: str, seconds: float) -> None:
     """A node has been silent for this long."""
-    stage.store.commit(lambda tx: mark_ended(tx, NodeId(node), seconds, 100))
+    stage.store.commit(lambda tx: mark_fenced_tasks(tx, NodeId(node), seconds, 100))
 
 
 def begin(stage: Stage, of: ServiceSpec) -> None:

@@ -16,7 +16,7 @@ def test_tasks_of_a_lost_node_are_replaced_at_once_without_using_an_attempt(stag
     stage.create(spec(replicas=2, restart=RestartPolicy(max_attempts=1)))
     stage.run()
     stage.events()
-    stage.lose("n1")
+    stage.set_lost_nodes("n1")
     stage.run()
     assert_events(
         stage,
@@ -369,7 +369,7 @@ def test_tasks_of_a_removed_node_are_replaced(stage: Stage) -> None:
     stage.create(spec())
     stage.run()
     stage.events()
-    stage.lose("n1")
+    stage.set_lost_nodes("n1")
     stage.remove_node("n1")
     stage.run()
     assert_events(
@@ -396,7 +396,7 @@ def test_a_new_task_waits_for_the_one_before_the_lost_one(stage: Stage) -> None:
     stage.settle()
     stage.register("n3")
     stage.events()
-    stage.lose("n2")
+    stage.set_lost_nodes("n2")
     stage.settle()
     assert_events(
         stage,

@@ -8,7 +8,7 @@ from skep.domain.base import SECOND_NS
 from skep.domain.rows.nodes import Availability
 from skep.domain.rows.states import TaskState
 from skep.domain.spec.service import RestartCondition, RestartPolicy, ServiceMode
-from skep.explain.state import of_service
+from skep.explain.state import status_line
 from skep.manager.resources.core.status import service_view
 from tests.trace.support.events import assert_events, stage
 from tests.trace.support.stage import Stage, spec
@@ -237,7 +237,7 @@ def test_rejected_tasks_are_retried_with_pauses(stage: Stage, delay_s: int, atte
     tried = set()
     for _ in range(250):
         stage.settle()
-        newest = max(stage.tasks(), key=lambda task: (task.created_ns, task.attempt))
+        newest = max(stage.tasks(), key=lambda task: (task.created_at_ns, task.attempt))
         tried.add(newest.id)
         if not newest.is_terminal:
             stage.fail("web.1", TaskState.REJECTED, "no such program")
@@ -246,7 +246,7 @@ def test_rejected_tasks_are_retried_with_pauses(stage: Stage, delay_s: int, atte
 
 
 def state(of: Stage) -> str:
-    return of_service(service_view(of.store.tables, of.service()))[1]
+    return status_line(service_view(of.store.tables, of.service()))[1]
 
 
 def live(of: Stage, seconds: float, end: TaskState = TaskState.FAILED) -> None:

@@ -93,7 +93,7 @@ def test_a_successor_is_given_up_only_once_the_worker_has_reported(stage: Stage)
     """A rebooted machine also returns, but without its tasks."""
     stage.create(tied(restart=RestartPolicy(max_attempts=1)))
     stage.run()
-    stage.lose("n1")
+    stage.set_lost_nodes("n1")
     stage.run()
     stage.events()
     stage.register("n1")

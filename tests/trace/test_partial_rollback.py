@@ -90,7 +90,7 @@ def run(stage: Stage, seconds: int = 30, stalled: Collection[str] = ()) -> None:
 
 
 def deploy(stage: Stage, *services: ServiceSpec, prune: bool = False, **changes: Any) -> None:
-    stage.deploy(shop(*services, **changes), is_prune=prune)
+    stage.deploy(shop(*services, **changes), prune=prune)
     run(stage)
 
 
@@ -256,7 +256,7 @@ def test_a_task_that_is_only_prepared_is_canceled(running: Stage) -> None:
     fail_web(running)
     run(running)
     assert commands(running, "db") == {"1"}
-    assert all(task.healthy_ns is None for task in running.tasks("db") if task.revision == 2)
+    assert all(task.healthy_at_ns is None for task in running.tasks("db") if task.revision == 2)
     assert update(running).state is UpdateState.ROLLBACK_COMPLETED
 
 
@@ -319,7 +319,7 @@ def test_a_start_from_before_a_manual_rollback_does_not_count(running: Stage) ->
 def test_a_version_that_an_unfinished_deploy_started_is_the_limit(
     running: Stage, third: int
 ) -> None:
-    running.deploy(shop(db(2), service("web", CRASHING)), is_kept=True)
+    running.deploy(shop(db(2), service("web", CRASHING)), keep_on_failure=True)
     run(running)
     assert update(running).state is UpdateState.PAUSED
     deploy(running, db(third), service("web", CRASHING if third == 2 else 3))
@@ -520,7 +520,7 @@ def test_a_failed_rename_restores_the_version_that_last_wrote(stage: Stage) -> N
     deploy(stage, db(1, ports=ports))
     stage.update(db(2, ports=ports))
     run(stage)
-    stage.deploy(shop(db(UNPULLABLE, "postgres", ports=ports)), is_prune=True)
+    stage.deploy(shop(db(UNPULLABLE, "postgres", ports=ports)), prune=True)
     run(stage, 360)
     assert specified(stage) == {"db": 2}
     assert commands(stage, "db") == {"2"}
@@ -532,7 +532,9 @@ def test_a_failed_rename_restores_the_version_that_last_wrote(stage: Stage) -> N
 def roll_back(stage: Stage, number: int, *, force: bool = False) -> None:
     rows = revisions_of(stage.store.tables, stage.stack())
     spec = next(row.spec for row in rows if row.number == number)
-    stage.deploy(spec, is_rollback=True, is_prune=True, is_kept=True, reject_downgrade=not force)
+    stage.deploy(
+        spec, is_rollback=True, prune=True, keep_on_failure=True, reject_downgrade=not force
+    )
     run(stage)
 
 
@@ -568,7 +570,7 @@ def test_a_manual_rollback_needs_confirmation(mixed: Stage) -> None:
 def test_a_manual_rollback_that_downgrades_nothing_needs_no_confirmation(running: Stage) -> None:
     deploy(running, db(1, replicas=2), service("web", 2))
     roll_back(running, 1)
-    running.deploy(shop(db(UNPULLABLE), service("web", 3)), is_kept=True)
+    running.deploy(shop(db(UNPULLABLE), service("web", 3)), keep_on_failure=True)
     run(running)
     roll_back(running, 1)
     assert specified(running) == {"db": 1, "web": 1}

@@ -42,7 +42,7 @@ ENDS = {
 
 def without_image(task: Task, state: TaskState | None) -> TaskState | None:
     """The workers can't prepare the second release."""
-    is_next = state in (TaskState.READY, TaskState.RUNNING) and task.healthy_ns is None
+    is_next = state in (TaskState.READY, TaskState.RUNNING) and task.healthy_at_ns is None
     return TaskState.REJECTED if task.revision == 2 and is_next else state
 
 
@@ -134,7 +134,7 @@ def test_a_lost_node_takes_only_the_prepared_task_with_it(stage: Stage) -> None:
     go(stage, 3, slow)
     stage.register("n3")
     stage.events()
-    stage.lose("n2")
+    stage.set_lost_nodes("n2")
     stage.run()
     assert_events(
         stage,

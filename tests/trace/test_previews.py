@@ -7,13 +7,13 @@ from typing import Any
 import pytest
 
 from skep.domain.base import SECOND_NS
-from skep.domain.rows.nodes import SUBNETS_NOTE, Node
+from skep.domain.rows.nodes import SUBNETS_ATTRIBUTE, Node
 from skep.domain.rows.objects import Service, Task, Volume
 from skep.domain.rows.stacks import Stack
 from skep.domain.spec.order import Condition, Dependency
 from skep.domain.spec.service import NetworkSpec, NetworkUse, StackSpec
 from skep.domain.spec.storage import SHARED, Mount, MountKind
-from skep.domain.volumes import STORAGE_NOTE
+from skep.domain.volumes import STORAGE_ATTRIBUTE
 from skep.errors import CallError
 from tests.trace.support.stage import SHARED_DELETED, Stage, spec
 
@@ -26,7 +26,9 @@ def stage() -> Stage:
     """A cluster with two empty nodes that can use shared volumes."""
     stage = Stage()
     for name in ("n1", "n2"):
-        stage.register(name, notes=((f"{STORAGE_NOTE}{SHARED}", "ready"), (SUBNETS_NOTE, "8")))
+        stage.register(
+            name, notes=((f"{STORAGE_ATTRIBUTE}{SHARED}", "ready"), (SUBNETS_ATTRIBUTE, "8"))
+        )
     return stage
 
 
@@ -116,7 +118,7 @@ def test_a_volume_that_is_used_again_stays(stage: Stage) -> None:
     stage.deploy(shop())
     stage.run()
     stage.advance(10)
-    assert stage.stack("shop-pr1").expires_ns is None
+    assert stage.stack("shop-pr1").expires_at_ns is None
     stage.remove_stack("shop-pr1")
     stage.run()
     stage.advance(10)

@@ -246,7 +246,7 @@ def test_a_lost_migration_is_tried_again_once_it_has_certainly_ended() -> None:
     on = deployed(MIGRATED)
     assert on.deploy(V="2", interrupted_after_s=4.0) == Exit.INTERRUPTED
     node = on.node_of("job")
-    on.engines.lose(node)
+    on.engines.set_lost_nodes(node)
     on.sleep(600.0)
     assert on.events() == ["job.0 starts"]
     on.mark_ended(node)

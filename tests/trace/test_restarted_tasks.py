@@ -147,7 +147,7 @@ def test_a_successor_whose_node_is_lost_is_given_up(stage: Stage) -> None:
     stage.set_availability("n1", Availability.PAUSE)
     stage.restart_task("web.1")
     go(stage, slow)
-    stage.lose("n2")
+    stage.set_lost_nodes("n2")
     stage.run()
     assert [task.id for task in stage.tasks() if task.is_wanted] == [old.id]
 

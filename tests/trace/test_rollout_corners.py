@@ -133,7 +133,7 @@ def test_a_lost_node_is_never_a_failed_slot(stage: Stage) -> None:
     stage.run()
     stage.advance(350)
     home = next(str(task.node_id) for task in stage.tasks() if task.slot == 1 and is_running(task))
-    stage.lose(home)
+    stage.set_lost_nodes(home)
     stage.remove_node(home)
     stage.run()
     assert state_of(stage) is UpdateState.UPDATING
@@ -354,13 +354,14 @@ def test_resuming_a_release_that_crashes_late_loses_no_further_slot(stage: Stage
             (stage.create if image == "v1" else stage.update)(web)
             return
         of = StackSpec(name="s", services=(web, spec("other", image=other)))
-        request = DeployStackRequest(request_id="r", spec=of, is_kept=True)
+        request = DeployStackRequest(request_id="r", spec=of, keep_on_failure=True)
         stage.store.commit(lambda tx: stacks.deploy_stack(tx, request, stage.env.ids.new_id))
 
     def late(task: Task, state: TaskState | None) -> TaskState | None:
         is_bad = task.service_name == "web" and task.revision == 2 and not task.is_terminal
         is_due = (
-            task.healthy_ns is not None and stage.store.wall_ns - task.healthy_ns >= 3 * SECOND_NS
+            task.healthy_at_ns is not None
+            and stage.store.wall_ns - task.healthy_at_ns >= 3 * SECOND_NS
         )
         return TaskState.FAILED if is_bad and is_due else state
 
@@ -374,7 +375,7 @@ def test_resuming_a_release_that_crashes_late_loses_no_further_slot(stage: Stage
         deploy("v2", f"b{turn}")
         go(stage, 40, late, 0.5)
         assert state_of(stage) is UpdateState.PAUSED
-    has_run = (task for task in stage.tasks("web") if task.healthy_ns is not None)
+    has_run = (task for task in stage.tasks("web") if task.healthy_at_ns is not None)
     assert {task.slot for task in has_run if task.revision == 2} == {1}
 
 
@@ -445,7 +446,7 @@ def test_a_rollback_does_not_wait_for_untouched_slots(stage: Stage) -> None:
     stage.advance(1)
     home = next(str(task.node_id) for task in stage.tasks() if task.slot == 2)
     stage.set_availability({"n1": "n2", "n2": "n1"}[home], Availability.PAUSE)
-    stage.lose(home)
+    stage.set_lost_nodes(home)
     stage.run()
     stage.advance(310)
     stage.run()
@@ -548,7 +549,7 @@ def test_a_task_does_not_hand_over_to_one_whose_node_is_lost(stage: Stage) -> No
     stage.settle()
     new = stage.task("web.1")
     stage.report(new, TaskState.RUNNING)
-    stage.lose(str(new.node_id))
+    stage.set_lost_nodes(str(new.node_id))
     stage.lead()
     stage.settle()
     assert 1 in running(stage)

@@ -80,7 +80,7 @@ def test_a_bad_release_goes_back_by_itself_and_interrupts_nothing() -> None:
     stage.run()
     assert status_of(stage).state is UpdateState.ROLLBACK_COMPLETED
     (task,) = (task for task in stage.tasks() if task.is_wanted)
-    assert (task.revision, task.created_ns) == (1, stage.tasks()[0].created_ns)
+    assert (task.revision, task.created_at_ns) == (1, stage.tasks()[0].created_at_ns)
 
 
 def test_without_room_for_both_tasks_the_old_one_stops_first() -> None:
@@ -135,7 +135,7 @@ def test_room_that_vanishes_during_an_update_does_not_stop_it() -> None:
     stage.run()
     other = "n2" if stage.task("web.1").node_id == "n1" else "n1"
     stage.update(big("v2"))
-    stage.lose(other)
+    stage.set_lost_nodes(other)
     stage.run()
     stage.advance(11.0)
     stage.run()

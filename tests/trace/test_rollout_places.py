@@ -76,7 +76,7 @@ def test_a_lost_node_does_not_delay_an_update(
 ) -> None:
     stage.create(full(kind, "v1"))
     stage.run()
-    stage.lose(node)
+    stage.set_lost_nodes(node)
     stage.run()
     assert running(stage) == [1, 1]
     stage.update(full(kind, "v2", update=policy))
@@ -95,7 +95,7 @@ def test_a_rollback_does_not_wait_for_unplaced_slots(stage: Stage, kind: str) ->
     stage.run()
     stage.update(full(kind, "v2"))
     rest(stage, 30)
-    stage.lose("n2")
+    stage.set_lost_nodes("n2")
     stage.run()
     stage.roll_back("web")
     rest(stage, 30)

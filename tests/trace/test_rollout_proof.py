@@ -30,7 +30,7 @@ def tried(stage: Stage) -> set[int]:
         task.slot
         for task in stage.tasks()
         if (task.revision == 1 and not task.is_wanted)
-        or (task.revision == 2 and task.healthy_ns is not None)
+        or (task.revision == 2 and task.healthy_at_ns is not None)
     }
 
 
@@ -38,7 +38,7 @@ def crash_after_a_second(stage: Stage) -> Behaviour:
     """`sh -c "sleep 1; exit 1"`, which counts as healthy until then."""
 
     def behave(task: Task, state: TaskState | None) -> TaskState | None:
-        since_ns = task.healthy_ns
+        since_ns = task.healthy_at_ns
         if task.revision != 2 or task.is_terminal or since_ns is None:
             return state
         return TaskState.FAILED if stage.store.wall_ns - since_ns >= SECOND_NS else state

@@ -185,11 +185,11 @@ def test_scaling_while_an_update_is_under_way_lets_it_go_on(stage: Stage) -> Non
     new = spec(replicas=2, image="v2", update=policy)
     stage.update(new)
     stage.run()
-    began_ns = status_of(stage).started_ns
+    began_ns = status_of(stage).started_at_ns
     stage.update(replace(new, replicas=3))
     stage.run()
     status = status_of(stage)
-    assert (status.state, status.started_ns) == (UpdateState.UPDATING, began_ns)
+    assert (status.state, status.started_at_ns) == (UpdateState.UPDATING, began_ns)
     assert (status.revision, status.base_revision) == (3, 1)
     stage.advance(10.0)
     stage.run()
@@ -466,7 +466,7 @@ class Release:
     def behave(self, task: Task, state: TaskState | None) -> TaskState | None:
         if self.kind == "hangs at stop" and state is TaskState.SHUTDOWN and task.revision == 1:
             # The previous release hangs, and is killed long after its grace period.
-            is_killed = self.stage.store.wall_ns - task.updated_ns >= STOP_MARGIN_NS
+            is_killed = self.stage.store.wall_ns - task.updated_at_ns >= STOP_MARGIN_NS
             return state if is_killed else None
         if task.revision == 1 or task.desired_state is not DesiredState.RUNNING:
             return state
@@ -478,7 +478,7 @@ class Release:
         return state
 
     def _after_three_seconds(self, task: Task, state: TaskState | None) -> TaskState | None:
-        since_ns = task.healthy_ns
+        since_ns = task.healthy_at_ns
         is_due = since_ns is not None and self.stage.store.wall_ns - since_ns >= 3 * SECOND_NS
         if not is_due or task.is_terminal:
             return state
@@ -562,7 +562,7 @@ def test_a_bad_release_ends_as_its_policy_says(
         FailureAction.ROLLBACK: UpdateState.ROLLBACK_COMPLETED,
     }
     assert status.state is expected[action]
-    took_s = ((status.ended_ns or 0) - status.started_ns) / SECOND_NS
+    took_s = ((status.finished_at_ns or 0) - status.started_at_ns) / SECOND_NS
     assert took_s <= 3 * (20 + 31 + 5) + 5
     assert (
         status.failed_slots

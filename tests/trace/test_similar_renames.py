@@ -73,5 +73,5 @@ def test_a_successor_of_two_services_inherits_the_slots_of_both(stage: Stage) ->
     volumes = list(stage.store.tables.all(Volume))
     assert volumes
     for volume in volumes:
-        old = {at.slot for at in volume.places if at.service_name != "x"}
-        assert {at.slot for at in volume.places if at.service_name == "x"} == old
+        old = {at.slot for at in volume.locations if at.service_name != "x"}
+        assert {at.slot for at in volume.locations if at.service_name == "x"} == old

@@ -254,7 +254,7 @@ def test_a_service_that_fails_takes_the_others_with_it(stage: Stage, is_kept: bo
     stage.advance(60.0)
     stage.run()
     bad = replace(service("worker", 2), update=UpdatePolicy(failure_action=FailureAction.ROLLBACK))
-    stage.deploy(shop(2, bad, service("new")), is_kept=is_kept)
+    stage.deploy(shop(2, bad, service("new")), keep_on_failure=is_kept)
 
     def fail(task: Task, state: TaskState | None) -> TaskState | None:
         is_bad = task.service_name == "worker" and task.revision > 1
@@ -382,7 +382,7 @@ def test_what_the_stack_no_longer_names_goes_last(stage: Stage) -> None:
     deployed(stage)
     stage.deploy(shop(1, service("cache")))
     stage.run()
-    stage.deploy(shop(2), is_prune=True)
+    stage.deploy(shop(2), prune=True)
     stage.run()
     assert commands(stage, "cache") == {"1"}
     end_migration(stage)
@@ -398,7 +398,7 @@ def test_a_pruned_service_stays_if_its_port_is_not_taken_over(stage: Stage) -> N
 
     stage.deploy(shop(1, publishing("cache", 8001)))
     stage.run()
-    stage.deploy(shop(2, publishing("admin", 8002)), is_prune=True)
+    stage.deploy(shop(2, publishing("admin", 8002)), prune=True)
     assert not stage.service("cache").is_removing
 
 
@@ -419,7 +419,7 @@ def test_a_lost_node_keeps_no_stack_from_its_removal(stage: Stage) -> None:
     deployed(stage)
     for task in stage.tasks("web"):
         if task.node_id is not None:
-            stage.lose(task.node_id)
+            stage.set_lost_nodes(task.node_id)
     stage.remove_stack()
     stage.run()
     assert stage.store.tables.named(Stack, "shop") is None
@@ -442,7 +442,7 @@ def test_a_plan_says_what_a_deploy_then_does(stage: Stage) -> None:
     nothing = stage.plan(shop())
     assert not nothing.is_changed
     assert {each.change for each in nothing.services} == {PlannedChange.NONE}
-    second = {each.name: each for each in stage.plan(shop(2), is_prune=True).services}
+    second = {each.name: each for each in stage.plan(shop(2), prune=True).services}
     assert second["db"].change is PlannedChange.NONE
     assert second["migrate"].change is PlannedChange.RUN
     assert second["migrate"].waits_for == ()

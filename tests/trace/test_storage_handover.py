@@ -8,9 +8,9 @@ import pytest
 
 from skep.domain.base import SECOND_NS, NodeId, VolumeId, replace
 from skep.domain.fencing import DEFAULT_STOP_AFTER_NS
-from skep.domain.filesystems import MOUNTS_NOTE
+from skep.domain.filesystems import MOUNTS_ATTRIBUTE
 from skep.domain.rows.nodes import Availability
-from skep.domain.rows.objects import AnonymousMount, Revision, Service, Task, Volume, VolumePlace
+from skep.domain.rows.objects import AnonymousMount, Revision, Service, Task, Volume, VolumeLocation
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.rows.updates import UpdateState
 from skep.domain.spec.order import Condition
@@ -127,7 +127,7 @@ def test_a_successor_starts_on_the_same_data_after_the_old_service(
 ) -> None:
     deploy(stage, db(1, **more))
     home = nodes_of(stage, "db")
-    stage.deploy(shop(db(1, "postgres", **more)), is_prune=True)
+    stage.deploy(shop(db(1, "postgres", **more)), prune=True)
     run(stage, stalled=("db",))
     assert stage.service("db").is_removing
     assert running(stage, "postgres") == []
@@ -143,7 +143,7 @@ def test_a_successor_that_cannot_be_prepared_leaves_the_old_task_running(
 ) -> None:
     deploy(stage, db(1, ports=ports))
     before = running(stage, "db")
-    stage.deploy(shop(db(UNPULLABLE, "postgres", ports=ports)), is_prune=True)
+    stage.deploy(shop(db(UNPULLABLE, "postgres", ports=ports)), prune=True)
     run(stage, 400)
     assert update(stage).state is UpdateState.ROLLBACK_COMPLETED
     assert (running(stage, "db"), stage.service("db").ports) == (before, ports)
@@ -164,9 +164,9 @@ def test_a_finished_job_need_not_be_pruned(stage: Stage) -> None:
 @pytest.mark.parametrize("prune", [False, True])
 def test_an_abandoned_successor_never_starts(stage: Stage, prune: bool) -> None:
     deploy(stage, db(1), service("web"))
-    stage.deploy(shop(db(1, "postgres"), service("web")), is_prune=True)
+    stage.deploy(shop(db(1, "postgres"), service("web")), prune=True)
     run(stage, stalled=("postgres",))
-    stage.deploy(shop(db(1), service("web", 2)), is_prune=prune)
+    stage.deploy(shop(db(1), service("web", 2)), prune=prune)
     run(stage, stalled=("web",))
     assert [task.name for task in running(stage, "db", "postgres")] == ["db.1"]
 
@@ -209,7 +209,7 @@ def with_retained_volume(stage: Stage, slot: int) -> None:
         id=VolumeId("v"),
         name="retained",
         stack="shop",
-        places=(VolumePlace(service_name="db", slot=slot, node_id=NodeId("n2")),),
+        locations=(VolumeLocation(service_name="db", slot=slot, node_id=NodeId("n2")),),
         anonymous=AnonymousMount(target="/data", services=("db",), slot=slot),
     )
     stage.store.commit(lambda tx: tx.create(row))
@@ -266,7 +266,7 @@ def test_a_single_writer_of_shared_storage_is_fenced(
 
 
 def test_a_path_that_may_turn_out_to_be_a_network_mount_is_fenced(stage: Stage) -> None:
-    stage.register("n1", notes=((MOUNTS_NOTE, "automount /srv"),))
+    stage.register("n1", notes=((MOUNTS_ATTRIBUTE, "automount /srv"),))
     deploy(stage, db(1, mounts=(BIND,)))
     assert fenced_after(stage) == DEFAULT_STOP_AFTER_NS
 
@@ -313,18 +313,18 @@ def test_a_bind_mount_from_before_an_upgrade_pins_its_task(stage: Stage) -> None
     stage.store.commit(lambda tx: tx.remove(Volume, row.id))
     stage.lead()
     stage.settle()
-    stage.lose(str(home))
+    stage.set_lost_nodes(str(home))
     run(stage)
     assert f"bind mount /srv/pg of this slot is on node {home}" in stage.task("db.1").status.error
 
 
 def test_a_network_mount_fails_over_only_to_nodes_that_have_it(stage: Stage) -> None:
     for name in ("n1", "n3"):
-        stage.register(name, notes=((MOUNTS_NOTE, "network /srv"),))
+        stage.register(name, notes=((MOUNTS_ATTRIBUTE, "network /srv"),))
     stage.register("n2", notes=())
     deploy(stage, db(1, mounts=(BIND,), placement=on("node.hostname == n1"), fencing=Fencing.KEEP))
     deploy(stage, db(1, mounts=(BIND,), fencing=Fencing.KEEP))
-    stage.lose("n1")
+    stage.set_lost_nodes("n1")
     run(stage)
     assert stage.task("db.1").node_id == "n3"
     stage.remove_node("n1")

@@ -206,7 +206,7 @@ def test_a_lost_node_holds_the_place_of_a_repaired_job_for_ten_minutes(stage: St
     """Its task may still be running. That it can't run elsewhere must not matter forever."""
     begin(stage, job())
     stage.set_availability("n2", Availability.PAUSE)
-    stage.lose("n1")
+    stage.set_lost_nodes("n1")
     stage.run()
     stage.update(job(command=REPAIRED))
     stage.advance(570.0)

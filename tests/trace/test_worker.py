@@ -11,7 +11,7 @@ from skep.domain.rows.states import DesiredState
 from skep.worker.core.events import Call
 from skep.worker.engine.protocol import ExistingState
 from tests.unit.worker.fakes import HEALTH, assignment
-from tests.unit.worker.play import Play, existing, wanted
+from tests.unit.worker.play import AgentDriver, existing, with_desired_state
 
 
 def trace(text: str) -> str:
@@ -19,13 +19,13 @@ def trace(text: str) -> str:
 
 
 def test_the_life_of_a_published_task_with_a_health_test() -> None:
-    play = Play()
+    play = AgentDriver()
     web = assignment(is_published=True, health=HEALTH)
     play.begin()
-    play.welcome("s1", 3)
+    play.open_session("s1", 3)
     play.now = 0.01
     play.saved()
-    play.whole(web)
+    play.assign_all(web)
     play.now = 0.02
     play.done(Call.PREPARE, "t1")
     play.started("t1")
@@ -35,13 +35,13 @@ def test_the_life_of_a_published_task_with_a_health_test() -> None:
     play.stored()
     play.now = 1.02
     play.due(Call.PROBE, "t1")
-    play.probed("t1")
+    play.record_result("t1")
     play.now = 1.05
     play.flush()
     play.saved()
     play.stored()
     play.now = 60.0
-    play.change(wanted(web, DesiredState.SHUTDOWN))
+    play.change(with_desired_state(web, DesiredState.SHUTDOWN))
     play.now = 60.5
     play.drained("t1")
     play.now = 60.7
@@ -55,7 +55,7 @@ def test_the_life_of_a_published_task_with_a_health_test() -> None:
     play.saved()
     play.stored()
     play.now = 90.0
-    play.change(wanted(web, DesiredState.REMOVE))
+    play.change(with_desired_state(web, DesiredState.REMOVE))
     play.done(Call.REMOVE, "t1")
     play.flush()
     assert play.text == trace(
@@ -123,21 +123,21 @@ def test_the_life_of_a_published_task_with_a_health_test() -> None:
 
 
 def test_a_restarted_agent_adopts_what_runs() -> None:
-    before = Play()
+    before = AgentDriver()
     tasks = [assignment("runs"), assignment("ended")]
     before.quickly_run(*tasks)
-    play = Play(before.disk)
+    play = AgentDriver(before.disk)
     play.now = 100.0
     play.begin(
         existing("runs", ExistingState.RUNNING),
         existing("ended", ExistingState.ENDED, exit_code=7),
         existing("orphan", ExistingState.RUNNING, pid=102),
     )
-    play.welcome("s2", 1)
+    play.open_session("s2", 1)
     play.now = 100.005
     play.saved()
     play.stored()
-    play.whole(*tasks)
+    play.assign_all(*tasks)
     play.ended("orphan", 143)
     play.done(Call.STOP, "orphan")
     play.done(Call.REMOVE, "orphan")
@@ -173,7 +173,7 @@ def test_a_restarted_agent_adopts_what_runs() -> None:
 
 
 def test_a_leader_changes_and_the_old_one_comes_back() -> None:
-    play = Play()
+    play = AgentDriver()
     web = assignment()
     play.quickly_run(web)
     play.now = 10.0
@@ -184,13 +184,13 @@ def test_a_leader_changes_and_the_old_one_comes_back() -> None:
     play.flush()
     play.saved()
     play.now = 12.0
-    play.welcome("s2", 2)
-    play.whole(web)
+    play.open_session("s2", 2)
+    play.assign_all(web)
     play.saved()
     play.stored()
     play.now = 13.0
-    play.welcome("s3", 1)
-    play.whole(assignment("t9"))
+    play.open_session("s3", 1)
+    play.assign_all(assignment("t9"))
     assert play.text == trace(
         """
         10 the session is lost
@@ -215,14 +215,14 @@ def test_a_leader_changes_and_the_old_one_comes_back() -> None:
 
 
 def test_a_worker_that_was_lost_stops_what_was_replaced() -> None:
-    play = Play()
+    play = AgentDriver()
     stays, replaced = assignment("stays"), assignment("replaced", is_published=True)
     play.quickly_run(stays, replaced)
     play.now = 10.0
     play.lose_session()
     play.now = 40.0
-    play.welcome("s2", 1)
-    play.whole(stays)
+    play.open_session("s2", 1)
+    play.assign_all(stays)
     play.now = 40.1
     play.ended("replaced", 143)
     play.done(Call.STOP, "replaced")

@@ -23,7 +23,7 @@ def test_a_full_inbox_that_refuses_says_whose_it_is() -> None:
     mailbox.send(2)
     with pytest.raises(InboxFull, match=r"scheduler: mailbox is full \(2 messages\)"):
         mailbox.send(3)
-    assert (len(mailbox), mailbox.deepest) == (2, 2)
+    assert (len(mailbox), mailbox.max_depth) == (2, 2)
     assert issubclass(InboxFull, Retryable)
 
 
@@ -61,8 +61,8 @@ def test_urgent_messages_are_taken_first_and_stay_urgent() -> None:
         )
         for message in ("a1", "b1", "c1"):
             mailbox.send(message)
-        mailbox.send("c2", is_urgent=True)
-        mailbox.send("b2", is_urgent=True)
+        mailbox.send("c2", urgent=True)
+        mailbox.send("b2", urgent=True)
         mailbox.send("c3")
         assert len(mailbox) == 3
         assert [await mailbox.take(), *mailbox.take_waiting(9)] == ["c3", "b2", "a1"]
@@ -91,7 +91,7 @@ def test_waiting_for_room_loses_nothing_and_overflows_nothing() -> None:
         assert sorted(got) == [*range(20), *range(100, 120), *range(200, 220)]
         for begin in (0, 100, 200):
             assert [n for n in got if begin <= n < begin + 20] == list(range(begin, begin + 20))
-        assert mailbox.deepest == 2
+        assert mailbox.max_depth == 2
 
     in_simulation(body)
 

@@ -75,10 +75,10 @@ def test_stack_files_that_are_shown_can_be_deployed(document: Path) -> None:
     for line, text in stack_files(document):
         # Images belong to containers, and commands alone to processes.
         engine = DOCKER if re.search(r"^ +(image|build):", text, re.MULTILINE) else PROCESS
-        reading = stackfile.Reading(
+        reading = stackfile.ReadOptions(
             environ=dict.fromkeys(re.findall("[A-Z][A-Z_]+", text), "x"),
             name="shop",
-            folder="/srv",
+            directory="/srv",
             open=lambda path: b"x",
             default_engine=engine,
             can_build=True,

@@ -103,7 +103,7 @@ def test_a_new_file_is_durable_in_all_the_folders_above_it(
 ) -> None:
     disk = RealDisk(tmp_path)
     synced: list[Path] = []
-    monkeypatch.setattr(diskwork, "sync_folder", synced.append)
+    monkeypatch.setattr(diskwork, "sync_directory", synced.append)
     disk.open("a/b/file").close()
     assert synced == [tmp_path, tmp_path / "a", tmp_path / "a" / "b"]
     synced.clear()
@@ -171,7 +171,7 @@ def test_parts_that_fail_leave_the_old_file_and_nothing_else(tmp_path: Path) -> 
 
 def test_a_disk_knows_its_folder_and_what_is_free(tmp_path: Path) -> None:
     disk = RealDisk(tmp_path)
-    assert disk.folder == str(tmp_path)
+    assert disk.directory == str(tmp_path)
     free = asyncio.run(disk.free_bytes())
     assert 0 < free <= shutil.disk_usage(tmp_path).free * 1.1
     disk.close()

@@ -110,7 +110,7 @@ def format_type(annotation: Any, nested: list[Any]) -> str:
         parts = [format_type(argument, nested) for argument in arguments]
         is_union = origin in (typing.Union, type(int | str))
         return "|".join(sorted(set(parts))) if is_union else f"[{','.join(parts)}]"
-    if annotation in descriptors.described():
+    if annotation in descriptors.api_types():
         return get_wire_name(annotation)
     if annotation in (int, float, bool, str, bytes, type(None)):
         return str(annotation.__name__).removesuffix("Type")
@@ -121,7 +121,7 @@ def format_type(annotation: Any, nested: list[Any]) -> str:
 def list_grpc_names() -> Iterator[str]:
     for name, (request, response, streamed) in METHODS.items():
         yield f"grpc {name} {get_wire_name(request)} {get_wire_name(response)} {streamed.value}"
-    for kind in descriptors.described():
+    for kind in descriptors.api_types():
         name = get_wire_name(kind)
         if issubclass(kind, Struct):
             yield f"message {name}"
@@ -145,7 +145,7 @@ def list_type_names() -> Iterator[str]:
         for kind in list_subclasses(enum.Enum)
         if all(isinstance(member.value, str) and WORD.fullmatch(member.value) for member in kind)
     ]
-    seen: set[Any] = {*descriptors.described()}
+    seen: set[Any] = {*descriptors.api_types()}
     while pending:
         kind = pending.pop()
         if not isinstance(kind, type) or kind in seen:

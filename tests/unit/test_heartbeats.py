@@ -10,13 +10,13 @@ from skep.domain.base import NodeId, SessionId, replace
 from skep.domain.messages.heartbeats import (
     HeartbeatDatagram,
     Sender,
-    is_genuine,
+    is_authentic,
     read_datagram,
     session_key,
     write_datagram,
 )
 from skep.rpc.datagrams import UdpSockets
-from skep.runtime.env import Answer
+from skep.runtime.env import SendReply
 
 KEY = session_key(b"secret", SessionId("s1"), NodeId("w1"))
 FIRST = HeartbeatDatagram(
@@ -27,14 +27,14 @@ FIRST = HeartbeatDatagram(
 def test_a_datagram_is_read_as_it_was_written() -> None:
     data = write_datagram(KEY, FIRST)
     assert read_datagram(data) == FIRST
-    assert is_genuine(KEY, data)
+    assert is_authentic(KEY, data)
 
 
 def test_a_datagram_of_another_session_or_with_other_content_is_not_genuine() -> None:
     data = write_datagram(KEY, FIRST)
-    assert not is_genuine(session_key(b"secret", SessionId("s2"), NodeId("w1")), data)
+    assert not is_authentic(session_key(b"secret", SessionId("s2"), NodeId("w1")), data)
     for place in range(len(data)):
-        assert not is_genuine(KEY, data[:place] + bytes([data[place] ^ 1]) + data[place + 1 :])
+        assert not is_authentic(KEY, data[:place] + bytes([data[place] ^ 1]) + data[place + 1 :])
 
 
 @pytest.mark.parametrize("data", [b"", b"w" * 50, b"w" * 400, b"x" * 60, b"w" + b"\xff" * 80])
@@ -47,7 +47,7 @@ def test_a_socket_answers_the_one_that_has_sent() -> None:
         answers: asyncio.Queue[bytes] = asyncio.Queue()
         refused: asyncio.Queue[bytes] = asyncio.Queue()
 
-        def receive(data: bytes, answer: Answer) -> None:
+        def receive(data: bytes, answer: SendReply) -> None:
             answer(data.upper())
 
         sockets = UdpSockets()

@@ -33,7 +33,7 @@ class Device:
         """Whether each of these writes was synced in the event loop."""
         found = []
         for _ in range(times):
-            await self.file.write((b"x",), is_alone=is_alone)
+            await self.file.write((b"x",), low_latency=is_alone)
             found.append(self._is_in_loop)
         return found
 

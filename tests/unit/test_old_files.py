@@ -16,8 +16,8 @@ import pytest
 from skep.cli.commands import backup
 from skep.discovery import contexts
 from skep.domain.rows.nodes import Node
-from skep.manager.main import ConfigFile, founding
-from skep.manager.raft.offline import Survivor
+from skep.manager.main import ConfigFile, initial_members
+from skep.manager.raft.offline import OfflineNode
 from skep.manager.raft.storage.keystore import KeyStore
 from skep.manager.store.core.tables import TABLES, Tables
 from skep.manager.store.store import Store
@@ -41,7 +41,9 @@ async def database(folder: Path) -> dict[str, Any]:
         env = real_env("m1", cast(Any, None), disk)
         store = Store(env)
         keys = KeyStore(disk, env.rng)
-        manager = Survivor(env, config.cluster_id, config.raft_id, founding(config), store, keys)
+        manager = OfflineNode(
+            env, config.cluster_id, config.raft_id, initial_members(config), store, keys
+        )
         with closing(manager):
             await manager.open()
             return {"config": config, "members": manager.members, "database": rows(store.tables)}
@@ -56,7 +58,7 @@ def node(folder: Path, config: ConfigFile, of: Node) -> dict[str, Any]:
     cluster_id = cast(Any, config.cluster_id)
     with closing(RealDisk(folder / "agent")) as agent:
         saved = {
-            "ledger": StateStore.open(agent, cluster_id, of.id).state.whole(),
+            "ledger": StateStore.open(agent, cluster_id, of.id).state.snapshot(),
             "managers": manager_addresses.load(agent, cluster_id),
         }
     with closing(RealDisk(folder / "netproxy")) as netproxy:

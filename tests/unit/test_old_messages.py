@@ -19,8 +19,8 @@ import msgspec
 import pytest
 
 from skep.api import codec
-from skep.api.codec import bare
-from skep.api.descriptors import described
+from skep.api.codec import unwrap_type
+from skep.api.descriptors import api_types
 from skep.domain.base import Pairs, Struct, get_wire_name
 from tests.support.domain import all_structs, least
 from tests.unit.test_old_files import DATA, differences, plain
@@ -40,13 +40,13 @@ def samples() -> Samples:
             (codec.encode(each), plain(each))
             for each in (least(kind), *(full(kind, turn) for turn in range(_turns(kind))))
         ]
-        for kind in described()
+        for kind in api_types()
         if issubclass(kind, Struct)
     }
 
 
 def _turns(kind: type[Struct]) -> int:
-    kinds = (bare(field.type) for field in msgspec.structs.fields(kind))
+    kinds = (unwrap_type(field.type) for field in msgspec.structs.fields(kind))
     return max((len(of) for of in kinds if isinstance(of, enum.EnumMeta)), default=1)
 
 
@@ -55,11 +55,11 @@ def full(kind: type[Struct], turn: int = 0, within: tuple[type, ...] = ()) -> An
     Types that contain their own kind end there."""
 
     def value(of: Any, default: Any) -> Any:
-        of = bare(of)
+        of = unwrap_type(of)
         if of == Pairs:
             return (("key", "value"),)
         if typing.get_origin(of) is tuple:
-            inner = bare(typing.get_args(of)[0])
+            inner = unwrap_type(typing.get_args(of)[0])
             return () if inner in (kind, *within) else (value(inner, None),)
         if of is bool:
             return default is not True
@@ -90,7 +90,7 @@ def test_this_release_has_samples_of_all_its_messages() -> None:
     advice = "run `python -m tests.unit.test_old_messages`"
     assert PRESENT.exists(), advice
     kept = msgspec.msgpack.decode(lzma.decompress(PRESENT.read_bytes()), type=Samples)
-    assert {get_wire_name(kind) for kind in described() if issubclass(kind, Struct)} <= set(kept), (
+    assert {get_wire_name(kind) for kind in api_types() if issubclass(kind, Struct)} <= set(kept), (
         advice
     )
 

@@ -9,7 +9,10 @@ from pathlib import Path
 
 
 def test_a_crash_says_where() -> None:
-    program = "import os; from skep.runtime.processlog import write_log; write_log(); os.abort()"
+    program = (
+        "import os; from skep.runtime.processlog import configure_logging; configure_logging(); "
+        "os.abort()"
+    )
     done = subprocess.run(
         (sys.executable, "-c", program), capture_output=True, text=True, timeout=60.0, check=False
     )
@@ -20,8 +23,8 @@ def test_a_crash_says_where() -> None:
 
 FAILURE = """
 import logging
-from skep.runtime.processlog import write_log
-write_log()
+from skep.runtime.processlog import configure_logging
+configure_logging()
 try:
     1 / 0
 except ZeroDivisionError:

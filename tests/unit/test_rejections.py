@@ -29,7 +29,7 @@ def test_the_next_period_says_how_many_lines_were_suppressed() -> None:
 def test_a_certificate_with_any_byte_changed_is_read_or_rejected() -> None:
     cluster, now_ns = ClusterId("c1"), 1_700_000_000 * 10**9
     root = certificates.new_root(cluster, now_ns)
-    public = certificates._public_pem(certificates._certificate(root.certificate).public_key())
+    public = certificates._public_pem(certificates._load_certificate(root.certificate).public_key())
     identity = Identity(cluster_id=cluster, role=Role.WORKER, name="w1")
     pem = certificates.sign(root, public, identity, certificates.Lifetime(now_ns, 3600))
     der, reasons = ssl.PEM_cert_to_DER_cert(pem.decode()), []

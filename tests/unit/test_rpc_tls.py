@@ -71,10 +71,10 @@ async def refused(address: str, credentials: Credentials | None) -> CallError:
 def renewed(made: Identities, of: Credentials, role: Role, name: str) -> None:
     """The process finds a newer certificate in its folder."""
     newer = made.credentials(role, f"{name}-newer")
-    key = (newer.folder / "key.pem").read_bytes()
-    certificate = (newer.folder / "cert.pem").read_bytes()
-    (of.folder / "key.pem").write_bytes(key)
-    (of.folder / "cert.pem").write_bytes(certificate)
+    key = (newer.directory / "key.pem").read_bytes()
+    certificate = (newer.directory / "cert.pem").read_bytes()
+    (of.directory / "key.pem").write_bytes(key)
+    (of.directory / "cert.pem").write_bytes(certificate)
     assert of.refresh()
 
 
@@ -99,7 +99,7 @@ def test_who_has_no_certificate_of_the_cluster_gets_no_connection(tmp_path: Path
             assert "signed by an untrusted root" in error.message
             # It trusts this cluster, but has a certificate from another one with the same name.
             forged = others.credentials(Role.ADMIN, "bob")
-            (forged.folder / "ca.pem").write_bytes(made.authority.roots)
+            (forged.directory / "ca.pem").write_bytes(made.authority.roots)
             assert forged.refresh()
             await refused(address, forged)
 
@@ -137,7 +137,7 @@ def test_a_certificate_that_is_good_here_may_be_refused_by_a_wrong_clock(tmp_pat
     async def test() -> None:
         async with served(made.credentials(Role.MANAGER, "m1")) as address:
             anna = made.credentials(Role.ADMIN, "anna", life_s=-5)
-            anna.note = replace(anna.note, expires_ns=time.time_ns() + SECOND_NS * 1000)
+            anna.metadata = replace(anna.metadata, expires_ns=time.time_ns() + SECOND_NS * 1000)
             error = await refused(address, anna)
             assert "it may be rejecting the certificate of admin anna" in error.message
 
@@ -191,7 +191,7 @@ def test_a_renewal_on_either_side_closes_no_stream(tmp_path: Path) -> None:
 def test_a_manager_calls_for_others_and_a_worker_cannot(tmp_path: Path) -> None:
     made = Identities(tmp_path)
     identity = Identity(cluster_id=made.cluster_id, role=Role.DEPLOYER, name="anna")
-    original = Caller(identity=identity, serial="1", expires_ns=1 << 62)
+    original = Caller(identity=identity, serial="1", expires_at_ns=1 << 62)
 
     async def test() -> None:
         async with served(made.credentials(Role.MANAGER, "m1")) as address:
@@ -213,5 +213,7 @@ def test_a_forwarded_call_must_say_for_whom_in_words_that_are_understood(tmp_pat
     assert caller_of(FORWARDED + WHO, manager, b"").identity == manager.identity
     with pytest.raises(Rejected, match="invalid caller"):
         caller_of(FORWARDED + WHO, manager, b"\xff")
-    nested = encode(Caller(identity=manager.identity, serial="2", expires_ns=1, forwarder=manager))
+    nested = encode(
+        Caller(identity=manager.identity, serial="2", expires_at_ns=1, forwarder=manager)
+    )
     assert caller_of(FORWARDED + WHO, manager, nested).forwarder == manager

@@ -26,9 +26,9 @@ def _joining() -> str:
 
 TEXTS = {
     "completion": SCRIPTS["bash"],
-    "facts": facts.LOOK,
+    "facts": facts.PROBE_SCRIPT,
     "installation": setup.INSTALL,
-    "own id": setup.OWN,
+    "own id": setup.READ_AGENT_CONFIG,
     "joining": _joining(),
     "guard": watchdog._SCRIPT,
     **{f"{action.value} of a volume": text for action, text in volumes._SCRIPTS.items()},

@@ -157,7 +157,7 @@ def with_client(cluster: InProcessCluster, script: Callable[[client.Cluster], Aw
 
 
 def read_view(cluster: InProcessCluster) -> StackView:
-    return with_client(cluster, lambda api: api.stacks.whole("shop"))
+    return with_client(cluster, lambda api: api.stacks.status("shop"))
 
 
 def read_web_ui(cluster: InProcessCluster) -> dict[str, Any]:

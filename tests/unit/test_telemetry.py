@@ -12,7 +12,7 @@ import pytest
 from skep import telemetry
 from skep.domain.identity import Role
 from skep.identity.adapters.credentials import Credentials
-from skep.identity.adapters.tls import Contexts
+from skep.identity.adapters.tls import TlsContexts
 from tests.support.identities import Identities
 
 
@@ -60,7 +60,7 @@ def test_beyond_loopback_they_are_for_nodes_and_people(
     made = Identities(tmp_path)
     port = _free_port()
     telemetry.serve(f"0.0.0.0:{port}", made.credentials(Role.MANAGER, "m1"))
-    context = Contexts(made.credentials(role, "anybody")).client()
+    context = TlsContexts(made.credentials(role, "anybody")).client()
     context.check_hostname = False
     connection = http.client.HTTPSConnection("127.0.0.1", port, timeout=60, context=context)
     try:

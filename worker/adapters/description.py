@@ -23,20 +23,20 @@ from typing import TYPE_CHECKING
 
 from skep.api import codec
 from skep.domain.base import Pairs, replace
-from skep.domain.filesystems import MOUNTS_NOTE, describe_mounts
+from skep.domain.filesystems import MOUNTS_ATTRIBUTE, describe_mounts
 from skep.domain.messages.attach import FactsRequest, FactsResponse
 from skep.domain.rows.nodes import NodeDescription
 from skep.domain.spec.service import DOCKER
 from skep.domain.spec.storage import SHARED
-from skep.domain.volumes import NOT_READY, STORAGE_NOTE
+from skep.domain.volumes import NOT_READY, STORAGE_ATTRIBUTE
 from skep.errors import CallError, Code, Rejected, Retryable
 from skep.runtime import quarantine
 from skep.runtime.env import Channel, Env
-from skep.worker.adapters.pool import PoolKeeper
+from skep.worker.adapters.pool import PoolReconciler
 from skep.worker.adapters.reclaimer import Reclaimer
 from skep.worker.core.diskspace import DiskCondition
-from skep.worker.engine.adapters.work import Work
-from skep.worker.engine.docker.core.description import DockerNotes, away
+from skep.worker.engine.adapters.work import BackgroundWork
+from skep.worker.engine.docker.core.description import DockerNotes, unavailable_attributes
 
 if TYPE_CHECKING:
     from skep.worker.engine.docker.adapters.engine import DockerEngine
@@ -56,13 +56,13 @@ STORAGE_PERIOD_S = 2.0
 STORAGE_DEADLINE_S = 5.0
 # A fraction of the timeout after which a node is considered lost, because its tasks wait for the
 # agent.
-PATIENCE_S = 2.0
-PAUSE_S = 0.1
+NETPROXY_TIMEOUT_S = 2.0
+RETRY_DELAY_S = 0.1
 # Each poll is one call on a Unix socket, and the changes are never urgent.
 NETWORK_PERIOD_S = 5.0
 # Shorter than the agent's own retries, so that a task that the agent gives up on is not scheduled
 # here again.
-AWAY_S = 10.0
+DOCKER_OUTAGE_S = 10.0
 DOCKER_PERIOD_S = 2.0
 
 
@@ -78,7 +78,7 @@ class NodeDescriber:
         base: NodeDescription,
         netproxy: str,
         docker: DockerEngine | None,
-        storage: StorageWatch,
+        storage: StorageMonitor,
     ) -> None:
         self._env = env
         self._base = base
@@ -97,7 +97,7 @@ class NodeDescriber:
         records.
         """
 
-    async def begin(self) -> NodeDescription:
+    async def describe(self) -> NodeDescription:
         """Return the initial description."""
         self._network_notes = await network_notes(self._env, self._netproxy)
         if self._docker is not None:
@@ -105,7 +105,7 @@ class NodeDescriber:
         self._storage_notes = await self._storage.notes()
         return self._description()
 
-    def follow(
+    def watch(
         self, on_change: Callable[[NodeDescription], None], reclaimer: Reclaimer
     ) -> list[asyncio.Task[None]]:
         """Start `reclaimer` and the watchers, and call `on_change` with each new description."""
@@ -130,13 +130,13 @@ class NodeDescriber:
         async def watch_records() -> None:
             while True:
                 before = self._record_notes
-                self._record_notes = quarantine.notes(RECORDS_NOTE, self.records)
+                self._record_notes = quarantine.node_attributes(RECORDS_NOTE, self.records)
                 if self._record_notes != before:
                     on_change(self._description())
                 await self._env.clock.sleep(self._env.until_tick(RECORDS_PERIOD_S))
 
-        network = follow_network(self._env, self._netproxy, self._network_notes, network_changed)
-        storage = self._storage.follow(self._storage_notes, storage_changed)
+        network = watch_network(self._env, self._netproxy, self._network_notes, network_changed)
+        storage = self._storage.watch(self._storage_notes, storage_changed)
         watchers = [
             self._env.spawn("description/network", network),
             self._env.spawn("description/storage", storage),
@@ -144,7 +144,7 @@ class NodeDescriber:
             self._env.spawn("description/records", watch_records()),
         ]
         if self._docker is not None:
-            docker = follow_docker(self._env, self._docker, self._docker_notes, docker_changed)
+            docker = watch_docker(self._env, self._docker, self._docker_notes, docker_changed)
             watchers.append(self._env.spawn("description/docker", docker))
         return watchers
 
@@ -153,8 +153,8 @@ class NodeDescriber:
         return replace(
             self._base,
             engines=(*self._base.engines, *docker.engines),
-            notes=(
-                *self._base.notes,
+            attributes=(
+                *self._base.attributes,
                 *self._network_notes,
                 *docker.notes,
                 *self._storage_notes,
@@ -166,44 +166,44 @@ class NodeDescriber:
         )
 
 
-class StorageWatch:
+class StorageMonitor:
     """Monitor of whether shared volumes are usable on this node.
 
     `why_not_ready` returns the reason why they are unusable, or "". It may block indefinitely,
     which also counts as not ready. `pool` is the cluster's built-in storage.
     """
 
-    def __init__(self, env: Env, why_not_ready: Callable[[], str], pool: PoolKeeper) -> None:
+    def __init__(self, env: Env, why_not_ready: Callable[[], str], pool: PoolReconciler) -> None:
         self._env = env
-        self._why_not_ready = why_not_ready
+        self._check_readiness = why_not_ready
         self._pool = pool
-        self._work = Work(env, "storage", 1)
-        self._asking: asyncio.Task[str] | None = None
+        self._work = BackgroundWork(env, "storage", 1)
+        self._check: asyncio.Task[str] | None = None
 
     async def notes(self) -> Pairs:
         """Return the node's storage attributes."""
-        if self._asking is None:
-            check = self._work.in_thread(self._why_not_ready)
-            self._asking = self._work.keep("storage/ready", check)
+        if self._check is None:
+            check = self._work.in_thread(self._check_readiness)
+            self._check = self._work.spawn("storage/ready", check)
         try:
-            await self._env.clock.within(STORAGE_DEADLINE_S, asyncio.wait((self._asking,)))
+            await self._env.clock.within(STORAGE_DEADLINE_S, asyncio.wait((self._check,)))
         except TimeoutError:
             reason = f"no response within {STORAGE_DEADLINE_S:g} s"
         else:
-            finished, self._asking = self._asking, None
+            finished, self._check = self._check, None
             reason = finished.result()
             reason = reason and (self._pool.why_not_ready or reason)
         state = f"{NOT_READY}: {reason}" if reason else "ready"
-        return (*self._pool.notes, *mount_notes(), (STORAGE_NOTE + SHARED, state))
+        return (*self._pool.notes, *mount_notes(), (STORAGE_ATTRIBUTE + SHARED, state))
 
-    async def follow(self, sent: Pairs, on_change: Callable[[Pairs], None]) -> None:
+    async def watch(self, previous: Pairs, on_change: Callable[[Pairs], None]) -> None:
         """Call `on_change` whenever the attributes change, starting from `previous`."""
         while True:
             await self._env.clock.sleep(self._env.until_tick(STORAGE_PERIOD_S))
             notes = await self.notes()
-            if notes != sent:
+            if notes != previous:
                 log.info("storage=%s", notes[-1][1])
-                sent = notes
+                previous = notes
                 on_change(notes)
 
 
@@ -213,7 +213,7 @@ def mount_notes() -> Pairs:
     Reading the mount table does not block on their servers.
     """
     mounts = describe_mounts(MOUNT_TABLE.read_text(errors="replace"))
-    return ((MOUNTS_NOTE, mounts),) if mounts else ()
+    return ((MOUNTS_ATTRIBUTE, mounts),) if mounts else ()
 
 
 async def network_notes(env: Env, address: str) -> Pairs:
@@ -223,24 +223,24 @@ async def network_notes(env: Env, address: str) -> Pairs:
     """
     if not address:
         return ()
-    deadline = env.now() + PATIENCE_S
+    deadline = env.now() + NETPROXY_TIMEOUT_S
     last_error = ""
     while (remaining_s := deadline - env.now()) > 0:
         channel = env.transport.channel(address)
         try:
-            return await _ask_netproxy(channel, remaining_s)
+            return await _query_netproxy(channel, remaining_s)
         except (CallError, Rejected) as error:
             last_error = str(error)
         finally:
             await channel.close()
-        await env.clock.sleep(PAUSE_S)
+        await env.clock.sleep(RETRY_DELAY_S)
     log.warning("notes=incomplete why=%r", last_error)
-    text = f"not known: netproxy did not respond within {PATIENCE_S:g} s of startup"
+    text = f"not known: netproxy did not respond within {NETPROXY_TIMEOUT_S:g} s of startup"
     return ((NETWORK_NOTE, text),)
 
 
-async def follow_network(
-    env: Env, address: str, sent: Pairs, on_change: Callable[[Pairs], None]
+async def watch_network(
+    env: Env, address: str, previous: Pairs, on_change: Callable[[Pairs], None]
 ) -> None:
     """Call `on_change` whenever the netproxy's attributes change, starting from `previous`."""
     while address:
@@ -249,10 +249,10 @@ async def follow_network(
         try:
             while True:
                 await env.clock.sleep(env.until_tick(NETWORK_PERIOD_S))
-                notes = await _ask_netproxy(channel, PATIENCE_S)
-                if notes != sent:
+                notes = await _query_netproxy(channel, NETPROXY_TIMEOUT_S)
+                if notes != previous:
                     log.info("notes=changed")
-                    sent = notes
+                    previous = notes
                     on_change(notes)
         except (CallError, Rejected):
             continue
@@ -260,17 +260,17 @@ async def follow_network(
             await channel.close()
 
 
-async def _ask_netproxy(channel: Channel, deadline_s: float) -> Pairs:
+async def _query_netproxy(channel: Channel, deadline_s: float) -> Pairs:
     try:
         data = await channel.call(METHOD, codec.encode(FactsRequest()), deadline_s=deadline_s)
     except CallError as error:
         if error.code is Code.UNIMPLEMENTED:
             return ()
         raise
-    return codec.decode(FactsResponse, data).notes
+    return codec.decode(FactsResponse, data).attributes
 
 
-async def docker_notes(engine: DockerEngine, before: Pairs = ()) -> DockerNotes:
+async def docker_notes(engine: DockerEngine, previous: Pairs = ()) -> DockerNotes:
     """Return the Docker engine's attributes, which report an outage if it does not respond.
 
     `previous` holds its last known attributes.
@@ -278,33 +278,41 @@ async def docker_notes(engine: DockerEngine, before: Pairs = ()) -> DockerNotes:
     try:
         return DockerNotes(engines=(DOCKER,), notes=await engine.notes())
     except Retryable as error:
-        return DockerNotes(notes=away(str(error), before))
+        return DockerNotes(notes=unavailable_attributes(str(error), previous))
 
 
-async def follow_docker(
-    env: Env, engine: DockerEngine, sent: DockerNotes, on_change: Callable[[DockerNotes], None]
+async def watch_docker(
+    env: Env, engine: DockerEngine, previous: DockerNotes, on_change: Callable[[DockerNotes], None]
 ) -> None:
     """Call `on_change` whenever the Docker engine's attributes change, starting from `previous`."""
     unreachable_since: float | None = None
     polled_at = env.now()
     while True:
         await env.clock.sleep(env.until_tick(DOCKER_PERIOD_S))
-        if engine.watch.gone_since is not None:
-            current = DockerNotes(notes=away(engine.watch.why, sent.notes))
-        elif sent.engines and unreachable_since is None and env.now() < polled_at + AWAY_S:
+        if engine.watch.unavailable_since is not None:
+            current = DockerNotes(
+                notes=unavailable_attributes(engine.watch.last_error, previous.notes)
+            )
+        elif (
+            previous.engines
+            and unreachable_since is None
+            and env.now() < polled_at + DOCKER_OUTAGE_S
+        ):
             # Polling on every tick would account for a tenth of an idle agent's work.
             continue
         else:
             # A hung engine keeps its connections open, so it has to be polled.
             polled_at = env.now()
-            current = await docker_notes(engine, sent.notes)
+            current = await docker_notes(engine, previous.notes)
         if current.engines:
             unreachable_since = None
         elif unreachable_since is None:
-            unreachable_since = engine.watch.gone_since or env.now()
-        is_brief_outage = unreachable_since is not None and env.now() - unreachable_since < AWAY_S
-        if current == sent or (is_brief_outage and sent.engines):
+            unreachable_since = engine.watch.unavailable_since or env.now()
+        is_brief_outage = (
+            unreachable_since is not None and env.now() - unreachable_since < DOCKER_OUTAGE_S
+        )
+        if current == previous or (is_brief_outage and previous.engines):
             continue
         log.info("docker=%s notes=changed", "there" if current.engines else "gone")
-        sent = current
+        previous = current
         on_change(current)

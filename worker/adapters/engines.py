@@ -9,13 +9,13 @@ from skep.domain.base import Struct, TaskId
 from skep.domain.spec.service import ENGINES, PROCESS
 from skep.runtime.env import Env
 from skep.worker.adapters.filling import ConfinedFiller
-from skep.worker.agent.actor import Equipment
+from skep.worker.agent.actor import AgentRuntime
 from skep.worker.engine.dependencies import Dependencies
 from skep.worker.engine.docker.core.cleanup import CleanupPolicy
 from skep.worker.engine.docker.core.create import Owner
 from skep.worker.engine.network import TaskNetwork
 from skep.worker.engine.process.adapters.engine import ProcessEngine
-from skep.worker.engine.process.adapters.host import may_mount
+from skep.worker.engine.process.adapters.host import can_mount
 from skep.worker.engine.process.adapters.prepare import TaskDefaults
 from skep.worker.engine.protocol import Engine
 from skep.worker.storage.adapters.storage import Storage
@@ -59,7 +59,7 @@ class Engines:
         dependencies = Dependencies()
         directory = Path(settings.tasks)
         # Directories that hold the records of the agent and its engines.
-        self.records = (Path(env.disk.folder), directory, _containers(settings))
+        self.records = (Path(env.disk.directory), directory, _containers_directory(settings))
         self.storage = Storage(DriverPlaces(str(directory.parent), settings.shared))
         defaults = TaskDefaults(
             settings.process_user, self.storage, settings.launcher, bool(settings.docker)
@@ -67,13 +67,13 @@ class Engines:
         self.process = ProcessEngine(directory, env, settings.node_id, network, defaults)
         self.docker: DockerEngine | None = None
         if settings.docker:
-            self.docker = _docker(env, settings, network, dependencies, self.storage)
+            self.docker = _create_docker_engine(env, settings, network, dependencies, self.storage)
         engines: dict[str, Engine] = {self.process.name: self.process}
         if self.docker is not None:
             engines[self.docker.name] = self.docker
         resolver = None if self.docker is None else self.docker.images
         check = None if self.docker is None else self._check_confined_program
-        self.equipment = Equipment(engines, dependencies, resolver, network, check_volumes=check)
+        self.runtime = AgentRuntime(engines, dependencies, resolver, network, check_volumes=check)
 
     async def _check_confined_program(self, task_id: TaskId) -> None:
         assert self.docker is not None
@@ -84,10 +84,10 @@ class Engines:
         """Configure the Docker engine to get images from `images`."""
         if self.docker is not None:
             self.docker.images.offers = images
-            images.pulled.info = self.docker.images.info
+            images.pull_cache.info = self.docker.images.info
             images.has_image = self.docker.images.has
             images.needs.digest_of = self.docker.images.served_digest
-            images.needs.logins = lambda: self.equipment.dependencies.logins.values()
+            images.needs.logins = lambda: self.runtime.dependencies.logins.values()
             if self.docker.cleaner is not None:
                 self.docker.cleaner.offers = images
 
@@ -98,11 +98,11 @@ class Engines:
         await self.process.close()
 
 
-def _containers(settings: EngineSettings) -> Path:
+def _containers_directory(settings: EngineSettings) -> Path:
     return Path(settings.containers or Path(settings.tasks).parent / "containers")
 
 
-def _docker(
+def _create_docker_engine(
     env: Env,
     settings: EngineSettings,
     network: TaskNetwork,
@@ -111,13 +111,15 @@ def _docker(
 ) -> DockerEngine:
     # Imported lazily: the Docker client needs 15 MB of memory, which nodes without containers can
     # save.
-    from skep.worker.engine.docker.adapters.api import Api
+    from skep.worker.engine.docker.adapters.api import DockerApi
     from skep.worker.engine.docker.adapters.engine import DockerEngine
-    from skep.worker.engine.docker.adapters.files import Places
-    from skep.worker.engine.docker.adapters.tasks import Setting
+    from skep.worker.engine.docker.adapters.files import ContainerPaths
+    from skep.worker.engine.docker.adapters.tasks import DockerEngineConfig
 
     owner = Owner(settings.node_id, settings.cluster_id)
-    places = Places(_containers(settings), settings.node_id)
-    filler = ConfinedFiller(env, settings.node_id, settings.launcher) if may_mount() else None
-    setting = Setting(owner, places, network, dependencies, settings.cleanup, storage, filler)
-    return DockerEngine(env, Api(env, settings.docker), setting)
+    places = ContainerPaths(_containers_directory(settings), settings.node_id)
+    filler = ConfinedFiller(env, settings.node_id, settings.launcher) if can_mount() else None
+    setting = DockerEngineConfig(
+        owner, places, network, dependencies, settings.cleanup, storage, filler
+    )
+    return DockerEngine(env, DockerApi(env, settings.docker), setting)

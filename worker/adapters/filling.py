@@ -14,8 +14,8 @@ from collections.abc import Collection
 from skep.domain.messages.execution import VolumeAction, VolumeJob
 from skep.errors import Retryable
 from skep.runtime.env import Env
-from skep.worker.adapters.volumes import CONFINING, FileWork, start_work
-from skep.worker.engine.adapters.work import Work
+from skep.worker.adapters.volumes import CONFINE_SCRIPT, VolumeProcess, start_volume_process
+from skep.worker.engine.adapters.work import BackgroundWork
 from skep.worker.engine.process.adapters.programs import Program
 from skep.worker.storage.core.driver import MountSource
 from skep.worker.storage.core.entering import enter_command
@@ -27,13 +27,13 @@ READY = f"{STAGING_PREFIX}ready"
 
 # Arguments: the volume's type, options and device, and the directory to copy. The directory is
 # opened first because it may be under /mnt.
-_MOUNTING = """
+_MOUNT_SCRIPT = """
 set -e
 if [ -n "$4" ]; then exec 8<"$4"; fi
 mount -i -t "$1" -o "$2" -- "$3" /mnt
 cd /mnt
 """
-_COPYING = f"""
+_COPY_SCRIPT = f"""
 set -e
 ready={READY}
 is_empty() {{
@@ -76,12 +76,12 @@ class ConfinedFiller:
         self._env = env
         self._staging = STAGING_PREFIX + node_id
         self._launcher = launcher
-        self._work = Work(env, "volume-filler", 4)
+        self._work = BackgroundWork(env, "volume-filler", 4)
 
     async def has_files(self, name: str, volume: MountSource, subpath: str) -> bool:
         if "bind" in volume.options.split(",") and not subpath:
             try:
-                return _is_populated(await self._work.in_thread(_list_some, volume.device))
+                return _is_populated(await self._work.in_thread(_list_first_entries, volume.device))
             except OSError:
                 return False
         script = _mount_script(subpath) + "ls -AU | head -n 100"
@@ -89,20 +89,25 @@ class ConfinedFiller:
         return not error and _is_populated(output.splitlines())
 
     async def fill(self, name: str, volume: MountSource, subpath: str, directory: str) -> str:
-        copy_script = f"staging={self._staging}{_COPYING}"
-        args = (_mount_script(subpath) + CONFINING, copy_script, *_arguments(volume), directory)
+        copy_script = f"staging={self._staging}{_COPY_SCRIPT}"
+        args = (
+            _mount_script(subpath) + CONFINE_SCRIPT,
+            copy_script,
+            *_arguments(volume),
+            directory,
+        )
         return (await self._run(name, args, COPY_DEADLINE_S))[1]
 
-    async def _run(self, name: str, words: tuple[str, ...], deadline_s: float) -> tuple[str, str]:
+    async def _run(self, name: str, args: tuple[str, ...], deadline_s: float) -> tuple[str, str]:
         """Run a script in a new mount namespace, and return its output and its error ("" on
         success).
         """
-        argv = ("unshare", "--mount", "--propagation", "private", "--", "sh", "-c", *words)
+        argv = ("unshare", "--mount", "--propagation", "private", "--", "sh", "-c", *args)
         # MEASURE takes no input, and its process is killed on close.
         job = VolumeJob(name=name, action=VolumeAction.MEASURE)
-        start = start_work(self._env, self._work, self._launcher, job, Program(argv=argv))
+        start = start_volume_process(self._env, self._work, self._launcher, job, Program(argv=argv))
         try:
-            process = await self._work.begin(f"volumes/{name}/fill", start)
+            process = await self._work.start_execution(f"volumes/{name}/fill", start)
         except OSError as error:
             raise Retryable(f"cannot populate volume {name}: {error}") from error
         try:
@@ -122,12 +127,12 @@ def _arguments(volume: MountSource) -> tuple[str, str, str]:
 def _mount_script(subpath: str) -> str:
     normalized = posixpath.normpath(subpath)
     # A subpath that is missing or contains a symlink is not populated.
-    return _MOUNTING + (
+    return _MOUNT_SCRIPT + (
         "" if normalized == "." else f"{enter_command('/mnt', normalized)} || exit 0\n"
     )
 
 
-def _list_some(directory: str) -> list[str]:
+def _list_first_entries(directory: str) -> list[str]:
     with os.scandir(directory) as entries:
         return [entry.name for _, entry in zip(range(100), entries, strict=False)]
 
@@ -136,8 +141,8 @@ def _is_populated(names: Collection[str]) -> bool:
     return bool(names) and not any(name.startswith(STAGING_PREFIX) for name in names)
 
 
-async def _read_result(running: FileWork) -> tuple[str, str]:
+async def _read_result(process: VolumeProcess) -> tuple[str, str]:
     output = b""
-    while (part := await running.receive()).data:
+    while (part := await process.receive()).data:
         output += part.data
     return output.decode(errors="replace"), part.problem

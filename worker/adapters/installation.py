@@ -29,7 +29,7 @@ SIZE_LIMIT_BYTES = 400 * 1024 * 1024
 ERROR_BYTES = 2000
 
 
-async def begin_installation(folder: Path, package: ReleasePackage) -> Installation:
+async def start_installation(directory: Path, package: ReleasePackage) -> Installation:
     """Prepare to receive a package.
 
     Raises:
@@ -41,22 +41,22 @@ async def begin_installation(folder: Path, package: ReleasePackage) -> Installat
             "Skep is not installed as a Debian package under systemd on this node; upgrade it "
             "manually"
         )
-    _make_folder(folder, package)
-    return Installation(folder, package)
+    _prepare_directory(directory, package)
+    return Installation(directory, package)
 
 
 def _has_dpkg() -> bool:
     return sys.prefix == PREFIX and SYSTEMD.is_dir() and shutil.which("dpkg-query") is not None
 
 
-def _make_folder(folder: Path, package: ReleasePackage) -> None:
+def _prepare_directory(directory: Path, package: ReleasePackage) -> None:
     """Create an empty directory for the package. Raises Rejected if the package does not fit."""
     if not 0 < package.size_bytes <= SIZE_LIMIT_BYTES:
         raise Rejected(f"size_bytes: must be between 1 and {SIZE_LIMIT_BYTES}")
-    shutil.rmtree(folder, ignore_errors=True)
-    folder.mkdir(mode=0o700, parents=True)
-    if shutil.disk_usage(folder).free < 2 * package.size_bytes:
-        raise Rejected(f"not enough free space in {folder} for the package")
+    shutil.rmtree(directory, ignore_errors=True)
+    directory.mkdir(mode=0o700, parents=True)
+    if shutil.disk_usage(directory).free < 2 * package.size_bytes:
+        raise Rejected(f"not enough free space in {directory} for the package")
 
 
 class Installation:
@@ -65,21 +65,21 @@ class Installation:
     Implements `skep.worker.engine.protocol.Execution`.
     """
 
-    def __init__(self, folder: Path, package: ReleasePackage) -> None:
+    def __init__(self, directory: Path, package: ReleasePackage) -> None:
         self._package = package
-        self._log = folder / "log"
-        self._path = folder / "skep.deb"
+        self._log = directory / "log"
+        self._path = directory / "skep.deb"
         self._file = self._path.open("wb")
         self._digest = hashlib.sha256()
         self._received = 0
         self._is_ready = False
-        self._is_whole = asyncio.Event()
+        self._upload_done = asyncio.Event()
 
     async def send(self, data: bytes) -> None:
         """Receive a chunk of the package."""
         self._received += len(data)
         if self._received > self._package.size_bytes:
-            self._is_whole.set()
+            self._upload_done.set()
         elif not self._file.closed:
             self._digest.update(data)
             self._file.write(data)
@@ -87,7 +87,7 @@ class Installation:
     async def end_input(self) -> None:
         """Mark the upload as complete."""
         self._file.close()
-        self._is_whole.set()
+        self._upload_done.set()
 
     async def resize(self, size: TerminalSize) -> None:
         """Do nothing, because there is no terminal."""
@@ -101,7 +101,7 @@ class Installation:
         if not self._is_ready:
             self._is_ready = True
             return ExecOutput()
-        await self._is_whole.wait()
+        await self._upload_done.wait()
         try:
             await self._install()
         except Rejected as error:

@@ -17,7 +17,7 @@ from skep.domain.rows.nodes import NodeRole
 from skep.errors import CallError, Code
 from skep.identity import certificates
 from skep.identity.adapters.credentials import Credentials
-from skep.identity.adapters.renewal import keep_renewed
+from skep.identity.adapters.renewal import run_renewal_loop
 from skep.rpc.transport import GrpcTransport
 from skep.runtime.backoff import next_delay
 from skep.runtime.env import Env
@@ -27,7 +27,7 @@ log = logging.getLogger(__name__)
 
 RENEW = "skep.v1.Identity/Renew"
 RENEW_DEADLINE_S = 10.0
-FIRST_PAUSE_S, LONGEST_PAUSE_S = 1.0, 60.0
+INITIAL_DELAY_S, MAX_DELAY_S = 1.0, 60.0
 
 
 class Membership:
@@ -53,7 +53,7 @@ class Membership:
         self._role: NodeRole | None = None
         self._changing: asyncio.Task[None] | None = None
 
-    def directed(self, directive: NodeDirective) -> None:
+    def apply_directive(self, directive: NodeDirective) -> None:
         """Apply the leader's directive for this node."""
         self._serial = directive.authority_serial
         if directive.role is None or not self._follows_role:
@@ -62,24 +62,26 @@ class Membership:
         if self._changing is None or self._changing.done():
             self._changing = self._env.spawn("membership/role", self._change_role())
 
-    async def renew(self, removed: Callable[[NodeRemoved], None]) -> None:
+    async def renew(self, on_removed: Callable[[NodeRemoved], None]) -> None:
         """Keep renewing the node's certificate, and call `on_removed` if the managers reject the
         node.
         """
         try:
-            await keep_renewed(self._env, self._credentials, self._renewed, lambda: self._serial)
+            await run_renewal_loop(
+                self._env, self._credentials, self._request_certificate, lambda: self._serial
+            )
         except CallError as error:
-            removed(NodeRemoved(error.message))
+            on_removed(NodeRemoved(error.message))
 
     async def certify_storage(self, public_key: bytes) -> IssuedIdentity:
         """Request a certificate for the node's GlusterFS key. Raises CallError on failure."""
-        return await self._renewed(public_key)
+        return await self._request_certificate(public_key)
 
-    async def _renewed(self, storage_key: bytes = b"") -> IssuedIdentity:
-        public_key = certificates.public_key(self._credentials.present.key)
+    async def _request_certificate(self, storage_key: bytes = b"") -> IssuedIdentity:
+        public_key = certificates.public_key(self._credentials.tls_material.key)
         request = codec.encode(RenewRequest(public_key=public_key, storage_key=storage_key))
         transport = self._env.transport
-        if self._credentials.note.expires_ns <= self._env.wall():
+        if self._credentials.metadata.expires_ns <= self._env.wall():
             transport = GrpcTransport((), self._credentials.for_renewal())
         last_error = CallError(Code.UNAVAILABLE, "no known managers")
         for address in self._managers():
@@ -96,16 +98,16 @@ class Membership:
         raise last_error
 
     async def _change_role(self) -> None:
-        delay_s = FIRST_PAUSE_S
+        delay_s = INITIAL_DELAY_S
         applied: NodeRole | None = None
         while (role := self._role) is not applied and role is not None:
             problem = await _set_role(role)
             if not problem:
-                applied, delay_s = role, FIRST_PAUSE_S
+                applied, delay_s = role, INITIAL_DELAY_S
                 continue
             log.warning("role=%s not applied yet why=%s", role.value, problem)
             await self._env.clock.sleep(delay_s)
-            delay_s = next_delay(delay_s, LONGEST_PAUSE_S)
+            delay_s = next_delay(delay_s, MAX_DELAY_S)
 
 
 async def _set_role(role: NodeRole) -> str:

@@ -14,19 +14,19 @@ from skep.domain.base import TaskId
 from skep.runtime.env import Env
 from skep.worker.agent.agent import Agent
 from skep.worker.engine.adapters import kernelfiles
-from skep.worker.engine.adapters.work import Work
-from skep.worker.engine.docker.core.stats import kills_file, kills_in, read_mounts
+from skep.worker.engine.adapters.work import BackgroundWork
+from skep.worker.engine.docker.core.stats import find_oom_kill_file, parse_oom_kills, read_mounts
 
 PERIOD_S = 10.0
 
 
-class MemoryWatch:
+class OomMonitor:
     """Monitor that reports OOM kills in running tasks to the agent."""
 
     def __init__(self, env: Env, agent: Agent) -> None:
         self._env = env
         self._agent = agent
-        self._work = Work(env, "memory", 1)
+        self._work = BackgroundWork(env, "memory", 1)
         self._counter = KillCounter()
 
     async def run(self) -> None:
@@ -37,7 +37,7 @@ class MemoryWatch:
             tasks = core.tasks if core is not None else ()
             pids = {task.assignment.task.id: task.status.pid for task in tasks if task.status.pid}
             if pids:
-                self._agent.note_kills(await self._work.in_thread(self._counter.count, pids))
+                self._agent.record_oom_kills(await self._work.in_thread(self._counter.count, pids))
 
 
 class KillCounter:
@@ -57,8 +57,10 @@ class KillCounter:
         return {
             task_id: count
             for task_id, path in self._paths.items()
-            if path and (count := kills_in(kernelfiles.read(path) or ""))
+            if path and (count := parse_oom_kills(kernelfiles.read(path) or ""))
         }
 
     def _path(self, task_id: TaskId, pid: int) -> str:
-        return kills_file(kernelfiles.read(f"/proc/{pid}/cgroup") or "", self._mounts, task_id)
+        return find_oom_kill_file(
+            kernelfiles.read(f"/proc/{pid}/cgroup") or "", self._mounts, task_id
+        )

@@ -9,14 +9,14 @@ from pathlib import Path
 
 from skep.domain.messages.attach import TrafficCount
 from skep.domain.messages.execution import TaskUsage
-from skep.domain.messages.history import Reading
+from skep.domain.messages.history import Sample
 from skep.domain.rows.states import TaskState
 from skep.runtime.env import Env
 from skep.worker.core.machine import machine_counts, used_memory
-from skep.worker.core.readings import NodeCounts, TaskCounts, readings
+from skep.worker.core.readings import NodeCounts, TaskCounts, compute_samples
 from skep.worker.core.task import TaskMachine
 from skep.worker.engine.adapters import kernelfiles
-from skep.worker.engine.adapters.work import Work
+from skep.worker.engine.adapters.work import BackgroundWork
 
 
 class Meter:
@@ -34,27 +34,29 @@ class Meter:
         env: Env,
         tasks: Callable[[], Iterable[TaskMachine]],
         usages: Callable[[kernelfiles.Read], Mapping[str, Callable[[int], TaskUsage | None]]],
-        folder: Path,
+        directory: Path,
         traffic: Callable[[], Awaitable[Iterable[TrafficCount]]],
     ) -> None:
         self._env = env
         self._tasks = tasks
-        self._files = kernelfiles.OpenFiles()
+        self._files = kernelfiles.OpenFileCache()
         self._usages = usages(self._files.read)
-        self._folder = folder
+        self._directory = directory
         self._traffic = traffic
-        self._work = Work(env, "history", 1)
-        self._before: NodeCounts | None = None
+        self._work = BackgroundWork(env, "history", 1)
+        self._previous: NodeCounts | None = None
 
-    async def read(self) -> tuple[Reading, ...]:
+    async def read(self) -> tuple[Sample, ...]:
         """Return the usage since the previous call, or () on the first call.
 
         Raises OSError or ValueError if a kernel file cannot be read or parsed.
         """
         traffic = await self._traffic()
-        return await self._work.in_thread(self._read, self._env.now(), self._running(), traffic)
+        return await self._work.in_thread(
+            self._read, self._env.now(), self._running_tasks(), traffic
+        )
 
-    def _running(self) -> list[tuple[str, str, str, str, int]]:
+    def _running_tasks(self) -> list[tuple[str, str, str, str, int]]:
         return [
             (task.id, task.service_name, task.slot_name, spec.task.engine, machine.status.pid)
             for machine in self._tasks()
@@ -67,7 +69,7 @@ class Meter:
         at_s: float,
         running: list[tuple[str, str, str, str, int]],
         traffic: Iterable[TrafficCount],
-    ) -> tuple[Reading, ...]:
+    ) -> tuple[Sample, ...]:
         tasks = {}
         for id_, service, slot, engine, pid in running:
             usage = self._usages[engine](pid) if engine in self._usages else None
@@ -75,31 +77,31 @@ class Meter:
                 tasks[id_] = TaskCounts(service, slot, usage)
         self._files.close_unread()
         counts = machine_counts(
-            _text("/proc/stat"),
-            _text("/proc/net/dev"),
-            _text("/proc/vmstat"),
-            _links(),
+            _read_text("/proc/stat"),
+            _read_text("/proc/net/dev"),
+            _read_text("/proc/vmstat"),
+            _physical_interfaces(),
             os.sysconf("SC_CLK_TCK"),
         )
         current = NodeCounts(
             at_s,
             counts,
-            used_memory(_text("/proc/meminfo")),
-            shutil.disk_usage(self._folder).used,
+            used_memory(_read_text("/proc/meminfo")),
+            shutil.disk_usage(self._directory).used,
             tasks,
             {(count.subject, count.service, count.name): count.values for count in traffic},
         )
-        previous, self._before = self._before, current
-        return () if previous is None else tuple(readings(previous, current))
+        previous, self._previous = self._previous, current
+        return () if previous is None else tuple(compute_samples(previous, current))
 
 
-def _text(path: str) -> str:
+def _read_text(path: str) -> str:
     if (text := kernelfiles.read(path)) is None:
         raise OSError(f"cannot read {path}")
     return text
 
 
-def _links() -> list[str]:
+def _physical_interfaces() -> list[str]:
     """Return the host's physical network interfaces.
 
     Virtual interfaces only forward the same traffic. In a namespace without physical interfaces,

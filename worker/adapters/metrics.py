@@ -95,7 +95,7 @@ class AgentMetrics(Collector):
 class NodeMetrics(Collector):
     """Metrics for the host's load, memory and disk space, as returned by `read`."""
 
-    def __init__(self, read: Callable[[], Machine]) -> None:
+    def __init__(self, read: Callable[[], HostStats]) -> None:
         self._read = read
 
     def collect(self) -> Iterator[Metric]:
@@ -165,7 +165,7 @@ class TaskMetrics(Collector):
             "Processes killed by the OOM killer.",
             labels=_LABELS,
         )
-        for machine in self._running():
+        for machine in self._running_tasks():
             read = self._usages[machine.assignment.spec.task.engine]
             usage = read(machine.status.pid or 0)
             if usage is None:
@@ -183,7 +183,7 @@ class TaskMetrics(Collector):
         yield from counters
         yield kills
 
-    def _running(self) -> list[TaskMachine]:
+    def _running_tasks(self) -> list[TaskMachine]:
         core = self._agent.view.core
         return [
             machine
@@ -195,13 +195,13 @@ class TaskMetrics(Collector):
 
 
 # One scan of /proc serves all tasks in a scrape.
-FRESH_S = 1.0
-ALL_READ_S = 60.0
+CACHE_TTL_S = 1.0
+FULL_SCAN_PERIOD_S = 60.0
 LINE_BYTES = 4096
 
 
 @dataclass(frozen=True, slots=True)
-class Machine:
+class HostStats:
     """One-minute load average, free memory, and space on the disk that holds task data."""
 
     load: float
@@ -210,15 +210,15 @@ class Machine:
     disk_free_bytes: int
 
 
-def read_machine(folder: Path) -> Machine:
+def read_host_stats(directory: Path) -> HostStats:
     """Return the host's load, memory and disk space. Raises OSError if they cannot be read.
 
     The disk is the one that contains `directory`.
     """
-    disk = shutil.disk_usage(folder)
+    disk = shutil.disk_usage(directory)
     lines = Path("/proc/meminfo").read_text().splitlines()
     free = next((line for line in lines if line.startswith("MemAvailable:")), "MemAvailable: 0")
-    return Machine(
+    return HostStats(
         load=os.getloadavg()[0],
         memory_free_bytes=int(free.split()[1]) * 1024,
         disk_bytes=disk.total,
@@ -226,7 +226,7 @@ def read_machine(folder: Path) -> Machine:
     )
 
 
-class Sessions:
+class SessionUsageReader:
     """Reader of resource usage by process session. A task's main process is a session leader.
 
     Most processes on a host may not belong to any task, and reading all of them for every sample
@@ -235,9 +235,9 @@ class Sessions:
     """
 
     def __init__(self) -> None:
-        self._read_at = self._all_read_at = float("-inf")
+        self._read_at = self._full_scan_at = float("-inf")
         self._session_of: dict[int, int] = {}
-        self._asked: set[int] = set()
+        self._requested: set[int] = set()
         self._usages: dict[int, TaskUsage] = {}
 
     def usage(self, pid: int) -> TaskUsage | None:
@@ -246,14 +246,14 @@ class Sessions:
         if not pid:
             return None
         now = time.monotonic()
-        is_new = pid not in self._asked and pid not in self._usages
-        self._asked.add(pid)
-        if is_new or now > self._all_read_at + ALL_READ_S:
+        is_new = pid not in self._requested and pid not in self._usages
+        self._requested.add(pid)
+        if is_new or now > self._full_scan_at + FULL_SCAN_PERIOD_S:
             self._session_of = {}
-            self._all_read_at = now
+            self._full_scan_at = now
             self._read(now)
-            self._asked &= self._usages.keys() | {pid}
-        elif now > self._read_at + FRESH_S:
+            self._requested &= self._usages.keys() | {pid}
+        elif now > self._read_at + CACHE_TTL_S:
             self._read(now)
         return self._usages.get(pid)
 
@@ -265,15 +265,15 @@ class Sessions:
             if not name.isdigit():
                 continue
             pid = int(name)
-            if pid not in previous or previous[pid] in self._asked:
-                line = _stat(name)
+            if pid not in previous or previous[pid] in self._requested:
+                line = _read_stat(name)
                 if line is not None:
                     lines.append(line)
                     sessions[pid] = session_of(line)
             else:
                 sessions[pid] = previous[pid]
         page_bytes, ticks_per_s = os.sysconf("SC_PAGE_SIZE"), os.sysconf("SC_CLK_TCK")
-        self._usages = by_session(lines, page_bytes, ticks_per_s)
+        self._usages = usage_by_session(lines, page_bytes, ticks_per_s)
         self._session_of, self._read_at = sessions, now
 
 
@@ -282,7 +282,9 @@ def session_of(line: bytes) -> int:
     return int(line.rpartition(b")")[2].split(None, 4)[3])
 
 
-def by_session(lines: Iterable[bytes], page_bytes: int, ticks_per_s: int) -> dict[int, TaskUsage]:
+def usage_by_session(
+    lines: Iterable[bytes], page_bytes: int, ticks_per_s: int
+) -> dict[int, TaskUsage]:
     """Return the usage of each session, keyed by its leader's PID.
 
     `lines` are the contents of /proc/PID/stat files; see proc(5).
@@ -302,7 +304,7 @@ def by_session(lines: Iterable[bytes], page_bytes: int, ticks_per_s: int) -> dic
     }
 
 
-def _stat(pid: str) -> bytes | None:
+def _read_stat(pid: str) -> bytes | None:
     """Return a process's stat line, or None if it has exited."""
     try:
         file = os.open(f"/proc/{pid}/stat", os.O_RDONLY | os.O_CLOEXEC)

@@ -10,27 +10,27 @@ from skep.domain.base import Pairs
 from skep.domain.identity import IssuedIdentity
 from skep.domain.messages.session import NodeDirective
 from skep.domain.rows.pool import (
-    PROGRAM_NOTE,
-    REPORT_NOTE,
-    UNCONFINED_NOTE,
+    PROGRAM_ATTRIBUTE,
+    REPORT_ATTRIBUTE,
+    UNCONFINED_ATTRIBUTE,
     StorageDirective,
-    report_text,
+    format_report,
 )
 from skep.errors import CallError, Retryable
 from skep.runtime.backoff import next_delay
 from skep.runtime.env import Env
-from skep.worker.engine.adapters.work import Work
-from skep.worker.storage.adapters.gluster import Gluster, Outcome
+from skep.worker.engine.adapters.work import BackgroundWork
+from skep.worker.storage.adapters.gluster import Gluster, ReconcileResult
 
 log = logging.getLogger(__name__)
 
 # The normal period matches that of the node's storage check. It backs off to the maximum while
 # reconciliation fails.
-PERIOD_S, LONGEST_PERIOD_S = 2.0, 10.0
+PERIOD_S, MAX_PERIOD_S = 2.0, 10.0
 REMOUNTED = "shared storage was remounted because its client exited"
 
 
-class PoolKeeper:
+class PoolReconciler:
     """Reconciler of the built-in storage. Runs when the directive changes, and every few seconds.
 
     `on_remounted` is called with the reason when tasks have lost their volumes. `certify` requests
@@ -48,60 +48,60 @@ class PoolKeeper:
         self._env = env
         self._gluster = gluster
         self._on_remounted = on_remounted
-        self._work = Work(env, "pool", 1)
-        self._wanted: StorageDirective | None = None
+        self._work = BackgroundWork(env, "pool", 1)
+        self._desired: StorageDirective | None = None
         self._changed = asyncio.Event()
-        self._outcome = Outcome(None)
+        self._outcome = ReconcileResult(None)
 
-    def directed(self, directive: NodeDirective) -> None:
+    def apply_directive(self, directive: NodeDirective) -> None:
         """Apply the leader's directive for this node."""
-        if directive.storage is not None and directive.storage != self._wanted:
-            self._wanted = directive.storage
+        if directive.storage is not None and directive.storage != self._desired:
+            self._desired = directive.storage
             self._changed.set()
 
     @property
     def why_not_ready(self) -> str:
         """The reason why the storage is unusable, or "" if no problem is known."""
-        return self._outcome.why
+        return self._outcome.problem
 
     @property
     def notes(self) -> Pairs:
         """The node attributes that describe the built-in storage."""
         program = self._gluster.program
-        notes: Pairs = ((PROGRAM_NOTE, program),) if program else ()
+        notes: Pairs = ((PROGRAM_ATTRIBUTE, program),) if program else ()
         if self._outcome.report is not None:
-            notes += ((REPORT_NOTE, report_text(self._outcome.report)),)
-        if self._outcome.why_unconfined:
-            notes += ((UNCONFINED_NOTE, self._outcome.why_unconfined),)
+            notes += ((REPORT_ATTRIBUTE, format_report(self._outcome.report)),)
+        if self._outcome.unconfined_reason:
+            notes += ((UNCONFINED_ATTRIBUTE, self._outcome.unconfined_reason),)
         return notes
 
     async def run(self) -> None:
         """Reconcile the storage until canceled."""
-        self._wanted = self._wanted or await self._work.in_thread(self._gluster.load)
+        self._desired = self._desired or await self._work.in_thread(self._gluster.load)
         period_s = PERIOD_S
         while True:
-            if (desired := self._wanted) is not None:
+            if (desired := self._desired) is not None:
                 self._changed.clear()
-                await self._look(desired)
-                is_healthy = not self._outcome.why
+                await self._reconcile(desired)
+                is_healthy = not self._outcome.problem
                 period_s = (
-                    PERIOD_S if is_healthy else next_delay(period_s, LONGEST_PERIOD_S, factor=1.5)
+                    PERIOD_S if is_healthy else next_delay(period_s, MAX_PERIOD_S, factor=1.5)
                 )
             try:
                 await self._env.clock.within(period_s, self._changed.wait())
             except TimeoutError:
                 continue
 
-    async def _look(self, wanted: StorageDirective) -> None:
+    async def _reconcile(self, desired: StorageDirective) -> None:
         try:
-            await self._work.in_thread(self._gluster.save, wanted)
+            await self._work.in_thread(self._gluster.save, desired)
             await self._update_certificate()
-            outcome = await self._work.in_thread(self._gluster.keep, wanted)
+            outcome = await self._work.in_thread(self._gluster.reconcile, desired)
         except (Retryable, OSError) as error:
             # Discard the previous report, which no longer reflects the state of the replicas.
-            outcome = Outcome(None, str(error))
-        if outcome.why and outcome.why != self._outcome.why:
-            log.warning("storage=not ready why=%s", outcome.why)
+            outcome = ReconcileResult(None, str(error))
+        if outcome.problem and outcome.problem != self._outcome.problem:
+            log.warning("storage=not ready why=%s", outcome.problem)
         self._outcome = outcome
         if outcome.is_remounted:
             self._on_remounted(REMOUNTED)

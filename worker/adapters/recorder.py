@@ -13,26 +13,26 @@ from collections.abc import Awaitable, Callable, Iterable
 
 from skep.domain.base import SECOND_NS
 from skep.domain.messages.history import (
-    REPORT_READINGS_LIMIT,
+    REPORT_SAMPLES_LIMIT,
     STEP_S,
     HistoryReport,
     HistoryReportResponse,
-    Moment,
-    Reading,
+    Sample,
+    SampleBatch,
 )
 from skep.errors import CallError
 from skep.runtime.env import Env
-from skep.worker.images.managers import ManagerCalls
+from skep.worker.images.managers import ManagerClient
 
 log = logging.getLogger(__name__)
 
 REPORT = "History/Report"
-MOMENTS_KEPT = 3600 // STEP_S
+MAX_BUFFERED_BATCHES = 3600 // STEP_S
 # Reporting each sample separately would cost more than collecting it.
-MOMENTS_AT_ONCE = 2
+MIN_BATCHES_PER_REPORT = 2
 # Limits the size of a report when catching up after a manager outage.
-LONGEST_REPORT = 60
-READINGS_LIMIT = REPORT_READINGS_LIMIT // MOMENTS_AT_ONCE
+MAX_BATCHES_PER_REPORT = 60
+READINGS_LIMIT = REPORT_SAMPLES_LIMIT // MIN_BATCHES_PER_REPORT
 
 
 class Recorder:
@@ -42,12 +42,12 @@ class Recorder:
     """
 
     def __init__(
-        self, env: Env, managers: ManagerCalls, read: Callable[[], Awaitable[tuple[Reading, ...]]]
+        self, env: Env, managers: ManagerClient, read: Callable[[], Awaitable[tuple[Sample, ...]]]
     ) -> None:
         self._env = env
         self._managers = managers
         self._read = read
-        self._moments: deque[Moment] = deque(maxlen=MOMENTS_KEPT)
+        self._batches: deque[SampleBatch] = deque(maxlen=MAX_BUFFERED_BATCHES)
 
     async def run(self) -> None:
         """Collect samples at multiples of `STEP_S` and report them."""
@@ -62,14 +62,14 @@ class Recorder:
                 continue
             at_s = self._env.wall() // SECOND_NS // STEP_S * STEP_S
             if samples:
-                self._moments.append(Moment(at_s=at_s, readings=samples[:READINGS_LIMIT]))
+                self._batches.append(SampleBatch(at_s=at_s, samples=samples[:READINGS_LIMIT]))
             # Sampling continues while a report waits for unresponsive managers.
-            if len(self._moments) >= MOMENTS_AT_ONCE and (report is None or report.done()):
+            if len(self._batches) >= MIN_BATCHES_PER_REPORT and (report is None or report.done()):
                 report = self._env.spawn("history/report", self._report())
 
     async def _report(self) -> None:
-        batches = select_batch(self._moments)
-        report = HistoryReport(now_s=self._env.wall() // SECOND_NS, moments=batches)
+        batches = select_batch(self._batches)
+        report = HistoryReport(now_s=self._env.wall() // SECOND_NS, batches=batches)
         try:
             await self._managers.call(REPORT, report, HistoryReportResponse)
         except CallError as error:
@@ -77,12 +77,12 @@ class Recorder:
             return
         for batch in batches:
             # The oldest batches may have been evicted during the call.
-            if self._moments and self._moments[0] is batch:
-                self._moments.popleft()
+            if self._batches and self._batches[0] is batch:
+                self._batches.popleft()
 
 
-def select_batch(moments: Iterable[Moment]) -> tuple[Moment, ...]:
+def select_batch(moments: Iterable[SampleBatch]) -> tuple[SampleBatch, ...]:
     """Return as many of the oldest sample batches as fit in one report."""
-    first = tuple(itertools.islice(moments, LONGEST_REPORT))
-    totals = itertools.accumulate(len(moment.readings) for moment in first)
-    return first[: sum(total <= REPORT_READINGS_LIMIT for total in totals)]
+    first = tuple(itertools.islice(moments, MAX_BATCHES_PER_REPORT))
+    totals = itertools.accumulate(len(moment.samples) for moment in first)
+    return first[: sum(total <= REPORT_SAMPLES_LIMIT for total in totals)]

@@ -8,10 +8,10 @@ from collections.abc import Awaitable, Callable
 
 from skep.domain.base import replace
 from skep.domain.messages.session import NodeDirective, VolumeDeleted
-from skep.domain.options.templates import may_become
+from skep.domain.options.templates import may_expand_to
 from skep.domain.rows.nodes import RemovedVolume
 from skep.domain.spec.storage import MountKind
-from skep.domain.volumes import why_invalid_name
+from skep.domain.volumes import volume_name_problem
 from skep.errors import Rejected, Retryable
 from skep.runtime.backoff import next_delay
 from skep.runtime.env import Env
@@ -20,10 +20,10 @@ from skep.worker.core.agent import AgentCore
 log = logging.getLogger(__name__)
 
 # Tasks usually exit within seconds, but other users of a volume may hold it for a long time.
-FIRST_PAUSE_S, LONGEST_PAUSE_S = 0.5, 30.0
+INITIAL_DELAY_S, MAX_DELAY_S = 0.5, 30.0
 
 
-def _deleted(volume: RemovedVolume) -> VolumeDeleted:
+def _deletion_report(volume: RemovedVolume) -> VolumeDeleted:
     """Return the report that a volume's data has been deleted."""
     return VolumeDeleted(id=volume.id, engine=volume.engine)
 
@@ -49,44 +49,44 @@ class VolumeRemovals:
         self._remove = remove
         self._core = core
         self._report = report
-        self._wanted: tuple[RemovedVolume, ...] = ()
+        self._requested: tuple[RemovedVolume, ...] = ()
         self._deleted: set[VolumeDeleted] = set()
         self._changed = asyncio.Event()
 
-    def directed(self, directive: NodeDirective) -> None:
+    def apply_directive(self, directive: NodeDirective) -> None:
         """Apply the leader's directive for this node."""
-        self._wanted = directive.removed_volumes
+        self._requested = directive.removed_volumes
         # If the leader still lists a deleted volume, the report was lost, so send it again.
-        self._deleted &= set(map(_deleted, self._wanted))
+        self._deleted &= set(map(_deletion_report, self._requested))
         for deleted in self._deleted:
             self._report(deleted)
         self._changed.set()
 
     async def run(self) -> None:
         """Delete the data of removed volumes until canceled."""
-        delay_s = FIRST_PAUSE_S
+        delay_s = INITIAL_DELAY_S
         while True:
             self._changed.clear()
-            for volume in self._wanted:
-                if _deleted(volume) not in self._deleted:
-                    await self._try(volume)
-            if self._deleted.issuperset(map(_deleted, self._wanted)):
-                delay_s = FIRST_PAUSE_S
+            for volume in self._requested:
+                if _deletion_report(volume) not in self._deleted:
+                    await self._try_delete(volume)
+            if self._deleted.issuperset(map(_deletion_report, self._requested)):
+                delay_s = INITIAL_DELAY_S
                 await self._changed.wait()
                 continue
             try:
                 await self._env.clock.within(delay_s, self._changed.wait())
-                delay_s = FIRST_PAUSE_S
+                delay_s = INITIAL_DELAY_S
             except TimeoutError:
-                delay_s = next_delay(delay_s, LONGEST_PAUSE_S)
+                delay_s = next_delay(delay_s, MAX_DELAY_S)
 
-    async def _try(self, volume: RemovedVolume) -> None:
-        if reason := why_invalid_name(volume.name):
+    async def _try_delete(self, volume: RemovedVolume) -> None:
+        if reason := volume_name_problem(volume.name):
             log.warning("volume=%s ignored=yes why=%s", volume.id, reason)
-            self._deleted.add(_deleted(volume))
-            self._report(_deleted(volume))
+            self._deleted.add(_deletion_report(volume))
+            self._report(_deletion_report(volume))
             return
-        problem = self._user_of(volume.name)
+        problem = self._in_use_reason(volume.name)
         if not problem:
             try:
                 await self._remove(volume)
@@ -94,19 +94,19 @@ class VolumeRemovals:
                 problem = str(error)
         if not problem:
             log.info("volume=%s data deleted", volume.name)
-            self._deleted.add(_deleted(volume))
+            self._deleted.add(_deletion_report(volume))
         if problem != volume.problem or not problem:
-            self._report(replace(_deleted(volume), problem=problem))
+            self._report(replace(_deletion_report(volume), problem=problem))
 
-    def _user_of(self, name: str) -> str:
+    def _in_use_reason(self, name: str) -> str:
         """Return the reason why a volume is still needed on this node, or "" if it is not."""
         core = self._core()
         if core is None:
             return "the agent has not recovered its tasks yet"
         for machine in core.tasks:
             mounts = machine.assignment.spec.task.run.mounts
-            if not machine.is_over and any(
-                mount.kind is MountKind.VOLUME and may_become(mount.source, name)
+            if not machine.is_finished and any(
+                mount.kind is MountKind.VOLUME and may_expand_to(mount.source, name)
                 for mount in mounts
             ):
                 return f"task {machine.assignment.task.name} has not exited yet"

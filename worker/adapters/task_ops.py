@@ -14,8 +14,8 @@ from skep.domain.messages.execution import ExecOutput, TaskAction, TaskJob, Task
 from skep.errors import Rejected
 from skep.runtime.env import Env
 from skep.worker.core.task import TaskMachine
-from skep.worker.engine.adapters.generated import Generated, Outputs
-from skep.worker.engine.adapters.work import Work
+from skep.worker.engine.adapters.generated import GeneratorExecution, Outputs
+from skep.worker.engine.adapters.work import BackgroundWork
 from skep.worker.engine.protocol import Execution
 
 if TYPE_CHECKING:
@@ -27,7 +27,7 @@ Usages = Mapping[str, Callable[[int], TaskUsage | None]]
 """Maps each engine to a function that reads a task's usage given its main PID."""
 
 
-class TaskJobs:
+class TaskOperations:
     """Handler of task operations. `tasks` returns the node's tasks; `docker` is its Docker
     engine.
     """
@@ -43,9 +43,9 @@ class TaskJobs:
         self._tasks = tasks
         self._usages = usages
         self._docker = docker
-        self._work = Work(env, "usage", 1)
+        self._work = BackgroundWork(env, "usage", 1)
 
-    async def begin(self, job: TaskJob) -> Execution:
+    async def start(self, job: TaskJob) -> Execution:
         """Start an operation; see `skep.worker.requests.exec.WorkOnTask`."""
         task = next(
             (machine for machine in self._tasks() if machine.assignment.task.id == job.task), None
@@ -54,32 +54,32 @@ class TaskJobs:
             raise Rejected(f"task {job.task} is not running on this node")
         engine, pid = task.assignment.spec.task.engine, task.status.pid
         if job.action is TaskAction.USAGE:
-            return Generated(partial(self._reports, self._usages[engine], pid))
+            return GeneratorExecution(partial(self._stream_usage, self._usages[engine], pid))
         if self._docker is not None and engine == self._docker.name:
-            return self._docker.work_for(job)
+            return self._docker.start_operation(job)
         if job.action is TaskAction.PROCESSES:
-            return Generated(partial(_processes, pid))
+            return GeneratorExecution(partial(_list_processes, pid))
         raise Rejected(
             f"task {task.assignment.task.name} does not run in a container and uses its node's "
             "file system; use 'skep exec' to copy files"
         )
 
-    async def _reports(
-        self, read: Callable[[int], TaskUsage | None], pid: int, given: AsyncIterator[bytes]
+    async def _stream_usage(
+        self, read: Callable[[int], TaskUsage | None], pid: int, stdin: AsyncIterator[bytes]
     ) -> Outputs:
         while (usage := await self._work.in_thread(read, pid)) is not None:
             report = UsageReport(
                 usage=usage,
                 wall_ns=self._env.wall(),
                 time_ns=int(self._env.now() * 1e9),
-                processors=os.cpu_count() or 1,
+                cpus=os.cpu_count() or 1,
             )
             yield ExecOutput(usage=report)
             await self._env.clock.sleep(REPORT_PERIOD_S)
         yield ExecOutput(exit_code=0)
 
 
-async def _processes(pid: int, given: AsyncIterator[bytes]) -> Outputs:
+async def _list_processes(pid: int, stdin: AsyncIterator[bytes]) -> Outputs:
     """List the processes of a task without a container. Its main process is a session leader."""
     try:
         ps = await asyncio.create_subprocess_exec(

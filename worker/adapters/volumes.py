@@ -23,14 +23,14 @@ from skep.domain.messages.logs import LogStream
 from skep.domain.rows.nodes import RemovedVolume
 from skep.domain.spec.service import DOCKER, PROCESS
 from skep.domain.spec.storage import LOCAL
-from skep.domain.volumes import why_invalid_name
+from skep.domain.volumes import volume_name_problem
 from skep.errors import Rejected, Retryable
 from skep.runtime.env import Env
 from skep.worker.core.archives import BACKUP_COMMENT, ArchiveChecker
-from skep.worker.engine.adapters.generated import Generated, Outputs
-from skep.worker.engine.adapters.work import Work
-from skep.worker.engine.process.adapters.host import may_mount
-from skep.worker.engine.process.adapters.programs import Program, Running, start
+from skep.worker.engine.adapters.generated import GeneratorExecution, Outputs
+from skep.worker.engine.adapters.work import BackgroundWork
+from skep.worker.engine.process.adapters.host import can_mount
+from skep.worker.engine.process.adapters.programs import Program, RunningProcess, start
 from skep.worker.engine.process.adapters.streams import Streams
 from skep.worker.engine.protocol import Execution
 from skep.worker.storage.adapters.storage import Storage
@@ -45,7 +45,7 @@ log = logging.getLogger(__name__)
 READ_BYTES = 256 * 1024
 ERROR_BYTES = 2000
 # tar's exit code when a file changed while it was being read. The rest of the archive is intact.
-CHANGED = 1
+TAR_FILE_CHANGED = 1
 
 _TAR = "tar --numeric-owner --xattrs --acls"
 # Exit code of the restore script if it fails after it has started replacing files.
@@ -100,13 +100,13 @@ trap - EXIT
     VolumeAction.MEASURE: 'size=$(du --summarize --block-size=1 .) && echo "${size%%[!0-9]*}"',
 }
 # A volume that needs mounting is mounted in a namespace that disappears with the script.
-_MOUNTING = 'set -e\nmount -i -t "$1" -o "$2" -- "$3" /mnt\ncd /mnt\n'
-_ENTERING = 'set -e\ncd -- "$3"\n'
+_MOUNT_SCRIPT = 'set -e\nmount -i -t "$1" -o "$2" -- "$3" /mnt\ncd /mnt\n'
+_CHDIR_SCRIPT = 'set -e\ncd -- "$3"\n'
 # Tasks or a file server can also replace directories with symlinks while tar is running. The script
 # is therefore confined to the volume, the node's binaries, and the user names that ACLs need. It
 # can write only to the volume and cannot open any device. With a fourth argument, it can also read
 # the directory open on file descriptor 8, at /source.
-CONFINING = """
+CONFINE_SCRIPT = """
 mount -t tmpfs -o nodev,nosuid,mode=755 skep /mnt
 mkdir /mnt/mnt /mnt/etc
 for path in /usr /bin /sbin /lib /lib64; do
@@ -139,7 +139,7 @@ $0"
 """
 
 
-class VolumeWork:
+class VolumeOperations:
     """Handler of volume operations.
 
     `docker` is the node's Docker engine, which manages its own volumes. Restoring arbitrary file
@@ -153,11 +153,11 @@ class VolumeWork:
         self._storage = storage
         self._docker = docker
         self._launcher = launcher
-        self._work = Work(env, "volumes", 1)
+        self._work = BackgroundWork(env, "volumes", 1)
 
-    async def begin(self, job: VolumeJob) -> Execution:
+    async def start(self, job: VolumeJob) -> Execution:
         """Start an operation; see `skep.worker.requests.exec.WorkOnVolume`."""
-        if reason := why_invalid_name(job.name):
+        if reason := volume_name_problem(job.name):
             raise Rejected(reason)
         volume = VolumeSpec(name=job.name, options=job.driver_options)
         driver = self._storage.driver(job.driver, has_options=bool(job.driver_options))
@@ -168,15 +168,17 @@ class VolumeWork:
                     "its data remains on its nodes"
                 )
             await self._work.in_thread(driver.unmount, volume)
-            return Generated(partial(_once, partial(self._work.in_thread, driver.remove, volume)))
-        source = await self._source(job, volume)
+            return GeneratorExecution(
+                partial(_run_once, partial(self._work.in_thread, driver.remove, volume))
+            )
+        source = await self._locate(job, volume)
         args: tuple[str, ...] = ("sh", "-c")
-        chdir_script, shared = _ENTERING, self._storage.places.shared
+        chdir_script, shared = _CHDIR_SCRIPT, self._storage.places.shared
         if relative := path_below(shared, source.device):
             chdir_script = f"set -e\n{enter_command(shared, relative)} || exit 2\n"
         script = f'{chdir_script}exec sh -c "$0"'
-        if may_mount():
-            script = f"{chdir_script if source.type == 'none' else _MOUNTING}{CONFINING}"
+        if can_mount():
+            script = f"{chdir_script if source.type == 'none' else _MOUNT_SCRIPT}{CONFINE_SCRIPT}"
             args = ("unshare", "--mount", "--propagation", "private", "--", *args)
         elif source.type != "none":
             # The device does not identify the volume's data, and could be any directory on the
@@ -187,8 +189,8 @@ class VolumeWork:
             )
         names = (source.type, source.options, source.device)
         program = Program(argv=(*args, script, _SCRIPTS[job.action], *names))
-        startup = start_work(self._env, self._work, self._launcher, job, program)
-        return await self._work.begin(f"volumes/{job.name}", startup)
+        startup = start_volume_process(self._env, self._work, self._launcher, job, program)
+        return await self._work.start_execution(f"volumes/{job.name}", startup)
 
     async def remove(self, removed: RemovedVolume) -> None:
         """Delete a volume's node-local data. Raises Retryable if that is not currently possible."""
@@ -212,7 +214,7 @@ class VolumeWork:
         else:
             await self._docker.remove_volume(removed.name)
 
-    async def _source(self, job: VolumeJob, volume: VolumeSpec) -> MountSource:
+    async def _locate(self, job: VolumeJob, volume: VolumeSpec) -> MountSource:
         """Return the location of a volume's data. Raises Rejected if it is not on this node."""
         driver = self._storage.driver(job.driver, has_options=bool(job.driver_options))
         if job.engine == PROCESS and driver is not None:
@@ -220,7 +222,9 @@ class VolumeWork:
         if self._docker is not None and (driver is None or job.driver in ("", LOCAL)):
             if job.engine == DOCKER:
                 await self._docker.create_volume(job.name)
-            directory = await self._docker.volume_folder(job.name, is_confined=job.is_confined)
+            directory = await self._docker.get_volume_directory(
+                job.name, is_confined=job.is_confined
+            )
             if directory and not job.driver_options:
                 return MountSource(directory)
         if driver is None:
@@ -231,49 +235,49 @@ class VolumeWork:
         return source
 
 
-async def start_work(
-    env: Env, work: Work, launcher: str, job: VolumeJob, program: Program
-) -> FileWork:
+async def start_volume_process(
+    env: Env, work: BackgroundWork, launcher: str, job: VolumeJob, program: Program
+) -> VolumeProcess:
     """Start the command for a volume operation through `launcher`. Raises OSError on failure."""
     streams = Streams()
     try:
         await streams.open(ExecSpec(argv=program.argv, has_input=True))
-        running = await work.in_thread(start, launcher, program, streams.theirs)
+        running = await work.in_thread(start, launcher, program, streams.child_fds)
     except BaseException:
         streams.close()
         raise
     finally:
-        streams.close_theirs()
-    return FileWork(env, running, streams, job)
+        streams.close_child_fds()
+    return VolumeProcess(env, running, streams, job)
 
 
-async def _once(work: Callable[[], Awaitable[None]], given: AsyncIterator[bytes]) -> Outputs:
+async def _run_once(work: Callable[[], Awaitable[None]], stdin: AsyncIterator[bytes]) -> Outputs:
     await work()
     yield ExecOutput(exit_code=0)
 
 
-class FileWork:
+class VolumeProcess:
     """A process that operates on a volume's files. No output is dropped, however slow the reader
     is.
 
     Implements `skep.worker.engine.protocol.Execution`.
     """
 
-    def __init__(self, env: Env, running: Running, streams: Streams, job: VolumeJob) -> None:
+    def __init__(self, env: Env, running: RunningProcess, streams: Streams, job: VolumeJob) -> None:
         self._running = running
         self._streams = streams
         self._job = job
-        self._exit = 0
+        self._exit_code = 0
         self._archive = ArchiveChecker()
         self._is_committed = False
-        self._ended = asyncio.Event()
-        asyncio.get_running_loop().add_reader(running.pidfd, self._end)
+        self._exited = asyncio.Event()
+        asyncio.get_running_loop().add_reader(running.pidfd, self._on_exit)
         self._errors = env.spawn(f"volume/{running.pid}/errors", self._read_errors())
 
-    def _end(self) -> None:
+    def _on_exit(self) -> None:
         asyncio.get_running_loop().remove_reader(self._running.pidfd)
-        self._exit = self._running.reap()
-        self._ended.set()
+        self._exit_code = self._running.reap()
+        self._exited.set()
 
     async def send(self, data: bytes) -> None:
         assert self._streams.stdin is not None
@@ -299,9 +303,9 @@ class FileWork:
         if data := await self._streams.outputs[LogStream.STDOUT].read(READ_BYTES):
             return ExecOutput(data=data)
         errors = await asyncio.shield(self._errors)
-        await self._ended.wait()
-        code = self._exit
-        if code == 0 or (code == CHANGED and self._job.action is VolumeAction.BACKUP):
+        await self._exited.wait()
+        code = self._exit_code
+        if code == 0 or (code == TAR_FILE_CHANGED and self._job.action is VolumeAction.BACKUP):
             return ExecOutput(exit_code=code)
         # Use the first line: tar's last line only refers to previous errors.
         reasons = errors.strip().splitlines()[:1] or [f"exit code {code}"]
@@ -314,11 +318,11 @@ class FileWork:
     async def close(self) -> None:
         # A restore exits when its input is closed, after it cleans up or finishes replacing the
         # files.
-        if not self._ended.is_set() and self._job.action is not VolumeAction.RESTORE:
+        if not self._exited.is_set() and self._job.action is not VolumeAction.RESTORE:
             with contextlib.suppress(ProcessLookupError, PermissionError):
                 os.killpg(self._running.pid, signal.SIGKILL)
         self._streams.close()
-        await self._ended.wait()
+        await self._exited.wait()
         self._errors.cancel()
         await asyncio.wait((self._errors,))
 

@@ -26,9 +26,9 @@ from skep.worker.session.leader_contact import PATH
 
 log = logging.getLogger(__name__)
 
-FOLDER = "guards"
+LOCK_DIRECTORY = "guards"
 # The agent checks once per second. Managers allow a larger margin.
-LATER_S = 2
+EXTRA_DELAY_S = 2
 
 # Arguments: the PID and start time of the process, the leader contact file, the timeout in seconds,
 # the signal, and the grace period in seconds. The start time guards against PID reuse.
@@ -55,34 +55,34 @@ rm -f "$lock"
 """
 
 
-class Guards:
+class FencingWatchdogs:
     """The watchdogs of one node's tasks. `directory` is the agent's state directory."""
 
-    def __init__(self, folder: Path) -> None:
-        self._answers = folder / PATH
-        self._locks = folder / FOLDER
+    def __init__(self, directory: Path) -> None:
+        self._contact_path = directory / PATH
+        self._locks = directory / LOCK_DIRECTORY
         # The value is None for a watchdog that a previous agent process started.
-        self._guards: dict[TaskId, subprocess.Popen[bytes] | None] = {}
+        self._watchdogs: dict[TaskId, subprocess.Popen[bytes] | None] = {}
 
-    def keep(self, tasks: Iterable[TaskMachine]) -> None:
+    def reconcile(self, tasks: Iterable[TaskMachine]) -> None:
         """Ensure that every running at-most-once task in `tasks` has a watchdog."""
         exclusive = {
             task.assignment.task.id: task
             for task in tasks
-            if task.assignment.spec.task.is_exclusive and task.status.pid and not task.is_over
+            if task.assignment.spec.task.is_exclusive and task.status.pid and not task.is_finished
         }
-        for task_id, watchdog in tuple(self._guards.items()):
+        for task_id, watchdog in tuple(self._watchdogs.items()):
             if (watchdog is not None and watchdog.poll() is not None) or (
                 watchdog is None and task_id not in exclusive
             ):
-                del self._guards[task_id]
-        for task_id in exclusive.keys() - self._guards.keys():
+                del self._watchdogs[task_id]
+        for task_id in exclusive.keys() - self._watchdogs.keys():
             try:
-                self._guards[task_id] = self._begin(exclusive[task_id])
+                self._watchdogs[task_id] = self._start(exclusive[task_id])
             except OSError as error:
                 log.warning("task=%s watchdog not started why=%s", task_id, error)
 
-    def _begin(self, task: TaskMachine) -> subprocess.Popen[bytes] | None:
+    def _start(self, task: TaskMachine) -> subprocess.Popen[bytes] | None:
         task_id, spec, pid = task.assignment.task.id, task.assignment.spec.task, task.status.pid
         assert pid is not None
         stat = read_stat(pid)
@@ -112,10 +112,10 @@ class Guards:
             os.close(lock)
 
     def _arguments(self, spec: TaskSpec, stat: Stat, lock: Path) -> tuple[str, ...]:
-        limit_s = math.ceil((spec.stop_after_disconnect_ns or 0) / SECOND_NS) + LATER_S
+        limit_s = math.ceil((spec.stop_after_disconnect_ns or 0) / SECOND_NS) + EXTRA_DELAY_S
         signal = parse_signal(spec.run.stop_signal or "SIGTERM", "stop_signal")
         grace_s = spec.run.stop_grace_ns // SECOND_NS
-        arguments = (stat.pid, stat.start_ticks, self._answers, limit_s, signal, grace_s, lock)
+        arguments = (stat.pid, stat.start_ticks, self._contact_path, limit_s, signal, grace_s, lock)
         return tuple(map(str, arguments))
 
 

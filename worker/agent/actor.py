@@ -28,11 +28,11 @@ from skep.worker.core.events import (
     CallDue,
     ChangeSaved,
     CheckLeader,
+    EventTime,
     ForgetTask,
     LeaderChecked,
     LeaveSession,
     LogTransition,
-    Moment,
     RaiseTerm,
     SaveChange,
     SaveDue,
@@ -50,7 +50,7 @@ from skep.worker.core.task import TaskMachine
 from skep.worker.engine.dependencies import Dependencies
 from skep.worker.engine.network import TaskNetwork
 from skep.worker.engine.protocol import Engine, ImageResolver, NodeFacts
-from skep.worker.requests.exec import CheckVolumes, Install, TakeImages, WorkOnTask, WorkOnVolume
+from skep.worker.requests.exec import CheckVolumes, Install, ReceiveImages, WorkOnTask, WorkOnVolume
 from skep.worker.session.actor import DuplicateRejected, SessionMessage, SessionRestarted
 from skep.worker.session.leader_contact import LeaderContact
 
@@ -91,7 +91,7 @@ class AgentConfig:
 
 
 @dataclass(frozen=True)
-class Equipment:
+class AgentRuntime:
     """The engines and helpers that the agent uses to run tasks."""
 
     engines: Mapping[str, Engine]
@@ -101,9 +101,9 @@ class Equipment:
     """Resolves image tags to digests."""
     network: TaskNetwork | None = None
     """Checks tasks for in-flight requests."""
-    guard: Callable[[Iterable[TaskMachine]], None] = lambda _: None
+    ensure_watchdogs: Callable[[Iterable[TaskMachine]], None] = lambda _: None
     """Ensures that at-most-once tasks are stopped even if the agent cannot stop them."""
-    directed: Callable[[NodeDirective], None] = lambda _: None
+    on_directive: Callable[[NodeDirective], None] = lambda _: None
     """Called with each directive from the leader."""
     install: Install | None = None
     """Upgrades the node."""
@@ -111,9 +111,9 @@ class Equipment:
     """Runs operations on volume data."""
     tasks: WorkOnTask | None = None
     """Inspects tasks and copies their files."""
-    images: TakeImages | None = None
+    images: ReceiveImages | None = None
     """Receives pushed images."""
-    task_changed: Callable[[], None] = lambda: None
+    on_task_change: Callable[[], None] = lambda: None
     """Called on every task state change."""
     check_volumes: CheckVolumes | None = None
 
@@ -136,7 +136,7 @@ class AgentParts:
     """The components of an agent other than its core. `session` is the session actor's inbox."""
 
     config: AgentConfig
-    equipment: Equipment
+    runtime: AgentRuntime
     contact: LeaderContact
     view: AgentView
     session: Mailbox[SessionMessage]
@@ -149,7 +149,7 @@ class AgentActor(Actor[AgentMessage]):
     def __init__(self, env: Env, mailbox: Mailbox[AgentMessage], parts: AgentParts) -> None:
         super().__init__(env, mailbox)
         self._parts = parts
-        self._equipment = parts.equipment
+        self._runtime = parts.runtime
         self._session = parts.session
         description = parts.config.description
         self._facts = NodeFacts(
@@ -163,7 +163,7 @@ class AgentActor(Actor[AgentMessage]):
         self._core: AgentCore
         self._store: StateStore | None = None
         self._saving: asyncio.Task[None] | None = None
-        self._unsaved_why = ""
+        self._last_save_error = ""
         self._calls: dict[TaskId, EngineCalls] = {}
         self._timers: dict[Hashable, Timer] = {}
         self._is_stopped = False
@@ -177,13 +177,13 @@ class AgentActor(Actor[AgentMessage]):
             # left alone and adopted once a leader assigns them.
             log.warning("state=unconfirmed why=last used on a different machine or address")
             self._store.state = AgentState(term=self._store.state.term)
-        self._equipment.dependencies.clear()
-        if self._equipment.network is not None:
-            self._equipment.network.assignment_of = self._assignment_of
-        engines = self._equipment.engines.values()
+        self._runtime.dependencies.clear()
+        if self._runtime.network is not None:
+            self._runtime.network.assignment_of = self._assignment_of
+        engines = self._runtime.engines.values()
         existing = [task for engine in engines for task in await engine.existing()]
         self._core = self._parts.view.core = AgentCore(self._store.state)
-        self._execute(self._core.begin(self._now(), existing))
+        self._execute(self._core.start(self._now(), existing))
         await self._register()
 
     async def _register(self) -> None:
@@ -230,8 +230,8 @@ class AgentActor(Actor[AgentMessage]):
         machine = None if core is None else core.task(task_id)
         return None if machine is None else machine.assignment
 
-    def _now(self) -> Moment:
-        return Moment(self.env.now(), self.env.wall())
+    def _now(self) -> EventTime:
+        return EventTime(self.env.now(), self.env.wall())
 
     def _step(self, event: AgentEvent) -> None:
         self._execute(self._core.step(self._now(), event))
@@ -244,15 +244,15 @@ class AgentActor(Actor[AgentMessage]):
     def _execute_one(self, effect: AgentEffect) -> None:
         match effect:
             case StartCall():
-                self._calls_of(effect.assignment.task.id).begin(effect)
+                self._calls_of(effect.assignment.task.id).start(effect)
                 if effect.call is Call.WAIT and effect.assignment.spec.task.is_exclusive:
                     # The task has just started, and the agent could die before its next check.
-                    self._guard()
+                    self._ensure_watchdogs()
             case ScheduleCall(call, task_id, due):
                 self._set_timer((task_id, call), due, lambda: CallDue(task_id, call, due))
             case LogTransition(task_id, old, new, reason):
                 self._parts.view.transitions += 1
-                self._equipment.task_changed()
+                self._runtime.on_task_change()
                 log.info("task=%s from=%s to=%s why=%s", task_id, old.value, new.value, reason)
             case ForgetTask(task_id):
                 self._forget(task_id)
@@ -261,21 +261,21 @@ class AgentActor(Actor[AgentMessage]):
             case ScheduleSave(due):
                 self._set_timer("save", due, SaveDue)
             case CheckLeader(due):
-                self._guard()
+                self._ensure_watchdogs()
                 silent_s = self._parts.contact.silent_s
                 self._set_timer("leader", due, lambda: LeaderChecked(silent_s()))
             case SendBatch() | LeaveSession() | RaiseTerm():
                 self._session.send(effect)
             case UpdateDependencies(change):
-                self._equipment.dependencies.update(change)
+                self._runtime.dependencies.update(change)
 
-    def _guard(self) -> None:
-        self._parts.contact.keep()
-        self._equipment.guard(self._core.tasks)
+    def _ensure_watchdogs(self) -> None:
+        self._parts.contact.start_persisting()
+        self._runtime.ensure_watchdogs(self._core.tasks)
 
     def _calls_of(self, task_id: TaskId) -> EngineCalls:
         if task_id not in self._calls:
-            runtime = self._equipment
+            runtime = self._runtime
             self._calls[task_id] = EngineCalls(
                 self.env, runtime.engines, runtime.network, self._facts, self._report
             )
@@ -301,21 +301,21 @@ class AgentActor(Actor[AgentMessage]):
             self._parts.view.save_failures += 1
             error_message = str(error) or type(error).__name__
             if (
-                error_message != self._unsaved_why
+                error_message != self._last_save_error
             ):  # On a full disk, the save is retried every second.
                 log.error("save number=%d failed why=%s", effect.number, error_message)
-        self._unsaved_why = error_message
+        self._last_save_error = error_message
         await self.env.turn()
         if not self._is_stopped:
             await self._report(ChangeSaved(effect.number, error_message))
 
-    def _set_timer(self, key: Hashable, due: float, make: Callable[[], AgentEvent]) -> None:
+    def _set_timer(self, key: Hashable, due: float, make_event: Callable[[], AgentEvent]) -> None:
         if key in self._timers:
             self._timers[key].cancel()
 
         def fire() -> None:
             self._timers.pop(key, None)
-            event = make()
+            event = make_event()
             try:
                 self.mailbox.send(FromIncarnation(self, event))
             except InboxFull:

@@ -19,15 +19,15 @@ from skep.worker.agent.actor import (
     AgentConfig,
     AgentMessage,
     AgentParts,
+    AgentRuntime,
     AgentView,
-    Equipment,
 )
 from skep.worker.agent.lineage import Lineage
 from skep.worker.core.agent import AgentCore
 from skep.worker.core.events import ProcessesKilled, VolumesLost
 from skep.worker.core.session import DescriptionChanged, SessionCore, VolumeReported
 from skep.worker.core.task import TaskMachine
-from skep.worker.requests.exec import ExecRunner, OtherWork
+from skep.worker.requests.exec import ExecRunner, OperationHandlers
 from skep.worker.requests.leader_requests import LeaderRequests
 from skep.worker.requests.logs import LogPublisher
 from skep.worker.session import manager_addresses
@@ -51,7 +51,7 @@ class Agent:
         self,
         env: Env,
         config: AgentConfig,
-        equipment: Equipment,
+        runtime: AgentRuntime,
         on_escalate: Callable[[BaseException], None],
         on_step: Callable[[AgentCore], None] = lambda _: None,
     ) -> None:
@@ -61,7 +61,7 @@ class Agent:
         self._session: Mailbox[SessionMessage] = Mailbox("session", SESSION_INBOX_LIMIT)
         contact = LeaderContact(env)
         self._lineage = Lineage(env, config.fingerprint, config.description.address)
-        parts = AgentParts(config, equipment, contact, self.view, self._session, self._lineage)
+        parts = AgentParts(config, runtime, contact, self.view, self._session, self._lineage)
         self._request = RegisterRequest(
             format=SESSION_FORMAT,
             cluster_id=config.cluster_id,
@@ -71,24 +71,24 @@ class Agent:
             description=config.description,
             instance_id=env.ids.new_id(),
         )
-        self.logs = LogPublisher(env, config.cluster_id, config.node_id, equipment.engines)
+        self.logs = LogPublisher(env, config.cluster_id, config.node_id, runtime.engines)
         execs = ExecRunner(
             env,
             config.cluster_id,
             config.node_id,
-            equipment.engines,
-            OtherWork(
-                equipment.install,
-                equipment.volumes,
-                equipment.tasks,
-                equipment.images,
-                equipment.check_volumes,
+            runtime.engines,
+            OperationHandlers(
+                runtime.install,
+                runtime.volumes,
+                runtime.tasks,
+                runtime.images,
+                runtime.check_volumes,
             ),
         )
         session = SessionParts(
             config.node_id,
             inbox.put,
-            LeaderRequests(env, self.logs, execs, equipment.resolver, equipment.directed),
+            LeaderRequests(env, self.logs, execs, runtime.resolver, runtime.on_directive),
             contact,
             partial(manager_addresses.save, env.disk, config.cluster_id),
             on_escalate,
@@ -124,7 +124,7 @@ class Agent:
         """All tasks on this node."""
         return () if self.view.core is None else self.view.core.tasks
 
-    def describe(self, description: NodeDescription) -> None:
+    def update_description(self, description: NodeDescription) -> None:
         """Update the node's description, which makes the agent register again."""
         self._request = replace(self._request, description=description)
         self._session.send(DescriptionChanged(description))
@@ -133,11 +133,11 @@ class Agent:
         """Report the result of deleting a removed volume's data."""
         self._session.send(VolumeReported(deleted))
 
-    def fail_sharing(self, why: str) -> None:
+    def fail_shared_volume_tasks(self, reason: str) -> None:
         """Fail the tasks that have lost their shared volumes, so that they are replaced."""
-        self._inbox.send(VolumesLost(SHARED, why))
+        self._inbox.send(VolumesLost(SHARED, reason))
 
-    def note_kills(self, counts: Mapping[TaskId, int]) -> None:
+    def record_oom_kills(self, counts: Mapping[TaskId, int]) -> None:
         """Record the number of OOM-killed processes in each task."""
         if counts:
             self._inbox.send(ProcessesKilled(counts))

@@ -17,7 +17,7 @@ from typing import Any
 from skep.domain.messages.session import Assignment
 from skep.errors import Rejected, Retryable
 from skep.runtime.env import Env
-from skep.worker.core.calls import ENDING
+from skep.worker.core.calls import TERMINATING_CALLS
 from skep.worker.core.events import (
     Call,
     CallFailed,
@@ -58,11 +58,11 @@ class EngineCalls:
     _probing: asyncio.Task[None] | None = None
     _progress: asyncio.Task[None] | None = None
 
-    def begin(self, effect: StartCall) -> None:
+    def start(self, effect: StartCall) -> None:
         """Start a call without blocking."""
         call = effect.call
         cancelled: list[asyncio.Task[None]] = []
-        if call in ENDING:
+        if call in TERMINATING_CALLS:
             cancelled = [task for task in (self._changing, self._probing) if task is not None]
         name = f"task/{effect.assignment.task.id}/{call.value}"
         task = self.env.spawn(name, self._run(effect, cancelled))
@@ -107,7 +107,7 @@ class EngineCalls:
         task_id = assignment.task.id
         engine = self.engines.get(assignment.spec.task.engine)
         if engine is None:
-            self._without_engine(call, assignment)
+            self._handle_missing_engine(call, assignment)
             return None
         match call:
             case Call.START:
@@ -123,13 +123,13 @@ class EngineCalls:
                 return await engine.prepare(
                     assignment,
                     self.facts,
-                    lambda progress: self._progressed(assignment, progress),
+                    lambda progress: self._report_progress(assignment, progress),
                 )
             case Call.PRE_START | Call.POST_START | Call.PRE_STOP:
                 await self._run_hooks(engine, call, assignment)
             case Call.DRAIN:
                 if self.network is not None:
-                    await self.network.answered(assignment.task)
+                    await self.network.wait_until_idle(assignment.task)
             case Call.STOP:
                 await engine.stop(task_id, policy_of(assignment))
             case Call.REMOVE:
@@ -148,7 +148,7 @@ class EngineCalls:
             run = HookRun(
                 name=f"{KEYS[call]}.{number}",
                 hook=hook,
-                is_before=call is Call.PRE_START,
+                is_pre_start=call is Call.PRE_START,
                 is_confined=call is Call.PRE_STOP and has_confined_hooks(assignment),
             )
             running = engine.run_hook(assignment.task.id, run)
@@ -164,7 +164,7 @@ class EngineCalls:
             if error:
                 raise Rejected(f"{label} failed: {error}")
 
-    def _progressed(self, assignment: Assignment, progress: str) -> None:
+    def _report_progress(self, assignment: Assignment, progress: str) -> None:
         """Report preparation progress, unless the previous report is still waiting to be
         delivered.
         """
@@ -173,7 +173,7 @@ class EngineCalls:
             event = PrepareProgressed(task_id, progress[:ERROR_LIMIT])
             self._progress = self.env.spawn(f"task/{task_id}/report", self.report(event))
 
-    def _without_engine(self, call: Call, assignment: Assignment) -> None:
+    def _handle_missing_engine(self, call: Call, assignment: Assignment) -> None:
         """Reject a call to a missing engine, except stop and remove, which have nothing to do."""
         if call not in (Call.STOP, Call.REMOVE):
             name, available = assignment.spec.task.engine, ", ".join(sorted(self.engines))

@@ -45,7 +45,7 @@ class Lineage:
         self.confirmed = asyncio.Event()
         """Set unless the state directory may be a copy: it was last used with another address or
         fingerprint, and no leader has admitted this agent yet."""
-        if not self._saved.fingerprint or self._is_at_home():
+        if not self._saved.fingerprint or self._matches_saved_identity():
             self.confirmed.set()
 
     async def record_start(self) -> MachineClaim | None:
@@ -64,11 +64,11 @@ class Lineage:
     def confirm(self) -> None:
         """Record that a leader has admitted this agent."""
         self.confirmed.set()
-        if self._fingerprint and not self._is_at_home():
+        if self._fingerprint and not self._matches_saved_identity():
             saved = replace(self._saved, fingerprint=self._fingerprint, address=self._address)
             self._env.spawn("agent/lineage", self._save(saved))
 
-    def _is_at_home(self) -> bool:
+    def _matches_saved_identity(self) -> bool:
         return (self._saved.fingerprint, self._saved.address) == (self._fingerprint, self._address)
 
     async def _save(self, saved: SavedLineage) -> None:

@@ -70,9 +70,9 @@ class StateStore:
         try:
             if (data := disk.read(PATH)) is not None:
                 store._load(data)
-        except (_Unreadable, OSError) as error:
-            quarantine.raise_passing(error)
-            disk.set_aside(PATH, str(error))
+        except (_UnreadableState, OSError) as error:
+            quarantine.raise_if_transient(error)
+            disk.quarantine_file(PATH, str(error))
             store.state = AgentState(term=_highest_term(data or b""))
         return store
 
@@ -83,7 +83,7 @@ class StateStore:
             # failed sync are readable but never reach the disk, so rewrite the file instead of
             # appending to it.
             new_state = AgentState()
-            new_state.apply(self.state.whole())
+            new_state.apply(self.state.snapshot())
             new_state.apply(change)
             await self._replace(new_state)
             return
@@ -106,23 +106,23 @@ class StateStore:
             self._file = None
 
     async def _replace(self, state: AgentState) -> None:
-        data = _frame(encode(self._header)) + _frame(encode(state.whole()))
+        data = _frame(encode(self._header)) + _frame(encode(state.snapshot()))
         await self._disk.replace(PATH, data)
         self.state = state
         self._compact_size = len(data)
         self._file = self._disk.open(PATH)
 
     def _load(self, data: bytes) -> None:
-        records, end = _split(data)
+        records, end = _split_records(data)
         if not records:
-            raise _Unreadable("missing header")
+            raise _UnreadableState("missing header")
         try:
             header = _decode_header(records[0])
             changes = [_decode_change(record) for record in records[1:]]
         except msgspec.DecodeError as error:
-            raise _Unreadable(str(error)) from None
+            raise _UnreadableState(str(error)) from None
         if not 1 <= header.format <= STATE_FORMAT:
-            raise _Unreadable(
+            raise _UnreadableState(
                 f"unsupported format {header.format}: this version supports up to {STATE_FORMAT}"
             )
         if (header.cluster_id, header.node_id) != (self._header.cluster_id, self._header.node_id):
@@ -136,7 +136,7 @@ class StateStore:
             log.warning("state torn=%d trailing bytes ignored", len(data) - end)
 
 
-class _Unreadable(Exception):
+class _UnreadableState(Exception):
     """The state file is corrupt or was written by a newer version."""
 
 
@@ -145,7 +145,7 @@ def _frame(payload: bytes) -> bytes:
     return head + zlib.crc32(head).to_bytes(4, "little") + payload
 
 
-def _split(data: bytes) -> tuple[list[bytes], int]:
+def _split_records(data: bytes) -> tuple[list[bytes], int]:
     """Return the intact records and the offset where they end.
 
     Raises _UnreadableState if the remaining data is anything other than a torn record.
@@ -164,10 +164,10 @@ def _split(data: bytes) -> tuple[list[bytes], int]:
             offset = end
             continue
         if any(data[end:]):
-            raise _Unreadable(f"corrupt record at byte {offset}, followed by more data")
+            raise _UnreadableState(f"corrupt record at byte {offset}, followed by more data")
         return records, offset
     if any(data[offset + _FRAME.size :]):
-        raise _Unreadable(f"missing record at byte {offset}, followed by more data")
+        raise _UnreadableState(f"missing record at byte {offset}, followed by more data")
     return records, offset
 
 

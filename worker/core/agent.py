@@ -16,17 +16,17 @@ from skep.domain.base import SECOND_NS, SessionId, TaskId
 from skep.domain.messages.session import Assignment, AssignmentKind, AssignmentSet, LeaderMessage
 from skep.domain.rows.objects import TaskStatus
 from skep.domain.rows.states import TERMINAL, DesiredState, TaskState, order
-from skep.worker.core.assignment_sets import SequenceBroken, SetSequence
-from skep.worker.core.dependencies import WithheldCalls
+from skep.worker.core.assignment_sets import SequenceError, SetAssembler
+from skep.worker.core.dependencies import DeferredCalls
 from skep.worker.core.events import (
     AgentEffect,
     AgentEvent,
     ChangeSaved,
     CheckLeader,
+    EventTime,
     LeaderChecked,
     LeaveSession,
     MessageReceived,
-    Moment,
     ProcessesKilled,
     RaiseTerm,
     SaveChange,
@@ -39,7 +39,7 @@ from skep.worker.core.events import (
     VolumesLost,
 )
 from skep.worker.core.reports import Reports
-from skep.worker.core.start_blockers import obstacle
+from skep.worker.core.start_blockers import start_blocker
 from skep.worker.core.state import AgentState, Change
 from skep.worker.core.stopping import assignment_of_orphan
 from skep.worker.core.task import TaskMachine
@@ -50,7 +50,7 @@ from skep.worker.engine.protocol import ExistingTask
 SAVE_WINDOW_S = 0.025
 # Transient states are saved together with the next state, usually "running". Each batch costs a
 # commit on every manager, just when starting containers need the CPU.
-PASSING_WINDOW_S = 0.2
+TRANSIENT_WINDOW_S = 0.2
 # A full disk rarely frees up space any sooner.
 SAVE_RETRY_S = 1.0
 # Number of messages that a leader may send while its term is being saved, which takes milliseconds.
@@ -64,7 +64,7 @@ class _Session:
     session_id: SessionId
     term: int
     is_accepted: bool = False
-    sets: SetSequence = field(default_factory=SetSequence)
+    sets: SetAssembler = field(default_factory=SetAssembler)
     waiting: deque[LeaderMessage] = field(default_factory=deque)
 
 
@@ -82,7 +82,7 @@ class AgentCore:
         self._tasks: dict[TaskId, TaskMachine] = {}
         self._orphans: dict[TaskId, ExistingTask] = {}
         self._reports = Reports()
-        self._withheld = WithheldCalls()
+        self._deferred = DeferredCalls()
         self._session: _Session | None = None
         self._changed: set[TaskId] = set()  # Tasks with unsaved assignments.
         self._removed: set[TaskId] = set()
@@ -93,7 +93,7 @@ class AgentCore:
         self._is_checking_leader = False
         self._effects: list[AgentEffect] = []
 
-    def begin(self, at: Moment, existing: Iterable[ExistingTask]) -> list[AgentEffect]:
+    def start(self, at: EventTime, existing: Iterable[ExistingTask]) -> list[AgentEffect]:
         """Recover the saved tasks.
 
         Any other tasks that the engines report keep running until a leader sends its first complete
@@ -103,16 +103,16 @@ class AgentCore:
         statuses = self._saved_state.statuses
         for task_id, assignment in self._saved_state.assignments.items():
             status = statuses.get(task_id, assignment.task.status)
-            self._tasks[task_id] = self._machine(assignment, status)
+            self._tasks[task_id] = self._create_machine(assignment, status)
         # Recover running tasks first, because they can block other tasks from starting.
         for task_id in sorted(self._tasks, key=lambda id_: not _was_started(by_id.get(id_))):
             is_saved = task_id in statuses
-            self._take_up(at, self._tasks[task_id], by_id.pop(task_id, None), is_own=is_saved)
+            self._add_task(at, self._tasks[task_id], by_id.pop(task_id, None), is_saved=is_saved)
         if not self._is_durable:
             self._save(at)
-        return self._taken()
+        return self._take_effects()
 
-    def step(self, at: Moment, event: AgentEvent) -> list[AgentEffect]:
+    def step(self, at: EventTime, event: AgentEvent) -> list[AgentEffect]:
         """Handle one event."""
         match event:
             case SessionOpened(session_id, term):
@@ -121,29 +121,29 @@ class AgentCore:
                 self._session_closed()
             case MessageReceived(session_id, message):
                 if self.session_id == session_id:
-                    self._received(at, message)
+                    self._handle_message(at, message)
             case ChangeSaved(number, error):
                 self._saved(at, number, error)
             case SaveDue():
                 self._is_save_scheduled = self._is_late_save_scheduled = False
                 self._save(at)
             case VolumesLost(driver, reason):
-                self._fail_users(at, driver, reason)
+                self._fail_tasks_using_driver(at, driver, reason)
             case ProcessesKilled(counts):
                 for task_id in counts.keys() & self._tasks.keys():
-                    effects = self._tasks[task_id].note_kills(at, counts[task_id])
-                    self._run(at, task_id, effects)
+                    effects = self._tasks[task_id].record_oom_kills(at, counts[task_id])
+                    self._collect_effects(at, task_id, effects)
             case LeaderChecked(silent_s):
                 self._leader_checked(at, silent_s)
             case _:
                 if machine := self._tasks.get(event.task_id):
-                    self._run(at, event.task_id, machine.step(at, event))
-        return self._taken()
+                    self._collect_effects(at, event.task_id, machine.step(at, event))
+        return self._take_effects()
 
-    def drop_all(self, at: Moment) -> list[AgentEffect]:
+    def drop_all(self, at: EventTime) -> list[AgentEffect]:
         """Stop and remove all tasks, because another machine has this node's identity."""
         self._apply(at, AssignmentSet(kind=AssignmentKind.COMPLETE, sequence=0))
-        return self._taken()
+        return self._take_effects()
 
     @property
     def tasks(self) -> tuple[TaskMachine, ...]:
@@ -166,7 +166,7 @@ class AgentCore:
 
     # ------------------------------------------------------------------------------ session
 
-    def _session_opened(self, at: Moment, session_id: SessionId, term: int) -> None:
+    def _session_opened(self, at: EventTime, session_id: SessionId, term: int) -> None:
         self._session_closed()
         if term < self.highest_term:
             reason = f"stale leader term {term}: already accepted term {self.highest_term}"
@@ -179,16 +179,16 @@ class AgentCore:
         else:
             self._save(at)
 
-    def _accept(self, at: Moment) -> None:
+    def _accept(self, at: EventTime) -> None:
         session = self._session
         assert session is not None
         assert session.term == self.highest_term, (session.term, self.highest_term)
         session.is_accepted = True
         while session.waiting and self._session is session:
-            self._received(at, session.waiting.popleft())
+            self._handle_message(at, session.waiting.popleft())
         self._send()
 
-    def _received(self, at: Moment, message: LeaderMessage) -> None:
+    def _handle_message(self, at: EventTime, message: LeaderMessage) -> None:
         session = self._session
         assert session is not None
         if not session.is_accepted:
@@ -200,79 +200,86 @@ class AgentCore:
         elif message.drained is not None:
             for task_id in message.drained.task_ids:
                 if task_id in self._tasks:
-                    self._run(at, task_id, self._tasks[task_id].drain(at))
+                    self._collect_effects(at, task_id, self._tasks[task_id].drain(at))
         elif message.assignments is not None:
             try:
                 assignment_set = session.sets.add(message.assignments)
-            except SequenceBroken as error:
+            except SequenceError as error:
                 self._leave(str(error))
                 return
             if assignment_set is not None:
                 self._apply(at, assignment_set)
 
-    def _leave(self, why: str) -> None:
+    def _leave(self, reason: str) -> None:
         assert self._session is not None
-        self._effects.append(LeaveSession(self._session.session_id, why))
+        self._effects.append(LeaveSession(self._session.session_id, reason))
         self._session_closed()
 
     def _session_closed(self) -> None:
         self._session = None
         self._reports.session_closed()
 
-    def _fail_users(self, at: Moment, driver: str, why: str) -> None:
+    def _fail_tasks_using_driver(self, at: EventTime, driver: str, reason: str) -> None:
         """Fail the tasks that use volumes of `driver`, so that they are replaced."""
         for task_id, machine in tuple(self._tasks.items()):
             mounts = machine.assignment.spec.task.run.mounts
             if any(mount.driver == driver for mount in mounts):
-                self._run(at, task_id, machine.fail(at, why))
+                self._collect_effects(at, task_id, machine.fail(at, reason))
 
     # -------------------------------------------------------------------------- assignments
 
-    def _apply(self, at: Moment, whole: AssignmentSet) -> None:
-        self._effects.extend(self._withheld.updated(whole))
-        assigned = {assignment.task.id: assignment for assignment in whole.assignments}
-        removed = list(whole.removed)
-        if whole.kind is AssignmentKind.COMPLETE:
+    def _apply(self, at: EventTime, assignment_set: AssignmentSet) -> None:
+        self._effects.extend(self._deferred.update(assignment_set))
+        assigned = {assignment.task.id: assignment for assignment in assignment_set.assignments}
+        removed = list(assignment_set.removed)
+        if assignment_set.kind is AssignmentKind.COMPLETE:
             removed = [task_id for task_id in self._tasks if task_id not in assigned]
         for task_id in removed:
             if task_id in self._tasks and not self._tasks[task_id].is_dropped:
                 self._changed.add(task_id)
                 self._reports.set_reported(task_id, is_reported=False)
-                self._run(at, task_id, self._tasks[task_id].drop(at))
+                self._collect_effects(at, task_id, self._tasks[task_id].drop(at))
         # Handle stopping tasks first, because other tasks in their slots wait for them.
         for task_id in sorted(assigned, key=lambda id_: assigned[id_].task.is_wanted):
             assignment = assigned[task_id]
             if task_id in self._tasks:
                 self._update(at, task_id, assignment)
-            elif _may_begin(assignment.task.status.state):
+            elif _should_add(assignment.task.status.state):
                 self._changed.add(task_id)
-                machine = self._machine(assignment, assignment.task.status)
-                self._take_up(at, machine, self._orphans.pop(task_id, None))
-        if whole.kind is AssignmentKind.COMPLETE:
+                machine = self._create_machine(assignment, assignment.task.status)
+                self._add_task(at, machine, self._orphans.pop(task_id, None))
+        if assignment_set.kind is AssignmentKind.COMPLETE:
             orphans, self._orphans = self._orphans, {}
             for orphan in orphans.values():
                 self._remove_orphan(at, orphan)
-        self._effects.extend(self._withheld.released())
+        self._effects.extend(self._deferred.release())
 
-    def _machine(self, assignment: Assignment, status: TaskStatus) -> TaskMachine:
+    def _create_machine(self, assignment: Assignment, status: TaskStatus) -> TaskMachine:
         def blocker_of(new: TaskMachine) -> str:
             is_led = self._session is not None and self._session.is_accepted
-            return obstacle(new, self._tasks.values(), self._orphans.values(), is_led=is_led)
+            return start_blocker(
+                new, self._tasks.values(), self._orphans.values(), has_leader=is_led
+            )
 
         return TaskMachine(assignment, status, blocker_of)
 
-    def _take_up(
-        self, at: Moment, machine: TaskMachine, found: ExistingTask | None, *, is_own: bool = False
+    def _add_task(
+        self,
+        at: EventTime,
+        machine: TaskMachine,
+        existing: ExistingTask | None,
+        *,
+        is_saved: bool = False,
     ) -> None:
         task_id = machine.assignment.task.id
         self._tasks[task_id] = machine
         self._removed.discard(task_id)
         if machine.assignment.spec.task.is_exclusive:
             self._check_leader(at.now)
-        self._reports.taken_up(task_id, machine.status, is_own=is_own)
-        self._run(at, task_id, machine.begin(at, found))
+        self._reports.add(task_id, machine.status, is_saved=is_saved)
+        self._collect_effects(at, task_id, machine.start(at, existing))
 
-    def _update(self, at: Moment, task_id: TaskId, assignment: Assignment) -> None:
+    def _update(self, at: EventTime, task_id: TaskId, assignment: Assignment) -> None:
         machine = self._tasks[task_id]
         machine.is_dropped = False
         self._reports.set_reported(task_id, is_reported=True)
@@ -280,17 +287,17 @@ class AgentCore:
         effects = machine.assign(at, assignment)
         if machine.assignment is not previous:
             self._changed.add(task_id)
-        self._run(at, task_id, effects)
+        self._collect_effects(at, task_id, effects)
 
-    def _remove_orphan(self, at: Moment, orphan: ExistingTask) -> None:
+    def _remove_orphan(self, at: EventTime, orphan: ExistingTask) -> None:
         """Stop and remove a task that no assignment set includes, as if it had just been
         dropped.
         """
         assignment = assignment_of_orphan(orphan)
-        machine = self._machine(assignment, assignment.task.status)
+        machine = self._create_machine(assignment, assignment.task.status)
         machine.is_dropped = True
         self._changed.add(orphan.task_id)
-        self._take_up(at, machine, orphan)
+        self._add_task(at, machine, orphan)
         self._reports.set_reported(orphan.task_id, is_reported=False)
 
     # ------------------------------------------------------- tasks that must never run twice
@@ -300,7 +307,7 @@ class AgentCore:
             self._is_checking_leader = True
             self._effects.append(CheckLeader(due))
 
-    def _leader_checked(self, at: Moment, silent_s: float) -> None:
+    def _leader_checked(self, at: EventTime, silent_s: float) -> None:
         """Stop at-most-once tasks that the managers are about to replace, using the same
         timeout.
         """
@@ -308,50 +315,50 @@ class AgentCore:
         for machine in self.tasks:
             task_id = machine.assignment.task.id
             limit_ns = machine.assignment.spec.task.stop_after_disconnect_ns
-            if limit_ns is None or machine.is_over:
+            if limit_ns is None or machine.is_finished:
                 continue
             self._check_leader(at.now + CHECK_LEADER_S)
             if silent_s < limit_ns / SECOND_NS:
                 continue
-            if not machine.is_unwanted:
+            if not machine.should_stop:
                 self._changed.add(task_id)
                 machine.stop_reason = f"no response from a leader for {limit_ns / SECOND_NS:g} s"
-                self._run(at, task_id, machine.want(at, DesiredState.SHUTDOWN))
-            self._run(at, task_id, machine.hurry(at))
+                self._collect_effects(at, task_id, machine.set_desired(at, DesiredState.SHUTDOWN))
+            self._collect_effects(at, task_id, machine.stop_now(at))
 
     # -------------------------------------------------------------------- saving, reporting
 
-    def _run(self, at: Moment, task_id: TaskId, effects: list[TaskEffect]) -> None:
+    def _collect_effects(self, at: EventTime, task_id: TaskId, effects: list[TaskEffect]) -> None:
         """Collect a task's effects and record its new status."""
         machine = self._tasks[task_id]
-        self._effects.extend(self._withheld.let_through(effects))
+        self._effects.extend(self._deferred.filter_effects(effects))
         if machine.is_forgotten:
             del self._tasks[task_id]
             self._reports.forget(task_id)
             self._changed.discard(task_id)
             self._removed.add(task_id)
-        elif self._reports.newest(task_id) != machine.status:
-            self._reports.changed(task_id, machine.status)
+        elif self._reports.latest(task_id) != machine.status:
+            self._reports.update(task_id, machine.status)
         self._schedule_save(at)
 
-    def _acknowledged(self, at: Moment, number: int) -> None:
-        for task_id in self._reports.stored(number):
+    def _acknowledged(self, at: EventTime, number: int) -> None:
+        for task_id in self._reports.acknowledge(number):
             machine = self._tasks[task_id]
-            if self._reports.acknowledged(task_id) == machine.status.counter:
-                self._run(at, task_id, machine.acknowledge(at))
+            if self._reports.acknowledged_counter(task_id) == machine.status.counter:
+                self._collect_effects(at, task_id, machine.acknowledge(at))
         self._send()
 
-    def _schedule_save(self, at: Moment) -> None:
+    def _schedule_save(self, at: EventTime) -> None:
         if self._is_save_scheduled or self._saving is not None:
             return
-        if self._changed or self._removed or self._reports.has_unsaved_news:
+        if self._changed or self._removed or self._reports.has_urgent_unsaved:
             self._is_save_scheduled = True
             self._effects.append(ScheduleSave(at.now + SAVE_WINDOW_S))
         elif self._reports.has_unsaved and not self._is_late_save_scheduled:
             self._is_late_save_scheduled = True
-            self._effects.append(ScheduleSave(at.now + PASSING_WINDOW_S))
+            self._effects.append(ScheduleSave(at.now + TRANSIENT_WINDOW_S))
 
-    def _save(self, at: Moment) -> None:
+    def _save(self, at: EventTime) -> None:
         if self._saving is not None:
             return  # The next save picks up the newer changes.
         term = None if self._is_durable else self.highest_term
@@ -370,18 +377,18 @@ class AgentCore:
         self._saving = change
         self._effects.append(SaveChange(self._number, change))
 
-    def _saved(self, at: Moment, number: int, error: str) -> None:
+    def _saved(self, at: EventTime, number: int, error: str) -> None:
         change, self._saving = self._saving, None
         assert change is not None
         assert number == self._number, (number, self._number)
         if error:
-            self._reports.not_saved(change.statuses)
+            self._reports.mark_unsaved(change.statuses)
             self._changed |= {a.task.id for a in change.assignments if a.task.id in self._tasks}
             self._removed |= {task_id for task_id in change.removed if task_id not in self._tasks}
             self._is_save_scheduled = True
             self._effects.append(ScheduleSave(at.now + SAVE_RETRY_S))
             return
-        self._reports.saved(change.statuses)
+        self._reports.mark_saved(change.statuses)
         self._is_durable = True
         if change.term is not None and change.term > self.highest_term:
             self.highest_term = change.term
@@ -405,14 +412,14 @@ class AgentCore:
             for batch in self._reports.next_batches():
                 self._effects.append(SendBatch(session.session_id, batch))
 
-    def _taken(self) -> list[AgentEffect]:
+    def _take_effects(self) -> list[AgentEffect]:
         effects, self._effects = self._effects, []
         return effects
 
     def check_invariants(self) -> None:
         """Assert internal consistency. Tests and the simulator call this after every step."""
         self._reports.check_invariants()
-        self._withheld.check_invariants()
+        self._deferred.check_invariants()
         assert not self._effects
         assert self._changed <= self._tasks.keys()
         assert not self._removed & self._tasks.keys()
@@ -430,6 +437,6 @@ def _was_started(task: ExistingTask | None) -> bool:
     return task is not None and task.started is not None
 
 
-def _may_begin(state: TaskState) -> bool:
+def _should_add(state: TaskState) -> bool:
     """Return whether the agent should take on an unknown task in this state."""
     return order(TaskState.ASSIGNED) <= order(state) and state not in TERMINAL

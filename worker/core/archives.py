@@ -36,7 +36,7 @@ class ArchiveChecker:
     def __init__(self) -> None:
         self._buffer = bytearray()
         self._skipped_bytes = 0
-        self._wanted_bytes = BLOCK_BYTES
+        self._needed_bytes = BLOCK_BYTES
         self._read: Callable[[bytes], None] = self._read_header
         self._pax_size: int | None = None
         self._is_entry_open = False
@@ -54,9 +54,9 @@ class ArchiveChecker:
                 count = min(self._skipped_bytes, len(rest))
                 self._skipped_bytes -= count
             else:
-                count = self._wanted_bytes - len(self._buffer)
+                count = self._needed_bytes - len(self._buffer)
                 self._buffer += rest[:count]
-                if len(self._buffer) == self._wanted_bytes:
+                if len(self._buffer) == self._needed_bytes:
                     self._read_buffer()
             rest = rest[count:]
 
@@ -79,7 +79,7 @@ class ArchiveChecker:
     def _read_buffer(self) -> None:
         read, data = self._read, bytes(self._buffer)
         self._buffer.clear()
-        self._read, self._wanted_bytes = self._read_header, BLOCK_BYTES
+        self._read, self._needed_bytes = self._read_header, BLOCK_BYTES
         try:
             read(data)
         except ValueError:
@@ -98,7 +98,7 @@ class ArchiveChecker:
                 self._problem = f"the archive has a PAX header of over {PAX_LIMIT_BYTES} bytes"
             elif size:
                 self._read = partial(self._read_pax, kind, size)
-                self._wanted_bytes = _pad(size)
+                self._needed_bytes = _pad(size)
         elif kind in _LONG_NAMES:
             self._skipped_bytes, self._is_entry_open = _pad(size), True
         else:

@@ -14,11 +14,11 @@ SET_LIMIT = 20_000
 FILES_LIMIT_BYTES = 1024**3
 
 
-class SequenceBroken(Exception):
+class SequenceError(Exception):
     """A frame is missing or out of order."""
 
 
-class SetSequence:
+class SetAssembler:
     """Assembler of one session's assignment frames."""
 
     def __init__(self) -> None:
@@ -34,18 +34,18 @@ class SetSequence:
             SequenceError: The frame is out of sequence, or the set is too large.
         """
         if frame.sequence != self._next:
-            raise SequenceBroken(f"expected assignment set {self._next}, got {frame.sequence}")
+            raise SequenceError(f"expected assignment set {self._next}, got {frame.sequence}")
         if (frame.kind is AssignmentKind.COMPLETE) != (self._next == 1):
-            raise SequenceBroken(
+            raise SequenceError(
                 f"assignment set {frame.sequence} has unexpected kind {frame.kind.value}"
             )
         self._frames.append(frame)
-        self._entries += _entries(frame)
+        self._entries += _count_entries(frame)
         self._file_bytes += sum(len(file.data) for file in frame.files)
         if self._entries > SET_LIMIT:
-            raise SequenceBroken(f"set {frame.sequence} has more than {SET_LIMIT} entries")
+            raise SequenceError(f"set {frame.sequence} has more than {SET_LIMIT} entries")
         if self._file_bytes > FILES_LIMIT_BYTES:
-            raise SequenceBroken(f"set {frame.sequence} has more than {FILES_LIMIT_BYTES} bytes")
+            raise SequenceError(f"set {frame.sequence} has more than {FILES_LIMIT_BYTES} bytes")
         if frame.is_partial:
             return None
         frames, self._frames = self._frames, []
@@ -63,6 +63,6 @@ class SetSequence:
         )
 
 
-def _entries(frame: AssignmentSet) -> int:
+def _count_entries(frame: AssignmentSet) -> int:
     lists = (frame.assignments, frame.removed, frame.files, frame.files_removed, frame.logins)
     return sum(map(len, lists))

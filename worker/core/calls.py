@@ -7,12 +7,12 @@ from skep.worker.core.events import Call
 
 # A call that still fails after 15 s (0.5 + 1 + 2 + 4 + 8) is unlikely to recover. The failure is
 # then reported to the managers, which can try another node.
-TRIES_LIMIT = 6
-FIRST_DELAY_S = 0.5
-LONGEST_DELAY_S = 30.0
+MAX_ATTEMPTS = 6
+INITIAL_DELAY_S = 0.5
+MAX_DELAY_S = 30.0
 
 _MUST_SUCCEED = frozenset({Call.STOP, Call.REMOVE})
-ENDING = _MUST_SUCCEED | {Call.DRAIN, Call.PRE_STOP}
+TERMINATING_CALLS = _MUST_SUCCEED | {Call.DRAIN, Call.PRE_STOP}
 """Calls that terminate a task. Each cancels all other calls except WAIT; canceled calls deliver no
 result.
 """
@@ -35,18 +35,18 @@ class Calls:
         """Whether any call is in progress or scheduled."""
         return bool(self.busy or self.due)
 
-    def begin(self, call: Call) -> bool:
+    def start(self, call: Call) -> bool:
         """Mark a call as in progress. Return False if it already is."""
         if call in self.busy:
             return False
-        if call in ENDING:
+        if call in TERMINATING_CALLS:
             self.busy -= _CANCELLED
             for scheduled in (*_CANCELLED, call):
                 self.due.pop(scheduled, None)
         self.busy.add(call)
         return True
 
-    def is_due(self, call: Call, now: float) -> bool:
+    def pop_due(self, call: Call, now: float) -> bool:
         """Return whether a scheduled call is due, and unschedule it if so.
 
         The timer of a superseded schedule may still fire.
@@ -57,24 +57,24 @@ class Calls:
         del self.due[call]
         return True
 
-    def end(self) -> None:
+    def finish(self) -> None:
         """Discard the calls of a finished task, except stop and remove, which must succeed."""
         self.due.clear()
         self.busy &= _MUST_SUCCEED
 
-    def tries(self, call: Call) -> int:
+    def failure_count(self, call: Call) -> int:
         """Return the number of consecutive failures of a call."""
         return self._failures.get(call, 0)
 
-    def succeeded(self, call: Call) -> None:
+    def record_success(self, call: Call) -> None:
         """Mark a call as finished and reset its failure count."""
         self.busy.discard(call)
         self._failures.pop(call, None)
 
-    def failed(self, call: Call, *, is_retryable: bool) -> float | None:
+    def record_failure(self, call: Call, *, is_retryable: bool) -> float | None:
         """Record a failure, and return the delay before the next attempt, or None to give up."""
-        attempts = self._failures[call] = self.tries(call) + 1
-        can_retry = is_retryable and (attempts < TRIES_LIMIT or call is Call.WAIT)
+        attempts = self._failures[call] = self.failure_count(call) + 1
+        can_retry = is_retryable and (attempts < MAX_ATTEMPTS or call is Call.WAIT)
         if call not in _MUST_SUCCEED and not can_retry:
             return None
-        return backoff_delay(attempts - 1, FIRST_DELAY_S, LONGEST_DELAY_S)
+        return backoff_delay(attempts - 1, INITIAL_DELAY_S, MAX_DELAY_S)

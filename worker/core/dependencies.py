@@ -15,7 +15,7 @@ from skep.domain.spec.service import PROCESS
 from skep.worker.core.events import Call, ForgetTask, StartCall, TaskEffect, UpdateDependencies
 
 
-class WithheldCalls:
+class DeferredCalls:
     """Calls that are waiting for dependencies. `is_complete` is set once a complete set has
     arrived.
     """
@@ -23,9 +23,9 @@ class WithheldCalls:
     def __init__(self) -> None:
         self.is_complete = False
         self._has_any = False
-        self._withheld: dict[TaskId, StartCall] = {}
+        self._deferred: dict[TaskId, StartCall] = {}
 
-    def updated(self, change: AssignmentSet) -> list[UpdateDependencies]:
+    def update(self, change: AssignmentSet) -> list[UpdateDependencies]:
         """Process an assignment set, and return its dependency update, if any."""
         is_complete_set = change.kind is AssignmentKind.COMPLETE
         self.is_complete |= is_complete_set
@@ -35,35 +35,37 @@ class WithheldCalls:
         self._has_any = True
         return [UpdateDependencies(change)]
 
-    def let_through(self, effects: Iterable[TaskEffect]) -> list[TaskEffect]:
+    def filter_effects(self, effects: Iterable[TaskEffect]) -> list[TaskEffect]:
         """Defer the calls that need dependencies, and return the remaining effects."""
         ready: list[TaskEffect] = []
         for effect in effects:
             match effect:
-                case StartCall(call, task) if not self.is_complete and _may_need(call, task):
-                    self._withheld[task.task.id] = effect
+                case StartCall(call, task) if not self.is_complete and _may_need_dependencies(
+                    call, task
+                ):
+                    self._deferred[task.task.id] = effect
                     continue
                 case StartCall(Call.STOP | Call.REMOVE, task):
                     # Stop and remove cancel a call in progress, so they cancel a deferred call too.
-                    self._withheld.pop(task.task.id, None)
+                    self._deferred.pop(task.task.id, None)
                 case ForgetTask(task_id):
-                    self._withheld.pop(task_id, None)
+                    self._deferred.pop(task_id, None)
             ready.append(effect)
         return ready
 
-    def released(self) -> list[StartCall]:
+    def release(self) -> list[StartCall]:
         """Release and return the deferred calls if the dependencies are complete."""
         if not self.is_complete:
             return []
-        deferred, self._withheld = self._withheld, {}
+        deferred, self._deferred = self._deferred, {}
         return list(deferred.values())
 
     def check_invariants(self) -> None:
         """Assert internal consistency. Tests and the simulator call this after every step."""
-        assert not (self.is_complete and self._withheld), list(self._withheld)
+        assert not (self.is_complete and self._deferred), list(self._deferred)
 
 
-def _may_need(call: Call, assignment: Assignment) -> bool:
+def _may_need_dependencies(call: Call, assignment: Assignment) -> bool:
     run = assignment.spec.task.run
     has_files = bool(run.configs or run.secrets)
     if call is Call.PREPARE:

@@ -190,7 +190,7 @@ def finished_tasks(
 ) -> list[FinishedTask]:
     """Return a node's finished tasks, least valuable first: orphans, then oldest to newest."""
     finished = sorted(
-        (machine for machine in machines if machine.is_over),
+        (machine for machine in machines if machine.is_finished),
         key=lambda machine: (machine.status.since_ns, machine.assignment.task.id),
     )
     last_results = {

@@ -18,7 +18,7 @@ from skep.worker.engine.protocol import Exit, Healthy, Prepared, Started
 
 
 @dataclass(frozen=True, slots=True)
-class Moment:
+class EventTime:
     """The time of an event: monotonic seconds for deadlines, and wall-clock nanoseconds for
     display.
     """
@@ -68,7 +68,7 @@ class CallFailed:
 
     task_id: TaskId
     call: Call
-    why: str
+    reason: str
     is_retryable: bool
 
 
@@ -133,7 +133,7 @@ class VolumesLost:
     """Running tasks have lost access to their volumes that use `driver`."""
 
     driver: str
-    why: str
+    reason: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -196,7 +196,7 @@ class LogTransition:
     task_id: TaskId
     old: TaskState
     new: TaskState
-    why: str
+    reason: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -230,7 +230,7 @@ class LeaveSession:
     """Close a session and register again."""
 
     session_id: SessionId
-    why: str
+    reason: str
 
 
 @dataclass(frozen=True, slots=True)

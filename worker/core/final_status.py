@@ -22,7 +22,7 @@ from skep.worker.engine.protocol import Exit
 
 ERROR_LIMIT = 1000
 # Keeps a summary to one line in tables and error messages.
-GIST_LIMIT = 200
+SUMMARY_LIMIT = 200
 _NO_ANSWER = re.compile(r"timed out after [^:]*: ")
 
 
@@ -46,11 +46,11 @@ class Stop:
 
 
 @dataclass(frozen=True, slots=True)
-class Ending:
+class FinalStatus:
     """The contents of a task's final status. `reason` is used only for logging."""
 
     state: TaskState
-    why: str
+    reason: str
     message: str = ""
     error: str = ""
     exit_code: int | None = None
@@ -58,11 +58,13 @@ class Ending:
 
 
 # Explains to users why an update took so long.
-FORCED = "killed: did not exit within its stop grace period after the stop signal"
-NEVER_STARTED = Ending(TaskState.SHUTDOWN, "stop requested", wire_text.NEVER_STARTED_MESSAGE)
+KILLED_MESSAGE = "killed: did not exit within its stop grace period after the stop signal"
+NEVER_STARTED = FinalStatus(TaskState.SHUTDOWN, "stop requested", wire_text.NEVER_STARTED_MESSAGE)
 
 
-def ending(state: TaskState, stop: Stop | None, exit_: Exit | None, lost: str = "") -> Ending:
+def final_status(
+    state: TaskState, stop: Stop | None, exit_: Exit | None, lost: str = ""
+) -> FinalStatus:
     """Return the final status of a task that is in `state` when its last process exits.
 
     `exit_` is None if the exit status is unknown, in which case `lost` gives the reason.
@@ -71,50 +73,54 @@ def ending(state: TaskState, stop: Stop | None, exit_: Exit | None, lost: str = 
     if stop is not None and stop.cause is StopCause.WANTED:
         if order(state) < order(TaskState.STARTING):
             return NEVER_STARTED
-        message = FORCED if code == EXIT_KILLED else wire_text.STOPPED_MESSAGE
-        return Ending(TaskState.SHUTDOWN, "stopped", message, lost, code)
+        message = KILLED_MESSAGE if code == EXIT_KILLED else wire_text.STOPPED_MESSAGE
+        return FinalStatus(TaskState.SHUTDOWN, "stopped", message, lost, code)
     if stop is not None and stop.cause is StopCause.UNPREPARED:
-        cause = causes.of_failure(stop.error, is_started=False)
-        return Ending(TaskState.REJECTED, stop.cause.value, error=stop.error, cause=cause)
+        cause = causes.classify_failure(stop.error, is_started=False)
+        return FinalStatus(TaskState.REJECTED, stop.cause.value, error=stop.error, cause=cause)
     if stop is not None:
-        return Ending(TaskState.FAILED, stop.cause.value, "", stop.error, code, _cause(stop))
+        return FinalStatus(TaskState.FAILED, stop.cause.value, "", stop.error, code, _cause(stop))
     if exit_ is None:
-        return Ending(TaskState.FAILED, "lost", "", lost or "exit status unknown")
+        return FinalStatus(TaskState.FAILED, "lost", "", lost or "exit status unknown")
     if state is TaskState.STARTING:
         reason = "exited before becoming healthy"
-        cause = causes.of_failure(exit_.reason, is_started=True)
-        return Ending(TaskState.FAILED, reason, "", f"{reason}: {describe(exit_)}", code, cause)
+        cause = causes.classify_failure(exit_.reason, is_started=True)
+        return FinalStatus(
+            TaskState.FAILED, reason, "", f"{reason}: {describe_exit(exit_)}", code, cause
+        )
     if code == 0 and not exit_.is_interrupted:
-        return Ending(TaskState.COMPLETE, "process exited", wire_text.FINISHED_MESSAGE, exit_code=0)
-    cause = causes.of_failure(exit_.reason, is_started=True)
-    return Ending(TaskState.FAILED, "process exited", "", describe(exit_), code, cause)
+        return FinalStatus(
+            TaskState.COMPLETE, "process exited", wire_text.FINISHED_MESSAGE, exit_code=0
+        )
+    cause = causes.classify_failure(exit_.reason, is_started=True)
+    return FinalStatus(TaskState.FAILED, "process exited", "", describe_exit(exit_), code, cause)
 
 
 def _cause(stop: Stop) -> Cause | None:
     if stop.cause is StopCause.HOOK:
         return None  # A hook can fail for any reason, so its output is not classified.
     if stop.cause is StopCause.UNHEALTHY:
-        return causes.of_health_test(stop.error)
-    return causes.of_failure(stop.error, is_started=stop.cause is not StopCause.BROKEN)
+        return causes.classify_health_failure(stop.error)
+    return causes.classify_failure(stop.error, is_started=stop.cause is not StopCause.BROKEN)
 
 
-def gist(complaint: str) -> str:
+def summarize_output(output: str) -> str:
     """Summarize a failed health check's output in one line.
 
     Uses the last line, which is where a traceback has its error. If the check timed out, the
     timeout notice is kept as a prefix.
     """
-    lines = [" ".join(line.split()) for line in complaint.splitlines() if line.strip()]
+    lines = [" ".join(line.split()) for line in output.splitlines() if line.strip()]
     if not lines:
         return ""
     summary = lines[-1]
     timeout = _NO_ANSWER.match(lines[0])
     if timeout and len(lines) > 1:
         summary = timeout[0] + summary
-    return summary if len(summary) <= GIST_LIMIT else f"{summary[: GIST_LIMIT - 1]}…"
+    return summary if len(summary) <= SUMMARY_LIMIT else f"{summary[: SUMMARY_LIMIT - 1]}…"
 
 
-def describe(exit_: Exit) -> str:
+def describe_exit(exit_: Exit) -> str:
     """Describe an exit using Docker Swarm's wording, followed by any other details."""
     code = exit_.exit_code
     text = f"task: non-zero exit ({code})" if code else f"{wire_text.EXIT_CODE} 0"

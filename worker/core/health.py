@@ -24,12 +24,12 @@ from skep.runtime.backoff import backoff_delay
 from skep.worker.engine.protocol import Started
 
 # Delay before the first check. Later checks run each time the task's age doubles.
-FIRST_TEST_S = 0.5
-LONGEST_PAUSE_S = 30.0
+FIRST_CHECK_DELAY_S = 0.5
+MAX_CHECK_DELAY_S = 30.0
 # Failed checks are reported only from this age on, because most applications fail their first few.
 SLOW_START_S = 10.0
 # A task that takes longer to start needs a start period in its health check.
-LONGEST_START_S = 300.0
+MAX_START_S = 300.0
 
 
 class Verdict(enum.Enum):
@@ -46,7 +46,7 @@ def check_of(started: Started, assignment: Assignment) -> HealthCheck | None:
     return None if check is None or check.test[:1] in ((), ("NONE",)) else check
 
 
-class Health:
+class HealthTracker:
     """Health state of one task.
 
     `started_at` is the monotonic time at which its process started. If its slot is in a restart
@@ -62,16 +62,16 @@ class Health:
         interval_s = check.interval_ns / SECOND_NS
         grace_s = max(check.start_period_ns / SECOND_NS, interval_s)
         failing_s = check.retries * interval_s
-        start_s = backoff_delay(failures, grace_s + failing_s, LONGEST_START_S)
+        start_s = backoff_delay(failures, grace_s + failing_s, MAX_START_S)
         grace_s = max(grace_s, start_s - failing_s)
         self._grace_ends_at = started_at + grace_s
         self._is_started = is_known_healthy
         self._failures = 0
-        self._began_at = started_at
+        self._check_started_at = started_at
 
-    def began(self, now: float) -> None:
+    def record_start(self, now: float) -> None:
         """Record the start of a check."""
-        self._began_at = now
+        self._check_started_at = now
 
     def delay_s(self, now: float) -> float:
         """Return the delay until the next check."""
@@ -81,19 +81,19 @@ class Health:
         if now < self._start_period_ends_at:
             interval_s = min(interval_s, self.check.start_interval_ns / SECOND_NS)
         age_s = now - self._started_at
-        return min(max(age_s, FIRST_TEST_S), LONGEST_PAUSE_S, interval_s)
+        return min(max(age_s, FIRST_CHECK_DELAY_S), MAX_CHECK_DELAY_S, interval_s)
 
     def is_slow(self, now: float) -> bool:
         """Return whether the task is so slow to become healthy that users should be told why."""
         return not self._is_started and now - self._started_at >= SLOW_START_S
 
-    def probed(self, complaint: str | None) -> Verdict:
+    def record_result(self, output: str | None) -> Verdict:
         """Record the result of the latest check: its output on failure, or None on success."""
-        if complaint is None:
+        if output is None:
             self._is_started = True
             self._failures = 0
             return Verdict.HEALTHY
-        if not self._is_started and self._began_at < self._grace_ends_at:
+        if not self._is_started and self._check_started_at < self._grace_ends_at:
             return Verdict.UNDECIDED
         self._failures += 1
         return Verdict.UNHEALTHY if self._failures >= self.check.retries else Verdict.UNDECIDED

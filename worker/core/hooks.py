@@ -9,7 +9,7 @@ from skep.worker.core.events import Call
 
 KEYS = {Call.PRE_START: "pre_start", Call.POST_START: "post_start", Call.PRE_STOP: "pre_stop"}
 """The calls that run hooks, mapped to their stack file keys."""
-LATE = "pre_stop did not finish within the stop grace period"
+PRE_STOP_TIMEOUT_MESSAGE = "pre_stop did not finish within the stop grace period"
 
 
 def hooks_at(call: Call, assignment: Assignment) -> tuple[Hook, ...]:

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
 from skep.domain.messages.execution import TaskUsage
-from skep.domain.messages.history import Reading, Subject
+from skep.domain.messages.history import Sample, Subject
 from skep.worker.core.machine import MachineCounts
 
 
@@ -35,40 +35,42 @@ class NodeCounts(NamedTuple):
     """Counters of ports and hosts, keyed by subject, service and name."""
 
 
-def readings(before: NodeCounts, now: NodeCounts) -> Iterable[Reading]:
+def compute_samples(previous: NodeCounts, current: NodeCounts) -> Iterable[Sample]:
     """Yield the usage of the node and of each slot between two snapshots.
 
     For a task that started in between, all of its usage is attributed to this interval.
     """
-    span_s = now.at_s - before.at_s
-    machine = [max(0.0, b - a) / span_s for a, b in zip(before.machine, now.machine, strict=True)]
+    span_s = current.at_s - previous.at_s
+    machine = [
+        max(0.0, b - a) / span_s for a, b in zip(previous.machine, current.machine, strict=True)
+    ]
     cpu, *rates = machine
-    values = (cpu, float(now.memory), *rates, float(now.disk))
-    yield Reading(subject=Subject.NODE, values=values)
+    values = (cpu, float(current.memory), *rates, float(current.disk))
+    yield Sample(subject=Subject.NODE, values=values)
     # A slot has two tasks while one replaces the other.
     slots: dict[tuple[str, str], tuple[float, ...]] = {}
-    for id_, task in now.tasks.items():
-        old = before.tasks.get(id_)
+    for id_, task in current.tasks.items():
+        old = previous.tasks.get(id_)
         used = _values(TaskUsage() if old is None else old.usage, task.usage, span_s)
         if (slot_total := slots.get((task.service, task.slot))) is not None:
             used = tuple(a + b for a, b in zip(slot_total, used, strict=True))
         slots[task.service, task.slot] = used
     for (service, slot), sums in slots.items():
-        yield Reading(subject=Subject.TASK, service=service, name=slot, values=sums)
-    for key, counts in now.traffic.items():
+        yield Sample(subject=Subject.TASK, service=service, name=slot, values=sums)
+    for key, counts in current.traffic.items():
         # The process that holds the counters may have restarted.
-        previous_counts = before.traffic.get(key, counts)
+        previous_counts = previous.traffic.get(key, counts)
         per_s = tuple(
             max(0.0, b - a) / span_s for a, b in zip(previous_counts, counts, strict=True)
         )
         if any(per_s):
             subject, service, name = key
-            yield Reading(subject=subject, service=service, name=name, values=per_s)
+            yield Sample(subject=subject, service=service, name=name, values=per_s)
 
 
 def _values(old: TaskUsage, new: TaskUsage, span_s: float) -> tuple[float, ...]:
-    def rate(was: int | None, now: int | None) -> float:
-        return math.nan if now is None else max(0, now - (was or 0)) / span_s
+    def rate(previous: int | None, current: int | None) -> float:
+        return math.nan if current is None else max(0, current - (previous or 0)) / span_s
 
     return (
         rate(old.cpu_ns, new.cpu_ns or 0) / 1e9,

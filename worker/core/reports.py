@@ -18,7 +18,7 @@ BATCH_LIMIT = 1000
 # A leader that commits slowly receives newer statuses instead of more batches.
 IN_FLIGHT_LIMIT = 4
 # Transient states that nothing outside the worker waits for.
-PASSING = frozenset({TaskState.ACCEPTED, TaskState.PREPARING, TaskState.STARTING})
+TRANSIENT_STATES = frozenset({TaskState.ACCEPTED, TaskState.PREPARING, TaskState.STARTING})
 
 
 @dataclass(slots=True)
@@ -47,25 +47,25 @@ class Reports:
         return bool(self._unsaved)
 
     @property
-    def has_unsaved_news(self) -> bool:
+    def has_urgent_unsaved(self) -> bool:
         """Whether any unsaved status has a non-transient state."""
         states = (self._entries[task_id].status.state for task_id in self._unsaved)
-        return any(state not in PASSING for state in states)
+        return any(state not in TRANSIENT_STATES for state in states)
 
-    def taken_up(self, task_id: TaskId, status: TaskStatus, *, is_own: bool) -> None:
+    def add(self, task_id: TaskId, status: TaskStatus, *, is_saved: bool) -> None:
         """Add a task with its initial status, which comes from disk if `is_saved` and from the
         managers otherwise.
         """
         self._entries[task_id] = _Entry(status)
-        if is_own:
+        if is_saved:
             # After a failed sync, pages may be readable without being on disk.
             self._unsaved[task_id] = None
 
-    def newest(self, task_id: TaskId) -> TaskStatus:
+    def latest(self, task_id: TaskId) -> TaskStatus:
         """Return a task's latest status."""
         return self._entries[task_id].status
 
-    def changed(self, task_id: TaskId, status: TaskStatus) -> None:
+    def update(self, task_id: TaskId, status: TaskStatus) -> None:
         """Set a task's latest status."""
         entry = self._entries[task_id]
         assert status.counter > entry.status.counter, (task_id, entry, status)
@@ -95,7 +95,7 @@ class Reports:
             for task_id in task_ids
         )
 
-    def saved(self, reports: tuple[TaskReport, ...]) -> None:
+    def mark_saved(self, reports: tuple[TaskReport, ...]) -> None:
         """Mark statuses as persisted, which allows them to be sent."""
         for report in reports:
             entry = self._entries.get(report.task_id)
@@ -103,7 +103,7 @@ class Reports:
                 entry.saved = report.status
                 self._unsent[report.task_id] = None
 
-    def not_saved(self, reports: tuple[TaskReport, ...]) -> None:
+    def mark_unsaved(self, reports: tuple[TaskReport, ...]) -> None:
         """Queue the statuses of these tasks to be saved again."""
         for report in reports:
             if report.task_id in self._entries:
@@ -133,7 +133,7 @@ class Reports:
                 batches.append(StatusBatch(number=self._number, reports=reports))
         return batches
 
-    def stored(self, number: int) -> tuple[TaskId, ...]:
+    def acknowledge(self, number: int) -> tuple[TaskId, ...]:
         """Acknowledge all batches up to `number`, and return the tasks whose acknowledged status
         advanced.
         """
@@ -146,7 +146,7 @@ class Reports:
                     tasks[report.task_id] = None
         return tuple(tasks)
 
-    def acknowledged(self, task_id: TaskId) -> int:
+    def acknowledged_counter(self, task_id: TaskId) -> int:
         """Return the counter of a task's latest acknowledged status, or 0."""
         return self._entries[task_id].acknowledged if task_id in self._entries else 0
 

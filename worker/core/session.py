@@ -41,23 +41,23 @@ from skep.worker.core.events import (
     SessionOpened,
 )
 
-FIRST_BACKOFF_S = 0.1
+INITIAL_BACKOFF_S = 0.1
 # An election takes about one second; a worker should not sleep through the next one.
-LONGEST_BACKOFF_S = 2.0
+MAX_BACKOFF_S = 2.0
 # A manager on the same network accepts within milliseconds. A hung manager must not delay the
 # search beyond the next leader's grace period.
 CONNECT_DEADLINE_S = 1.0
 # The deadline grows after this many failures. Managers need seconds to accept a thousand
 # simultaneous connections, and otherwise every attempt would time out.
-PATIENT_AFTER = 3
-LONGEST_CONNECT_DEADLINE_S = 4.0
+EXTEND_DEADLINE_AFTER = 3
+MAX_CONNECT_DEADLINE_S = 4.0
 # A busy leader queues the worker and invites it later. If no invitation arrives within this time,
 # the worker registers anyway.
-INVITED_WITHIN_S = 20.0
+INVITATION_TIMEOUT_S = 20.0
 # The leader commits the node before it responds; this allows for a slow disk.
 REGISTER_DEADLINE_S = 5.0
 # The deadline grows after each timeout, up to this limit.
-LONGEST_REGISTER_DEADLINE_S = 20.0
+MAX_REGISTER_DEADLINE_S = 20.0
 # A hung leader is replaced within two seconds, and the new leader gives nodes 8 s to register. With
 # this limit, a worker starts searching at most 6 s after the last response.
 MISSED_LIMIT = 2
@@ -102,7 +102,7 @@ class Disconnected:
     """
 
     connection: int
-    why: str
+    reason: str
     leader: str = ""
 
 
@@ -115,7 +115,7 @@ class FrameReceived:
 
 
 @dataclass(frozen=True, slots=True)
-class DatagramAnswered:
+class DatagramAcknowledged:
     """The leader has acknowledged heartbeat `number` with a datagram."""
 
     number: int
@@ -161,7 +161,7 @@ SessionEvent = (
     | Connected
     | Disconnected
     | FrameReceived
-    | DatagramAnswered
+    | DatagramAcknowledged
     | Invited
     | Queued
     | TimerFired
@@ -211,7 +211,7 @@ class Disconnect:
     unexpectedly.
     """
 
-    why: str
+    reason: str
     is_lost: bool = False
 
 
@@ -237,7 +237,7 @@ class KeepStandby:
 
 
 @dataclass(frozen=True, slots=True)
-class RecordAnswer:
+class RecordHeartbeatAck:
     """Record that the leader has acknowledged heartbeat `number`."""
 
     number: int
@@ -252,7 +252,7 @@ SessionEffect = (
     | SetTimer
     | SaveManagers
     | KeepStandby
-    | RecordAnswer
+    | RecordHeartbeatAck
     | SessionOpened
     | SessionClosed
     | MessageReceived
@@ -274,17 +274,17 @@ class SessionCore:
         self.connection = 0
         self.address = ""
         self._leader = ""  # The most recent redirect target.
-        self._silent = ""  # The address that timed out, which the next attempt skips.
+        self._unresponsive = ""  # The address that timed out, which the next attempt skips.
         self._redirects = 0
         self._failures = 0
         self._register_deadline_s = REGISTER_DEADLINE_S
         self._return_within_s = 0.0
         self._due = 0.0
         self.period_s = 0.0
-        self._beat = 0
+        self._heartbeat_number = 0
         self._missed = 0
         self._has_datagrams = False
-        self._answered_datagram = 0
+        self._acked_datagram = 0
         self.is_invited = False  # Applies to this connection until its first heartbeat is due.
 
     @property
@@ -317,9 +317,9 @@ class SessionCore:
             case Disconnected(_, reason, leader):
                 return self._disconnected(now, reason, leader)
             case FrameReceived(_, message):
-                return self._received(now, message)
-            case DatagramAnswered(number):
-                return self._answered_by_datagram(number)
+                return self._handle_message(now, message)
+            case DatagramAcknowledged(number):
+                return self._handle_datagram_ack(number)
             case Invited(address):
                 is_elsewhere = self.phase is Phase.CONNECTING and self.address != address
                 if self.phase is not Phase.RESTING and not is_elsewhere:
@@ -327,9 +327,9 @@ class SessionCore:
                 self._leader = address
                 closed = self._disconnect(f"{address} is the leader")
                 self.is_invited = True
-                return [*closed, *self._connect(now, LONGEST_CONNECT_DEADLINE_S)]
+                return [*closed, *self._connect(now, MAX_CONNECT_DEADLINE_S)]
             case Queued() if self.phase is Phase.RESTING:
-                return self._set_timer(now + INVITED_WITHIN_S * self._rng.uniform(0.5, 1.0))
+                return self._set_timer(now + INVITATION_TIMEOUT_S * self._rng.uniform(0.5, 1.0))
             case Queued():
                 return []
             case TimerFired(due):
@@ -342,7 +342,7 @@ class SessionCore:
                 self._raise_term(term)
                 return []
             case DescriptionChanged(description):
-                return self._described(now, description)
+                return self._update_description(now, description)
             case VolumeReported(deleted):
                 is_in_session = self.phase is Phase.IN_SESSION
                 return [Send(WorkerMessage(volume=deleted))] if is_in_session else []
@@ -351,7 +351,7 @@ class SessionCore:
         highest_term = max(term, self._request.highest_term)
         self._request = replace(self._request, highest_term=highest_term)
 
-    def _described(self, now: float, description: NodeDescription) -> list[SessionEffect]:
+    def _update_description(self, now: float, description: NodeDescription) -> list[SessionEffect]:
         self._request = replace(self._request, description=description)
         if self.phase not in (Phase.REGISTERING, Phase.IN_SESSION):
             return []  # The next registration will include it.
@@ -362,7 +362,7 @@ class SessionCore:
     # -------------------------------------------------------------------------- connecting
 
     def _connect(
-        self, now: float, shortest_deadline_s: float = CONNECT_DEADLINE_S
+        self, now: float, min_deadline_s: float = CONNECT_DEADLINE_S
     ) -> list[SessionEffect]:
         self.connection += 1
         self.phase = Phase.CONNECTING
@@ -370,15 +370,15 @@ class SessionCore:
             self.address, self._leader = self._leader, ""
         else:
             self.address = self._next_address()
-            if self.address == self._silent:
+            if self.address == self._unresponsive:
                 # A hung process still accepts connections, so retrying it would waste the whole
                 # deadline.
                 self.address = self._next_address()
-        self._silent = ""
+        self._unresponsive = ""
         deadline_s = backoff_delay(
-            self._failures - PATIENT_AFTER, CONNECT_DEADLINE_S, LONGEST_CONNECT_DEADLINE_S
+            self._failures - EXTEND_DEADLINE_AFTER, CONNECT_DEADLINE_S, MAX_CONNECT_DEADLINE_S
         )
-        deadline_s = max(deadline_s, shortest_deadline_s)
+        deadline_s = max(deadline_s, min_deadline_s)
         connect = Connect(self.connection, self.address, deadline_s)
         return [connect, *self._set_timer(now + REGISTER_DEADLINE_S)]
 
@@ -388,19 +388,19 @@ class SessionCore:
         self._next_manager = index + 1
         return addresses[index]
 
-    def _disconnected(self, now: float, why: str, leader: str) -> list[SessionEffect]:
+    def _disconnected(self, now: float, reason: str, leader: str) -> list[SessionEffect]:
         if leader and leader != self.address and self._redirects < REDIRECT_LIMIT:
             self._redirects += 1
             self._leader = leader
-            return [*self._disconnect(why), *self._connect(now)]
-        return self._retry(now, why)
+            return [*self._disconnect(reason), *self._connect(now)]
+        return self._retry(now, reason)
 
-    def _retry(self, now: float, why: str) -> list[SessionEffect]:
+    def _retry(self, now: float, reason: str) -> list[SessionEffect]:
         """Close the connection and try the next address after a delay."""
-        effects = self._disconnect(why, is_lost=self.session_id is not None)
+        effects = self._disconnect(reason, is_lost=self.session_id is not None)
         self.phase = Phase.RESTING
         self._redirects = 0
-        delay_s = backoff_delay(self._failures, FIRST_BACKOFF_S, LONGEST_BACKOFF_S)
+        delay_s = backoff_delay(self._failures, INITIAL_BACKOFF_S, MAX_BACKOFF_S)
         self._failures += 1
         # Add jitter so that workers that lost the same leader do not all reconnect at once.
         min_fraction = 0.5
@@ -408,13 +408,13 @@ class SessionCore:
             # In a large cluster, the leader specifies a window within which workers must reconnect
             # to its successor. If datagrams work, the new leader sends invitations during the first
             # half of that window.
-            delay_s, min_fraction = self._return_within_s, 0.5 if self._answered_datagram else 0.0
+            delay_s, min_fraction = self._return_within_s, 0.5 if self._acked_datagram else 0.0
         return [*effects, *self._set_timer(now + delay_s * self._rng.uniform(min_fraction, 1.0))]
 
-    def _disconnect(self, why: str, *, is_lost: bool = False) -> list[SessionEffect]:
+    def _disconnect(self, reason: str, *, is_lost: bool = False) -> list[SessionEffect]:
         effects: list[SessionEffect] = []
         if self.phase in (Phase.CONNECTING, Phase.REGISTERING, Phase.IN_SESSION):
-            effects.append(Disconnect(why, is_lost))
+            effects.append(Disconnect(reason, is_lost))
         if self.session_id is not None:
             effects.append(SessionClosed())
         self.session_id, self.is_invited = None, False
@@ -423,7 +423,7 @@ class SessionCore:
 
     # ----------------------------------------------------------------------------- session
 
-    def _received(self, now: float, message: LeaderMessage) -> list[SessionEffect]:
+    def _handle_message(self, now: float, message: LeaderMessage) -> list[SessionEffect]:
         if self.phase is Phase.REGISTERING:
             if message.registered is None:
                 return self._retry(
@@ -435,7 +435,7 @@ class SessionCore:
         assert self.session_id is not None
         if message.heartbeat is not None:
             self._missed = 0
-            return [RecordAnswer(message.heartbeat.number)]
+            return [RecordHeartbeatAck(message.heartbeat.number)]
         if message.managers is not None:
             addresses = message.managers.addresses
             if not addresses or addresses == self._managers.reported:
@@ -444,40 +444,40 @@ class SessionCore:
             return [SaveManagers(addresses), *self._standby()]
         return [MessageReceived(self.session_id, message)]
 
-    def _registered(self, now: float, answer: RegisterResponse) -> list[SessionEffect]:
+    def _registered(self, now: float, response: RegisterResponse) -> list[SessionEffect]:
         highest = self._request.highest_term
-        if answer.format != SESSION_FORMAT:
+        if response.format != SESSION_FORMAT:
             reason = (
-                f"{self.address} uses session format {answer.format}, but this node uses "
+                f"{self.address} uses session format {response.format}, but this node uses "
                 f"{SESSION_FORMAT}"
             )
             return self._retry(now, reason)
-        if answer.term < highest:
+        if response.term < highest:
             return self._retry(
-                now, f"stale leader term {answer.term}: already accepted term {highest}"
+                now, f"stale leader term {response.term}: already accepted term {highest}"
             )
-        if answer.heartbeat_period_ns <= 0:
+        if response.heartbeat_period_ns <= 0:
             return self._retry(
                 now, f"{self.address} sent an invalid heartbeat period: must be positive"
             )
         self.phase = Phase.IN_SESSION
-        self.session_id = answer.session_id
+        self.session_id = response.session_id
         self._failures = self._redirects = self._missed = 0
         self._register_deadline_s = REGISTER_DEADLINE_S
-        self._return_within_s = answer.return_within_ns / SECOND_NS
-        self.period_s = answer.heartbeat_period_ns / SECOND_NS
-        self._has_datagrams, self._answered_datagram = bool(answer.heartbeat_key), 0
-        opened: list[SessionEffect] = [SessionOpened(answer.session_id, answer.term)]
+        self._return_within_s = response.return_within_ns / SECOND_NS
+        self.period_s = response.heartbeat_period_ns / SECOND_NS
+        self._has_datagrams, self._acked_datagram = bool(response.heartbeat_key), 0
+        opened: list[SessionEffect] = [SessionOpened(response.session_id, response.term)]
         if self._has_datagrams:
-            opened.append(UseDatagrams(answer.session_id, answer.heartbeat_key))
+            opened.append(UseDatagrams(response.session_id, response.heartbeat_key))
         return [*opened, *self._set_timer(now)]
 
-    def _answered_by_datagram(self, number: int) -> list[SessionEffect]:
-        if self.phase is not Phase.IN_SESSION or number <= self._answered_datagram:
+    def _handle_datagram_ack(self, number: int) -> list[SessionEffect]:
+        if self.phase is not Phase.IN_SESSION or number <= self._acked_datagram:
             return []
         self._missed = 0
-        is_first, self._answered_datagram = not self._answered_datagram, number
-        return [RecordAnswer(number), *(self._standby() if is_first else ())]
+        is_first, self._acked_datagram = not self._acked_datagram, number
+        return [RecordHeartbeatAck(number), *(self._standby() if is_first else ())]
 
     def _standby(self) -> list[SessionEffect]:
         """Request standby connections if the cluster is large and datagrams work.
@@ -485,7 +485,7 @@ class SessionCore:
         A standby connection is used only after an invitation. It may have died unnoticed, and until
         that is detected, datagrams must show the leader that this node is alive.
         """
-        if not (self._return_within_s and self._answered_datagram):
+        if not (self._return_within_s and self._acked_datagram):
             return []
         return [KeepStandby(tuple(address for address in self.managers if address != self.address))]
 
@@ -494,14 +494,14 @@ class SessionCore:
             case Phase.RESTING:
                 return self._connect(now)
             case Phase.CONNECTING | Phase.REGISTERING:
-                self._silent = self.address
+                self._unresponsive = self.address
                 if self.phase is Phase.REGISTERING:
                     self._register_deadline_s = next_delay(
-                        self._register_deadline_s, LONGEST_REGISTER_DEADLINE_S
+                        self._register_deadline_s, MAX_REGISTER_DEADLINE_S
                     )
                 return self._retry(now, f"{self.address} did not register this node in time")
             case Phase.IN_SESSION if self._missed >= MISSED_LIMIT:
-                self._silent = self.address
+                self._unresponsive = self.address
                 return self._retry(now, f"{self.address} missed {self._missed} heartbeats")
             case Phase.IN_SESSION:
                 return [*self._send_heartbeat(), *self._set_timer(now + self.period_s)]
@@ -509,15 +509,15 @@ class SessionCore:
                 return []
 
     def _send_heartbeat(self) -> list[SessionEffect]:
-        was_acked = self.is_invited or self._answered_datagram == self._beat > 0
+        was_acked = self.is_invited or self._acked_datagram == self._heartbeat_number > 0
         self.is_invited = False
         self._missed += 1
-        self._beat += 1
+        self._heartbeat_number += 1
         effects: list[SessionEffect] = []
         if self._has_datagrams:
-            effects.append(SendDatagram(self._beat))
+            effects.append(SendDatagram(self._heartbeat_number))
         if not (self._has_datagrams and was_acked):
-            effects.append(Send(WorkerMessage(heartbeat=Heartbeat(number=self._beat))))
+            effects.append(Send(WorkerMessage(heartbeat=Heartbeat(number=self._heartbeat_number))))
         return effects
 
     def _set_timer(self, due: float) -> list[SessionEffect]:

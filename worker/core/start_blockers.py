@@ -24,12 +24,12 @@ from skep.worker.core.task import TaskMachine
 from skep.worker.engine.protocol import ExistingState, ExistingTask
 
 
-def obstacle(
+def start_blocker(
     new: TaskMachine,
     machines: Iterable[TaskMachine],
     orphans: Iterable[ExistingTask],
     *,
-    is_led: bool,
+    has_leader: bool,
 ) -> str:
     """Return the reason why a task cannot start yet, or "" if it can."""
     old = _predecessor(new, machines) or _orphan_of(new, orphans)
@@ -39,7 +39,7 @@ def obstacle(
         return f"waiting for {writer} to stop because it writes to the same storage"
     if _has_unrecorded_volumes(new):
         return "waiting for the managers to record its anonymous volumes"
-    if new.assignment.spec.task.is_exclusive and not is_led:
+    if new.assignment.spec.task.is_exclusive and not has_leader:
         return "waiting for a leader because the task must never run twice"
     return ""
 
@@ -52,7 +52,7 @@ def _predecessor(new: TaskMachine, machines: Iterable[TaskMachine]) -> TaskId | 
         if task.name != new_task.name or old is new or not _may_run(old):
             continue
         is_same = (task.revision, task.run) == (new_task.revision, new_task.run)
-        if old.is_unwanted or is_same:
+        if old.should_stop or is_same:
             return task.id
     return None
 
@@ -88,4 +88,4 @@ def _orphan_of(new: TaskMachine, orphans: Iterable[ExistingTask]) -> TaskId | No
 
 
 def _may_run(machine: TaskMachine) -> bool:
-    return not machine.is_over and order(machine.status.state) >= order(TaskState.STARTING)
+    return not machine.is_finished and order(machine.status.state) >= order(TaskState.STARTING)

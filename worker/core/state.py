@@ -52,7 +52,7 @@ class AgentState:
         for report in change.statuses:
             self.statuses[report.task_id] = report.status
 
-    def whole(self) -> Change:
+    def snapshot(self) -> Change:
         """Return a single change that rebuilds this state from an empty one."""
         return Change(
             term=self.term,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from skep.domain.base import SECOND_NS, Pairs, ServiceId, replace
 from skep.domain.messages.session import Assignment
-from skep.domain.options.confinement import mounted_of_node
+from skep.domain.options.confinement import find_unsafe_mount
 from skep.domain.rows.objects import Task, TaskStatus
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.spec.service import RunSpec, ServiceSpec, TaskSpec
@@ -50,13 +50,13 @@ def with_volumes_of(assignment: Assignment, latest: Assignment) -> Assignment:
     return replace(assignment, task=task)
 
 
-def with_policy_of(assignment: Assignment, newest: Assignment) -> Assignment:
+def with_policy_of(assignment: Assignment, latest: Assignment) -> Assignment:
     """Return `assignment` with the stop policy of `latest`."""
-    spec, policy = assignment.spec, stop_policy(newest.spec.task.run)
+    spec, policy = assignment.spec, stop_policy(latest.spec.task.run)
     run = with_stop_policy(spec.task.run, policy)
     spec = replace(spec, task=replace(spec.task, run=run))
     # The new hooks may have been written by a different user.
-    return replace(assignment, spec=spec, is_confined=newest.is_confined)
+    return replace(assignment, spec=spec, is_confined=latest.is_confined)
 
 
 def has_confined_hooks(assignment: Assignment) -> bool:
@@ -65,7 +65,9 @@ def has_confined_hooks(assignment: Assignment) -> bool:
     A deployer can change these hooks without creating a new task. If the spec has admin-only
     mounts, an admin has approved it.
     """
-    return assignment.is_confined and not any(map(mounted_of_node, assignment.spec.task.run.mounts))
+    return assignment.is_confined and not any(
+        map(find_unsafe_mount, assignment.spec.task.run.mounts)
+    )
 
 
 def drain_s(assignment: Assignment) -> float:

@@ -19,10 +19,10 @@ from skep.domain.rows.objects import TaskStatus
 from skep.domain.rows.states import (
     TERMINAL,
     DesiredState,
-    IllegalMove,
+    IllegalTransition,
     TaskState,
     Writer,
-    check_move,
+    check_transition,
     desired_order,
     order,
 )
@@ -33,36 +33,43 @@ from skep.worker.core.events import (
     CallDue,
     CallFailed,
     CallSucceeded,
+    EventTime,
     ForgetTask,
     LogTransition,
-    Moment,
     PrepareProgressed,
     ScheduleCall,
     StartCall,
     TaskEffect,
     TaskEvent,
 )
-from skep.worker.core.final_status import NEVER_STARTED, Ending, Stop, StopCause, ending, gist
-from skep.worker.core.health import Health, Verdict, check_of
-from skep.worker.core.hooks import LATE, hooks_at, limit_s
+from skep.worker.core.final_status import (
+    NEVER_STARTED,
+    FinalStatus,
+    Stop,
+    StopCause,
+    final_status,
+    summarize_output,
+)
+from skep.worker.core.health import HealthTracker, Verdict, check_of
+from skep.worker.core.hooks import PRE_STOP_TIMEOUT_MESSAGE, hooks_at, limit_s
 from skep.worker.core.memory import with_kills
 from skep.worker.engine.core import causes
 from skep.worker.engine.protocol import ExistingTask, Exit, Healthy, Prepared, Started
 
-_OF_START = {
+_STOP_CAUSE_BY_CALL = {
     Call.PREPARE: StopCause.UNPREPARED,
     Call.PRE_START: StopCause.HOOK,
     Call.START: StopCause.BROKEN,
     Call.POST_START: StopCause.HOOK,
 }
 # The calls that delay the stop signal, and the timeout of each.
-_TIMES_S: Mapping[Call, Callable[[Assignment], float]] = {
+_TIMEOUTS_S: Mapping[Call, Callable[[Assignment], float]] = {
     Call.DRAIN: stopping.drain_s,
     Call.PRE_STOP: partial(limit_s, Call.PRE_STOP),
 }
 HISTORY_LIMIT = 40
 # How often to recheck a task that is blocked from starting.
-OBSTACLE_PERIOD_S = 0.2
+BLOCKER_POLL_PERIOD_S = 0.2
 
 
 class TaskMachine:
@@ -76,7 +83,7 @@ class TaskMachine:
         self,
         assignment: Assignment,
         status: TaskStatus,
-        obstacle: Callable[[TaskMachine], str] = lambda _: "",
+        blocker: Callable[[TaskMachine], str] = lambda _: "",
     ) -> None:
         self.assignment = assignment
         self.status = status
@@ -90,7 +97,7 @@ class TaskMachine:
         """Whether the engine has removed the task, so that the agent can forget it too."""
         self.history: deque[str] = deque(maxlen=HISTORY_LIMIT)
         self.stop_reason = ""
-        self._obstacle = obstacle
+        self._blocker = blocker
         self._is_existing = False
         self._is_acknowledged = False
         self._is_drained = False
@@ -99,7 +106,7 @@ class TaskMachine:
         self._program: Started | None = None
         self._hooks_done: set[Call] = set()
         self._warning = ""
-        self._health: Health | None = None
+        self._health: HealthTracker | None = None
         self._calls = Calls()
         self._effects: list[TaskEffect] = []
 
@@ -109,24 +116,24 @@ class TaskMachine:
         return self.assignment.task.desired_state
 
     @property
-    def is_over(self) -> bool:
+    def is_finished(self) -> bool:
         """Whether the task has reached a terminal state."""
         return self.status.state in TERMINAL
 
     @property
-    def is_unwanted(self) -> bool:
+    def should_stop(self) -> bool:
         """Whether the desired state is SHUTDOWN or later."""
         return desired_order(self.desired) >= desired_order(DesiredState.SHUTDOWN)
 
-    def begin(self, at: Moment, existing: ExistingTask | None) -> list[TaskEffect]:
+    def start(self, at: EventTime, existing: ExistingTask | None) -> list[TaskEffect]:
         """Start managing a new task, or one that the engine still has from before an agent
         restart.
         """
-        self._note(at, f"added existing={existing.state.value if existing else None}")
+        self._trace(at, f"added existing={existing.state.value if existing else None}")
         self._is_existing = existing is not None
         if existing is not None and existing.volumes:
             self._update_status(volumes=existing.volumes)
-        if self.is_over:
+        if self.is_finished:
             # A task that never started may still be connected to networks.
             if existing is not None and existing.exit is None:
                 self._call(Call.STOP)
@@ -136,7 +143,7 @@ class TaskMachine:
             self._resume(at, is_prepared=existing is not None)
         return self._flush(at)
 
-    def step(self, at: Moment, event: TaskEvent) -> list[TaskEffect]:
+    def step(self, at: EventTime, event: TaskEvent) -> list[TaskEffect]:
         """Handle one event."""
         match event:
             # If a task's connections cannot be checked, stop it without draining.
@@ -153,23 +160,23 @@ class TaskMachine:
                 if is_current and self.status.state is TaskState.PREPARING:
                     self._set_status(replace(self.status, message=progress))
             case CallDue(_, call, due):
-                self._came_due(at, call, due)
+                self._handle_due(at, call, due)
             case CallSucceeded(_, Call.START, Started() as started):
-                self._calls.succeeded(Call.START)
+                self._calls.record_success(Call.START)
                 self._started(at, started)
             case CallSucceeded(_, Call.WAIT, Exit() as exit_):
-                self._calls.succeeded(Call.WAIT)
+                self._calls.record_success(Call.WAIT)
                 self._exit = exit_
-                if not self.is_over and Call.STOP not in self._calls.busy:
-                    self._ended(at, exit_)
+                if not self.is_finished and Call.STOP not in self._calls.busy:
+                    self._handle_exit(at, exit_)
             case CallSucceeded(_, Call.PROBE, str() | Healthy() | None as result):
-                self._calls.succeeded(Call.PROBE)
+                self._calls.record_success(Call.PROBE)
                 self._probed(at, result)
             case CallSucceeded(_, call, result):
                 self._succeeded(at, call, result)
         return self._flush(at)
 
-    def assign(self, at: Moment, assignment: Assignment) -> list[TaskEffect]:
+    def assign(self, at: EventTime, assignment: Assignment) -> list[TaskEffect]:
         """Apply the latest desired state, retained volumes and stop policy, even to a stop in
         progress.
 
@@ -182,26 +189,26 @@ class TaskMachine:
             previous, self.assignment = self.assignment, updated
             if Call.STOP in self._calls.busy:
                 self._effects.append(StartCall(Call.STOP, updated))
-            for call, timeout_s in _TIMES_S.items():
+            for call, timeout_s in _TIMEOUTS_S.items():
                 if call in self._calls.busy:
                     extension_s = timeout_s(updated) - timeout_s(previous)
                     self._schedule(at, Call.STOP, self._calls.due[Call.STOP] + extension_s - at.now)
-        return self.want(at, assignment.task.desired_state)
+        return self.set_desired(at, assignment.task.desired_state)
 
-    def want(self, at: Moment, desired: DesiredState) -> list[TaskEffect]:
+    def set_desired(self, at: EventTime, desired: DesiredState) -> list[TaskEffect]:
         """Set the desired state, which never moves backward."""
         if desired_order(desired) > desired_order(self.desired):
-            self._note(at, f"desired={desired.value}")
+            self._trace(at, f"desired={desired.value}")
             task = replace(self.assignment.task, desired_state=desired)
             self.assignment = replace(self.assignment, task=task)
         return self._flush(at)
 
-    def drop(self, at: Moment) -> list[TaskEffect]:
+    def drop(self, at: EventTime) -> list[TaskEffect]:
         """Stop and remove a task that is no longer assigned."""
         self.is_dropped = True
-        return self.want(at, DesiredState.REMOVE)
+        return self.set_desired(at, DesiredState.REMOVE)
 
-    def drain(self, at: Moment) -> list[TaskEffect]:
+    def drain(self, at: EventTime) -> list[TaskEffect]:
         """Record that no netproxy sends the task new connections, and allow a moment for requests
         in transit.
         """
@@ -210,39 +217,39 @@ class TaskMachine:
         self._is_drained = True
         return self._flush(at)
 
-    def hurry(self, at: Moment) -> list[TaskEffect]:
+    def stop_now(self, at: EventTime) -> list[TaskEffect]:
         """Finish a stop in progress without waiting for netproxies, clients or hooks."""
-        if self._stop is not None and not self.is_over:
+        if self._stop is not None and not self.is_finished:
             self._hooks_done.add(Call.PRE_STOP)
             self._call(Call.STOP)
         return self._flush(at)
 
-    def fail(self, at: Moment, why: str) -> list[TaskEffect]:
+    def fail(self, at: EventTime, reason: str) -> list[TaskEffect]:
         """Stop a started task that cannot continue, so that it is replaced."""
         if self.status.state in (TaskState.STARTING, TaskState.RUNNING):
-            self._give_up(at, why)
+            self._abort(at, reason)
         return self._flush(at)
 
-    def note_kills(self, at: Moment, count: int) -> list[TaskEffect]:
+    def record_oom_kills(self, at: EventTime, count: int) -> list[TaskEffect]:
         """Record that `count` of the task's processes have been OOM-killed since it started."""
         changed = with_kills(self.status, count, at.wall_ns)
-        if changed != self.status and not self.is_over:
+        if changed != self.status and not self.is_finished:
             self._set_status(changed)
         return self._flush(at)
 
-    def _give_up(self, at: Moment, why: str) -> None:
+    def _abort(self, at: EventTime, reason: str) -> None:
         if self._stop is None:
-            self._note(at, f"cannot continue: {why}")
-            self._stop = Stop(StopCause.UNABLE, why)
-            self._end_program(at)
+            self._trace(at, f"cannot continue: {reason}")
+            self._stop = Stop(StopCause.UNABLE, reason)
+            self._stop_process(at)
 
-    def acknowledge(self, at: Moment) -> list[TaskEffect]:
+    def acknowledge(self, at: EventTime) -> list[TaskEffect]:
         """Record that the leader has committed the task's latest status."""
         self._is_acknowledged = True
         return self._flush(at)
 
-    def _flush(self, at: Moment) -> list[TaskEffect]:
-        if not self.is_over:
+    def _flush(self, at: EventTime) -> list[TaskEffect]:
+        if not self.is_finished:
             self._advance(at)
         # Remove a finished task from its engine once neither the managers nor a pending call needs
         # it.
@@ -251,33 +258,35 @@ class TaskMachine:
         effects, self._effects = self._effects, []
         return effects
 
-    def _advance(self, at: Moment) -> None:
-        if self._stop is None and self.is_unwanted:
-            self._begin_stop(at)
+    def _advance(self, at: EventTime) -> None:
+        if self._stop is None and self.should_stop:
+            self._start_stopping(at)
             return
         if self._stop is not None or self._calls.are_pending:
             return
         match self.status.state:
             case TaskState.ASSIGNED | TaskState.ACCEPTED:
-                self._walk(at, TaskState.PREPARING, "assigned")
+                self._advance_to(at, TaskState.PREPARING, "assigned")
                 self._call(Call.PREPARE)
-            case TaskState.READY if self.desired is DesiredState.RUNNING and not self._waits(at):
-                self._move(at, TaskState.STARTING, "start requested", message="starting")
+            case TaskState.READY if (
+                self.desired is DesiredState.RUNNING and not self._wait_if_blocked(at)
+            ):
+                self._transition(at, TaskState.STARTING, "start requested", message="starting")
                 self._start(at)
 
-    def _start(self, at: Moment) -> None:
+    def _start(self, at: EventTime) -> None:
         """Run the `pre_start` hooks if there are any, or start the process otherwise."""
         if not self._run_hooks(Call.PRE_START):
             self._call(Call.START)
 
-    def _end_program(self, at: Moment) -> None:
+    def _stop_process(self, at: EventTime) -> None:
         """Stop the process, first running the `pre_stop` hooks if it is still running.
 
         The hooks run only once, and are skipped if the managers are about to replace the task on
         another node.
         """
         if Call.PRE_STOP in self._calls.busy:
-            self._warning = LATE
+            self._warning = PRE_STOP_TIMEOUT_MESSAGE
         may_wait = Call.WAIT in self._calls.busy and not self.stop_reason
         if may_wait and self._run_hooks(Call.PRE_STOP):
             self._schedule(at, Call.STOP, limit_s(Call.PRE_STOP, self.assignment))
@@ -293,7 +302,7 @@ class TaskMachine:
         self._call(call)
         return True
 
-    def _begin_stop(self, at: Moment) -> None:
+    def _start_stopping(self, at: EventTime) -> None:
         self._stop = Stop(StopCause.WANTED)
         self._calls.due.pop(Call.PROBE, None)
         is_early = order(self.status.state) < order(TaskState.PREPARING)
@@ -303,68 +312,74 @@ class TaskMachine:
         elif not self.is_dropped and stopping.has_clients(self.assignment, self.status.state):
             self._schedule(at, Call.DRAIN, 0.0 if self._is_drained else stopping.DRAIN_DEADLINE_S)
         else:
-            self._end_program(at)
+            self._stop_process(at)
 
     def _is_unneeded(self) -> bool:
         is_reported = self.is_dropped or self._is_acknowledged
-        return self.is_over and is_reported and self.desired is DesiredState.REMOVE
+        return self.is_finished and is_reported and self.desired is DesiredState.REMOVE
 
-    def _succeeded(self, at: Moment, call: Call, result: object = None) -> None:
-        self._calls.succeeded(call)
+    def _succeeded(self, at: EventTime, call: Call, result: object = None) -> None:
+        self._calls.record_success(call)
         if isinstance(result, Prepared):
             self._update_status(volumes=result.volumes)
-        if self.is_over and call is not Call.REMOVE:
+        if self.is_finished and call is not Call.REMOVE:
             return
         match call:
             case Call.PREPARE if self.status.state is TaskState.PREPARING:
-                self._move(at, TaskState.READY, "prepared", message=wire_text.PREPARED_MESSAGE)
+                self._transition(
+                    at, TaskState.READY, "prepared", message=wire_text.PREPARED_MESSAGE
+                )
             case Call.PRE_START if self._stop is None:
                 self._update_status(message=TaskState.STARTING.value)
                 self._call(Call.START)
             case Call.POST_START if self._stop is None and self._program is not None:
                 self._update_status(message=TaskState.STARTING.value)
-                self._test(at, self._program, at.now)
+                self._start_health_checks(at, self._program, at.now)
             case Call.DRAIN:
-                self._end_program(at)
+                self._stop_process(at)
             case Call.PRE_STOP:
                 self._call(Call.STOP)
             case Call.STOP if Call.WAIT not in self._calls.busy:
-                self._ended(at, self._exit)
+                self._handle_exit(at, self._exit)
             case Call.REMOVE:
                 self.is_forgotten = True
                 self._effects.append(ForgetTask(self.assignment.task.id))
 
-    def _failed(self, at: Moment, call: Call, why: str, *, is_retryable: bool) -> None:
+    def _failed(self, at: EventTime, call: Call, reason: str, *, is_retryable: bool) -> None:
         self._calls.busy.discard(call)
-        self._note(at, f"{call.value} failed: {why}")
+        self._trace(at, f"{call.value} failed: {reason}")
         if call is Call.PROBE:
             # An unresponsive engine does not imply that the task is unhealthy.
             if not is_retryable:
-                self._probed(at, why)
-            elif self._health is not None and not self.is_over and self._stop is None:
+                self._probed(at, reason)
+            elif self._health is not None and not self.is_finished and self._stop is None:
                 self._schedule(at, Call.PROBE, self._health.delay_s(at.now))
             return
-        if call in _OF_START and (self._stop is not None or self.is_over):
+        if call in _STOP_CAUSE_BY_CALL and (self._stop is not None or self.is_finished):
             return  # The STOP in progress will finish the task, or its process has already exited.
-        delay_s = self._calls.failed(call, is_retryable=is_retryable)
+        delay_s = self._calls.record_failure(call, is_retryable=is_retryable)
         if delay_s is not None:
-            if call in (Call.PREPARE, Call.START) and why != self.status.message:
+            if call in (Call.PREPARE, Call.START) and reason != self.status.message:
                 # Show users why the task is not starting as soon as the first attempt fails.
-                cause = causes.of_failure(why, is_started=False)
-                self._set_status(replace(self.status, message=why, cause=cause))
+                cause = causes.classify_failure(reason, is_started=False)
+                self._set_status(replace(self.status, message=reason, cause=cause))
             self._schedule(at, call, delay_s)
             return
-        error = wire_text.with_attempts(why, self._calls.tries(call)) if is_retryable else why
+        error = (
+            wire_text.with_attempts(reason, self._calls.failure_count(call))
+            if is_retryable
+            else reason
+        )
         if call is Call.WAIT:
-            self._ended(at, None, lost=error)
+            self._handle_exit(at, None, lost=error)
         else:
             # The call may have partly succeeded, and the task's addresses are reused once it
             # finishes.
-            self._stop = Stop(_OF_START.get(call, StopCause.BROKEN), error)
-            self._end_program(at)
+            self._stop = Stop(_STOP_CAUSE_BY_CALL.get(call, StopCause.BROKEN), error)
+            self._stop_process(at)
 
-    def _started(self, at: Moment, started: Started) -> None:
-        if self.is_over:
+    def _started(self, at: EventTime, started: Started) -> None:
+        if self.is_finished:
             return
         self._call(Call.WAIT)
         if self._stop is not None:
@@ -374,10 +389,10 @@ class TaskMachine:
             self._update_status(pid=started.pid, container_id=started.container_id)
         else:
             # The start period runs from the start of the process, which may predate this agent.
-            age_s = max(0.0, (at.wall_ns - started.started_ns) / SECOND_NS)
-            self._test(at, started, at.now - age_s)
+            age_s = max(0.0, (at.wall_ns - started.started_at_ns) / SECOND_NS)
+            self._start_health_checks(at, started, at.now - age_s)
 
-    def _test(self, at: Moment, started: Started, since: float) -> None:
+    def _start_health_checks(self, at: EventTime, started: Started, since: float) -> None:
         """Start health checks, or mark the task as running if it has no health check.
 
         `since` is the earliest time at which checks could have started.
@@ -395,135 +410,139 @@ class TaskMachine:
         task = self.assignment.task
         # Previous failures count only in a restart loop.
         failures = task.attempt if task.steady_after_ns else 0
-        self._health = Health(check, since, is_known_healthy=is_known_healthy, failures=failures)
+        self._health = HealthTracker(
+            check, since, is_known_healthy=is_known_healthy, failures=failures
+        )
         self._schedule(at, Call.PROBE, self._health.delay_s(at.now))
 
-    def _become_running(self, at: Moment, message: str, **process: object) -> None:
+    def _become_running(self, at: EventTime, message: str, **process: object) -> None:
         if self.status.state is TaskState.STARTING:
-            self._move(at, TaskState.RUNNING, message, message=message, **process)
+            self._transition(at, TaskState.RUNNING, message, message=message, **process)
         else:
             self._update_status(**process)
 
-    def _probed(self, at: Moment, result: str | Healthy | None) -> None:
-        if self.is_over or self._stop is not None or self._health is None:
+    def _probed(self, at: EventTime, result: str | Healthy | None) -> None:
+        if self.is_finished or self._stop is not None or self._health is None:
             return
         output = result if isinstance(result, str) else None
         if isinstance(result, Healthy):
             self._set_status(replace(self.status, written_file=result.written_file))
-        verdict = self._health.probed(output)
+        verdict = self._health.record_result(output)
         if verdict is Verdict.UNHEALTHY:
-            error = f"unhealthy: {gist(output or '')}"
+            error = f"unhealthy: {summarize_output(output or '')}"
             self._set_status(replace(self.status, is_healthy=False, message=error))
             self._stop = Stop(StopCause.UNHEALTHY, error)
-            self._end_program(at)
+            self._stop_process(at)
             return
         if verdict is Verdict.HEALTHY:
             self._become_running(at, wire_text.HEALTHY_MESSAGE)
         elif self._health.is_slow(at.now) and self.status.message == TaskState.STARTING.value:
             # Show users why the task is not healthy, possibly long before the failures count.
-            message = f"health check failing: {gist(output or '')}"
+            message = f"health check failing: {summarize_output(output or '')}"
             self._set_status(replace(self.status, message=message))
         self._schedule(at, Call.PROBE, self._health.delay_s(at.now))
 
-    def _came_due(self, at: Moment, call: Call, due: float) -> None:
-        if self.is_forgotten or not self._calls.is_due(call, due):
+    def _handle_due(self, at: EventTime, call: Call, due: float) -> None:
+        if self.is_forgotten or not self._calls.pop_due(call, due):
             return
-        if call is Call.START and (self.status.state is TaskState.READY or self._waits(at)):
+        if call is Call.START and (
+            self.status.state is TaskState.READY or self._wait_if_blocked(at)
+        ):
             return
         if call is Call.PROBE and self._health is not None:
-            self._health.began(at.now)
+            self._health.record_start(at.now)
         match call:
             case Call.START:
                 self._start(at)
             case Call.STOP:
-                self._end_program(at)
+                self._stop_process(at)
             case _:
                 self._call(call)
         if call is Call.DRAIN:
             self._schedule(at, Call.STOP, stopping.drain_s(self.assignment))
 
-    def _waits(self, at: Moment) -> bool:
+    def _wait_if_blocked(self, at: EventTime) -> bool:
         """Return whether the task is blocked from starting, and if so, schedule the next check."""
-        reason = self._obstacle(self)
+        reason = self._blocker(self)
         if not reason:
             return False
         if self.status.message != reason:
             self._set_status(replace(self.status, message=reason))
-        self._schedule(at, Call.START, OBSTACLE_PERIOD_S)
+        self._schedule(at, Call.START, BLOCKER_POLL_PERIOD_S)
         return True
 
-    def _ended(self, at: Moment, exit_: Exit | None, lost: str = "") -> None:
-        if self._stop is None and self.is_unwanted:
+    def _handle_exit(self, at: EventTime, exit_: Exit | None, lost: str = "") -> None:
+        if self._stop is None and self.should_stop:
             self._stop = Stop(StopCause.WANTED)
         is_set_up = Call.POST_START not in self._calls.busy | self._calls.due.keys()
         if self._stop is None and self.assignment.task.run and not is_set_up:
             # A job is complete as soon as its process exits.
             self._become_running(at, "exited before its hooks finished")
-        final = ending(self.status.state, self._stop, exit_, lost or self.stop_reason)
+        final = final_status(self.status.state, self._stop, exit_, lost or self.stop_reason)
         error = "; ".join(filter(None, (final.error, self._warning)))
         self._finish(at, replaced(final, error=error))
 
-    def _finish(self, at: Moment, end: Ending) -> None:
-        changes = {"message": end.message, "error": end.error, "exit_code": end.exit_code}
-        self._move(at, end.state, end.why, **changes, cause=end.cause, pid=None)
-        self._calls.end()
+    def _finish(self, at: EventTime, final: FinalStatus) -> None:
+        changes = {"message": final.message, "error": final.error, "exit_code": final.exit_code}
+        self._transition(at, final.state, final.reason, **changes, cause=final.cause, pid=None)
+        self._calls.finish()
 
-    def _adopt(self, at: Moment, existing: ExistingTask, started: Started) -> None:
+    def _adopt(self, at: EventTime, existing: ExistingTask, started: Started) -> None:
         """Adopt a task whose process is running or exited while the agent was down."""
-        self._walk(at, TaskState.STARTING, "adopted")
+        self._advance_to(at, TaskState.STARTING, "adopted")
         if existing.exit is None:
             self._started(at, started)
             if existing.problem:
-                self._give_up(at, existing.problem)
+                self._abort(at, existing.problem)
             return
         if check_of(started, self.assignment) is None and self.status.state is TaskState.STARTING:
-            self._move(at, TaskState.RUNNING, "adopted", message=wire_text.STARTED_MESSAGE)
-        self._ended(at, existing.exit)
+            self._transition(at, TaskState.RUNNING, "adopted", message=wire_text.STARTED_MESSAGE)
+        self._handle_exit(at, existing.exit)
 
-    def _resume(self, at: Moment, *, is_prepared: bool) -> None:
+    def _resume(self, at: EventTime, *, is_prepared: bool) -> None:
         """Resume a task from its last saved status when the engine has no process for it."""
         match self.status.state:
             case TaskState.RUNNING:
-                self._ended(at, None, "task not found in the engine")
+                self._handle_exit(at, None, "task not found in the engine")
             case TaskState.STARTING if not is_prepared:
-                self._ended(at, None, "task not found in the engine")
-            case _ if self.is_unwanted:
+                self._handle_exit(at, None, "task not found in the engine")
+            case _ if self.should_stop:
                 pass
-            case TaskState.STARTING if not self._waits(at):
+            case TaskState.STARTING if not self._wait_if_blocked(at):
                 self._start(at)
             case TaskState.PREPARING:
                 self._call(Call.PREPARE)
             case TaskState.READY if not is_prepared:
                 self._call(Call.PREPARE)
 
-    def _walk(self, at: Moment, until: TaskState, why: str) -> None:
+    def _advance_to(self, at: EventTime, target: TaskState, reason: str) -> None:
         """Transition through every state up to `target`."""
         for state in TaskState:
-            if order(self.status.state) < order(state) <= order(until):
-                self._move(at, state, why, message=state.value)
+            if order(self.status.state) < order(state) <= order(target):
+                self._transition(at, state, reason, message=state.value)
 
     def _call(self, call: Call) -> None:
-        if self._calls.begin(call):
+        if self._calls.start(call):
             health = self._health.check if self._health and call is Call.PROBE else None
             volumes = self.status.volumes if call is Call.REMOVE else ()
             retained = stopping.retained_volumes(self.assignment, volumes)
             self._effects.append(StartCall(call, self.assignment, health, retained))
 
-    def _schedule(self, at: Moment, call: Call, delay_s: float) -> None:
+    def _schedule(self, at: EventTime, call: Call, delay_s: float) -> None:
         self._calls.due[call] = at.now + delay_s
         self._effects.append(ScheduleCall(call, self.assignment.task.id, at.now + delay_s))
 
-    def _move(self, at: Moment, new: TaskState, why: str, **changes: object) -> None:
+    def _transition(self, at: EventTime, new: TaskState, reason: str, **changes: object) -> None:
         old, task_id = self.status.state, self.assignment.task.id
         try:
-            check_move(task_id, old, new, Writer.WORKER)
-        except IllegalMove as error:
-            raise IllegalMove(f"{error}\n" + "\n".join(self.history)) from None
-        self._note(at, f"{old.value} -> {new.value}: {why}")
+            check_transition(task_id, old, new, Writer.WORKER)
+        except IllegalTransition as error:
+            raise IllegalTransition(f"{error}\n" + "\n".join(self.history)) from None
+        self._trace(at, f"{old.value} -> {new.value}: {reason}")
         changes = {"cause": None} | changes
         changes |= {"state": new, "since_ns": at.wall_ns, "start_bound_ns": 0}
         self._set_status(replace(self.status, **changes))
-        self._effects.append(LogTransition(task_id, old, new, why))
+        self._effects.append(LogTransition(task_id, old, new, reason))
 
     def _update_status(self, **changes: object) -> None:
         status = replace(self.status, **changes)
@@ -534,16 +553,16 @@ class TaskMachine:
         self.status = replace(status, counter=self.status.counter + 1)
         self._is_acknowledged = False
 
-    def _note(self, at: Moment, what: str) -> None:
-        self.history.append(f"{at.now:.3f} {what}")
+    def _trace(self, at: EventTime, entry: str) -> None:
+        self.history.append(f"{at.now:.3f} {entry}")
 
     def check_invariants(self) -> None:
         """Assert internal consistency. Tests and the simulator call this after every step."""
         history = "\n".join(self.history)
-        assert not (self.is_over and self._calls.busy - {Call.STOP, Call.REMOVE}), history
+        assert not (self.is_finished and self._calls.busy - {Call.STOP, Call.REMOVE}), history
         assert not (self.is_forgotten and self._calls.busy), history
         # A call must be pending unless the task is finished or waiting for the managers (READY).
-        is_waiting = self.is_over or self.status.state is TaskState.READY
+        is_waiting = self.is_finished or self.status.state is TaskState.READY
         assert is_waiting or self._calls.are_pending, history
         is_needed = not self._is_unneeded() or self.is_forgotten
         assert is_needed or self._calls.are_pending, history

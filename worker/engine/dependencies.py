@@ -10,7 +10,7 @@ from skep.domain.messages.session import (
     AssignmentKind,
     AssignmentSet,
     FileDependency,
-    RegistryLogin,
+    RegistryCredentials,
 )
 
 
@@ -23,7 +23,7 @@ class Dependencies:
 
     def __init__(self) -> None:
         self.files: dict[str, FileDependency] = {}
-        self.logins: dict[str, RegistryLogin] = {}
+        self.logins: dict[str, RegistryCredentials] = {}
 
     def update(self, change: AssignmentSet) -> None:
         """Apply an assignment set. A complete set replaces all current contents."""

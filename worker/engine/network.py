@@ -28,7 +28,7 @@ from skep.domain.messages.attach import (
     TrafficResponse,
 )
 from skep.domain.messages.session import Assignment
-from skep.domain.options.templates import wanted_vips
+from skep.domain.options.templates import referenced_vips
 from skep.domain.rows.objects import Task
 from skep.domain.spec.service import PROCESS, ServiceSpec
 from skep.errors import CallError, Code, Retryable
@@ -48,7 +48,7 @@ ATTACH_RETRY_S = 0.5
 # Each check costs a few milliseconds of work.
 BUSY_PERIOD_S = 0.2
 # A restarting netproxy is usually back within this time.
-UNANSWERED_S = 2.0
+UNRESPONSIVE_TIMEOUT_S = 2.0
 
 
 class TaskNetwork:
@@ -73,7 +73,7 @@ class TaskNetwork:
         self._holding: asyncio.Task[None] | None = None
         self._unknown_engines = set(engines)
         self._must_hold = False
-        self._change = asyncio.Lock()
+        self._lock = asyncio.Lock()
         self.assignment_of: Callable[[TaskId], Assignment | None] = lambda _: None
         """Returns a running task's assignment, which is needed to reattach it."""
 
@@ -89,7 +89,7 @@ class TaskNetwork:
             Retryable: The netproxy is unavailable, or does not know a network or service yet.
         """
         task, run = assignment.task, assignment.spec.task.run
-        names = wanted_vips(run)
+        names = referenced_vips(run)
         needs_namespace = self._plane == KERNEL and run.container.network_mode != "host"
         if not (task.attachments or names or needs_namespace):
             return AttachResponse()
@@ -104,7 +104,7 @@ class TaskNetwork:
         )
         self._live.add(task.id)
         try:
-            async with self._change:
+            async with self._lock:
                 data = await self._call("Attach", codec.encode(request), CALL_DEADLINE_S)
         except CallError as error:
             raise Retryable(f"networks: {error.message}") from error
@@ -142,9 +142,9 @@ class TaskNetwork:
             await self._call("Detach", request, DETACH_DEADLINE_S)
         except CallError as error:
             log.warning("task=%s detached=no why=%r", task_id, error.message)
-            self._begin_hold()
+            self._start_hold()
 
-    async def answered(self, task: Task) -> None:
+    async def wait_until_idle(self, task: Task) -> None:
         """Wait until no connection to a task has a request in flight.
 
         Gives up if the netproxy does not respond for `UNRESPONSIVE_TIMEOUT_S`. Raises Retryable if
@@ -152,9 +152,9 @@ class TaskNetwork:
         """
         request = codec.encode(BusyRequest(task_id=task.id, address=task.address))
         last_response_at = self._env.now()
-        while self._env.now() - last_response_at < UNANSWERED_S:
+        while self._env.now() - last_response_at < UNRESPONSIVE_TIMEOUT_S:
             try:
-                data = await self._call("Busy", request, UNANSWERED_S)
+                data = await self._call("Busy", request, UNRESPONSIVE_TIMEOUT_S)
                 if not codec.decode(BusyResponse, data).is_busy:
                     return
                 last_response_at = self._env.now()
@@ -183,13 +183,13 @@ class TaskNetwork:
         """
         self._live.update(live)
         self._unknown_engines.discard(engine)
-        self._begin_hold()
+        self._start_hold()
 
     def check(self) -> None:
         """Resynchronize with a restarted netproxy, reattaching any tasks that it has lost."""
-        self._begin_hold()
+        self._start_hold()
 
-    def _begin_hold(self) -> None:
+    def _start_hold(self) -> None:
         """Send the complete list of live tasks to the netproxy, which detaches all other tasks."""
         # Set this even while a list is being sent, because that list may be stale.
         self._must_hold = True
@@ -207,7 +207,7 @@ class TaskNetwork:
     async def _hold(self) -> None:
         while self._must_hold:
             # A task attached concurrently would be missing from the list and would be detached.
-            async with self._change:
+            async with self._lock:
                 self._must_hold = False
                 try:
                     request = codec.encode(HoldRequest(task_ids=tuple(sorted(self._live))))
@@ -220,12 +220,12 @@ class TaskNetwork:
             if unknown:
                 # The next list confirms that these tasks are attached or need no network.
                 self._must_hold = True
-                while not await self._attach_again(unknown):
+                while not await self._reattach(unknown):
                     await self._env.clock.sleep(ATTACH_RETRY_S)
             elif self._must_hold:
                 await self._env.clock.sleep(HOLD_RETRY_S)
 
-    async def _attach_again(self, task_ids: Iterable[TaskId]) -> bool:
+    async def _reattach(self, task_ids: Iterable[TaskId]) -> bool:
         """Reattach running tasks that the netproxy has lost, and return whether all succeeded."""
         is_done = True
         for task_id in task_ids:

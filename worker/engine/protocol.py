@@ -10,10 +10,12 @@ import enum
 from collections.abc import AsyncGenerator, Callable, Collection, Mapping, Sequence
 from typing import NamedTuple, Protocol
 
+import msgspec
+
 from skep.domain.base import Pairs, Struct, TaskId
 from skep.domain.messages.execution import ExecOutput, ExecSpec, TerminalSize
 from skep.domain.messages.logs import LogLine
-from skep.domain.messages.session import Assignment, RegistryLogin
+from skep.domain.messages.session import Assignment, RegistryCredentials
 from skep.domain.spec.hooks import Hook
 from skep.domain.spec.imagename import ImageName
 from skep.domain.spec.service import HealthCheck
@@ -56,7 +58,7 @@ class Started(Struct, frozen=True, kw_only=True):
     """Information about a started task."""
 
     pid: int
-    started_ns: int
+    started_at_ns: int = msgspec.field(name="started_ns")
     health: HealthCheck | None = None
     """If set, overrides the spec's health check with one that accounts for the image's."""
     container_id: bytes = b""
@@ -68,7 +70,7 @@ class Exit(Struct, frozen=True, kw_only=True):
 
     exit_code: int
     """Exit code, or 128 plus the signal number if the task was killed by a signal."""
-    ended_ns: int
+    finished_at_ns: int = msgspec.field(name="ended_ns")
     reason: str = ""
     """User-facing explanation of the exit."""
     is_interrupted: bool = False
@@ -122,7 +124,7 @@ class LogQuery(Struct, frozen=True, kw_only=True):
     """Skip lines older than this wall time."""
     position: str = ""
     """Resume after an earlier reader's position. Overrides `tail` and `since_ns`."""
-    is_follow: bool = False
+    follow: bool = msgspec.field(default=False, name="is_follow")
 
 
 class LogChunk(Struct, frozen=True, kw_only=True):
@@ -157,7 +159,7 @@ class LogReader(Protocol):
 class ImageResolver(Protocol):
     """Resolves image names to digests using their registries."""
 
-    async def resolve(self, image: str, login: RegistryLogin | None) -> str:
+    async def resolve(self, image: str, login: RegistryCredentials | None) -> str:
         """Return an image's digest ("sha256:...") within a few seconds.
 
         Raises Rejected or Retryable if the image cannot be resolved.
@@ -169,7 +171,7 @@ class Offer(NamedTuple):
 
     server: str
     """Address of the agent's registry endpoint, such as "127.0.0.1:40123"."""
-    login: RegistryLogin
+    login: RegistryCredentials
     """Credentials that are valid only for this purpose."""
     repository: str = ""
     """The image's repository on that server, if it differs from its usual name."""
@@ -190,20 +192,20 @@ class NodeOffers(Protocol):
             Retryable: The image is temporarily unavailable.
         """
 
-    async def share(self, name: ImageName, login: RegistryLogin | None) -> Offer | None:
+    async def share(self, name: ImageName, login: RegistryCredentials | None) -> Offer | None:
         """Make an external image available, given a name with a digest.
 
         Return None if the engine should pull from the registry itself, such as when there are no
         peers.
         """
 
-    async def digest(self, name: ImageName, login: RegistryLogin | None) -> str:
+    async def digest(self, name: ImageName, login: RegistryCredentials | None) -> str:
         """Return the registry's digest for a tag, or "" if the agent cannot resolve it."""
 
-    async def is_public(self, name: ImageName, login: RegistryLogin | None) -> bool:
+    async def is_public(self, name: ImageName, login: RegistryCredentials | None) -> bool:
         """Return whether an image that was pulled with `login` can also be pulled anonymously."""
 
-    def use(self, name: ImageName, login: RegistryLogin | None) -> None:
+    def use(self, name: ImageName, login: RegistryCredentials | None) -> None:
         """Record that a task uses an external image that the engine already has."""
 
     async def expendable(
@@ -281,7 +283,7 @@ class HookRun(Struct, frozen=True, kw_only=True):
     name: str
     """Unique name of the hook within the task, such as "post_start.1"."""
     hook: Hook
-    is_before: bool = False
+    is_pre_start: bool = msgspec.field(default=False, name="is_before")
     """Whether the hook runs before the task's main process rather than alongside it."""
     is_confined: bool = False
     """Whether the hook is subject to deployer restrictions.

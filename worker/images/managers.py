@@ -12,12 +12,12 @@ from skep.runtime.env import Channel, Env
 
 CALL_DEADLINE_S = 5.0
 # With these codes the request itself is valid, and may succeed on another manager or later.
-_ELSEWHERE = frozenset((Code.UNAVAILABLE, Code.UNKNOWN, Code.DEADLINE_EXCEEDED))
+_RETRYABLE_CODES = frozenset((Code.UNAVAILABLE, Code.UNKNOWN, Code.DEADLINE_EXCEEDED))
 
 A = TypeVar("A", bound=Struct)
 
 
-class ManagerCalls:
+class ManagerClient:
     """Client that fails over between managers, preferring the last one that responded.
 
     `addresses` returns the managers' addresses.
@@ -29,7 +29,7 @@ class ManagerCalls:
         self._channel: Channel | None = None
         self._address = ""
 
-    async def call(self, method: str, request: Struct, answer: type[A]) -> A:
+    async def call(self, method: str, request: Struct, response_type: type[A]) -> A:
         """Call a method such as "Images/Locate" and return its response. Raises CallError on
         failure.
         """
@@ -44,9 +44,9 @@ class ManagerCalls:
                 data = await self._channel.call(
                     f"skep.v1.{method}", codec.encode(request), deadline_s=CALL_DEADLINE_S
                 )
-                return codec.decode(answer, data)
+                return codec.decode(response_type, data)
             except CallError as error:
-                if error.code not in _ELSEWHERE:
+                if error.code not in _RETRYABLE_CODES:
                     raise
                 last_error = error
         raise last_error

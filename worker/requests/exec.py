@@ -15,11 +15,11 @@ from skep.api import codec
 from skep.domain.base import ClusterId, NodeId, TaskId
 from skep.domain.messages.execution import (
     EXEC_FORMAT,
-    ExecAnswer,
     ExecHeader,
     ExecMessage,
     ExecOutput,
     ExecStreamRequest,
+    ExecWorkerMessage,
     ReleasePackage,
     TaskJob,
     VolumeJob,
@@ -28,7 +28,7 @@ from skep.domain.messages.images import PushInput, PushJob, PushOutput
 from skep.errors import Fatal, Rejected, Retryable
 from skep.runtime.env import Env, Stream
 from skep.worker.engine.protocol import Engine, Execution
-from skep.worker.requests.running import RunningRequests, ask_engines, open_stream
+from skep.worker.requests.running import RunningRequests, call_owning_engine, open_stream
 
 METHOD = "skep.v1.ExecutionWorkers/RunExec"
 
@@ -48,13 +48,13 @@ CheckVolumes = Callable[[TaskId], Awaitable[None]]
 """Raises Rejected if a task has an admin-only volume, or Retryable if the check fails."""
 
 
-TakeImages = Callable[
+ReceiveImages = Callable[
     [PushJob, AsyncIterator[PushInput], Callable[[PushOutput], Awaitable[None]]], Awaitable[None]
 ]
 """Receives the images of a push and responds to its requests."""
 
 
-class OtherWork(NamedTuple):
+class OperationHandlers(NamedTuple):
     """Handlers for other operations that use exec streams.
 
     If `install` is None, the cluster cannot upgrade this node.
@@ -63,11 +63,11 @@ class OtherWork(NamedTuple):
     install: Install | None = None
     volumes: WorkOnVolume | None = None
     tasks: WorkOnTask | None = None
-    images: TakeImages | None = None
+    images: ReceiveImages | None = None
     check_volumes: CheckVolumes | None = None
 
 
-NO_OTHER_WORK = OtherWork()
+NO_HANDLERS = OperationHandlers()
 
 
 class ExecRunner:
@@ -79,18 +79,18 @@ class ExecRunner:
         cluster_id: ClusterId,
         node_id: NodeId,
         engines: Mapping[str, Engine],
-        other: OtherWork = NO_OTHER_WORK,
+        handlers: OperationHandlers = NO_HANDLERS,
     ) -> None:
         self._env = env
         self._cluster_id = cluster_id
         self._node_id = node_id
         self._engines = engines
-        self._other = other
+        self._handlers = handlers
         self.running = RunningRequests(env, "exec")
 
-    def begin(self, address: str, request: ExecStreamRequest) -> None:
+    def start(self, address: str, request: ExecStreamRequest) -> None:
         """Start serving a request from the leader at `address`."""
-        self.running.begin(request.stream_id, partial(self._serve, address, request))
+        self.running.start(request.stream_id, partial(self._serve, address, request))
 
     async def _serve(self, address: str, request: ExecStreamRequest) -> None:
         async with open_stream(self._env, address, METHOD) as stream:
@@ -100,18 +100,18 @@ class ExecRunner:
                 node_id=self._node_id,
                 stream_id=request.stream_id,
             )
-            await stream.send(codec.encode(ExecAnswer(header=header)))
+            await stream.send(codec.encode(ExecWorkerMessage(header=header)))
             # The leader closes the stream if its client has already disconnected.
             if await stream.receive() is None:
                 return
-            if request.push is not None and self._other.images is not None:
-                await _take_images(stream, request.push, self._other.images)
+            if request.push is not None and self._handlers.images is not None:
+                await _receive_images(stream, request.push, self._handlers.images)
                 return
             try:
                 execution = await self._start(request)
             except (Rejected, Retryable, Fatal, OSError) as error:
                 problem = ExecOutput(problem=str(error) or type(error).__name__)
-                await stream.send(codec.encode(ExecAnswer(output=problem)))
+                await stream.send(codec.encode(ExecWorkerMessage(output=problem)))
                 # Input may be in flight. Keep the stream open until the leader has read the error.
                 while await stream.receive() is not None:
                     pass
@@ -122,24 +122,24 @@ class ExecRunner:
                 await execution.close()
 
     async def _start(self, request: ExecStreamRequest) -> Execution:
-        if request.is_confined and self._other.check_volumes is not None:
+        if request.is_confined and self._handlers.check_volumes is not None:
             task_id = request.task_id if request.job is None else TaskId(request.job.task)
-            await self._other.check_volumes(task_id)
+            await self._handlers.check_volumes(task_id)
         if request.package is not None:
-            if self._other.install is None:
+            if self._handlers.install is None:
                 raise Rejected("this node does not support remote upgrades")
-            return await self._other.install(request.package)
+            return await self._handlers.install(request.package)
         if request.volume is not None:
-            if self._other.volumes is None:
+            if self._handlers.volumes is None:
                 raise Rejected("this node does not support volume operations")
-            return await self._other.volumes(request.volume)
+            return await self._handlers.volumes(request.volume)
         if request.job is not None:
-            if self._other.tasks is None:
+            if self._handlers.tasks is None:
                 raise Rejected("this node does not support task operations")
-            return await self._other.tasks(request.job)
+            return await self._handlers.tasks(request.job)
         if request.push is not None:
             raise Rejected("this node does not store images")
-        return await ask_engines(
+        return await call_owning_engine(
             self._engines, lambda engine: engine.exec(request.task_id, request.spec)
         )
 
@@ -150,7 +150,7 @@ class ExecRunner:
             while True:
                 output = await execution.receive()
                 await self._env.turn()
-                await stream.send(codec.encode(ExecAnswer(output=output)))
+                await stream.send(codec.encode(ExecWorkerMessage(output=output)))
                 if output.exit_code is not None or output.problem:
                     return
 
@@ -181,7 +181,7 @@ class ExecRunner:
             await asyncio.wait((output, input_))
 
 
-async def _take_images(stream: Stream, job: PushJob, take: TakeImages) -> None:
+async def _receive_images(stream: Stream, job: PushJob, receive: ReceiveImages) -> None:
     async def inputs() -> AsyncIterator[PushInput]:
         while (frame := await stream.receive()) is not None:
             exec_input = codec.decode(ExecMessage, frame).input
@@ -189,6 +189,6 @@ async def _take_images(stream: Stream, job: PushJob, take: TakeImages) -> None:
                 yield exec_input.push
 
     async def respond(output: PushOutput) -> None:
-        await stream.send(codec.encode(ExecAnswer(output=ExecOutput(push=output))))
+        await stream.send(codec.encode(ExecWorkerMessage(output=ExecOutput(push=output))))
 
-    await take(job, inputs(), respond)
+    await receive(job, inputs(), respond)

@@ -15,7 +15,7 @@ from skep.worker.requests.running import RunningRequests
 
 log = logging.getLogger(__name__)
 
-Answer = Callable[[ImageResponse], None]
+Respond = Callable[[ImageResponse], None]
 
 
 class LeaderRequests:
@@ -27,36 +27,36 @@ class LeaderRequests:
         logs: LogPublisher,
         execs: ExecRunner,
         resolver: ImageResolver | None,
-        directed: Callable[[NodeDirective], None],
+        on_directive: Callable[[NodeDirective], None],
     ) -> None:
         self.logs = logs
         self._execs = execs
         self._resolver = resolver
         self._images = RunningRequests(env, "image")
-        self._directed = directed
+        self._on_directive = on_directive
 
-    def begin(self, address: str, message: LeaderMessage, answer: Answer) -> bool:
+    def dispatch(self, address: str, message: LeaderMessage, respond: Respond) -> bool:
         """Start serving a request from the leader at `address`. Return False if `message` is not a
         request.
 
         `respond` sends an image digest on the session.
         """
         if message.logs is not None:
-            self.logs.begin(address, message.logs)
+            self.logs.start(address, message.logs)
         elif message.logs_cancelled is not None:
             self.logs.running.cancel(message.logs_cancelled.stream_id)
         elif message.exec is not None:
-            self._execs.begin(address, message.exec)
+            self._execs.start(address, message.exec)
         elif (request := message.image) is not None:
-            self._images.begin(request.request_id, lambda: self._resolve(request, answer))
+            self._images.start(request.request_id, lambda: self._resolve(request, respond))
         elif message.directive is not None:
-            self._directed(message.directive)
+            self._on_directive(message.directive)
         else:
             return False
         return True
 
-    async def _resolve(self, question: ImageRequest, answer: Answer) -> None:
-        answer(await resolve_image(self._resolver, question))
+    async def _resolve(self, request: ImageRequest, respond: Respond) -> None:
+        respond(await resolve_image(self._resolver, request))
 
     def end_session(self) -> None:
         """Cancel the requests tied to the session. Execs continue as long as their streams are
@@ -71,16 +71,16 @@ class LeaderRequests:
         self._execs.running.cancel_all()
 
 
-async def resolve_image(resolver: ImageResolver | None, question: ImageRequest) -> ImageResponse:
+async def resolve_image(resolver: ImageResolver | None, request: ImageRequest) -> ImageResponse:
     """Resolve an image's digest, and return it or the error in a response."""
     digest, error, is_local = "", "", False
     try:
         if resolver is None:
             raise Rejected("cannot query the registry: this node has no Docker engine")
-        digest = await resolver.resolve(question.image, question.login)
+        digest = await resolver.resolve(request.image, request.login)
     except (Rejected, Retryable) as failure:
         error, is_local = str(failure), isinstance(failure, Retryable)
-    log.info("image=%s digest=%s why=%s", question.image, digest or "unknown", error)
+    log.info("image=%s digest=%s why=%s", request.image, digest or "unknown", error)
     return ImageResponse(
-        request_id=question.request_id, digest=digest, error=error, is_local=is_local
+        request_id=request.request_id, digest=digest, error=error, is_local=is_local
     )

@@ -18,12 +18,12 @@ from skep.domain.messages.session import (
     LogPage,
     LogsHeader,
     LogStreamRequest,
-    LogWanted,
+    TaskLogRequest,
 )
 from skep.errors import CallError, Fatal, Rejected, Retryable, StreamBroken
 from skep.runtime.env import Env, Stream
 from skep.worker.engine.protocol import Engine, LogChunk, LogQuery, LogReader
-from skep.worker.requests.running import RunningRequests, ask_engines, open_stream
+from skep.worker.requests.running import RunningRequests, call_owning_engine, open_stream
 
 METHOD = "skep.v1.Workers/PublishLogs"
 
@@ -40,9 +40,9 @@ class LogPublisher:
         self._engines = engines
         self.running = RunningRequests(env, "logs")
 
-    def begin(self, address: str, request: LogStreamRequest) -> None:
+    def start(self, address: str, request: LogStreamRequest) -> None:
         """Start serving a request from the leader at `address`."""
-        self.running.begin(request.stream_id, partial(self._serve, address, request))
+        self.running.start(request.stream_id, partial(self._serve, address, request))
 
     async def _serve(self, address: str, request: LogStreamRequest) -> None:
         async with open_stream(self._env, address, METHOD) as stream:
@@ -107,19 +107,21 @@ class _Publication:
         except (CallError, StreamBroken):
             raise
         except (Rejected, Retryable, Fatal, OSError) as error:
-            await self._end(task_id, str(error))
+            await self._finish(task_id, str(error))
 
-    async def _open(self, wanted: LogWanted) -> None:
+    async def _open(self, target: TaskLogRequest) -> None:
         query = LogQuery(
             tail=self._request.tail,
             since_ns=self._request.since_ns,
-            position=wanted.position,
-            is_follow=self._request.is_follow,
+            position=target.position,
+            follow=self._request.follow,
         )
-        reader = await ask_engines(self._engines, lambda engine: engine.logs(wanted.task_id, query))
-        self._readers[wanted.task_id] = reader
+        reader = await call_owning_engine(
+            self._engines, lambda engine: engine.logs(target.task_id, query)
+        )
+        self._readers[target.task_id] = reader
         # If the stream breaks after this point, the leader resumes from this position.
-        await self._send(LogPage(task_id=wanted.task_id, position=reader.position))
+        await self._send(LogPage(task_id=target.task_id, position=reader.position))
 
     async def _send_history(self) -> None:
         heads: dict[TaskId, LogChunk] = {}
@@ -135,7 +137,7 @@ class _Publication:
         if chunk.lines:
             heads[task_id] = chunk
         elif chunk.is_end:
-            await self._end(task_id, _loss(chunk))
+            await self._finish(task_id, _describe_loss(chunk))
         elif chunk.lost_bytes:
             await self._send(_page(task_id, chunk))
 
@@ -146,10 +148,10 @@ class _Publication:
             while not (chunk := await reader.read()).is_end and chunk.lines:
                 await self._send(_page(task_id, chunk))
             if chunk.is_end:
-                await self._end(task_id, _loss(chunk))
+                await self._finish(task_id, _describe_loss(chunk))
                 return
 
-    async def _end(self, task_id: TaskId, problem: str) -> None:
+    async def _finish(self, task_id: TaskId, problem: str) -> None:
         if reader := self._readers.pop(task_id, None):
             reader.close()
         await self._send(LogPage(task_id=task_id, problem=problem, is_last=True))
@@ -166,11 +168,11 @@ def _page(task_id: TaskId, chunk: LogChunk) -> LogPage:
         task_id=task_id,
         position=chunk.position,
         lines=chunk.lines,
-        problem=_loss(chunk),
+        problem=_describe_loss(chunk),
     )
 
 
-def _loss(chunk: LogChunk) -> str:
+def _describe_loss(chunk: LogChunk) -> str:
     if not chunk.lost_bytes:
         return ""
     return f"{chunk.lost_bytes} bytes were dropped by rotation before they could be read"

@@ -33,7 +33,7 @@ class RunningRequests:
     def __len__(self) -> int:
         return len(self._tasks)
 
-    def begin(self, id_: str, serve: Callable[[], Coroutine[Any, Any, None]]) -> None:
+    def start(self, id_: str, serve: Callable[[], Coroutine[Any, Any, None]]) -> None:
         """Start serving a request, unless it is a duplicate or the limit is reached.
 
         In those cases the request is dropped, and the leader times out waiting for its stream.
@@ -64,11 +64,13 @@ class RunningRequests:
 
 def open_stream(env: Env, address: str, method: str) -> AbstractAsyncContextManager[Stream]:
     """Open a stream to a manager for the duration of the context. Raises CallError on failure."""
-    return stream_of(env.transport.channel(address), method, CONNECT_DEADLINE_S)
+    return open_channel_stream(env.transport.channel(address), method, CONNECT_DEADLINE_S)
 
 
 @asynccontextmanager
-async def stream_of(channel: Channel, method: str, deadline_s: float) -> AsyncIterator[Stream]:
+async def open_channel_stream(
+    channel: Channel, method: str, deadline_s: float
+) -> AsyncIterator[Stream]:
     """Open a stream on `channel`, and close both when the context exits."""
     try:
         stream = await channel.open(method, deadline_s=deadline_s)
@@ -80,14 +82,16 @@ async def stream_of(channel: Channel, method: str, deadline_s: float) -> AsyncIt
         await channel.close()
 
 
-async def ask_engines(engines: Mapping[str, Engine], ask: Callable[[Engine], Awaitable[T]]) -> T:
+async def call_owning_engine(
+    engines: Mapping[str, Engine], call: Callable[[Engine], Awaitable[T]]
+) -> T:
     """Return the result of `call` on the engine that has the task. Raises Rejected if no engine has
     it.
     """
     problem = "task not found on its node"
     for engine in engines.values():
         try:
-            return await ask(engine)
+            return await call(engine)
         except LogsReclaimed:
             raise
         except Rejected as error:

@@ -31,14 +31,14 @@ from skep.worker.core.events import (
 from skep.worker.core.session import (
     Connect,
     Connected,
-    DatagramAnswered,
+    DatagramAcknowledged,
     Disconnect,
     Disconnected,
     FrameReceived,
     Invited,
     KeepStandby,
     Queued,
-    RecordAnswer,
+    RecordHeartbeatAck,
     SaveManagers,
     Send,
     SendDatagram,
@@ -50,7 +50,7 @@ from skep.worker.core.session import (
     UseDatagrams,
 )
 from skep.worker.requests.leader_requests import LeaderRequests
-from skep.worker.requests.running import stream_of
+from skep.worker.requests.running import open_channel_stream
 from skep.worker.session.heartbeats import DatagramHeartbeats
 from skep.worker.session.leader_contact import REGISTRATION, LeaderContact
 from skep.worker.session.standby import StandbyConnections
@@ -107,7 +107,7 @@ class SessionParts:
     requests: LeaderRequests
     contact: LeaderContact
     save_managers: Callable[[tuple[str, ...]], Coroutine[Any, Any, None]]
-    removed: Callable[[NodeRemoved], None]
+    on_removed: Callable[[NodeRemoved], None]
 
 
 SessionMessage = SessionEvent | _FromReader
@@ -128,9 +128,9 @@ class SessionActor(Actor[SessionMessage]):
         self._heartbeats = DatagramHeartbeats(
             env,
             parts.node_id,
-            answered=lambda number: self._datagram(DatagramAnswered(number)),
-            invited=lambda address: self._datagram(Invited(address)),
-            queued=lambda: self._datagram(Queued()),
+            on_ack=lambda number: self._datagram(DatagramAcknowledged(number)),
+            on_invited=lambda address: self._datagram(Invited(address)),
+            on_queued=lambda: self._datagram(Queued()),
         )
         self._standby = StandbyConnections(env, METHOD)
         self._logged: set[str] = set()
@@ -167,17 +167,17 @@ class SessionActor(Actor[SessionMessage]):
             case Connect(connection, address, deadline_s):
                 self._connect(connection, address, deadline_s)
             case Send(message):
-                parts.contact.sending(message)
+                parts.contact.record_message(message)
                 await self._send(message)
             case UseDatagrams(session_id, key):
                 self._heartbeats.open(session_id, key, self._core.address)
             case SendDatagram(number):
-                parts.contact.sent(number)
+                parts.contact.record_sent(number)
                 self._heartbeats.send(number)
             case KeepStandby(addresses):
-                self._standby.keep(addresses)
-            case RecordAnswer(number):
-                parts.contact.answered(number)
+                self._standby.maintain(addresses)
+            case RecordHeartbeatAck(number):
+                parts.contact.record_ack(number)
             case Disconnect(reason, is_lost):
                 # Log each reason only once: managers may be down for days, with an attempt every 2
                 # s.
@@ -193,13 +193,13 @@ class SessionActor(Actor[SessionMessage]):
                 fire = partial(self.mailbox.send, TimerFired(due))
                 self._timer = self.env.clock.call_at(due, fire)
             case SessionOpened(session_id, term):
-                parts.contact.answered(REGISTRATION)
+                parts.contact.record_ack(REGISTRATION)
                 self._logged.clear()
                 log.info("session=%s term=%d to=%s", session_id, term, self._core.address)
                 await parts.agent(effect)
             case MessageReceived(_, message):
-                respond = partial(self._answer, self._outbox)
-                if not parts.requests.begin(self._core.address, message, respond):
+                respond = partial(self._respond, self._outbox)
+                if not parts.requests.dispatch(self._core.address, message, respond):
                     await parts.agent(effect)
             case SessionClosed():
                 parts.requests.end_session()
@@ -210,15 +210,15 @@ class SessionActor(Actor[SessionMessage]):
                 log.info("managers=%s", ",".join(addresses))
                 self.env.spawn("session/managers", parts.save_managers(addresses))
 
-    def _datagram(self, event: DatagramAnswered | Invited | Queued) -> None:
+    def _datagram(self, event: DatagramAcknowledged | Invited | Queued) -> None:
         with contextlib.suppress(InboxFull):  # Treat it as a lost datagram.
             self.mailbox.send(event)
 
-    def _answer(self, outbox: Mailbox[WorkerMessage] | None, answer: ImageResponse) -> None:
+    def _respond(self, outbox: Mailbox[WorkerMessage] | None, response: ImageResponse) -> None:
         """Send a response on the connection that the request arrived on, or drop it."""
         if outbox is not None:
             with contextlib.suppress(InboxFull):  # The next heartbeat closes the connection.
-                outbox.send(WorkerMessage(image=answer))
+                outbox.send(WorkerMessage(image=response))
 
     async def _send(self, message: WorkerMessage) -> None:
         if self._outbox is None:
@@ -250,19 +250,19 @@ class SessionActor(Actor[SessionMessage]):
         leader = ""
         connect = self._standby.take if self._core.is_invited else self.env.transport.channel
         try:
-            async with stream_of(connect(address), METHOD, deadline_s) as stream:
+            async with open_channel_stream(connect(address), METHOD, deadline_s) as stream:
                 reason = await self._read(connection, address, stream, outbox)
         except CallError as error:
             reason, leader = error.message, error.details.get("leader", "")
             if REMOVED in error.details:
-                self._parts.removed(NodeRemoved(reason))
+                self._parts.on_removed(NodeRemoved(reason))
             if DUPLICATE in error.details:
                 # A duplicate's heartbeats would keep a dead node from being marked down.
                 self._heartbeats.close()
                 await self._parts.agent(DuplicateRejected(error.details[DUPLICATE] == FORMER_NODE))
         except (StreamBroken, Rejected, OSError) as error:
             reason = str(error)
-        await self._pass_on(Disconnected(connection, reason, leader))
+        await self._forward(Disconnected(connection, reason, leader))
 
     async def _read(
         self, connection: int, address: str, stream: Stream, outbox: Mailbox[WorkerMessage]
@@ -270,16 +270,16 @@ class SessionActor(Actor[SessionMessage]):
         """Forward a connection's frames until it closes, and return the reason."""
         writer = self.env.spawn(f"session/{connection}/writer", self._write(stream, outbox))
         try:
-            await self._pass_on(Connected(connection))
+            await self._forward(Connected(connection))
             while (frame := await stream.receive()) is not None:
                 await self.env.turn()
                 message = codec.decode(LeaderMessage, frame)
-                await self._pass_on(FrameReceived(connection, message))
+                await self._forward(FrameReceived(connection, message))
         finally:
             writer.cancel()
         return f"{address} closed the stream"
 
-    async def _pass_on(self, event: SessionEvent) -> None:
+    async def _forward(self, event: SessionEvent) -> None:
         reply: Reply[None] = Reply()
         self.mailbox.send(_FromReader(self, event, reply))
         await reply.wait()

@@ -15,7 +15,7 @@ from skep.domain.base import NodeId, SessionId
 from skep.domain.messages.heartbeats import (
     HeartbeatDatagram,
     Sender,
-    is_genuine,
+    is_authentic,
     read_datagram,
     write_datagram,
 )
@@ -35,15 +35,15 @@ class DatagramHeartbeats:
         self,
         env: Env,
         node_id: NodeId,
-        answered: Callable[[int], None],
-        invited: Callable[[str], None],
-        queued: Callable[[], None],
+        on_ack: Callable[[int], None],
+        on_invited: Callable[[str], None],
+        on_queued: Callable[[], None],
     ) -> None:
         self._env = env
         self._node_id = node_id
-        self._answered = answered
-        self._invited = invited
-        self._queued = queued
+        self._on_ack = on_ack
+        self._on_invited = on_invited
+        self._on_queued = on_queued
         self._session_id = SessionId("")
         self._key = b""
         self._number = 0
@@ -112,14 +112,14 @@ class DatagramHeartbeats:
         if (
             response is None
             or response.session_id != self._session_id
-            or not is_genuine(self._key, data)
+            or not is_authentic(self._key, data)
         ):
             return
         match self._sender, response.sender:
             case Sender.SEEKER, Sender.LEADER:
-                self._invited(address)
+                self._on_invited(address)
             case Sender.SEEKER, Sender.BUSY_LEADER:
                 self._is_queued = True
-                self._queued()
+                self._on_queued()
             case Sender.WORKER, Sender.LEADER:
-                self._answered(response.number)
+                self._on_ack(response.number)

@@ -22,7 +22,7 @@ PATH = "contact"
 # The sequence number used for the registration. Heartbeats are numbered from 1.
 REGISTRATION = 0
 # A session closes before this many heartbeats go unacknowledged.
-UNANSWERED_LIMIT = 16
+UNACKED_LIMIT = 16
 # The file is truncated above this size, because watchdogs read all of it every second.
 FILE_LIMIT_BYTES = 2 * 1024
 
@@ -36,20 +36,20 @@ class LeaderContact:
         self._last: float | None = None
         self._file: File | None = None
 
-    def sending(self, message: WorkerMessage) -> None:
+    def record_message(self, message: WorkerMessage) -> None:
         """Record the send time of `message` if it is a registration or a heartbeat."""
         if message.register is not None:
-            self.sent(REGISTRATION)
+            self.record_sent(REGISTRATION)
         elif message.heartbeat is not None:
-            self.sent(message.heartbeat.number)
+            self.record_sent(message.heartbeat.number)
 
-    def sent(self, number: int) -> None:
+    def record_sent(self, number: int) -> None:
         """Record the send time of heartbeat `number`, or of `REGISTRATION`."""
         self._sent[number] = self._env.uptime()
-        while len(self._sent) > UNANSWERED_LIMIT:
+        while len(self._sent) > UNACKED_LIMIT:
             del self._sent[next(iter(self._sent))]
 
-    def answered(self, number: int) -> None:
+    def record_ack(self, number: int) -> None:
         """Record that the leader has acknowledged heartbeat `number`, or `REGISTRATION`."""
         self._last = self._sent.pop(number, self._last)
         if self._file is not None:
@@ -58,12 +58,12 @@ class LeaderContact:
     def silent_s(self) -> float:
         """Return the seconds since the last contact with a leader, or infinity if unknown."""
         if self._last is None:
-            self._last = self._saved()
+            self._last = self._load()
         silent_s = self._env.uptime() - self._last
         # A negative duration means that the time was saved before the last boot.
         return silent_s if silent_s >= 0.0 else math.inf
 
-    def keep(self) -> None:
+    def start_persisting(self) -> None:
         """Write the contact time to the file from now on."""
         if self._file is None:
             try:
@@ -84,7 +84,7 @@ class LeaderContact:
         except OSError as error:
             log.error("failed to save leader contact time why=%s", error)
 
-    def _saved(self) -> float:
+    def _load(self) -> float:
         try:
             data = self._env.disk.read(PATH) or b""
             return float(data[: data.rfind(b"\n")].split()[-1])

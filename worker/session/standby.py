@@ -18,7 +18,7 @@ log = logging.getLogger(__name__)
 
 # Range of the random delay before a session's first attempt. It lets the leader register the other
 # workers first, and spreads out their attempts.
-FIRST_AFTER_S = (30.0, 90.0)
+INITIAL_DELAY_RANGE_S = (30.0, 90.0)
 # Firewalls drop connections after four idle minutes, and managers close them after ten.
 REFRESH_S = 180.0
 DEADLINE_S = 5.0
@@ -33,10 +33,10 @@ class StandbyConnections:
         self._ready: dict[str, Channel] = {}
         self._task: asyncio.Task[None] | None = None
 
-    def keep(self, addresses: Iterable[str]) -> None:
+    def maintain(self, addresses: Iterable[str]) -> None:
         """Maintain connections to exactly these managers from now on."""
         self.pause()
-        self._task = self._env.spawn("session/standby", self._keep(tuple(addresses)))
+        self._task = self._env.spawn("session/standby", self._maintain(tuple(addresses)))
 
     def take(self, address: str) -> Channel:
         """Return the standby channel to `address`, or a new channel. The caller must close it."""
@@ -53,9 +53,9 @@ class StandbyConnections:
         self.pause()
         await self._close_others(())
 
-    async def _keep(self, addresses: tuple[str, ...]) -> None:
+    async def _maintain(self, addresses: tuple[str, ...]) -> None:
         await self._close_others(addresses)
-        delay_s = self._env.rng.uniform(*FIRST_AFTER_S)
+        delay_s = self._env.rng.uniform(*INITIAL_DELAY_RANGE_S)
         while addresses:
             await self._env.clock.sleep(delay_s)
             for address in addresses:
@@ -72,7 +72,7 @@ class StandbyConnections:
         """
         channel, is_ready = self.take(address), False
         try:
-            await self._env.clock.within(DEADLINE_S, self._ask(channel))
+            await self._env.clock.within(DEADLINE_S, self._probe(channel))
         except (CallError, StreamBroken, OSError) as error:
             is_ready = isinstance(error, CallError) and error.code is Code.FAILED_PRECONDITION
             log.debug("standby to=%s ready=%s why=%s", address, is_ready, error)
@@ -82,7 +82,7 @@ class StandbyConnections:
             else:
                 await channel.close()
 
-    async def _ask(self, channel: Channel) -> None:
+    async def _probe(self, channel: Channel) -> None:
         stream = await channel.open(self._method, deadline_s=DEADLINE_S)
         try:
             await stream.receive()

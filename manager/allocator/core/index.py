@@ -40,7 +40,7 @@ def needs_ingress_address(node: Node) -> bool:
     return node.description.has_netproxy and not node.ingress_address
 
 
-class Taken:
+class AllocationIndex:
     """Index of allocated addresses and virtual IP indexes, and of pending allocations.
 
     Attributes:
@@ -60,9 +60,9 @@ class Taken:
         self.hosts: dict[NetworkId, dict[str, str]] = {}
         self.vip_indexes: dict[int, str] = {}
         self.new: dict[TaskId, None] = {}
-        self.explained: dict[TaskId, None] = {}
-        self.lacking: dict[NodeId, None] = {}
-        self.unchecked: dict[ServiceId, None] = {}
+        self.blocked: dict[TaskId, None] = {}
+        self.nodes_without_address: dict[NodeId, None] = {}
+        self.unchecked_services: dict[ServiceId, None] = {}
         self._with_vips: dict[ServiceId, None] = {}
         self._ingress: NetworkId | None = None
 
@@ -81,13 +81,13 @@ class Taken:
         return True
 
     def _change_task(self, old: Task | None, new: Task | None) -> None:
-        if old is not None and new is not None and _is_alike(old, new):
+        if old is not None and new is not None and _has_same_allocation(old, new):
             return
         if old is not None:
             if old.address and holds_addresses(old):
                 del self.relay[old.address]
             if is_new(old):
-                del (self.explained if old.status.error else self.new)[old.id]
+                del (self.blocked if old.status.error else self.new)[old.id]
             if old.attachments and holds_addresses(old):
                 for attachment in old.attachments:
                     del self.hosts[attachment.network_id][attachment.address]
@@ -95,7 +95,7 @@ class Taken:
             if new.address and holds_addresses(new):
                 _hold(self.relay, new.address, new.id)
             if is_new(new):
-                (self.explained if new.status.error else self.new)[new.id] = None
+                (self.blocked if new.status.error else self.new)[new.id] = None
             if new.attachments and holds_addresses(new):
                 for attachment in new.attachments:
                     self._hold_host(attachment.network_id, attachment.address, new.id)
@@ -109,10 +109,10 @@ class Taken:
                 self._hold_host(vip.network_id, vip.address, new.id)
                 _hold(self.vip_indexes, vip.index, f"{new.id} {vip.network_id}")
         if new is not None and may_have_vips(new):
-            self._with_vips[new.id] = self.unchecked[new.id] = None
+            self._with_vips[new.id] = self.unchecked_services[new.id] = None
         elif old is not None:
             self._with_vips.pop(old.id, None)
-            self.unchecked.pop(old.id, None)
+            self.unchecked_services.pop(old.id, None)
 
     def _change_node(self, old: Node | None, new: Node | None) -> None:
         if self._ingress is not None:
@@ -121,12 +121,12 @@ class Taken:
             if new is not None and new.ingress_address:
                 self._hold_host(self._ingress, new.ingress_address, new.id)
         if new is not None and needs_ingress_address(new):
-            self.lacking[new.id] = None
+            self.nodes_without_address[new.id] = None
         elif old is not None:
-            self.lacking.pop(old.id, None)
+            self.nodes_without_address.pop(old.id, None)
 
     def _change_network(self, old: Network | None, new: Network | None) -> None:
-        self.unchecked.update(self._with_vips)
+        self.unchecked_services.update(self._with_vips)
         if new is None and old is not None:
             self.hosts.pop(old.id, None)
         elif new is not None and new.is_ingress:
@@ -136,7 +136,7 @@ class Taken:
         """Assert that the index matches one rebuilt from all rows. Used by tests and the
         simulator.
         """
-        rebuilt = Taken()
+        rebuilt = AllocationIndex()
         for kind in self.kinds:
             for row in view.all(kind):
                 rebuilt.change(view, None, row)
@@ -150,15 +150,15 @@ class Taken:
             held = {address: owner for address, owner in owners if owner != GATEWAY}
             assert held == rebuilt.hosts.get(network_id, {}), f"{network_id}: {held}"
         assert self.new.keys() == rebuilt.new.keys()
-        assert self.explained.keys() == rebuilt.explained.keys()
-        assert self.lacking.keys() == rebuilt.lacking.keys()
-        assert self.unchecked.keys() <= rebuilt.unchecked.keys()
+        assert self.blocked.keys() == rebuilt.blocked.keys()
+        assert self.nodes_without_address.keys() == rebuilt.nodes_without_address.keys()
+        assert self.unchecked_services.keys() <= rebuilt.unchecked_services.keys()
 
     def _hold_host(self, network_id: NetworkId, address: str, owner: str) -> None:
         _hold(self.hosts.setdefault(network_id, {}), address, owner)
 
 
-def _is_alike(old: Task, new: Task) -> bool:
+def _has_same_allocation(old: Task, new: Task) -> bool:
     """Return whether a task holds and needs the same allocations as before."""
     if old.address != new.address or old.attachments != new.attachments:
         return False

@@ -15,7 +15,7 @@ from skep.domain.base import NetworkId, replace
 from skep.domain.checks.service import INGRESS_NETWORK
 from skep.domain.rows.objects import Cluster, Network, Service, Task, Vip
 from skep.domain.spec.service import EndpointMode, NetworkSpec
-from skep.manager.allocator.core.index import Taken, holds_addresses, may_have_vips
+from skep.manager.allocator.core.index import AllocationIndex, holds_addresses, may_have_vips
 from skep.manager.allocator.core.numbers import (
     Pool,
     address_text,
@@ -23,7 +23,12 @@ from skep.manager.allocator.core.numbers import (
     number_pool,
     span_of,
 )
-from skep.manager.allocator.core.subnets import held_subnets, pools_of, widened, widest_share
+from skep.manager.allocator.core.subnets import (
+    build_subnet_pool,
+    expand_network,
+    min_share_prefix,
+    pools_of,
+)
 from skep.manager.store.core.tables import View
 
 # Well above the IDs used by Docker Swarm, which starts at 4096 and may run on the same machines.
@@ -48,23 +53,23 @@ class Cursors:
     hosts: dict[NetworkId, int] = field(default_factory=dict)
 
 
-def ingress_of(view: View) -> Network | None:
+def find_ingress_network(view: View) -> Network | None:
     """Return the ingress network, or None if it does not exist yet."""
     return next((row for row in view.all(Network) if row.is_ingress), None)
 
 
 def new_ingress(view: View, cluster: Cluster, network_id: NetworkId) -> Network:
     """Build the ingress network for a cluster that does not have one."""
-    subnets = held_subnets(view, cluster, None)
+    subnets = build_subnet_pool(view, cluster, None)
     subnet = INGRESS_SUBNET
     if not subnets.is_free(subnet):
-        prefix = max(INGRESS_PREFIX, widest_share(cluster))
+        prefix = max(INGRESS_PREFIX, min_share_prefix(cluster))
         subnet = subnets.take(min(prefix, cluster.subnet_prefix)) or ""
     spec = NetworkSpec(name=INGRESS_NETWORK, subnet=subnet)
     return Network(id=network_id, name=INGRESS_NETWORK, spec=spec, is_ingress=True)
 
 
-def filled_networks(view: View, cluster: Cluster, cursors: Cursors) -> list[Network]:
+def allocate_networks(view: View, cluster: Cluster, cursors: Cursors) -> list[Network]:
     """Allocate a VXLAN ID, subnet and gateway for each network that is waiting for them.
 
     Returns:
@@ -78,13 +83,13 @@ def filled_networks(view: View, cluster: Cluster, cursors: Cursors) -> list[Netw
     for row in view.all(Network):
         if row.vni is not None:
             vnis.hold(row.vni, row.id)
-    subnets = held_subnets(view, cluster, cursors.subnet)
+    subnets = build_subnet_pool(view, cluster, cursors.subnet)
     updated = []
     for row in pending:
         subnet = row.spec.subnet or subnets.take(cluster.subnet_prefix)
         vni = None if subnet is None else vnis.take(row.id)
         if subnet is None:
-            changed = replace(row, message=_no_subnet(cluster))
+            changed = replace(row, message=_no_subnet_message(cluster))
         elif vni is None:
             changed = replace(row, message="no VXLAN IDs available: remove unused networks")
         else:
@@ -96,7 +101,7 @@ def filled_networks(view: View, cluster: Cluster, cursors: Cursors) -> list[Netw
     return updated
 
 
-def _no_subnet(cluster: Cluster) -> str:
+def _no_subnet_message(cluster: Cluster) -> str:
     pools = ", ".join(pools_of(cluster))
     return (
         f"no /{cluster.subnet_prefix} subnet available in {pools}: remove unused networks, or "
@@ -104,7 +109,7 @@ def _no_subnet(cluster: Cluster) -> str:
     )
 
 
-class Hosts:
+class HostAllocator:
     """Allocator for host addresses on all networks.
 
     A full network is expanded with another subnet if possible, and `write` is called with its
@@ -112,22 +117,22 @@ class Hosts:
     """
 
     def __init__(
-        self, view: View, cursors: Cursors, taken: Taken, write: Callable[[Network], None]
+        self, view: View, cursors: Cursors, index: AllocationIndex, write: Callable[[Network], None]
     ) -> None:
         self._view = view
         self._cursors = cursors
-        self._taken = taken
+        self._index = index
         self._write = write
         self._pools: dict[NetworkId, Pool[str]] = {}
         # Cached reasons why networks cannot expand. Thousands of tasks may be waiting on one
         # network.
-        self._hindrances: dict[NetworkId, str] = {}
+        self._expansion_errors: dict[NetworkId, str] = {}
 
     def _pool(self, network_id: NetworkId) -> Pool[str]:
         pool = self._pools.get(network_id)
         if pool is None:
             row = self._row(network_id)
-            owners = self._taken.hosts.setdefault(network_id, {})
+            owners = self._index.hosts.setdefault(network_id, {})
             cursor = self._cursors.hosts.get(network_id)
             pool = self._pools[network_id] = host_pool(row.subnets, row.gateway, cursor, owners)
         return pool
@@ -137,17 +142,17 @@ class Hosts:
         assert row is not None, network_id
         return row
 
-    def _why_full(self, network_id: NetworkId) -> str:
+    def _try_expand(self, network_id: NetworkId) -> str:
         """Expand a full network. Return the reason for failure, or "" on success."""
-        if network_id not in self._hindrances:
+        if network_id not in self._expansion_errors:
             row, cursor = self._row(network_id), self._cursors.subnet
-            result, self._cursors.subnet = widened(self._view, row, cursor)
+            result, self._cursors.subnet = expand_network(self._view, row, cursor)
             if isinstance(result, Network):
                 self._write(result)
                 del self._pools[network_id]
                 return ""
-            self._hindrances[network_id] = result
-        return self._hindrances[network_id]
+            self._expansion_errors[network_id] = result
+        return self._expansion_errors[network_id]
 
     def take(self, network_id: NetworkId, owner: str) -> str:
         """Allocate the next free address of a network. The network must not be full."""
@@ -164,7 +169,7 @@ class Hosts:
         """
         return self._pool(network_id).take_lowest(node_id)
 
-    def why_not(self, network: Network) -> str:
+    def check_available(self, network: Network) -> str:
         """Return why a network cannot allocate an address, or "" if it can.
 
         A full network is expanded first, if possible.
@@ -174,7 +179,7 @@ class Hosts:
         if network.vni is None:
             reason = network.message or "it is being created"
             return f"network {network.name} has no addresses yet: {reason}"
-        if not self._pool(network.id).is_full or not (reason := self._why_full(network.id)):
+        if not self._pool(network.id).is_full or not (reason := self._try_expand(network.id)):
             return ""
         # The pool also holds the gateway, which was never available for allocation.
         subnets = ", ".join(self._row(network.id).subnets)
@@ -192,7 +197,7 @@ def vip_networks(view: View, service: Service) -> list[Network]:
     return [row for row in rows if row is not None and not row.is_removing]
 
 
-def is_vip_due(view: View, service: Service) -> bool:
+def needs_vip_update(view: View, service: Service) -> bool:
     """Return whether a service's virtual IPs may need to change."""
     if service.is_removing or not may_have_vips(service):
         return False
@@ -200,7 +205,9 @@ def is_vip_due(view: View, service: Service) -> bool:
     return desired != {vip.network_id for vip in service.vips}
 
 
-def filled_vips(view: View, service: Service, hosts: Hosts, indexes: Pool[int]) -> tuple[Vip, ...]:
+def allocate_vips(
+    view: View, service: Service, hosts: HostAllocator, indexes: Pool[int]
+) -> tuple[Vip, ...]:
     """Return a service's desired virtual IPs, omitting any that cannot be allocated."""
     if service.is_removing:
         return service.vips
@@ -208,7 +215,7 @@ def filled_vips(view: View, service: Service, hosts: Hosts, indexes: Pool[int]) 
     vips = []
     for network in vip_networks(view, service):
         vip = existing.pop(network.id, None)
-        if vip is None and not hosts.why_not(network):
+        if vip is None and not hosts.check_available(network):
             index = indexes.take(f"{service.id} {network.id}")
             if index is not None:
                 address = hosts.take(network.id, service.id)
@@ -220,9 +227,9 @@ def filled_vips(view: View, service: Service, hosts: Hosts, indexes: Pool[int]) 
     return tuple(vips)
 
 
-def vip_indexes(taken: Taken, cursors: Cursors) -> Pool[int]:
+def vip_index_pool(index: AllocationIndex, cursors: Cursors) -> Pool[int]:
     """Return the cluster-wide pool of virtual IP indexes."""
-    return number_pool(1, RELAY_VIPS - 1, cursors.vip, taken.vip_indexes)
+    return number_pool(1, RELAY_VIPS - 1, cursors.vip, index.vip_indexes)
 
 
 def _has_live_task(view: View, service: Service, network_id: NetworkId) -> bool:
@@ -251,20 +258,20 @@ def unused_networks(view: View) -> list[Network]:
     return list(removing.values())
 
 
-def _is_any_vip_due(view: View, taken: Taken) -> bool:
-    for service_id in tuple(taken.unchecked):
+def _has_pending_vips(view: View, index: AllocationIndex) -> bool:
+    for service_id in tuple(index.unchecked_services):
         service = view.get(Service, service_id)
-        if service is not None and is_vip_due(view, service):
+        if service is not None and needs_vip_update(view, service):
             return True
-        del taken.unchecked[service_id]
+        del index.unchecked_services[service_id]
     return False
 
 
-def is_anything_due(view: View, taken: Taken) -> bool:
+def has_pending_allocations(view: View, index: AllocationIndex) -> bool:
     """Return whether any row may need an allocation. This is called often and must be cheap."""
     return (
-        bool(taken.new or taken.explained or taken.lacking)
-        or _is_any_vip_due(view, taken)
-        or ingress_of(view) is None
+        bool(index.new or index.blocked or index.nodes_without_address)
+        or _has_pending_vips(view, index)
+        or find_ingress_network(view) is None
         or any(row.vni is None or row.is_removing for row in view.all(Network))
     )

@@ -188,7 +188,7 @@ def relay_number(block: int, address: str) -> int:
     return thirds * RELAY_HOSTS + fourth - 1
 
 
-class Subnets:
+class SubnetPool:
     """The cluster's address pools, from which network subnets are allocated."""
 
     def __init__(self, pools: Iterable[str], cursor: int | None = None) -> None:
@@ -197,7 +197,7 @@ class Subnets:
         self._has_cursor = cursor is not None
         self.cursor = cursor or 0
 
-    def hold(self, subnet: str, *, is_asked: bool) -> None:
+    def hold(self, subnet: str, *, explicit: bool) -> None:
         """Mark a subnet as in use.
 
         An `explicit` subnet was requested rather than allocated. It may be held more than once and
@@ -205,7 +205,7 @@ class Subnets:
         """
         span = span_of(subnet)
         self._held.append(span)
-        if not self._has_cursor and not is_asked:
+        if not self._has_cursor and not explicit:
             self.cursor = max(self.cursor, span[1] + 1)
 
     def take(self, prefix: int) -> str | None:
@@ -215,7 +215,7 @@ class Subnets:
         size = 1 << 32 - prefix
         for begin in (self.cursor, 0):
             for first, last in self._pools:
-                start = self._free(max(first, begin), last, size)
+                start = self._find_free(max(first, begin), last, size)
                 if start is not None:
                     self._held.append((start, start + size - 1))
                     self.cursor = start + size
@@ -226,27 +226,27 @@ class Subnets:
         """Return whether a subnet is inside a pool and does not overlap a subnet in use."""
         first, last = span_of(subnet)
         is_in_pool = any(begin <= first and last <= end for begin, end in self._pools)
-        return is_in_pool and self._clash(first, last) is None
+        return is_in_pool and self._overlap_end(first, last) is None
 
-    def _free(self, begin: int, end: int, size: int) -> int | None:
+    def _find_free(self, begin: int, end: int, size: int) -> int | None:
         first = -(-begin // size) * size
         while first + size - 1 <= end:
-            overlap_end = self._clash(first, first + size - 1)
+            overlap_end = self._overlap_end(first, first + size - 1)
             if overlap_end is None:
                 return first
             # Skip past the overlapping range, so that a large range takes only one step.
             first = -(-(overlap_end + 1) // size) * size
         return None
 
-    def _clash(self, first: int, last: int) -> int | None:
+    def _overlap_end(self, first: int, last: int) -> int | None:
         """Return the last address of the ranges that overlap this one, or None if none do."""
         ends = (end for begin, end in self._held if begin <= last and first <= end)
         return max(ends, default=None)
 
 
-def do_overlap(one: str, other: str) -> bool:
+def subnets_overlap(a: str, b: str) -> bool:
     """Return whether two subnets overlap."""
-    (first, last), (begin, end) = span_of(one), span_of(other)
+    (first, last), (begin, end) = span_of(a), span_of(b)
     return begin <= last and first <= end
 
 
@@ -256,7 +256,7 @@ DYNAMIC_PORT_FIRST = 30_000
 DYNAMIC_PORT_LAST = 32_767
 
 
-def ports_for(service: Service, services: Iterable[Service]) -> tuple[Port, ...]:
+def allocate_ports(service: Service, services: Iterable[Service]) -> tuple[Port, ...]:
     """Return the service's ports, with a dynamic published port wherever the spec omits one.
 
     Explicit ports were validated when the spec was submitted. Services may share a port in host

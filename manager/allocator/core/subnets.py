@@ -9,21 +9,21 @@ import re
 from collections.abc import Iterable
 
 from skep.domain.base import lookup, replace
-from skep.domain.rows.nodes import SUBNETS_LIMIT, SUBNETS_NOTE, Node, NodeRole, NodeState
+from skep.domain.rows.nodes import SUBNETS_ATTRIBUTE, SUBNETS_LIMIT, Node, NodeRole, NodeState
 from skep.domain.rows.objects import DEFAULT_ADDRESS_POOLS, Cluster, Network
-from skep.manager.allocator.core.numbers import Subnets, span_of
+from skep.manager.allocator.core.numbers import SubnetPool, span_of
 from skep.manager.store.core.tables import View
 
 # An additional subnet is 16 times the size of the largest existing one. This keeps the number of
 # subnets low, since each adds a route to every task on the network.
 GROWTH_BITS = 4
 # Growth is capped at the size of the relay plane's range, which all tasks in a cluster share.
-WIDEST_GROWTH = 16
+MIN_GROWTH_PREFIX = 16
 # Cap for clusters with small pools: a network takes at most 1/16 of a pool at a time.
 SHARE_BITS = 4
 # Fraction of the pools that one deployer's networks may use, not counting their automatically
 # allocated first subnets. Networks never shrink after expanding.
-DEPLOYERS_PART = 0.25
+DEPLOYER_POOL_FRACTION = 0.25
 # A node address in any other format cannot be inside a network's subnet.
 IPV4 = re.compile(r"[0-9]{1,3}(\.[0-9]{1,3}){3}")
 
@@ -33,7 +33,7 @@ def pools_of(cluster: Cluster) -> tuple[str, ...]:
     return cluster.address_pools or DEFAULT_ADDRESS_POOLS
 
 
-def widest_share(cluster: Cluster) -> int:
+def min_share_prefix(cluster: Cluster) -> int:
     """Return the prefix length of the largest share of a pool that one network may take."""
     return min(int(pool.partition("/")[2]) for pool in pools_of(cluster)) + SHARE_BITS
 
@@ -44,19 +44,19 @@ def known_subnets(network: Network) -> tuple[str, ...]:
     return (first, *network.more_subnets) if first else network.more_subnets
 
 
-def held_subnets(view: View, cluster: Cluster, cursor: int | None) -> Subnets:
+def build_subnet_pool(view: View, cluster: Cluster, cursor: int | None) -> SubnetPool:
     """Return the cluster's pools with network subnets and node addresses marked as in use."""
-    subnets = Subnets(pools_of(cluster), cursor)
+    subnets = SubnetPool(pools_of(cluster), cursor)
     for row in view.all(Network):
         for subnet in known_subnets(row):
-            subnets.hold(subnet, is_asked=subnet == row.spec.subnet)
+            subnets.hold(subnet, explicit=subnet == row.spec.subnet)
     for node in view.all(Node):
         if IPV4.fullmatch(node.description.address):
-            subnets.hold(f"{node.description.address}/32", is_asked=True)
+            subnets.hold(f"{node.description.address}/32", explicit=True)
     return subnets
 
 
-def pools_part(view: View, networks: Iterable[Network]) -> float:
+def pool_usage_fraction(view: View, networks: Iterable[Network]) -> float:
     """Return the fraction of the cluster's pools used by explicit and additional subnets."""
     pools = [span_of(pool) for cluster in view.all(Cluster) for pool in pools_of(cluster)]
     used = 0
@@ -66,7 +66,9 @@ def pools_part(view: View, networks: Iterable[Network]) -> float:
     return used / max(1, sum(end - begin + 1 for begin, end in pools))
 
 
-def widened(view: View, network: Network, cursor: int | None) -> tuple[Network | str, int | None]:
+def expand_network(
+    view: View, network: Network, cursor: int | None
+) -> tuple[Network | str, int | None]:
     """Add a subnet to a full network.
 
     Returns:
@@ -85,9 +87,9 @@ def widened(view: View, network: Network, cursor: int | None) -> tuple[Network |
         )
     cluster = next(iter(view.all(Cluster)))
     if len(network.subnets) < SUBNETS_LIMIT:
-        subnets = held_subnets(view, cluster, cursor)
+        subnets = build_subnet_pool(view, cluster, cursor)
         min_prefix = min(int(subnet.partition("/")[2]) for subnet in network.subnets)
-        desired_prefix = max(min_prefix - GROWTH_BITS, WIDEST_GROWTH, widest_share(cluster))
+        desired_prefix = max(min_prefix - GROWTH_BITS, MIN_GROWTH_PREFIX, min_share_prefix(cluster))
         for prefix in range(min(desired_prefix, cluster.subnet_prefix), cluster.subnet_prefix + 1):
             subnet = subnets.take(prefix)
             if subnet is not None:
@@ -95,8 +97,8 @@ def widened(view: View, network: Network, cursor: int | None) -> tuple[Network |
                 if owner := network.owner:
                     owned = (row for row in view.all(Network) if row.owner == owner)
                     networks = {**{row.id: row for row in owned}, expanded.id: expanded}.values()
-                    if pools_part(view, networks) > DEPLOYERS_PART:
-                        return _all_taken(network), cursor
+                    if pool_usage_fraction(view, networks) > DEPLOYER_POOL_FRACTION:
+                        return _limit_reached_message(network), cursor
                 return expanded, subnets.cursor
     return (
         f"no subnet is available in {', '.join(pools_of(cluster))}: remove unused networks",
@@ -104,10 +106,11 @@ def widened(view: View, network: Network, cursor: int | None) -> tuple[Network |
     )
 
 
-def _all_taken(network: Network) -> str:
+def _limit_reached_message(network: Network) -> str:
     return (
-        f"networks owned by {network.owner} are limited to {DEPLOYERS_PART:.0%} of the cluster's "
-        f"addresses; an admin can add more: skep network update {network.name} --subnet-add CIDR"
+        f"networks owned by {network.owner} are limited to {DEPLOYER_POOL_FRACTION:.0%} of the "
+        f"cluster's addresses; an admin can add more: skep network update {network.name} "
+        "--subnet-add CIDR"
     )
 
 
@@ -122,6 +125,6 @@ def outdated_nodes(view: View) -> str:
         for node in view.all(Node)
         if node.description.has_netproxy
         and (node.state is not NodeState.DOWN or node.role is NodeRole.MANAGER)
-        and lookup(node.description.notes, SUBNETS_NOTE) is None
+        and lookup(node.description.attributes, SUBNETS_ATTRIBUTE) is None
     ]
     return ", ".join(sorted(names)[:3]) + (" and others" if len(names) > 3 else "")

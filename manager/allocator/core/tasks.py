@@ -7,10 +7,10 @@ from collections.abc import Iterable
 from skep.domain.base import NetworkId, ServiceId, replace
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Attachment, Network, Service, Task
-from skep.domain.rows.states import TaskState, Writer, check_move
+from skep.domain.rows.states import TaskState, Writer, check_transition
 from skep.domain.spec.routing import is_on_ingress
 from skep.domain.spec.service import EndpointMode
-from skep.manager.allocator.core.networks import Hosts, ingress_of
+from skep.manager.allocator.core.networks import HostAllocator, find_ingress_network
 from skep.manager.allocator.core.numbers import BLOCKS, Pool, relay_number
 from skep.manager.services.revisions import spec_of
 from skep.manager.store.core.tables import View
@@ -19,42 +19,42 @@ NO_TASK_ADDRESS = "no task addresses available: the cluster has too many tasks"
 Needs = tuple[tuple[Network, ...], str]
 
 
-class Equipment:
+class TaskAllocator:
     """Allocator for the addresses of new tasks during one pass."""
 
-    def __init__(self, view: View, pool: Pool[str], hosts: Hosts) -> None:
+    def __init__(self, view: View, pool: Pool[str], hosts: HostAllocator) -> None:
         self._view = view
         self._pool = pool
         self._hosts = hosts
-        self._known: dict[tuple[ServiceId, int], Needs] = {}
+        self._cache: dict[tuple[ServiceId, int], Needs] = {}
 
-    def equipped(self, task: Task, now_ns: int) -> Task | None:
+    def allocate(self, task: Task, now_ns: int) -> Task | None:
         """Allocate addresses for a new task.
 
         Returns:
             The task with its addresses, or with the reason why allocation failed. None if it failed
                 for the same reason as before.
         """
-        networks, error = self._needs(task)
+        networks, error = self._required_networks(task)
         if networks and not error:
-            error = next(filter(None, map(self._hosts.why_not, networks)), "")
+            error = next(filter(None, map(self._hosts.check_available, networks)), "")
         address = None if error else self._pool.take(task.id)
         if address is None:
-            return waiting(task, error or NO_TASK_ADDRESS)
+            return with_allocation_error(task, error or NO_TASK_ADDRESS)
         attachments: tuple[Attachment, ...] = ()
         if networks:
             attachments = tuple(
                 Attachment(network_id=row.id, address=self._hosts.take(row.id, task.id))
                 for row in networks
             )
-        return allocated(task, address, attachments, now_ns)
+        return with_addresses(task, address, attachments, now_ns)
 
-    def _needs(self, task: Task) -> Needs:
+    def _required_networks(self, task: Task) -> Needs:
         """Return the networks of the task's revision, and any error that prevents attaching."""
         key = (task.service_id, task.revision)
-        if key not in self._known:
-            self._known[key] = self._look_up(task)
-        return self._known[key]
+        if key not in self._cache:
+            self._cache[key] = self._look_up(task)
+        return self._cache[key]
 
     def _look_up(self, task: Task) -> Needs:
         view = self._view
@@ -69,7 +69,7 @@ class Equipment:
                 return (), f"network {use.network} not found"
             networks.append(network)
         if is_on_ingress(spec):
-            ingress = ingress_of(view)
+            ingress = find_ingress_network(view)
             if ingress is None:
                 return (), "the ingress network has not been created yet"
             networks.append(ingress)
@@ -86,7 +86,7 @@ class Equipment:
         network_names = {use.network for use in service.spec.task.networks}
         for network in networks:
             if network.name in network_names and network.id not in with_vip:
-                reason = self._hosts.why_not(network)
+                reason = self._hosts.check_available(network)
                 return (
                     reason or "no virtual IPs available: too many services are attached to networks"
                 )
@@ -106,14 +106,16 @@ def next_number(block: int, tasks: Iterable[Task]) -> int:
     reused right away.
     """
     with_address = [task for task in tasks if task.address]
-    latest_at_ns = max((task.created_ns for task in with_address), default=0)
-    latest_addresses = (task.address for task in with_address if task.created_ns == latest_at_ns)
+    latest_at_ns = max((task.created_at_ns for task in with_address), default=0)
+    latest_addresses = (task.address for task in with_address if task.created_at_ns == latest_at_ns)
     return max((relay_number(block, address) for address in latest_addresses), default=-1) + 1
 
 
-def allocated(task: Task, address: str, attachments: tuple[Attachment, ...], now_ns: int) -> Task:
+def with_addresses(
+    task: Task, address: str, attachments: tuple[Attachment, ...], now_ns: int
+) -> Task:
     """Return the task with its addresses, in the pending state."""
-    check_move(task.id, task.status.state, TaskState.PENDING, Writer.ALLOCATOR)
+    check_transition(task.id, task.status.state, TaskState.PENDING, Writer.ALLOCATOR)
     status = replace(
         task.status,
         state=TaskState.PENDING,
@@ -125,8 +127,8 @@ def allocated(task: Task, address: str, attachments: tuple[Attachment, ...], now
     return replace(task, address=address, attachments=attachments, status=status)
 
 
-def waiting(task: Task, why: str) -> Task | None:
+def with_allocation_error(task: Task, reason: str) -> Task | None:
     """Return the task with its error set to `reason`, or None if it is already set."""
-    if task.status.error == why:
+    if task.status.error == reason:
         return None
-    return replace(task, status=replace(task.status, error=why))
+    return replace(task, status=replace(task.status, error=reason))

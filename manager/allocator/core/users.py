@@ -28,21 +28,21 @@ from skep.manager.services.revisions import spec_of, stack_name
 from skep.manager.store.core.tables import View
 
 
-class Users:
+class UserAllocator:
     """Allocator for the user IDs of stacks within one transaction."""
 
     def __init__(self, view: View) -> None:
         self._view = view
         # Keyed by service and task revision. The value is 0 for container tasks.
-        self._known: dict[tuple[ServiceId, int], int] = {}
+        self._cache: dict[tuple[ServiceId, int], int] = {}
 
-    def given(self, task: Task) -> Iterator[Object]:
+    def allocate(self, task: Task) -> Iterator[Object]:
         """Yield any new user rows, then the task, with its stack's user ID set if it is pending."""
         if task.status.state is TaskState.PENDING:
             key = (task.service_id, task.revision)
-            if key not in self._known:
-                self._known[key] = yield from self._look_up(task)
-            if uid := self._known[key]:
+            if key not in self._cache:
+                self._cache[key] = yield from self._look_up(task)
+            if uid := self._cache[key]:
                 task = replace(task, uid=uid)
         yield task
 
@@ -72,7 +72,7 @@ def _next_uid(view: View) -> int:
     return next(uid for uid in itertools.chain(candidates, TASK_UIDS) if uid not in taken)
 
 
-def unused(view: View) -> list[TaskUser]:
+def unused_users(view: View) -> list[TaskUser]:
     """Return the users of deployers' stacks that no longer have services or volumes."""
     candidates = {user.id: user for user in view.all(TaskUser) if user.owner}
     if not candidates:
@@ -86,7 +86,7 @@ def unused(view: View) -> list[TaskUser]:
             candidates.pop(task_user_id(volume.stack, ""), None)
         elif volume.driver == SHARED:
             owners.add(volume.owner)
-        for location in volume.places:
+        for location in volume.locations:
             candidates.pop(task_user_id("", location.service_name), None)
     without_stack = task_user_id("", "")
     return [

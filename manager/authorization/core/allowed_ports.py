@@ -82,7 +82,7 @@ def _list_held_ports(view: View, before: Object | None, after: Service) -> Itera
     """
     if isinstance(before, Service):
         yield from before.spec.ports
-        yield from before.shown_ports
+        yield from before.effective_ports
         for revision in view.revisions_of(before.id):
             # Later revisions belong to the change that is being checked.
             if revision.number <= before.revision:
@@ -113,7 +113,7 @@ def _list_inherited_ports(view: View, stack: Stack, name: str) -> Iterator[Port]
     for service in view.all(Service):
         is_replaced = service.is_removing or name in service.successors
         if service.stack_id == stack.id and service.name != name and is_replaced:
-            ports.extend(service.shown_ports)
+            ports.extend(service.effective_ports)
     declared = {
         (port.published, port.protocol)
         for spec in stack.spec.services

@@ -19,24 +19,24 @@ from skep.manager.store.core.tables import View
 from skep.manager.store.core.transaction import Transaction
 
 # Repeated denials must not evict other users' entries from the log.
-REFUSALS_LIMIT = 1_000
+DENIALS_LIMIT = 1_000
 TEXT_LIMIT = 300
 # A denied request is decoded only to log its subject, which must not take long.
 DENIED_LIMIT_BYTES = 32 * 1024
 
 
-Note = Callable[[str, str, str], None]
+RecordCall = Callable[[str, str, str], None]
 """Callback that records a call by the current caller. Its arguments are the method, the subject,
 and the reason for the denial ("" if the call was allowed).
 """
 
 
-def discard(method: str, subject: str, refusal: str) -> None:
+def discard(method: str, subject: str, denial: str) -> None:
     """Ignore an audit entry."""
 
 
 @contextlib.contextmanager
-def note_denials(note: Note, method: str, subject: str) -> Iterator[None]:
+def record_denials(note: RecordCall, method: str, subject: str) -> Iterator[None]:
     """Record and re-raise any PERMISSION_DENIED error raised in the block."""
     try:
         yield
@@ -46,7 +46,7 @@ def note_denials(note: Note, method: str, subject: str) -> Iterator[None]:
         raise
 
 
-def entry(caller: Caller, method: str, subject: str = "", refusal: str = "") -> AuditEntry:
+def build_entry(caller: Caller, method: str, subject: str = "", refusal: str = "") -> AuditEntry:
     """Build the audit entry for an allowed or denied call. The ID is assigned on write."""
     identity = caller.identity
     return AuditEntry(
@@ -66,7 +66,7 @@ def subject_of(request: object) -> str:
     return str(next(filter(None, names), ""))
 
 
-def subject_in(method: str, request: bytes) -> str:
+def subject_of_encoded(method: str, request: bytes) -> str:
     """Return the subject of a request that was denied before it was decoded."""
     types = METHODS.get(method.removeprefix(FORWARDED))
     if types is not None and len(request) <= DENIED_LIMIT_BYTES:
@@ -75,16 +75,18 @@ def subject_in(method: str, request: bytes) -> str:
     return ""
 
 
-def add(tx: Transaction, entries: Iterable[AuditEntry], new_id: Callable[[], str]) -> None:
+def write_entries(
+    tx: Transaction, entries: Iterable[AuditEntry], new_id: Callable[[], str]
+) -> None:
     """Write buffered entries and remove the oldest denials."""
     for audit_entry in entries:
         tx.create(replace(audit_entry, id=new_id()))
     denials = [row for row in tx.all(AuditEntry) if row.refusal]
-    for row in denials[:-REFUSALS_LIMIT]:
+    for row in denials[:-DENIALS_LIMIT]:
         tx.remove(AuditEntry, row.id)
 
 
-def listed(view: View, request: ListAuditRequest, version: int) -> ListAuditResponse:
+def list_entries(view: View, request: ListAuditRequest, version: int) -> ListAuditResponse:
     """Return the audit entries that match a request."""
     entries: Sequence[AuditEntry] = [
         row for row in view.all(AuditEntry) if row.version > request.after

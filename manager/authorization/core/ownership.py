@@ -6,8 +6,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from functools import cached_property
 
 from skep.domain.claims import hosts_of
-from skep.domain.options.confinement import mounted_of_node
-from skep.domain.options.templates import may_become
+from skep.domain.options.confinement import find_unsafe_mount
+from skep.domain.options.templates import may_expand_to
 from skep.domain.rows.images import Image
 from skep.domain.rows.objects import (
     Config,
@@ -22,7 +22,7 @@ from skep.domain.rows.objects import (
 from skep.domain.rows.people import User
 from skep.domain.rows.stacks import Stack
 from skep.domain.spec.service import PROCESS
-from skep.domain.spec.stacklabel import labelled_stack
+from skep.domain.spec.stacklabel import labeled_stack
 from skep.domain.spec.storage import SHARED, Mount, MountKind
 from skep.errors import CallError, Code
 from skep.manager.images.core.copies import stack_of
@@ -44,7 +44,7 @@ class Owners:
                 if isinstance(row, Stack):
                     self._names[row.id] = row.name
 
-    def of(self, row: Object) -> str | None:
+    def stack_of(self, row: Object) -> str | None:
         """Return the owning stack's name, "" if the row has no stack, or None if it is
         cluster-wide.
         """
@@ -60,14 +60,14 @@ class Owners:
                 return row.name.rpartition("@")[0] or None
             case Service() | Network():
                 if row.stack_id is None:
-                    return labelled_stack(row.spec.labels)
-                return self._named(row.stack_id)
+                    return labeled_stack(row.spec.labels)
+                return self._stack_name(row.stack_id)
             case Task():
                 service = self._view.get(Service, row.service_id)
-                return None if service is None else self.of(service)
+                return None if service is None else self.stack_of(service)
         return None
 
-    def _named(self, stack_id: str) -> str | None:
+    def _stack_name(self, stack_id: str) -> str | None:
         if stack_id not in self._names:
             stack = self._view.get(Stack, stack_id)
             if stack is None:
@@ -75,12 +75,12 @@ class Owners:
             self._names[stack_id] = stack.name
         return self._names[stack_id]
 
-    def other_named(self, name: str, own: str | None, user: User) -> str:
+    def find_foreign_stack(self, name: str, own_stack: str | None, user: User) -> str:
         """Return a stack outside the user's scope whose name prefix matches `name`, or "".
 
         For example, "shop_bank_data" belongs to stack "shop_bank", even if `own_stack` is "shop".
         """
-        is_own = name.startswith(f"{own}_")
+        is_own = name.startswith(f"{own_stack}_")
         if user.stacks not in self._foreign_stacks:
             self._foreign_stacks[user.stacks] = [
                 row for row in self._stacks if not user.covers(row)
@@ -88,8 +88,8 @@ class Owners:
         matches = (
             stack
             for stack in self._foreign_stacks[user.stacks]
-            if (not is_own or stack.startswith(f"{own}_"))
-            and may_become(name, f"{stack}_", is_prefix=True)
+            if (not is_own or stack.startswith(f"{own_stack}_"))
+            and may_expand_to(name, f"{stack}_", is_prefix=True)
         )
         return next(matches, "")
 
@@ -115,12 +115,14 @@ class Owners:
     def admin_volumes(self) -> Mapping[str, str]:
         """The `admin_volumes` of all services, cached on first access."""
         services = (row for row in self._view.all(Service) if row.spec.task.run.mounts)
-        return {name: what for row in services for name, what in admin_volumes(row, self.of(row))}
+        return {
+            name: what for row in services for name, what in admin_volumes(row, self.stack_of(row))
+        }
 
     @cached_property
     def _stacks(self) -> list[str]:
         names = {stack.name for stack in self._view.all(Stack)}
-        names |= {self.of(service) or "" for service in self._view.all(Service)}
+        names |= {self.stack_of(service) or "" for service in self._view.all(Service)}
         return sorted(names - {""})
 
 
@@ -144,13 +146,13 @@ def engine_volumes(service: Service, stack: str | None) -> Iterator[tuple[str, M
 def admin_volumes(service: Service, stack: str | None) -> Iterator[tuple[str, str]]:
     """Yield (name, description) for each engine volume with an admin-only driver or option."""
     for name, mount in engine_volumes(service, stack):
-        if description := mounted_of_node(mount):
+        if description := find_unsafe_mount(mount):
             yield name, description
 
 
 def check_row(user: User, row: Object, owners: Owners) -> None:
     """Raise CallError (PERMISSION_DENIED) if the row is outside the user's stacks."""
-    stack = owners.of(row)
+    stack = owners.stack_of(row)
     if stack is None or not user.covers(stack):
         raise denied(f"{describe_limits(user)} and cannot access {describe_row(row, stack)}")
 
@@ -160,8 +162,8 @@ def check_name(user: User, row: Service | Network | Config | Secret, owners: Own
 
     That stack's next deployment would find this object, and either use it or fail.
     """
-    own_stack = owners.of(row)
-    if stack := owners.other_named(row.name, own_stack, user):
+    own_stack = owners.stack_of(row)
+    if stack := owners.find_foreign_stack(row.name, own_stack, user):
         raise denied(
             f"{describe_limits(user)}; the name of {KINDS[type(row)]} {row.name!r} has the prefix "
             f"of stack {stack!r}: use a name that starts with '{own_stack}_'"
@@ -186,6 +188,6 @@ def describe_user(user: User) -> str:
     return f"{user.role.value} {user.id}"
 
 
-def denied(why: str) -> CallError:
+def denied(message: str) -> CallError:
     """Return the PERMISSION_DENIED error with this message."""
-    return CallError(Code.PERMISSION_DENIED, why)
+    return CallError(Code.PERMISSION_DENIED, message)

@@ -14,20 +14,20 @@ from functools import partial
 from skep.domain.base import ServiceId, StackId, replace
 from skep.domain.identity import Caller
 from skep.domain.ingress import INGRESS_LABELS
-from skep.domain.options.confinement import mounted_of_node
+from skep.domain.options.confinement import find_unsafe_mount
 from skep.domain.rows.objects import (
     Config,
+    IdempotencyRecord,
     Network,
     Object,
     ProcessUse,
-    Request,
     Revision,
     Secret,
     Service,
     Task,
     Volume,
 )
-from skep.domain.rows.people import AuditEntry, Rights, User, UserRole
+from skep.domain.rows.people import AuditEntry, Permissions, User, UserRole
 from skep.domain.rows.stacks import Stack, StackRevision
 from skep.domain.spec.service import PROCESS, ServiceSpec
 from skep.domain.spec.storage import Mount, MountKind
@@ -44,18 +44,18 @@ from skep.manager.authorization.core.ownership import (
 from skep.manager.authorization.core.spec_permissions import (
     check_hosts,
     check_spec,
-    given_by_admins,
+    find_admin_option,
     process_use,
 )
 from skep.manager.identity import permissions
-from skep.manager.resources.core.volumes import only_loses_volumes
+from skep.manager.resources.core.volumes import only_changes_removed_volumes
 from skep.manager.services.authors import UNKNOWN_USER
 from skep.manager.services.revisions import same_tasks
 from skep.manager.store.core.tables import View
 from skep.manager.store.core.transaction import Transaction
 
 # Rows that are written as a side effect of other changes.
-_ATTENDANT = (Request, Revision, StackRevision, AuditEntry)
+_BOOKKEEPING_KINDS = (IdempotencyRecord, Revision, StackRevision, AuditEntry)
 
 
 def limited_user(view: View, caller: Caller | None) -> User | None:
@@ -79,10 +79,10 @@ def check_writes(tx: Transaction, user: User) -> None:
     """Raise CallError if a transaction modifies anything outside the user's permissions."""
     owners = Owners(tx)
     for before, after in tx.rows():
-        if only_loses_volumes(before, after):
+        if only_changes_removed_volumes(before, after):
             continue  # The volume rows are checked separately.
         for row in (before, after):
-            if row is not None and not isinstance(row, _ATTENDANT):
+            if row is not None and not isinstance(row, _BOOKKEEPING_KINDS):
                 check_row(user, row, owners)
         if before is None and isinstance(after, Network | Config | Secret):
             check_name(user, after, owners)
@@ -159,13 +159,13 @@ def check_rows(view: View, user: User, rows: Iterable[Object]) -> None:
         check_row(user, row, owners)
 
 
-def check_program(view: View, user: User, task: Task) -> None:
+def check_exec(view: View, user: User, task: Task) -> None:
     """Raise CallError unless the user may execute commands in a task.
 
     The task must be in one of the user's stacks and must not use admin-only options.
     """
     check_row(user, task, Owners(view))
-    if option := given_by_admins(view, task.service_id, task.revision):
+    if option := find_admin_option(view, task.service_id, task.revision):
         raise denied(
             f"only admins may execute commands in task {task.name} because it has {option}"
         )
@@ -181,7 +181,7 @@ def check_volume(view: View, user: User, volume: Volume) -> None:
     _check_options(user, volume, owners.admin_volumes.get(volume.name, ""))
 
 
-def rights_to_service(view: View, caller: Caller | None, service: Service) -> Rights:
+def service_permissions(view: View, caller: Caller | None, service: Service) -> Permissions:
     """Return the caller's permissions on a service.
 
     Raises:
@@ -192,30 +192,30 @@ def rights_to_service(view: View, caller: Caller | None, service: Service) -> Ri
     user = limited_user(view, caller)
     if user is None:
         numbers = tuple(row.number for row in stored)
-        return Rights(
-            can_read_output=True, revisions=numbers, program_revisions=tuple(task_revisions)
+        return Permissions(
+            can_read_logs=True, revisions=numbers, exec_revisions=tuple(task_revisions)
         )
     owners = Owners(view)
-    scope_denial = _refusal(partial(check_row, user, service, owners))
-    denial = scope_denial or _refusal(partial(_check_role, caller, "UpdateService"))
+    scope_denial = _denial_reason(partial(check_row, user, service, owners))
+    denial = scope_denial or _denial_reason(partial(_check_role, caller, "UpdateService"))
     if denial:
-        return Rights(can_read_output=not scope_denial, refusal=denial)
+        return Permissions(can_read_logs=not scope_denial, refusal=denial)
 
     def check(row: Revision) -> None:
         # Updating the current spec keeps the options that it already has.
         before = None if row.number == service.revision else service
         check_spec(view, user, before, replace(service, spec=row.spec), owners)
 
-    return Rights(
-        can_read_output=True,
-        revisions=tuple(row.number for row in stored if not _refusal(partial(check, row))),
-        program_revisions=tuple(
-            number for number in task_revisions if not given_by_admins(view, service.id, number)
+    return Permissions(
+        can_read_logs=True,
+        revisions=tuple(row.number for row in stored if not _denial_reason(partial(check, row))),
+        exec_revisions=tuple(
+            number for number in task_revisions if not find_admin_option(view, service.id, number)
         ),
     )
 
 
-def rights_to_stack(view: View, caller: Caller | None, name: str) -> Rights:
+def stack_permissions(view: View, caller: Caller | None, name: str) -> Permissions:
     """Return the caller's permissions on the named stack, which need not exist.
 
     Raises:
@@ -223,11 +223,11 @@ def rights_to_stack(view: View, caller: Caller | None, name: str) -> Rights:
     """
     user = limited_user(view, caller)
     if user is None:
-        return Rights(can_read_output=True)
+        return Permissions(can_read_logs=True)
     if not user.covers(name):
-        return Rights(refusal=f"{describe_limits(user)} and cannot access stack {name!r}")
-    return Rights(
-        can_read_output=True, refusal=_refusal(partial(_check_role, caller, "DeployStack"))
+        return Permissions(refusal=f"{describe_limits(user)} and cannot access stack {name!r}")
+    return Permissions(
+        can_read_logs=True, refusal=_denial_reason(partial(_check_role, caller, "DeployStack"))
     )
 
 
@@ -236,7 +236,7 @@ def _check_role(caller: Caller | None, call: str) -> None:
         permissions.check(f"skep.v1.Control/{call}", caller)
 
 
-def _refusal(check: Callable[[], None]) -> str:
+def _denial_reason(check: Callable[[], None]) -> str:
     """Run a check and return its error message, or "" if it passes."""
     try:
         check()
@@ -265,7 +265,7 @@ def _check_options(user: User, volume: Volume, defined_with: str = "") -> None:
         driver=volume.driver,
         driver_options=volume.driver_options,
     )
-    if description := mounted_of_node(mount) or defined_with:
+    if description := find_unsafe_mount(mount) or defined_with:
         raise denied(
             f"volume {volume.name!r}: only admins may use {description}, not {describe_user(user)}"
         )

@@ -21,7 +21,7 @@ from skep.domain.digest import mentions_digest, strip_digests
 from skep.domain.identity import Caller
 from skep.domain.messages.control import ServiceView
 from skep.domain.messages.files import SecretView
-from skep.domain.messages.history import Mark
+from skep.domain.messages.history import Annotation
 from skep.domain.rows.images import Image
 from skep.domain.rows.objects import Object, Revision, Service, Task
 from skep.domain.rows.people import User
@@ -79,14 +79,14 @@ class Redactor:
         if self.scope is None:
             return True
         match value:
-            case Image() if not self._owners.of(value):
+            case Image() if not self._owners.stack_of(value):
                 return True  # Everyone may run images that belong to no stack.
             case ServiceView():
                 return self._is_own(value.service)
             case Revision():
                 service = self._view.get(Service, value.service_id)
                 return service is not None and self._is_own(service)
-            case Mark():
+            case Annotation():
                 return self._is_own_mark(value)
             case SecretView():
                 return self._user is not None and self._user.covers(value.stack)
@@ -123,7 +123,7 @@ class Redactor:
             case ServiceView() if message.problems and not self._is_own(message.service):
                 # Problems are grouped by text, so even their number would leak information.
                 message = replace(message, problems=(Problem(text=HIDDEN),))
-            case Mark() if message.service and not self._is_own_mark(message):
+            case Annotation() if message.service and not self._is_own_mark(message):
                 return replace(message, text=message.what)
         changes: dict[str, Any] = {}
         for name in message.__struct_fields__:
@@ -136,20 +136,20 @@ class Redactor:
 
     def _is_own(self, row: Object) -> bool:
         owner = self._view.get(Stack, row.stack_id) if isinstance(row, StackRevision) else row
-        stack = None if owner is None else self._owners.of(owner)
+        stack = None if owner is None else self._owners.stack_of(owner)
         if stack is None or self._user is None:
             return False
         if stack not in self._is_covered:
             self._is_covered[stack] = self._user.covers(stack)
         return self._is_covered[stack]
 
-    def _is_own_mark(self, mark: Mark) -> bool:
+    def _is_own_mark(self, mark: Annotation) -> bool:
         """Return whether the caller owns the service that an annotation refers to.
 
         An annotation outlives its service, and another stack may have reused the name.
         """
         service = self._view.named(Service, mark.service)
-        if service is None or mark.at_s < service.created_ns // SECOND_NS:
+        if service is None or mark.at_s < service.created_at_ns // SECOND_NS:
             return False
         return self._is_own(service)
 

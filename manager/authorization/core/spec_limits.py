@@ -81,7 +81,7 @@ class Limit(NamedTuple):
     """Path of the field to report in the error."""
     unit: str
     """What is measured, for the error message."""
-    most: int
+    maximum: int
     measure: Callable[[ServiceSpec], int]
 
 
@@ -189,12 +189,12 @@ def check_sizes(tx: Transaction, user: User | None) -> None:
         CallError: PERMISSION_DENIED if a limit is exceeded.
     """
     for before, after in tx.rows():
-        if isinstance(after, Stack) and (user is not None or after.expires_ns is not None):
+        if isinstance(after, Stack) and (user is not None or after.expires_at_ns is not None):
             _check_stack(tx, before, after)
         if not isinstance(after, Service) or getattr(before, "spec", None) == after.spec:
             continue
         stack = tx.named(Stack, stack_name(tx, after))
-        if user is not None or (stack is not None and stack.expires_ns is not None):
+        if user is not None or (stack is not None and stack.expires_at_ns is not None):
             _check_service(tx, before, after.spec, stack)
 
 
@@ -219,11 +219,11 @@ def _check_service(
 ) -> None:
     for limit in SERVICE_LIMITS:
         amount = limit.measure(spec)
-        if amount > limit.most:
+        if amount > limit.maximum:
             earlier = _list_earlier_specs(view, before, spec.name, stack)
             if all(amount > limit.measure(old) for old in earlier):
                 subject = f"service {spec.name!r}"
-                raise _explain_size(limit.field, subject, f"{amount} {limit.unit}", limit.most)
+                raise _explain_size(limit.field, subject, f"{amount} {limit.unit}", limit.maximum)
 
 
 def _list_earlier_specs(
@@ -240,10 +240,10 @@ def _list_earlier_specs(
             yield from (spec for spec in row.spec.services if spec.name == name)
 
 
-def _explain_size(field: str, subject: str, amount: str, most: int) -> CallError:
+def _explain_size(field: str, subject: str, amount: str, maximum: int) -> CallError:
     return denied(
         f"spec.{field}: {subject} has {amount}, but the limit for deployers and previews is "
-        f"{most}; reduce the number or ask an admin to deploy it"
+        f"{maximum}; reduce the number or ask an admin to deploy it"
     )
 
 
@@ -279,7 +279,7 @@ def check_totals(tx: Transaction, user: User) -> None:
         if unchanged + new <= maximum:
             continue
         if unchanged + old > maximum and all(
-            _has_had(tx, total, *rows) for rows in changed.values()
+            _is_within_earlier_usage(tx, total, *rows) for rows in changed.values()
         ):
             continue
         raise denied(
@@ -294,7 +294,9 @@ def _weigh(total: Total, node_count: int, spec: ServiceSpec) -> int:
     return total.measure(spec) * (tasks if total.is_per_task else 1)
 
 
-def _has_had(view: View, total: Total, before: Service | None, after: Service) -> bool:
+def _is_within_earlier_usage(
+    view: View, total: Total, before: Service | None, after: Service
+) -> bool:
     """Return whether an earlier spec of the service used at least as much per replica."""
     amount = total.measure(replace(after.spec, replicas=1))
     earlier = _list_earlier_specs(view, before, after.name, None)

@@ -11,9 +11,9 @@ from typing import Any
 
 from skep.domain.claims import ALL_HOSTS, hosts_of
 from skep.domain.options.confinement import find_unsafe_process_target
-from skep.domain.options.service import for_admins
-from skep.domain.options.templates import may_become
-from skep.domain.rows.images import Image, image_id, own_images
+from skep.domain.options.service import iter_admin_only_settings
+from skep.domain.options.templates import may_expand_to
+from skep.domain.rows.images import Image, builtin_images, image_id
 from skep.domain.rows.objects import (
     Cluster,
     Config,
@@ -52,10 +52,10 @@ def check_spec(
     """
     old = before.spec if isinstance(before, Service) else None
     existing = (
-        set(_for_admins(view, old)) if old is not None and same_tasks(old, after.spec) else None
+        set(_admin_options(view, old)) if old is not None and same_tasks(old, after.spec) else None
     )
     allowed = (existing or set()) | _find_former_targets(view, before, after.spec)
-    for field, description in _for_admins(view, after.spec):
+    for field, description in _admin_options(view, after.spec):
         if (field, description) not in allowed:
             raise denied(
                 f"spec.{field}: service {after.name!r} requests {description}, which only admins "
@@ -65,8 +65,8 @@ def check_spec(
         return
     _check_volume_names(view, user, after, owners)
     _check_reused_volumes(user, before, after, owners)
-    for row in _used(view, user, after, owners):
-        stack = owners.of(row)
+    for row in _used_objects(view, user, after, owners):
+        stack = owners.stack_of(row)
         is_shared = stack == "" and isinstance(row, Config | Image | Network)
         if stack and _is_offered(view, after, stack, KINDS[type(row)], getattr(row, "name", "")):
             continue
@@ -90,7 +90,7 @@ def check_hosts(user: User, before: Object | None, after: Service, owners: Owner
         )
     for host in sorted(new):
         for service in owners.services_by_host.get(host, ()):
-            stack = owners.of(service)
+            stack = owners.stack_of(service)
             if stack is None or not user.covers(stack):
                 raise denied(
                     f"{describe_limits(user)}; service {after.name!r} requests the host {host}, "
@@ -99,10 +99,10 @@ def check_hosts(user: User, before: Object | None, after: Service, owners: Owner
                 )
 
 
-def given_by_admins(view: View, service_id: str, task_revision: int) -> str:
+def find_admin_option(view: View, service_id: str, task_revision: int) -> str:
     """Describe the first admin-only option in a task revision, or return "" if it has none."""
     spec = revisions.spec_of(view, service_id, task_revision)
-    options = () if spec is None else _for_admins(view, spec)
+    options = () if spec is None else _admin_options(view, spec)
     return next((description for field, description in options if field.startswith("task.")), "")
 
 
@@ -111,9 +111,9 @@ def process_use(view: View) -> ProcessUse:
     return next((row.processes for row in view.all(Cluster)), ProcessUse.DEPLOYERS)
 
 
-def _for_admins(view: View, spec: ServiceSpec) -> Iterator[tuple[str, str]]:
+def _admin_options(view: View, spec: ServiceSpec) -> Iterator[tuple[str, str]]:
     """Yield the field path and description of each admin-only option in a spec."""
-    yield from for_admins(spec)
+    yield from iter_admin_only_settings(spec)
     if spec.task.engine == PROCESS and process_use(view) is not ProcessUse.DEPLOYERS:
         yield "task.engine", "a process without a container"
     yield from _find_unsafe_targets(spec)
@@ -145,18 +145,18 @@ def _find_former_targets(
 def _is_offered(view: View, service: Service, owner: str, kind: str, name: str) -> bool:
     """Return whether stack `owner` offers an object to the preview that `service` belongs to."""
     mounts = service.spec.task.run.mounts
-    is_written = any(can_write(mount) and may_become(mount.source, name) for mount in mounts)
+    is_written = any(can_write(mount) and may_expand_to(mount.source, name) for mount in mounts)
     suffix = READ_ONLY if kind == "volume" and not is_written else ""
     return is_offered(view, service, owner, f"{kind}:{name}{suffix}")
 
 
-def _used(view: View, user: User, of: Service, owners: Owners) -> Iterator[Object]:
+def _used_objects(view: View, user: User, service: Service, owners: Owners) -> Iterator[Object]:
     """Yield the configs, secrets, networks, images and volumes that a service's tasks use.
 
     A templated volume name is matched only against other users' volumes, few of which share its
     prefix.
     """
-    spec = of.spec
+    spec = service.spec
     for kind, use in revisions.files_of(spec):
         file: Any = view.get(kind, use.id)
         if file is not None:
@@ -167,24 +167,24 @@ def _used(view: View, user: User, of: Service, owners: Owners) -> Iterator[Objec
     yield from (network for network in networks if network is not None)
     images = (
         view.get(Image, image_id(own_image.repository, own_image.digest))
-        for own_image in own_images(spec)
+        for own_image in builtin_images(spec)
     )
     yield from (image for image in images if image is not None)
-    for source in _volumes(of, owners.of(of)):
+    for source in _volume_names(service, owners.stack_of(service)):
         if "{{" in source:
             prefix = source.partition("{{")[0].rstrip()
             yield from (
                 volume
                 for volume in owners.list_foreign_volumes(user)
-                if volume.name.startswith(prefix) and may_become(source, volume.name)
+                if volume.name.startswith(prefix) and may_expand_to(source, volume.name)
             )
         elif (named := view.named(Volume, source)) is not None:
             yield named
 
 
-def _volumes(of: Service, stack: str | None) -> list[str]:
+def _volume_names(service: Service, stack: str | None) -> list[str]:
     """Return the names of a service's volumes. They may contain unexpanded templates."""
-    return [name for name, _ in named_volumes(of, stack)]
+    return [name for name, _ in named_volumes(service, stack)]
 
 
 def _check_reused_volumes(
@@ -195,10 +195,12 @@ def _check_reused_volumes(
     The container engine would reuse the existing volume. Agents make the final check, because only
     they know all volumes.
     """
-    names = [name for name, _ in engine_volumes(after, owners.of(after))]
+    names = [name for name, _ in engine_volumes(after, owners.stack_of(after))]
     if not names:
         return
-    former = dict(admin_volumes(before, owners.of(before))) if isinstance(before, Service) else {}
+    former = (
+        dict(admin_volumes(before, owners.stack_of(before))) if isinstance(before, Service) else {}
+    )
     for name in names:
         if description := former.get(name) or owners.admin_volumes.get(name):
             raise denied(
@@ -208,23 +210,24 @@ def _check_reused_volumes(
             )
 
 
-def _check_volume_names(view: View, user: User, of: Service, owners: Owners) -> None:
+def _check_volume_names(view: View, user: User, service: Service, owners: Owners) -> None:
     """Reject volumes that have neither the stack's prefix nor a row that records their owner.
 
     Nodes keep the data of removed stacks, and may have volumes that the cluster does not manage.
     """
     if user.covers(""):
         return
-    own_stack = owners.of(of)
-    for source in _volumes(of, own_stack):
+    own_stack = owners.stack_of(service)
+    for source in _volume_names(service, own_stack):
         reason = ""
-        if stack := owners.other_named(source, own_stack, user):
-            if "{{" not in source and _is_offered(view, of, stack, "volume", source):
+        if stack := owners.find_foreign_stack(source, own_stack, user):
+            if "{{" not in source and _is_offered(view, service, stack, "volume", source):
                 continue
-            reason = f"volume {source!r} of service {of.name!r} may belong to stack {stack!r}"
+            reason = f"volume {source!r} of service {service.name!r} may belong to stack {stack!r}"
         elif not source.startswith(f"{own_stack}_") and view.named(Volume, source) is None:
             reason = (
-                f"volume {source!r} of service {of.name!r} may already contain other users' data"
+                f"volume {source!r} of service {service.name!r} may already contain other users' "
+                "data"
             )
         if reason:
             raise denied(

@@ -23,7 +23,7 @@ from skep.domain.messages.control import (
     UpdateServiceRequest,
 )
 from skep.domain.messages.files import CreateVolumeRequest, SetRegistryRequest
-from skep.domain.rows.images import Image, own_images
+from skep.domain.rows.images import Image, builtin_images
 from skep.domain.rows.objects import (
     Config,
     Network,
@@ -37,7 +37,7 @@ from skep.domain.rows.objects import (
 from skep.domain.rows.stacks import Stack
 from skep.domain.spec.preview import is_allowed
 from skep.domain.spec.service import ServiceSpec, StackSpec
-from skep.domain.spec.stacklabel import labelled_stack
+from skep.domain.spec.stacklabel import labeled_stack
 from skep.errors import CallError, Code
 from skep.manager.authorization.core import permissions
 from skep.manager.images.core.copies import stack_of
@@ -116,7 +116,7 @@ def _new_service(view: View, request: CreateServiceRequest) -> Iterator[Object]:
     if not request.stack:
         yield Service(id=ServiceId(""), name=spec.name, spec=spec)
     # The label selects the registry credentials used to resolve the image.
-    yield from _stacks(request.stack, labelled_stack(spec.labels))
+    yield from _stacks(request.stack, labeled_stack(spec.labels))
     yield from _named_by_spec(view, spec)
 
 
@@ -124,7 +124,7 @@ def _updated_service(view: View, request: UpdateServiceRequest) -> Iterator[Obje
     yield find(view, Service, request.ref)
     yield from _stacks(request.stack)
     if view.named(Service, request.spec.name) is None:
-        yield from _stacks(labelled_stack(request.spec.labels))
+        yield from _stacks(labeled_stack(request.spec.labels))
     yield from _named_by_spec(view, request.spec)
 
 
@@ -141,9 +141,9 @@ def _images_by_digest(view: View, spec: ServiceSpec) -> Iterator[Image]:
     Revealing whether a digest exists would leak information about an image's contents.
     """
     service = view.named(Service, spec.name)
-    in_use = () if service is None else own_images(service.spec)
+    in_use = () if service is None else builtin_images(service.spec)
     existing = {(name.repository, name.digest) for name in in_use}
-    for name in own_images(spec):
+    for name in builtin_images(spec):
         is_new = name.digest and (name.repository, name.digest) not in existing
         if is_new and stack_of(name.repository):
             yield Image(id="", name=name.repository, digest=name.digest)
@@ -162,11 +162,11 @@ def _new_volume(view: View, request: CreateVolumeRequest) -> Iterator[Object]:
     yield view.named(Volume, request.name) or Volume(id=VolumeId(""), name=request.name)
 
 
-def _new_login(view: View, request: SetRegistryRequest) -> Iterator[Object]:
+def _new_credentials(view: View, request: SetRegistryRequest) -> Iterator[Object]:
     yield Registry(id=RegistryId(""), name=registry_name(request.name), username="", password="")
 
 
-def _removed_login(view: View, request: RemoveRequest) -> Iterator[Object]:
+def _removed_credentials(view: View, request: RemoveRequest) -> Iterator[Object]:
     yield find(view, Registry, registry_name(request.ref) if request.ref else "")
 
 
@@ -205,8 +205,8 @@ _BY_SERVICE: Mapping[str, Mapping[str, FindTargets]] = {
         "RemoveConfig": _by_ref(Config),
         "CreateSecret": _new_file(Secret),
         "RemoveSecret": _by_ref(Secret),
-        "SetRegistry": _new_login,
-        "RemoveRegistry": _removed_login,
+        "SetRegistry": _new_credentials,
+        "RemoveRegistry": _removed_credentials,
         "CreateVolume": _new_volume,
         "RemoveVolume": _by_ref(Volume),
         "RenewVolume": _by_ref(Volume),

@@ -93,6 +93,6 @@ def _find_user(view: View, caller: Caller, stack: Stack) -> User | None:
     if name == UNKNOWN_USER:
         return permissions.stack_deployer(stack.name)
     user = view.get(User, name)
-    if role.is_person and (user is None or user.role.certified is not role):
+    if role.is_user and (user is None or user.role.certificate_role is not role):
         raise CallError(Code.PERMISSION_DENIED, f"{role.value} {name} has been removed")
     return user if role.is_limited else None

@@ -18,7 +18,7 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
 from skep import __version__
-from skep.domain.address import Address, show_address
+from skep.domain.address import Address, format_address
 from skep.domain.download_limits import LimitExceeded
 from skep.errors import Retryable
 from skep.manager.certificates.actor import Challenge
@@ -29,14 +29,14 @@ if TYPE_CHECKING:
     from acme.client import ClientNetwork, ClientV2
     from acme.messages import OrderResource
 
-CALL_S = 30
+REQUEST_TIMEOUT_S = 30
 # The library makes two attempts for each of these retries.
-NONCES_LIMIT = 4
-ORDER_S = 90
+NONCE_RETRIES = 4
+ORDER_TIMEOUT_S = 90
 CHALLENGE_PATH = "/.well-known/acme-challenge/"
 CHALLENGE_LIMIT_BYTES = 1024
-LOOK_S = 0.5
-LOOK_TIMEOUT_S = 3.0
+PROBE_INTERVAL_S = 0.5
+PROBE_TIMEOUT_S = 3.0
 
 
 class AcmeAuthority:
@@ -45,20 +45,24 @@ class AcmeAuthority:
     async def register(self, settings: Settings) -> bytes:
         return await asyncio.to_thread(_register, settings)
 
-    async def begin(self, settings: Settings, account: bytes, host: str) -> Challenge:
-        return await asyncio.to_thread(_begin, settings, account, host)
+    async def start_order(self, settings: Settings, account: bytes, host: str) -> Challenge:
+        return await asyncio.to_thread(_start_order, settings, account, host)
 
-    async def complete(self, settings: Settings, account: bytes, order: Challenge) -> Certificate:
-        return await asyncio.to_thread(_complete, settings, account, order)
+    async def complete_order(
+        self, settings: Settings, account: bytes, order: Challenge
+    ) -> Certificate:
+        return await asyncio.to_thread(_complete_order, settings, account, order)
 
     async def check(self, settings: Settings, account: bytes, chain: str, key: str) -> Certificate:
         return await asyncio.to_thread(_check, settings, account, chain, key)
 
-    async def served(self, routers: tuple[Address, ...], order: Challenge, within_s: float) -> None:
-        await _wait_until_served(routers, order, within_s)
+    async def wait_until_served(
+        self, routers: tuple[Address, ...], order: Challenge, timeout_s: float
+    ) -> None:
+        await _wait_until_served(routers, order, timeout_s)
 
-    async def why_unreachable(self, host: str, order: Challenge) -> str:
-        return await _why_unreachable(host, order)
+    async def diagnose_host(self, host: str, order: Challenge) -> str:
+        return await _diagnose_host(host, order)
 
 
 @contextlib.contextmanager
@@ -83,19 +87,19 @@ def _client(settings: Settings, account: bytes | None) -> Iterator[ClientV2]:
     with tempfile.NamedTemporaryFile("w", suffix=".pem") as root:
         root.write(settings.root)
         root.flush()
-        network = _patient(client.ClientNetwork)(
+        network = _with_nonce_retries(client.ClientNetwork)(
             key,
             account=registration,
             alg=ES256,
             verify_ssl=root.name if settings.root else True,  # type: ignore[arg-type]
             user_agent=f"skep/{__version__}",
-            timeout=CALL_S,
+            timeout=REQUEST_TIMEOUT_S,
         )
         try:
             directory = client.ClientV2.get_directory(settings.server, network)
             yield client.ClientV2(directory, network)
         except errors.ValidationError as error:
-            raise Retryable(_refused(error.failed_authzrs)) from None
+            raise Retryable(_validation_failure_message(error.failed_authzrs)) from None
         except errors.TimeoutError:
             raise Retryable(
                 f"timed out waiting for {settings.server} to complete the order"
@@ -103,10 +107,10 @@ def _client(settings: Settings, account: bytes | None) -> Iterator[ClientV2]:
         except (messages.Error, errors.Error) as error:
             raise Retryable(f"{settings.server}: {error}") from None
         except (requests.RequestException, ValueError) as error:
-            raise Retryable(f"cannot reach {settings.server}: {_cause(error)}") from None
+            raise Retryable(f"cannot reach {settings.server}: {_root_cause(error)}") from None
 
 
-def _patient(network: type[ClientNetwork]) -> type[ClientNetwork]:
+def _with_nonce_retries(network: type[ClientNetwork]) -> type[ClientNetwork]:
     """Return a subclass of the library's connection that retries on badNonce errors.
 
     The library retries only once, but a CA may reject several nonces in a row.
@@ -115,7 +119,7 @@ def _patient(network: type[ClientNetwork]) -> type[ClientNetwork]:
 
     class Patient(network):  # type: ignore[misc, valid-type]
         def post(self, *args: Any, **kwargs: Any) -> Any:
-            for _ in range(NONCES_LIMIT):
+            for _ in range(NONCE_RETRIES):
                 try:
                     return super().post(*args, **kwargs)
                 except messages.Error as error:
@@ -126,14 +130,14 @@ def _patient(network: type[ClientNetwork]) -> type[ClientNetwork]:
     return Patient
 
 
-def _cause(error: BaseException) -> str:
+def _root_cause(error: BaseException) -> str:
     """Return the message of the root cause. The libraries' wrapper errors repeat the address."""
     while (cause := error.__cause__ or error.__context__) is not None:
         error = cause
     return str(error)
 
 
-def _refused(authorizations: Any) -> str:
+def _validation_failure_message(authorizations: Any) -> str:
     """Return the CA's explanation of the failed challenges."""
     details = (
         challenge.error.detail or challenge.error.typ
@@ -157,7 +161,7 @@ def _register(settings: Settings) -> bytes:
         return json.dumps({**saved, "key": {"kty": "EC", **saved["key"]}}).encode()
 
 
-def _begin(settings: Settings, account: bytes, host: str) -> Challenge:
+def _start_order(settings: Settings, account: bytes, host: str) -> Challenge:
     from acme import challenges
     from cryptography import x509
     from cryptography.hazmat.primitives import hashes, serialization
@@ -180,17 +184,17 @@ def _begin(settings: Settings, account: bytes, host: str) -> Challenge:
                 if isinstance(offered.chall, challenges.HTTP01):
                     return Challenge(
                         token=offered.chall.encode("token"),
-                        answer=offered.chall.key_authorization(client.net.key),
+                        key_authorization=offered.chall.key_authorization(client.net.key),
                         key=private.decode(),
                         order=order,
                     )
         raise Retryable("the CA does not offer an HTTP-01 challenge")
 
 
-def _complete(settings: Settings, account: bytes, begun: Challenge) -> Certificate:
+def _complete_order(settings: Settings, account: bytes, challenge: Challenge) -> Certificate:
     from acme import challenges
 
-    order: OrderResource = begun.order
+    order: OrderResource = challenge.order
     with _client(settings, account) as client:
         assert client.net.key is not None
         for authorization in order.authorizations:
@@ -200,9 +204,9 @@ def _complete(settings: Settings, account: bytes, begun: Challenge) -> Certifica
                 if is_pending and isinstance(offered.chall, challenges.HTTP01):
                     client.answer_challenge(offered, offered.response(client.net.key))
         # The library compares the deadline with naive local time.
-        deadline = datetime.datetime.now() + datetime.timedelta(seconds=ORDER_S)
+        deadline = datetime.datetime.now() + datetime.timedelta(seconds=ORDER_TIMEOUT_S)
         chain = client.poll_and_finalize(order, deadline).fullchain_pem
-    return _check(settings, account, chain, begun.key)
+    return _check(settings, account, chain, challenge.key)
 
 
 def _check(settings: Settings, account: bytes, chain: str, key: str) -> Certificate:
@@ -217,9 +221,9 @@ def _check(settings: Settings, account: bytes, chain: str, key: str) -> Certific
     return Certificate(
         chain=chain,
         key=key,
-        begins_ns=_ns(parsed.not_valid_before_utc),
-        expires_ns=_ns(parsed.not_valid_after_utc),
-        suggested_ns=None if suggested is None else _ns(suggested),
+        valid_from_at_ns=_ns(parsed.not_valid_before_utc),
+        expires_at_ns=_ns(parsed.not_valid_after_utc),
+        renew_at_ns=None if suggested is None else _ns(suggested),
     )
 
 
@@ -228,27 +232,27 @@ def _ns(time: datetime.datetime) -> int:
 
 
 async def _wait_until_served(
-    routers: tuple[Address, ...], order: Challenge, within_s: float
+    routers: tuple[Address, ...], order: Challenge, timeout_s: float
 ) -> None:
-    deadline = time.monotonic() + within_s
+    deadline = time.monotonic() + timeout_s
     for host, port in routers:
-        while await _answer(host, port, "skep", order) != order.answer:
+        while await _fetch_challenge(host, port, "skep", order) != order.key_authorization:
             if time.monotonic() >= deadline:
                 break
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(PROBE_INTERVAL_S)
 
 
-async def _why_unreachable(host: str, order: Challenge) -> str:
+async def _diagnose_host(host: str, order: Challenge) -> str:
     """Fetch the challenge response as the CA would, and describe any failure."""
     try:
         results = await asyncio.to_thread(socket.getaddrinfo, host, 80, type=socket.SOCK_STREAM)
     except OSError:
         return f"cannot resolve {host}: point its DNS record at nodes that run the router"
     address = str(results[0][4][0])
-    body = await _answer(address, 80, host, order)
+    body = await _fetch_challenge(address, 80, host, order)
     if body is None:
         return f"{host} resolves to {address}, but port 80 is unreachable"
-    is_expected = body == order.answer
+    is_expected = body == order.key_authorization
     return (
         ""
         if is_expected
@@ -256,15 +260,15 @@ async def _why_unreachable(host: str, order: Challenge) -> str:
     )
 
 
-async def _answer(address: str, port: int, host: str, order: Challenge) -> str | None:
+async def _fetch_challenge(address: str, port: int, host: str, order: Challenge) -> str | None:
     """Fetch the challenge response from an address, or return None if it does not respond."""
     # Import in a thread, because the import would block the event loop for about 250 ms.
     await asyncio.to_thread(importlib.import_module, "aiohttp")
-    url = f"http://{show_address((address, port))}{CHALLENGE_PATH}{order.token}"
+    url = f"http://{format_address((address, port))}{CHALLENGE_PATH}{order.token}"
     try:
         async with (
             contextlib.aclosing(BoundedHttp()) as http,
-            asyncio.timeout(LOOK_TIMEOUT_S),
+            asyncio.timeout(PROBE_TIMEOUT_S),
             http.request("GET", url, Route(), {"Host": host}) as response,
         ):
             body = await response.read("the response", CHALLENGE_LIMIT_BYTES)

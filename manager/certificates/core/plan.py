@@ -27,16 +27,16 @@ MINUTE_NS = 60 * SECOND_NS
 HOUR_NS = 60 * MINUTE_NS
 # Let's Encrypt allows five failures per host per hour. The first failure may be caused by a router
 # that was still starting.
-FIRST_PAUSE_NS, SECOND_PAUSE_NS = MINUTE_NS, 5 * MINUTE_NS
-LONGEST_PAUSE_NS = 12 * HOUR_NS
+FIRST_RETRY_DELAY_NS, SECOND_RETRY_DELAY_NS = MINUTE_NS, 5 * MINUTE_NS
+MAX_RETRY_DELAY_NS = 12 * HOUR_NS
 # How often to query the CA for an early renewal.
-CHECK_NS = 6 * HOUR_NS
+CHECK_INTERVAL_NS = 6 * HOUR_NS
 # If the CA does not suggest a time, a certificate is renewed after this fraction of its lifetime.
-RENEWED_AFTER = 2 / 3
+RENEWAL_FRACTION = 2 / 3
 PROBLEM_LIMIT = 300
 # Let's Encrypt accepts 300 orders per account every three hours. Each deployer may use half of
 # them: an initial burst, then one order per period.
-ORDERS_AT_ONCE = 50
+ORDER_BURST = 50
 ORDER_PERIOD_S = 108.0
 _ACCOUNT = "ingress-account"
 
@@ -61,18 +61,18 @@ class Certificate(NamedTuple):
 
     chain: str
     key: str
-    begins_ns: int
-    expires_ns: int
-    suggested_ns: int | None = None
+    valid_from_at_ns: int
+    expires_at_ns: int
+    renew_at_ns: int | None = None
 
-    def next_ns(self, now_ns: int) -> int:
+    def next_check_at_ns(self, now_ns: int) -> int:
         """Return the time of the next check, or `now_ns` if the certificate is due for renewal."""
-        lifetime_ns = self.expires_ns - self.begins_ns
-        renewal_ns = self.suggested_ns
+        lifetime_ns = self.expires_at_ns - self.valid_from_at_ns
+        renewal_ns = self.renew_at_ns
         if renewal_ns is None:
-            renewal_ns = self.begins_ns + int(lifetime_ns * RENEWED_AFTER)
+            renewal_ns = self.valid_from_at_ns + int(lifetime_ns * RENEWAL_FRACTION)
         # Renew now if the certificate would become due before the next check.
-        check_ns = min(CHECK_NS, lifetime_ns // 20)
+        check_ns = min(CHECK_INTERVAL_NS, lifetime_ns // 20)
         return now_ns if renewal_ns <= now_ns + check_ns else now_ns + check_ns
 
 
@@ -81,7 +81,7 @@ class Plan(NamedTuple):
 
     due: Mapping[str, Secret | None]
     """Hosts to order or check now, with their secrets, most urgent first."""
-    next_ns: int | None
+    next_at_ns: int | None
     """Time at which the next host becomes due."""
     owners: Mapping[str, str]
     """Deployer that owns each host, or "" if an administrator's service uses it."""
@@ -105,7 +105,7 @@ def settings_of(view: View) -> Settings | None:
     return None
 
 
-def routers(view: View) -> tuple[Address, ...]:
+def router_addresses(view: View) -> tuple[Address, ...]:
     """Return the HTTP addresses of the running routers."""
     addresses = []
     for service in view.all(Service):
@@ -123,7 +123,7 @@ def plan(view: View, settings: Settings, now_ns: int) -> Plan:
     secrets = dict(_by_host(view.all(Secret)))
     due: dict[str, Secret | None] = {}
     upcoming: list[int] = []
-    owners = _wanted(view)
+    owners = _host_owners(view)
     for host in owners:
         secret = secrets.get(host)
         if secret is None and f"*.{host.partition('.')[2]}" in secrets:
@@ -148,7 +148,7 @@ def _urgency(secret: Secret | None, settings: Settings, now_ns: int) -> tuple[in
     if secret is None:
         return 0, 0
     labels = secret.spec.labels
-    expires_ns = int(lookup(labels, ingress.EXPIRES_NS) or 0) if is_of(secret, settings) else 0
+    expires_ns = int(lookup(labels, ingress.EXPIRES_NS) or 0) if is_from_ca(secret, settings) else 0
     return max(0, expires_ns - now_ns), int(lookup(labels, ingress.FAILURES) or 0)
 
 
@@ -157,7 +157,7 @@ def remove_obsolete(tx: Transaction, now_ns: int) -> None:
 
     A secret is retained until its certificate expires, because the service may be redeployed.
     """
-    hosts = _wanted(tx)
+    hosts = _host_owners(tx)
     for host, row in list(_by_host(tx.all(Secret))):
         is_user_provided = lookup(row.spec.labels, ingress.NEXT_NS) is None
         expires_ns = int(lookup(row.spec.labels, ingress.EXPIRES_NS) or 0)
@@ -165,7 +165,7 @@ def remove_obsolete(tx: Transaction, now_ns: int) -> None:
             tx.remove(Secret, row.id)
 
 
-def _wanted(view: View) -> dict[str, str]:
+def _host_owners(view: View) -> dict[str, str]:
     """Return the hosts that need a certificate, mapped to their owners."""
     owners: dict[str, str] = {}
     for service in view.all(Service):
@@ -174,26 +174,28 @@ def _wanted(view: View) -> dict[str, str]:
     return owners
 
 
-def is_first(secret: Secret | None) -> bool:
+def is_first_order(secret: Secret | None) -> bool:
     """Return whether a host has never had a certificate."""
     return secret is None or lookup(secret.spec.labels, ingress.EXPIRES_NS) is None
 
 
-class Turns:
+class OrderRateLimiter:
     """Per-deployer rate limiter for certificate orders for new hosts."""
 
     def __init__(self) -> None:
         # Earliest time at which each deployer may start another order.
-        self._until: dict[str, float] = {}
+        self._next_allowed: dict[str, float] = {}
 
     def wait_s(self, owner: str, now: float) -> float:
         """Return how many seconds a deployer must wait before the next order."""
-        return max(self._until.get(owner, 0.0) - now, 0.0)
+        return max(self._next_allowed.get(owner, 0.0) - now, 0.0)
 
-    def began(self, owner: str, now: float) -> None:
+    def record_order(self, owner: str, now: float) -> None:
         """Count an order against a deployer's limit."""
-        earliest = now - (ORDERS_AT_ONCE - 1) * ORDER_PERIOD_S
-        self._until[owner] = max(self._until.get(owner, 0.0), earliest) + ORDER_PERIOD_S
+        earliest = now - (ORDER_BURST - 1) * ORDER_PERIOD_S
+        self._next_allowed[owner] = (
+            max(self._next_allowed.get(owner, 0.0), earliest) + ORDER_PERIOD_S
+        )
 
 
 def _by_host(secrets: Iterable[Secret]) -> Iterator[tuple[str, Secret]]:
@@ -207,10 +209,10 @@ def _next_ns(secret: Secret, settings: Settings, now_ns: int) -> int | None:
     if text is None:
         return None
     # A certificate from a different CA, such as a staging CA, is replaced immediately.
-    return int(text) if is_of(secret, settings) else now_ns
+    return int(text) if is_from_ca(secret, settings) else now_ns
 
 
-def is_of(secret: Secret, settings: Settings) -> bool:
+def is_from_ca(secret: Secret, settings: Settings) -> bool:
     """Return whether a host's secret comes from the configured CA."""
     return lookup(secret.spec.labels, ingress.ACME_SERVER) == settings.server
 
@@ -218,12 +220,14 @@ def is_of(secret: Secret, settings: Settings) -> bool:
 # ------------------------------------------------------------------------------- stored state
 
 
-def store(tx: Transaction, secret_id: SecretId, host: str, data: bytes | None, own: Pairs) -> None:
+def store_host(
+    tx: Transaction, secret_id: SecretId, host: str, data: bytes | None, host_labels: Pairs
+) -> None:
     """Store a host's certificate and labels. If `data` is None, keep the existing certificate."""
     existing = next((row for name, row in _by_host(tx.all(Secret)) if name == host), None)
     if existing is not None and lookup(existing.spec.labels, ingress.NEXT_NS) is None:
         return  # A user has since provided a certificate.
-    labels = dict(own)
+    labels = dict(host_labels)
     if existing is None:
         spec = SecretSpec(name=f"ingress-{host.replace('*', 'any')}", data=data or b"")
         labels[ingress.HOST] = host
@@ -237,25 +241,25 @@ def store(tx: Transaction, secret_id: SecretId, host: str, data: bytes | None, o
     tx.update(replace(existing, spec=spec if data is None else replace(spec, data=data)))
 
 
-def issued(certificate: Certificate, settings: Settings, now_ns: int) -> Pairs:
+def issued_labels(certificate: Certificate, settings: Settings, now_ns: int) -> Pairs:
     """Return the labels for a newly issued or checked certificate."""
     return pairs(
         {
-            ingress.EXPIRES_NS: str(certificate.expires_ns),
-            ingress.NEXT_NS: str(certificate.next_ns(now_ns)),
+            ingress.EXPIRES_NS: str(certificate.expires_at_ns),
+            ingress.NEXT_NS: str(certificate.next_check_at_ns(now_ns)),
             ingress.ACME_SERVER: settings.server,
         }
     )
 
 
-def failed(secret: Secret | None, settings: Settings, why: str, now_ns: int) -> Pairs:
+def failure_labels(secret: Secret | None, settings: Settings, reason: str, now_ns: int) -> Pairs:
     """Return the labels for a host after a failed order, with exponential backoff."""
     previous = lookup(secret.spec.labels, ingress.FAILURES) if secret is not None else None
     failures = int(previous or 0) + 1
-    delay_ns = FIRST_PAUSE_NS
+    delay_ns = FIRST_RETRY_DELAY_NS
     if failures > 1:
-        delay_ns = int(backoff_delay(failures - 2, SECOND_PAUSE_NS, LONGEST_PAUSE_NS))
-    message = "".join(char if char.isprintable() else " " for char in why)[:PROBLEM_LIMIT]
+        delay_ns = int(backoff_delay(failures - 2, SECOND_RETRY_DELAY_NS, MAX_RETRY_DELAY_NS))
+    message = "".join(char if char.isprintable() else " " for char in reason)[:PROBLEM_LIMIT]
     return pairs(
         {
             ingress.FAILURES: str(failures),
@@ -266,7 +270,7 @@ def failed(secret: Secret | None, settings: Settings, why: str, now_ns: int) -> 
     )
 
 
-def account(view: View, settings: Settings) -> bytes | None:
+def find_account(view: View, settings: Settings) -> bytes | None:
     """Return the stored account for the configured CA, or None if there is none."""
     row = view.named(Secret, _ACCOUNT)
     if row is None or lookup(row.spec.labels, ingress.ACME_SERVER) != settings.server:
@@ -284,10 +288,14 @@ def store_account(tx: Transaction, secret_id: SecretId, settings: Settings, data
     tx.create(Secret(id=secret_id, name=spec.name, spec=spec))
 
 
-def store_challenge(tx: Transaction, secret_id: SecretId, token: str, answer: str) -> None:
+def store_challenge(
+    tx: Transaction, secret_id: SecretId, token: str, key_authorization: str
+) -> None:
     """Store the challenge response for the routers to serve."""
     labels = pairs({ingress.CHALLENGE: token})
-    spec = SecretSpec(name=f"ingress-challenge-{token}", data=answer.encode(), labels=labels)
+    spec = SecretSpec(
+        name=f"ingress-challenge-{token}", data=key_authorization.encode(), labels=labels
+    )
     tx.create(Secret(id=secret_id, name=spec.name, spec=spec))
 
 

@@ -23,13 +23,13 @@ def set_autolock(
     """
     row = tx.get(UnlockKey, ROW_ID)
     is_on = row is not None and bool(row.key)
-    if request.is_rotated and not (is_on and request.is_on):
+    if request.rotate and not (is_on and request.is_on):
         raise Rejected(
             "cannot rotate the unlock key because autolock is off; enable it with: skep cluster "
             "autolock on",
             field="is_rotated",
         )
-    if request.is_on != is_on or request.is_rotated:
+    if request.is_on != is_on or request.rotate:
         new = UnlockKey(id=ROW_ID, key=new_key() if request.is_on else "")
         (tx.create if row is None else tx.update)(new)
     return AutolockSet()

@@ -9,7 +9,7 @@ from typing import Any, TypeVar
 import msgspec
 
 from skep.domain.base import Struct, encode
-from skep.domain.rows.objects import Request
+from skep.domain.rows.objects import IdempotencyRecord
 from skep.errors import Rejected
 from skep.manager.authorization.core import audit
 from skep.manager.store.core.transaction import Transaction
@@ -17,29 +17,29 @@ from skep.manager.store.core.transaction import Transaction
 A = TypeVar("A", bound=Struct)
 
 
-def once(
-    tx: Transaction, method: str, request: Any, answer_kind: type[A], run: Callable[[], A]
+def run_once(
+    tx: Transaction, method: str, request: Any, response_type: type[A], run: Callable[[], A]
 ) -> A:
     """Run a mutation, or return the stored response if its request ID has been seen before.
 
     Raises:
         Rejected: The request ID was used for a different request or by another user.
     """
-    record = tx.get(Request, request.request_id)
+    record = tx.get(IdempotencyRecord, request.request_id)
     digest = hashlib.sha256(encode(request)).hexdigest()
     if record is not None:
-        if _is_of_other_user(tx, record) or (record.method, record.digest) != (method, digest):
+        if _belongs_to_other_user(tx, record) or (record.method, record.digest) != (method, digest):
             raise Rejected(
                 f"request_id: {request.request_id!r} was already used for a different request "
                 f"({record.method})",
                 field="request_id",
             )
-        return msgspec.msgpack.decode(record.answer, type=answer_kind)
+        return msgspec.msgpack.decode(record.answer, type=response_type)
     response = run()
     # If anything changed, the row also serves as an audit log entry.
     caller = None if tx.is_empty else tx.caller
-    entry = None if caller is None else audit.entry(caller, method, audit.subject_of(request))
-    row = Request(
+    entry = None if caller is None else audit.build_entry(caller, method, audit.subject_of(request))
+    row = IdempotencyRecord(
         id=request.request_id,
         method=method,
         digest=digest,
@@ -57,13 +57,13 @@ def is_own_retry(tx: Transaction, request: Any) -> bool:
 
     `run_once` does not run such a request again, and its target may no longer exist.
     """
-    record = tx.get(Request, request.request_id)
+    record = tx.get(IdempotencyRecord, request.request_id)
     if record is None or tx.caller is None:
         return False
-    return record.caller == audit.entry(tx.caller, record.method).caller
+    return record.caller == audit.build_entry(tx.caller, record.method).caller
 
 
-def _is_of_other_user(tx: Transaction, done: Request) -> bool:
+def _belongs_to_other_user(tx: Transaction, record: IdempotencyRecord) -> bool:
     """Return whether a limited user is presenting someone else's request ID.
 
     Requests that changed nothing do not record their caller, but only the owners of their targets
@@ -71,4 +71,4 @@ def _is_of_other_user(tx: Transaction, done: Request) -> bool:
     """
     if tx.caller is None or not tx.caller.identity.role.is_limited:
         return False
-    return done.caller not in ("", audit.entry(tx.caller, done.method).caller)
+    return record.caller not in ("", audit.build_entry(tx.caller, record.method).caller)

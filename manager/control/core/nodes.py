@@ -13,14 +13,14 @@ from skep.domain.rows.nodes import (
     NodeRole,
     NodeState,
 )
-from skep.errors import refuse
-from skep.manager.dispatcher.core.statuses import orphaned
+from skep.errors import invalid_field
+from skep.manager.dispatcher.core.statuses import as_orphaned
 from skep.manager.identity.core.joining import revoke
 from skep.manager.images.core.registry import why_needed_for_images
 from skep.manager.resources.core.checks import check_version
 from skep.manager.resources.core.find import find
-from skep.manager.resources.core.losses import lose_volumes, why_needed_for_volumes
-from skep.manager.resources.core.storage import why_needed_for_storage
+from skep.manager.resources.core.losses import find_volume_blocker, lose_volumes
+from skep.manager.resources.core.storage import find_storage_blocker
 from skep.manager.rpc.errors import failed_precondition
 from skep.manager.services.revisions import spec_of
 from skep.manager.store.core.tables import View
@@ -59,10 +59,10 @@ def jobs_end_ns(
 ) -> int | None:
     """Return the time until which job tasks may run on a drained node, or None if not drained."""
     if deadline_ns is not None and deadline_ns < 0:
-        raise refuse("job_deadline_ns", "must not be negative")
+        raise invalid_field("job_deadline_ns", "must not be negative")
     if availability is not Availability.DRAIN:
         if deadline_ns is not None:
-            raise refuse(
+            raise invalid_field(
                 "job_deadline_ns",
                 f"node {node.name} is not drained; a job deadline applies only with "
                 "--availability drain",
@@ -85,12 +85,12 @@ def remove_node(tx: Transaction, request: RemoveNodeRequest) -> RemoveResponse:
         raise failed_precondition(
             f"node {node.name!r} is a manager; demote it first: skep node demote {node.name}"
         )
-    if node.state is not NodeState.DOWN and not request.is_forced:
+    if node.state is not NodeState.DOWN and not request.force:
         raise failed_precondition(
             f"node {node.name!r} is {node.state.value}; run 'skep leave' on it, wait until it is "
             "down, or use --force to remove it immediately"
         )
-    check_content(tx, node, is_forced=request.is_forced)
+    check_data_loss(tx, node, force=request.force)
     for task in tx.tasks_of_node(node.id):
         spec = spec_of(tx, task.service_id, task.revision)
         if not task.is_terminal and spec is not None and spec.task.is_exclusive:
@@ -106,27 +106,27 @@ def remove_node(tx: Transaction, request: RemoveNodeRequest) -> RemoveResponse:
             raise failed_precondition(
                 f"node {node.name!r} may still be running exclusive task {task.name}: {advice}"
             )
-    forget(tx, node, "was removed")
+    delete_node(tx, node, "was removed")
     revoke(tx, node.id, (Role.WORKER, Role.MANAGER), "it was removed from this cluster")
     return RemoveResponse(id=node.id, name=node.name)
 
 
-def check_content(view: View, node: Node, *, is_forced: bool) -> None:
+def check_data_loss(view: View, node: Node, *, force: bool) -> None:
     """Raise CallError if removing a node would lose volume data or images, unless forced."""
     reason = (
-        why_needed_for_storage(view, node)
-        or why_needed_for_volumes(view, node)
+        find_storage_blocker(view, node)
+        or find_volume_blocker(view, node)
         or why_needed_for_images(view, node)
     )
-    if reason and not is_forced:
+    if reason and not force:
         raise failed_precondition(reason)
 
 
-def check_jobs(view: View, node: Node, *, is_forced: bool) -> None:
+def check_jobs(view: View, node: Node, *, force: bool) -> None:
     """Raise CallError if removing a node would restart a running job, unless forced."""
     tasks = view.tasks_of_node(node.id)
-    name = next((task.name for task in tasks if task.is_at_work), None)
-    if name is not None and not is_forced:
+    name = next((task.name for task in tasks if task.is_active_job_task), None)
+    if name is not None and not force:
         raise failed_precondition(
             f"node {node.name!r} is running job task {name}, which would restart on another node; "
             f"wait for it to finish (skep node update {node.name} --availability drain --wait) or "
@@ -134,11 +134,11 @@ def check_jobs(view: View, node: Node, *, is_forced: bool) -> None:
         )
 
 
-def forget(tx: Transaction, node: Node, what: str) -> None:
+def delete_node(tx: Transaction, node: Node, reason: str) -> None:
     """Delete a node's row, mark its volumes as lost, and orphan its tasks."""
     # Do this first: it uses the task states, which change below, to tell which volumes were used.
     lose_volumes(tx, node)
     for task in tx.tasks_of_node(node.id):
         if not task.is_terminal:
-            tx.update(orphaned(task, f"node {node.name} {what}", tx.now_ns))
+            tx.update(as_orphaned(task, f"node {node.name} {reason}", tx.now_ns))
     tx.remove(Node, node.id)

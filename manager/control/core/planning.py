@@ -24,8 +24,8 @@ from skep.manager.orchestrator.core.snapshot import read_snapshot
 from skep.manager.resources.core.files import create_config, create_secret
 from skep.manager.scheduler.core.filters import loads_by_node
 from skep.manager.scheduler.core.place import NO_PORT_YET, count_loads, place
-from skep.manager.scheduler.core.requirements import Demands
-from skep.manager.scheduler.core.volumes import VolumePlaces
+from skep.manager.scheduler.core.requirements import RequirementsReader
+from skep.manager.scheduler.core.volumes import VolumeLocations
 from skep.manager.services.revisions import needs_new_tasks
 from skep.manager.stacks.core.partial_rollback import with_rollback_notes
 from skep.manager.store.core.transaction import Transaction
@@ -45,21 +45,23 @@ def plan_stack(
     `deploy_stack`.
     """
     before = {service.name: service for service in tx.all(Service)}
-    deploy = replace(request.deploy, spec=_with_files(tx, request, new_id))
+    deploy = replace(request.deploy, spec=_create_files(tx, request, new_id))
     old = tx.named(Stack, deploy.spec.name)
     response = deploy_stack(tx, deploy, new_id)
     authorize()
     update = None if tx.is_empty else response.stack.update
     changes = {} if update is None else {change.name: change for change in update.services}
     planned = {
-        name: _planned(tx, before.get(name), change)
+        name: _plan_service(tx, before.get(name), change)
         for name, change in changes.items()
         if name in (*response.created, *response.updated) or change.is_restarted
     }
     # Dependencies are updated first.
-    order = _in_order(response.stack.spec, planned)
+    order = _sort_by_dependencies(response.stack.spec, planned)
     ordered = [planned.get(name) or _unchanged(tx, name) for name in order]
-    unplaced = _unplaced(tx, [item.name for item in ordered if item.change in _WITH_TASKS])
+    unplaced = _simulate_placement(
+        tx, [item.name for item in ordered if item.change in _CHANGES_WITH_TASKS]
+    )
     services = [replace(item, **unplaced.get(item.name, {})) for item in ordered]
     services = [with_rollback_notes(tx, old, service) for service in services]
     services += [
@@ -81,7 +83,7 @@ def plan_stack(
     )
 
 
-_WITH_TASKS = (
+_CHANGES_WITH_TASKS = (
     PlannedChange.CREATE,
     PlannedChange.REPLACE,
     PlannedChange.RESTART,
@@ -90,7 +92,7 @@ _WITH_TASKS = (
 )
 
 
-def _with_files(tx: Transaction, request: PlanStackRequest, new_id: NewId) -> StackSpec:
+def _create_files(tx: Transaction, request: PlanStackRequest, new_id: NewId) -> StackSpec:
     """Create the request's configs and secrets, and return a spec with their versioned names."""
     spec = request.deploy.spec
     stack, names = spec.name, dict[tuple[str, str], str]()
@@ -124,7 +126,7 @@ def _with_files(tx: Transaction, request: PlanStackRequest, new_id: NewId) -> St
     return replace(spec, services=tuple(map(with_versioned_names, spec.services)))
 
 
-def _planned(tx: Transaction, old: Service | None, change: ServiceChange) -> PlannedService:
+def _plan_service(tx: Transaction, old: Service | None, change: ServiceChange) -> PlannedService:
     service = tx.named(Service, change.name)
     assert service is not None, change
     spec, update = service.spec, service.update
@@ -156,7 +158,7 @@ def _unchanged(tx: Transaction, name: str) -> PlannedService:
     return PlannedService(name=name, change=PlannedChange.NONE, old=old, new=old)
 
 
-def _in_order(spec: StackSpec, planned: dict[str, PlannedService]) -> list[str]:
+def _sort_by_dependencies(spec: StackSpec, planned: dict[str, PlannedService]) -> list[str]:
     """Return service names in update order, and set `waits_for` on each planned service."""
     dependencies: dict[str, list[str]] = {item.name: [] for item in spec.services}
     for item in spec.dependencies:
@@ -170,19 +172,21 @@ def _in_order(spec: StackSpec, planned: dict[str, PlannedService]) -> list[str]:
     return list(TopologicalSorter(dependencies).static_order())
 
 
-def _unplaced(tx: Transaction, names: Sequence[str]) -> Mapping[str, dict[str, int | str]]:
+def _simulate_placement(
+    tx: Transaction, names: Sequence[str]
+) -> Mapping[str, dict[str, int | str]]:
     """Count each service's tasks, and how many would not fit once outdated tasks have stopped."""
     services = [row for name in names if (row := tx.named(Service, name)) is not None]
     changing = {service.id: service for service in services}
     loads = loads_by_node({node.id: node for node in tx.all(Node)})
-    requirements = Demands(tx)
+    requirements = RequirementsReader(tx)
     other_tasks = (task for task in tx.all(Task) if task.service_id not in changing)
     count_loads(loads, other_tasks, requirements.without_storage, tx.now_ns)
-    tasks = [task for service in services for task in _wanted(tx, service)]
+    tasks = [task for service in services for task in _desired_tasks(tx, service)]
     results: dict[str, dict[str, int | str]] = {
         service.name: {"tasks": 0, "unplaced": 0} for service in services
     }
-    for placement in place(tasks, loads, requirements.of, VolumePlaces(tx.all(Volume), loads)):
+    for placement in place(tasks, loads, requirements.read, VolumeLocations(tx.all(Volume), loads)):
         result = results[placement.task.service_name]
         result["tasks"] = int(result["tasks"]) + 1
         if placement.node_id is None and placement.problem is not NO_PORT_YET:
@@ -191,7 +195,7 @@ def _unplaced(tx: Transaction, names: Sequence[str]) -> Mapping[str, dict[str, i
     return results
 
 
-def _wanted(tx: Transaction, service: Service) -> Iterator[Task]:
+def _desired_tasks(tx: Transaction, service: Service) -> Iterator[Task]:
     """Yield a task for each slot.
 
     Global services are skipped, because their tasks go only to eligible nodes anyway.

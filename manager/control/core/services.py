@@ -18,24 +18,29 @@ from skep.domain.messages.control import (
     RunJobResponse,
     UpdateServiceRequest,
 )
-from skep.domain.releases import with_kept
+from skep.domain.releases import with_preserved_fields
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Revision, Service, Task, revision_id
 from skep.domain.rows.states import DesiredState, desired_order
 from skep.domain.spec.jobs import JobStatus, Overlap
 from skep.domain.spec.service import ServiceSpec
-from skep.domain.spec.stacklabel import labelled_stack
+from skep.domain.spec.stacklabel import labeled_stack
 from skep.errors import CallError, Code, Rejected
-from skep.manager.orchestrator.core.progress import TAKES_PLACE_NS
-from skep.manager.orchestrator.core.slots import in_order, is_running
+from skep.manager.orchestrator.core.progress import REPLACE_IN_PLACE_NS
+from skep.manager.orchestrator.core.slots import is_running, sort_by_age
 from skep.manager.resources.core.checks import check_name_free, check_version, mark_removed
 from skep.manager.resources.core.files import check_files, with_ids
 from skep.manager.resources.core.find import find
-from skep.manager.resources.core.networks import check_uses
+from skep.manager.resources.core.networks import check_network_refs
 from skep.manager.resources.core.volumes import with_drivers
 from skep.manager.rpc.errors import already_exists, failed_precondition
 from skep.manager.services import revisions
-from skep.manager.services.runs import begun, is_under_way, replaced, succeeded
+from skep.manager.services.runs import (
+    add_run,
+    is_making_progress,
+    replace_active_runs,
+    supersede_runs,
+)
 from skep.manager.stacks.core.docker_stacks import forget_service, write_spec
 from skep.manager.stacks.core.stack_updates import restart_dependents
 from skep.manager.store.core.transaction import Transaction
@@ -51,9 +56,9 @@ def create_service(tx: Transaction, request: CreateServiceRequest, new_id: NewId
         CallError: The name or a published port is already in use.
     """
     check_service(request.spec)
-    check_uses(tx, {"spec": request.spec})
+    check_network_refs(tx, {"spec": request.spec})
     check_published(tx, {"spec": request.spec})
-    stack = request.stack or labelled_stack(request.spec.labels)
+    stack = request.stack or labeled_stack(request.spec.labels)
     spec = with_drivers(tx, with_ids(tx, request.spec, "spec"), "spec", stack)
     spec = with_default_fencing(spec, tx.all(Node) if spec.task.run.mounts else ())
     stack_id = write_spec(tx, request.stack, spec, new_id) if request.stack else None
@@ -72,9 +77,9 @@ def update_service(tx: Transaction, request: UpdateServiceRequest, new_id: NewId
     check_version(service, request.version)
     if request.spec.name != service.name:
         raise Rejected(f"spec.name: cannot rename service {service.name!r}", field="spec.name")
-    check_uses(tx, {"spec": request.spec})
+    check_network_refs(tx, {"spec": request.spec})
     check_published(tx, {"spec": request.spec})
-    spec = with_kept(request.spec, service.spec)
+    spec = with_preserved_fields(request.spec, service.spec)
     stack = revisions.stack_name(tx, service)
     spec = with_drivers(tx, with_ids(tx, spec, "spec"), "spec", stack)
     spec = _with_fencing(tx, spec, service.spec)
@@ -92,7 +97,7 @@ def _with_fencing(tx: Transaction, spec: ServiceSpec, current: ServiceSpec) -> S
     Scaling must not replace tasks, and a restart is not a deploy.
     """
     old, new = without_default_fencing(current), without_default_fencing(spec)
-    is_release = revisions.needs_new_tasks(with_kept(old, new), new)
+    is_release = revisions.needs_new_tasks(with_preserved_fields(old, new), new)
     has_new_opt_out = (old.fencing, old.update.order) != (new.fencing, new.update.order)
     if is_release or has_new_opt_out:
         return with_default_fencing(spec, tx.all(Node) if spec.task.run.mounts else ())
@@ -136,7 +141,7 @@ def restart_task(tx: Transaction, request: RestartTaskRequest, new_id: NewId) ->
     task = find(tx, Task, request.ref)
     service = tx.get(Service, task.service_id)
     tasks = tx.tasks_of_service(task.service_id)
-    slot_tasks = in_order(
+    slot_tasks = sort_by_age(
         candidate for candidate in tasks if candidate.slot == task.slot and candidate.is_wanted
     )
     is_job = service is None or service.spec.mode.is_job
@@ -156,7 +161,7 @@ def restart_task(tx: Transaction, request: RestartTaskRequest, new_id: NewId) ->
         slot=task.slot,
         pinned_node_id=task.pinned_node_id,
         desired_state=DesiredState.READY,
-        start_at_ns=TAKES_PLACE_NS,
+        start_at_ns=REPLACE_IN_PLACE_NS,
     )
     tx.create(new)
     return new
@@ -168,7 +173,7 @@ def add_service(
     """Store a new service and its first revision."""
     check_name_free(tx, Service, spec.name, field)
     service = Service(id=ServiceId(new_id()), name=spec.name, spec=spec, stack_id=stack_id)
-    revisions.first(tx, service)
+    revisions.create(tx, service)
     return service
 
 
@@ -178,7 +183,7 @@ def change_service(
     spec: ServiceSpec,
     field: str = "spec",
     *,
-    begins_run: bool = True,
+    start_run: bool = True,
 ) -> Service:
     """Store a new spec for a service.
 
@@ -196,7 +201,7 @@ def change_service(
             f"to '{spec.mode.value}'; remove the service and create it again",
             f"{field}.mode",
         )
-    return revisions.change(tx, service, spec, begins_run=begins_run)
+    return revisions.change(tx, service, spec, start_run=start_run)
 
 
 def rollback_service(tx: Transaction, request: RollbackServiceRequest) -> Service:
@@ -231,18 +236,18 @@ def rollback_service(tx: Transaction, request: RollbackServiceRequest) -> Servic
         raise failed_precondition(
             f"revision {number} of service {service.name!r} is identical to the current spec"
         )
-    check_uses(tx, {"revision": row.spec})
+    check_network_refs(tx, {"revision": row.spec})
     check_files(tx, {"revision": row.spec})
     check_published(tx, {"revision": row.spec})
     rolled_back = revisions.roll_back(
-        tx, service, row, "manually requested rollback", is_automatic=False
+        tx, service, row, "manually requested rollback", automatic=False
     )
     restart_dependents(tx, service)
     return rolled_back
 
 
 def check_published(
-    tx: Transaction, specs: Mapping[str, ServiceSpec], besides: Iterable[str] = ()
+    tx: Transaction, specs: Mapping[str, ServiceSpec], ignored: Iterable[str] = ()
 ) -> None:
     """Reject specs that publish a port that another service already uses.
 
@@ -256,9 +261,9 @@ def check_published(
     Raises:
         CallError: A port is already in use.
     """
-    publishers = revisions.find_publishers(tx, specs.values(), besides)
+    publishers = revisions.find_publishers(tx, specs.values(), ignored)
     for field, spec in specs.items():
-        conflict = revisions.find_clash(spec, publishers)
+        conflict = revisions.find_port_conflict(spec, publishers)
         if conflict is not None:
             path = f"{field}.ports[{conflict[0]}].published"
             raise already_exists(f"{path}: {conflict[1]}", path)
@@ -273,24 +278,24 @@ def run_job(tx: Transaction, request: RunJobRequest) -> RunJobResponse:
     Raises:
         CallError: The service is not a job, is being removed, or has a conflicting active run.
     """
-    service, job = _job(tx, request.ref)
+    service, job = _find_job(tx, request.ref)
     schedule = service.spec.schedule
     overlap = schedule.overlap if schedule is not None else Overlap.FORBID
     if service.spec.task.is_exclusive and overlap is not Overlap.REPLACE:
-        return _run_of(tx, succeeded(service, tx.now_ns))
+        return _store_run(tx, supersede_runs(service, tx.now_ns))
     tasks = list(tx.tasks_of_service(service.id))
     for run in job.active if overlap is Overlap.FORBID else ():
-        if is_under_way(run, [task for task in tasks if task.run == run.number], tx.now_ns):
+        if is_making_progress(run, [task for task in tasks if task.run == run.number], tx.now_ns):
             raise failed_precondition(
                 f"run {run.number} of job {service.name!r} is still active; wait for it to "
                 f"finish, or replace it: skep service update --force {service.name}"
             )
     if overlap is not Overlap.ALLOW:
-        service = replaced(service, tx.now_ns)
-    return _run_of(tx, begun(service, tx.now_ns))
+        service = replace_active_runs(service, tx.now_ns)
+    return _store_run(tx, add_run(service, tx.now_ns))
 
 
-def _run_of(tx: Transaction, service: Service) -> RunJobResponse:
+def _store_run(tx: Transaction, service: Service) -> RunJobResponse:
     """Store a job with its new run and return the response."""
     assert service.job is not None
     tx.update(service)
@@ -303,7 +308,7 @@ def pause_job(tx: Transaction, request: PauseJobRequest) -> Service:
     Raises:
         CallError: The service is not a scheduled job.
     """
-    service, job = _job(tx, request.ref)
+    service, job = _find_job(tx, request.ref)
     if service.spec.schedule is None:
         raise failed_precondition(f"job {service.name!r} has no schedule")
     changed = replace(service, job=replace(job, is_paused=request.is_paused, next_ns=None))
@@ -312,7 +317,7 @@ def pause_job(tx: Transaction, request: PauseJobRequest) -> Service:
     return changed
 
 
-def _job(tx: Transaction, ref: str) -> tuple[Service, JobStatus]:
+def _find_job(tx: Transaction, ref: str) -> tuple[Service, JobStatus]:
     service = find(tx, Service, ref)
     if not service.spec.mode.is_job:
         raise failed_precondition(

@@ -13,7 +13,7 @@ from skep.domain.messages.control import (
     ScaledDown,
 )
 from skep.domain.options.option import with_value
-from skep.domain.releases import step_jobs, with_kept
+from skep.domain.releases import step_jobs, with_preserved_fields
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Service
 from skep.domain.rows.stacks import Stack
@@ -26,18 +26,18 @@ from skep.manager.control.core.services import (
     change_service,
     check_published,
 )
-from skep.manager.resources.core.checks import check_of_stack
+from skep.manager.resources.core.checks import check_in_stack
 from skep.manager.resources.core.files import with_ids
 from skep.manager.resources.core.find import find
 from skep.manager.resources.core.networks import (
-    check_uses,
+    check_network_refs,
     deploy_networks,
 )
 from skep.manager.resources.core.stack_revisions import add_revision, revisions_of
 from skep.manager.resources.core.volumes import with_drivers
 from skep.manager.rpc.errors import failed_precondition
 from skep.manager.services.revisions import has_run
-from skep.manager.services.runs import retried
+from skep.manager.services.runs import retry_job
 from skep.manager.stacks.core import (
     docker_stacks,
     partial_rollback,
@@ -64,39 +64,39 @@ def deploy_stack(
     """
     check_stack(request.spec)
     request, preview_notes = previews.isolate(tx, request)
-    old = docker_stacks.adopted(tx, request.spec.name, new_id)
+    old = docker_stacks.adopt_stack(tx, request.spec.name, new_id)
     previews.check(tx, old, request)
     if request.reject_downgrade:
         partial_rollback.reject_downgrades(tx, old, request.spec)
     unchecked = _find_unchecked_specs(tx, old, request)
     for stored in unchecked:
         _check_unchecked_jobs(tx, stored)
-    request = replace(request, spec=_completed(tx, request))
+    request = replace(request, spec=_complete_spec(tx, request))
     specs = {f"spec.services[{index}]": spec for index, spec in enumerate(request.spec.services)}
-    orphans = _no_longer_named(tx, request.spec)
+    orphans = _find_orphans(tx, request.spec)
     # Pruned services release their ports, for example to a renamed service.
-    check_published(tx, specs, besides=[service.name for service in orphans if request.is_prune])
+    check_published(tx, specs, ignored=[service.name for service in orphans if request.prune])
     if old is not None and old.is_removing:
         raise failed_precondition(f"stack {old.name!r} is still being removed; try again shortly")
     names = tuple(sorted(service.name for service in orphans))
-    steps = _steps(old)
-    removed = tuple(name for name in names if request.is_prune or name in steps)
+    steps = _step_job_names(old)
+    removed = tuple(name for name in names if request.prune or name in steps)
     if not request.is_rollback:
         renames.reject_circular_handovers(tx, request.spec)
     renamed = renames.find_renames(tx, request.spec, orphans)
     renamed = renames.apply_renames(tx, request.spec, renamed, removed)
     stack = _write_stack(tx, old, request, new_id, is_checked=not unchecked)
     is_changed = stack is not old
-    stack = previews.prolonged(tx, stack, request)
+    stack = previews.extend_lifetime(tx, stack, request)
     networks_created = deploy_networks(tx, request.spec, stack, new_id)
-    check_uses(tx, specs)
-    writer = _Services(tx, stack, request, new_id)
+    check_network_refs(tx, specs)
+    writer = _ServiceWriter(tx, stack, request, new_id)
     for index, spec in enumerate(request.spec.services):
         writer.write(spec, f"spec.services[{index}]")
     if is_changed or writer.before or removed or _is_unfinished(stack):
         for spec in request.spec.services:
-            stack_changes.pass_ports_on(tx, spec, removed)
-        update = stack_updates.begun(tx, stack, writer.before, removed, request)
+            stack_changes.hand_over_ports(tx, spec, removed)
+        update = stack_updates.start_update(tx, stack, writer.before, removed, request)
         stack = replace(stack, update=update)
         tx.update(stack)
     return DeployStackResponse(
@@ -156,7 +156,7 @@ def _is_unfinished(stack: Stack) -> bool:
     return state is UpdateState.ROLLBACK_COMPLETED or (state is not None and state.is_paused)
 
 
-class _Services:
+class _ServiceWriter:
     """Writes the services of a stack and records the outcome for each.
 
     `before` maps each changed service to its previous revision, or to None if it is new.
@@ -199,18 +199,18 @@ class _Services:
             self._change(service, spec, field)
 
     def _change(self, service: Service, spec: ServiceSpec, field: str) -> None:
-        check_of_stack(service, self._stack, field)
+        check_in_stack(service, self._stack, field)
         if spec.replicas < service.spec.replicas:
             self.scaled_down.append(
                 ScaledDown(name=spec.name, before=service.spec.replicas, after=spec.replicas)
             )
         is_run = not self._is_rollback
-        changed = change_service(self._tx, service, spec, field, begins_run=is_run)
+        changed = change_service(self._tx, service, spec, field, start_run=is_run)
         if not is_run and changed is not service and spec.mode.is_job:
             self.jobs_kept.append(spec.name)
         if is_run and changed is service:
             tasks = self._tx.tasks_of_service(service.id)
-            if (retry := retried(service, self._tx.now_ns, tasks)) is not None:
+            if (retry := retry_job(service, self._tx.now_ns, tasks)) is not None:
                 self._tx.update(retry)
                 changed = retry
         if changed is service:
@@ -232,7 +232,7 @@ def remove_stack(tx: Transaction, request: RemoveRequest) -> RemoveResponse:
     return RemoveResponse(id=stack.id, name=stack.name)
 
 
-def _completed(tx: Transaction, request: DeployStackRequest) -> StackSpec:
+def _complete_spec(tx: Transaction, request: DeployStackRequest) -> StackSpec:
     """Return the request's spec, filled in from the cluster state.
 
     This adds config and secret IDs, volume drivers and default fencing. Existing services also keep
@@ -243,7 +243,7 @@ def _completed(tx: Transaction, request: DeployStackRequest) -> StackSpec:
     for index, service_spec in enumerate(spec.services):
         service = tx.named(Service, service_spec.name)
         if service is not None:
-            service_spec = with_kept(service_spec, service.spec, spec.replicas_kept)
+            service_spec = with_preserved_fields(service_spec, service.spec, spec.replicas_kept)
         field = f"spec.services[{index}]"
         service_spec = with_drivers(tx, with_ids(tx, service_spec, field), field, spec.name)
         # A rollback restores the spec unchanged, even if it predates this default.
@@ -253,13 +253,13 @@ def _completed(tx: Transaction, request: DeployStackRequest) -> StackSpec:
     return replace(spec, services=tuple(services))
 
 
-def _steps(stack: Stack | None) -> frozenset[str]:
+def _step_job_names(stack: Stack | None) -> frozenset[str]:
     """Return the names of the step jobs, which are removed with the service that defines them."""
     services = () if stack is None else stack.spec.services
     return frozenset(job.name for service in services for job in step_jobs(service))
 
 
-def _no_longer_named(tx: Transaction, spec: StackSpec) -> list[Service]:
+def _find_orphans(tx: Transaction, spec: StackSpec) -> list[Service]:
     """Return the stack's services that are missing from its new spec."""
     stack = tx.named(Stack, spec.name)
     if stack is None:

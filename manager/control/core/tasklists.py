@@ -23,7 +23,7 @@ def list_tasks(view: View, request: ListTasksRequest, version: int) -> ListTasks
     """
     if request.page_size < 0:
         raise Rejected("page_size: must not be negative", field="page_size")
-    after = _read(request.page_token) if request.page_token else None
+    after = _parse_page_token(request.page_token) if request.page_token else None
     node_id = None if request.node is None else find(view, Node, request.node).id
     results: list[Task] = []
     for service in sorted(_services(view, request), key=lambda service: service.name):
@@ -32,7 +32,7 @@ def list_tasks(view: View, request: ListTasksRequest, version: int) -> ListTasks
         tasks = [
             task
             for task in view.tasks_of_service(service.id)
-            if (request.is_all or task.is_wanted or not task.is_terminal)
+            if (request.all or task.is_wanted or not task.is_terminal)
             and node_id in (None, task.node_id)
             and (after is None or _position(task) > after)
         ]
@@ -55,10 +55,10 @@ def _services(view: View, request: ListTasksRequest) -> Iterable[Service]:
 
 
 def _position(task: Task) -> Position:
-    return task.service_name, task.slot, -task.created_ns, task.id
+    return task.service_name, task.slot, -task.created_at_ns, task.id
 
 
-def _read(token: str) -> Position:
+def _parse_page_token(token: str) -> Position:
     try:
         name, slot, created, id_ = token.split("/")
         return name, int(slot), int(created), id_

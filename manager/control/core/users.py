@@ -53,7 +53,7 @@ def create_user(tx: Transaction, request: CreateUserRequest) -> UserCertificate:
     user = User(id=request.name, role=request.role, stacks=request.stacks, images=request.images)
     issued = _issue(tx, user, request.public_key)
     record_certificate(tx, issued, key_digest(request.public_key))
-    tx.create(_with(user, issued))
+    tx.create(_with_certificate(user, issued))
     return _certificate(tx, user, issued)
 
 
@@ -65,7 +65,7 @@ def rotate_user(tx: Transaction, request: RotateUserRequest) -> UserCertificate:
         CallError: The user does not exist or is the caller.
     """
     user, caller = find_user(tx, request.ref), tx.caller
-    if caller is not None and caller.identity.role.is_person and caller.identity.name == user.id:
+    if caller is not None and caller.identity.role.is_user and caller.identity.name == user.id:
         # Revoking the certificate would abort this call before the new one is delivered.
         raise failed_precondition(
             f"{user.id!r} cannot revoke the certificate used for this call; ask another admin, or "
@@ -74,7 +74,7 @@ def rotate_user(tx: Transaction, request: RotateUserRequest) -> UserCertificate:
         )
     issued = _issue(tx, user, request.public_key)
     record_certificate(tx, issued, key_digest(request.public_key))
-    tx.update(_with(user, issued))
+    tx.update(_with_certificate(user, issued))
     return _certificate(tx, user, issued)
 
 
@@ -107,7 +107,7 @@ def renew_user(tx: Transaction, request: RenewUserRequest) -> UserCertificate:
         CallError: The caller is not a user.
     """
     caller = tx.caller
-    if caller is None or not caller.identity.role.is_person:
+    if caller is None or not caller.identity.role.is_user:
         raise CallError(Code.PERMISSION_DENIED, "only users can renew a user certificate")
     user, key = find_user(tx, caller.identity.name), key_digest(request.public_key)
     if caller.key not in ("", key):
@@ -115,7 +115,7 @@ def renew_user(tx: Transaction, request: RenewUserRequest) -> UserCertificate:
     issued = _issue(tx, user, request.public_key)
     # Someone who has obtained the root key can sign certificates, but does not have the user's key.
     record_certificate(tx, issued, key)
-    tx.update(_with(user, issued, caller.serial))
+    tx.update(_with_certificate(user, issued, caller.serial))
     return _certificate(tx, user, issued)
 
 
@@ -132,7 +132,7 @@ def remove_user(tx: Transaction, request: RemoveRequest) -> RemoveResponse:
             "skep user create NAME --role admin"
         )
     tx.remove(User, user.id)
-    certificate = identity_id(user.role.certified, user.id)
+    certificate = identity_id(user.role.certificate_role, user.id)
     if tx.get(Certificate, certificate) is not None:
         tx.remove(Certificate, certificate)
     return RemoveResponse(id=user.id, name=user.id)
@@ -184,7 +184,9 @@ def _issue(tx: Transaction, user: User, public_key: bytes) -> IssuedIdentity:
         raise failed_precondition(
             "cannot manage users because this cluster has no certificate authority"
         )
-    identity = Identity(cluster_id=ClusterId(issuer.id), role=user.role.certified, name=user.id)
+    identity = Identity(
+        cluster_id=ClusterId(issuer.id), role=user.role.certificate_role, name=user.id
+    )
     return authority.issue(issuer, public_key, identity, tx.now_ns)
 
 
@@ -192,12 +194,12 @@ def _certificate(view: View, user: User, issued: IssuedIdentity) -> UserCertific
     return UserCertificate(
         user=find_user(view, user.id),
         cluster_id=issued.identity.cluster_id,
-        begins_ns=issued.begins_ns,
+        starts_at_ns=issued.starts_at_ns,
         certificate=issued.certificate,
         roots=issued.roots,
     )
 
 
-def _with(user: User, issued: IssuedIdentity, *older: str) -> User:
+def _with_certificate(user: User, issued: IssuedIdentity, *older_serials: str) -> User:
     serial = read_caller(issued.certificate).serial
-    return replace(user, serials=(serial, *older), expires_ns=issued.expires_ns)
+    return replace(user, serials=(serial, *older_serials), expires_at_ns=issued.expires_at_ns)

@@ -10,7 +10,7 @@ from skep.domain.messages.endpoints import Diagnosis
 from skep.domain.rows.nodes import Node, NodeState
 
 
-def merged(parts: Iterable[DiagnoseNetworkResponse]) -> DiagnoseNetworkResponse:
+def merge_responses(parts: Iterable[DiagnoseNetworkResponse]) -> DiagnoseNetworkResponse:
     """Merge the responses of several managers.
 
     A netproxy that moved from one manager to another is counted once. It is considered unresponsive
@@ -25,16 +25,16 @@ def merged(parts: Iterable[DiagnoseNetworkResponse]) -> DiagnoseNetworkResponse:
             previous = diagnoses.get(diagnosis.node_id)
             if previous is None or previous.held_version < diagnosis.held_version:
                 diagnoses[diagnosis.node_id] = diagnosis
-        silent.update(part.silent)
+        silent.update(part.unresponsive)
     return DiagnoseNetworkResponse(
         version=version,
         diagnoses=tuple(diagnoses.values()),
-        silent=pairs(silent),
+        unresponsive=pairs(silent),
     )
 
 
-def compared(
-    answer: DiagnoseNetworkResponse, nodes: Mapping[NodeId, Node], feed_version: int
+def compare_nodes(
+    response: DiagnoseNetworkResponse, nodes: Mapping[NodeId, Node], feed_version: int
 ) -> DiagnoseNetworkResponse:
     """Sort the diagnoses by node name and describe the differences between nodes.
 
@@ -43,17 +43,17 @@ def compared(
         nodes: Nodes that were expected to respond.
         feed_version: Store version at which the endpoints last changed.
     """
-    responded = {diagnosis.node_id for diagnosis in answer.diagnoses}
+    responded = {diagnosis.node_id for diagnosis in response.diagnoses}
     silent = {
-        node.name: _why_silent(node, dict(answer.silent))
+        node.name: _unresponsive_reason(node, dict(response.unresponsive))
         for node in nodes.values()
         if node.description.has_netproxy and node.id not in responded
     }
     names = {
         item.node_id: nodes[item.node_id].name if item.node_id in nodes else item.node_id
-        for item in answer.diagnoses
+        for item in response.diagnoses
     }
-    ordered = sorted(answer.diagnoses, key=lambda item: names[item.node_id])
+    ordered = sorted(response.diagnoses, key=lambda item: names[item.node_id])
     differences = [
         text for item in ordered for text in _differences(names[item.node_id], item, feed_version)
     ]
@@ -64,9 +64,9 @@ def compared(
             "plane cannot reach tasks on another"
         )
     return DiagnoseNetworkResponse(
-        version=answer.version,
+        version=response.version,
         diagnoses=tuple(ordered),
-        silent=pairs(silent),
+        unresponsive=pairs(silent),
         differences=tuple(differences),
     )
 
@@ -86,7 +86,7 @@ def _differences(name: str, diagnosis: Diagnosis, feed_version: int) -> list[str
     return differences
 
 
-def _why_silent(node: Node, reasons: Mapping[str, str]) -> str:
+def _unresponsive_reason(node: Node, reasons: Mapping[str, str]) -> str:
     if node.state is not NodeState.READY:
         return f"the node is {node.state.value}"
     return reasons.get(node.name, "its netproxy is not connected to any manager")

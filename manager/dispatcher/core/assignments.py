@@ -17,7 +17,7 @@ from skep.domain.messages.session import (
     AssignmentSet,
     FileDependency,
     FileKind,
-    RegistryLogin,
+    RegistryCredentials,
 )
 from skep.domain.rows.objects import Object, Task
 from skep.domain.rows.states import DesiredState
@@ -39,7 +39,7 @@ SpecKey = tuple[ServiceId, int]
 
 
 @dataclass(frozen=True)
-class Needs:
+class TaskDependencies:
     """The configs, secrets and registries that a task depends on."""
 
     files: tuple[tuple[str, FileKind], ...] = ()
@@ -50,7 +50,7 @@ class Needs:
     """Stack that provides the credentials for these registries."""
 
 
-def needs_of(spec: TaskSpec, stack: str) -> Needs:
+def task_dependencies(spec: TaskSpec, stack: str) -> TaskDependencies:
     """Return the dependencies of a stack's tasks with this spec.
 
     Every engine except the process engine pulls images.
@@ -60,7 +60,7 @@ def needs_of(spec: TaskSpec, stack: str) -> Needs:
     images = (spec.run.image, *(step.image for step in per_replica(spec.run.pre_start)))
     registries = map(registry_of, filter(None, images)) if spec.engine != PROCESS else ()
     servers = tuple(dict.fromkeys(filter(None, registries)))
-    return Needs((*configs, *secrets), servers, stack if servers else "")
+    return TaskDependencies((*configs, *secrets), servers, stack if servers else "")
 
 
 def affects_worker(task: Task, old: Object | None) -> bool:
@@ -90,9 +90,9 @@ class SentAssignments:
     sequence: int = 0
     tasks: dict[TaskId, DesiredState] = field(default_factory=dict)
     files: set[str] = field(default_factory=set)
-    logins: tuple[RegistryLogin, ...] = ()
+    logins: tuple[RegistryCredentials, ...] = ()
     _volumes: dict[TaskId, Pairs] = field(default_factory=dict)
-    _needs: dict[TaskId, Needs] = field(default_factory=dict)
+    _task_dependencies: dict[TaskId, TaskDependencies] = field(default_factory=dict)
     _policies: dict[SpecKey, StopPolicy | None] = field(default_factory=dict)
 
     def update(
@@ -129,12 +129,12 @@ class SentAssignments:
         removed = tuple(task_id for task_id in self.tasks if task_id not in current)
         for task_id in removed:
             del self.tasks[task_id]
-            self._needs.pop(task_id, None)
+            self._task_dependencies.pop(task_id, None)
             self._volumes.pop(task_id, None)
         self._volumes.update((task.id, task.volumes) for task in changed if task.volumes)
         self.tasks.update((task.id, task.desired_state) for task in changed)
         assignments = [item for task in changed if (item := source.assignment(task)) is not None]
-        self._note_needs(assignments)
+        self._record_dependencies(assignments)
         files, files_removed, logins = self._dependencies(current, source)
         is_unchanged = logins == self.logins
         self.logins = logins
@@ -148,7 +148,7 @@ class SentAssignments:
         )
         # Files come before the assignments that need them, for workers that process frames one by
         # one.
-        frames = list(_packed(frame, files, assignments))
+        frames = list(_pack_frames(frame, files, assignments))
         frames[0] = replace(
             frames[0],
             removed=removed,
@@ -158,37 +158,37 @@ class SentAssignments:
         )
         return [*(replace(item, is_partial=True) for item in frames[:-1]), frames[-1]]
 
-    def _note_needs(self, assignments: Iterable[Assignment]) -> None:
-        by_spec: dict[SpecKey, Needs] = {}
+    def _record_dependencies(self, assignments: Iterable[Assignment]) -> None:
+        by_spec: dict[SpecKey, TaskDependencies] = {}
         for assignment in assignments:
             key = _spec_key(assignment.task)
             if key not in by_spec:
-                by_spec[key] = needs_of(assignment.spec.task, assignment.stack)
-            if by_spec[key] != Needs():
-                self._needs[assignment.task.id] = by_spec[key]
+                by_spec[key] = task_dependencies(assignment.spec.task, assignment.stack)
+            if by_spec[key] != TaskDependencies():
+                self._task_dependencies[assignment.task.id] = by_spec[key]
 
     def _with_new_policies(
-        self, now: Mapping[TaskId, Task], source: Dependencies
+        self, current: Mapping[TaskId, Task], source: Dependencies
     ) -> Iterator[Task]:
         """Yield the tasks that are unchanged except for their service's stop policy."""
-        task_by_spec = {_spec_key(task): task for task in now.values() if not task.is_terminal}
+        task_by_spec = {_spec_key(task): task for task in current.values() if not task.is_terminal}
         previous = self._policies
         self._policies = {key: source.stop_policy(task) for key, task in task_by_spec.items()}
         new = {key for key, policy in self._policies.items() if previous.get(key, policy) != policy}
-        for task in now.values() if new else ():
+        for task in current.values() if new else ():
             is_sent = self.tasks.get(task.id) is task.desired_state
             if is_sent and not task.is_terminal and _spec_key(task) in new:
                 yield task
 
     def _dependencies(
-        self, now: Mapping[TaskId, Task], source: Dependencies
-    ) -> tuple[list[FileDependency], tuple[str, ...], tuple[RegistryLogin, ...]]:
+        self, current: Mapping[TaskId, Task], source: Dependencies
+    ) -> tuple[list[FileDependency], tuple[str, ...], tuple[RegistryCredentials, ...]]:
         """Return the files to send, the IDs of obsolete files, and all required credentials."""
         used: dict[str, FileKind] = {}
         servers: set[tuple[str, str]] = set()
         seen: set[tuple[SpecKey, str]] = set()
-        for task_id, needs in self._needs.items():
-            task = now[task_id]
+        for task_id, needs in self._task_dependencies.items():
+            task = current[task_id]
             key = _spec_key(task), needs.stack
             if task.is_wanted and not task.is_terminal and key not in seen:
                 seen.add(key)
@@ -207,7 +207,7 @@ def _spec_key(task: Task) -> SpecKey:
     return task.service_id, task.revision
 
 
-def _packed(
+def _pack_frames(
     frame: AssignmentSet, files: Iterable[FileDependency], assignments: Iterable[Assignment]
 ) -> Iterator[AssignmentSet]:
     """Split files and assignments into one or more copies of `frame`, within the size limits."""

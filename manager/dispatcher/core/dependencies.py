@@ -5,12 +5,12 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from skep.domain.base import ServiceId, replace
-from skep.domain.messages.session import Assignment, FileDependency, FileKind, RegistryLogin
+from skep.domain.messages.session import Assignment, FileDependency, FileKind, RegistryCredentials
 from skep.domain.rows.objects import Config, Registry, Revision, Secret, Service, Task, revision_id
 from skep.domain.rows.stacks import Stack
-from skep.domain.spec.imagename import login_for
+from skep.domain.spec.imagename import select_credentials
 from skep.domain.spec.stopping import StopPolicy, stop_policy, with_stop_policy
-from skep.manager.services.revisions import newest_of, spec_of, stack_name
+from skep.manager.services.revisions import latest_revision, spec_of, stack_name
 from skep.manager.store.core.tables import View
 
 
@@ -53,7 +53,7 @@ class Dependencies:
         is_confined = is_preview or revision.is_confined
         if spec.task.run.pre_stop != revision.spec.task.run.pre_stop:
             # These hooks are updated without replacing tasks, so they may have a different author.
-            latest = newest_of(self.view, task.service_id, task.revision)
+            latest = latest_revision(self.view, task.service_id, task.revision)
             is_confined |= latest is not None and latest.is_confined
         return Assignment(
             task=task, spec=spec, stack=name, is_preview=is_preview, is_confined=is_confined
@@ -78,10 +78,10 @@ class Dependencies:
             is_template=row.spec.is_template,
         )
 
-    def login(self, server: str, stack: str) -> RegistryLogin | None:
+    def login(self, server: str, stack: str) -> RegistryCredentials | None:
         """Return the credentials that a stack uses for a registry."""
-        name = login_for((row.name for row in self.view.all(Registry)), server, stack)
+        name = select_credentials((row.name for row in self.view.all(Registry)), server, stack)
         row = None if name is None else self.view.named(Registry, name)
         if row is None:
             return None
-        return RegistryLogin(server=row.name, username=row.username, password=row.password)
+        return RegistryCredentials(server=row.name, username=row.username, password=row.password)

@@ -10,7 +10,7 @@ import re
 from typing import Any
 
 from skep.domain.base import encode, pairs, replace
-from skep.domain.rows.images import PORT_NOTE, image_port
+from skep.domain.rows.images import PORT_ATTRIBUTE, image_port
 from skep.domain.rows.nodes import NodeDescription
 
 IGNORED_NOTE = "description.ignored"
@@ -40,19 +40,19 @@ def sanitize_description(reported: NodeDescription) -> NodeDescription:
         "memory_bytes": _resource(reported.memory_bytes),
     }
     ignored = [name for name, value in valid.items() if value != getattr(reported, name)]
-    notes = dict(reported.notes)
+    notes = dict(reported.attributes)
     notes.pop(IGNORED_NOTE, None)
-    if PORT_NOTE in notes and image_port(reported.notes) is None:
-        del notes[PORT_NOTE]
-        ignored.append(PORT_NOTE)
-    used_bytes = len(encode(replace(reported, notes=(), **valid))) + _RESERVE_BYTES
+    if PORT_ATTRIBUTE in notes and image_port(reported.attributes) is None:
+        del notes[PORT_ATTRIBUTE]
+        ignored.append(PORT_ATTRIBUTE)
+    used_bytes = len(encode(replace(reported, attributes=(), **valid))) + _RESERVE_BYTES
     fitting = _select_notes(notes, DESCRIPTION_LIMIT_BYTES - used_bytes)
     if len(fitting) < len(notes):
         ignored.append(f"{len(notes) - len(fitting)} oversized notes")
         notes = fitting
     if ignored:
         notes[IGNORED_NOTE] = f"the agent reported invalid values for {', '.join(ignored)}"
-    return replace(reported, notes=pairs(notes), **valid)
+    return replace(reported, attributes=pairs(notes), **valid)
 
 
 def _select_notes(notes: dict[str, str], free_bytes: int) -> dict[str, str]:

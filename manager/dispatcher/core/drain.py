@@ -66,7 +66,7 @@ class _Applied:
 
 
 @dataclass(slots=True)
-class DrainWatch:
+class DrainTracker:
     """The version that each netproxy has applied, according to each manager's latest report.
 
     If two managers report the same netproxy because it has just reconnected, the lower version is
@@ -120,7 +120,7 @@ class DrainWatch:
     def _find_applied(self, now: float, nodes: Sequence[NodeId]) -> _Applied:
         versions = self.versions(now)
         missing = [n for n in nodes if n not in versions]
-        awaited = [n for n in missing if not self._is_given_up(now, n)]
+        awaited = [n for n in missing if not self._is_grace_expired(now, n)]
         # The result may change when a report expires or a netproxy's grace period ends.
         deadlines = [report.at + REPORT_VALID_S for report in self._reports.values()]
         deadlines += [self._reported_at.get(n, self.started) + SILENT_GRACE_S for n in awaited]
@@ -137,11 +137,11 @@ class DrainWatch:
                     versions[node_id] = min(version, versions.get(node_id, version))
         return versions
 
-    def silent(self, now: float, nodes: Sequence[NodeId]) -> frozenset[NodeId]:
+    def silent_nodes(self, now: float, nodes: Sequence[NodeId]) -> frozenset[NodeId]:
         """Return the nodes for which no manager has reported a netproxy within the grace period."""
         return self._applied_by(now, nodes).silent
 
-    def errors_about(self, now: float, about: str) -> dict[NodeId, tuple[str, ...]]:
+    def errors_about(self, now: float, subject: str) -> dict[NodeId, tuple[str, ...]]:
         """Return the errors that netproxies reported for a service, by node.
 
         Pass `ALL_PORTS` as the subject for errors that affect every published port.
@@ -149,11 +149,11 @@ class DrainWatch:
         errors_by_node: dict[NodeId, tuple[str, ...]] = {}
         for report in self._reports.values():
             if now <= report.at + REPORT_VALID_S:
-                for node_id, errors in report.errors_about(about).items():
+                for node_id, errors in report.errors_about(subject).items():
                     errors_by_node[node_id] = tuple(errors)
         return errors_by_node
 
-    def _is_given_up(self, now: float, node_id: NodeId) -> bool:
+    def _is_grace_expired(self, now: float, node_id: NodeId) -> bool:
         return now > self._reported_at.get(node_id, self.started) + SILENT_GRACE_S
 
 
@@ -164,7 +164,7 @@ SILENT = (
 
 
 def port_problems(
-    view: View, drain: DrainWatch, now: float, service_name: str, nodes: Sequence[NodeId]
+    view: View, drain: DrainTracker, now: float, service_name: str, nodes: Sequence[NodeId]
 ) -> tuple[Problem, ...]:
     """Return the problems with a service's ports, each with the name of the affected node.
 
@@ -177,7 +177,7 @@ def port_problems(
             (node_id, errors)
             for node_id, errors in (
                 *drain.errors_about(now, ALL_PORTS).items(),
-                *((node_id, (SILENT,)) for node_id in drain.silent(now, nodes)),
+                *((node_id, (SILENT,)) for node_id in drain.silent_nodes(now, nodes)),
             )
             if _is_published_on(view, service, node_id)
         ]
@@ -189,8 +189,8 @@ def port_problems(
 
 def _problem(node: str, error: str) -> Problem:
     cause = port_cause(error)
-    facts = (("node", node), *cause.facts)
-    return Problem(cause=replace(cause, facts=facts), text=error)
+    facts = (("node", node), *cause.details)
+    return Problem(cause=replace(cause, details=facts), text=error)
 
 
 def _is_published_on(view: View, service: Service, node_id: NodeId) -> bool:

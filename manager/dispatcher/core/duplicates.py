@@ -16,11 +16,11 @@ from skep.domain.messages.managers import CopyVerdict, NetproxyProgress
 from skep.manager.dispatcher.core.drain import REPORT_VALID_S
 
 # Longer than a manager takes to close an unresponsive stream and report that.
-BESIDE_S = 8.0
+OVERLAP_S = 8.0
 # How long a node's netproxy must be absent before another instance may replace it.
-AWAY_S = 6.0
+TAKEOVER_AFTER_S = 6.0
 # How long it must be absent before a previously rejected instance may replace it.
-GONE_S = 60.0
+READMIT_AFTER_S = 60.0
 # Managers report every version that a netproxy applies, up to a thousand a second.
 CHECK_PERIOD_S = 0.5
 # Maximum number of rejected agent processes remembered per node.
@@ -60,7 +60,7 @@ class WorkerDuplicates:
         """Return whether a process was first rejected too long ago for this to be a delayed
         request.
         """
-        return now - self._rejected_at.get(node_id, {}).get(instance_id, now) > BESIDE_S
+        return now - self._rejected_at.get(node_id, {}).get(instance_id, now) > OVERLAP_S
 
     def has_overlapped(self, node_id: NodeId, instance_id: str) -> bool:
         """Return whether the node's session was active at any time after this process was
@@ -79,7 +79,7 @@ class WorkerDuplicates:
 
 
 @dataclass(slots=True)
-class _Own:
+class _Owner:
     """The instance that holds a node ID, and when it was last reported."""
 
     instance_id: str
@@ -91,9 +91,9 @@ class NetproxyDuplicates:
     """The netproxies that managers have reported in this term."""
 
     _reports: dict[NodeId, tuple[float, tuple[NetproxyProgress, ...]]] = field(default_factory=dict)
-    _own: dict[NodeId, _Own] = field(default_factory=dict)
-    _beside: dict[tuple[NodeId, str], float] = field(default_factory=dict)
-    _refused: dict[str, NodeId] = field(default_factory=dict)
+    _owners: dict[NodeId, _Owner] = field(default_factory=dict)
+    _overlapping_since: dict[tuple[NodeId, str], float] = field(default_factory=dict)
+    _rejected: dict[str, NodeId] = field(default_factory=dict)
     _checked_at: float = -math.inf
     _verdict: CopyVerdict = field(default_factory=CopyVerdict)
 
@@ -119,27 +119,31 @@ class NetproxyDuplicates:
             n.instance_id for report in valid for n in report if n.is_at_node_address
         }
         for node_id, instance_id in sorted(present):
-            owner = self._own.get(node_id)
+            owner = self._owners.get(node_id)
             if (
                 owner is None
                 or (instance_id in at_node_address and owner.instance_id not in at_node_address)
-                or (now - owner.at > AWAY_S and instance_id not in self._refused)
+                or (now - owner.at > TAKEOVER_AFTER_S and instance_id not in self._rejected)
             ):
-                self._refused.pop(instance_id, None)
-                owner = self._own[node_id] = _Own(instance_id, now)
+                self._rejected.pop(instance_id, None)
+                owner = self._owners[node_id] = _Owner(instance_id, now)
             if owner.instance_id == instance_id:
                 owner.at = now
         contenders = {
             (node_id, instance_id)
             for node_id, instance_id in present
-            if self._own[node_id].instance_id != instance_id and self._own[node_id].at == now
+            if self._owners[node_id].instance_id != instance_id and self._owners[node_id].at == now
         }
-        self._beside = {contender: self._beside.get(contender, now) for contender in contenders}
-        for (node_id, instance_id), since in self._beside.items():
-            if now - since > BESIDE_S:
-                self._refused[instance_id] = node_id
-        self._refused = {i: n for i, n in self._refused.items() if now - self._own[n].at <= GONE_S}
+        self._overlapping_since = {
+            contender: self._overlapping_since.get(contender, now) for contender in contenders
+        }
+        for (node_id, instance_id), since in self._overlapping_since.items():
+            if now - since > OVERLAP_S:
+                self._rejected[instance_id] = node_id
+        self._rejected = {
+            i: n for i, n in self._rejected.items() if now - self._owners[n].at <= READMIT_AFTER_S
+        }
         return CopyVerdict(
             contested=tuple(sorted({node_id for node_id, _ in contenders})),
-            refused=tuple(sorted(self._refused)),
+            refused=tuple(sorted(self._rejected)),
         )

@@ -14,7 +14,7 @@ from skep.domain.base import NodeId, SessionId, replace
 from skep.domain.messages.heartbeats import (
     HeartbeatDatagram,
     Sender,
-    is_genuine,
+    is_authentic,
     read_datagram,
     session_key,
     write_datagram,
@@ -27,11 +27,11 @@ T = TypeVar("T")
 
 # A registration takes 5 to 10 ms of the leader's time. If all workers connected at once, their
 # connections would time out and none would ever register.
-INVITED_AT_ONCE = 32
+MAX_INVITATIONS = 32
 # A worker that has not registered within this time may not have received its invitation.
-INVITED_FOR_S = 5.0
+INVITATION_TTL_S = 5.0
 # The leader responds to a waiting worker's first heartbeat, and then to every nth heartbeat.
-HEARTBEATS_PER_ANSWER = 2
+HEARTBEATS_PER_RESPONSE = 2
 
 
 def heartbeat_secret(view: View) -> bytes | None:
@@ -50,7 +50,7 @@ class _Session:
     node_id: NodeId
     key: bytes
     number: int = -1
-    knows_to_wait: bool = False
+    was_told_to_wait: bool = False
 
 
 class Heartbeats:
@@ -85,7 +85,7 @@ class Heartbeats:
             key = self.key(heartbeat.session_id, heartbeat.node_id)
             session = _Session(heartbeat.node_id, key)
         is_expected = heartbeat.node_id == session.node_id and heartbeat.number > session.number
-        if not is_expected or not is_genuine(session.key, data):
+        if not is_expected or not is_authentic(session.key, data):
             return None
         if heartbeat.sender is Sender.SEEKER:
             if self._latest.get(heartbeat.node_id, heartbeat.session_id) != heartbeat.session_id:
@@ -102,13 +102,13 @@ class Heartbeats:
         if closed_id != session_id:
             self.close(closed_id)
 
-    def is_answer_due(self, heartbeat: HeartbeatDatagram) -> bool:
+    def should_respond(self, heartbeat: HeartbeatDatagram) -> bool:
         """Return whether to respond to an accepted heartbeat from a waiting worker."""
         session = self._sessions[heartbeat.session_id]
-        was_told, session.knows_to_wait = session.knows_to_wait, True
-        return not was_told or heartbeat.number % HEARTBEATS_PER_ANSWER == 0
+        was_told, session.was_told_to_wait = session.was_told_to_wait, True
+        return not was_told or heartbeat.number % HEARTBEATS_PER_RESPONSE == 0
 
-    def answer(self, heartbeat: HeartbeatDatagram, sender: Sender = Sender.LEADER) -> bytes:
+    def build_response(self, heartbeat: HeartbeatDatagram, sender: Sender = Sender.LEADER) -> bytes:
         """Return the response datagram for an accepted heartbeat."""
         session = self._sessions.get(heartbeat.session_id)
         key = self.key(heartbeat.session_id, heartbeat.node_id) if session is None else session.key
@@ -123,7 +123,7 @@ class Invitations(Generic[T]):
 
     def __init__(self) -> None:
         # Outstanding invitations, oldest first.
-        self._at: dict[NodeId, float] = {}
+        self._invited_at: dict[NodeId, float] = {}
         # Includes workers that ignored an invitation, so that they cannot block the queue.
         self._invited: set[NodeId] = set()
         # Ordered by first heartbeat. Each value holds the time of the latest heartbeat.
@@ -131,19 +131,19 @@ class Invitations(Generic[T]):
 
     def invite(self, now: float, node_id: NodeId) -> bool:
         """Invite a worker if there is capacity, and return whether it was invited."""
-        while self._at and now - next(iter(self._at.values())) >= INVITED_FOR_S:
-            del self._at[next(iter(self._at))]
-        limit = INVITED_AT_ONCE // 2 if node_id in self._invited else INVITED_AT_ONCE
-        if node_id in self._at or len(self._at) >= limit:
+        while self._invited_at and now - next(iter(self._invited_at.values())) >= INVITATION_TTL_S:
+            del self._invited_at[next(iter(self._invited_at))]
+        limit = MAX_INVITATIONS // 2 if node_id in self._invited else MAX_INVITATIONS
+        if node_id in self._invited_at or len(self._invited_at) >= limit:
             return False
-        self._at[node_id] = now
+        self._invited_at[node_id] = now
         self._invited.add(node_id)
         self._waiting.pop(node_id, None)
         return True
 
-    def enqueue(self, now: float, node_id: NodeId, way: T) -> None:
+    def enqueue(self, now: float, node_id: NodeId, handle: T) -> None:
         """Add a worker to the queue. A worker that is already queued keeps its position."""
-        self._waiting[node_id] = now, way
+        self._waiting[node_id] = now, handle
 
     def invite_next(self, now: float) -> T | None:
         """Invite the longest-waiting worker and return its handle, or None if none can be invited.
@@ -164,6 +164,6 @@ class Invitations(Generic[T]):
 
     def registered(self, node_id: NodeId) -> None:
         """Record that a worker has registered."""
-        self._at.pop(node_id, None)
+        self._invited_at.pop(node_id, None)
         self._invited.discard(node_id)
         self._waiting.pop(node_id, None)

@@ -17,7 +17,7 @@ from skep.domain.rows.nodes import NodeState
 from skep.domain.rows.objects import Task
 from skep.domain.spec.service import TaskSpec
 from skep.manager.dispatcher.core.nodes import node_name
-from skep.manager.dispatcher.core.statuses import orphaned
+from skep.manager.dispatcher.core.statuses import as_orphaned
 from skep.manager.store.core.tables import View
 from skep.manager.store.core.transaction import Transaction
 
@@ -33,17 +33,17 @@ SEEKING_LIMIT_S = 60.0
 # Each registration takes 5 to 10 ms, so large clusters spread reconnections over a longer time. The
 # spread is capped because workers that cannot send datagrams must reconnect before they are
 # considered lost.
-FEW_WORKERS = 100
-RETURN_OF_EACH_S = 0.008
-RETURN_LIMIT_S = 4.0
+RECONNECT_SPREAD_THRESHOLD = 100
+RECONNECT_SPREAD_PER_WORKER_S = 0.008
+MAX_RECONNECT_SPREAD_S = 4.0
 
 
 @dataclass(frozen=True, slots=True)
-class FoundState:
+class ObservedState:
     """A node's observed state and the reason for it."""
 
     state: NodeState
-    why: str
+    reason: str
 
 
 @dataclass(slots=True)
@@ -118,28 +118,31 @@ class Liveness:
         """Return the nodes that have been silent for longer than a live node would be."""
         return (id_ for id_, activity in self._silent(now, SUSPICIOUS_S) if activity.is_seen)
 
-    def _silent(self, now: float, least_s: float) -> Iterator[tuple[NodeId, _Activity]]:
+    def _silent(self, now: float, min_s: float) -> Iterator[tuple[NodeId, _Activity]]:
         """Yield the nodes that have been silent for at least `min_s` or not seen in this term."""
         for node_id, activity in self._nodes.items():
-            if not activity.is_seen or now - self._paused_s - activity.at >= least_s:
+            if not activity.is_seen or now - self._paused_s - activity.at >= min_s:
                 yield node_id, activity
             elif activity.at == activity.session_at:
                 return  # All remaining nodes were active more recently.
 
-    def state_of(self, now: float, node_id: NodeId) -> FoundState | None:
+    def state_of(self, now: float, node_id: NodeId) -> ObservedState | None:
         """Return a node's observed state, or None if it is not known yet."""
         activity = self._nodes.get(node_id)
         if activity is None:
             return None
         silent_s = now - self._paused_s - activity.at
         if silent_s >= GRACE_S:
-            return FoundState(NodeState.DOWN, f"silent for {silent_s:.1f} s")
-        return FoundState(NodeState.READY, "heartbeat") if activity.is_seen else None
+            return ObservedState(NodeState.DOWN, f"silent for {silent_s:.1f} s")
+        return ObservedState(NodeState.READY, "heartbeat") if activity.is_seen else None
 
 
 def return_within_s(workers: int) -> float:
     """Return the period over which this many workers should spread their reconnections."""
-    return min(max(workers - FEW_WORKERS, 0) * RETURN_OF_EACH_S, RETURN_LIMIT_S)
+    return min(
+        max(workers - RECONNECT_SPREAD_THRESHOLD, 0) * RECONNECT_SPREAD_PER_WORKER_S,
+        MAX_RECONNECT_SPREAD_S,
+    )
 
 
 # Tasks on a lost node are guaranteed to have stopped only if they are exclusive
@@ -151,10 +154,10 @@ def return_within_s(workers: int) -> float:
 # task, and a deposed leader that was still acknowledging heartbeats.
 MARGIN_S = 5.0
 # Maximum drift rate between two machines' clocks. This is ten times the typical value.
-PACE = 0.001
+MAX_CLOCK_DRIFT = 0.001
 
 
-def ended_after_s(task: TaskSpec) -> float | None:
+def fencing_delay_s(task: TaskSpec) -> float | None:
     """Return how long a node must be silent before this task is guaranteed to have stopped.
 
     Return None if there is no such guarantee.
@@ -162,37 +165,40 @@ def ended_after_s(task: TaskSpec) -> float | None:
     if task.stop_after_disconnect_ns is None:
         return None
     by_worker_s = (task.stop_after_disconnect_ns + task.run.stop_grace_ns) / SECOND_NS
-    return by_worker_s * (1.0 + PACE) + MARGIN_S
+    return by_worker_s * (1.0 + MAX_CLOCK_DRIFT) + MARGIN_S
 
 
-def certainly_ended(view: View, node_id: NodeId, silent_s: float) -> list[Task]:
+def fenced_tasks(view: View, node_id: NodeId, silent_s: float) -> list[Task]:
     """Return the tasks that are guaranteed to have stopped after their node's silence."""
     return [
         task
         for task in view.tasks_of_node(node_id)
-        if not task.is_terminal and silent_s >= _end_s(view, task)
+        if not task.is_terminal and silent_s >= _task_fencing_delay_s(view, task)
     ]
 
 
-def mark_ended(tx: Transaction, node_id: NodeId, silent_s: float, limit: int) -> list[Task]:
+def mark_fenced_tasks(tx: Transaction, node_id: NodeId, silent_s: float, limit: int) -> list[Task]:
     """Mark up to `limit` fenced tasks on a silent node as orphaned, and return them."""
-    tasks, name = certainly_ended(tx, node_id, silent_s)[:limit], node_name(tx, node_id)
+    tasks, name = fenced_tasks(tx, node_id, silent_s)[:limit], node_name(tx, node_id)
     for task in tasks:
         reason = f"stopped by node {name} after it lost contact with the leader"
-        tx.update(orphaned(task, reason, tx.now_ns))
+        tx.update(as_orphaned(task, reason, tx.now_ns))
     return tasks
 
 
-def first_end_s(view: View, node_id: NodeId) -> float:
+def min_fencing_delay_s(view: View, node_id: NodeId) -> float:
     """Return the shortest fencing delay among a node's tasks, or infinity if there is none."""
     tasks = view.tasks_of_node(node_id)
-    return min((_end_s(view, task) for task in tasks if not task.is_terminal), default=math.inf)
+    return min(
+        (_task_fencing_delay_s(view, task) for task in tasks if not task.is_terminal),
+        default=math.inf,
+    )
 
 
-def _end_s(view: View, task: Task) -> float:
+def _task_fencing_delay_s(view: View, task: Task) -> float:
     # The worker uses the latest spec that it has received, which may be any of these.
     delays_s = (
-        ended_after_s(row.spec.task)
+        fencing_delay_s(row.spec.task)
         for row in view.revisions_of(task.service_id)
         if (row.task_revision or row.number) == task.revision
     )

@@ -22,10 +22,10 @@ from collections.abc import Callable
 
 from skep.domain.base import SECOND_NS, NodeId, lookup, replace
 from skep.domain.messages.session import START_IDS_LIMIT, MachineClaim, RegisterRequest
-from skep.domain.rows.nodes import BOOT_NOTE, Duplicate, Machine, Node, NodeState
+from skep.domain.rows.nodes import BOOT_ATTRIBUTE, Duplicate, Machine, Node, NodeState
 from skep.domain.rows.objects import Task
 from skep.errors import Rejected
-from skep.manager.dispatcher.core.statuses import orphaned
+from skep.manager.dispatcher.core.statuses import as_orphaned
 from skep.manager.rpc.errors import duplicate_error
 from skep.manager.services.revisions import spec_of
 from skep.manager.store.core.tables import View
@@ -58,7 +58,7 @@ def claim_of(request: RegisterRequest) -> MachineClaim:
     claim = replace(
         request.machine or MachineClaim(),
         address=description.address,
-        boot_id=lookup(description.notes, BOOT_NOTE) or "",
+        boot_id=lookup(description.attributes, BOOT_ATTRIBUTE) or "",
     )
     texts = (claim.address, claim.boot_id, claim.fingerprint, request.instance_id, *claim.start_ids)
     if len(claim.start_ids) > START_IDS_LIMIT or any(len(text) > TEXT_LIMIT for text in texts):
@@ -154,14 +154,14 @@ def find_duplicate(node: Node, claim: MachineClaim) -> Duplicate | None:
     )
 
 
-def _resembles(claim: MachineClaim, other: Machine, own: Machine) -> bool:
+def _resembles(claim: MachineClaim, duplicate: Machine, current: Machine) -> bool:
     """Return whether a machine of unknown lineage matches `duplicate` rather than `current`."""
-    if claim.fingerprint and own.fingerprint:
-        return claim.fingerprint == other.fingerprint != own.fingerprint
-    return claim.address == other.address != own.address
+    if claim.fingerprint and current.fingerprint:
+        return claim.fingerprint == duplicate.fingerprint != current.fingerprint
+    return claim.address == duplicate.address != current.address
 
 
-def why_must_wait(view: View, node: Node, claim: MachineClaim, verdict: Verdict) -> str:
+def wait_reason(view: View, node: Node, claim: MachineClaim, verdict: Verdict) -> str:
     """Return why a machine cannot register as the node yet, or "" if it can.
 
     If the machine is not the one that last ran the node's tasks, it would report them as lost, and
@@ -209,7 +209,7 @@ def record_machine(tx: Transaction, node_id: NodeId, claim: MachineClaim) -> Non
         for task in tx.tasks_of_node(node.id):
             if not task.is_terminal:
                 tx.update(
-                    orphaned(
+                    as_orphaned(
                         task, f"node {node.name} has been taken over by another machine", tx.now_ns
                     )
                 )

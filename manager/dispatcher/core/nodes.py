@@ -10,21 +10,21 @@ from skep.domain.base import NodeId, lookup, pairs, replace
 from skep.domain.identity import Role
 from skep.domain.messages.session import KeptImage, NodeDirective, RegisterRequest, VolumeDeleted
 from skep.domain.rows.authority import Authority
-from skep.domain.rows.images import PORT_NOTE, Image
+from skep.domain.rows.images import PORT_ATTRIBUTE, Image
 from skep.domain.rows.nodes import (
-    ENCRYPTION_NOTE,
-    SUBNETS_NOTE,
-    WIREGUARD_KEY_NOTE,
+    ENCRYPTION_ATTRIBUTE,
+    SUBNETS_ATTRIBUTE,
+    WIREGUARD_KEY_ATTRIBUTE,
     Node,
     NodeDescription,
     NodeRole,
     NodeState,
-    have_one_engine,
+    share_engine,
 )
 from skep.domain.rows.pool import POOL_ID, Brick, StorageDirective, StoragePool
 from skep.domain.spec.service import DOCKER
 from skep.manager.dispatcher.core.descriptions import sanitize_description
-from skep.manager.identity.core.joining import check_name, is_revoked, removed
+from skep.manager.identity.core.joining import is_revoked, node_removed_error, validate_node_name
 from skep.manager.rpc.errors import already_exists
 from skep.manager.store.core.command import Change
 from skep.manager.store.core.tables import View
@@ -97,7 +97,9 @@ def directive_for(view: View, node_id: NodeId) -> NodeDirective | None:
     serial = 0 if authority is None else authority.serial
     storage = storage_directive(view, node_id)
     removed_volumes = () if node is None else node.removed_volumes
-    has_images = node is not None and lookup(node.description.notes, PORT_NOTE) is not None
+    has_images = (
+        node is not None and lookup(node.description.attributes, PORT_ATTRIBUTE) is not None
+    )
     if role is None and serial <= 1 and storage is None and not removed_volumes and not has_images:
         return None
     return NodeDirective(
@@ -201,8 +203,8 @@ def register(tx: Transaction, request: RegisterRequest) -> None:
         Rejected: The name is invalid.
     """
     if is_revoked(tx, Role.WORKER, request.node_id):
-        raise removed(f"worker {request.node_id} was removed from this cluster")
-    check_name(request.name)
+        raise node_removed_error(f"worker {request.node_id} was removed from this cluster")
+    validate_node_name(request.name)
     existing = tx.get(Node, request.node_id)
     # A manager without a worker has not chosen a name yet.
     name = existing.name if existing is not None and existing.runs_tasks else request.name
@@ -218,7 +220,7 @@ def register(tx: Transaction, request: RegisterRequest) -> None:
     changed = replace(
         node,
         name=name,
-        description=_described(node.description, description),
+        description=_merge_description(node.description, description),
         state=NodeState.READY,
         message="",
         runs_tasks=True,
@@ -229,20 +231,20 @@ def register(tx: Transaction, request: RegisterRequest) -> None:
         tx.update(changed)
 
 
-def _described(old: NodeDescription, new: NodeDescription) -> NodeDescription:
+def _merge_description(old: NodeDescription, new: NodeDescription) -> NodeDescription:
     """Return the node's new description, retaining the old netproxy notes if necessary.
 
     A missing encryption note means that the netproxy did not respond. The configuration that it
     applied earlier is still in effect, so the old notes remain valid.
     """
-    if lookup(new.notes, ENCRYPTION_NOTE) is not None:
+    if lookup(new.attributes, ENCRYPTION_ATTRIBUTE) is not None:
         return new
-    retained = (ENCRYPTION_NOTE, WIREGUARD_KEY_NOTE, SUBNETS_NOTE)
-    previous_notes = (note for note in old.notes if note[0] in retained)
-    return replace(new, notes=pairs((*previous_notes, *new.notes)))
+    retained = (ENCRYPTION_ATTRIBUTE, WIREGUARD_KEY_ATTRIBUTE, SUBNETS_ATTRIBUTE)
+    previous_notes = (note for note in old.attributes if note[0] in retained)
+    return replace(new, attributes=pairs((*previous_notes, *new.attributes)))
 
 
-def nodes_with_engine_of(view: View, node_id: NodeId, engine: str) -> list[Node]:
+def nodes_sharing_engine(view: View, node_id: NodeId, engine: str) -> list[Node]:
     """Return a node and all nodes that share its engine instance, or [] if the node is unknown."""
     node = view.get(Node, node_id)
     if node is None:
@@ -253,19 +255,19 @@ def nodes_with_engine_of(view: View, node_id: NodeId, engine: str) -> list[Node]
         *(
             candidate
             for candidate in candidates
-            if candidate.id != node_id and have_one_engine(candidate, node)
+            if candidate.id != node_id and share_engine(candidate, node)
         ),
     ]
 
 
-def volume_deleted(tx: Transaction, node_id: NodeId, deleted: VolumeDeleted) -> None:
+def record_volume_deletion(tx: Transaction, node_id: NodeId, deleted: VolumeDeleted) -> None:
     """Record that a node deleted a removed volume's files, or why it failed to.
 
     Other nodes that share the engine must not repeat the deletion, because a new volume with the
     same name may exist by then.
     """
     key = (deleted.id, deleted.engine)
-    for node in nodes_with_engine_of(tx, node_id, deleted.engine):
+    for node in nodes_sharing_engine(tx, node_id, deleted.engine):
         remaining = tuple(
             replace(volume, problem=deleted.problem[:PROBLEM_LIMIT])
             if (volume.id, volume.engine) == key
@@ -277,9 +279,9 @@ def volume_deleted(tx: Transaction, node_id: NodeId, deleted: VolumeDeleted) -> 
             tx.update(replace(node, removed_volumes=remaining))
 
 
-def set_state(tx: Transaction, node_id: NodeId, state: NodeState, why: str) -> bool:
+def set_state(tx: Transaction, node_id: NodeId, state: NodeState, reason: str) -> bool:
     """Set a node's state, and return whether the node exists."""
     node = tx.get(Node, node_id)
     if node is not None and node.state is not state:
-        tx.update(replace(node, state=state, message=why if state is NodeState.DOWN else ""))
+        tx.update(replace(node, state=state, message=reason if state is NodeState.DOWN else ""))
     return node is not None

@@ -16,7 +16,7 @@ from skep.domain.messages.session import TaskReport
 from skep.domain.options.items import VOLUME_NAME
 from skep.domain.rows.objects import Task
 from skep.domain.rows.problems import Cause, ProblemCode
-from skep.domain.rows.states import TaskState, Writer, check_move, order
+from skep.domain.rows.states import TaskState, Writer, check_transition, order
 from skep.domain.storage import ANONYMOUS_VOLUMES_LIMIT
 from skep.manager.store.core.transaction import Transaction
 
@@ -63,7 +63,7 @@ def store_reports(
             cause=_valid_cause(report.status.cause),
             volumes=_valid_volumes(report.status.volumes),
         )
-        tx.update(_stamped(replace(task, status=status), tx.now_ns))
+        tx.update(_with_timestamps(replace(task, status=status), tx.now_ns))
         changed.append(task)
     return changed
 
@@ -74,10 +74,10 @@ def _valid_cause(cause: Cause | None) -> Cause | None:
         return None
     facts = (
         (name, value)
-        for name, value in cause.facts
+        for name, value in cause.details
         if name in _FACTS and _FACTS[name].fullmatch(value)
     )
-    return replace(cause, facts=tuple(facts))
+    return replace(cause, details=tuple(facts))
 
 
 def _valid_volumes(volumes: Pairs) -> Pairs:
@@ -91,14 +91,14 @@ def _valid_volumes(volumes: Pairs) -> Pairs:
     )
 
 
-def orphaned(task: Task, why: str, now_ns: int) -> Task:
+def as_orphaned(task: Task, reason: str, now_ns: int) -> Task:
     """Return the task in the orphaned state, for when no worker will report its termination."""
-    check_move(task.id, task.status.state, TaskState.ORPHANED, Writer.DISPATCHER)
-    status = replace(task.status, state=TaskState.ORPHANED, since_ns=now_ns, error=why)
+    check_transition(task.id, task.status.state, TaskState.ORPHANED, Writer.DISPATCHER)
+    status = replace(task.status, state=TaskState.ORPHANED, since_ns=now_ns, error=reason)
     return replace(task, status=status)
 
 
-def _stamped(task: Task, now_ns: int) -> Task:
+def _with_timestamps(task: Task, now_ns: int) -> Task:
     """Set the times at which a task first became healthy, first became unhealthy, and finished.
 
     A task that is first reported healthy in its terminal status counts as never having been
@@ -108,20 +108,20 @@ def _stamped(task: Task, now_ns: int) -> Task:
     if not task.is_terminal:
         # A terminated task stays marked as lost. It did not fail, so it does not count as an
         # attempt.
-        task = replace(task, lost_ns=None)
-    if status.state is TaskState.RUNNING and status.is_healthy and task.healthy_ns is None:
-        return replace(task, healthy_ns=now_ns)
-    if status.state is TaskState.RUNNING and not status.is_healthy and task.sick_ns is None:
-        return replace(task, sick_ns=now_ns)
+        task = replace(task, lost_at_ns=None)
+    if status.state is TaskState.RUNNING and status.is_healthy and task.healthy_at_ns is None:
+        return replace(task, healthy_at_ns=now_ns)
+    if status.state is TaskState.RUNNING and not status.is_healthy and task.unhealthy_at_ns is None:
+        return replace(task, unhealthy_at_ns=now_ns)
     if task.is_terminal:
-        return replace(task, ended_ns=now_ns)
+        return replace(task, finished_at_ns=now_ns)
     return task
 
 
 def _is_confirmed_after_loss(task: Task, report: TaskReport) -> bool:
     """Return whether a repeated status is the first report since the task's node was lost."""
     is_same = report.status.counter == task.status.counter > 0
-    return task.lost_ns is not None and not task.is_terminal and is_same
+    return task.lost_at_ns is not None and not task.is_terminal and is_same
 
 
 def is_newer(task: Task, report: TaskReport) -> bool:

@@ -28,15 +28,15 @@ class HalfClosingTls(asyncio.Protocol, asyncio.Transport):
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
         self._tls = context.wrap_bio(self._incoming, self._outgoing, server_side=True)
         self._plain: Any = None
-        self._under: asyncio.Transport
+        self._transport: asyncio.Transport
         self._deadline: asyncio.TimerHandle
-        self._is_ended = False
+        self._at_eof = False
 
     # ---------------------------------------------------------------------------- ciphertext side
 
     def connection_made(self, transport: Any) -> None:
         """Start the handshake timeout."""
-        self._under = transport
+        self._transport = transport
         loop = asyncio.get_running_loop()
         self._deadline = loop.call_later(HANDSHAKE_DEADLINE_S, self.abort)
 
@@ -49,26 +49,26 @@ class HalfClosingTls(asyncio.Protocol, asyncio.Transport):
                 self._deadline.cancel()
                 self._plain = self._factory()
                 self._plain.connection_made(self)
-            while not self._is_ended:
+            while not self._at_eof:
                 if data := self._tls.read(_RECORDS_BYTES):
                     self._plain.data_received(data)
                 else:
-                    self._end_of_input()
+                    self._handle_eof()
         except ssl.SSLWantReadError:
             self._flush()
         except ssl.SSLError:
             # OpenSSL may have an alert for the client.
             self._flush()
-            self._under.close()
+            self._transport.close()
 
     def eof_received(self) -> bool:
         """Handle a client that closed its write side without sending close_notify."""
-        self._end_of_input()
-        return not self._under.is_closing()
+        self._handle_eof()
+        return not self._transport.is_closing()
 
-    def _end_of_input(self) -> None:
-        if not self._is_ended:
-            self._is_ended = True
+    def _handle_eof(self) -> None:
+        if not self._at_eof:
+            self._at_eof = True
             if self._plain is None or not self._plain.eof_received():
                 self.close()
 
@@ -89,14 +89,14 @@ class HalfClosingTls(asyncio.Protocol, asyncio.Transport):
             self._plain.resume_writing()
 
     def _flush(self) -> None:
-        if self._outgoing.pending and not self._under.is_closing():
-            self._under.write(self._outgoing.read())
+        if self._outgoing.pending and not self._transport.is_closing():
+            self._transport.write(self._outgoing.read())
 
     # ----------------------------------------------------------------------------- plaintext side
 
     def write(self, data: bytes | bytearray | memoryview) -> None:
         """Encrypt and send data."""
-        if data and not self._under.is_closing():
+        if data and not self._transport.is_closing():
             self._tls.write(data)
             self._flush()
 
@@ -106,21 +106,21 @@ class HalfClosingTls(asyncio.Protocol, asyncio.Transport):
 
     def close(self) -> None:
         """Close the connection after flushing buffered data."""
-        if self._under.is_closing():
+        if self._transport.is_closing():
             return
         # Do not wait for the client's close_notify.
         with contextlib.suppress(ssl.SSLError):
             self._tls.unwrap()
         self._flush()
-        self._under.close()
+        self._transport.close()
 
     def abort(self) -> None:
         """Close the connection immediately."""
-        self._under.abort()
+        self._transport.abort()
 
     def is_closing(self) -> bool:
         """Return whether the connection is closing or closed."""
-        return self._under.is_closing()
+        return self._transport.is_closing()
 
     def set_protocol(self, protocol: Any) -> None:
         """Replace the plaintext protocol."""
@@ -132,15 +132,15 @@ class HalfClosingTls(asyncio.Protocol, asyncio.Transport):
 
     def pause_reading(self) -> None:
         """Pause receiving data."""
-        self._under.pause_reading()
+        self._transport.pause_reading()
 
     def resume_reading(self) -> None:
         """Resume receiving data."""
-        self._under.resume_reading()
+        self._transport.resume_reading()
 
     def get_write_buffer_size(self) -> int:
         """Return the number of bytes waiting to be sent."""
-        return self._under.get_write_buffer_size()
+        return self._transport.get_write_buffer_size()
 
     def get_extra_info(self, name: str, default: Any = None) -> Any:
         """Return transport information, using the same keys as asyncio's TLS transports."""
@@ -148,4 +148,4 @@ class HalfClosingTls(asyncio.Protocol, asyncio.Transport):
             return self._tls.context
         if name == "ssl_object":
             return self._tls
-        return self._under.get_extra_info(name, default)
+        return self._transport.get_extra_info(name, default)

@@ -20,10 +20,10 @@ from urllib.parse import unquote
 
 from skep.domain.identity import Caller, Identity, current_caller
 from skep.errors import Rejected, StreamBroken
-from skep.identity.adapters.tls import peer_of
+from skep.identity.adapters.tls import identify_peer
 from skep.manager.dockerapi.adapters.halfclose import HalfClosingTls
 from skep.manager.dockerapi.core.facts import API_VERSION
-from skep.manager.dockerapi.messages import Answer, Request, Upgrade, refusal
+from skep.manager.dockerapi.messages import Request, Response, Upgrade, error_response
 from skep.runtime import unixsocket
 from skep.runtime.env import Env
 
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-Handler = Callable[[Request], Awaitable[Answer | Upgrade]]
+Handler = Callable[[Request], Awaitable[Response | Upgrade]]
 
 # Far larger than a spec with its configs. The control API does not accept larger requests either.
 BODY_LIMIT_BYTES = 8 * 1024 * 1024
@@ -40,7 +40,7 @@ BODY_LIMIT_BYTES = 8 * 1024 * 1024
 # are long.
 HEAD_LIMIT_BYTES = 1024 * 1024
 BACKLOG = 1024
-PIECE_BYTES = 64 * 1024
+CHUNK_BYTES = 64 * 1024
 # The identity of Unix socket callers never expires.
 _FOREVER_NS = (1 << 63) - 1
 
@@ -52,12 +52,12 @@ class HttpServer:
         """Create the server. Callers on the Unix socket get the identity `local`."""
         self._env = env
         self._handler = handler
-        self._local = Caller(identity=local, serial="", expires_ns=_FOREVER_NS, address="unix")
-        self._waiting: list[socket.socket] = []
-        self._listening: list[asyncio.Server] = []
+        self._local = Caller(identity=local, serial="", expires_at_ns=_FOREVER_NS, address="unix")
+        self._idle_sockets: list[socket.socket] = []
+        self._servers: list[asyncio.Server] = []
         self._runner: web.ServerRunner | None = None
         self._path: Path | None = None
-        self._turn = asyncio.Lock()
+        self._setup_lock = asyncio.Lock()
 
     def listen_unix(self, path: Path) -> None:
         """Listen on a Unix socket that only this process's user and root can open.
@@ -83,27 +83,27 @@ class HttpServer:
     def _listen(self, sock: socket.socket, context: ssl.SSLContext | None) -> None:
         sock.listen(BACKLOG)
         sock.setblocking(False)
-        self._waiting.append(sock)
+        self._idle_sockets.append(sock)
         loop = asyncio.get_running_loop()
 
         def on_connection() -> None:
             loop.remove_reader(sock)
-            self._waiting.remove(sock)
+            self._idle_sockets.remove(sock)
             self._env.spawn("gateway/http", self._serve(sock, context))
 
         loop.add_reader(sock, on_connection)
 
     async def _serve(self, sock: socket.socket, context: ssl.SSLContext | None) -> None:
-        async with self._turn:
+        async with self._setup_lock:
             if self._runner is None:
                 loop = asyncio.get_running_loop()
                 module = await loop.run_in_executor(None, importlib.import_module, "aiohttp.web")
                 # Cancel the handler when its client disconnects, so that idle streams end too.
                 server = module.Server(
-                    self._answer,
+                    self._handle_request,
                     access_log=None,
                     handler_cancellation=True,
-                    logger=_requests_log(),
+                    logger=_request_logger(),
                     max_line_size=HEAD_LIMIT_BYTES,
                     max_field_size=HEAD_LIMIT_BYTES,
                 )
@@ -116,16 +116,16 @@ class HttpServer:
         listen: Any = loop.create_server
         if sock.family == socket.AF_UNIX:
             listen = partial(loop.create_unix_server, **unixsocket.KEEP_PATH)
-        self._listening.append(await listen(factory, sock=sock, backlog=BACKLOG))
+        self._servers.append(await listen(factory, sock=sock, backlog=BACKLOG))
 
     async def close(self) -> None:
         """Stop listening and close all open connections."""
         loop = asyncio.get_running_loop()
-        for sock in self._waiting:
+        for sock in self._idle_sockets:
             loop.remove_reader(sock)
             sock.close()
-        self._waiting.clear()
-        for server in self._listening:
+        self._idle_sockets.clear()
+        for server in self._servers:
             server.close()
         if self._runner is not None:
             await self._runner.cleanup()
@@ -134,27 +134,31 @@ class HttpServer:
 
     # --------------------------------------------------------------------------- request handling
 
-    async def _answer(self, http: web.BaseRequest) -> web.StreamResponse:
+    async def _handle_request(self, http: web.BaseRequest) -> web.StreamResponse:
         from aiohttp import web
 
         try:
-            caller = self._caller_of(http)
+            caller = self._identify_caller(http)
             if "Origin" in http.headers and caller is not self._local:
                 # A browser holds the user's certificate, so any website could send requests with
                 # it. Browsers cannot open the Unix socket; an Origin header there is just Portainer
                 # forwarding requests from its own UI.
-                return _whole(refusal(403, "requests from web pages are not allowed"))
+                return _to_http_response(
+                    error_response(403, "requests from web pages are not allowed")
+                )
             current_caller.set(caller)
-            result = await self._handler(await _request_of(http))
+            result = await self._handler(await _read_request(http))
         except _TooLarge:
-            result = refusal(413, f"request body exceeds the limit of {BODY_LIMIT_BYTES} bytes")
+            result = error_response(
+                413, f"request body exceeds the limit of {BODY_LIMIT_BYTES} bytes"
+            )
         except Rejected as error:
-            result = refusal(403, str(error))
+            result = error_response(403, str(error))
         if isinstance(result, Upgrade):
             return await _upgrade(http, result)
         if result.chunks is None:
-            return _whole(result)
-        headers = {"Content-Type": result.kind, **_HEADERS, **result.headers}
+            return _to_http_response(result)
+        headers = {"Content-Type": result.content_type, **_HEADERS, **result.headers}
         response = web.StreamResponse(status=result.status, headers=headers)
         response.enable_chunked_encoding()
         await response.prepare(http)
@@ -168,14 +172,16 @@ class HttpServer:
             await response.write_eof()
         return response
 
-    def _caller_of(self, http: web.BaseRequest) -> Caller:
+    def _identify_caller(self, http: web.BaseRequest) -> Caller:
         transport = http.transport
         if transport is None:
             raise Rejected("connection closed")
         if transport.get_extra_info("sslcontext") is None:
             return self._local
         host, port, *_ = transport.get_extra_info("peername")
-        return peer_of(transport.get_extra_info("ssl_object").getpeercert(True), f"{host}:{port}")
+        return identify_peer(
+            transport.get_extra_info("ssl_object").getpeercert(True), f"{host}:{port}"
+        )
 
 
 _HEADERS = {
@@ -187,15 +193,15 @@ _HEADERS = {
 }
 
 
-def _whole(answer: Answer) -> web.Response:
+def _to_http_response(response: Response) -> web.Response:
     from aiohttp import web
 
-    content_type = {"Content-Type": answer.kind} if answer.body else {}
-    headers = {**content_type, **_HEADERS, **answer.headers}
-    return web.Response(status=answer.status, body=answer.body, headers=headers)
+    content_type = {"Content-Type": response.content_type} if response.body else {}
+    headers = {**content_type, **_HEADERS, **response.headers}
+    return web.Response(status=response.status, body=response.body, headers=headers)
 
 
-def _requests_log() -> logging.Logger:
+def _request_logger() -> logging.Logger:
     """Return a logger that drops aiohttp's malformed-request records, which may hold secrets."""
     from aiohttp.http import HttpProcessingError
 
@@ -211,7 +217,7 @@ class _TooLarge(Exception):
     """The request body exceeds the size limit."""
 
 
-def _continue(http: web.BaseRequest) -> None:
+def _send_continue(http: web.BaseRequest) -> None:
     """Send "100 Continue" if the client expects it.
 
     Without it, some clients wait a second before sending the body, and others wait forever.
@@ -221,7 +227,7 @@ def _continue(http: web.BaseRequest) -> None:
         http.transport.write(b"HTTP/1.1 100 Continue\r\n\r\n")
 
 
-async def _body_of(http: web.BaseRequest) -> bytes:
+async def _read_body(http: web.BaseRequest) -> bytes:
     """Read the request body, which may have no declared length.
 
     Raises:
@@ -233,7 +239,7 @@ async def _body_of(http: web.BaseRequest) -> bytes:
         # Any bytes after the body are input for the process that the client starts.
         length = http.content_length
         return await http.content.readexactly(length) if length else b""
-    _continue(http)
+    _send_continue(http)
     body = bytearray()
     async for chunk in http.content.iter_any():
         body += chunk
@@ -242,20 +248,20 @@ async def _body_of(http: web.BaseRequest) -> bytes:
     return bytes(body)
 
 
-async def _request_of(http: web.BaseRequest) -> Request:
+async def _read_request(http: web.BaseRequest) -> Request:
     # PUT is only used to upload archives.
     is_archive = http.method == "PUT"
     if is_archive:
-        _continue(http)
-    body = b"" if is_archive else await _body_of(http)
+        _send_continue(http)
+    body = b"" if is_archive else await _read_body(http)
     return Request(
         method=http.method,
         path=unquote(http.rel_url.raw_path),
         query=dict(http.query),
         body=body,
-        registry_login=http.headers.get("X-Registry-Auth", ""),
-        client=http.headers.get("User-Agent", ""),
-        pieces=http.content.iter_any(),
+        registry_auth=http.headers.get("X-Registry-Auth", ""),
+        user_agent=http.headers.get("User-Agent", ""),
+        body_chunks=http.content.iter_any(),
     )
 
 
@@ -263,14 +269,14 @@ async def _upgrade(http: web.BaseRequest, upgrade: Upgrade) -> web.StreamRespons
     """Hand the connection over to `upgrade`, and close it afterward."""
     from aiohttp import web
 
-    headers = {"Connection": "Upgrade", "Upgrade": "tcp", "Content-Type": upgrade.kind}
+    headers = {"Connection": "Upgrade", "Upgrade": "tcp", "Content-Type": upgrade.content_type}
     response = web.StreamResponse(status=101, headers=headers)
     response.force_close()
     await response.prepare(http)
     transport = http.transport
     if transport is None:
         return response
-    stream = _Taken(transport)
+    stream = _HijackedStream(transport)
     # Replace aiohttp's protocol, which would close the connection when the client half-closes.
     transport.set_protocol(stream)
     try:
@@ -282,7 +288,7 @@ async def _upgrade(http: web.BaseRequest, upgrade: Upgrade) -> web.StreamRespons
     return response
 
 
-class _Taken(asyncio.Protocol):
+class _HijackedStream(asyncio.Protocol):
     """A hijacked HTTP connection, exposed as a `skep.runtime.env.Stream` of raw bytes."""
 
     certificate = b""
@@ -291,7 +297,7 @@ class _Taken(asyncio.Protocol):
         self.peer = str(transport.get_extra_info("peername") or "a unix socket")
         self._transport = transport
         self._received = bytearray()
-        self._is_ended = False
+        self._at_eof = False
         self._is_lost = False
         self._changed = asyncio.Event()
         self._is_writable = asyncio.Event()
@@ -299,18 +305,18 @@ class _Taken(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         self._received += data
-        if len(self._received) > PIECE_BYTES:
+        if len(self._received) > CHUNK_BYTES:
             self._transport.pause_reading()
         self._changed.set()
 
     def eof_received(self) -> bool:
-        self._is_ended = True
+        self._at_eof = True
         self._changed.set()
         # Keep the write side open.
         return True
 
     def connection_lost(self, error: Exception | None) -> None:
-        self._is_ended = self._is_lost = True
+        self._at_eof = self._is_lost = True
         self._changed.set()
         self._is_writable.set()
 
@@ -332,14 +338,14 @@ class _Taken(asyncio.Protocol):
         Raises:
             StreamBroken: The connection was lost.
         """
-        while not self._received and not self._is_ended:
+        while not self._received and not self._at_eof:
             self._changed.clear()
             await self._changed.wait()
         if self._is_lost:
             raise StreamBroken(f"{self.peer}: closed by the client")
         data = bytes(self._received)
         self._received.clear()
-        if data and not self._is_ended:
+        if data and not self._at_eof:
             self._transport.resume_reading()
         return data or None
 

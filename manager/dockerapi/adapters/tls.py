@@ -13,17 +13,17 @@ from typing import Any
 from skep.domain.base import ClusterId
 from skep.domain.rows.authority import Authority
 from skep.identity import authority, certificates
-from skep.identity.adapters.credentials import Credentials, Presented
+from skep.identity.adapters.credentials import Credentials, TlsMaterial
 from skep.identity.adapters.tls import server_context
 from skep.manager.store.store import Store
 from skep.runtime.env import Env
 
-LIFE_S = 30 * certificates.DAY_S
-RENEWED_AFTER_S = LIFE_S / 2
+LIFETIME_S = 30 * certificates.DAY_S
+RENEW_AFTER_S = LIFETIME_S / 2
 
 
-Make = Callable[[Presented], ssl.SSLContext]
-Find = Callable[[str], ssl.SSLContext | None]
+ContextFactory = Callable[[TlsMaterial], ssl.SSLContext]
+ContextLookup = Callable[[str], ssl.SSLContext | None]
 
 
 class ServerCertificate:
@@ -39,8 +39,8 @@ class ServerCertificate:
         credentials: Credentials,
         hosts: tuple[str, ...],
         *,
-        make: Make = server_context,
-        find: Find = lambda name: None,
+        make: ContextFactory = server_context,
+        find: ContextLookup = lambda name: None,
     ) -> None:
         self._env = env
         self._store = store
@@ -49,7 +49,7 @@ class ServerCertificate:
         self._make = make
         self._find = find
         self._key = b""
-        self._used: tuple[object, ...] = ()
+        self._issued_with: tuple[object, ...] = ()
         self._renew_at = 0.0
         self._context: ssl.SSLContext | None = None
 
@@ -58,12 +58,12 @@ class ServerCertificate:
 
         Handshakes fail while the store has no CA.
         """
-        context = self._make(self._credentials.present)
+        context = self._make(self._credentials.tls_material)
 
         def select_context(
             connection: Any, name: str | None, _context: ssl.SSLContext
         ) -> int | None:
-            present = (self._find(name) if name else None) or self._present()
+            present = (self._find(name) if name else None) or self._current_context()
             if present is None:
                 return ssl.ALERT_DESCRIPTION_INTERNAL_ERROR
             connection.context = present
@@ -72,17 +72,19 @@ class ServerCertificate:
         context.sni_callback = select_context
         return context
 
-    def _present(self) -> ssl.SSLContext | None:
+    def _current_context(self) -> ssl.SSLContext | None:
         cluster_id = ClusterId(self._credentials.identity.cluster_id)
         ca = self._store.tables.get(Authority, cluster_id)
         if ca is None:
             return None
         issued_with, now = (ca.certificate, self._credentials.version), self._env.now()
-        if self._context is None or issued_with != self._used or now >= self._renew_at:
+        if self._context is None or issued_with != self._issued_with or now >= self._renew_at:
             self._key = self._key or certificates.new_key()
             public_key = certificates.public_key(self._key)
-            chain = authority.issue_server(ca, public_key, self._hosts, self._env.wall(), LIFE_S)
-            presented = Presented(self._key, chain, self._credentials.present.roots)
-            self._context, self._used = self._make(presented), issued_with
-            self._renew_at = now + RENEWED_AFTER_S
+            chain = authority.issue_server(
+                ca, public_key, self._hosts, self._env.wall(), LIFETIME_S
+            )
+            presented = TlsMaterial(self._key, chain, self._credentials.tls_material.roots)
+            self._context, self._issued_with = self._make(presented), issued_with
+            self._renew_at = now + RENEW_AFTER_S
         return self._context

@@ -14,7 +14,7 @@ from skep.errors import CallError, Code
 from skep.listing.docker import metadata
 from skep.manager.dockerapi.core.facts import API_VERSION, OLDEST_API, Facts
 from skep.manager.dockerapi.core.images import images_in_use
-from skep.manager.dockerapi.core.nodes import authority_of, tls_info
+from skep.manager.dockerapi.core.nodes import get_authority, tls_info
 from skep.manager.identity.core.rotation import is_rotating
 from skep.manager.store.core.tables import View
 
@@ -40,7 +40,7 @@ def swarm_object(
     Raises:
         CallError: The cluster is still initializing.
     """
-    cluster = cluster_of(view)
+    cluster = get_cluster(view)
     swarm: dict[str, Any] = {
         **metadata(cluster, index=cluster_index(view)),
         "Spec": cluster_spec(view),
@@ -55,7 +55,7 @@ def swarm_object(
     return swarm
 
 
-def cluster_of(view: View) -> Cluster:
+def get_cluster(view: View) -> Cluster:
     """Return the cluster row, or raise CallError if it does not exist yet."""
     for cluster in view.all(Cluster):
         return cluster
@@ -64,10 +64,10 @@ def cluster_of(view: View) -> Cluster:
 
 def cluster_spec(view: View) -> dict[str, Any]:
     """Return the cluster's settings as a Docker swarm spec."""
-    authority = authority_of(view)
+    authority = get_authority(view)
     lifetime_s = NODE_LIFE_S if authority is None else authority.node_life_s
     count = 0 if authority is None else authority.rotation_count
-    cluster = cluster_of(view)
+    cluster = get_cluster(view)
     return {
         "Name": cluster.name,
         "Labels": {},
@@ -85,7 +85,7 @@ def cluster_spec(view: View) -> dict[str, Any]:
 
 def cluster_index(view: View) -> int:
     """Return the cluster's `Version.Index`: the latest commit that changed a setting."""
-    return max(row.version for row in (cluster_of(view), *view.all(UnlockKey)))
+    return max(row.version for row in (get_cluster(view), *view.all(UnlockKey)))
 
 
 def is_locked(view: View) -> bool:
@@ -140,9 +140,9 @@ def info_object(view: View, facts: Facts) -> dict[str, Any]:
         "Plugins": {"Volume": ["local"], "Network": ["overlay"], "Authorization": None, "Log": []},
         "Runtimes": {},
         **_container_counts(view),
-        **{name: [] for name in _LISTS},
-        **dict.fromkeys(_TEXTS, ""),
-        **dict.fromkeys(_ABILITIES, True),
+        **{name: [] for name in _EMPTY_LIST_FIELDS},
+        **dict.fromkeys(_EMPTY_STRING_FIELDS, ""),
+        **dict.fromkeys(_CAPABILITY_FIELDS, True),
         "Swarm": _swarm_info(view, facts, nodes),
     }
 
@@ -162,13 +162,13 @@ def _container_counts(view: View) -> dict[str, int]:
 
 # Fields that managers have no value for. They must be present, because clients iterate over the
 # lists and print the strings.
-_LISTS = ("DriverStatus", "Labels", "SecurityOptions", "Warnings")
-_TEXTS = (
+_EMPTY_LIST_FIELDS = ("DriverStatus", "Labels", "SecurityOptions", "Warnings")
+_EMPTY_STRING_FIELDS = (
     *("Driver", "DockerRootDir", "CgroupDriver", "CgroupVersion", "DefaultRuntime", "InitBinary"),
     *("IndexServerAddress", "HttpProxy", "HttpsProxy", "NoProxy"),
 )
 # Older clients print a warning for each of these fields that is missing.
-_ABILITIES = (
+_CAPABILITY_FIELDS = (
     *("MemoryLimit", "SwapLimit", "OomKillDisable", "CpuCfsQuota", "CpuCfsPeriod", "CPUShares"),
     *("CPUSet", "PidsLimit", "IPv4Forwarding", "BridgeNfIptables", "BridgeNfIp6tables"),
 )
@@ -196,5 +196,5 @@ def _swarm_info(view: View, facts: Facts, nodes: tuple[Node, ...]) -> dict[str, 
 
 
 def _is_rotating(view: View) -> bool:
-    authority = authority_of(view)
+    authority = get_authority(view)
     return authority is not None and is_rotating(authority)

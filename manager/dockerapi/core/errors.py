@@ -55,19 +55,19 @@ _DOCKER_NAMES = sorted(
 _SPEC = "spec."
 
 
-def status_of(error: CallError | Rejected | Retryable) -> tuple[int, str]:
+def error_status(error: CallError | Rejected | Retryable) -> tuple[int, str]:
     """Return the HTTP status and message for an error, using Docker's field names."""
     if isinstance(error, CallError):
-        message = _renamed(error.message, error.details.get("field", ""))
+        message = _translate_field(error.message, error.details.get("field", ""))
         if error.code is Code.ABORTED and OUT_OF_SEQUENCE not in message:
             message = f"{OUT_OF_SEQUENCE}: {message}"
         return _STATUSES[error.code], message
     if isinstance(error, Rejected):
-        return 400, _renamed(str(error), error.field)
+        return 400, _translate_field(str(error), error.field)
     return 503, str(error)
 
 
-def _renamed(message: str, field: str) -> str:
+def _translate_field(message: str, field: str) -> str:
     """Replace the Skep field name at the start of a message with Docker's name for it."""
     path = field.removeprefix(_SPEC)
     if path == field or not message.startswith(field):

@@ -33,7 +33,7 @@ _OBJECTS = (
     *("service", "node", "network", "config", "secret"),
     *("container", "image", "plugin", "volume", "daemon"),
 )
-_KNOWN = frozenset((*_OBJECTS, "type", "event", "scope", "label"))
+_FILTERS = frozenset((*_OBJECTS, "type", "event", "scope", "label"))
 _FRACTION_DIGITS = 9
 # Reject timestamps beyond roughly the year 30,000.
 _SECONDS_DIGITS = 12
@@ -60,39 +60,39 @@ def parse_time(text: str) -> int | None:
     return int(seconds) * SECOND_NS + int(fraction[:_FRACTION_DIGITS].ljust(_FRACTION_DIGITS, "0"))
 
 
-class Feed:
+class EventFeed:
     """The filtered event stream of one client."""
 
     def __init__(self, filters: Filters) -> None:
         """Create a feed. Raises Rejected if a filter is not supported."""
         for name in filters:
-            if name not in _KNOWN:
+            if name not in _FILTERS:
                 raise Rejected(f"invalid filter '{name[:80]}'", field="filters")
         self._filters = filters
         self._wall_ns = 0
 
-    def taken(self, changes: Iterable[Change]) -> Iterator[Event]:
+    def convert(self, changes: Iterable[Change]) -> Iterator[Event]:
         """Yield the events for `changes`, which must be in commit order."""
         changes = tuple(changes)
-        times = _times(changes)
+        times = _commit_times(changes)
         for change in changes:
             # A commit that only removes rows has no timestamp, so it inherits the previous one.
             self._wall_ns = max(self._wall_ns, times.get(change.version, 0))
             event = _event(change, self._wall_ns)
-            if event is not None and self._passes(event):
+            if event is not None and self._matches_filters(event):
                 yield event
 
-    def past(
+    def replay(
         self, changes: Iterable[Change], since_ns: int, until_ns: int | None = None
     ) -> Iterator[Event]:
         """Yield the events of past changes between the wall times `since_ns` and `until_ns`."""
-        for event in self.taken(changes):
+        for event in self.convert(changes):
             if since_ns <= event["timeNano"] and (
                 until_ns is None or event["timeNano"] <= until_ns
             ):
                 yield event
 
-    def _passes(self, event: Event) -> bool:
+    def _matches_filters(self, event: Event) -> bool:
         exact = {"type": event["Type"], "event": event["Action"], "scope": event["scope"]}
         for name, values in self._filters.items():
             if name in exact:
@@ -112,12 +112,12 @@ class Feed:
         return True
 
 
-def _times(changes: tuple[Change, ...]) -> dict[int, int]:
+def _commit_times(changes: tuple[Change, ...]) -> dict[int, int]:
     """Return the wall time of each commit, taken from the rows it wrote."""
     times: dict[int, int] = {}
     for change in changes:
         if change.action is not WatchAction.REMOVE:
-            times[change.version] = change.row.updated_ns
+            times[change.version] = change.row.updated_at_ns
     return times
 
 
@@ -125,7 +125,7 @@ def _event(change: Change, wall_ns: int) -> Event | None:
     """Return the event for a change, or None if Docker has no equivalent."""
     row, old = change.row, change.old
     if isinstance(row, Task):
-        return _of_container(row, change, wall_ns)
+        return _container_event(row, change, wall_ns)
     kind = _TYPES.get(type(row))
     if kind is None:
         return None
@@ -135,14 +135,14 @@ def _event(change: Change, wall_ns: int) -> Event | None:
         if getattr(old, "is_removing", False):
             return None
         if row.is_removing:
-            return _shown(kind, "remove", row, {}, wall_ns)
+            return _swarm_event(kind, "remove", row, {}, wall_ns)
     attributes = {}
     if change.action is WatchAction.UPDATE:
         attributes = _differences(_attributes(old), _attributes(row))
-    return _shown(kind, change.action.value, row, attributes, wall_ns)
+    return _swarm_event(kind, change.action.value, row, attributes, wall_ns)
 
 
-def _of_container(task: Task, change: Change, wall_ns: int) -> Event | None:
+def _container_event(task: Task, change: Change, wall_ns: int) -> Event | None:
     """Return the container event for a task. Web UIs use these to refresh container lists."""
     state = task.status.state
     previous_state = change.old.status.state if isinstance(change.old, Task) else TaskState.NEW
@@ -170,11 +170,13 @@ def _of_container(task: Task, change: Change, wall_ns: int) -> Event | None:
     }
 
 
-def _shown(kind: str, action: str, row: Any, more: Mapping[str, str], wall_ns: int) -> Event:
+def _swarm_event(
+    kind: str, action: str, row: Any, attributes: Mapping[str, str], wall_ns: int
+) -> Event:
     return {
         "Type": kind,
         "Action": action,
-        "Actor": {"ID": row.id, "Attributes": {"name": row.name, **more}},
+        "Actor": {"ID": row.id, "Attributes": {"name": row.name, **attributes}},
         "scope": "swarm",
         "time": wall_ns // SECOND_NS,
         "timeNano": wall_ns,

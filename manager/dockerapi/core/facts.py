@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from skep.domain.options.docker import NEWEST_API
+from skep.domain.options.docker import LATEST_API
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -26,7 +26,7 @@ class Facts:
     """Node IDs of the managers that are known to be unreachable."""
 
 
-API_VERSION = f"1.{NEWEST_API}"
+API_VERSION = f"1.{LATEST_API}"
 """The latest supported Docker API version. Clients negotiate using either the `/_ping` header or
 the `/version` body, so both must report this value.
 """

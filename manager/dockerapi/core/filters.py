@@ -18,11 +18,15 @@ from skep.domain.rows.states import DesiredState, TaskState
 from skep.errors import CallError, Code, Rejected
 from skep.manager.dockerapi.core.facts import Facts
 from skep.manager.dockerapi.core.networks import scope_of, stack_of
-from skep.manager.dockerapi.core.nodenetworks import NODE_NETWORKS, is_of_nodes, node_network
+from skep.manager.dockerapi.core.nodenetworks import (
+    NODE_NETWORKS,
+    find_predefined_network,
+    is_predefined,
+)
 from skep.manager.dockerapi.core.nodes import engine_labels, node_role
-from skep.manager.dockerapi.core.specs import labels_of
+from skep.manager.dockerapi.core.specs import with_stack_label
 from skep.manager.dockerapi.core.tasks import desired_state
-from skep.manager.dockerapi.core.volumes import driver_of, is_unused, labels_of_volume
+from skep.manager.dockerapi.core.volumes import driver_of, is_unused, volume_labels
 from skep.manager.resources.core.volume_users import VolumeUsers
 from skep.manager.services.revisions import stack_name
 from skep.manager.store.core.tables import KINDS, NAMED, View
@@ -33,7 +37,7 @@ R = TypeVar("R", bound=Object)
 Filters = Mapping[str, tuple[str, ...]]
 """Filter values, keyed by filter name."""
 
-Test = Callable[[View, Any, tuple[str, ...]], bool]
+Predicate = Callable[[View, Any, tuple[str, ...]], bool]
 """Returns whether a row matches one filter with the given values."""
 
 # More than any reasonable client sends. Every value is compared with every row.
@@ -54,7 +58,7 @@ def parse_filters(text: str) -> Filters:
         raise Rejected(f"invalid filter: {error}", field="filters") from None
     if not isinstance(data, dict):
         raise Rejected("invalid filter: must be a JSON object", field="filters")
-    filters = {name: _values(name, values) for name, values in data.items()}
+    filters = {name: _parse_values(name, values) for name, values in data.items()}
     if sum(map(len, filters.values())) > VALUES_LIMIT:
         raise Rejected(
             f"invalid filter: at most {VALUES_LIMIT} values are allowed", field="filters"
@@ -69,24 +73,24 @@ def select(view: View, kind: type[R], filters: Filters, facts: Facts | None = No
         Rejected: The kind does not support one of the filters.
         CallError: A task filter names a service or node that does not exist.
     """
-    return [row for row in sift(view, kind, filters, facts) if row is not None]
+    return [row for row in scan(view, kind, filters, facts) if row is not None]
 
 
-def sift(
+def scan(
     view: View, kind: type[R], filters: Filters, facts: Facts | None = None
 ) -> Iterator[R | None]:
     """Like `select`, but yield None for each row that is filtered out, so callers can pause."""
-    predicates = dict(_TESTS[kind])
+    predicates = dict(_PREDICATES[kind])
     if "dangling" in filters and kind in _DANGLING:
         predicates["dangling"] = _DANGLING[kind](view)
     for name in filters:
         if name not in predicates:
             raise Rejected(f"invalid filter '{name[:80]}'", field="filters")
     if kind is Task:
-        filters = _with_ids(view, filters, facts)
+        filters = _resolve_task_filters(view, filters, facts)
     rows = _candidates(view, kind, filters)
     for name, values in filters.items():
-        validate = _CHECKS.get((kind, name))
+        validate = _VALIDATORS.get((kind, name))
         if validate is not None:
             validate(values)
     for row in rows:
@@ -102,14 +106,14 @@ def resolve(view: View, kind: type[R], ref: str) -> R:
     """
     match = view.get(kind, ref)
     if match is None:
-        match = _named(view, kind, ref)
+        match = _find_by_name(view, kind, ref)
     if match is not None and not _is_hidden(match):
         return match
-    if kind is Network and (predefined := node_network(ref)) is not None:
+    if kind is Network and (predefined := find_predefined_network(ref)) is not None:
         return cast("R", predefined)
     # A full-length ID that was not found cannot be a prefix of another ID.
     is_prefix = 0 < len(ref) < ID_LENGTH
-    matches = _shown(row for row in view.all(kind) if row.id.startswith(ref)) if is_prefix else []
+    matches = _visible(row for row in view.all(kind) if row.id.startswith(ref)) if is_prefix else []
     if len(matches) == 1:
         return matches[0]
     kind_name, short_ref = KINDS[kind], ref[:80]
@@ -121,7 +125,7 @@ def resolve(view: View, kind: type[R], ref: str) -> R:
     raise CallError(Code.NOT_FOUND, f"{kind_name} {short_ref} not found")
 
 
-def _named(view: View, kind: type[R], ref: str) -> R | None:
+def _find_by_name(view: View, kind: type[R], ref: str) -> R | None:
     if kind in NAMED:
         return view.named(kind, ref)
     # A task's name ends with its ID.
@@ -130,7 +134,7 @@ def _named(view: View, kind: type[R], ref: str) -> R | None:
     return row if is_same else None
 
 
-def _values(name: str, values: Any) -> tuple[str, ...]:
+def _parse_values(name: str, values: Any) -> tuple[str, ...]:
     if not isinstance(values, dict | list) or not all(isinstance(value, str) for value in values):
         raise Rejected(f"invalid filter '{name[:80]}': values must be strings", field="filters")
     return tuple(dict.fromkeys(values))
@@ -142,11 +146,11 @@ def _is_hidden(row: Object) -> bool:
     return isinstance(row, Service | Network) and row.is_removing
 
 
-def _shown(rows: Iterable[R]) -> list[R]:
+def _visible(rows: Iterable[R]) -> list[R]:
     return [row for row in rows if not _is_hidden(row)]
 
 
-def _with_ids(view: View, filters: Filters, facts: Facts | None) -> Filters:
+def _resolve_task_filters(view: View, filters: Filters, facts: Facts | None) -> Filters:
     """Return the task filters with service and node references resolved to IDs."""
     resolved = dict(filters)
     if "service" in resolved:
@@ -184,7 +188,7 @@ def _candidates(view: View, kind: type[R], filters: Filters) -> list[R]:
             if not (service.is_removing and row.is_terminal)
         ]
     else:
-        rows = _shown(view.all(kind))
+        rows = _visible(view.all(kind))
         if kind is Network:
             rows += NODE_NETWORKS.values()
     return rows
@@ -193,9 +197,9 @@ def _candidates(view: View, kind: type[R], filters: Filters) -> list[R]:
 # ---------------------------------------------------------------------------------------- filters
 
 
-def has_labels(labels: Mapping[str, str], wanted: tuple[str, ...]) -> bool:
+def has_labels(labels: Mapping[str, str], selectors: tuple[str, ...]) -> bool:
     """Return whether the labels match every selector, given as "key" or "key=value"."""
-    for selector in wanted:
+    for selector in selectors:
         key, _, value = selector.partition("=")
         if key not in labels or (value and labels[key] != value):
             return False
@@ -229,33 +233,33 @@ def _by_id(_: View, row: Any, values: tuple[str, ...]) -> bool:
     return bool(row.id.startswith(values))
 
 
-def _by_part_of_id(_: View, row: Any, values: tuple[str, ...]) -> bool:
+def _by_id_pattern(_: View, row: Any, values: tuple[str, ...]) -> bool:
     return _matches(row.id, values)
 
 
-def _by_part_of_name(_: View, row: Any, values: tuple[str, ...]) -> bool:
+def _by_name_pattern(_: View, row: Any, values: tuple[str, ...]) -> bool:
     return _matches(row.name, values)
 
 
 def _service_labels(view: View, service: Service) -> dict[str, str]:
-    return labels_of(service.spec.labels, stack_name(view, service))
+    return with_stack_label(service.spec.labels, stack_name(view, service))
 
 
 def _by_service_label(view: View, row: Service, values: tuple[str, ...]) -> bool:
     return has_labels(_service_labels(view, row), values)
 
 
-def _by_label_of_tasks_service(view: View, row: Task, values: tuple[str, ...]) -> bool:
+def _by_task_service_label(view: View, row: Task, values: tuple[str, ...]) -> bool:
     service = view.get(Service, row.service_id)
     return service is not None and _by_service_label(view, service, values)
 
 
 def _by_file_label(_: View, row: Any, values: tuple[str, ...]) -> bool:
-    return has_labels(labels_of(row.spec.labels, row.stack), values)
+    return has_labels(with_stack_label(row.spec.labels, row.stack), values)
 
 
 def _by_network_label(view: View, row: Network, values: tuple[str, ...]) -> bool:
-    return has_labels(labels_of(row.spec.labels, stack_of(view, row)), values)
+    return has_labels(with_stack_label(row.spec.labels, stack_of(view, row)), values)
 
 
 def _is_up_to_date(view: View, row: Task, values: tuple[str, ...]) -> bool:
@@ -265,37 +269,37 @@ def _is_up_to_date(view: View, row: Task, values: tuple[str, ...]) -> bool:
 
 def _has_type(view: View, row: Network, values: tuple[str, ...]) -> bool:
     """Return whether a network has a requested type. As in Swarm, predefined is "builtin"."""
-    return ("builtin" if is_of_nodes(row) else "custom") in values
+    return ("builtin" if is_predefined(row) else "custom") in values
 
 
-def _test_dangling_networks(view: View) -> Test:
+def _dangling_network_predicate(view: View) -> Predicate:
     """Return a predicate for the `dangling` filter, based on whether tasks use a network."""
     live = (task for task in view.all(Task) if not task.is_terminal)
     used = {attachment.network_id for task in live for attachment in task.attachments}
     # Predefined networks are never dangling.
-    return _test_truth(lambda row: row.id not in used and not is_of_nodes(row))
+    return _bool_predicate(lambda row: row.id not in used and not is_predefined(row))
 
 
-def _test_dangling_volumes(view: View) -> Test:
+def _dangling_volume_predicate(view: View) -> Predicate:
     users = VolumeUsers(view)
-    return _test_truth(lambda row: is_unused(view, users, row))
+    return _bool_predicate(lambda row: is_unused(view, users, row))
 
 
-def _test_truth(holds: Callable[[Any], bool]) -> Test:
-    return lambda _, row, values: str(holds(row)).lower() in truths(values)
+def _bool_predicate(condition: Callable[[Any], bool]) -> Predicate:
+    return lambda _, row, values: str(condition(row)).lower() in normalize_bools(values)
 
 
-def truths(values: tuple[str, ...]) -> set[str]:
+def normalize_bools(values: tuple[str, ...]) -> set[str]:
     """Normalize the accepted spellings of booleans to "true" and "false"."""
     return {{"1": "true", "0": "false"}.get(value, value.lower()) for value in values}
 
 
-def _one_of(value_of: Callable[[Any], str]) -> Test:
+def _one_of(value_of: Callable[[Any], str]) -> Predicate:
     return lambda _, row, values: value_of(row) in values
 
 
-_NAMES_AND_IDS: dict[str, Test] = {"name": _by_prefix, "id": _by_id}
-_TESTS: Mapping[type[Object], Mapping[str, Test]] = {
+_NAMES_AND_IDS: dict[str, Predicate] = {"name": _by_prefix, "id": _by_id}
+_PREDICATES: Mapping[type[Object], Mapping[str, Predicate]] = {
     Service: {
         **_NAMES_AND_IDS,
         "label": _by_service_label,
@@ -308,7 +312,7 @@ _TESTS: Mapping[type[Object], Mapping[str, Test]] = {
         "service": _one_of(lambda row: row.service_id),
         "node": _one_of(lambda row: row.node_id or ""),
         "desired-state": _one_of(desired_state),
-        "label": _by_label_of_tasks_service,
+        "label": _by_task_service_label,
         "_up-to-date": _is_up_to_date,
         "runtime": _one_of(lambda _: "container"),
     },
@@ -320,8 +324,8 @@ _TESTS: Mapping[type[Object], Mapping[str, Test]] = {
         "membership": _one_of(lambda _: "accepted"),
     },
     Network: {
-        "name": _by_part_of_name,
-        "id": _by_part_of_id,
+        "name": _by_name_pattern,
+        "id": _by_id_pattern,
         "label": _by_network_label,
         "driver": _one_of(lambda row: row.spec.driver),
         "scope": _one_of(scope_of),
@@ -330,21 +334,21 @@ _TESTS: Mapping[type[Object], Mapping[str, Test]] = {
     Config: {**_NAMES_AND_IDS, "label": _by_file_label},
     Secret: {**_NAMES_AND_IDS, "label": _by_file_label},
     Volume: {
-        "name": _by_part_of_name,
-        "label": lambda _, row, values: has_labels(labels_of_volume(row), values),
+        "name": _by_name_pattern,
+        "label": lambda _, row, values: has_labels(volume_labels(row), values),
         "driver": _one_of(driver_of),
     },
 }
 # These predicates are built per request, because they first index all tasks or services.
-_DANGLING: Mapping[type[Object], Callable[[View], Test]] = {
-    Network: _test_dangling_networks,
-    Volume: _test_dangling_volumes,
+_DANGLING: Mapping[type[Object], Callable[[View], Predicate]] = {
+    Network: _dangling_network_predicate,
+    Volume: _dangling_volume_predicate,
 }
 
 
-def _among(name: str, known: Iterable[str]) -> Callable[[tuple[str, ...]], None]:
+def _choice_validator(name: str, choices: Iterable[str]) -> Callable[[tuple[str, ...]], None]:
     """Return a function that rejects filter values that are not among the choices."""
-    allowed = frozenset(known)
+    allowed = frozenset(choices)
 
     def validate(values: tuple[str, ...]) -> None:
         for value in values:
@@ -357,11 +361,11 @@ def _among(name: str, known: Iterable[str]) -> Callable[[tuple[str, ...]], None]
     return validate
 
 
-_CHECKS: Mapping[tuple[type[Object], str], Callable[[tuple[str, ...]], None]] = {
-    (Task, "desired-state"): _among(
+_VALIDATORS: Mapping[tuple[type[Object], str], Callable[[tuple[str, ...]], None]] = {
+    (Task, "desired-state"): _choice_validator(
         "desired-state", {each.value for each in (*TaskState, *DesiredState)}
     ),
-    (Node, "role"): _among("role", (role.value for role in NodeRole)),
-    (Node, "membership"): _among("membership", ("accepted", "pending")),
-    (Network, "type"): _among("type", ("builtin", "custom")),
+    (Node, "role"): _choice_validator("role", (role.value for role in NodeRole)),
+    (Node, "membership"): _choice_validator("membership", ("accepted", "pending")),
+    (Network, "type"): _choice_validator("type", ("builtin", "custom")),
 }

@@ -21,21 +21,21 @@ _BOTH = frozenset(LogStream)
 
 
 @dataclass(frozen=True, kw_only=True)
-class LogForm:
+class LogFormat:
     """The log lines that a client requested, and how to format them."""
 
     streams: frozenset[LogStream] = _BOTH
     """Streams to include."""
-    has_times: bool = False
+    timestamps: bool = False
     """Whether to prefix each line with its timestamp."""
-    has_details: bool = False
+    details: bool = False
     """Whether to prefix each line with the attributes that identify its task."""
     is_raw: bool = False
     """Whether to omit frame headers, as for services with a TTY."""
     until_ns: int | None = None
     """Wall time after which lines are omitted."""
 
-    def has(self, line: LogLine) -> bool:
+    def includes(self, line: LogLine) -> bool:
         """Return whether the client requested this line."""
         is_late = self.until_ns is not None and line.time_ns > self.until_ns
         return line.stream in self.streams and not is_late
@@ -46,7 +46,7 @@ def frame(data: bytes, *, is_error: bool = False) -> bytes:
     return _HEADER.pack(_STDERR if is_error else _STDOUT, len(data)) + data
 
 
-def log_chunk(view: View, event: LogEvent, form: LogForm) -> bytes:
+def log_chunk(view: View, event: LogEvent, log_format: LogFormat) -> bytes:
     """Return the framed lines of a log event, or b"" if there are none.
 
     When details are requested, lines of deleted tasks are dropped, because clients look up each
@@ -54,24 +54,26 @@ def log_chunk(view: View, event: LogEvent, form: LogForm) -> bytes:
     task's last update, which records when the node was lost.
     """
     task = None if event.task_id is None else view.get(Task, event.task_id)
-    if form.has_details and task is None:
+    if log_format.details and task is None:
         return b""
-    context = _context(task) if form.has_details and task is not None else b""
+    context = _task_details(task) if log_format.details and task is not None else b""
     lines = event.lines
     if event.problem:
         text = f"skep: {event.problem}".encode()
-        time_ns = 0 if task is None else task.updated_ns
+        time_ns = 0 if task is None else task.updated_at_ns
         lines = (*lines, LogLine(time_ns=time_ns, stream=LogStream.STDERR, text=text))
-    return b"".join([_line(line, context, form) for line in lines if form.has(line)])
+    return b"".join(
+        [_format_line(line, context, log_format) for line in lines if log_format.includes(line)]
+    )
 
 
-def _line(line: LogLine, context: bytes, form: LogForm) -> bytes:
-    time = f"{timestamp(line.time_ns)} ".encode() if form.has_times else b""
+def _format_line(line: LogLine, context: bytes, log_format: LogFormat) -> bytes:
+    time = f"{timestamp(line.time_ns)} ".encode() if log_format.timestamps else b""
     data = b"".join((time, context, line.text, b"\n"))
-    return data if form.is_raw else frame(data, is_error=line.stream is LogStream.STDERR)
+    return data if log_format.is_raw else frame(data, is_error=line.stream is LogStream.STDERR)
 
 
-def _context(task: Task) -> bytes:
+def _task_details(task: Task) -> bytes:
     """Return the attributes that clients expect in front of each line."""
     details = {
         "com.docker.swarm.node.id": task.node_id or "",

@@ -19,12 +19,12 @@ from skep.manager.dockerapi.core.specs import ALGORITHM, image_id, spec_of_task
 from skep.manager.store.core.tables import View
 
 # The number of digits shown in lists. A shorter prefix could be part of a service ID.
-_LEAST_DIGITS = 12
+_MIN_ID_DIGITS = 12
 # Maximum total length of a filter's patterns. Each is compiled to a regular expression.
 _PATTERNS_LIMIT = 2048
 # Every pattern is compared with every name of every image.
 _PATTERN_COUNT_LIMIT = 16
-_KNOWN = frozenset(("dangling", "reference"))
+_FILTERS = frozenset(("dangling", "reference"))
 
 
 def image_list(view: View, filters: Filters) -> list[dict[str, Any]]:
@@ -34,8 +34,8 @@ def image_list(view: View, filters: Filters) -> list[dict[str, Any]]:
         Rejected: A filter is not supported or is too large.
     """
     for name in filters:
-        if name not in _KNOWN:
-            supported = ", ".join(sorted(_KNOWN))
+        if name not in _FILTERS:
+            supported = ", ".join(sorted(_FILTERS))
             raise Rejected(
                 f"invalid filter '{name[:80]}'; supported filters: {supported}", field="filters"
             )
@@ -55,7 +55,7 @@ def image_list(view: View, filters: Filters) -> list[dict[str, Any]]:
         {
             **_names(image),
             "ParentId": "",
-            "Created": _since_ns(tasks) // SECOND_NS,
+            "Created": _created_at_ns(tasks) // SECOND_NS,
             "Size": 0,
             "VirtualSize": 0,
             "SharedSize": -1,
@@ -63,7 +63,7 @@ def image_list(view: View, filters: Filters) -> list[dict[str, Any]]:
             "Labels": {},
         }
         for image, tasks in sorted(images_in_use(view).items())
-        if any(fnmatchcase(name, pattern) for name in _spellings(image) for pattern in patterns)
+        if any(fnmatchcase(name, pattern) for name in _aliases(image) for pattern in patterns)
     ]
 
 
@@ -72,12 +72,12 @@ def image_object(view: View, ref: str) -> dict[str, Any]:
     digits = ref.removeprefix(ALGORITHM)
     for image, tasks in images_in_use(view).items():
         is_id = image_id(image).removeprefix(ALGORITHM).startswith(digits)
-        if (is_id and len(digits) >= _LEAST_DIGITS) or ref in _spellings(image):
+        if (is_id and len(digits) >= _MIN_ID_DIGITS) or ref in _aliases(image):
             return {
                 **_names(image),
                 "Parent": "",
                 "Comment": "",
-                "Created": timestamp(_since_ns(tasks)),
+                "Created": timestamp(_created_at_ns(tasks)),
                 "Author": "",
                 "Architecture": "",
                 "Os": "linux",
@@ -105,9 +105,9 @@ def images_in_use(view: View) -> dict[str, list[Task]]:
     return by_image
 
 
-def _since_ns(tasks: list[Task]) -> int:
+def _created_at_ns(tasks: list[Task]) -> int:
     """Return the oldest task's creation time as a stand-in for the image's, which is unknown."""
-    return min(task.created_ns for task in tasks)
+    return min(task.created_at_ns for task in tasks)
 
 
 def _names(image: str) -> dict[str, Any]:
@@ -123,7 +123,7 @@ def _names(image: str) -> dict[str, Any]:
     }
 
 
-def _spellings(image: str) -> tuple[str, ...]:
+def _aliases(image: str) -> tuple[str, ...]:
     """Return every name that clients may use to refer to an image."""
     names = _names(image)
     short = [tag.removesuffix(f":{DEFAULT_TAG}") for tag in names["RepoTags"]]

@@ -7,15 +7,15 @@ from typing import Any
 
 import msgspec
 
-from skep.domain.address import subnet_of
+from skep.domain.address import find_subnet
 from skep.domain.checks.service import DRIVER
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Network, Service, Task
 from skep.domain.rows.stacks import Stack
 from skep.listing.docker import ENCRYPTED_OPTION, metadata, network_summary
 from skep.manager.allocator.core.index import holds_addresses
-from skep.manager.dockerapi.core.nodenetworks import is_of_nodes
-from skep.manager.dockerapi.core.specs import as_json, kept_for_row, labels_of
+from skep.manager.dockerapi.core.nodenetworks import is_predefined
+from skep.manager.dockerapi.core.specs import as_json, cache_by_row, with_stack_label
 from skep.manager.store.core.tables import View
 
 RELAY_PLANE = "relay"
@@ -26,7 +26,7 @@ VNI_OPTION = "com.docker.network.driver.overlay.vxlanid_list"
 _LOOPBACK_PREFIX = "8"
 
 
-def network_object(view: View, network: Network, *, is_verbose: bool = False) -> dict[str, Any]:
+def network_object(view: View, network: Network, *, verbose: bool = False) -> dict[str, Any]:
     """Return a network in Docker's format.
 
     The result depends only on the row and its stack's name. With `verbose`, it also lists, and
@@ -37,10 +37,10 @@ def network_object(view: View, network: Network, *, is_verbose: bool = False) ->
         driver=network.spec.driver or DRIVER,
         ranges=_ranges(network),
         options=_options(network),
-        labels=labels_of(network.spec.labels, stack_of(view, network)),
+        labels=with_stack_label(network.spec.labels, stack_of(view, network)),
     )
     result["Scope"] = scope_of(network)
-    if is_verbose:
+    if verbose:
         result["Services"] = _services(view, network)
         result["Peers"] = _peers(view, network)
     return result
@@ -48,7 +48,7 @@ def network_object(view: View, network: Network, *, is_verbose: bool = False) ->
 
 def scope_of(network: Network) -> str:
     """Return "swarm" for a cluster-wide network, or "local" for a node-local one."""
-    return "local" if is_of_nodes(network) else "swarm"
+    return "local" if is_predefined(network) else "swarm"
 
 
 def network_key(view: View, network: Network) -> Hashable:
@@ -62,7 +62,7 @@ def stack_of(view: View, row: Network) -> str:
     return "" if stack is None else stack.name
 
 
-@kept_for_row(NETWORKS_LIMIT)
+@cache_by_row(NETWORKS_LIMIT)
 def attached_network(network: Network) -> msgspec.Raw:
     """Return a network as it appears in a task's attachments, encoded as JSON."""
     result = {
@@ -82,13 +82,13 @@ def attached_network(network: Network) -> msgspec.Raw:
     return as_json(result)
 
 
-def with_mask(address: str, network: Network | None) -> str:
+def with_prefix_length(address: str, network: Network | None) -> str:
     """Return an address in CIDR notation, such as "10.0.1.3/24"."""
-    subnet = "" if network is None else subnet_of(address, network.subnets)
+    subnet = "" if network is None else find_subnet(address, network.subnets)
     return f"{address}/{subnet.rpartition('/')[2] or '32'}"
 
 
-def has_own_addresses(view: View) -> bool:
+def has_routable_addresses(view: View) -> bool:
     """Return whether tasks and services are reachable at their network addresses.
 
     The relay data plane uses node-local loopback addresses instead. All nodes use the same data
@@ -106,17 +106,17 @@ def plane_of(view: View, task: Task) -> str:
     return "" if node is None else node.description.plane
 
 
-def task_addresses(task: Task, network: Network | None, *, is_own: bool) -> list[str]:
+def task_addresses(task: Task, network: Network | None, *, routable: bool) -> list[str]:
     """Return the task's addresses on a network.
 
     If `routable` is False, as in the relay data plane, return the loopback address at which the
     task's node reaches it.
     """
-    if not is_own:
+    if not routable:
         return [f"{task.address}/{_LOOPBACK_PREFIX}"] if task.address else []
     network_id = "" if network is None else network.id
     return [
-        with_mask(attachment.address, network)
+        with_prefix_length(attachment.address, network)
         for attachment in task.attachments
         if attachment.network_id == network_id
     ]
@@ -140,7 +140,7 @@ def _options(network: Network) -> dict[str, str]:
 
 def _services(view: View, network: Network) -> dict[str, Any]:
     """Return the services on a network, with their virtual IPs and tasks."""
-    routable = has_own_addresses(view)
+    routable = has_routable_addresses(view)
     services = {}
     for service in view.all(Service):
         vip = next((vip for vip in service.vips if vip.network_id == network.id), None)
@@ -149,11 +149,11 @@ def _services(view: View, network: Network) -> dict[str, Any]:
                 "Name": task.full_name,
                 "EndpointID": "",
                 "EndpointIP": addresses[0].partition("/")[0],
-                "Info": {"Host IP": _host(view, task)},
+                "Info": {"Host IP": _host_address(view, task)},
             }
             for task in view.tasks_of_service(service.id)
-            if _is_on(task, network)
-            and (addresses := task_addresses(task, network, is_own=routable))
+            if _is_attached(task, network)
+            and (addresses := task_addresses(task, network, routable=routable))
         ]
         if vip is not None or tasks:
             address = vip.address if vip is not None and routable else ""
@@ -169,19 +169,19 @@ def _services(view: View, network: Network) -> dict[str, Any]:
 def _peers(view: View, network: Network) -> list[dict[str, str]]:
     """Return the nodes that have tasks on a network."""
     nodes = {
-        task.node_id: _host(view, task)
+        task.node_id: _host_address(view, task)
         for task in view.all(Task)
-        if task.node_id is not None and _is_on(task, network)
+        if task.node_id is not None and _is_attached(task, network)
     }
     return [{"Name": name, "IP": address} for name, address in nodes.items()]
 
 
-def _is_on(task: Task, network: Network) -> bool:
+def _is_attached(task: Task, network: Network) -> bool:
     return holds_addresses(task) and any(
         attachment.network_id == network.id for attachment in task.attachments
     )
 
 
-def _host(view: View, task: Task) -> str:
+def _host_address(view: View, task: Task) -> str:
     node = None if task.node_id is None else view.get(Node, task.node_id)
     return "" if node is None else node.description.address

@@ -25,7 +25,7 @@ NODE_NETWORKS = {
 }
 
 
-def node_network(ref: str) -> Network | None:
+def find_predefined_network(ref: str) -> Network | None:
     """Return the predefined network with the given name, ID or ID prefix, if any."""
     for name, row in NODE_NETWORKS.items():
         if ref == name or (ref and row.id.startswith(ref)):
@@ -33,6 +33,6 @@ def node_network(ref: str) -> Network | None:
     return None
 
 
-def is_of_nodes(row: Network) -> bool:
+def is_predefined(row: Network) -> bool:
     """Return whether a network is one of the predefined networks."""
     return NODE_NETWORKS.get(row.name) is row

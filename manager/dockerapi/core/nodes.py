@@ -10,7 +10,7 @@ from skep.domain.base import encode, lookup
 from skep.domain.options.constraints import ENGINE_LABELS
 from skep.domain.rows.authority import Authority
 from skep.domain.rows.nodes import (
-    RELEASE_NOTE,
+    RELEASE_ATTRIBUTE,
     Availability,
     Node,
     NodeDescription,
@@ -57,7 +57,7 @@ def node_key(view: View, node: Node, facts: Facts) -> Hashable:
     It covers the node and CA rows, whether the node is the leader, and whether it is reachable as a
     manager.
     """
-    authority = authority_of(view)
+    authority = get_authority(view)
     ca_version = 0 if authority is None else authority.version
     return node.version, ca_version, node.id == facts.leader_id, node.id in facts.unreachable
 
@@ -91,7 +91,7 @@ def node_availability(node: Node) -> Availability:
     return node.availability if node.runs_tasks else Availability.DRAIN
 
 
-def removed_node(view: View, node_id: str) -> dict[str, Any] | None:
+def removed_node_object(view: View, node_id: str) -> dict[str, Any] | None:
     """Return a placeholder for a removed node, or None if no task refers to it.
 
     Clients drop a task if they cannot inspect its node.
@@ -107,14 +107,14 @@ def removed_node(view: View, node_id: str) -> dict[str, Any] | None:
     }
 
 
-def authority_of(view: View) -> Authority | None:
+def get_authority(view: View) -> Authority | None:
     """Return the cluster's CA, if it has one."""
     return next(iter(view.all(Authority)), None)
 
 
 def tls_info(view: View) -> dict[str, str] | None:
     """Return the cluster's root certificate in Docker's format, or None if it has none."""
-    authority = authority_of(view)
+    authority = get_authority(view)
     if authority is None or not authority.certificate:
         return None
     issuer = issuer_of(authority.certificate)
@@ -136,7 +136,7 @@ def _description(view: View, node: Node, release: str) -> dict[str, Any]:
     description = node.description
     # Managers without a worker do not report a version. Fall back to ours, which only differs
     # during upgrades, because some clients warn about mismatched versions.
-    release = lookup(description.notes, RELEASE_NOTE) or release
+    release = lookup(description.attributes, RELEASE_ATTRIBUTE) or release
     engine: dict[str, Any] = {
         "EngineVersion": f"skep {release}".strip(),
         "Labels": engine_labels(node),
@@ -154,6 +154,6 @@ def _description(view: View, node: Node, release: str) -> dict[str, Any]:
 
 def engine_labels(node: Node) -> dict[str, str]:
     """Return the labels of a node's Docker engine."""
-    notes = node.description.notes
+    notes = node.description.attributes
     size = len(ENGINE_LABELS)
     return {name[size:]: value for name, value in notes if name.startswith(ENGINE_LABELS)}

@@ -25,31 +25,31 @@ from skep.manager.dockerapi.core.volumes import volume_object
 from skep.manager.store.core.tables import View
 
 
-class Kind(NamedTuple):
+class Converter(NamedTuple):
     """Converts rows of one kind to Docker objects and computes their cache keys.
 
     `uses_facts` is set if the objects depend on `Facts` as well as on rows.
     """
 
-    object_of: Callable[[View, Any], dict[str, Any]]
+    to_object: Callable[[View, Any], dict[str, Any]]
     key: Callable[[View, Any], Hashable]
-    has_facts: bool = False
+    uses_facts: bool = False
 
 
-def kinds(facts: Callable[[], Facts]) -> Mapping[type[Object], Kind]:
+def converters(facts: Callable[[], Facts]) -> Mapping[type[Object], Converter]:
     """Return the converter for each listable kind. `facts` returns the current facts."""
     return {
-        Service: Kind(service_object, service_key),
-        Task: Kind(task_object, task_key),
-        Node: Kind(
+        Service: Converter(service_object, service_key),
+        Task: Converter(task_object, task_key),
+        Node: Converter(
             lambda view, row: node_object(view, row, facts()),
             lambda view, row: node_key(view, row, facts()),
-            has_facts=True,
+            uses_facts=True,
         ),
-        Network: Kind(network_object, network_key),
-        Config: Kind(lambda _, row: config_or_secret_object(row), _version),
-        Secret: Kind(lambda _, row: config_or_secret_object(row), _version),
-        Volume: Kind(lambda _, row: volume_object(row), _version),
+        Network: Converter(network_object, network_key),
+        Config: Converter(lambda _, row: config_or_secret_object(row), _version),
+        Secret: Converter(lambda _, row: config_or_secret_object(row), _version),
+        Volume: Converter(lambda _, row: volume_object(row), _version),
     }
 
 

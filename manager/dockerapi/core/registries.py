@@ -7,7 +7,7 @@ import re
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, NamedTuple
 
-from skep.manager.dockerapi.core.bodies import refuse, text_at
+from skep.manager.dockerapi.core.bodies import get_str, invalid_field
 from skep.rpc.registries import HUB_SERVER
 
 # The names that Docker clients use for Docker Hub, and the host that serves its API.
@@ -17,7 +17,7 @@ _SERVER = re.compile(
 )
 
 
-class Login(NamedTuple):
+class RegistryCredentials(NamedTuple):
     """A username and password for a registry. `server` is its host, with an optional port."""
 
     server: str
@@ -25,7 +25,7 @@ class Login(NamedTuple):
     password: str
 
 
-class Outcome(NamedTuple):
+class LoginResult(NamedTuple):
     """The result of a registry login.
 
     `problem` explains why the registry was not contacted or did not respond, and is "" if it
@@ -36,13 +36,13 @@ class Outcome(NamedTuple):
     problem: str = ""
 
 
-Attempt = Callable[[Login, bool], Awaitable[Outcome]]
+LoginAttempt = Callable[[RegistryCredentials, bool], Awaitable[LoginResult]]
 """Attempts a registry login. The second argument allows connecting to restricted addresses."""
 
 
-def login_of(body: Mapping[str, Any]) -> Login:
+def parse_credentials(body: Mapping[str, Any]) -> RegistryCredentials:
     """Parse the credentials in a login request, or raise Rejected if they are invalid."""
-    address = text_at(body, "serveraddress")
+    address = get_str(body, "serveraddress")
     # Clients send either a URL such as "https://index.docker.io/v1/" or a bare host.
     server = address.partition("://")[2] or address
     server = server.partition("/")[0]
@@ -53,14 +53,14 @@ def login_of(body: Mapping[str, Any]) -> Login:
             f"invalid registry address '{address[:80]}'; expected a host such as "
             "'registry.example.com:5000'"
         )
-        raise refuse("serveraddress", reason)
-    username = text_at(body, "username")
+        raise invalid_field("serveraddress", reason)
+    username = get_str(body, "username")
     if not username or ":" in username:
-        raise refuse("username", "must not be empty or contain ':'")
-    return Login(server, username, text_at(body, "password"))
+        raise invalid_field("username", "must not be empty or contain ':'")
+    return RegistryCredentials(server, username, get_str(body, "password"))
 
 
-def is_for_all(address: str) -> bool:
+def is_unrestricted(address: str) -> bool:
     """Return whether any user may make the manager connect to this address.
 
     Restricted addresses include loopback, where services may trust every local client, and
@@ -74,7 +74,7 @@ def is_for_all(address: str) -> bool:
     )
 
 
-def is_own(server: str) -> bool:
+def is_localhost(server: str) -> bool:
     """Return whether a server is on localhost, where Docker does not require TLS either."""
     host = server.rpartition(":")[0] or server
     try:

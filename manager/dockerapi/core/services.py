@@ -17,26 +17,28 @@ from skep.listing.docker import (
     update_status,
     virtual_ip,
 )
-from skep.manager.dockerapi.core.networks import has_own_addresses, with_mask
-from skep.manager.dockerapi.core.specs import docker_spec, network_ids, present_spec
+from skep.manager.dockerapi.core.networks import has_routable_addresses, with_prefix_length
+from skep.manager.dockerapi.core.specs import current_spec, docker_spec, network_ids
 from skep.manager.resources.core.status import service_view
 from skep.manager.services.revisions import stack_name
 from skep.manager.store.core.tables import View
 
 
-def service_object(view: View, service: Service, *, has_defaults: bool = False) -> dict[str, Any]:
+def service_object(
+    view: View, service: Service, *, insert_defaults: bool = False
+) -> dict[str, Any]:
     """Return a service in Docker's format. `service_key` is its cache key."""
     stack = stack_name(view, service)
-    latest = present_spec(view, service)
+    latest = current_spec(view, service)
     result = {
         **metadata(service, index=spec_index(view, service)),
-        "Spec": docker_spec(view, latest, stack, has_defaults=has_defaults).service,
+        "Spec": docker_spec(view, latest, stack, insert_defaults=insert_defaults).service,
         "Endpoint": _endpoint(view, service),
     }
     previous = _previous(view, service)
     if previous is not None:
         result["PreviousSpec"] = docker_spec(view, previous.spec, stack).service
-    if service.update is not None and not _is_past(view, service, service.update):
+    if service.update is not None and not _is_superseded(view, service, service.update):
         result["UpdateStatus"] = update_status(service.update)
     if service.spec.mode.is_job:
         result["JobStatus"] = job_status(service.job or JobStatus())
@@ -55,7 +57,7 @@ def service_key(view: View, service: Service) -> Hashable:
         network_ids(view, service.spec),
         None if previous is None else network_ids(view, previous.spec),
         tuple(_subnets(view, vip) for vip in service.vips),
-        has_own_addresses(view),
+        has_routable_addresses(view),
         stack_name(view, service),
     )
 
@@ -82,7 +84,7 @@ def service_status(view: View, service: Service) -> dict[str, int]:
 
 def host_ports(service: Service) -> tuple[Port, ...]:
     """Return the ports that are published in host mode."""
-    return tuple(port for port in service.shown_ports if port.mode is PortMode.HOST)
+    return tuple(port for port in service.effective_ports if port.mode is PortMode.HOST)
 
 
 def _previous(view: View, service: Service) -> Revision | None:
@@ -97,12 +99,14 @@ def _endpoint(view: View, service: Service) -> dict[str, Any]:
         endpoint_spec["Ports"] = port_objects(spec.ports)
     endpoint: dict[str, Any] = {"Spec": endpoint_spec}
     # Explicitly requested ports are reported even before the allocator confirms them.
-    if service.shown_ports:
-        endpoint["Ports"] = port_objects(service.shown_ports)
+    if service.effective_ports:
+        endpoint["Ports"] = port_objects(service.effective_ports)
     # In the relay data plane, each node uses a different local address for a service.
-    if service.vips and spec.endpoint_mode is EndpointMode.VIP and has_own_addresses(view):
+    if service.vips and spec.endpoint_mode is EndpointMode.VIP and has_routable_addresses(view):
         endpoint["VirtualIPs"] = [
-            virtual_ip(vip.network_id, with_mask(vip.address, view.get(Network, vip.network_id)))
+            virtual_ip(
+                vip.network_id, with_prefix_length(vip.address, view.get(Network, vip.network_id))
+            )
             for vip in service.vips
         ]
     return endpoint
@@ -113,11 +117,13 @@ def _subnets(view: View, vip: Vip) -> tuple[str, ...]:
     return () if network is None else network.subnets
 
 
-def _is_past(view: View, service: Service, status: UpdateStatus) -> bool:
+def _is_superseded(view: View, service: Service, status: UpdateStatus) -> bool:
     """Return whether a successful update was followed by another change, such as scaling.
 
     Clients would mistake the update's message for the result of that change.
     """
     latest = view.get(Revision, revision_id(service.id, service.revision))
-    is_finished = status.ended_ns is not None and not status.state.is_paused
-    return is_finished and latest is not None and latest.created_ns > (status.ended_ns or 0)
+    is_finished = status.finished_at_ns is not None and not status.state.is_paused
+    return (
+        is_finished and latest is not None and latest.created_at_ns > (status.finished_at_ns or 0)
+    )

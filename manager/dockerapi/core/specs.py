@@ -13,12 +13,12 @@ from typing import Any, NamedTuple, TypeVar, cast
 import msgspec
 
 from skep.domain.base import Pairs
-from skep.domain.options.docker import service_shown
+from skep.domain.options.docker import service_to_swarm_view
 from skep.domain.rows.objects import Network, Revision, Service, Task, revision_id
 from skep.domain.spec.service import ServiceSpec
 from skep.domain.spec.stacklabel import STACK_LABEL
 from skep.manager.dockerapi.core.nodenetworks import NODE_NETWORKS
-from skep.manager.services.revisions import newest_of
+from skep.manager.services.revisions import latest_revision
 from skep.manager.store.core.tables import View
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -27,7 +27,7 @@ ALGORITHM = "sha256:"
 """The prefix of image IDs."""
 
 
-class _Same:
+class _IdentityKey:
     """A cache key that compares rows by identity, which is much faster than comparing specs.
 
     It holds a reference to the row, so the row's `id` cannot be reused.
@@ -42,20 +42,20 @@ class _Same:
         return id(self.row)
 
     def __eq__(self, other: object) -> bool:
-        return isinstance(other, _Same) and self.row is other.row
+        return isinstance(other, _IdentityKey) and self.row is other.row
 
 
-def kept_for_row(limit: int) -> Callable[[F], F]:
+def cache_by_row(limit: int) -> Callable[[F], F]:
     """Cache a function's last `limit` results, keyed by the identity of its first argument."""
 
     def decorate(make: F) -> F:
         @functools.lru_cache(limit)
-        def cached(of: _Same, *args: Any) -> Any:
+        def cached(of: _IdentityKey, *args: Any) -> Any:
             return make(of.row, *args)
 
         @functools.wraps(make)
         def wrapper(row: object, *args: Any) -> Any:
-            return cached(_Same(row), *args)
+            return cached(_IdentityKey(row), *args)
 
         return cast("F", wrapper)
 
@@ -77,13 +77,13 @@ class DockerSpec(NamedTuple):
 
 
 def docker_spec(
-    view: View, spec: ServiceSpec, stack: str = "", *, has_defaults: bool = False
+    view: View, spec: ServiceSpec, stack: str = "", *, insert_defaults: bool = False
 ) -> DockerSpec:
     """Convert a spec to Docker's format, adding its network IDs and stack label."""
-    return _converted(spec, network_ids(view, spec), stack, has_defaults)
+    return _convert(spec, network_ids(view, spec), stack, insert_defaults)
 
 
-def labels_of(labels: Pairs, stack: str) -> dict[str, str]:
+def with_stack_label(labels: Pairs, stack: str) -> dict[str, str]:
     """Return the labels with Docker's stack label added if `stack` is set.
 
     Skep stores stacks as rows, so their members do not carry the label themselves.
@@ -91,7 +91,7 @@ def labels_of(labels: Pairs, stack: str) -> dict[str, str]:
     return {STACK_LABEL: stack, **dict(labels)} if stack else dict(labels)
 
 
-def present_spec(view: View, service: Service) -> ServiceSpec:
+def current_spec(view: View, service: Service) -> ServiceSpec:
     """Return a service's latest spec.
 
     It is read from the revision row, which is immutable, so that its conversion stays cached.
@@ -104,8 +104,8 @@ def spec_of_task(view: View, task: Task) -> ServiceSpec | None:
     """Return the latest spec of the task's revision, or None if it was pruned."""
     service = view.get(Service, task.service_id)
     if service is not None and service.task_revision == task.revision:
-        return present_spec(view, service)
-    row = newest_of(view, task.service_id, task.revision)
+        return current_spec(view, service)
+    row = latest_revision(view, task.service_id, task.revision)
     return None if row is None else row.spec
 
 
@@ -127,12 +127,12 @@ def network_ids(view: View, spec: ServiceSpec) -> tuple[str, ...]:
     return tuple(name if row is None else row.id for name, row in networks)
 
 
-@kept_for_row(SPECS_LIMIT)
-def _converted(
-    spec: ServiceSpec, networks: tuple[str, ...], stack: str, has_defaults: bool
+@cache_by_row(SPECS_LIMIT)
+def _convert(
+    spec: ServiceSpec, networks: tuple[str, ...], stack: str, insert_defaults: bool
 ) -> DockerSpec:
-    service = service_shown(spec, has_defaults=has_defaults)
-    service["Labels"] = labels_of(spec.labels, stack)
+    service = service_to_swarm_view(spec, insert_defaults=insert_defaults)
+    service["Labels"] = with_stack_label(spec.labels, stack)
     task = service["TaskTemplate"]
     if networks:
         uses = zip(task["Networks"], networks, strict=True)

@@ -17,18 +17,18 @@ NEVER = "0001-01-01T00:00:00Z"
 
 
 def stats_object(
-    task: Task, now: UsageReport | None = None, before: UsageReport | None = None
+    task: Task, current: UsageReport | None = None, previous: UsageReport | None = None
 ) -> dict[str, Any]:
     """Return stats from the current and previous samples. A stopped container has neither."""
-    usage = TaskUsage() if now is None else now.usage
+    usage = TaskUsage() if current is None else current.usage
     return {
         "id": container_id(task),
         "name": f"/{task.full_name}",
-        "read": NEVER if now is None else timestamp(now.wall_ns),
-        "preread": NEVER if before is None else timestamp(before.wall_ns),
-        "cpu_stats": _processor(now),
-        "precpu_stats": _processor(before),
-        "memory_stats": _memory(usage),
+        "read": NEVER if current is None else timestamp(current.wall_ns),
+        "preread": NEVER if previous is None else timestamp(previous.wall_ns),
+        "cpu_stats": _cpu_stats(current),
+        "precpu_stats": _cpu_stats(previous),
+        "memory_stats": _memory_stats(usage),
         "pids_stats": {} if usage.pids is None else {"current": usage.pids},
         "blkio_stats": {
             "io_service_bytes_recursive": [
@@ -43,7 +43,7 @@ def stats_object(
     }
 
 
-def _processor(report: UsageReport | None) -> dict[str, Any]:
+def _cpu_stats(report: UsageReport | None) -> dict[str, Any]:
     used_ns = 0 if report is None else report.usage.cpu_ns or 0
     stats: dict[str, Any] = {
         "cpu_usage": {
@@ -54,12 +54,12 @@ def _processor(report: UsageReport | None) -> dict[str, Any]:
         "throttling_data": {"periods": 0, "throttled_periods": 0, "throttled_time": 0},
     }
     if report is not None:
-        stats["system_cpu_usage"] = report.time_ns * report.processors
-        stats["online_cpus"] = report.processors
+        stats["system_cpu_usage"] = report.time_ns * report.cpus
+        stats["online_cpus"] = report.cpus
     return stats
 
 
-def _memory(usage: TaskUsage) -> dict[str, Any]:
+def _memory_stats(usage: TaskUsage) -> dict[str, Any]:
     if usage.memory_bytes is None:
         return {}
     used = usage.memory_bytes

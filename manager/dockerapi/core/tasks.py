@@ -72,7 +72,7 @@ def task_state(task: Task) -> str:
     every running task. A task on a lost node is reported as orphaned until the node returns.
     """
     state = task.status.state
-    if task.lost_ns is not None and not task.is_terminal:
+    if task.lost_at_ns is not None and not task.is_terminal:
         return TaskState.ORPHANED.value
     if state is TaskState.RUNNING and not task.status.is_healthy:
         return TaskState.STARTING.value
@@ -88,10 +88,10 @@ def desired_state(task: Task) -> str:
 
 def container_id(task: Task) -> str:
     """Return the engine's ID for the task's container, or else `placeholder_id`."""
-    return task.status.container_id.hex() or invented_id(task)
+    return task.status.container_id.hex() or placeholder_id(task)
 
 
-def invented_id(task: Task) -> str:
+def placeholder_id(task: Task) -> str:
     """Return a container ID for a task that does not have a container.
 
     It is derived from the task ID but differs from it. `docker inspect` uses the first object type
@@ -120,7 +120,7 @@ def container_object(view: View, task: Task) -> dict[str, Any]:
     return {
         "Id": container_id(task),
         "Name": f"/{task.full_name}",
-        "Created": timestamp(task.created_ns),
+        "Created": timestamp(task.created_at_ns),
         "Image": image_id(container["Image"]),
         "State": {
             "Status": "running" if is_running else "exited" if task.is_terminal else "created",
@@ -155,7 +155,7 @@ def _endpoints(view: View, task: Task) -> dict[str, Any]:
     for attachment in task.attachments:
         network = view.get(Network, attachment.network_id)
         if network is not None:
-            addresses = task_addresses(task, network, is_own=True) if routable else []
+            addresses = task_addresses(task, network, routable=True) if routable else []
             address, _, prefix = addresses[0].partition("/") if addresses else ("", "", "0")
             endpoints[network.name] = {
                 "NetworkID": network.id,
@@ -174,9 +174,9 @@ def _spec(view: View, task: Task) -> msgspec.Raw:
 
 def _status(view: View, task: Task) -> dict[str, Any]:
     status = task.status
-    is_lost = task.lost_ns is not None and not task.is_terminal
+    is_lost = task.lost_at_ns is not None and not task.is_terminal
     result: dict[str, Any] = {
-        "Timestamp": timestamp(task.lost_ns or status.since_ns or task.updated_ns),
+        "Timestamp": timestamp(task.lost_at_ns or status.since_ns or task.updated_at_ns),
         "State": task_state(task),
         "Message": "node is not responding" if is_lost else status.message,
     }
@@ -202,6 +202,6 @@ def _attachments(view: View, task: Task) -> list[dict[str, Any]]:
     for attachment in task.attachments:
         network = view.get(Network, attachment.network_id)
         if network is not None:
-            addresses = task_addresses(task, network, is_own=routable)
+            addresses = task_addresses(task, network, routable=routable)
             attachments.append({"Network": attached_network(network), "Addresses": addresses})
     return attachments

@@ -12,7 +12,7 @@ from skep.domain.rows.objects import Service, Volume
 from skep.domain.spec.stacklabel import STACK_LABEL
 from skep.domain.spec.storage import LOCAL, SHARED
 from skep.listing.docker import timestamp
-from skep.manager.dockerapi.core.bodies import refuse, text_at, texts_at
+from skep.manager.dockerapi.core.bodies import get_str, get_str_map, invalid_field
 from skep.manager.resources.core.volume_users import VolumeUsers
 from skep.manager.store.core.tables import View
 
@@ -26,9 +26,9 @@ def volume_object(row: Volume) -> dict[str, Any]:
     The Docker API has no field for the node that holds the volume.
     """
     return {
-        "CreatedAt": timestamp(row.created_ns),
+        "CreatedAt": timestamp(row.created_at_ns),
         "Driver": driver_of(row),
-        "Labels": labels_of_volume(row),
+        "Labels": volume_labels(row),
         "Mountpoint": "",
         "Name": row.name,
         "Options": dict(row.driver_options),
@@ -41,7 +41,7 @@ def driver_of(row: Volume) -> str:
     return row.driver or LOCAL
 
 
-def labels_of_volume(row: Volume) -> dict[str, str]:
+def volume_labels(row: Volume) -> dict[str, str]:
     """Return a volume's labels, including the label of the stack that first used it."""
     return {**dict(row.labels), **({STACK_LABEL: row.stack} if row.stack else {})}
 
@@ -60,13 +60,13 @@ def volume_request(body: Mapping[str, Any], new_id: str) -> CreateVolumeRequest:
     """
     if find(body, "ClusterVolumeSpec"):
         reason = "cluster volume plugins are not supported; use the 'shared' driver instead"
-        raise refuse("ClusterVolumeSpec", reason)
+        raise invalid_field("ClusterVolumeSpec", reason)
     request = CreateVolumeRequest(
         request_id=new_id,
-        name=text_at(body, "Name"),
-        driver=text_at(body, "Driver"),
-        driver_options=texts_at(body, "DriverOpts"),
-        labels=texts_at(body, "Labels"),
+        name=get_str(body, "Name"),
+        driver=get_str(body, "Driver"),
+        driver_options=get_str_map(body, "DriverOpts"),
+        labels=get_str_map(body, "Labels"),
     )
     if request.name:
         return request

@@ -20,19 +20,19 @@ from skep.domain.base import NetworkId, NodeId, ServiceId, replace
 from skep.domain.messages.control import WatchAction
 from skep.domain.messages.endpoints import (
     EndpointUpdate,
+    NetworkAttachment,
     NetworkEntry,
-    NetworkPlace,
     NodeEntry,
     ServiceEndpoints,
     project_network,
     project_node,
     project_service,
 )
-from skep.domain.options.templates import set_hostname
+from skep.domain.options.templates import task_hostname
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Network, Service, Task
 from skep.domain.spec.service import ServiceSpec
-from skep.manager.endpoints.core.node_view import NodeNetworks, Portions
+from skep.manager.endpoints.core.node_view import EndpointIndex, NodeNetworks
 from skep.manager.services.revisions import spec_of, stack_name
 from skep.manager.store.core.command import Change
 from skep.manager.store.core.tables import View
@@ -92,8 +92,8 @@ class EndpointFeed:
         self._services: _Entries[ServiceId, ServiceEndpoints] = _Entries()
         self._nodes: _Entries[NodeId, NodeEntry] = _Entries()
         self._networks: _Entries[NetworkId, NetworkEntry] = _Entries()
-        self._portions = Portions()
-        self._here = NodeNetworks()
+        self._index = EndpointIndex()
+        self._node_networks = NodeNetworks()
 
     def reset(self, view: View, version: int) -> None:
         """Rebuild the feed from `view`. Subscribers at earlier versions will receive the full
@@ -103,8 +103,8 @@ class EndpointFeed:
         self._services = _Entries((row.id, _project(view, row)) for row in view.all(Service))
         self._nodes = _Entries((row.id, project_node(row)) for row in view.all(Node))
         self._networks = _Entries((row.id, project_network(row)) for row in view.all(Network))
-        self._portions = Portions(self._services.present.values(), self._ingress())
-        self._here = NodeNetworks(view.all(Task))
+        self._index = EndpointIndex(self._services.present.values(), self._ingress())
+        self._node_networks = NodeNetworks(view.all(Task))
 
     def apply(self, view: View, changes: Iterable[Change], version: int) -> bool:
         """Apply one commit, and return whether any entry changed."""
@@ -112,27 +112,27 @@ class EndpointFeed:
         services: dict[ServiceId, None] = {}
         is_changed = False
         for change in changes:
-            is_changed |= self._follow(view, change, services)
+            is_changed |= self._apply_change(view, change, services)
         for service_id in services:
             service = view.get(Service, service_id)
             projected = None if service is None else _project(view, service)
             if self._services.set(service_id, projected, version):
                 is_changed = True
-                self._portions.set(service_id, projected)
+                self._index.set(service_id, projected)
         if is_changed:
             self.last_change = version
-        if self._portions.ingress != (ingress := self._ingress()):
+        if self._index.ingress != (ingress := self._ingress()):
             # This happens about once in a cluster's lifetime.
-            self._portions = Portions(self._services.present.values(), ingress)
+            self._index = EndpointIndex(self._services.present.values(), ingress)
             self._floor = version
         if len(self._services.changed) > len(self._services.present) + REMOVED_LIMIT:
             self._forget_removed()
-        if self._here.gone > REMOVED_LIMIT:
-            self._here.forget_gone()
+        if self._node_networks.tombstone_count > REMOVED_LIMIT:
+            self._node_networks.drop_tombstones()
             self._floor = version
         return is_changed
 
-    def _follow(self, view: View, change: Change, services: dict[ServiceId, None]) -> bool:
+    def _apply_change(self, view: View, change: Change, services: dict[ServiceId, None]) -> bool:
         """Apply one change, and return whether anything other than a service changed.
 
         Affected services are added to `services` for the caller to recompute.
@@ -144,7 +144,7 @@ class EndpointFeed:
                 affected = (service_id,)
                 new = None if change.action is WatchAction.REMOVE else task
                 old = change.old if isinstance(change.old, Task) else None
-                is_changed = self._here.apply(old, new, self.version)
+                is_changed = self._node_networks.apply(old, new, self.version)
             case Service(id=service_id):
                 affected = (service_id,)
             case Node(id=node_id):
@@ -157,7 +157,7 @@ class EndpointFeed:
                 network = view.get(Network, network_id)
                 entry = None if network is None else project_network(network)
                 if is_changed := self._networks.set(network_id, entry, self.version):
-                    affected = (s.id for s in view.all(Service) if _uses(s, name))
+                    affected = (s.id for s in view.all(Service) if _uses_network(s, name))
         services.update(dict.fromkeys(affected))
         return is_changed
 
@@ -167,7 +167,7 @@ class EndpointFeed:
         """
         return self._services.changed.get(service_id, self._floor)
 
-    def serves(self, task: Task) -> bool:
+    def has_endpoint(self, task: Task) -> bool:
         """Return whether a task is currently one of its service's endpoints."""
         service = self._services.present.get(task.service_id)
         if service is None:
@@ -184,12 +184,14 @@ class EndpointFeed:
         """
         is_complete = version < self._floor or version > self.version or version == 0
         since = None if is_complete else version
-        node_networks = self._here.of(node_id)
+        node_networks = self._node_networks.for_node(node_id)
         # Services on these networks have not changed, but their visibility to the node has.
-        moved = () if since is None else self._here.moved_since(node_id, since)
+        moved = () if since is None else self._node_networks.changed_since(node_id, since)
         services, removed_services = [], []
-        for service_id in dict.fromkeys((*self._services.since(since), *self._portions.on(moved))):
-            encoded = self._portions.get(service_id)
+        for service_id in dict.fromkeys(
+            (*self._services.since(since), *self._index.services_on(moved))
+        ):
+            encoded = self._index.get(service_id)
             data = encoded and encoded.for_node(node_networks, has_router=has_router)
             if encoded and data:
                 services.append((encoded.size, data))
@@ -197,7 +199,7 @@ class EndpointFeed:
                 removed_services.append(service_id)
         networks = {
             key: self._networks.present.get(key)
-            if key in node_networks or key in self._portions.ingress
+            if key in node_networks or key in self._index.ingress
             else None
             for key in (*self._networks.since(since), *moved)
         }
@@ -263,9 +265,9 @@ def _chunks(services: Iterable[tuple[int, msgspec.Raw]]) -> list[list[msgspec.Ra
 
 
 def _project(view: View, service: Service) -> ServiceEndpoints | None:
-    tasks, attachments = view.tasks_of_service(service.id), _places(view, service)
+    tasks, attachments = view.tasks_of_service(service.id), _network_attachments(view, service)
     stack = stack_name(view, service)
-    return project_service(service, tasks, attachments, _Hostnames(view, stack).of, stack)
+    return project_service(service, tasks, attachments, _Hostnames(view, stack).hostname_of, stack)
 
 
 class _Hostnames:
@@ -278,7 +280,7 @@ class _Hostnames:
         # tasks.
         self._specs: dict[int, ServiceSpec | None] = {}
 
-    def of(self, task: Task) -> str:
+    def hostname_of(self, task: Task) -> str:
         if task.revision not in self._specs:
             spec = spec_of(self._view, task.service_id, task.revision)
             is_set = spec is not None and spec.task.run.container.hostname
@@ -287,10 +289,10 @@ class _Hostnames:
         if spec is None or task.node_id is None:
             return ""
         node = self._view.get(Node, task.node_id)
-        return set_hostname(spec, task, node, self._stack)
+        return task_hostname(spec, task, node, self._stack)
 
 
-def _places(view: View, service: Service) -> Iterable[NetworkPlace]:
+def _network_attachments(view: View, service: Service) -> Iterable[NetworkAttachment]:
     """Yield the current spec's networks that are visible to netproxies, in spec order.
 
     The order must be the same on every manager, regardless of how long it has been running.
@@ -298,12 +300,12 @@ def _places(view: View, service: Service) -> Iterable[NetworkPlace]:
     for use in service.spec.task.networks:
         network = view.named(Network, use.network)
         if network is not None and project_network(network) is not None:
-            yield NetworkPlace(network_id=network.id, aliases=use.aliases)
+            yield NetworkAttachment(network_id=network.id, aliases=use.aliases)
 
 
 def _has_templated_hostname(service: Service) -> bool:
     return "{{" in service.spec.task.run.container.hostname
 
 
-def _uses(service: Service, name: str) -> bool:
+def _uses_network(service: Service, name: str) -> bool:
     return any(use.network == name for use in service.spec.task.networks)

@@ -30,43 +30,43 @@ class NodeNetworks:
 
     def __init__(self, tasks: Iterable[Task] = ()) -> None:
         self._tasks: dict[NodeId, Counter[NetworkId]] = {}
-        self._moved: dict[NodeId, dict[NetworkId, int]] = {}
-        self.gone = 0
+        self._changed_at: dict[NodeId, dict[NetworkId, int]] = {}
+        self.tombstone_count = 0
         for task in tasks:
             self._count(task, 1, 0)
 
-    def of(self, node_id: NodeId) -> Set[NetworkId]:
+    def for_node(self, node_id: NodeId) -> Set[NetworkId]:
         """Return the networks of a node."""
         return self._tasks[node_id].keys() if node_id in self._tasks else frozenset()
 
-    def moved_since(self, node_id: NodeId, version: int) -> list[NetworkId]:
+    def changed_since(self, node_id: NodeId, version: int) -> list[NetworkId]:
         """Return the networks that were added to or removed from a node after `version`."""
         return [
             network_id
-            for network_id, changed_at in self._moved.get(node_id, {}).items()
+            for network_id, changed_at in self._changed_at.get(node_id, {}).items()
             if changed_at > version
         ]
 
     def apply(self, old: Task | None, new: Task | None, version: int) -> bool:
         """Apply a task change, and return whether its node's networks changed."""
-        if old is not None and new is not None and _place(old) == _place(new):
+        if old is not None and new is not None and _placement(old) == _placement(new):
             return False
         has_added = new is not None and self._count(new, 1, version)
         has_removed = old is not None and self._count(old, -1, version)
         return has_added or has_removed
 
-    def forget_gone(self) -> None:
+    def drop_tombstones(self) -> None:
         """Discard the records of networks that were removed from nodes."""
-        self.gone = 0
-        for node_id, versions in tuple(self._moved.items()):
+        self.tombstone_count = 0
+        for node_id, versions in tuple(self._changed_at.items()):
             retained = {
                 network_id: changed_at
                 for network_id, changed_at in versions.items()
-                if network_id in self.of(node_id)
+                if network_id in self.for_node(node_id)
             }
-            self._moved[node_id] = retained
+            self._changed_at[node_id] = retained
             if not retained:
-                del self._moved[node_id]
+                del self._changed_at[node_id]
 
     def _count(self, task: Task, step: int, version: int) -> bool:
         """Add (`step` 1) or remove (`step` -1) a task, and return whether its node's networks
@@ -75,18 +75,18 @@ class NodeNetworks:
         if task.node_id is None or not task.attachments:
             return False
         tasks = self._tasks.setdefault(task.node_id, Counter())
-        versions = self._moved.setdefault(task.node_id, {})
+        versions = self._changed_at.setdefault(task.node_id, {})
         is_changed = False
         for network_id in dict.fromkeys(attachment.network_id for attachment in task.attachments):
             was_present = network_id in tasks
             tasks[network_id] += step
             if not tasks[network_id]:
                 del tasks[network_id]
-                self.gone += 1
+                self.tombstone_count += 1
             elif was_present:
                 continue
             elif network_id in versions:
-                self.gone -= 1
+                self.tombstone_count -= 1
             versions[network_id] = version
             is_changed = True
         if not tasks:
@@ -94,7 +94,7 @@ class NodeNetworks:
         return is_changed
 
 
-class Portions:
+class EndpointIndex:
     """The encoded endpoints of all services, indexed by network.
 
     Attributes:
@@ -105,37 +105,37 @@ class Portions:
         self, services: Iterable[ServiceEndpoints] = (), ingress: Set[NetworkId] = frozenset()
     ) -> None:
         self.ingress = ingress
-        self._portions: dict[ServiceId, Portion] = {}
-        self._on: dict[NetworkId, dict[ServiceId, None]] = {}
+        self._services: dict[ServiceId, EncodedEndpoints] = {}
+        self._by_network: dict[NetworkId, dict[ServiceId, None]] = {}
         for service in services:
             self.set(service.service_id, service)
 
     def set(self, service_id: ServiceId, service: ServiceEndpoints | None) -> None:
         """Replace or remove a service."""
-        old = self._portions.pop(service_id, None)
-        new = None if service is None else Portion(service, self.ingress)
+        old = self._services.pop(service_id, None)
+        new = None if service is None else EncodedEndpoints(service, self.ingress)
         before = frozenset() if old is None else old.networks
         after = frozenset() if new is None else new.networks
         if new is not None:
-            self._portions[service_id] = new
+            self._services[service_id] = new
         for network_id in after - before:
-            self._on.setdefault(network_id, {})[service_id] = None
+            self._by_network.setdefault(network_id, {})[service_id] = None
         for network_id in before - after:
-            del self._on[network_id][service_id]
-            if not self._on[network_id]:
-                del self._on[network_id]
+            del self._by_network[network_id][service_id]
+            if not self._by_network[network_id]:
+                del self._by_network[network_id]
 
-    def get(self, service_id: ServiceId) -> Portion | None:
+    def get(self, service_id: ServiceId) -> EncodedEndpoints | None:
         """Return a service's encoded endpoints, or None if the service is unknown."""
-        return self._portions.get(service_id)
+        return self._services.get(service_id)
 
-    def on(self, networks: Iterable[NetworkId]) -> Iterator[ServiceId]:
+    def services_on(self, networks: Iterable[NetworkId]) -> Iterator[ServiceId]:
         """Yield the services attached to any of the given networks."""
         for network_id in networks:
-            yield from self._on.get(network_id, ())
+            yield from self._by_network.get(network_id, ())
 
 
-class Portion:
+class EncodedEndpoints:
     """The endpoints of one service, encoded once for all nodes that need the same subset.
 
     Attributes:
@@ -172,7 +172,7 @@ class Portion:
             return None
         if is_routed and not has_router:
             # Labels may contain passwords.
-            service = replace(service, router_labels=(), claims=(), created_ns=0)
+            service = replace(service, router_labels=(), claims=(), created_at_ns=0)
         if shared == self.networks:
             return service
         visible = shared | self._ingress
@@ -180,12 +180,14 @@ class Portion:
             service,
             networks=tuple(item for item in service.networks if item.network_id in visible),
             vips=tuple(item for item in service.vips if item.network_id in visible),
-            endpoints=tuple(_on(visible, service.endpoints)),
-            others=tuple(item for item in _on(visible, service.others) if item.attachments),
+            endpoints=tuple(_restrict_to_networks(visible, service.endpoints)),
+            others=tuple(
+                item for item in _restrict_to_networks(visible, service.others) if item.attachments
+            ),
         )
 
 
-def _place(task: Task) -> tuple[NodeId | None, tuple[Attachment, ...]]:
+def _placement(task: Task) -> tuple[NodeId | None, tuple[Attachment, ...]]:
     return task.node_id, task.attachments
 
 
@@ -196,10 +198,12 @@ def _networks_of(service: ServiceEndpoints) -> Iterator[NetworkId]:
         yield from (attachment.network_id for attachment in endpoint.attachments)
 
 
-def _on(known: Set[NetworkId], endpoints: Iterable[Endpoint]) -> Iterator[Endpoint]:
+def _restrict_to_networks(
+    networks: Set[NetworkId], endpoints: Iterable[Endpoint]
+) -> Iterator[Endpoint]:
     """Yield the endpoints with only their addresses on the given networks."""
     for endpoint in endpoints:
         attachments = tuple(
-            attachment for attachment in endpoint.attachments if attachment.network_id in known
+            attachment for attachment in endpoint.attachments if attachment.network_id in networks
         )
         yield replace(endpoint, attachments=attachments)

@@ -62,7 +62,7 @@ def _files(view: View) -> RouterFiles:
     routers = (row.spec for row in view.all(Service) if ingress.is_router(row.spec))
     return RouterFiles(
         certificates=tuple(_certificates(secrets)),
-        challenges=pairs(_answers(secrets)),
+        challenges=pairs(_challenge_responses(secrets)),
         ports=next(map(ingress.ports_of, routers), ()),
     )
 
@@ -75,7 +75,7 @@ def _certificates(secrets: Iterable[Secret]) -> Iterator[RouterCertificate]:
                 yield RouterCertificate(chain=chain, key=key)
 
 
-def _answers(secrets: Iterable[Secret]) -> Iterator[tuple[str, str]]:
+def _challenge_responses(secrets: Iterable[Secret]) -> Iterator[tuple[str, str]]:
     for secret in secrets:
         token = ingress.challenge_of(secret)
         if token is not None:

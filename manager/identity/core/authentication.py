@@ -21,7 +21,7 @@ from skep.manager.store.core.tables import View
 _JOINING = {Role.JOIN_WORKER: Role.WORKER, Role.JOIN_MANAGER: Role.MANAGER}
 
 
-def why_unknown(view: View, caller: Caller, members: Members, *, is_local: bool) -> str:
+def authentication_error(view: View, caller: Caller, members: Members, *, is_local: bool) -> str:
     """Return why a caller from this cluster fails authentication, or "" if it passes.
 
     A caller without a key is this process itself. `is_local` has the same meaning as in
@@ -31,23 +31,23 @@ def why_unknown(view: View, caller: Caller, members: Members, *, is_local: bool)
     authority = view.get(Authority, identity.cluster_id)
     if identity.role in _JOINING:
         key = None if authority is None else authority.join_key(_JOINING[identity.role])
-        return "" if _is_token(caller, key) else _NO_TOKEN
+        return "" if _has_current_token(caller, key) else _INVALID_TOKEN
     role = identity.role.renews or identity.role
     subject = f"{role.value} {identity.name}"
     recorded = view.get(Certificate, identity_id(role, identity.name))
-    if role.is_person:
-        reason = _why_no_user(view, caller, recorded, is_local=is_local)
+    if role.is_user:
+        reason = _user_authentication_error(view, caller, recorded, is_local=is_local)
     elif recorded is None:
-        is_known = _is_founder(view, caller, members, is_local=is_local)
+        is_known = _is_bootstrap_node(view, caller, members, is_local=is_local)
         reason = "" if is_known else f"{subject} not found in this cluster"
     else:
-        reason = f"{subject} has a newer key" if _is_other(caller, recorded) else ""
+        reason = f"{subject} has a newer key" if _has_different_key(caller, recorded) else ""
     serial = rotation.FIRST_SERIAL if recorded is None else recorded.authority_serial
     is_outdated = authority is not None and not rotation.is_trusted(authority, serial)
     if not reason and caller.key and is_outdated:
         hint = (
             f"skep user rotate {identity.name}"
-            if role.is_person
+            if role.is_user
             else "the node must rejoin the cluster"
         )
         reason = (
@@ -57,10 +57,10 @@ def why_unknown(view: View, caller: Caller, members: Members, *, is_local: bool)
     return reason
 
 
-_NO_TOKEN = "this join token is no longer valid; use the current token"
+_INVALID_TOKEN = "this join token is no longer valid; use the current token"
 
 
-def _is_token(caller: Caller, key: JoinKey | None) -> bool:
+def _has_current_token(caller: Caller, key: JoinKey | None) -> bool:
     """Return whether the caller has the current join token's key. The token's name alone is
     public.
     """
@@ -69,7 +69,7 @@ def _is_token(caller: Caller, key: JoinKey | None) -> bool:
     return not caller.key or caller.key == read_caller(key.certificate).key
 
 
-def _is_founder(view: View, caller: Caller, members: Members, *, is_local: bool) -> bool:
+def _is_bootstrap_node(view: View, caller: Caller, members: Members, *, is_local: bool) -> bool:
     """Return whether the caller is one of the initial nodes, with certificates that predate the
     database.
 
@@ -82,19 +82,19 @@ def _is_founder(view: View, caller: Caller, members: Members, *, is_local: bool)
     return any(is_local or not key or member.raft_id == raft_id_of(key) for member in matching)
 
 
-def _is_other(caller: Caller, recorded: Certificate | None) -> bool:
+def _has_different_key(caller: Caller, recorded: Certificate | None) -> bool:
     return recorded is not None and caller.key not in ("", recorded.key)
 
 
-def _why_no_user(
+def _user_authentication_error(
     view: View, caller: Caller, recorded: Certificate | None, *, is_local: bool
 ) -> str:
     identity = caller.identity
     subject = f"{identity.role.value} {identity.name}"
     user = view.get(User, identity.name)
-    if user is None or user.role.certified is not identity.role:
+    if user is None or user.role.certificate_role is not identity.role:
         return f"{subject} not found in this cluster; the user may have been removed"
-    if _is_other(caller, recorded) or (user.serials and caller.serial not in user.serials):
+    if _has_different_key(caller, recorded) or (user.serials and caller.serial not in user.serials):
         return f"{subject} has a newer certificate; import the latest file"
     if recorded is None and not (is_local or user.serials):
         return f"{subject} has no certificate yet; issue one with: skep user rotate {identity.name}"

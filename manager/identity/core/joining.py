@@ -23,7 +23,7 @@ ADDRESS_LIMIT = 64
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,252}")
 # Lifetime assumed for an identity without a certificate row. A certificate is valid for longer only
 # if the CA was configured that way, in which case it has a row.
-LONGEST_LIFE_NS = 90 * 86_400 * SECOND_NS
+MAX_LIFETIME_NS = 90 * 86_400 * SECOND_NS
 
 
 def node_id_of(key: str) -> NodeId:
@@ -43,7 +43,7 @@ def raft_id_of(key: str) -> int:
     return int(key[:16], 16) % ((1 << 62) - 1) + 1
 
 
-def check_name(name: str) -> None:
+def validate_node_name(name: str) -> None:
     """Raise Rejected if a node name is invalid."""
     if not _NAME.fullmatch(name):
         raise Rejected(
@@ -53,7 +53,7 @@ def check_name(name: str) -> None:
         )
 
 
-def check_room(tables: Tables) -> None:
+def check_node_limit(tables: Tables) -> None:
     """Raise CallError if the node limit has been reached. Removed nodes count toward the limit."""
     if tables.count(Node) + tables.count(Revocation) >= NODES_LIMIT:
         raise CallError(
@@ -63,16 +63,18 @@ def check_room(tables: Tables) -> None:
         )
 
 
-def check_new(view: View, node_id: NodeId, name: str) -> None:
+def validate_new_node(view: View, node_id: NodeId, name: str) -> None:
     """Verify that a node can join with the given ID and name.
 
     Raises:
         Rejected: The name is invalid.
         CallError: The node's key was revoked, or the name is in use.
     """
-    check_name(name)
+    validate_node_name(name)
     if view.get(Revocation, identity_id(Role.WORKER, node_id)) is not None:
-        raise removed("a node with this key was removed from the cluster; join with a new key")
+        raise node_removed_error(
+            "a node with this key was removed from the cluster; join with a new key"
+        )
     existing = view.named(Node, name)
     if existing is not None and existing.id != node_id:
         raise already_exists(
@@ -99,7 +101,7 @@ def check_machine(view: View, address: str) -> None:
 def join(tx: Transaction, request: JoinRequest, issued: IssuedIdentity, key: str) -> Node:
     """Record a node that is joining as a worker, and return its row."""
     node_id = NodeId(issued.identity.name)
-    check_new(tx, node_id, request.name)
+    validate_new_node(tx, node_id, request.name)
     record_certificate(tx, issued, key)
     node = tx.get(Node, node_id)
     if node is None:
@@ -115,7 +117,7 @@ def join(tx: Transaction, request: JoinRequest, issued: IssuedIdentity, key: str
     return node
 
 
-def desire_role(tx: Transaction, node_id: NodeId, role: NodeRole) -> Node:
+def set_desired_role(tx: Transaction, node_id: NodeId, role: NodeRole) -> Node:
     """Set a node's desired role, and return the updated row.
 
     Raises:
@@ -123,7 +125,7 @@ def desire_role(tx: Transaction, node_id: NodeId, role: NodeRole) -> Node:
     """
     node = tx.get(Node, node_id)
     if node is None:
-        raise removed(f"node {node_id} was removed from this cluster")
+        raise node_removed_error(f"node {node_id} was removed from this cluster")
     changed = replace(node, desired_role=role)
     if changed != node:
         tx.update(changed)
@@ -135,7 +137,7 @@ def record_certificate(tx: Transaction, issued: IssuedIdentity, key: str) -> Non
     row = Certificate(
         id=identity_id(issued.identity.role, issued.identity.name),
         key=key,
-        expires_ns=issued.expires_ns,
+        expires_at_ns=issued.expires_at_ns,
         authority_serial=issued.authority_serial,
     )
     if tx.get(Certificate, row.id) is None:
@@ -145,7 +147,7 @@ def record_certificate(tx: Transaction, issued: IssuedIdentity, key: str) -> Non
     rotation.finish(tx)
 
 
-def record_founder(tx: Transaction, caller: Caller | None) -> None:
+def record_bootstrap_worker(tx: Transaction, caller: Caller | None) -> None:
     """Record the key of a worker whose certificate predates the database."""
     if caller is None or not caller.key or not any(tx.all(Authority)):
         return
@@ -154,7 +156,7 @@ def record_founder(tx: Transaction, caller: Caller | None) -> None:
         serial = rotation.FIRST_SERIAL
         tx.create(
             Certificate(
-                id=id_, key=caller.key, expires_ns=caller.expires_ns, authority_serial=serial
+                id=id_, key=caller.key, expires_at_ns=caller.expires_at_ns, authority_serial=serial
             )
         )
 
@@ -167,7 +169,9 @@ def renew(tx: Transaction, issued: IssuedIdentity, key: str) -> None:
     """
     identity = issued.identity
     if tx.get(Node, identity.name) is None or is_revoked(tx, identity.role, identity.name):
-        raise removed(f"{identity.role.value} {identity.name} was removed from this cluster")
+        raise node_removed_error(
+            f"{identity.role.value} {identity.name} was removed from this cluster"
+        )
     record_certificate(tx, issued, key)
 
 
@@ -178,11 +182,11 @@ def is_revoked(view: View, role: Role, name: str) -> bool:
 
 def admit_manager(tx: Transaction, issued: IssuedIdentity, key: str) -> None:
     """Record a node's manager identity, replacing any previous one."""
-    welcome_back(tx, NodeId(issued.identity.name))
+    unrevoke_manager(tx, NodeId(issued.identity.name))
     record_certificate(tx, issued, key)
 
 
-def welcome_back(tx: Transaction, node_id: NodeId) -> None:
+def unrevoke_manager(tx: Transaction, node_id: NodeId) -> None:
     """Delete the revocation of a node's manager identity, if there is one."""
     revocation_id = identity_id(Role.MANAGER, node_id)
     if tx.get(Revocation, revocation_id) is not None:
@@ -198,21 +202,21 @@ def revoke(tx: Transaction, node_id: NodeId, roles: tuple[Role, ...], reason: st
     if authority is None:
         return
     for old in list(tx.all(Revocation)):
-        if old.expires_ns <= tx.now_ns:
+        if old.expires_at_ns <= tx.now_ns:
             tx.remove(Revocation, old.id)
     for role in roles:
         id_ = identity_id(role, node_id)
         certificate = tx.get(Certificate, id_)
-        expires_ns, key = tx.now_ns + LONGEST_LIFE_NS, ""
+        expires_ns, key = tx.now_ns + MAX_LIFETIME_NS, ""
         if certificate is not None:
             # Database time stays ahead if a leader's clock was ever ahead. A certificate that has
             # expired in database time may thus still be accepted, but not for longer than a new
             # certificate would be.
             max_expires_ns = tx.now_ns + authority.node_life_s * SECOND_NS
-            expires_ns, key = max(certificate.expires_ns, max_expires_ns), certificate.key
+            expires_ns, key = max(certificate.expires_at_ns, max_expires_ns), certificate.key
             tx.remove(Certificate, id_)
         if tx.get(Revocation, id_) is None:
-            tx.create(Revocation(id=id_, expires_ns=expires_ns, reason=reason, key=key))
+            tx.create(Revocation(id=id_, expires_at_ns=expires_ns, reason=reason, key=key))
     rotation.finish(tx)
 
 
@@ -224,6 +228,6 @@ def demote(tx: Transaction, node_id: NodeId, reason: str) -> None:
         tx.update(replace(node, desired_role=NodeRole.WORKER))
 
 
-def removed(why: str) -> CallError:
+def node_removed_error(message: str) -> CallError:
     """Return the error for a node that was removed from the cluster."""
-    return CallError(Code.PERMISSION_DENIED, why, {REMOVED: "1"})
+    return CallError(Code.PERMISSION_DENIED, message, {REMOVED: "1"})

@@ -44,19 +44,19 @@ def identities_of(node: Node) -> Iterator[Role]:
         yield Role.MANAGER
 
 
-def outdated(view: View, authority: Authority) -> tuple[str, ...]:
+def outdated_node_names(view: View, authority: Authority) -> tuple[str, ...]:
     """Return the names of nodes with a certificate that predates the CA's current serial."""
-    return tuple(sorted(node.name for node in _outdated(view, authority)))
+    return tuple(sorted(node.name for node in _outdated_nodes(view, authority)))
 
 
 def finish(tx: Transaction) -> None:
     """Drop the old root if no node still needs it."""
     authority = next(iter(tx.all(Authority)), None)
-    if authority is not None and is_rotating(authority) and not any(_outdated(tx, authority)):
-        _drop(tx, authority)
+    if authority is not None and is_rotating(authority) and not any(_outdated_nodes(tx, authority)):
+        _drop_old_root(tx, authority)
 
 
-def finish_without_lost(tx: Transaction) -> None:
+def force_finish(tx: Transaction) -> None:
     """Drop the old root even if nodes that are down still need it. Those nodes must rejoin.
 
     Raises:
@@ -67,17 +67,17 @@ def finish_without_lost(tx: Transaction) -> None:
         raise failed_precondition(
             "no root CA rotation is in progress; start one with: skep ca rotate"
         )
-    up = [node.name for node in _outdated(tx, authority) if node.state is not NodeState.DOWN]
+    up = [node.name for node in _outdated_nodes(tx, authority) if node.state is not NodeState.DOWN]
     if up:
         raise failed_precondition(
             f"{', '.join(sorted(up))} would have to rejoin, but will receive a new certificate in "
             "a few seconds; try again then. If a manager is not running there, use: skep node "
             "demote"
         )
-    _drop(tx, authority)
+    _drop_old_root(tx, authority)
 
 
-def _outdated(view: View, authority: Authority) -> Iterator[Node]:
+def _outdated_nodes(view: View, authority: Authority) -> Iterator[Node]:
     def is_new(node: Node, role: Role) -> bool:
         row = view.get(Certificate, identity_id(role, node.id))
         return row is not None and row.authority_serial >= authority.serial
@@ -87,6 +87,6 @@ def _outdated(view: View, authority: Authority) -> Iterator[Node]:
             yield node
 
 
-def _drop(tx: Transaction, authority: Authority) -> None:
+def _drop_old_root(tx: Transaction, authority: Authority) -> None:
     roots, serial = authority.certificate, authority.serial + 1
     tx.update(replace(authority, roots=roots, cross_signed=b"", serial=serial))

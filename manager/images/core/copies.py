@@ -11,16 +11,16 @@ import re
 from collections.abc import Container, Iterable, Mapping
 
 from skep.domain.base import SECOND_NS, NodeId, lookup, replace
-from skep.domain.rows.images import PORT_NOTE, Image, ImageCopy
+from skep.domain.rows.images import PORT_ATTRIBUTE, Image, ImageCopy
 from skep.domain.rows.nodes import Availability, Node, NodeState
 
 Nodes = Mapping[NodeId, Node]
 
-COPIES = 2
+REPLICA_COUNT = 2
 # Long enough for a machine to reboot.
 REPLACE_AFTER_NS = 300 * SECOND_NS
 # How long a newly pushed image is retained before a service must reference it.
-UNUSED_NS = 3600 * SECOND_NS
+UNUSED_GRACE_NS = 3600 * SECOND_NS
 
 
 def stack_of(name: str) -> str:
@@ -34,17 +34,17 @@ def _family(name: str) -> str:
     return re.split("[-_.]", stack_of(name), maxsplit=1)[0]
 
 
-def can_keep(node: Node | None) -> bool:
+def can_store_images(node: Node | None) -> bool:
     """Return whether a node can receive images and is not being drained."""
     return (
         node is not None
         and node.state is NodeState.READY
         and node.availability is not Availability.DRAIN
-        and lookup(node.description.notes, PORT_NOTE) is not None
+        and lookup(node.description.attributes, PORT_ATTRIBUTE) is not None
     )
 
 
-def in_order(name: str, images: Iterable[Image], nodes: Iterable[Node]) -> list[Node]:
+def rank_nodes(name: str, images: Iterable[Image], nodes: Iterable[Node]) -> list[Node]:
     """Return the nodes that can store an image with this name, best first.
 
     Nodes that have its latest version come first, then nodes with the most image data from related
@@ -60,59 +60,61 @@ def in_order(name: str, images: Iterable[Image], nodes: Iterable[Node]) -> list[
                 bytes_on[copy.node_id] = size
                 if image.name == name:
                     latest_push[copy.node_id] = max(
-                        latest_push.get(copy.node_id, 0), image.pushed_ns
+                        latest_push.get(copy.node_id, 0), image.pushed_at_ns
                     )
 
     def rank(node: Node) -> tuple[int, int, bytes]:
         tie_breaker = hashlib.sha256(f"{family}/{node.id}".encode()).digest()
         return -latest_push.get(node.id, 0), -bytes_on.get(node.id, 0), tie_breaker
 
-    return sorted((node for node in nodes if can_keep(node)), key=rank)
+    return sorted((node for node in nodes if can_store_images(node)), key=rank)
 
 
-def with_copies(image: Image, candidates: Iterable[Node], nodes: Nodes, now_ns: int) -> Image:
+def place_replicas(image: Image, candidates: Iterable[Node], nodes: Nodes, now_ns: int) -> Image:
     """Return the image with a new replica assigned for each lost or drained node.
 
     Existing replicas are retained until there are enough complete replacements.
     """
     copies = [copy for copy in image.copies if copy.node_id in nodes]
-    durable = [copy for copy in copies if not copy.problem and _stays(nodes[copy.node_id], now_ns)]
+    durable = [
+        copy for copy in copies if not copy.problem and _is_durable(nodes[copy.node_id], now_ns)
+    ]
     holders = {copy.node_id for copy in copies}
     for node in candidates:
-        if len(durable) >= COPIES:
+        if len(durable) >= REPLICA_COUNT:
             break
         if node.id not in holders:
             durable.append(ImageCopy(node_id=node.id))
             copies.append(durable[-1])
     complete = [copy for copy in durable if copy.is_complete]
-    if len(complete) >= COPIES:
-        copies = complete[:COPIES]
+    if len(complete) >= REPLICA_COUNT:
+        copies = complete[:REPLICA_COUNT]
     return image if tuple(copies) == image.copies else replace(image, copies=tuple(copies))
 
 
-def due_ns(image: Image, nodes: Nodes) -> int | None:
+def replacement_due_at_ns(image: Image, nodes: Nodes) -> int | None:
     """Return the earliest time at which a replica on a down node is replaced, if any."""
     holders = (nodes.get(copy.node_id) for copy in image.copies)
     times = (
-        node.updated_ns + REPLACE_AFTER_NS
+        node.updated_at_ns + REPLACE_AFTER_NS
         for node in holders
         if node and node.state is NodeState.DOWN
     )
     return min(times, default=None)
 
 
-def unneeded(images: Iterable[Image], used: Container[str], now_ns: int) -> list[Image]:
+def unused_images(images: Iterable[Image], used: Container[str], now_ns: int) -> list[Image]:
     """Return the unused images, oldest first. Recently pushed images are exempt."""
-    oldest_first = sorted(images, key=lambda image: (image.pushed_ns, image.id))
+    oldest_first = sorted(images, key=lambda image: (image.pushed_at_ns, image.id))
     return [
         image
         for image in oldest_first
-        if image.id not in used and now_ns - image.pushed_ns >= UNUSED_NS
+        if image.id not in used and now_ns - image.pushed_at_ns >= UNUSED_GRACE_NS
     ]
 
 
-def _stays(node: Node, now_ns: int) -> bool:
+def _is_durable(node: Node, now_ns: int) -> bool:
     """Return whether a node's replica still counts. A node that just went down may return."""
     if node.availability is Availability.DRAIN:
         return False
-    return node.state is not NodeState.DOWN or now_ns - node.updated_ns < REPLACE_AFTER_NS
+    return node.state is not NodeState.DOWN or now_ns - node.updated_at_ns < REPLACE_AFTER_NS

@@ -23,9 +23,9 @@ from skep.domain.messages.control import (
 )
 from skep.domain.rows.objects import Service
 from skep.domain.spec.container import PullPolicy
-from skep.domain.spec.imagename import own_image, registry_of
+from skep.domain.spec.imagename import parse_builtin_image, registry_of
 from skep.domain.spec.service import DOCKER, ServiceSpec
-from skep.domain.spec.stacklabel import labelled_stack
+from skep.domain.spec.stacklabel import labeled_stack
 from skep.manager.images.core.registry import with_digest
 from skep.manager.services.revisions import stack_name
 from skep.manager.store.core.tables import View
@@ -53,19 +53,19 @@ class ImageLookup:
     spec: ServiceSpec
     image: str
     """The image to resolve, or "" if it does not need a digest."""
-    known: Pin
+    current: Pin
     """The pin that the service already has for this image."""
-    is_asked: bool
+    needs_query: bool
     """Whether the registry must be queried."""
     stack: str
     """The stack that provides the registry credentials."""
 
-    def pin(self, answers: Mapping[tuple[str, str], Pin]) -> Pin:
+    def pin(self, results: Mapping[tuple[str, str], Pin]) -> Pin:
         """Return the pin to store, given the registry results keyed by image and stack."""
-        if not self.is_asked:
-            return self.known
-        result = answers[self.image, self.stack]
-        return Pin(result.digest or self.known.digest, result.problem)
+        if not self.needs_query:
+            return self.current
+        result = results[self.image, self.stack]
+        return Pin(result.digest or self.current.digest, result.problem)
 
 
 def has_specs(kind: type[Struct]) -> bool:
@@ -92,7 +92,7 @@ def image_of(spec: ServiceSpec) -> str:
     """
     run = spec.task.run
     is_local = run.container.pull_policy is PullPolicy.NEVER
-    is_known = is_local or "@" in run.image or own_image(run.image) is not None
+    is_known = is_local or "@" in run.image or parse_builtin_image(run.image) is not None
     if spec.task.engine != DOCKER or is_known or not registry_of(run.image):
         return ""
     return run.image
@@ -111,14 +111,14 @@ def image_lookups(view: View, request: Any) -> tuple[ImageLookup, ...]:
         should_resolve = policy is ResolveImage.ALWAYS or (
             policy is ResolveImage.CHANGED and not is_same
         )
-        stack = stack_name(view, existing) or labelled_stack(spec.labels)
+        stack = stack_name(view, existing) or labeled_stack(spec.labels)
         if isinstance(request, DeployStackRequest):
             stack = request.spec.name
         lookups.append(ImageLookup(spec, image, current, should_resolve and image != "", stack))
     return tuple(lookups)
 
 
-def pinned(view: View, request: Q, pins: Mapping[str, Pin]) -> Q:
+def apply_pins(view: View, request: Q, pins: Mapping[str, Pin]) -> Q:
     """Return the request with the digests from `pins`, keyed by service name, in its specs.
 
     Digests sent by the client are overwritten, because they may belong to a different image.
@@ -137,20 +137,20 @@ def pinned(view: View, request: Q, pins: Mapping[str, Pin]) -> Q:
     return replace(request, spec=with_digest(view, specs[0], "spec"))
 
 
-def noted(tx: Transaction, answer: A, pins: Mapping[str, Pin]) -> A:
+def record_image_problems(tx: Transaction, response: A, pins: Mapping[str, Pin]) -> A:
     """Store digest resolution errors on the services, and add them to the response."""
     if not pins:
-        return answer
+        return response
     for name, pin in pins.items():
         service = tx.named(Service, name)
         if service is not None and service.image_problem != pin.problem:
             tx.update(replace(service, image_problem=pin.problem))
-    if isinstance(answer, DeployStackResponse):
+    if isinstance(response, DeployStackResponse):
         problems = {name: pin.problem for name, pin in pins.items() if pin.problem}
-        return replace(answer, image_problems=pairs(problems))
-    if isinstance(answer, Service):
-        return replace(answer, image_problem=pins[answer.name].problem)
-    return answer
+        return replace(response, image_problems=pairs(problems))
+    if isinstance(response, Service):
+        return replace(response, image_problem=pins[response.name].problem)
+    return response
 
 
 def _with_digest(spec: ServiceSpec, digest: str) -> ServiceSpec:

@@ -11,7 +11,7 @@ from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Revision, Service
 from skep.domain.rows.stacks import StackRevision
 from skep.domain.spec.container import PullPolicy
-from skep.domain.spec.imagename import OWN_SERVER, ImageName, parse_image
+from skep.domain.spec.imagename import BUILTIN_REGISTRY, ImageName, parse_image
 from skep.domain.spec.service import PROCESS
 from skep.errors import Rejected
 from skep.manager.images.core.registry import address_of
@@ -46,7 +46,7 @@ def image_needs(view: View, references: Collection[str]) -> ImageNeeds:
             continue
         if is_never_pulled:
             need = NeededImage(reference=reference)
-        elif name.server == OWN_SERVER:
+        elif name.server == BUILTIN_REGISTRY:
             need = NeededImage(reference=reference, is_stored=_is_stored(view, name))
         else:
             need = NeededImage(reference=reference, source=name.text)

@@ -13,34 +13,34 @@ from skep.domain.messages.images import PulledSources
 from skep.domain.rows.images import pulled_images
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Registry, Revision, Service
-from skep.domain.spec.imagename import login_for
-from skep.manager.images.core.copies import COPIES, can_keep
+from skep.domain.spec.imagename import select_credentials
+from skep.manager.images.core.copies import REPLICA_COUNT, can_store_images
 from skep.manager.images.core.registry import address_of
 from skep.manager.services import revisions
 from skep.manager.store.core.tables import View
 
 # Number of nodes that fetch an image from the same peer.
-BRANCHES = 2
+FANOUT = 2
 
 
 def pulled_sources(view: View, digest: str, reader: str) -> PulledSources:
     """Return the peers from which a node should fetch a registry image."""
-    nodes = _users(view, digest, reader)
+    nodes = _nodes_using(view, digest, reader)
     position = next((position for position, node in enumerate(nodes) if node.id == reader), None)
     if position is None:
         return PulledSources()
     ancestors, parent = list[Node](), position
     while parent:
-        parent = (parent - 1) // BRANCHES
+        parent = (parent - 1) // FANOUT
         ancestors.append(nodes[parent])
     fallbacks = [
-        node for node in nodes[: COPIES + 1] if node not in ancestors and node.id != reader
+        node for node in nodes[: REPLICA_COUNT + 1] if node not in ancestors and node.id != reader
     ]
     return PulledSources(
         first=tuple(address for node in ancestors if (address := address_of(node))),
         others=tuple(address for node in fallbacks if (address := address_of(node))),
-        is_keeper=position < COPIES,
-        are_others=any(can_keep(node) and node.id != reader for node in view.all(Node)),
+        is_keeper=position < REPLICA_COUNT,
+        are_others=any(can_store_images(node) and node.id != reader for node in view.all(Node)),
     )
 
 
@@ -58,12 +58,12 @@ def may_read_pulled(view: View, node_id: str, repository: str, digest: str, logi
         stack = revisions.stack_name(view, view.get(Service, task.service_id))
         for name in pulled_images(spec):
             is_match = (name.name, name.digest) == (repository, digest)
-            if is_match and login in ("", login_for(logins, name.server, stack)):
+            if is_match and login in ("", select_credentials(logins, name.server, stack)):
                 return True
     return False
 
 
-def _users(view: View, digest: str, reader: str) -> list[Node]:
+def _nodes_using(view: View, digest: str, reader: str) -> list[Node]:
     """Return the nodes that run or have run this image, in the image's peer order."""
     node_ids = dict[str, None]()
     specs = {

@@ -8,7 +8,7 @@ from __future__ import annotations
 import contextlib
 
 from skep.domain.digest import compute_digest
-from skep.domain.manifest import References, references
+from skep.domain.manifest import References, parse_references
 from skep.domain.messages.images import PushOutput
 from skep.domain.rows.images import Blob
 from skep.errors import Rejected
@@ -35,7 +35,7 @@ class PushedManifests:
         if manifest not in self._references:
             # The node reports an invalid manifest to the client.
             with contextlib.suppress(Rejected):
-                parts = self._references[manifest] = references(data)
+                parts = self._references[manifest] = parse_references(data)
                 self._count += len(parts.blobs) + len(parts.manifests)
         if self._count > REFERENCES_LIMIT:
             raise Rejected(f"the manifests of one push may list at most {REFERENCES_LIMIT} blobs")

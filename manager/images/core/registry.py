@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from skep.domain.address import parse_host, show_address
+from skep.domain.address import format_address, parse_host
 from skep.domain.base import NodeId, replace
 from skep.domain.messages.control import RemoveRequest, RemoveResponse
 from skep.domain.messages.images import ImageReport, ImageSources, PushRequest
@@ -16,19 +16,19 @@ from skep.domain.rows.images import (
     Blob,
     Image,
     ImageCopy,
+    builtin_images,
     image_id,
     image_port,
-    own_images,
 )
 from skep.domain.rows.nodes import Node, NodeState
 from skep.domain.rows.objects import Revision, Service
 from skep.domain.rows.people import User
 from skep.domain.rows.problems import Problem
 from skep.domain.rows.stacks import Stack, StackRevision
-from skep.domain.spec.imagename import OWN_SERVER, ImageName, own_image
+from skep.domain.spec.imagename import BUILTIN_REGISTRY, ImageName, parse_builtin_image
 from skep.domain.spec.service import ServiceSpec
-from skep.errors import CallError, Code, refuse
-from skep.manager.images.core.copies import can_keep, in_order, stack_of, unneeded
+from skep.errors import CallError, Code, invalid_field
+from skep.manager.images.core.copies import can_store_images, rank_nodes, stack_of, unused_images
 from skep.manager.images.core.usage import UsedImages, images_of
 from skep.manager.resources.core.checks import NAMES_LIMIT
 from skep.manager.resources.core.find import find
@@ -41,7 +41,7 @@ from skep.manager.store.core.transaction import Transaction
 BLOBS_LIMIT = 1000
 # A push may reuse layers from this many of the most recent images.
 READABLE_LIMIT = 500
-TEXT_LIMIT = 500
+PROBLEM_LENGTH_LIMIT = 500
 
 
 def check_push(user: User | None, name: str) -> None:
@@ -53,9 +53,9 @@ def check_push(user: User | None, name: str) -> None:
         Rejected: The name is invalid.
         CallError: The user may not push this image.
     """
-    parsed = own_image(f"{OWN_SERVER}/{name}")
+    parsed = parse_builtin_image(f"{BUILTIN_REGISTRY}/{name}")
     if parsed is None or parsed.repository != name:
-        raise refuse(
+        raise invalid_field(
             "push.name",
             f"invalid image name {name!r}: expected a name such as 'shop/web', without a tag",
         )
@@ -66,7 +66,7 @@ def check_push(user: User | None, name: str) -> None:
             f"{user.role.value} {user.id} is limited to the stacks {limits}, and may not push "
             f"{name!r}: an image name must start with its stack's name, as in 'shop/web'",
         )
-    if user is not None and not user.pushes(name):
+    if user is not None and not user.can_push(name):
         raise CallError(
             Code.PERMISSION_DENIED,
             f"{user.role.value} {user.id} may only push {', '.join(user.images)}, not {name!r}",
@@ -79,9 +79,9 @@ def may_use(user: User | None, image: Image) -> bool:
     return user is None or not stack or user.covers(stack)
 
 
-def nodes_for(view: View, request: PushRequest) -> list[Node]:
+def push_candidates(view: View, request: PushRequest) -> list[Node]:
     """Return the nodes that can receive a push, best first, or raise CallError if none can."""
-    ranked = in_order(request.name, view.all(Image), view.all(Node))
+    ranked = rank_nodes(request.name, view.all(Image), view.all(Node))
     if with_space := [node for node in ranked if node.id not in request.full]:
         return sorted(with_space, key=lambda node: node.id != request.node)
     if ranked:
@@ -96,7 +96,7 @@ def nodes_for(view: View, request: PushRequest) -> list[Node]:
     )
 
 
-def readable(view: View, user: User | None, node_id: NodeId) -> tuple[str, ...]:
+def reusable_digests(view: View, user: User | None, node_id: NodeId) -> tuple[str, ...]:
     """Return the digests of a node's images from which a user's push may reuse layers."""
     images = [
         image
@@ -104,7 +104,7 @@ def readable(view: View, user: User | None, node_id: NodeId) -> tuple[str, ...]:
         if may_use(user, image)
         and any(copy.node_id == node_id and copy.is_complete for copy in image.copies)
     ]
-    images.sort(key=lambda image: image.pushed_ns, reverse=True)
+    images.sort(key=lambda image: image.pushed_at_ns, reverse=True)
     return tuple(image.digest for image in images[:READABLE_LIMIT])
 
 
@@ -125,7 +125,7 @@ def record_push(tx: Transaction, user: User | None, image: Image, node_id: NodeI
         image,
         id=image_id(image.name, image.digest),
         copies=tuple(copies.values()),
-        pushed_ns=tx.now_ns,
+        pushed_at_ns=tx.now_ns,
         owner=owner,
     )
     if existing is not None:
@@ -174,9 +174,9 @@ def with_digest(view: View, spec: ServiceSpec, field: str) -> ServiceSpec:
     """
     existing = view.named(Service, spec.name)
     current_images = (
-        set() if existing is None else {name.text for name in own_images(existing.spec)}
+        set() if existing is None else {name.text for name in builtin_images(existing.spec)}
     )
-    for name in own_images(spec):
+    for name in builtin_images(spec):
         if name.text not in current_images and _find(view, name) is None:
             raise failed_precondition(
                 f"{field}.task.run.image: image {name.text} not found in the cluster; push it "
@@ -186,17 +186,17 @@ def with_digest(view: View, spec: ServiceSpec, field: str) -> ServiceSpec:
     run = spec.task.run
     run = replace(
         run,
-        image=_referenced(view, run.image, run.image_digest),
+        image=_pin_reference(view, run.image, run.image_digest),
         pre_start=tuple(
-            replace(step, image=_referenced(view, step.image)) for step in run.pre_start
+            replace(step, image=_pin_reference(view, step.image)) for step in run.pre_start
         ),
     )
     return replace(spec, task=replace(spec.task, run=run))
 
 
-def _referenced(view: View, text: str, digest: str = "") -> str:
+def _pin_reference(view: View, text: str, digest: str = "") -> str:
     """Return an image reference, with its digest added if it is in the built-in registry."""
-    name = own_image(text, digest)
+    name = parse_builtin_image(text, digest)
     image = None if name is None or name.digest else _find(view, name)
     return text if image is None else image.reference
 
@@ -208,13 +208,13 @@ def _find(view: View, name: ImageName) -> Image | None:
     tagged = (
         image for image in view.all(Image) if (image.name, image.tag) == (name.repository, name.tag)
     )
-    return max(tagged, key=lambda image: image.pushed_ns, default=None)
+    return max(tagged, key=lambda image: image.pushed_at_ns, default=None)
 
 
 def images_at_risk(view: View, service: Service) -> tuple[Problem, ...]:
     """Report a service's images that are missing, invalid, or only on a lost or drained node."""
     problems = []
-    for name in own_images(service.spec):
+    for name in builtin_images(service.spec):
         image = view.get(Image, image_id(name.repository, name.digest))
         if image is None:
             text = f"image {name.familiar} is no longer in the cluster: build and push it again"
@@ -243,7 +243,7 @@ def _why_at_risk(view: View, image: Image) -> str | None:
     """Describe the endangered node that has the only copy, or return None if the image is safe."""
     complete = [copy.node_id for copy in image.copies if copy.is_complete]
     nodes = [node for node in (view.get(Node, node_id) for node_id in complete) if node is not None]
-    if any(can_keep(node) for node in nodes):
+    if any(can_store_images(node) for node in nodes):
         return None
     if not nodes:
         return "a node that was removed: build and push it again"
@@ -263,7 +263,7 @@ def may_read(view: View, node_id: str, digest: str) -> bool:
     for task in view.tasks_of_node(node_id):
         if not task.is_terminal:
             spec = revisions.spec_of(view, task.service_id, task.revision)
-            if spec is not None and any(name.digest == digest for name in own_images(spec)):
+            if spec is not None and any(name.digest == digest for name in builtin_images(spec)):
                 return True
     return False
 
@@ -294,29 +294,29 @@ def _addresses(view: View, image: Image, reader: str) -> Iterator[str]:
 
 def address_of(node: Node) -> str:
     """Return the address at which a node serves images to peers, or "" if it is unavailable."""
-    host, port = node.description.ip_address, image_port(node.description.notes)
+    host, port = node.description.ip_address, image_port(node.description.attributes)
     if node.state is not NodeState.READY or not host or port is None:
         return ""
-    return show_address((parse_host(host), port))
+    return format_address((parse_host(host), port))
 
 
-def take_report(tx: Transaction, node_id: NodeId, report: ImageReport) -> None:
+def apply_report(tx: Transaction, node_id: NodeId, report: ImageReport) -> None:
     """Store a node's report about its image replicas."""
-    if report.needs_room:
-        _make_room(tx, node_id)
+    if report.needs_space:
+        _evict_unused(tx, node_id)
     for image in list(tx.all(Image)):
         if image.digest == report.digest:
             reported = ImageCopy(
                 node_id=node_id,
                 is_complete=not report.problem,
-                problem=report.problem[:TEXT_LIMIT],
+                problem=report.problem[:PROBLEM_LENGTH_LIMIT],
             )
             copies = tuple(reported if copy.node_id == node_id else copy for copy in image.copies)
             if copies != image.copies:
                 tx.update(replace(image, copies=copies))
 
 
-def _make_room(tx: Transaction, node_id: NodeId) -> None:
+def _evict_unused(tx: Transaction, node_id: NodeId) -> None:
     """Remove the oldest unused image stored on a node."""
     used = UsedImages()
     for kind in used.kinds:
@@ -325,5 +325,5 @@ def _make_room(tx: Transaction, node_id: NodeId) -> None:
     on_node = (
         image for image in tx.all(Image) if any(copy.node_id == node_id for copy in image.copies)
     )
-    for image in unneeded(on_node, used, tx.now_ns)[:1]:
+    for image in unused_images(on_node, used, tx.now_ns)[:1]:
         tx.remove(Image, image.id)

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Iterator
 
-from skep.domain.rows.images import image_id, own_images
+from skep.domain.rows.images import builtin_images, image_id
 from skep.domain.rows.objects import Object, Revision
 from skep.domain.rows.stacks import StackRevision
 from skep.domain.spec.service import ServiceSpec
@@ -23,7 +23,7 @@ def images_of(row: Object | None) -> Iterator[str]:
     elif isinstance(row, StackRevision):
         specs = row.spec.services
     for spec in specs:
-        for name in own_images(spec):
+        for name in builtin_images(spec):
             yield image_id(name.repository, name.digest)
 
 

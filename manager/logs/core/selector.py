@@ -66,20 +66,23 @@ def select(view: View, request: LogsRequest) -> Selection:
     )
 
 
-def tasks_of(view: View, of: Selection) -> list[Task]:
+def selected_tasks(view: View, selection: Selection) -> list[Task]:
     """Return the selected tasks, including terminated ones, sorted by service, slot and age."""
-    services = {*of.services, *(row.id for row in of.rows(view) if isinstance(row, Service))}
+    services = {
+        *selection.services,
+        *(row.id for row in selection.rows(view) if isinstance(row, Service)),
+    }
     by_id = {task.id: task for service_id in services for task in view.tasks_of_service(service_id)}
-    for task_id in of.tasks:
+    for task_id in selection.tasks:
         task = view.get(Task, task_id)
         if task is not None:
             by_id[task_id] = task
     return sorted(
-        by_id.values(), key=lambda task: (task.service_name, task.slot, task.created_ns, task.id)
+        by_id.values(), key=lambda task: (task.service_name, task.slot, task.created_at_ns, task.id)
     )
 
 
-def replaced(tasks: Iterable[Task]) -> frozenset[TaskId]:
+def replaced_task_ids(tasks: Iterable[Task]) -> frozenset[TaskId]:
     """Return the IDs of terminated tasks that are no longer part of their service's current state.
 
     The last task that started in a slot is still current if the slot is still desired, because its
@@ -88,7 +91,7 @@ def replaced(tasks: Iterable[Task]) -> frozenset[TaskId]:
     last_started: dict[tuple[ServiceId, str], Task] = {}
     desired_slots: set[tuple[ServiceId, str]] = set()
     live_services: set[ServiceId] = set()
-    tasks = sorted(tasks, key=lambda task: (task.created_ns, task.id))
+    tasks = sorted(tasks, key=lambda task: (task.created_at_ns, task.id))
     for task in tasks:
         slot = task.service_id, task.slot_name
         if order(task.status.state) >= order(TaskState.STARTING):
@@ -105,13 +108,13 @@ def replaced(tasks: Iterable[Task]) -> frozenset[TaskId]:
     return frozenset(task.id for task in tasks if task.is_terminal and task.id not in retained)
 
 
-def is_over(view: View, of: Selection) -> bool:
+def is_finished(view: View, selection: Selection) -> bool:
     """Return whether everything selected has been removed or has terminated."""
-    tasks = (view.get(Task, task_id) for task_id in of.tasks)
-    return not of.rows(view) and all(task is None or task.is_terminal for task in tasks)
+    tasks = (view.get(Task, task_id) for task_id in selection.tasks)
+    return not selection.rows(view) and all(task is None or task.is_terminal for task in tasks)
 
 
-class Standing(enum.Enum):
+class LogAvailability(enum.Enum):
     """Whether a task's logs can be retrieved."""
 
     NOTHING = "nothing"  # The task never produced logs and never will.
@@ -121,14 +124,14 @@ class Standing(enum.Enum):
     NODE_GONE = "its node was removed"
 
 
-def standing(view: View, task: Task) -> Standing:
+def log_availability(view: View, task: Task) -> LogAvailability:
     """Return whether a task's logs can be retrieved, and if not, why."""
     state = task.status.state
     if state is TaskState.REJECTED:
-        return Standing.NOTHING
+        return LogAvailability.NOTHING
     if task.node_id is None or order(state) < order(TaskState.READY):
-        return Standing.NOTHING if task.is_terminal else Standing.NOT_YET
+        return LogAvailability.NOTHING if task.is_terminal else LogAvailability.NOT_YET
     node = view.get(Node, task.node_id)
     if node is None:
-        return Standing.NODE_GONE
-    return Standing.NODE_DOWN if node.state is NodeState.DOWN else Standing.AT_NODE
+        return LogAvailability.NODE_GONE
+    return LogAvailability.NODE_DOWN if node.state is NodeState.DOWN else LogAvailability.AT_NODE

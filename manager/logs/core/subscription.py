@@ -16,28 +16,28 @@ from dataclasses import dataclass, field, replace
 
 from skep.domain.base import NodeId, SessionId, TaskId, lookup
 from skep.domain.messages.logs import LogEvent, LogLine, LogsRequest
-from skep.domain.messages.session import LogPage, LogStreamRequest, LogWanted
+from skep.domain.messages.session import LogPage, LogStreamRequest, TaskLogRequest
 from skep.domain.rows.objects import Task
 from skep.manager.dispatcher.core.nodes import node_name
 from skep.manager.logs.core.selector import (
+    LogAvailability,
     Selection,
-    Standing,
-    is_over,
-    replaced,
-    standing,
-    tasks_of,
+    is_finished,
+    log_availability,
+    replaced_task_ids,
+    selected_tasks,
 )
 from skep.manager.store.core.tables import View
 from skep.runtime.env import Ids
 
 # A worker responds within milliseconds, or a second or two after a leader change.
-PATIENCE_S = 5.0
+NODE_TIMEOUT_S = 5.0
 # Per request. With two, one page can arrive while the other is sent. A page is about 32 KiB.
-PAGES_WAITING = 2
+MAX_BUFFERED_PAGES = 2
 # Delay before retrying a node that closed its stream, since the cause is likely to persist.
 RETRY_S = 0.5
 # The position that marks a skipped task. Real positions from workers are longer.
-LEFT_OUT = "-"
+SKIPPED = "-"
 
 
 @dataclass(eq=False)
@@ -51,22 +51,22 @@ class NodeRequest:
     quiet_since: float = 0.0
     is_open: bool = False
     is_closed: bool = False
-    left: set[TaskId] = field(default_factory=set)
+    pending_tasks: set[TaskId] = field(default_factory=set)
     """Tasks that have not sent their last page yet."""
 
     @property
-    def is_spent(self) -> bool:
+    def is_drained(self) -> bool:
         """Whether all pages have been sent and no more can arrive."""
-        return not self.pages and (self.is_closed or not self.left)
+        return not self.pages and (self.is_closed or not self.pending_tasks)
 
     @property
-    def has_room(self) -> bool:
+    def has_capacity(self) -> bool:
         """Whether another page can be buffered."""
-        return len(self.pages) < PAGES_WAITING
+        return len(self.pages) < MAX_BUFFERED_PAGES
 
 
 @dataclass(eq=False)
-class _Wanted:
+class _TaskLog:
     """The state of one task in a subscription."""
 
     task: Task
@@ -74,7 +74,7 @@ class _Wanted:
     position: str
     missing_since: float
     request_at: float
-    is_from_beginning: bool = False
+    from_start: bool = False
     """The task was created while following, so `tail` and `since_ns` do not apply to it."""
     request: NodeRequest | None = None
     is_done: bool = False
@@ -93,54 +93,58 @@ class LogSubscription:
         self._request = request
         self._selection = selection
         self._ids = ids
-        self._wanted: dict[TaskId, _Wanted] = {}
+        self._task_logs: dict[TaskId, _TaskLog] = {}
         self._requests: dict[str, NodeRequest] = {}
         self._notices: deque[LogEvent] = deque()
-        self._is_first_look = True
+        self._is_first_poll = True
 
     @property
     def requests(self) -> tuple[NodeRequest, ...]:
         """The requests that can still produce pages."""
         return tuple(self._requests.values())
 
-    def look(
+    def poll(
         self, now: float, view: View, sessions: Callable[[NodeId], SessionId | None]
     ) -> list[NodeRequest]:
         """Refresh the tasks and request states, and return the new requests to send.
 
         `sessions` returns a node's current session.
         """
-        if self._is_first_look or self._request.is_follow:
+        if self._is_first_poll or self._request.follow:
             self._select(now, view)
-        self._is_first_look = False
+        self._is_first_poll = False
         for request in self.requests:
             is_lost = not request.is_closed and sessions(request.node_id) != request.session_id
-            if is_lost or self._is_silent(now, request):
+            if is_lost or self._has_timed_out(now, request):
                 self.close(now, request)
-        ready: dict[tuple[NodeId, bool], list[_Wanted]] = {}
-        for task_log in self._wanted.values():
+        ready: dict[tuple[NodeId, bool], list[_TaskLog]] = {}
+        for task_log in self._task_logs.values():
             if task_log.is_done or task_log.request is not None:
                 continue
-            status = standing(view, task_log.task)
+            status = log_availability(view, task_log.task)
             node_id = task_log.task.node_id
-            if status is not Standing.AT_NODE or node_id is None or sessions(node_id) is None:
-                self._judge(now, task_log, status)
+            if (
+                status is not LogAvailability.AT_NODE
+                or node_id is None
+                or sessions(node_id) is None
+            ):
+                self._handle_unavailable(now, task_log, status)
             elif now >= task_log.request_at:
-                ready.setdefault((node_id, task_log.is_from_beginning), []).append(task_log)
+                ready.setdefault((node_id, task_log.from_start), []).append(task_log)
         return [
             self._new_request(now, node_id, status, sessions)
             for (node_id, _), status in ready.items()
         ]
 
     def _select(self, now: float, view: View) -> None:
-        tasks = {task.id: task for task in tasks_of(view, self._selection)}
+        tasks = {task.id: task for task in selected_tasks(view, self._selection)}
         positions = self._request.positions
-        if self._is_first_look:
-            self._leave_out(now, view, tasks.values())
+        if self._is_first_poll:
+            self._skip_replaced(now, view, tasks.values())
         for task_id, task in tasks.items():
-            task_log = self._wanted.get(task_id)
+            task_log = self._task_logs.get(task_id)
             if task_log is None:
-                self._wanted[task_id] = _Wanted(
+                self._task_logs[task_id] = _TaskLog(
                     task,
                     node_name(view, task.node_id),
                     lookup(positions, task_id) or "",
@@ -148,59 +152,61 @@ class LogSubscription:
                     request_at=now,
                     # A resumed request has positions for all tasks that existed when it first
                     # started.
-                    is_from_beginning=bool(positions) or not self._is_first_look,
+                    from_start=bool(positions) or not self._is_first_poll,
                 )
             else:
                 task_log.task = task
                 task_log.node_name = node_name(view, task.node_id) or task_log.node_name
-        for task_id in tuple(self._wanted):
-            if task_id not in tasks and self._wanted[task_id].request is None:
-                del self._wanted[task_id]
+        for task_id in tuple(self._task_logs):
+            if task_id not in tasks and self._task_logs[task_id].request is None:
+                del self._task_logs[task_id]
 
-    def _leave_out(self, now: float, view: View, tasks: Iterable[Task]) -> None:
+    def _skip_replaced(self, now: float, view: View, tasks: Iterable[Task]) -> None:
         """Skip replaced tasks if only the latest lines were requested.
 
         A client that resumes marks the skipped tasks in its positions.
         """
         request, skipped = self._request, frozenset[TaskId]()
         if request.tail is not None and not request.has_replaced and not request.positions:
-            skipped = replaced(tasks) - set(self._selection.tasks)
+            skipped = replaced_task_ids(tasks) - set(self._selection.tasks)
         for task in tasks:
-            if task.id in skipped or lookup(request.positions, task.id) == LEFT_OUT:
+            if task.id in skipped or lookup(request.positions, task.id) == SKIPPED:
                 name = node_name(view, task.node_id)
-                task_log = _Wanted(task, name, LEFT_OUT, missing_since=now, request_at=now)
-                self._wanted[task.id] = replace(task_log, is_done=True)
-                if request.is_follow and task.id in skipped:
-                    self._notices.append(self._event(task_log, position=LEFT_OUT))
+                task_log = _TaskLog(task, name, SKIPPED, missing_since=now, request_at=now)
+                self._task_logs[task.id] = replace(task_log, is_done=True)
+                if request.follow and task.id in skipped:
+                    self._notices.append(self._event(task_log, position=SKIPPED))
 
-    def _judge(self, now: float, wanted: _Wanted, of: Standing) -> None:
-        node_label = f"node {wanted.node_name}"
-        match of:
-            case Standing.NOTHING:
-                wanted.is_done = True
-            case Standing.NODE_GONE:
-                self._cannot(wanted, f"{node_label} was removed")
-                wanted.is_done = True
-            case Standing.NODE_DOWN:
-                self._cannot(wanted, f"{node_label} is down")
-            case Standing.NOT_YET if not self._request.is_follow:
-                wanted.is_done = True
-            case Standing.NOT_YET:
-                wanted.missing_since = now
-            case Standing.AT_NODE if now - wanted.missing_since >= PATIENCE_S:
-                self._cannot(wanted, f"{node_label} is not responding")
+    def _handle_unavailable(
+        self, now: float, task_log: _TaskLog, availability: LogAvailability
+    ) -> None:
+        node_label = f"node {task_log.node_name}"
+        match availability:
+            case LogAvailability.NOTHING:
+                task_log.is_done = True
+            case LogAvailability.NODE_GONE:
+                self._report_unavailable(task_log, f"{node_label} was removed")
+                task_log.is_done = True
+            case LogAvailability.NODE_DOWN:
+                self._report_unavailable(task_log, f"{node_label} is down")
+            case LogAvailability.NOT_YET if not self._request.follow:
+                task_log.is_done = True
+            case LogAvailability.NOT_YET:
+                task_log.missing_since = now
+            case LogAvailability.AT_NODE if now - task_log.missing_since >= NODE_TIMEOUT_S:
+                self._report_unavailable(task_log, f"{node_label} is not responding")
 
-    def _cannot(self, wanted: _Wanted, why: str) -> None:
-        wanted.is_done |= not self._request.is_follow
-        if not wanted.is_reported:
-            wanted.is_reported = True
-            subject = "the remaining logs" if wanted.position else "the logs"
-            problem = f"{why}: {subject} of {wanted.title} are unavailable"
-            self._notices.append(self._event(wanted, problem=problem, reason=why))
+    def _report_unavailable(self, task_log: _TaskLog, reason: str) -> None:
+        task_log.is_done |= not self._request.follow
+        if not task_log.is_reported:
+            task_log.is_reported = True
+            subject = "the remaining logs" if task_log.position else "the logs"
+            problem = f"{reason}: {subject} of {task_log.title} are unavailable"
+            self._notices.append(self._event(task_log, problem=problem, reason=reason))
 
     def _event(
         self,
-        wanted: _Wanted,
+        task_log: _TaskLog,
         *,
         lines: tuple[LogLine, ...] = (),
         position: str = "",
@@ -208,31 +214,31 @@ class LogSubscription:
         problem: str = "",
     ) -> LogEvent:
         return LogEvent(
-            task_id=wanted.task.id,
-            task_name=wanted.task.name,
-            node_name=wanted.node_name,
+            task_id=task_log.task.id,
+            task_name=task_log.task.name,
+            node_name=task_log.node_name,
             lines=lines,
             position=position,
             problem=problem,
             reason=reason,
         )
 
-    def _is_silent(self, now: float, request: NodeRequest) -> bool:
+    def _has_timed_out(self, now: float, request: NodeRequest) -> bool:
         # An open stream in follow mode can be idle for days.
-        has_deadline = not request.is_open or not self._request.is_follow
+        has_deadline = not request.is_open or not self._request.follow
         return (
             has_deadline
             and not request.is_closed
             and not request.pages
-            and bool(request.left)
-            and now - request.quiet_since >= PATIENCE_S
+            and bool(request.pending_tasks)
+            and now - request.quiet_since >= NODE_TIMEOUT_S
         )
 
     def _new_request(
         self,
         now: float,
         node_id: NodeId,
-        tasks: list[_Wanted],
+        tasks: list[_TaskLog],
         sessions: Callable[[NodeId], SessionId | None],
     ) -> NodeRequest:
         session_id = sessions(node_id)
@@ -240,15 +246,15 @@ class LogSubscription:
         message = LogStreamRequest(
             stream_id=self._ids.new_id(),
             tasks=tuple(
-                LogWanted(task_id=task_log.task.id, position=task_log.position)
+                TaskLogRequest(task_id=task_log.task.id, position=task_log.position)
                 for task_log in tasks
             ),
-            tail=None if tasks[0].is_from_beginning else self._request.tail,
-            since_ns=None if tasks[0].is_from_beginning else self._request.since_ns,
-            is_follow=self._request.is_follow,
+            tail=None if tasks[0].from_start else self._request.tail,
+            since_ns=None if tasks[0].from_start else self._request.since_ns,
+            follow=self._request.follow,
         )
         pending = {task_log.task.id for task_log in tasks}
-        request = NodeRequest(message, node_id, session_id, quiet_since=now, left=pending)
+        request = NodeRequest(message, node_id, session_id, quiet_since=now, pending_tasks=pending)
         self._requests[message.stream_id] = request
         for task_log in tasks:
             task_log.request = request
@@ -256,19 +262,19 @@ class LogSubscription:
 
     # ------------------------------------------------------------------------------ incoming
 
-    def opened(self, now: float, request: NodeRequest) -> None:
+    def on_opened(self, now: float, request: NodeRequest) -> None:
         """Record that the node has opened its stream."""
         request.is_open, request.quiet_since = True, now
 
-    def arrived(self, now: float, request: NodeRequest, page: LogPage) -> None:
+    def on_page(self, now: float, request: NodeRequest, page: LogPage) -> None:
         """Buffer a page for one of the request's tasks. The request must have capacity."""
-        assert request.has_room
+        assert request.has_capacity
         request.quiet_since = now
-        if request.is_closed or page.task_id not in request.left:
+        if request.is_closed or page.task_id not in request.pending_tasks:
             return
         request.pages.append(page)
         if page.is_last:
-            request.left.discard(page.task_id)
+            request.pending_tasks.discard(page.task_id)
 
     def close(self, now: float, request: NodeRequest) -> None:
         """Stop accepting pages for a request."""
@@ -277,30 +283,30 @@ class LogSubscription:
 
     def _release(self, now: float, request: NodeRequest) -> None:
         """Retire a drained request, so that its unfinished tasks can be requested again."""
-        if not request.is_spent:
+        if not request.is_drained:
             return
         self._requests.pop(request.message.stream_id, None)
-        for task_log in self._wanted.values():
+        for task_log in self._task_logs.values():
             if task_log.request is request:
                 task_log.request = None
                 task_log.missing_since, task_log.request_at = now, now + RETRY_S
-                if not task_log.is_done and not self._request.is_follow:
+                if not task_log.is_done and not self._request.follow:
                     # Retrying would make the other nodes' logs wait for a node that is failing.
                     failure = "closed the log stream" if request.is_open else "is not responding"
-                    self._cannot(task_log, f"node {task_log.node_name} {failure}")
+                    self._report_unavailable(task_log, f"node {task_log.node_name} {failure}")
 
     # ------------------------------------------------------------------------------ outgoing
 
-    def take(self, now: float) -> LogEvent | None:
+    def next_event(self, now: float) -> LogEvent | None:
         """Return the next event to send, or None if it is not known yet."""
         if self._notices:
             return self._notices.popleft()
         with_pages = [request for request in self._requests.values() if request.pages]
         if not with_pages:
             return None
-        if not self._request.is_follow:
+        if not self._request.follow:
             if any(
-                not request.pages and not request.is_spent for request in self._requests.values()
+                not request.pages and not request.is_drained for request in self._requests.values()
             ):
                 return None
             request = min(with_pages, key=lambda candidate: _first_ns(candidate.pages[0]))
@@ -313,12 +319,12 @@ class LogSubscription:
             )
         page = request.pages.popleft()
         request.quiet_since = now
-        event = self._gone(request, page)
+        event = self._consume_page(request, page)
         self._release(now, request)
         return event
 
-    def _gone(self, request: NodeRequest, page: LogPage) -> LogEvent:
-        task_log = self._wanted[page.task_id]
+    def _consume_page(self, request: NodeRequest, page: LogPage) -> LogEvent:
+        task_log = self._task_logs[page.task_id]
         task_log.is_reported = False
         task_log.position = page.position or task_log.position
         task_log.is_done |= page.is_last
@@ -330,20 +336,20 @@ class LogSubscription:
             problem = f"node {task_log.node_name}: {task_log.title}: {problem}"
         return self._event(task_log, lines=page.lines, position=page.position, problem=problem)
 
-    def is_over(self, view: View) -> bool:
+    def is_finished(self, view: View) -> bool:
         """Return whether the subscription can produce no more events."""
-        if self._is_first_look or self._requests or self._notices:
+        if self._is_first_poll or self._requests or self._notices:
             return False
-        if not all(task_log.is_done for task_log in self._wanted.values()):
+        if not all(task_log.is_done for task_log in self._task_logs.values()):
             return False
-        return not self._request.is_follow or is_over(view, self._selection)
+        return not self._request.follow or is_finished(view, self._selection)
 
     def check_invariants(self) -> None:
         """Assert the internal invariants. Tests call this after every step."""
         for request in self._requests.values():
-            assert len(request.pages) <= PAGES_WAITING
-            assert not request.is_spent
-        for task_log in self._wanted.values():
+            assert len(request.pages) <= MAX_BUFFERED_PAGES
+            assert not request.is_drained
+        for task_log in self._task_logs.values():
             assert task_log.request is None or task_log.request.message.stream_id in self._requests
 
 

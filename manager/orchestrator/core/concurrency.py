@@ -13,10 +13,10 @@ from skep.domain.base import replace
 from skep.domain.rows.objects import Service, Task
 from skep.domain.spec.jobs import JobStatus, Run
 from skep.manager.orchestrator.core.snapshot import Snapshot
-from skep.manager.services.runs import ended, is_running, with_run
+from skep.manager.services.runs import is_running, mark_runs_replaced, with_run
 
 
-def take_turns(
+def start_waiting_run(
     snapshot: Snapshot, service: Service, tasks: Mapping[int, Sequence[Task]]
 ) -> Service:
     """Return the job with its waiting run started, if the run is allowed to start.
@@ -30,18 +30,20 @@ def take_turns(
     stuck = [
         run for run in earlier if not is_running(run, tasks.get(run.number, ()), snapshot.now_ns)
     ]
-    service = ended(service, stuck, snapshot.now_ns, f"replaced by run {job.waiting.number}")
-    reason = _obstacle(snapshot, job.waiting, [run for run in earlier if run not in stuck])
+    service = mark_runs_replaced(
+        service, stuck, snapshot.now_ns, f"replaced by run {job.waiting.number}"
+    )
+    reason = _wait_reason(snapshot, job.waiting, [run for run in earlier if run not in stuck])
     run = replace(job.waiting, message=reason)
     if not reason:
         run = replace(run, is_waiting=False, started_ns=snapshot.now_ns)
     return with_run(service, run)
 
 
-def _obstacle(snapshot: Snapshot, waiting: Run, before: Sequence[Run]) -> str:
+def _wait_reason(snapshot: Snapshot, waiting: Run, earlier: Sequence[Run]) -> str:
     """Return why a run must wait, or "" if it may start."""
-    if before:
-        return f"run {before[0].number} has not finished"
+    if earlier:
+        return f"run {earlier[0].number} has not finished"
     other_tasks = (task for task in snapshot.tasks if task.run != waiting.number)
     alive = next(filter(snapshot.is_alive, other_tasks), None)
     if alive is None:

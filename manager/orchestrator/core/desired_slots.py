@@ -20,14 +20,14 @@ from skep.domain.rows.updates import UpdateState
 from skep.domain.spec.service import ServiceMode
 from skep.manager.orchestrator.core.slots import Slot, is_given_up
 from skep.manager.orchestrator.core.snapshot import Snapshot
-from skep.manager.scheduler.core.filters import takes_tasks
+from skep.manager.scheduler.core.filters import accepts_tasks
 
 
 @dataclass(frozen=True)
 class DesiredSlots:
     """The slots that a service should have."""
 
-    kept: Mapping[int, Slot]
+    retained: Mapping[int, Slot]
     """Existing slots to retain."""
     missing: Mapping[int, NodeId | None] = field(default_factory=dict)
     """Slots that need a task, each with its required node, or None for any node."""
@@ -37,7 +37,7 @@ class DesiredSlots:
     @property
     def count(self) -> int:
         """The number of slots that the service should have."""
-        return len(self.kept) + len(self.missing)
+        return len(self.retained) + len(self.missing)
 
 
 def desired_slots(snapshot: Snapshot, slots: Mapping[int, Slot]) -> DesiredSlots:
@@ -124,7 +124,7 @@ def _global(snapshot: Snapshot, slots: Mapping[int, Slot]) -> DesiredSlots:
         # Slots that completed or stopped restarting stay that way when their node becomes eligible
         # again.
     has_slot = {slot.current.pinned_node_id for slot in slots.values()}
-    nodes_without_slot = nodes_without(snapshot, has_slot, revision)
+    nodes_without_slot = eligible_nodes(snapshot, has_slot, revision)
     # If a node's slot was just removed, reuse its number, because the old task may still be
     # stopping.
     numbers = {task.pinned_node_id: task.slot for task in snapshot.tasks}
@@ -134,7 +134,9 @@ def _global(snapshot: Snapshot, slots: Mapping[int, Slot]) -> DesiredSlots:
     )
 
 
-def nodes_without(snapshot: Snapshot, had: Container[NodeId | None], revision: int) -> list[NodeId]:
+def eligible_nodes(
+    snapshot: Snapshot, excluded: Container[NodeId | None], revision: int
+) -> list[NodeId]:
     """Return the nodes that can run tasks of a revision, except those in `excluded`.
 
     Resources are not checked here; the scheduler does that.
@@ -142,9 +144,9 @@ def nodes_without(snapshot: Snapshot, had: Container[NodeId | None], revision: i
     return [
         node.id
         for node in snapshot.nodes.values()
-        if node.id not in had
+        if node.id not in excluded
         and node.runs_tasks
-        and takes_tasks(node)
+        and accepts_tasks(node)
         and snapshot.unfit_reason(node, revision, is_placed=False) is None
     ]
 

@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from skep.domain.base import replace
-from skep.domain.releases import identity, with_kept
+from skep.domain.releases import release_identity, with_preserved_fields
 from skep.domain.rows.objects import Revision, Service, Task, revision_id
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.spec.service import FailureAction, ServiceSpec
@@ -38,7 +38,9 @@ def may_have_started(task: Task) -> bool:
 
 def is_same_version(old: ServiceSpec, new: ServiceSpec) -> bool:
     """Return whether two specs run the same tasks. A forced restart is not a new version."""
-    return identity(with_kept(old, new)) == identity(with_kept(new, old))
+    return release_identity(with_preserved_fields(old, new)) == release_identity(
+        with_preserved_fields(new, old)
+    )
 
 
 def allows_downgrade(spec: ServiceSpec) -> bool:
@@ -82,7 +84,7 @@ def last_started(view: View, service: Service) -> Revision | None:
     """Return the latest revision of the version that last started with writable storage, if any."""
     revisions = _latest_first(view, service)
     tasks = tuple(view.tasks_of_service(service.id))
-    number = max(service.started_revision, _started_by(revisions, tasks, tasks))
+    number = max(service.started_revision, _latest_started_revision(revisions, tasks, tasks))
     started = next((row for row in revisions if row.number == number), None)
     if started is None:
         return None
@@ -94,7 +96,7 @@ def record_starts(tx: Transaction, service: Service, deleted: Sequence[Task]) ->
     if not deleted or service.is_removing:
         return service
     tasks = tuple(tx.tasks_of_service(service.id))
-    number = _started_by(_latest_first(tx, service), deleted, tasks)
+    number = _latest_started_revision(_latest_first(tx, service), deleted, tasks)
     if number <= service.started_revision:
         return service
     service = replace(service, started_revision=number)
@@ -119,19 +121,24 @@ def cancel_unstarted(tx: Transaction, service: Service) -> None:
         tx.update(task)
 
 
-def _started_by(revisions: Sequence[Revision], tasks: Sequence[Task], known: Sequence[Task]) -> int:
+def _latest_started_revision(
+    revisions: Sequence[Revision], tasks: Sequence[Task], all_tasks: Sequence[Task]
+) -> int:
     """Return the latest revision with writable storage that any of `tasks` may have run, or 0.
 
     `all_tasks` are all tasks of the service. They reveal the volumes that an image declares.
     """
     # Keep this cheap: the reaper also calls it for stateless services with thousands of tasks.
-    with_volumes = [task for task in known if task.volumes]
+    with_volumes = [task for task in all_tasks if task.volumes]
     for row in revisions:
         # Task revisions are reused, so a task that exited before this revision doesn't count.
         if has_writable_storage(row.spec, with_volumes) and any(
             task.revision == _task_revision(row)
             and may_have_started(task)
-            and (not task.is_terminal or (task.ended_ns or task.updated_ns) >= row.created_ns)
+            and (
+                not task.is_terminal
+                or (task.finished_at_ns or task.updated_at_ns) >= row.created_at_ns
+            )
             for task in tasks
         ):
             return row.number

@@ -16,7 +16,7 @@ from skep.manager.orchestrator.core.slots import Slot, is_running
 from skep.manager.orchestrator.core.snapshot import Snapshot
 
 
-def successor(
+def build_successor(
     snapshot: Snapshot,
     slot: Slot,
     *,
@@ -50,7 +50,7 @@ def successor(
     )
 
 
-def replace_lost(snapshot: Snapshot, slot: Slot, why: str, plan: Plan) -> None:
+def replace_lost(snapshot: Snapshot, slot: Slot, reason: str, plan: Plan) -> None:
     """Replace a slot's current task after its node was lost.
 
     The old task remains desired until its successor is healthy, unless it had not started, a
@@ -59,22 +59,22 @@ def replace_lost(snapshot: Snapshot, slot: Slot, why: str, plan: Plan) -> None:
     old = slot.current
     if old.pinned_node_id is not None:
         # The task is pinned to this node, so wait for the node to recover.
-        if old.lost_ns is None:
-            plan.decide().mark_lost(old, snapshot.now_ns, why)
+        if old.lost_at_ns is None:
+            plan.decide().mark_lost(old, snapshot.now_ns, reason)
         return
     if (
         slot.predecessors
         or old.desired_state is DesiredState.READY
         or old.node_id not in snapshot.nodes
     ):
-        replace_at_once(snapshot, slot, why, plan)
+        replace_immediately(snapshot, slot, reason, plan)
         return
     decision = plan.decide()
-    decision.mark_lost(old, snapshot.now_ns, why)
-    decision.create(successor(snapshot, slot, attempt=old.attempt), f"evicted: {why}")
+    decision.mark_lost(old, snapshot.now_ns, reason)
+    decision.create(build_successor(snapshot, slot, attempt=old.attempt), f"evicted: {reason}")
 
 
-def replace_at_once(snapshot: Snapshot, slot: Slot, why: str, plan: Plan) -> None:
+def replace_immediately(snapshot: Snapshot, slot: Slot, reason: str, plan: Plan) -> None:
     """Stop and replace a task that must leave its node.
 
     This does not count as a restart attempt, and any pending restart delay still applies. If the
@@ -83,7 +83,7 @@ def replace_at_once(snapshot: Snapshot, slot: Slot, why: str, plan: Plan) -> Non
     """
     old = slot.current
     is_delayed = old.start_at_ns is not None and old.start_at_ns > snapshot.now_ns
-    new = successor(
+    new = build_successor(
         snapshot,
         slot,
         attempt=old.attempt,
@@ -91,11 +91,11 @@ def replace_at_once(snapshot: Snapshot, slot: Slot, why: str, plan: Plan) -> Non
         stopped=old,
     )
     decision = plan.decide()
-    decision.set_desired(old, DesiredState.SHUTDOWN, why)
-    decision.create(new, f"evicted: {why}")
+    decision.set_desired(old, DesiredState.SHUTDOWN, reason)
+    decision.create(new, f"evicted: {reason}")
 
 
-def move(snapshot: Snapshot, slot: Slot, why: str, plan: Plan, moving: int) -> int:
+def move_slot(snapshot: Snapshot, slot: Slot, reason: str, plan: Plan, moving: int) -> int:
     """Move a slot to another node. Return 1 if a gradual move was started, or 0 otherwise.
 
     If the slot's task is running, its successor starts first, or is prepared first if the two must
@@ -105,7 +105,7 @@ def move(snapshot: Snapshot, slot: Slot, why: str, plan: Plan, moving: int) -> i
     """
     old = slot.current
     if not is_running(old) or snapshot.is_held_on_drained_node(old):
-        replace_at_once(snapshot, slot, why, plan)
+        replace_immediately(snapshot, slot, reason, plan)
         return 0
     if _move_successors(snapshot, slot, old):
         # The restart policy gave up on the successor. Keep the old task for as long as the move
@@ -116,13 +116,13 @@ def move(snapshot: Snapshot, slot: Slot, why: str, plan: Plan, moving: int) -> i
             return 0
         if snapshot.is_draining(old):
             plan.decide().set_desired(
-                old, DesiredState.SHUTDOWN, f"{why}, and no replacement became healthy"
+                old, DesiredState.SHUTDOWN, f"{reason}, and no replacement became healthy"
             )
             return 0
     parallelism = snapshot.spec.update.parallelism
     if parallelism and moving >= parallelism:
         return 0
-    plan.decide().create(successor(snapshot, slot, attempt=old.attempt), f"moving: {why}")
+    plan.decide().create(build_successor(snapshot, slot, attempt=old.attempt), f"moving: {reason}")
     return 1
 
 
@@ -168,11 +168,13 @@ def _successors(slot: Slot, old: Task) -> list[Task]:
 
 def _move_successors(snapshot: Snapshot, slot: Slot, old: Task) -> list[Task]:
     """Return the successors that were created for the current move rather than an earlier one."""
-    since_ns = snapshot.node_changed_ns(old)
+    since_ns = snapshot.node_changed_at_ns(old)
     if not snapshot.is_draining(old):
         # The service's placement may have been corrected in the meantime.
-        since_ns = max(since_ns, snapshot.service.updated_ns)
-    return [task for task in _successors(slot, old) if task.is_wanted or task.created_ns > since_ns]
+        since_ns = max(since_ns, snapshot.service.updated_at_ns)
+    return [
+        task for task in _successors(slot, old) if task.is_wanted or task.created_at_ns > since_ns
+    ]
 
 
 def move_deadline_ns(snapshot: Snapshot, slot: Slot, old: Task) -> int:
@@ -182,7 +184,7 @@ def move_deadline_ns(snapshot: Snapshot, slot: Slot, old: Task) -> int:
     each attempt gets the full timeout.
     """
     first_or_last = min if snapshot.is_draining(old) else max
-    created = [task.created_ns for task in _move_successors(snapshot, slot, old)]
+    created = [task.created_at_ns for task in _move_successors(snapshot, slot, old)]
     started_at_ns = first_or_last(created, default=snapshot.now_ns)
     timeout_ns = snapshot.start_bound_ns(slot.current) + snapshot.spec.update.healthy_deadline_ns
-    return max(started_at_ns, snapshot.node_changed_ns(old)) + timeout_ns
+    return max(started_at_ns, snapshot.node_changed_at_ns(old)) + timeout_ns

@@ -26,19 +26,19 @@ from skep.domain.rows.objects import Task
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.spec.jobs import JobStatus, Run, RunState
 from skep.domain.spec.service import RestartPolicy, ServiceMode, ServiceSpec
-from skep.manager.orchestrator.core.concurrency import take_turns
-from skep.manager.orchestrator.core.desired_slots import nodes_without
+from skep.manager.orchestrator.core.concurrency import start_waiting_run
+from skep.manager.orchestrator.core.desired_slots import eligible_nodes
 from skep.manager.orchestrator.core.plan import Plan
-from skep.manager.orchestrator.core.restart import may_restart, start_ns, start_when_due
+from skep.manager.orchestrator.core.restart import may_restart, next_start_at_ns, start_when_due
 from skep.manager.orchestrator.core.schedule import start_due_runs, without_old_runs
-from skep.manager.orchestrator.core.slots import in_order
+from skep.manager.orchestrator.core.slots import sort_by_age
 from skep.manager.orchestrator.core.snapshot import Snapshot
-from skep.manager.services.runs import NODE_RETURN_LIMIT_NS, with_newest_spec, with_run
+from skep.manager.services.runs import NODE_RETURN_LIMIT_NS, replace_outdated_runs, with_run
 
 # Delay before the second attempt of a scheduled job's task, doubled for each further attempt. As in
 # Kubernetes, the attempts span ten minutes in total, so that a database restart does not fail a
 # scheduled run.
-FIRST_PAUSE_NS = 10 * SECOND_NS
+INITIAL_BACKOFF_NS = 10 * SECOND_NS
 # How often to compare a schedule with the clock, in case the clock has been changed.
 CLOCK_RECHECK_NS = 30 * SECOND_NS
 
@@ -58,9 +58,9 @@ def reconcile_job(snapshot: Snapshot, clock_ns: int) -> Plan:
     tasks: dict[int, list[Task]] = {}
     for task in snapshot.tasks:
         tasks.setdefault(task.run, []).append(task)
-    service = with_newest_spec(snapshot.service, tasks, snapshot.now_ns)
+    service = replace_outdated_runs(snapshot.service, tasks, snapshot.now_ns)
     service = start_due_runs(service, tasks, clock_ns, snapshot.now_ns)
-    service = take_turns(snapshot, service, tasks)
+    service = start_waiting_run(snapshot, service, tasks)
     job = service.job or JobStatus()
     if job.next_ns is not None:
         plan.recheck(snapshot.now_ns + min(max(job.next_ns - clock_ns, 0), CLOCK_RECHECK_NS))
@@ -98,13 +98,13 @@ def _continues_on_new_nodes(snapshot: Snapshot, run: Run) -> bool:
         return False
     if run.revision != snapshot.service.task_revision or run.state is RunState.REPLACED:
         return False
-    return not run.is_active and bool(_nodes_without(snapshot, run))
+    return not run.is_active and bool(_nodes_without_slot(snapshot, run))
 
 
-def _nodes_without(snapshot: Snapshot, run: Run) -> list[NodeId]:
+def _nodes_without_slot(snapshot: Snapshot, run: Run) -> list[NodeId]:
     """Return the nodes that are eligible for a global job and have no slot in this run yet."""
     used = {task.pinned_node_id for task in snapshot.tasks if task.run == run.number}
-    return nodes_without(snapshot, used, run.revision)
+    return eligible_nodes(snapshot, used, run.revision)
 
 
 @dataclass(frozen=True)
@@ -123,7 +123,7 @@ class _RunReconciler:
                 by_slot.setdefault(task.slot, []).append(task)
         phases: dict[int, Phase] = {}
         for slot, tasks in sorted(by_slot.items()):
-            phases[slot] = self._reconcile_slot(in_order(tasks), plan)
+            phases[slot] = self._reconcile_slot(sort_by_age(tasks), plan)
         busy = sum(1 for phase in phases.values() if phase is Phase.BUSY)
         new = self._new_slots(phases)
         max_concurrent = self._spec.max_concurrent or busy + len(new)
@@ -135,14 +135,14 @@ class _RunReconciler:
         # A global job with no eligible nodes waits for one.
         if busy or new or (is_global and not phases):
             return run
-        return self._ended(counted, by_slot)
+        return self._finish_run(counted, by_slot)
 
-    def _new_slots(self, found: Mapping[int, Phase]) -> dict[int, NodeId | None]:
+    def _new_slots(self, phases: Mapping[int, Phase]) -> dict[int, NodeId | None]:
         """Return the slots that have no task, each with its required node, or None for any node."""
         if self._spec.mode is ServiceMode.REPLICATED_JOB:
-            return {slot: None for slot in range(self.run.wanted) if slot not in found}
-        free = (slot for slot in itertools.count() if slot not in found)
-        node_ids = _nodes_without(self.snapshot, self.run)
+            return {slot: None for slot in range(self.run.wanted) if slot not in phases}
+        free = (slot for slot in itertools.count() if slot not in phases)
+        node_ids = _nodes_without_slot(self.snapshot, self.run)
         return dict(zip(free, node_ids, strict=False))
 
     @property
@@ -160,24 +160,24 @@ class _RunReconciler:
         return self.job.waiting is not None or (is_outdated and self.snapshot.spec.schedule is None)
 
     @property
-    def _has_growing_pauses(self) -> bool:
+    def _uses_default_backoff(self) -> bool:
         """Whether this is a scheduled job with the default attempt limit and restart delay."""
         policy, default = self._spec.task.restart, RestartPolicy()
         is_default = (policy.max_attempts, policy.delay_ns) == (None, default.delay_ns)
         return self._spec.schedule is not None and is_default
 
-    def _ended(self, found: Mapping[int, Phase], by_slot: Mapping[int, list[Task]]) -> Run:
-        failed = [slot for slot, phase in found.items() if phase is Phase.FAILED]
+    def _finish_run(self, phases: Mapping[int, Phase], by_slot: Mapping[int, list[Task]]) -> Run:
+        failed = [slot for slot, phase in phases.items() if phase is Phase.FAILED]
         finished = replace(
             self.run,
             state=RunState.FAILED if failed else RunState.COMPLETE,
-            wanted=len(found),
-            completed=len(found) - len(failed),
+            wanted=len(phases),
+            completed=len(phases) - len(failed),
             ended_ns=self.snapshot.now_ns,
         )
         if not failed:
             return finished
-        last = _last_end(in_order(by_slot[failed[0]])).status
+        last = _last_failure(sort_by_age(by_slot[failed[0]])).status
         reason = last.error or last.message or last.state.value
         more = f", and {len(failed) - 1} more" if len(failed) > 1 else ""
         return replace(
@@ -194,7 +194,7 @@ class _RunReconciler:
                 plan.decide().set_desired(task, DesiredState.SHUTDOWN, "its slot has completed")
             return Phase.DONE
         pinned_id = tasks[-1].pinned_node_id
-        may_finish = any(self._may_end_there(task, plan) for task in live)
+        may_finish = any(self._may_finish_in_place(task, plan) for task in live)
         if (
             pinned_id is not None
             and not may_finish
@@ -203,7 +203,7 @@ class _RunReconciler:
             for task in live:
                 plan.decide().set_desired(task, DesiredState.SHUTDOWN, reason)
             return Phase.GONE
-        if self._is_last_attempt and _has_ended(tasks) and not any(map(_is_started, live)):
+        if self._is_last_attempt and _has_stopped_task(tasks) and not any(map(_is_started, live)):
             for task in live:
                 plan.decide().set_desired(
                     task, DesiredState.SHUTDOWN, "its run is not being retried"
@@ -221,7 +221,7 @@ class _RunReconciler:
                     task, DesiredState.REMOVE, "another task of its slot is running"
                 )
         reason = self.snapshot.eviction_reason(current)
-        if reason is not None and not self._may_end_there(current, plan):
+        if reason is not None and not self._may_finish_in_place(current, plan):
             self._evict(current, reason, plan)
         elif current.desired_state is DesiredState.READY and self._may_start(current):
             start_when_due(self.snapshot, current, self._blockers(current), plan)
@@ -237,7 +237,7 @@ class _RunReconciler:
                 # The started task may still complete, regardless of what happened to its
                 # replacement.
                 return Phase.BUSY
-            return self._replace_ended(tasks, plan)
+            return self._replace_terminated(tasks, plan)
         if latest.pinned_node_id is not None:
             return self._wait_for_node(latest, plan)
         self._replace_lost(live, plan)
@@ -251,14 +251,14 @@ class _RunReconciler:
         """
         return not self.run.is_exclusive or task.status.state is TaskState.READY
 
-    def _may_end_there(self, task: Task, plan: Plan) -> bool:
+    def _may_finish_in_place(self, task: Task, plan: Plan) -> bool:
         """Return whether a task has started and is allowed to finish on its node."""
         node = self.snapshot.nodes.get(task.node_id) if task.node_id is not None else None
         if self.run.is_exclusive:
             # Even if the node is lost, fencing will establish when the task has stopped.
             is_in_progress = _is_started(task)
         else:
-            is_in_progress = task.is_at_work and self.snapshot.loss_reason(task) is None
+            is_in_progress = task.is_active_job_task and self.snapshot.loss_reason(task) is None
         if node is None or not is_in_progress:
             return False
         if node.availability is not Availability.DRAIN:
@@ -269,12 +269,12 @@ class _RunReconciler:
         plan.recheck(deadline_ns)
         return True
 
-    def _replace_ended(self, tasks: Sequence[Task], plan: Plan) -> Phase:
+    def _replace_terminated(self, tasks: Sequence[Task], plan: Plan) -> Phase:
         """Replace a slot's terminated task, or fail the slot."""
         chain = [task for task in tasks if task.desired_state is not DesiredState.REMOVE]
         old = chain[-1] if chain else tasks[-1]
         node = self.snapshot.nodes.get(old.pinned_node_id or NodeId(""))
-        if old.lost_ns is not None and node is not None and node.state is NodeState.DOWN:
+        if old.lost_at_ns is not None and node is not None and node.state is NodeState.DOWN:
             return self._wait_for_node(old, plan)
         is_failure = old.status.state in (TaskState.FAILED, TaskState.REJECTED)
         if is_failure and not may_restart(self._spec.restart, chain or tasks, self.snapshot.now_ns):
@@ -289,9 +289,9 @@ class _RunReconciler:
         attempt = old.attempt + 1 if is_failure else old.attempt
         at_ns = None
         if is_failure or (old.is_wanted and old.status.state is TaskState.SHUTDOWN):
-            at_ns = start_ns(self._spec.restart, chain or tasks, self.snapshot.now_ns)
-        if is_failure and self._has_growing_pauses:
-            at_ns = max(at_ns or 0, self.snapshot.now_ns + (FIRST_PAUSE_NS << old.attempt))
+            at_ns = next_start_at_ns(self._spec.restart, chain or tasks, self.snapshot.now_ns)
+        if is_failure and self._uses_default_backoff:
+            at_ns = max(at_ns or 0, self.snapshot.now_ns + (INITIAL_BACKOFF_NS << old.attempt))
         decision = plan.decide()
         if old.is_wanted:
             decision.set_desired(
@@ -313,12 +313,12 @@ class _RunReconciler:
 
     def _wait_for_node(self, task: Task, plan: Plan) -> Phase:
         """Wait up to `NODE_RETURN_LIMIT_NS` for the node that a task is pinned to."""
-        if task.lost_ns is None:
+        if task.lost_at_ns is None:
             plan.decide().mark_lost(
                 task, self.snapshot.now_ns, self.snapshot.loss_reason(task) or ""
             )
             return Phase.BUSY
-        deadline_ns = task.lost_ns + NODE_RETURN_LIMIT_NS
+        deadline_ns = task.lost_at_ns + NODE_RETURN_LIMIT_NS
         if self.run.is_exclusive and _is_started(task) and not task.is_terminal:
             # Fencing will establish when the task has stopped, and it may complete before then.
             return Phase.BUSY
@@ -336,18 +336,18 @@ class _RunReconciler:
         for task in lost:
             reason = self.snapshot.loss_reason(task) or ""
             if task.node_id in self.snapshot.nodes and _is_started(task):
-                if task.lost_ns is None:
+                if task.lost_at_ns is None:
                     decision.mark_lost(task, self.snapshot.now_ns, reason)
             else:
                 decision.set_desired(task, DesiredState.SHUTDOWN, reason)
         new = replace(self._new_task(lost[-1].slot), attempt=lost[-1].attempt)
         decision.create(new, "its node is lost")
 
-    def _evict(self, old: Task, why: str, plan: Plan) -> None:
+    def _evict(self, old: Task, reason: str, plan: Plan) -> None:
         decision = plan.decide()
-        decision.set_desired(old, DesiredState.SHUTDOWN, why)
+        decision.set_desired(old, DesiredState.SHUTDOWN, reason)
         new = replace(self._new_task(old.slot), attempt=old.attempt)
-        decision.create(replace(new, desired_state=DesiredState.READY), f"evicted: {why}")
+        decision.create(replace(new, desired_state=DesiredState.READY), f"evicted: {reason}")
 
     def _new_task(self, slot: int, node_id: NodeId | None = None) -> Task:
         new = self.snapshot.new_task(slot, self.run.revision, node_id)
@@ -365,13 +365,13 @@ class _RunReconciler:
         ]
 
 
-def _has_ended(tasks: Sequence[Task]) -> bool:
+def _has_stopped_task(tasks: Sequence[Task]) -> bool:
     """Return whether a slot has a task that has terminated or is being stopped."""
     retained = (task for task in tasks if task.desired_state is not DesiredState.REMOVE)
     return any(task.is_terminal or not task.is_wanted for task in retained)
 
 
-def _last_end(tasks: Sequence[Task]) -> Task:
+def _last_failure(tasks: Sequence[Task]) -> Task:
     """Return the latest task with an error, or the latest task if none has one."""
     return next((task for task in reversed(tasks) if task.status.error), tasks[-1])
 

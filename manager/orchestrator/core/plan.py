@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 
 from skep.domain.base import replace
 from skep.domain.rows.objects import Task
-from skep.domain.rows.states import DesiredState, TaskState, Writer, check_move
+from skep.domain.rows.states import DesiredState, TaskState, Writer, check_transition
 from skep.domain.rows.updates import UpdateStatus
 from skep.domain.spec.jobs import JobStatus
 from skep.manager.store.core.command import task_weight
@@ -24,19 +24,19 @@ class Decision:
     updated: dict[str, Task] = field(default_factory=dict)
     notes: list[str] = field(default_factory=list)
 
-    def create(self, task: Task, why: str) -> None:
+    def create(self, task: Task, reason: str) -> None:
         """Create a task."""
         self.created.append(task)
-        self.notes.append(f"task={task.id} slot={task.name} to=new why={why}")
+        self.notes.append(f"task={task.id} slot={task.name} to=new why={reason}")
 
-    def set_desired(self, task: Task, desired: DesiredState, why: str) -> None:
+    def set_desired(self, task: Task, desired: DesiredState, reason: str) -> None:
         """Set a task's desired state. An unassigned task that is stopped terminates immediately."""
         changed = replace(task, desired_state=desired)
         is_stopped = desired in (DesiredState.SHUTDOWN, DesiredState.REMOVE)
         if is_stopped and task.desired_state is DesiredState.READY:
             changed = replace(changed, is_canceled=True)
         if is_stopped and task.status.state in (TaskState.NEW, TaskState.PENDING):
-            check_move(task.id, task.status.state, TaskState.SHUTDOWN, Writer.ORCHESTRATOR)
+            check_transition(task.id, task.status.state, TaskState.SHUTDOWN, Writer.ORCHESTRATOR)
             status = replace(
                 task.status,
                 state=TaskState.SHUTDOWN,
@@ -48,13 +48,13 @@ class Decision:
         self.updated[task.id] = changed
         self.notes.append(
             f"task={task.id} slot={task.name} from={task.desired_state.value} "
-            f"to={desired.value} why={why}"
+            f"to={desired.value} why={reason}"
         )
 
-    def mark_lost(self, task: Task, now_ns: int, why: str) -> None:
+    def mark_lost(self, task: Task, now_ns: int, reason: str) -> None:
         """Mark a task as lost. It remains desired, since it may still be running."""
-        self.updated[task.id] = replace(task, lost_ns=now_ns)
-        self.notes.append(f"task={task.id} slot={task.name} to=lost why={why}")
+        self.updated[task.id] = replace(task, lost_at_ns=now_ns)
+        self.notes.append(f"task={task.id} slot={task.name} to=lost why={reason}")
 
     def mark_steady(self, task: Task) -> None:
         """Record that a task has been healthy for long enough to end a restart loop."""
@@ -82,7 +82,7 @@ class Plan:
     """Store time at which to run another pass even if nothing changes."""
     update: UpdateStatus | None = None
     """The service's new update status."""
-    rollback_why: str | None = None
+    rollback_reason: str | None = None
     """If set, requests a rollback to the spec from before the update, for this reason."""
     job: JobStatus | None = None
     """The service's new job status."""
@@ -120,5 +120,5 @@ class Plan:
     def is_empty(self) -> bool:
         """Whether there is nothing to write."""
         has_decided = any(decision.created or decision.updated for decision in self.decisions)
-        is_unchanged = self.update is None and self.rollback_why is None and self.job is None
+        is_unchanged = self.update is None and self.rollback_reason is None and self.job is None
         return not has_decided and is_unchanged

@@ -22,7 +22,7 @@ from skep.manager.orchestrator.core.snapshot import Snapshot
 STOP_FIRST = UpdateOrder.STOP_FIRST
 # Special `start_at_ns` for a task that replaces its predecessor once it is ready, regardless of the
 # update order. Used when no node has capacity for both, or when a user restarts the predecessor.
-TAKES_PLACE_NS = 0
+REPLACE_IN_PLACE_NS = 0
 # The scheduler reassigns freed capacity well within this time.
 SCHEDULING_NS = SECOND_NS
 
@@ -57,7 +57,7 @@ class SlotUpdate:
     """Whether the slot is healthy but still within the monitor period."""
     recheck_at_ns: int | None = None
     """Time at which this state changes even if nothing else happens."""
-    why: str = ""
+    reason: str = ""
     cause: Cause | None = None
 
 
@@ -92,20 +92,24 @@ def slot_update(snapshot: Snapshot, slot: Slot, status: UpdateStatus) -> SlotUpd
     if failure or slot.number in status.failed_slots:
         # A retry may have been prepared since then, and may still become healthy.
         deadline_ns = _deadline_ns(snapshot, slot, status)
-        is_trying = not slot.is_serving and (not failure or _starts_first(slot))
+        is_trying = not slot.is_serving and (not failure or _is_first_start(slot))
         is_trying = is_trying and snapshot.now_ns < deadline_ns
         recheck_at_ns = deadline_ns if is_trying else None
         return SlotUpdate(
-            slot, Phase.FAILED, is_trying, recheck_at_ns=recheck_at_ns, why=failure, cause=cause
+            slot, Phase.FAILED, is_trying, recheck_at_ns=recheck_at_ns, reason=failure, cause=cause
         )
     if is_done(snapshot, current):
-        finished_at_ns = current.ended_ns if current.ended_ns is not None else snapshot.now_ns
+        finished_at_ns = (
+            current.finished_at_ns if current.finished_at_ns is not None else snapshot.now_ns
+        )
         return _healthy_update(snapshot, slot, finished_at_ns, status.policy.delay_ns, 0)
     # An older task that is serving has already proven healthy, and is only being moved.
     tasks = (task for task in (current, *slot.predecessors) if task.revision == target)
     healthy = next(filter(is_running, tasks), None)
     if healthy is not None:
-        healthy_at_ns = healthy.healthy_ns if healthy.healthy_ns is not None else snapshot.now_ns
+        healthy_at_ns = (
+            healthy.healthy_at_ns if healthy.healthy_at_ns is not None else snapshot.now_ns
+        )
         policy = status.policy
         return _healthy_update(snapshot, slot, healthy_at_ns, policy.delay_ns, policy.monitor_ns)
     if _is_unplaceable(snapshot, slot):
@@ -115,7 +119,7 @@ def slot_update(snapshot: Snapshot, slot: Slot, status: UpdateStatus) -> SlotUpd
         limit_s = status.policy.healthy_deadline_ns / 1e9
         detail = current.status.error or current.status.message or current.status.state.value
         reason = f"{_label(current)} did not become healthy within {limit_s:g} s ({detail})"
-        return SlotUpdate(slot, Phase.FAILED, why=reason, cause=current.status.cause)
+        return SlotUpdate(slot, Phase.FAILED, reason=reason, cause=current.status.cause)
     if current.pinned_node_id is not None and not _may_be_placed(current):
         # The release has failed only if it does not fit on any other node either.
         return SlotUpdate(slot, Phase.UNPLACED, recheck_at_ns=deadline_ns)
@@ -133,7 +137,7 @@ def _hand_over_update(snapshot: Snapshot, slot: Slot, status: UpdateStatus) -> S
     if not is_crowded(snapshot, slot):
         return None
     # There may be capacity for both once another slot's old task has stopped.
-    free_at_ns = _reassigned_ns(snapshot, slot) if status.may_stop_first else 0
+    free_at_ns = _capacity_reassigned_at_ns(snapshot, slot) if status.may_stop_first else 0
     if snapshot.now_ns < free_at_ns:
         return SlotUpdate(slot, Phase.IN_FLIGHT, is_busy=True, recheck_at_ns=free_at_ns)
     return SlotUpdate(slot, Phase.CROWDED)
@@ -147,21 +151,21 @@ def _unplaced_update(snapshot: Snapshot, slot: Slot) -> SlotUpdate:
     """
     if slot.current.pinned_node_id is not None:
         return SlotUpdate(slot, Phase.UNPLACED)
-    free_at_ns = _reassigned_ns(snapshot, slot)
+    free_at_ns = _capacity_reassigned_at_ns(snapshot, slot)
     if slot.was_ever_placed and snapshot.now_ns < free_at_ns:
         return SlotUpdate(slot, Phase.IN_FLIGHT, is_busy=True, recheck_at_ns=free_at_ns)
     return SlotUpdate(slot, Phase.UNPLACED)
 
 
-def _reassigned_ns(snapshot: Snapshot, slot: Slot) -> int:
+def _capacity_reassigned_at_ns(snapshot: Snapshot, slot: Slot) -> int:
     """Return the time by which the scheduler will have reassigned the capacity of stopping
     tasks.
     """
-    finished_at_ns = snapshot.last_ended_ns
+    finished_at_ns = snapshot.last_finished_at_ns
     reassigned_at_ns = (
-        finished_at_ns + SCHEDULING_NS if finished_at_ns > slot.current.updated_ns else 0
+        finished_at_ns + SCHEDULING_NS if finished_at_ns > slot.current.updated_at_ns else 0
     )
-    return max(snapshot.all_stopped_ns, reassigned_at_ns)
+    return max(snapshot.all_stopped_at_ns, reassigned_at_ns)
 
 
 def is_held_back(snapshot: Snapshot, slot: Slot) -> bool:
@@ -175,7 +179,7 @@ def is_held_back(snapshot: Snapshot, slot: Slot) -> bool:
     status, current = snapshot.service.update, slot.current
     if status is None or current.desired_state is not DesiredState.READY:
         return False
-    takes_place = status.may_stop_first and current.start_at_ns == TAKES_PLACE_NS
+    takes_place = status.may_stop_first and current.start_at_ns == REPLACE_IN_PLACE_NS
     if not takes_place and effective_order(snapshot, status.policy) is not STOP_FIRST:
         return False
     return any(old.revision != current.revision for old in slot.predecessors)
@@ -207,13 +211,13 @@ def _may_take_over(snapshot: Snapshot, slot: Slot) -> bool:
     return is_held_back(snapshot, slot) and (is_ready or not slot.is_serving)
 
 
-def _starts_first(slot: Slot) -> bool:
+def _is_first_start(slot: Slot) -> bool:
     """Return whether the current task is the first of its revision in the slot to reach startup.
 
     That is the case if all earlier attempts were rejected during preparation.
     """
     current = slot.current
-    is_starting = current.healthy_ns is None and not current.is_terminal
+    is_starting = current.healthy_at_ns is None and not current.is_terminal
     return is_starting and all(
         task.status.state is TaskState.REJECTED for task in slot.chain if task is not current
     )
@@ -243,7 +247,7 @@ def can_place(snapshot: Snapshot, slot: Slot, revision: int) -> bool:
         return True
     last = next((task.node_id for task in reversed(slot.tasks) if task.node_id), None)
     node_id = slot.current.pinned_node_id or last
-    return node_id is not None and snapshot.has_room(
+    return node_id is not None and snapshot.has_capacity(
         node_id, replace(slot.current, revision=revision)
     )
 
@@ -280,7 +284,7 @@ def is_placed_elsewhere(snapshot: Snapshot, waiting: Task) -> bool:
     return waiting.revision in snapshot.placed_revisions
 
 
-def refusal(slot: Slot) -> Task | None:
+def last_rejected_task(slot: Slot) -> Task | None:
     """Return the latest task that a pinned slot's node failed to prepare.
 
     Return None if the slot is not pinned, or if the node has started another task of the same
@@ -302,7 +306,7 @@ def _is_from_earlier_update(slot: Slot, status: UpdateStatus) -> bool:
     An earlier update may have used the same revision, and each update retries the release.
     """
     current = slot.current
-    if not is_given_up(current) or current.created_ns >= status.started_ns:
+    if not is_given_up(current) or current.created_at_ns >= status.started_at_ns:
         return False
     has_failed = current.status.state in (TaskState.FAILED, TaskState.REJECTED)
     return current is not slot.tasks[-1] or has_failed
@@ -312,18 +316,20 @@ def _is_untouched(slot: Slot, status: UpdateStatus) -> bool:
     """Return whether a rollback can skip a slot because it never left the restored release."""
     if status.state is not UpdateState.ROLLBACK_STARTED:
         return False
-    if slot.current.created_ns < status.started_ns:
+    if slot.current.created_at_ns < status.started_at_ns:
         return True
     # The current task may continue a chain of replacements that started before the rollback. The
     # chain does not count if it had already terminated by then, or if it ran alongside a task of
     # another release.
-    alive = {task.id: task for task in slot.tasks if _was_alive(task, status.started_ns)}
+    alive = {task.id: task for task in slot.tasks if _was_alive(task, status.started_at_ns)}
     follows_one = any(task.id in alive for task in slot.chain)
     return follows_one and all(task.revision == slot.current.revision for task in alive.values())
 
 
 def _was_alive(task: Task, at_ns: int) -> bool:
-    return task.created_ns < at_ns and (task.ended_ns is None or task.ended_ns >= at_ns)
+    return task.created_at_ns < at_ns and (
+        task.finished_at_ns is None or task.finished_at_ns >= at_ns
+    )
 
 
 def _healthy_update(
@@ -349,11 +355,11 @@ def _failure(snapshot: Snapshot, slot: Slot, status: UpdateStatus) -> tuple[str,
     """Return the message and cause of the update's failure in a slot, or ("", None)."""
     for task in slot.tasks:
         is_target = task.revision == snapshot.service.task_revision
-        finished_at_ns = task.ended_ns if task.ended_ns is not None else snapshot.now_ns
+        finished_at_ns = task.finished_at_ns if task.finished_at_ns is not None else snapshot.now_ns
         if (
             is_target
-            and finished_at_ns >= status.started_ns
-            and _ended_early(snapshot, task, status)
+            and finished_at_ns >= status.started_at_ns
+            and _exited_early(snapshot, task, status)
         ):
             detail = task.status.error or task.status.message or task.status.state.value
             return f"{_label(task)}: {detail}", task.status.cause
@@ -364,7 +370,7 @@ def _failure(snapshot: Snapshot, slot: Slot, status: UpdateStatus) -> tuple[str,
     return "", None
 
 
-def _ended_early(snapshot: Snapshot, task: Task, status: UpdateStatus) -> bool:
+def _exited_early(snapshot: Snapshot, task: Task, status: UpdateStatus) -> bool:
     """Return whether a task exited before becoming healthy, or within the monitor period.
 
     A task that has become unhealthy counts too. It will exit soon, but possibly after the monitor
@@ -377,12 +383,12 @@ def _ended_early(snapshot: Snapshot, task: Task, status: UpdateStatus) -> bool:
     is_unhealthy = (
         task.is_wanted and task.status.state is TaskState.RUNNING and not is_running(task)
     )
-    if not has_exited and not (is_unhealthy and task.sick_ns is not None):
+    if not has_exited and not (is_unhealthy and task.unhealthy_at_ns is not None):
         return False
-    failed_at_ns = task.sick_ns if task.sick_ns is not None else task.ended_ns
-    if task.healthy_ns is None or failed_at_ns is None:
+    failed_at_ns = task.unhealthy_at_ns if task.unhealthy_at_ns is not None else task.finished_at_ns
+    if task.healthy_at_ns is None or failed_at_ns is None:
         return True
-    return failed_at_ns - task.healthy_ns < status.policy.monitor_ns
+    return failed_at_ns - task.healthy_at_ns < status.policy.monitor_ns
 
 
 def _deadline_ns(snapshot: Snapshot, slot: Slot, status: UpdateStatus) -> int:
@@ -392,25 +398,29 @@ def _deadline_ns(snapshot: Snapshot, slot: Slot, status: UpdateStatus) -> int:
     stopped.
     """
     current = slot.current
-    since_ns, stop_ns = status.started_ns, 0
-    if current.healthy_ns is not None:
+    since_ns, stop_ns = status.started_at_ns, 0
+    if current.healthy_at_ns is not None:
         failed_at_ns = next(
-            (at for at in (current.sick_ns, current.ended_ns) if at is not None), None
+            (at for at in (current.unhealthy_at_ns, current.finished_at_ns) if at is not None), None
         )
-        since_ns = max(since_ns, failed_at_ns or current.updated_ns)
+        since_ns = max(since_ns, failed_at_ns or current.updated_at_ns)
     else:
-        attempts = itertools.takewhile(lambda task: task.healthy_ns is None, reversed(slot.chain))
+        attempts = itertools.takewhile(
+            lambda task: task.healthy_at_ns is None, reversed(slot.chain)
+        )
         # Ignore attempts from before the update was resumed, since it reached the slot later.
-        created = (task.created_ns for task in attempts if task.created_ns >= status.started_ns)
+        created = (
+            task.created_at_ns for task in attempts if task.created_at_ns >= status.started_at_ns
+        )
         since_ns = min(created, default=since_ns)
     is_waiting = current.node_id is not None and is_held_back(snapshot, slot)
     for task in slot.tasks:
-        if task.revision != current.revision and task.ended_ns is not None:
-            since_ns = max(since_ns, task.ended_ns)
+        if task.revision != current.revision and task.finished_at_ns is not None:
+            since_ns = max(since_ns, task.finished_at_ns)
         # Allow as much time for preparation as if the predecessor were stopping concurrently.
         is_retained = is_waiting and task.is_wanted and task is not current
         if is_retained or snapshot.is_stopping(task):
-            since_ns = max(since_ns, task.updated_ns)
+            since_ns = max(since_ns, task.updated_at_ns)
             stop_ns = max(stop_ns, snapshot.stop_bound_ns(task))
     start_ns = snapshot.start_bound_ns(current) + status.policy.healthy_deadline_ns
     return since_ns + stop_ns + start_ns

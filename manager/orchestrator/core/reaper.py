@@ -13,7 +13,7 @@ from skep.domain.rows.objects import Service, Task
 from skep.domain.rows.states import DesiredState, TaskState
 
 
-def reapable(
+def reapable_tasks(
     service: Service | None,
     tasks: Iterable[Task],
     nodes: Mapping[NodeId, Node],
@@ -41,12 +41,12 @@ def reapable(
     for task in tasks:
         slot = (task.run if task.run in active else 0, task.slot)
         if task.is_wanted and task.status.state is TaskState.RUNNING:
-            oldest_ns = serving_since_ns.get(slot, task.created_ns)
-            serving_since_ns[slot] = min(task.created_ns, oldest_ns)
+            oldest_ns = serving_since_ns.get(slot, task.created_at_ns)
+            serving_since_ns[slot] = min(task.created_at_ns, oldest_ns)
         if task.is_wanted:
             continue
         is_finished = task.is_terminal or (
-            _is_out_of_reach(task, nodes) and not (task.node_id and is_exclusive(task))
+            _is_unreachable(task, nodes) and not (task.node_id and is_exclusive(task))
         )
         if not is_finished:
             continue
@@ -60,22 +60,22 @@ def reapable(
         elif task.is_terminal:
             slots.setdefault(slot, []).append(task)
     for slot, history in slots.items():
-        history.sort(key=lambda task: (task.created_ns, task.version, task.id))
-        reapable += _forgotten(history, serving_since_ns.get(slot), history_limit)
+        history.sort(key=lambda task: (task.created_at_ns, task.version, task.id))
+        reapable += _excess_history(history, serving_since_ns.get(slot), history_limit)
     return reapable
 
 
-def _forgotten(history: list[Task], since_ns: int | None, limit: int) -> list[Task]:
+def _excess_history(history: list[Task], since_ns: int | None, limit: int) -> list[Task]:
     """Return a slot's terminated tasks that exceed the limit, oldest first.
 
     The first task created after a running task is retained, because it shows when the replacement
     of that task started.
     """
-    first = next((task for task in history if since_ns and task.created_ns > since_ns), None)
+    first = next((task for task in history if since_ns and task.created_at_ns > since_ns), None)
     return [task for task in history[: max(len(history) - limit, 0)] if task is not first]
 
 
-def _is_out_of_reach(task: Task, nodes: Mapping[NodeId, Node]) -> bool:
+def _is_unreachable(task: Task, nodes: Mapping[NodeId, Node]) -> bool:
     """Return whether a task's node is lost.
 
     If the node recovers, it finds that the task is no longer assigned to it and stops the task.

@@ -41,12 +41,12 @@ from skep.manager.orchestrator.core.desired_slots import (
     revision_for_new_slots,
 )
 from skep.manager.orchestrator.core.eviction import (
+    build_successor,
     cancel_move,
     is_moving,
-    move,
     move_deadline_ns,
+    move_slot,
     replace_lost,
-    successor,
 )
 from skep.manager.orchestrator.core.plan import Plan
 from skep.manager.orchestrator.core.progress import (
@@ -56,17 +56,17 @@ from skep.manager.orchestrator.core.progress import (
 )
 from skep.manager.orchestrator.core.restart import (
     continue_restart,
+    mark_steady_when_due,
     may_restart,
-    note_steady,
-    start_ns,
+    next_start_at_ns,
     start_when_due,
 )
 from skep.manager.orchestrator.core.rollout import advance_update
 from skep.manager.orchestrator.core.slots import (
     Slot,
-    is_on_its_way,
-    is_right,
+    is_progressing,
     is_running,
+    is_up_to_date,
     slots_of,
 )
 from skep.manager.orchestrator.core.snapshot import Snapshot
@@ -86,15 +86,15 @@ def reconcile(snapshot: Snapshot) -> Plan:
         return plan
     slots = slots_of(snapshot.tasks, snapshot.service.task_revision)
     desired = desired_slots(snapshot, slots)
-    retained = desired.kept
+    retained = desired.retained
     _remove_surplus(slots, desired, plan)
     _create_missing(snapshot, desired, plan)
     step = advance_update(snapshot, retained, desired.count, plan)
-    if plan.rollback_why is not None:
+    if plan.rollback_reason is not None:
         # The next pass uses the rolled-back spec, so do not start anything for the current spec.
-        return Plan(update=plan.update, rollback_why=plan.rollback_why)
+        return Plan(update=plan.update, rollback_reason=plan.rollback_reason)
     # Most slots need no action.
-    unconverged = [slot for slot in retained.values() if not _is_well(snapshot, slot)]
+    unconverged = [slot for slot in retained.values() if not _is_converged(snapshot, slot)]
     moving = sum(1 for slot in unconverged if is_moving(snapshot, slot))
     for slot in unconverged:
         if slot.number not in step.handled:
@@ -107,13 +107,13 @@ def reconcile(snapshot: Snapshot) -> Plan:
     return plan
 
 
-def _is_well(snapshot: Snapshot, slot: Slot) -> bool:
+def _is_converged(snapshot: Snapshot, slot: Slot) -> bool:
     """Return whether a slot has exactly one task, and that task is up to date and healthy."""
-    return len(slot.tasks) == 1 and is_right(snapshot, slot.tasks[0])
+    return len(slot.tasks) == 1 and is_up_to_date(snapshot, slot.tasks[0])
 
 
 def _is_settled(
-    snapshot: Snapshot, kept: Mapping[int, Slot], others: Iterable[Slot], plan: Plan
+    snapshot: Snapshot, retained: Mapping[int, Slot], unconverged: Iterable[Slot], plan: Plan
 ) -> bool:
     """Return whether normal task progress can be ignored after this plan is written.
 
@@ -126,12 +126,16 @@ def _is_settled(
     for decision in plan.decisions:
         if decision.updated:
             return False
-        if any(task.slot in kept or not is_on_its_way(task) for task in decision.created):
+        if any(task.slot in retained or not is_progressing(task) for task in decision.created):
             return False
     status = snapshot.service.update
     is_changing = status is not None and (status.state.is_active or status.state.is_paused)
     max_per_node = snapshot.spec.task.placement.max_replicas_per_node
-    return not is_changing and max_per_node is None and all(slot.is_plain for slot in others)
+    return (
+        not is_changing
+        and max_per_node is None
+        and all(slot.needs_no_action for slot in unconverged)
+    )
 
 
 # ------------------------------------------------------------------------ slot membership
@@ -175,11 +179,11 @@ def _reconcile_slot(snapshot: Snapshot, slot: Slot, plan: Plan, moving: int) -> 
     if _stop_predecessors(snapshot, slot, plan):
         return 0
     if current.is_terminal:
-        _replace_ended(snapshot, slot, plan)
+        _replace_terminated(snapshot, slot, plan)
         return 0
     if not current.is_wanted:
         # The current task is stopping and its replacement is gone, so create another one.
-        plan.decide().create(successor(snapshot, slot), "predecessor is stopping")
+        plan.decide().create(build_successor(snapshot, slot), "predecessor is stopping")
         return 0
     loss = snapshot.loss_reason(current)
     if loss is not None:
@@ -187,11 +191,11 @@ def _reconcile_slot(snapshot: Snapshot, slot: Slot, plan: Plan, moving: int) -> 
         return 0
     reason = snapshot.eviction_reason(current)
     if reason is not None:
-        return move(snapshot, slot, reason, plan, moving)
+        return move_slot(snapshot, slot, reason, plan, moving)
     if current.desired_state is DesiredState.READY and not is_held_back(snapshot, slot):
         start_when_due(snapshot, current, snapshot.blockers(current), plan)
     elif current.steady_after_ns and is_running(current):
-        note_steady(current, snapshot.now_ns, plan)
+        mark_steady_when_due(current, snapshot.now_ns, plan)
     return 0
 
 
@@ -210,7 +214,7 @@ def _stop_predecessors(snapshot: Snapshot, slot: Slot, plan: Plan) -> bool:
             reason = f"terminated: {old.status.state.value}"
         elif (loss := snapshot.loss_reason(old)) is not None:
             if current.revision == old.revision or _is_start_first(snapshot):
-                if old.lost_ns is None:
+                if old.lost_at_ns is None:
                     plan.decide().mark_lost(old, snapshot.now_ns, loss)
                 continue
             reason = loss
@@ -225,7 +229,7 @@ def _stop_predecessors(snapshot: Snapshot, slot: Slot, plan: Plan) -> bool:
                     )
                     return True
                 continue
-            must_stop = _must_stop_to_move(snapshot, slot, old, plan)
+            must_stop = _early_stop_reason(snapshot, slot, old, plan)
             if not must_stop:
                 continue
             reason = f"{misplaced}, and {must_stop}"
@@ -236,7 +240,7 @@ def _stop_predecessors(snapshot: Snapshot, slot: Slot, plan: Plan) -> bool:
     return is_changed
 
 
-def _must_stop_to_move(snapshot: Snapshot, slot: Slot, old: Task, plan: Plan) -> str:
+def _early_stop_reason(snapshot: Snapshot, slot: Slot, old: Task, plan: Plan) -> str:
     """Return why an evicted task must stop before its successor is healthy, or "" to keep it."""
     is_ready = slot.current.status.state is TaskState.READY
     if snapshot.forbids_overlap(old) and is_ready and snapshot.loss_reason(slot.current) is None:
@@ -272,7 +276,7 @@ def _is_start_first(snapshot: Snapshot) -> bool:
     return effective_order(snapshot, policy) is UpdateOrder.START_FIRST
 
 
-def _replace_ended(snapshot: Snapshot, slot: Slot, plan: Plan) -> None:
+def _replace_terminated(snapshot: Snapshot, slot: Slot, plan: Plan) -> None:
     """Replace a terminated task, unless the restart policy is exhausted."""
     old = slot.current
     new = _replacement(snapshot, slot)
@@ -298,12 +302,14 @@ def _replacement(snapshot: Snapshot, slot: Slot) -> Task | None:
     old, policy = slot.current, snapshot.spec.task.restart
     must_leave = snapshot.loss_reason(old) is not None or snapshot.eviction_reason(old) is not None
     if old.status.state is TaskState.ORPHANED or (old.is_wanted and must_leave):
-        return successor(snapshot, slot, attempt=old.attempt)
+        return build_successor(snapshot, slot, attempt=old.attempt)
     if old.status.state is TaskState.SHUTDOWN:
         # The task was stopped externally, which may happen again, so apply the restart delay.
-        start_at_ns = start_ns(policy, slot.chain, snapshot.now_ns) if old.is_wanted else None
-        return successor(snapshot, slot, attempt=old.attempt, start_at_ns=start_at_ns)
+        start_at_ns = (
+            next_start_at_ns(policy, slot.chain, snapshot.now_ns) if old.is_wanted else None
+        )
+        return build_successor(snapshot, slot, attempt=old.attempt, start_at_ns=start_at_ns)
     if not may_restart(policy, slot.chain, snapshot.now_ns):
         return None
-    at_ns = start_ns(policy, slot.chain, snapshot.now_ns)
-    return successor(snapshot, slot, attempt=old.attempt + 1, start_at_ns=at_ns)
+    at_ns = next_start_at_ns(policy, slot.chain, snapshot.now_ns)
+    return build_successor(snapshot, slot, attempt=old.attempt + 1, start_at_ns=at_ns)

@@ -15,22 +15,22 @@ from skep.domain.rows.objects import Task
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.spec.service import RestartCondition, RestartPolicy
 from skep.manager.orchestrator.core.plan import Plan
-from skep.manager.orchestrator.core.progress import TAKES_PLACE_NS
+from skep.manager.orchestrator.core.progress import REPLACE_IN_PLACE_NS
 from skep.manager.orchestrator.core.slots import Slot, is_running
 from skep.manager.orchestrator.core.snapshot import Snapshot
 
 # A quick failure is one that happens before a task becomes healthy, or within this time afterward.
 # After two consecutive quick failures, restarts back off exponentially even if the policy's delay
 # is short.
-QUICK_NS = 10 * SECOND_NS
-FREE_FAILURES = 2
-FIRST_PAUSE_NS = SECOND_NS // 2
-LONGEST_PAUSE_NS = 30 * SECOND_NS
+QUICK_FAILURE_NS = 10 * SECOND_NS
+FAILURES_BEFORE_BACKOFF = 2
+INITIAL_BACKOFF_NS = SECOND_NS // 2
+MAX_BACKOFF_NS = 30 * SECOND_NS
 # Preparation fails fast, so without a backoff we would retry in a tight loop.
-REJECTED_PAUSE_NS = SECOND_NS
+REJECTED_BACKOFF_NS = SECOND_NS
 # Consecutive tasks that exit within this time of becoming healthy form a restart loop. Failures
 # that are further apart are treated as isolated incidents.
-LOOP_NS = 100 * SECOND_NS
+RESTART_LOOP_NS = 100 * SECOND_NS
 # The exit of another service's task does not trigger a pass over this service.
 OTHER_SERVICE_RECHECK_NS = SECOND_NS // 2
 
@@ -61,24 +61,24 @@ def _recent_restarts(chain: Sequence[Task], window_ns: int, now_ns: int) -> int:
     """
     old = chain[-1]
     # A task that is no longer desired was last updated when restarts were abandoned.
-    until_ns = now_ns if old.is_wanted else old.updated_ns
+    until_ns = now_ns if old.is_wanted else old.updated_at_ns
     ages_ns: dict[int, int] = {}
     waited_ns = 0
     for task in reversed(chain):
         if task.start_at_ns is not None:
-            waited_ns += max(min(task.start_at_ns, until_ns) - task.created_ns, 0)
+            waited_ns += max(min(task.start_at_ns, until_ns) - task.created_at_ns, 0)
         # An evicted task's replacement has the same attempt number, so it is not counted twice.
-        ages_ns[task.attempt] = until_ns - task.created_ns - waited_ns
+        ages_ns[task.attempt] = until_ns - task.created_at_ns - waited_ns
     return sum(1 for number, age_ns in ages_ns.items() if number > 0 and age_ns < window_ns)
 
 
-def start_ns(policy: RestartPolicy, chain: Sequence[Task], now_ns: int) -> int | None:
+def next_start_at_ns(policy: RestartPolicy, chain: Sequence[Task], now_ns: int) -> int | None:
     """Return when the next attempt may start, or None if it may start immediately."""
-    delay_ns = max(policy.delay_ns, _pause_ns(chain))
+    delay_ns = max(policy.delay_ns, _backoff_ns(chain))
     return min(now_ns + delay_ns, MAX_TIME_NS) if delay_ns else None
 
 
-def _pause_ns(chain: Sequence[Task]) -> int:
+def _backoff_ns(chain: Sequence[Task]) -> int:
     """Return the backoff after repeated quick failures, which applies regardless of the policy."""
     old = chain[-1]
     quick_failures = 0
@@ -89,20 +89,20 @@ def _pause_ns(chain: Sequence[Task]) -> int:
     if quick_failures == len(chain):
         # Older tasks may have been deleted, but the attempt number accounts for them.
         quick_failures = max(quick_failures, old.attempt + 1)
-    first_ns, tolerated = FIRST_PAUSE_NS, FREE_FAILURES
+    first_ns, tolerated = INITIAL_BACKOFF_NS, FAILURES_BEFORE_BACKOFF
     if old.status.state is TaskState.REJECTED:
-        first_ns, tolerated = REJECTED_PAUSE_NS, 0
+        first_ns, tolerated = REJECTED_BACKOFF_NS, 0
     if quick_failures <= tolerated:
         return 0
-    return min(first_ns << min(quick_failures - tolerated - 1, 10), LONGEST_PAUSE_NS)
+    return min(first_ns << min(quick_failures - tolerated - 1, 10), MAX_BACKOFF_NS)
 
 
 def _failed_quickly(task: Task) -> bool:
     if not task.is_terminal or task.status.state in (TaskState.SHUTDOWN, TaskState.ORPHANED):
         return False
-    if task.healthy_ns is None or task.ended_ns is None:
-        return task.healthy_ns is None
-    return task.ended_ns - task.healthy_ns < QUICK_NS
+    if task.healthy_at_ns is None or task.finished_at_ns is None:
+        return task.healthy_at_ns is None
+    return task.finished_at_ns - task.healthy_at_ns < QUICK_FAILURE_NS
 
 
 def steady_after_ns(snapshot: Snapshot, chain: Sequence[Task]) -> int:
@@ -112,32 +112,36 @@ def steady_after_ns(snapshot: Snapshot, chain: Sequence[Task]) -> int:
     The successor of a task that was moved or stopped inherits that task's value.
     """
     old = chain[-1]
-    if not _ended_by_itself(old):
+    if not _has_exited(old):
         return old.steady_after_ns
-    exited = filter(_ended_by_itself, reversed(chain))
+    exited = filter(_has_exited, reversed(chain))
     uptimes_ns = list(
-        itertools.takewhile(lambda uptime_ns: uptime_ns < LOOP_NS, map(_life_ns, exited))
+        itertools.takewhile(lambda uptime_ns: uptime_ns < RESTART_LOOP_NS, map(_uptime_ns, exited))
     )
     # Older tasks may have been deleted. Two failures are not yet a loop, since an operator or two
     # machine failures could have caused them.
-    if len(uptimes_ns) <= FREE_FAILURES and not old.steady_after_ns:
+    if len(uptimes_ns) <= FAILURES_BEFORE_BACKOFF and not old.steady_after_ns:
         return 0
     min_ns = snapshot.spec.update.monitor_ns
     return max(min_ns, 2 * max(uptimes_ns, default=0))
 
 
-def _ended_by_itself(task: Task) -> bool:
+def _has_exited(task: Task) -> bool:
     return task.status.state in (TaskState.COMPLETE, TaskState.FAILED, TaskState.REJECTED)
 
 
-def _life_ns(task: Task) -> int:
+def _uptime_ns(task: Task) -> int:
     """Return how long a terminated task was healthy."""
-    return 0 if task.healthy_ns is None else (task.ended_ns or task.healthy_ns) - task.healthy_ns
+    return (
+        0
+        if task.healthy_at_ns is None
+        else (task.finished_at_ns or task.healthy_at_ns) - task.healthy_at_ns
+    )
 
 
-def note_steady(task: Task, now_ns: int, plan: Plan) -> None:
+def mark_steady_when_due(task: Task, now_ns: int, plan: Plan) -> None:
     """Mark a task as steady once it has been healthy for long enough."""
-    due_ns = (task.healthy_ns or now_ns) + task.steady_after_ns
+    due_ns = (task.healthy_at_ns or now_ns) + task.steady_after_ns
     if now_ns < due_ns:
         plan.recheck(due_ns)
     else:
@@ -156,7 +160,7 @@ def start_when_due(snapshot: Snapshot, new: Task, blockers: Sequence[Task], plan
     due_ns = new.start_at_ns or 0
     for old in blockers:
         # The task may have been created early, so also count from when the blocker was stopped.
-        since_ns = max(new.created_ns, old.updated_ns)
+        since_ns = max(new.created_at_ns, old.updated_at_ns)
         due_ns = max(due_ns, since_ns + snapshot.stop_bound_ns(old))
     if snapshot.now_ns < due_ns:
         plan.recheck(due_ns)
@@ -172,15 +176,15 @@ def continue_restart(snapshot: Snapshot, slot: Slot, plan: Plan) -> bool:
     successor that cannot be prepared is abandoned.
     """
     new = slot.current
-    if new.desired_state is not DesiredState.READY or new.start_at_ns != TAKES_PLACE_NS:
+    if new.desired_state is not DesiredState.READY or new.start_at_ns != REPLACE_IN_PLACE_NS:
         return False
     restarted = [
         old for old in slot.predecessors if old.revision == new.revision and not old.is_terminal
     ]
     if not restarted:
         return False
-    problem = _why_not_there(snapshot, new)
-    if any(_why_not_there(snapshot, old) for old in restarted):
+    problem = _displacement_reason(snapshot, new)
+    if any(_displacement_reason(snapshot, old) for old in restarted):
         # The old task will get a different successor, which needs capacity alongside it.
         plan.decide().set_desired(new, DesiredState.REMOVE, "its predecessor must move")
     elif new.is_terminal or problem:
@@ -193,6 +197,6 @@ def continue_restart(snapshot: Snapshot, slot: Slot, plan: Plan) -> bool:
     return True
 
 
-def _why_not_there(snapshot: Snapshot, task: Task) -> str | None:
+def _displacement_reason(snapshot: Snapshot, task: Task) -> str | None:
     """Return why a task cannot stay on its node, or None if it can."""
     return snapshot.loss_reason(task) or snapshot.eviction_reason(task)

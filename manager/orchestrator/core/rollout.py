@@ -31,13 +31,13 @@ from skep.domain.spec.service import FailureAction, UpdateOrder, UpdatePolicy
 from skep.manager.orchestrator.core.plan import Plan
 from skep.manager.orchestrator.core.progress import (
     HELD_BACK,
-    TAKES_PLACE_NS,
+    REPLACE_IN_PLACE_NS,
     Phase,
     SlotUpdate,
     effective_order,
     is_crowded,
     is_held_back,
-    refusal,
+    last_rejected_task,
     slot_update,
 )
 from skep.manager.orchestrator.core.slots import Slot, is_given_up, is_running
@@ -75,7 +75,7 @@ def advance_update(
     updates = [slot_update(snapshot, slot, status) for slot in slots.values()]
     status = _with_failures(status, updates)
     if _has_failed(status, updates, count):
-        plan.update, plan.rollback_why = _failed(snapshot, status, updates)
+        plan.update, plan.rollback_reason = _handle_failure(snapshot, status, updates)
         return UpdateStep()
     status = _with_proof(snapshot, status, updates)
     created = count - len(slots)
@@ -92,7 +92,7 @@ def advance_update(
         if update.phase is Phase.OUTDATED and is_given_up(update.slot.current)
     }
     handled = frozenset(changed | waiting)
-    return UpdateStep(handled, _completed(snapshot, status) if is_complete else None)
+    return UpdateStep(handled, _completed_status(snapshot, status) if is_complete else None)
 
 
 def _update_late_slots(
@@ -137,29 +137,31 @@ def _with_proof(
 def _has_failed(status: UpdateStatus, updates: list[SlotUpdate], count: int) -> bool:
     if not status.failed_slots or status.policy.failure_action is FailureAction.CONTINUE:
         return False
-    failed = set(status.failed_slots) - _excused(updates)
+    failed = set(status.failed_slots) - _excused_slots(updates)
     return len(failed) / max(count, 1) > status.policy.max_failure_ratio
 
 
-def _excused(updates: list[SlotUpdate]) -> set[int]:
+def _excused_slots(updates: list[SlotUpdate]) -> set[int]:
     """Return the slots of a global service that failed because of their node, not the release.
 
     These are slots on nodes that cannot prepare the release while other nodes can. A single
     rejection is excused until a second node shows whether the release is at fault.
     """
-    rejected = {update.slot.number for update in updates if refusal(update.slot) is not None}
+    rejected = {
+        update.slot.number for update in updates if last_rejected_task(update.slot) is not None
+    }
     phases = {update.phase for update in updates}
     pending_phases = phases & {Phase.OUTDATED, Phase.CROWDED, Phase.IN_FLIGHT, *HELD_BACK}
     is_excused = Phase.DONE in phases or (len(rejected) == 1 and pending_phases)
     return rejected if is_excused else set()
 
 
-def _failed(
+def _handle_failure(
     snapshot: Snapshot, status: UpdateStatus, updates: list[SlotUpdate]
 ) -> tuple[UpdateStatus, str | None]:
     """Return the status of a failed update, and the rollback reason if the policy requires one."""
-    reasons = [update.why for update in updates if update.why]
-    subjects = "; ".join(reasons[:NAMED_LIMIT]) or f"slots {_names(snapshot, status)}"
+    reasons = [update.reason for update in updates if update.reason]
+    subjects = "; ".join(reasons[:NAMED_LIMIT]) or f"slots {_failed_slot_names(snapshot, status)}"
     reason = f"failure or early termination of {subjects}"
     cause = next((update.cause for update in updates if update.cause is not None), None)
     status = replace(status, reason=reason, cause=cause)
@@ -170,7 +172,7 @@ def _failed(
         paused, message = UpdateState.PAUSED, f"update paused {explanation}"
         if status.policy.failure_action is FailureAction.ROLLBACK:
             return status, f"update rolled back {explanation}"
-    return replace(status, state=paused, message=message, ended_ns=snapshot.now_ns), None
+    return replace(status, state=paused, message=message, finished_at_ns=snapshot.now_ns), None
 
 
 def _is_complete(snapshot: Snapshot, updates: list[SlotUpdate], count: int) -> bool:
@@ -189,7 +191,7 @@ def _is_complete(snapshot: Snapshot, updates: list[SlotUpdate], count: int) -> b
     return not any(slot.was_ever_placed for slot in unplaced)
 
 
-def _completed(snapshot: Snapshot, status: UpdateStatus) -> UpdateStatus:
+def _completed_status(snapshot: Snapshot, status: UpdateStatus) -> UpdateStatus:
     if status.state is UpdateState.ROLLBACK_STARTED:
         state, message = UpdateState.ROLLBACK_COMPLETED, "rollback completed"
         if status.message:
@@ -197,13 +199,13 @@ def _completed(snapshot: Snapshot, status: UpdateStatus) -> UpdateStatus:
     else:
         state, message = UpdateState.COMPLETED, "update completed"
     if status.failed_slots:
-        failed = f"failed slots: {_names(snapshot, status)}"
+        failed = f"failed slots: {_failed_slot_names(snapshot, status)}"
         message = f"{message}; {failed}"
         status = replace(status, reason="; ".join(filter(None, (status.reason, failed))))
-    return replace(status, state=state, message=message, ended_ns=snapshot.now_ns)
+    return replace(status, state=state, message=message, finished_at_ns=snapshot.now_ns)
 
 
-def _names(snapshot: Snapshot, status: UpdateStatus) -> str:
+def _failed_slot_names(snapshot: Snapshot, status: UpdateStatus) -> str:
     """Return the names of the failed slots, for display."""
     names = {task.slot: task.slot_name for task in snapshot.tasks}
     more = ", ..." if len(status.failed_slots) > NAMED_LIMIT else ""
@@ -250,7 +252,11 @@ def _update_next_slots(
 
 
 def _next_slots(
-    snapshot: Snapshot, policy: UpdatePolicy, rest: list[Slot], room: int | None, preparing: int
+    snapshot: Snapshot,
+    policy: UpdatePolicy,
+    outdated: list[Slot],
+    budget: int | None,
+    preparing: int,
 ) -> list[Slot]:
     """Choose which outdated slots to update next.
 
@@ -261,13 +267,13 @@ def _next_slots(
     down: list[Slot] = []
     serving: list[Slot] = []
     leaving: list[Slot] = []
-    for slot in rest:
+    for slot in outdated:
         is_unfit = _unfit_reason(snapshot, slot) is not None
         (leaving if is_unfit else serving if slot.is_serving else down).append(slot)
     if effective_order(snapshot, policy) is UpdateOrder.START_FIRST:
-        return [*down, *serving, *leaving][: None if room is None else max(room - preparing, 0)]
+        return [*down, *serving, *leaving][: None if budget is None else max(budget - preparing, 0)]
     ahead = serving[: max(policy.parallelism - preparing, 0)] if policy.parallelism else serving
-    return (down if serving or preparing else [*down, *leaving])[:room] + ahead
+    return (down if serving or preparing else [*down, *leaving])[:budget] + ahead
 
 
 def _hand_over(
@@ -312,7 +318,7 @@ def _replace_crowded(snapshot: Snapshot, slot: Slot, plan: Plan) -> None:
     """Replace a task that does not fit alongside its predecessor with an in-place replacement."""
     old, decision = slot.current, plan.decide()
     new = snapshot.new_task(slot.number, old.revision, old.pinned_node_id)
-    new = replace(new, desired_state=DesiredState.READY, start_at_ns=TAKES_PLACE_NS)
+    new = replace(new, desired_state=DesiredState.READY, start_at_ns=REPLACE_IN_PLACE_NS)
     reason = "no node has capacity for both it and its predecessor"
     decision.set_desired(old, DesiredState.SHUTDOWN, reason)
     decision.create(replace(new, attempt=old.attempt), reason)

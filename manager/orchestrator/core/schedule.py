@@ -15,7 +15,7 @@ from skep.domain.rows.objects import Service, Task
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.spec.jobs import Gap, GapReason, JobStatus, Overlap, Run, RunState, Schedule
 from skep.domain.spec.schedules import next_run_ns
-from skep.manager.services.runs import begun, is_under_way, replaced
+from skep.manager.services.runs import add_run, is_making_progress, replace_active_runs
 
 TasksByRun = Mapping[int, Sequence[Task]]
 
@@ -38,8 +38,8 @@ def start_due_runs(service: Service, tasks: TasksByRun, clock_ns: int, now_ns: i
     """
     schedule, job = service.spec.schedule, service.job or JobStatus()
     if schedule is None or job.is_paused:
-        return service if job.next_ns is None else _with(service, next_ns=None)
-    service = replace(service, job=_set_back(schedule, job, clock_ns))
+        return service if job.next_ns is None else _with_job_status(service, next_ns=None)
+    service = replace(service, job=_adjust_for_clock(schedule, job, clock_ns))
     stuck = _stuck_runs(service, tasks, now_ns)
     for _ in range(CATCH_UP_LIMIT):
         job = service.job or JobStatus()
@@ -58,7 +58,7 @@ def without_old_runs(service: Service, clock_ns: int) -> Service:
     job = service.job or JobStatus()
     limit = (service.spec.schedule or Schedule(cron="")).history
     finished = [run.number for run in job.runs if not run.is_active]
-    required = (*job.runs[-1:], service.newest_run, job.last_complete)
+    required = (*job.runs[-1:], service.latest_run, job.last_complete)
     retained = {*finished[-limit:], *(run.number for run in required if run is not None)}
     runs = tuple(
         run
@@ -66,15 +66,15 @@ def without_old_runs(service: Service, clock_ns: int) -> Service:
         # Retain future runs so that they are not repeated after the clock is set back.
         if run.is_active or run.number in retained or (run.planned_ns or 0) > clock_ns
     )
-    return _with(service, runs=runs, gaps=job.gaps[-limit:])
+    return _with_job_status(service, runs=runs, gaps=job.gaps[-limit:])
 
 
-def _set_back(schedule: Schedule, job: JobStatus, clock_ns: int) -> JobStatus:
+def _adjust_for_clock(schedule: Schedule, job: JobStatus, clock_ns: int) -> JobStatus:
     """Return the job with its next scheduled time, recalculated if the clock was set back."""
     if job.next_ns is None:
-        return replace(job, next_ns=_after(schedule, job, clock_ns))
+        return replace(job, next_ns=_next_time_after(schedule, job, clock_ns))
     ahead = [gap for gap in job.gaps if gap.last_ns > clock_ns]
-    if ahead and _is_known_since(job, ahead[0]):
+    if ahead and _has_full_history_since(job, ahead[0]):
         from_ns = max(clock_ns, ahead[0].first_ns - 1)
         elapsed = [
             replace(gap, last_ns=_last_before(schedule, gap.first_ns, clock_ns + 1))
@@ -82,15 +82,15 @@ def _set_back(schedule: Schedule, job: JobStatus, clock_ns: int) -> JobStatus:
             if gap.first_ns <= clock_ns
         ]
         gaps = (*(gap for gap in job.gaps if gap not in ahead), *elapsed)
-        return replace(job, next_ns=_after(schedule, job, from_ns), gaps=gaps)
-    soon_ns = _after(schedule, job, clock_ns + DAY_NS)
+        return replace(job, next_ns=_next_time_after(schedule, job, from_ns), gaps=gaps)
+    soon_ns = _next_time_after(schedule, job, clock_ns + DAY_NS)
     if soon_ns is not None and soon_ns < job.next_ns:
         # The clock was ahead by a day or more. Waiting until then would stall the schedule.
-        return replace(job, next_ns=_after(schedule, job, clock_ns))
+        return replace(job, next_ns=_next_time_after(schedule, job, clock_ns))
     return job
 
 
-def _is_known_since(job: JobStatus, gap: Gap) -> bool:
+def _has_full_history_since(job: JobStatus, gap: Gap) -> bool:
     """Return whether all runs since a gap are still recorded, so that none can be repeated."""
     since = [run for run in job.runs if run.number > gap.after_run]
     return not since or len(since) == since[-1].number - gap.after_run
@@ -109,18 +109,18 @@ def _stuck_runs(service: Service, tasks: TasksByRun, now_ns: int) -> dict[int, R
             for task in run_tasks
         )
         has_attempts_left = is_delayed and service.spec.task.restart.max_attempts is not None
-        if not has_attempts_left and not is_under_way(run, run_tasks, now_ns):
-            stuck[run.number] = _given_up(run, run_tasks, now_ns)
+        if not has_attempts_left and not is_making_progress(run, run_tasks, now_ns):
+            stuck[run.number] = _as_failed(run, run_tasks, now_ns)
     return stuck
 
 
-def _given_up(run: Run, tasks: Sequence[Task], now_ns: int) -> Run:
+def _as_failed(run: Run, tasks: Sequence[Task], now_ns: int) -> Run:
     done = {task.slot for task in tasks if task.status.state is TaskState.COMPLETE}
     incomplete = [task for task in tasks if task.slot not in done]
     failed = [
         task for task in incomplete if task.status.state in (TaskState.FAILED, TaskState.REJECTED)
     ]
-    last = max(failed or incomplete or tasks, key=lambda task: (task.created_ns, task.attempt))
+    last = max(failed or incomplete or tasks, key=lambda task: (task.created_at_ns, task.attempt))
     reason = last.status.error or last.status.message or last.status.state.value
     return replace(
         run,
@@ -141,37 +141,37 @@ def _handle_due(service: Service, stuck: Mapping[int, Run], clock_ns: int, now_n
     assert schedule is not None
     assert job.next_ns is not None
     due_ns = job.next_ns
-    first_ns = _first_in_time(schedule, due_ns, clock_ns)
+    first_ns = _first_within_deadline(schedule, due_ns, clock_ns)
     if first_ns > due_ns:
         last_ns = _last_before(schedule, due_ns, first_ns)
         reason, message = GapReason.MISSED, "no manager started it in time"
         if schedule.overlap is Overlap.REPLACE and first_ns <= clock_ns:
             reason, message = GapReason.SKIPPED, "the next run was also due"
         job = _with_gap(job, (due_ns, last_ns), reason, message)
-        return replace(service, job=replace(job, next_ns=_after(schedule, job, last_ns)))
+        return replace(service, job=replace(job, next_ns=_next_time_after(schedule, job, last_ns)))
     if schedule.overlap is Overlap.FORBID:
         runs = tuple(stuck.get(run.number, run) if run.is_active else run for run in job.runs)
         if not any(run.is_active for run in runs):
             job = replace(job, runs=runs)
             service = replace(service, job=job)
-    message = _obstacle(schedule, job.active)
+    message = _skip_reason(schedule, job.active)
     if message:
         job = _with_gap(job, (due_ns, due_ns), GapReason.SKIPPED, message)
-        return replace(service, job=replace(job, next_ns=_after(schedule, job, due_ns)))
+        return replace(service, job=replace(job, next_ns=_next_time_after(schedule, job, due_ns)))
     if schedule.overlap is Overlap.REPLACE:
-        service = replaced(service, now_ns)
-    service = begun(service, now_ns, due_ns)
-    return _with(service, next_ns=_after(schedule, job, due_ns))
+        service = replace_active_runs(service, now_ns)
+    service = add_run(service, now_ns, due_ns)
+    return _with_job_status(service, next_ns=_next_time_after(schedule, job, due_ns))
 
 
-def _obstacle(schedule: Schedule, active: tuple[Run, ...]) -> str:
+def _skip_reason(schedule: Schedule, active: tuple[Run, ...]) -> str:
     """Return why a run cannot start now, or "" if it can."""
     if active and schedule.overlap is Overlap.FORBID:
         return f"run {active[-1].number} had not finished"
     return f"{len(active)} runs had not finished" if len(active) >= ACTIVE_LIMIT else ""
 
 
-def _first_in_time(schedule: Schedule, due_ns: int, clock_ns: int) -> int:
+def _first_within_deadline(schedule: Schedule, due_ns: int, clock_ns: int) -> int:
     """Return the first scheduled time at or after `due_ns` that can still be run."""
     latest_ns = _last_before(schedule, due_ns, clock_ns + 1)
     if schedule.deadline_ns is None or schedule.overlap is Overlap.REPLACE:
@@ -182,19 +182,19 @@ def _first_in_time(schedule: Schedule, due_ns: int, clock_ns: int) -> int:
     return latest_ns + 1 if next_at_ns is None else next_at_ns
 
 
-def _last_before(schedule: Schedule, known_ns: int, end_ns: int) -> int:
+def _last_before(schedule: Schedule, earlier_ns: int, end_ns: int) -> int:
     """Return the last scheduled time before `end_ns`, given an earlier scheduled time."""
-    while end_ns - known_ns > MINUTE_NS:
-        middle_ns = (known_ns + end_ns) // 2
+    while end_ns - earlier_ns > MINUTE_NS:
+        middle_ns = (earlier_ns + end_ns) // 2
         next_at_ns = next_run_ns(schedule.cron, schedule.zone, middle_ns)
         if next_at_ns is not None and next_at_ns < end_ns:
-            known_ns = next_at_ns
+            earlier_ns = next_at_ns
         else:
             end_ns = middle_ns + 1
-    return known_ns
+    return earlier_ns
 
 
-def _after(schedule: Schedule, job: JobStatus, after_ns: int) -> int | None:
+def _next_time_after(schedule: Schedule, job: JobStatus, after_ns: int) -> int | None:
     """Return the first scheduled time after `after_ns` that has not had a run."""
     had_run = {run.planned_ns for run in job.runs}
     next_at_ns = next_run_ns(schedule.cron, schedule.zone, after_ns)
@@ -218,5 +218,5 @@ def _with_gap(job: JobStatus, times: tuple[int, int], reason: GapReason, message
     return replace(job, gaps=(*job.gaps, gap))
 
 
-def _with(service: Service, **changes: object) -> Service:
+def _with_job_status(service: Service, **changes: object) -> Service:
     return replace(service, job=replace(service.job or JobStatus(), **changes))

@@ -54,11 +54,13 @@ class Slot(Struct, frozen=True, dict=True, gc=True):
 
     def replacements(self, lost: Task) -> tuple[Task, ...]:
         """Return the tasks that were created to replace a lost task, oldest first."""
-        since_ns = lost.lost_ns
+        since_ns = lost.lost_at_ns
         if since_ns is None or not lost.is_wanted:
             return ()
         after = self.tasks[self.tasks.index(lost) + 1 :]
-        return tuple(t for t in after if t.revision == lost.revision and t.created_ns >= since_ns)
+        return tuple(
+            t for t in after if t.revision == lost.revision and t.created_at_ns >= since_ns
+        )
 
     @property
     def predecessors(self) -> tuple[Task, ...]:
@@ -87,9 +89,9 @@ class Slot(Struct, frozen=True, dict=True, gc=True):
         return any(is_running(task) for task in self.tasks)
 
     @property
-    def is_plain(self) -> bool:
+    def needs_no_action(self) -> bool:
         """Whether the slot has a single task that is progressing normally."""
-        return len(self.tasks) == 1 and is_on_its_way(self.tasks[0])
+        return len(self.tasks) == 1 and is_progressing(self.tasks[0])
 
     @property
     def was_ever_placed(self) -> bool:
@@ -107,21 +109,21 @@ def slots_of(tasks: Iterable[Task], target: int) -> dict[int, Slot]:
         if task.desired_state is not DesiredState.REMOVE:
             by_slot.setdefault(task.slot, []).append(task)
     return {
-        number: Slot(number, tuple(in_order(history) if len(history) > 1 else history), target)
+        number: Slot(number, tuple(sort_by_age(history) if len(history) > 1 else history), target)
         for number, history in sorted(by_slot.items())
     }
 
 
-def in_order(tasks: Iterable[Task]) -> list[Task]:
+def sort_by_age(tasks: Iterable[Task]) -> list[Task]:
     """Sort the tasks of one slot, oldest first."""
-    return sorted(tasks, key=lambda task: (task.created_ns, task.version, task.attempt, task.id))
+    return sorted(tasks, key=lambda task: (task.created_at_ns, task.version, task.attempt, task.id))
 
 
-def is_on_its_way(task: Task) -> bool:
+def is_progressing(task: Task) -> bool:
     """Return whether a task is desired to run and is not terminal, lost or in a restart loop."""
     return (
         task.desired_state is DesiredState.RUNNING
-        and task.lost_ns is None
+        and task.lost_at_ns is None
         and not task.is_terminal
         and not task.steady_after_ns
     )
@@ -133,11 +135,11 @@ def is_running(task: Task) -> bool:
         task.desired_state is DesiredState.RUNNING
         and task.status.state is TaskState.RUNNING
         and task.status.is_healthy
-        and task.lost_ns is None
+        and task.lost_at_ns is None
     )
 
 
-def is_right(snapshot: Snapshot, task: Task) -> bool:
+def is_up_to_date(snapshot: Snapshot, task: Task) -> bool:
     """Return whether a task runs the current revision on an eligible node, and is steady."""
     is_current = task.revision == snapshot.service.task_revision
     is_steady = is_running(task) and not task.steady_after_ns

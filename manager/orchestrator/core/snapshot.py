@@ -18,8 +18,12 @@ from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.spec.service import ServiceSpec, UpdateOrder
 from skep.domain.storage import forbids_overlap, is_single_replica
 from skep.manager.orchestrator.core.downgrades import protected_task_revision
-from skep.manager.scheduler.core.filters import Demand, excludes_successor, incompatibility
-from skep.manager.scheduler.core.requirements import Demands, RoomFinder, is_pinned
+from skep.manager.scheduler.core.filters import (
+    TaskRequirements,
+    excludes_successor,
+    incompatibility,
+)
+from skep.manager.scheduler.core.requirements import CapacityChecker, RequirementsReader, is_pinned
 from skep.manager.services.revisions import spec_of
 from skep.manager.services.writers import previous_writers
 from skep.manager.store.core.tables import View
@@ -40,7 +44,7 @@ class Snapshot:
     new_id: Callable[[], str]
     spec_of: Callable[[int], ServiceSpec | None]
     """Returns the spec of a task revision, if it is still stored."""
-    has_room: Callable[[NodeId, Task], bool] = lambda *_: True
+    has_capacity: Callable[[NodeId, Task], bool] = lambda *_: True
     """Returns whether a node could run a task in place of the other tasks in its slot. The result
     depends on other services.
     """
@@ -50,7 +54,7 @@ class Snapshot:
     """Returns whether two tasks of a revision can never share a node."""
     base_task_revision: int | None = None
     """The task revision from before the update."""
-    room_checks: list[NodeId] = field(default_factory=list)
+    capacity_checks: list[NodeId] = field(default_factory=list)
     """The nodes for which `has_capacity` has been called."""
     previous_writers: Callable[[], Sequence[Task]] = tuple
     """Returns the tasks of other services that must exit before this service uses its storage."""
@@ -61,11 +65,11 @@ class Snapshot:
     is_pinned: Callable[[Task], bool] = lambda _: False
     """Returns whether a task's data exists only on its node."""
 
-    def allows_plan_of(self, other: Snapshot) -> bool:
+    def can_reuse_plan(self, earlier: Snapshot) -> bool:
         """Return whether a plan that was computed from an earlier snapshot is still valid."""
-        is_same = self.service is other.service and self.nodes == other.nodes
-        is_same = is_same and self.tasks == other.tasks and not other.room_checks
-        return is_same and not self.previous_writers() and not other.previous_writers()
+        is_same = self.service is earlier.service and self.nodes == earlier.nodes
+        is_same = is_same and self.tasks == earlier.tasks and not earlier.capacity_checks
+        return is_same and not self.previous_writers() and not earlier.previous_writers()
 
     @property
     def spec(self) -> ServiceSpec:
@@ -164,15 +168,15 @@ class Snapshot:
         return not task.is_wanted and self.is_alive(task)
 
     @functools.cached_property
-    def all_stopped_ns(self) -> int:
+    def all_stopped_at_ns(self) -> int:
         """The time by which all stopping tasks should have stopped, or 0 if there are none."""
         stopping = filter(self.is_stopping, self.tasks)
-        return max((task.updated_ns + self.stop_bound_ns(task) for task in stopping), default=0)
+        return max((task.updated_at_ns + self.stop_bound_ns(task) for task in stopping), default=0)
 
     @functools.cached_property
-    def last_ended_ns(self) -> int:
+    def last_finished_at_ns(self) -> int:
         """The time of the last change to a terminated task, or 0 if there is none."""
-        return max((task.updated_ns for task in self.tasks if task.is_terminal), default=0)
+        return max((task.updated_at_ns for task in self.tasks if task.is_terminal), default=0)
 
     def is_alive(self, task: Task) -> bool:
         """Return whether a task may still be running and managers will learn when it stops.
@@ -194,7 +198,9 @@ class Snapshot:
         if node.state is NodeState.DOWN:
             return "node down"
         return (
-            "node was down and has not reported the task yet" if task.lost_ns is not None else None
+            "node was down and has not reported the task yet"
+            if task.lost_at_ns is not None
+            else None
         )
 
     def eviction_reason(self, task: Task) -> str | None:
@@ -211,12 +217,12 @@ class Snapshot:
 
     def may_stay(self, task: Task) -> bool:
         """Return whether a task of the current revision is neither lost nor due for eviction."""
-        if task.node_id in self._fit_nodes and task.lost_ns is None and not self._crowded:
+        if task.node_id in self._eligible_nodes and task.lost_at_ns is None and not self._crowded:
             return True
         return self.loss_reason(task) is None and self.eviction_reason(task) is None
 
     @functools.cached_property
-    def _fit_nodes(self) -> frozenset[NodeId]:
+    def _eligible_nodes(self) -> frozenset[NodeId]:
         """The nodes that are up and may run tasks of the service's revision."""
         revision = self.service.task_revision
         return frozenset(
@@ -263,14 +269,14 @@ class Snapshot:
             results[key] = are_met(spec.task.placement.constraints, node)
         return results[key]
 
-    def node_changed_ns(self, task: Task) -> int:
+    def node_changed_at_ns(self, task: Task) -> int:
         """Return when a task's node last changed.
 
         If the task must be evicted, that was known by this time, unless the reason is too many
         replicas on the node.
         """
         node = self.nodes.get(task.node_id) if task.node_id is not None else None
-        return 0 if node is None else node.updated_ns
+        return 0 if node is None else node.updated_at_ns
 
     @functools.cached_property
     def placed_revisions(self) -> frozenset[int]:
@@ -329,10 +335,10 @@ def read_snapshot(
     `new_id` generates the IDs of new tasks.
     """
     tasks = tuple(view.tasks_of_service(service.id))
-    requirements = Demands(view)
+    requirements = RequirementsReader(view)
 
     @functools.cache
-    def requirements_of(revision: int) -> Demand | None:
+    def requirements_of(revision: int) -> TaskRequirements | None:
         return requirements.without_storage(
             Task(
                 id=TaskId(""),
@@ -352,11 +358,11 @@ def read_snapshot(
         return required is not None and excludes_successor(required)
 
     capacity_checks: list[NodeId] = []
-    capacity = RoomFinder(view, requirements)
+    capacity = CapacityChecker(view, requirements)
 
     def has_capacity(node_id: NodeId, task: Task) -> bool:
         capacity_checks.append(node_id)
-        return capacity.has_room(node_id, task)
+        return capacity.has_capacity(node_id, task)
 
     return Snapshot(
         service=service,
@@ -365,14 +371,14 @@ def read_snapshot(
         now_ns=now_ns,
         new_id=new_id,
         spec_of=functools.cache(lambda revision: spec_of(view, service.id, revision)),
-        has_room=has_capacity,
+        has_capacity=has_capacity,
         incompatibility=incompatibility_reason,
         excludes_successor=functools.cache(is_excluding),
         base_task_revision=base_task_revision(view, service),
-        room_checks=capacity_checks,
+        capacity_checks=capacity_checks,
         previous_writers=functools.cache(lambda: previous_writers(view, service)),
         protected_task_revision=lambda: protected_task_revision(view, service),
-        is_pinned=lambda task: is_pinned(view, requirements.of(task)),
+        is_pinned=lambda task: is_pinned(view, requirements.read(task)),
     )
 
 

@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable
 from skep.domain.base import replace
 from skep.domain.filesystems import Filesystem, filesystem_of
 from skep.domain.rows.nodes import Node
-from skep.domain.rows.objects import Service, Task, Volume, VolumePlace
+from skep.domain.rows.objects import Service, Task, Volume, VolumeLocation
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.storage import (
     StorageKind,
@@ -22,8 +22,8 @@ from skep.domain.storage import (
     may_retain_anonymous_volumes,
     storage_of,
 )
-from skep.manager.scheduler.core.requirements import Demands
-from skep.manager.scheduler.core.storage import write_places
+from skep.manager.scheduler.core.requirements import RequirementsReader
+from skep.manager.scheduler.core.storage import write_locations
 from skep.manager.services.anonymous import has_unrecorded_volumes, record_volumes
 from skep.manager.services.revisions import spec_of
 from skep.manager.store.core.transaction import Transaction
@@ -42,7 +42,7 @@ def record_storage(tx: Transaction, service_id: str, new_id: Callable[[], str]) 
     if service is None or service.is_removing:
         return
     # The oldest task in a slot holds the data.
-    tasks = sorted(tx.tasks_of_service(service.id), key=lambda task: (task.created_ns, task.id))
+    tasks = sorted(tx.tasks_of_service(service.id), key=lambda task: (task.created_at_ns, task.id))
     desired = [task for task in tasks if task.is_wanted and task.node_id is not None]
     # After a scale-down, wait until it is known which slot remains.
     has_one_slot = len({task.slot for task in desired}) == 1
@@ -68,7 +68,7 @@ def _adopt_from_predecessor(
     stopped first, because its final status lists them.
     """
     started = (task for task in tasks if task.slot == new.slot and _has_started(task))
-    last = max(started, key=lambda task: task.created_ns, default=new)
+    last = max(started, key=lambda task: task.created_at_ns, default=new)
     old = tx.get(Task, last.id)
     if old is None or old.id == new.id or old.retains_volumes or not new.retains_volumes:
         return True
@@ -87,7 +87,7 @@ def _adopt_from_predecessor(
 
 
 def _has_started(task: Task) -> bool:
-    return task.healthy_ns is not None or task.status.state is TaskState.STARTING
+    return task.healthy_at_ns is not None or task.status.state is TaskState.STARTING
 
 
 def _is_unrecorded(service: Service, task: Task) -> bool:
@@ -109,12 +109,12 @@ def _has_bind_mounts(service: Service) -> bool:
 
 
 def _record_bind_mounts(tx: Transaction, tasks: Iterable[Task], new_id: Callable[[], str]) -> None:
-    reader = Demands(tx)
-    locations: dict[str, dict[tuple[str, int], VolumePlace]] = {}
+    reader = RequirementsReader(tx)
+    locations: dict[str, dict[tuple[str, int], VolumeLocation]] = {}
     changed: set[str] = set()
     for task in tasks:
-        requirements, node = reader.of(task), tx.get(Node, task.node_id or "")
-        if requirements is None or node is None or task.lost_ns is not None:
+        requirements, node = reader.read(task), tx.get(Node, task.node_id or "")
+        if requirements is None or node is None or task.lost_at_ns is not None:
             continue
         for use in requirements.volumes:
             if use.kind is not StorageKind.BIND and use.name_on is None:
@@ -122,9 +122,9 @@ def _record_bind_mounts(tx: Transaction, tasks: Iterable[Task], new_id: Callable
             path = use.name
             if path not in locations:
                 row = tx.named(Volume, path)
-                places = () if row is None else row.places
+                places = () if row is None else row.locations
                 locations[path] = {(place.service_name, place.slot): place for place in places}
-            location = VolumePlace(
+            location = VolumeLocation(
                 service_name=task.service_name,
                 slot=task.slot,
                 node_id=node.id,
@@ -138,4 +138,4 @@ def _record_bind_mounts(tx: Transaction, tasks: Iterable[Task], new_id: Callable
             ):
                 locations[path][task.service_name, task.slot] = location
                 changed.add(path)
-    write_places(tx, {path: tuple(locations[path].values()) for path in sorted(changed)}, new_id)
+    write_locations(tx, {path: tuple(locations[path].values()) for path in sorted(changed)}, new_id)

@@ -32,7 +32,7 @@ from skep.manager.raft.adapters.engine_transport import EngineTransport
 from skep.manager.raft.adapters.pinned import (
     PRIVATE_ATTRIBUTES,
     EngineMismatch,
-    private_copy,
+    load_private_copy,
     self_check,
 )
 from skep.manager.raft.context import Context
@@ -54,7 +54,7 @@ class EngineHooks:
     """Callbacks invoked by the engine."""
 
     send: Send
-    snapshot_wanted: Callable[[int], None]
+    snapshot_needed: Callable[[int], None]
     """Called when a peer needs entries that are no longer in the log."""
     apply: Callable[[LogEntry], None]
     """Called to apply the next committed entry."""
@@ -77,7 +77,7 @@ def _engine_class(
         @_SyncObj__raftCommitIndex.setter
         def _SyncObj__raftCommitIndex(self, proposed: int) -> None:
             if self._isLeader():
-                proposed = guard.own_entries_counted(
+                proposed = guard.durable_commit_index(
                     journal.log,
                     proposed=proposed,
                     current=self._commit_index,
@@ -116,7 +116,7 @@ class Engine:
         self, context: Context, journal: Journal, hooks: EngineHooks, applied_index: int
     ) -> None:
         self_check()
-        module: Any = private_copy()
+        module: Any = load_private_copy()
         module.monotonicTime = self._clock = context.env.clock.now
         module.random = context.env.fork_rng("raft.engine")
         module.pickle = PickleStub()
@@ -125,7 +125,7 @@ class Engine:
         stub = JournalStub(journal, hooks.candidate, context.me, applied_index)
         module.createJournal = lambda _file: stub
         self._journal = journal
-        self._transport = EngineTransport(hooks.send, hooks.snapshot_wanted, lambda: self.term)
+        self._transport = EngineTransport(hooks.send, hooks.snapshot_needed, lambda: self.term)
         self._states = module._RAFT_STATE
         self._node = functools.cache(NodeStub)
         nodes = MemberNodes(journal, context.me)
@@ -141,7 +141,7 @@ class Engine:
         if missing:
             raise EngineMismatch(f"PySyncObj is missing {', '.join(missing)}")
         self._raft._SyncObj__raftLastApplied = applied_index
-        self._forget_followers()
+        self._reset_follower_progress()
 
     def _configuration(self, settings: Settings) -> Any:
         return SyncObjConf(
@@ -161,7 +161,7 @@ class Engine:
             onStateChanged=self._state_changed,
         )
 
-    def _forget_followers(self) -> None:
+    def _reset_follower_progress(self) -> None:
         """Discard the progress of a previous term, because followers may have truncated their
         logs.
         """
@@ -172,7 +172,7 @@ class Engine:
 
     def _state_changed(self, old: int, new: int) -> None:
         if new == self._states.LEADER:
-            self._forget_followers()
+            self._reset_follower_progress()
         if old == self._states.LEADER:
             # The deadline predates this node's leadership and would trigger an immediate election.
             self.postpone_election()
@@ -236,28 +236,28 @@ class Engine:
         """Return the last index known to be durable on `peer`, or 0. Leader only."""
         return int(self._raft._SyncObj__raftMatchIndex[self._node(peer)])
 
-    def last_answer_at(self, peer: int) -> float:
+    def last_response_at(self, peer: int) -> float:
         """Return when `peer` last responded, or when it was first contacted. Leader only."""
         return float(self._raft._SyncObj__lastResponseTime[self._node(peer)])
 
     # --------------------------------------------------------------------------------- actions
 
-    def tick(self, *, may_stand: bool) -> None:
+    def tick(self, *, may_campaign: bool) -> None:
         """Run all pending work: an election (if `may_campaign`), commits, applies, and
         heartbeats.
         """
         deadline = self._raft._SyncObj__raftElectionDeadline
-        if not may_stand:
+        if not may_campaign:
             self._raft._SyncObj__raftElectionDeadline = float("inf")
         self._raft.doTick(0.0)
         if self._raft._SyncObj__raftElectionDeadline == float("inf"):
             self._raft._SyncObj__raftElectionDeadline = deadline
-        self._transport.sent_all()
+        self._transport.finish_sending()
 
     def replicate(self) -> None:
         """Send each peer the entries that it is missing."""
         self._raft._SyncObj__sendAppendEntries()
-        self._transport.sent_all()
+        self._transport.finish_sending()
 
     def append(self, command: bytes) -> int:
         """Append an entry and return its index. The first byte is the entry's kind. Leader only."""
@@ -271,7 +271,7 @@ class Engine:
         timeout_s = self._raft._SyncObj__generateRaftTimeout()
         self._raft._SyncObj__raftElectionDeadline = self._clock() + timeout_s
 
-    def stand_for_election(self) -> None:
+    def campaign(self) -> None:
         """Make this node a candidate on the next `tick`."""
         self._raft._SyncObj__raftElectionDeadline = float("-inf")
 
@@ -327,7 +327,7 @@ class Engine:
         """Process a heartbeat from the leader. `commit` is 0 if unknown."""
         self._receive(peer, type="append_entries", term=term, commit_index=commit)
 
-    def receive_append_answer(
+    def receive_append_response(
         self, peer: int, next_index: int, *, matched: bool, reset: bool
     ) -> None:
         """Process a follower's append response from the current term."""

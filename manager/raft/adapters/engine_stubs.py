@@ -41,14 +41,14 @@ class JournalStub:
     def __len__(self) -> int:
         return len(self._journal.log)
 
-    def __getitem__(self, place: Any) -> Any:
-        return self._journal.log.entries[place]
+    def __getitem__(self, offset: Any) -> Any:
+        return self._journal.log.entries[offset]
 
     def add(self, command: bytes, index: int, term: int) -> None:
         self._journal.add(LogEntry(command, index, term))
 
-    def deleteEntriesFrom(self, place: int) -> None:
-        self._journal.truncate(self._journal.log.first_index + place)
+    def deleteEntriesFrom(self, offset: int) -> None:
+        self._journal.truncate(self._journal.log.first_index + offset)
 
     def setCurrentTerm(self, term: int, voted_for: int | None) -> None:
         # A node votes for itself exactly when it becomes a candidate.

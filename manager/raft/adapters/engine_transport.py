@@ -14,14 +14,14 @@ class EngineTransport(Transport):  # type: ignore[misc]
     """The transport through which the engine sends messages."""
 
     def __init__(
-        self, send: codec.Send, snapshot_wanted: Callable[[int], None], term: Callable[[], int]
+        self, send: codec.Send, snapshot_needed: Callable[[int], None], term: Callable[[], int]
     ) -> None:
         super().__init__(None, None, None)
         self._send = send
-        self._snapshot_wanted = snapshot_wanted
+        self._snapshot_needed = snapshot_needed
         self._term = term
         self._connected: set[Any] = set()
-        self._held_back: set[Any] = set()
+        self._paused: set[Any] = set()
 
     def send(self, node: Any, message: dict[str, Any]) -> bool:
         """Send one of the engine's messages."""
@@ -29,7 +29,7 @@ class EngineTransport(Transport):  # type: ignore[misc]
             case "append_entries":
                 self._send_append(node, message)
             case "next_node_idx":
-                response = codec.AppendAnswer(
+                response = codec.AppendResponse(
                     self._term(), message["next_node_idx"], message["success"], message["reset"]
                 )
                 self._send(node.id, response)
@@ -38,7 +38,7 @@ class EngineTransport(Transport):  # type: ignore[misc]
                 request = codec.VoteRequest(message["term"], last_index, last_term, pre=False)
                 self._send(node.id, request)
             case "response_vote":
-                self._send(node.id, codec.VoteAnswer(message["term"], pre=False))
+                self._send(node.id, codec.VoteResponse(message["term"], pre=False))
             case "timeout_now":
                 self._send(node.id, codec.TimeoutNow(message["term"]))
             case kind:
@@ -55,12 +55,12 @@ class EngineTransport(Transport):  # type: ignore[misc]
         self._connected.discard(node)
         self._onNodeDisconnected(node)
 
-    def sent_all(self) -> None:
+    def finish_sending(self) -> None:
         """Resume the nodes that `_send_append` paused. Call this after the engine has finished
         sending.
         """
-        while self._held_back:
-            node = self._held_back.pop()
+        while self._paused:
+            node = self._paused.pop()
             if node in self._connected:
                 self._onNodeConnected(node)
 
@@ -68,10 +68,10 @@ class EngineTransport(Transport):  # type: ignore[misc]
         peer, term, commit = node.id, message["term"], message["commit_index"]
         if "serialized" in message:
             self._send(peer, codec.Heartbeat(term))
-            self._snapshot_wanted(peer)
+            self._snapshot_needed(peer)
             # Without a snapshot to send, the engine would repeat this for a whole heartbeat
             # interval. Marking the node as disconnected stops it.
-            self._held_back.add(node)
+            self._paused.add(node)
             self._onNodeDisconnected(node)
             return
         prev_index, prev_term = message["prevLogIdx"], message["prevLogTerm"]

@@ -71,14 +71,14 @@ def self_check() -> None:
     for name, expected in PINNED_SOURCES.items():
         if hashlib.sha256((directory / name).read_bytes()).hexdigest() != expected:
             raise EngineMismatch(f"PySyncObj's {name} does not match release {PINNED_VERSION}")
-    module = private_copy()
+    module = load_private_copy()
     missing = [name for name in MODULE_GLOBALS if not hasattr(module, name)]
     missing += [name for name in PRIVATE_METHODS if not hasattr(module.SyncObj, name)]
     if missing:
         raise EngineMismatch(f"PySyncObj is missing {', '.join(missing)}")
 
 
-def private_copy() -> types.ModuleType:
+def load_private_copy() -> types.ModuleType:
     """Load a copy of the engine's main module whose globals can be replaced."""
     spec = importlib.util.find_spec("pysyncobj.syncobj")
     assert spec is not None

@@ -16,7 +16,7 @@ from skep.manager.raft.storage.journal import Journal
 
 CHECK_S = 1.0
 # Hysteresis: commands are accepted again only once free space exceeds the reserve by this factor.
-ENOUGH = 1.25
+RESUME_FACTOR = 1.25
 # Minimum interval between leadership transfers, in case all managers are low on space.
 TRANSFER_S = 5.0
 
@@ -34,12 +34,12 @@ class DiskQuota:
         self._engine = engine
         self._journal = journal
         self._next_successor = 0
-        self._why = ""
+        self._problem = ""
 
     def check(self) -> None:
         """Raise DiskNearlyFull if new commands are currently rejected."""
-        if self._why:
-            raise DiskNearlyFull(self._why)
+        if self._problem:
+            raise DiskNearlyFull(self._problem)
 
     async def watch(self) -> None:
         """Check the disk periodically, and transfer leadership while it is low on space."""
@@ -47,7 +47,7 @@ class DiskQuota:
         while True:
             await self._check_disk()
             is_due = self._env.now() - transferred_at >= TRANSFER_S
-            if self._why and is_due and self._transfer():
+            if self._problem and is_due and self._transfer():
                 transferred_at = self._env.now()
             await self._env.clock.sleep(CHECK_S)
 
@@ -71,14 +71,14 @@ class DiskQuota:
             logger.warning("disk node=%s why=%s", self._env.node, error)
             return
         self._stats.disk_free_bytes = free
-        was_low = bool(self._why)
-        is_low = free < self._reserve_bytes * (ENOUGH if was_low else 1.0)
-        self._why = (
+        was_low = bool(self._problem)
+        is_low = free < self._reserve_bytes * (RESUME_FACTOR if was_low else 1.0)
+        self._problem = (
             f"the disk of manager {self._env.node} is nearly full: {free // MIB} MB free in "
-            f"{self._env.disk.folder}; free some space"
+            f"{self._env.disk.directory}; free some space"
             if is_low
             else ""
         )
-        self._stats.disk_problem = self._why
+        self._stats.disk_problem = self._problem
         if is_low is not was_low:
             logger.warning("disk node=%s is_low=%s free=%d", self._env.node, is_low, free)

@@ -29,13 +29,13 @@ class Elections:
         self._journal = journal
         self._send = send
         self._votes = guard.Ballot()
-        self._promises = guard.Ballot()
-        self._has_majority_promised = False
+        self._pre_votes = guard.Ballot()
+        self._has_won_pre_vote = False
         self._leader_seen_at = float("-inf")
         self._led_at = float("-inf")
-        self._why = ""
+        self._election_reason = ""
 
-    def may_stand(self) -> bool:
+    def may_campaign(self) -> bool:
         """Return whether the engine may become a candidate now, starting a pre-vote if
         necessary.
         """
@@ -44,14 +44,14 @@ class Elections:
             self._led_at = self._env.now()
         if not engine.election_is_due:
             return False
-        self._why = self._reason()
+        self._election_reason = self._reason()
         members = self._journal.log.members
         is_voter, others = self._me in members.voters(), members.other_voters(self._me)
-        if is_voter and (self._has_majority_promised or engine.is_transfer_target or not others):
+        if is_voter and (self._has_won_pre_vote or engine.is_transfer_target or not others):
             return True
         engine.postpone_election()
         if is_voter:
-            self._promises.open(engine.term + 1, members)
+            self._pre_votes.open(engine.term + 1, members)
             log = self._journal.log
             request = codec.VoteRequest(engine.term + 1, log.last_index, log.last_term, pre=True)
             for peer in others:
@@ -60,12 +60,12 @@ class Elections:
 
     def after_tick(self) -> None:
         """Discard the pre-vote result, which is valid for only one election."""
-        self._has_majority_promised = False
+        self._has_won_pre_vote = False
 
-    def began(self, term: int) -> None:
+    def on_candidate(self, term: int) -> None:
         """Record that this node has become a candidate in `term`."""
         self._stats.elections += 1
-        self._stats.last_election = Election(term, self._env.wall(), self._why)
+        self._stats.last_election = Election(term, self._env.wall(), self._election_reason)
         self._votes.open(term, self._journal.log.members)
 
     def _reason(self) -> str:
@@ -82,43 +82,43 @@ class Elections:
     def leader_seen(self) -> None:
         """Record that a message was received from the current leader."""
         self._leader_seen_at = self._env.now()
-        self._promises.open(0, self._journal.log.members)
+        self._pre_votes.open(0, self._journal.log.members)
 
     def receive_request(self, peer: int, request: codec.VoteRequest) -> None:
         """Respond to a vote or pre-vote request."""
         engine = self._engine
         if request.pre:
             seen_at = self._env.now() if engine.is_leader else self._leader_seen_at
-            if guard.may_promise_vote(
+            if guard.may_grant_pre_vote(
                 self._journal.log,
                 engine.term,
                 request,
                 leader_seen_s_ago=self._env.now() - seen_at,
                 election_min_s=self._settings.election_min_s,
             ):
-                self._send(peer, codec.VoteAnswer(request.term, pre=True))
+                self._send(peer, codec.VoteResponse(request.term, pre=True))
                 return
         if request.term < engine.term or (request.pre and request.term == engine.term):
             self._send(peer, codec.HigherTerm(engine.term))
         elif not request.pre:
             if request.term == engine.term and self._journal.voted_for == peer:
                 # The response may have been lost. Repeating it does not cast a second vote.
-                self._send(peer, codec.VoteAnswer(request.term, pre=False))
+                self._send(peer, codec.VoteResponse(request.term, pre=False))
             else:
                 last = (request.last_index, request.last_term)
                 self._engine.receive_vote_request(peer, request.term, last)
 
-    def receive_vote(self, peer: int, answer: codec.VoteAnswer) -> None:
+    def receive_vote(self, peer: int, response: codec.VoteResponse) -> None:
         """Count a vote or pre-vote."""
         engine, members = self._engine, self._journal.log.members
-        if answer.pre:
-            is_open = answer.term == engine.term + 1 and not engine.is_leader
-            if not is_open or not self._promises.count(peer, answer.term, members):
+        if response.pre:
+            is_open = response.term == engine.term + 1 and not engine.is_leader
+            if not is_open or not self._pre_votes.count(peer, response.term, members):
                 return
-            if self._promises.is_won(len(members.other_voters(self._me))):
-                self._has_majority_promised = True
-                engine.stand_for_election()
-        elif answer.term > engine.term:
-            engine.receive_term(peer, answer.term)
-        elif self._votes.count(peer, answer.term, members) and answer.term == engine.term:
-            engine.receive_vote(peer, answer.term)
+            if self._pre_votes.is_won(len(members.other_voters(self._me))):
+                self._has_won_pre_vote = True
+                engine.campaign()
+        elif response.term > engine.term:
+            engine.receive_term(peer, response.term)
+        elif self._votes.count(peer, response.term, members) and response.term == engine.term:
+            engine.receive_vote(peer, response.term)

@@ -23,7 +23,7 @@ from skep.manager.raft.core.model import NotLeader, ProposalsFull, ProposalUnkno
 POLL_S = 0.01
 # Longer than an election takes. A peer that has not taken over by then may be down, so the transfer
 # is retried.
-ASK_AGAIN_S = 0.3
+TRANSFER_RETRY_S = 0.3
 
 
 class Steps(Protocol):
@@ -59,7 +59,7 @@ class Leader:
         self._ready_term: int | None = None
         self._is_transferring = False
         self._is_closed = False
-        self._is_ended = False
+        self._is_terminated = False
         # Waiting callers by entry index. A caller may time out, but its entry still counts toward
         # the limits (in _proposed, as index and size) until it is applied.
         self._callers: dict[int, asyncio.Future[object]] = {}
@@ -70,7 +70,7 @@ class Leader:
     def is_ready(self) -> bool:
         """Whether this node is the leader and has applied its first entry of the term."""
         engine = self._engine
-        return not self._is_ended and engine.is_leader and self._ready_term == engine.term
+        return not self._is_terminated and engine.is_leader and self._ready_term == engine.term
 
     @property
     def may_change_members(self) -> bool:
@@ -88,12 +88,12 @@ class Leader:
         if engine.is_leader:
             self._term = engine.term
 
-    def first_applied(self, term: int) -> None:
+    def on_first_applied(self, term: int) -> None:
         """Record that the first entry of `term` has been applied."""
         if self._engine.is_leader and term == self._engine.term:
             self._ready_term = term
 
-    def applied(self, index: int, result: object) -> None:
+    def on_applied(self, index: int, result: object) -> None:
         """Deliver the result of the applied entry at `index` to its caller."""
         while self._proposed and self._proposed[0][0] <= index:
             self._proposed_bytes -= self._proposed.popleft()[1]
@@ -105,18 +105,18 @@ class Leader:
         """Reject new requests, but let pending requests finish."""
         self._is_closed = True
 
-    def end(self, why: str) -> None:
+    def terminate(self, reason: str) -> None:
         """Fail all pending requests and reject all future ones."""
-        self._is_closed = self._is_ended = True
-        self._fail_all(why, None)
+        self._is_closed = self._is_terminated = True
+        self._fail_all(reason, None)
 
-    def _fail_all(self, why: str, leader: int | None) -> None:
+    def _fail_all(self, reason: str, leader: int | None) -> None:
         callers, self._callers = self._callers, {}
         self._proposed.clear()
         self._proposed_bytes = 0
         for caller in callers.values():
             if not caller.done():
-                caller.set_exception(ProposalUnknown(why))
+                caller.set_exception(ProposalUnknown(reason))
         self._reads.fail_all(leader)
 
     # -------------------------------------------------------------------------------- requests
@@ -198,8 +198,8 @@ class Leader:
         """
         engine, retry_at = self._engine, float(self._env.now())
         deadline = retry_at + deadline_s
-        while engine.is_leader and self._env.now() < deadline and not self._is_ended:
+        while engine.is_leader and self._env.now() < deadline and not self._is_terminated:
             if self._env.now() >= retry_at and not self._proposed and engine.transfer(to):
-                retry_at = self._env.now() + ASK_AGAIN_S
+                retry_at = self._env.now() + TRANSFER_RETRY_S
             await self._env.clock.sleep(POLL_S)
         return not engine.is_leader

@@ -62,9 +62,9 @@ class LinkHooks:
     lost: Callable[[int], None]
     """Called when the link closes. Frames in flight may have been lost."""
     received: Callable[[int, codec.AnyFrame], None]
-    dismissed: Callable[[str], None]
+    evicted: Callable[[str], None]
     """Called with the reason when the cluster permanently rejects this node."""
-    why_refused: PeerCheck
+    rejection_reason: PeerCheck
 
 
 class _Link:
@@ -79,7 +79,7 @@ class _Link:
         self.work = asyncio.Event()
         self.drained = asyncio.Event()
         self.drained.set()
-        self.ended = asyncio.Event()
+        self.closed = asyncio.Event()
         self.last_frame_at = now
 
     def put(self, data: bytes) -> None:
@@ -87,10 +87,10 @@ class _Link:
         self.queued_bytes += len(data)
         self.work.set()
 
-    def end(self) -> None:
+    def close(self) -> None:
         """Tell the serving task to close the link. No more frames are sent or received."""
         self.drained.set()
-        self.ended.set()
+        self.closed.set()
 
 
 class Links:
@@ -108,7 +108,7 @@ class Links:
         self._transport = transport
         self._journal = journal
         self._hooks = hooks
-        self._dialling: set[int] = set()
+        self._dialing: set[int] = set()
         self._removed: tuple[int, ...] = ()
         self._links: dict[int, _Link] = {}
         self._listener: Listener | None = None
@@ -122,22 +122,24 @@ class Links:
 
     async def start(self, listen: str) -> None:
         """Start listening. Raises OSError if the address cannot be bound."""
-        self._listener = await self._transport.listen(listen, Service(streams={METHOD: self._take}))
+        self._listener = await self._transport.listen(
+            listen, Service(streams={METHOD: self._accept})
+        )
         self._tasks.spawn("raft-pings", self._keep_alive)
 
-    def follow_members(self) -> None:
+    def dial_new_members(self) -> None:
         """Start dialing new members. Links to former members close on their own."""
         for member in self._journal.log.members.members:
             peer = member.raft_id
-            if peer != self._me and peer not in self._dialling:
-                self._dialling.add(peer)
+            if peer != self._me and peer not in self._dialing:
+                self._dialing.add(peer)
                 self._tasks.spawn(f"raft-dial-{peer}", partial(self._dial, peer))
 
-    def dismiss(self, removed: tuple[int, ...]) -> None:
+    def evict(self, removed: tuple[int, ...]) -> None:
         """Permanently reject peers whose removal has been committed."""
         self._removed = removed
         for peer in removed:
-            self.send(peer, codec.Refused(self._why_refused(peer, ""), is_final=True))
+            self.send(peer, codec.Refused(self._rejection_reason(peer, ""), is_final=True))
 
     async def stop(self) -> None:
         """Close the listener and all links. Dialing stops when the node's tasks are canceled."""
@@ -145,7 +147,7 @@ class Links:
         if self._listener is not None:
             await self._listener.close()
         for link in list(self._links.values()):
-            link.end()
+            link.close()
 
     def is_up(self, peer: int) -> bool:
         """Return whether there is a link to `peer`."""
@@ -161,7 +163,7 @@ class Links:
 
         A frame that acknowledges persistent state is held until that state is durable.
         """
-        if codec.is_promise(frame):
+        if codec.requires_durability(frame):
             self._journal.when_durable(partial(self._queue, peer, frame))
         else:
             self._queue(peer, frame)
@@ -181,7 +183,7 @@ class Links:
             link.drained.clear()
             self._hooks.blocked(peer)
 
-    async def drained(self, peer: int) -> bool:
+    async def wait_drained(self, peer: int) -> bool:
         """Wait until the send queue for `peer` is short. Return False if the link is down."""
         link = self._links.get(peer)
         if link is None:
@@ -193,45 +195,45 @@ class Links:
 
     async def _dial(self, peer: int) -> None:
         settings = self._settings
-        delay_s = settings.dial_patience_s if peer < self._me else 0.0
+        delay_s = settings.dial_delay_s if peer < self._me else 0.0
         try:
             while (member := self._journal.log.members.get(peer)) is not None:
                 if (link := self._links.get(peer)) is not None:
-                    await link.ended.wait()
+                    await link.closed.wait()
                 await self._env.clock.sleep(delay_s)
                 if peer not in self._links:
                     await self._connect(member)
                 await self._env.clock.sleep(settings.redial_s * self._rng.uniform(0.5, 1.5))
         finally:
-            self._dialling.discard(peer)
+            self._dialing.discard(peer)
 
     async def _connect(self, member: Member) -> None:
         channel = self._transport.channel(member.address)
         try:
             stream = await channel.open(METHOD, deadline_s=self._settings.dial_deadline_s)
-            await self._use(stream, member.raft_id)
+            await self._run_link(stream, member.raft_id)
         except (CallError, StreamBroken, TimeoutError) as error:
             logger.debug("dial node=%s peer=%s why=%s", self._env.node, member.raft_id, error)
         finally:
             await channel.close()
 
-    async def _take(self, stream: Stream) -> None:
+    async def _accept(self, stream: Stream) -> None:
         try:
-            await self._use(stream, None)
+            await self._run_link(stream, None)
         except (CallError, StreamBroken, TimeoutError) as error:
             logger.debug("link node=%s peer=%s why=%s", self._env.node, stream.peer, error)
 
-    async def _use(self, stream: Stream, expected: int | None) -> None:
+    async def _run_link(self, stream: Stream, expected: int | None) -> None:
         """Perform the handshake and serve the link until it closes."""
         try:
-            hello = await self._greet(stream, expected)
+            hello = await self._handshake(stream, expected)
             if hello is not None and not self._is_stopped:
                 link = _Link(cast(LinkStream, stream), hello.journal, self._env.now())
                 await self._serve(hello.raft_id, link)
         finally:
             await stream.close()
 
-    async def _greet(self, stream: Stream, expected: int | None) -> codec.Hello | None:
+    async def _handshake(self, stream: Stream, expected: int | None) -> codec.Hello | None:
         own_hello = codec.Hello(codec.VERSION, self._cluster, self._me, self._journal.identity)
         await stream.send(codec.encode(own_hello))
         deadline_s = self._settings.dial_deadline_s
@@ -240,10 +242,10 @@ class Links:
             return None
         is_final = False
         try:
-            hello = codec.check_hello(codec.decode(data), self._cluster, self._me, expected)
-            reason = self._why_refused(hello.raft_id, hello.journal)
+            hello = codec.validate_hello(codec.decode(data), self._cluster, self._me, expected)
+            reason = self._rejection_reason(hello.raft_id, hello.journal)
             is_final = bool(reason)
-            reason = reason or self._why_not_trusted(stream, hello.raft_id)
+            reason = reason or self._certificate_error(stream, hello.raft_id)
         except codec.FrameInvalid as error:
             reason = str(error)
         if not reason:
@@ -252,17 +254,17 @@ class Links:
         await stream.send(codec.encode(codec.Refused(reason, is_final)))
         return None
 
-    def _why_not_trusted(self, stream: Stream, raft_id: int) -> str:
+    def _certificate_error(self, stream: Stream, raft_id: int) -> str:
         """Return why the peer's certificate is not valid for this Raft ID, or "" if it is valid."""
         if not stream.certificate:
             return ""
         caller, member = read_caller(stream.certificate), self._journal.log.members.get(raft_id)
         if member is not None and caller.identity.name != member.node_id:
             return f"node {caller.identity.name} cannot act as {member.name}"
-        return self._hooks.why_refused(caller, raft_id, is_member=member is not None)
+        return self._hooks.rejection_reason(caller, raft_id, is_member=member is not None)
 
-    def _why_refused(self, peer: int, journal: str) -> str:
-        return members.why_refused(self._journal.log.members, self._removed, peer, journal)
+    def _rejection_reason(self, peer: int, journal: str) -> str:
+        return members.rejection_reason(self._journal.log.members, self._removed, peer, journal)
 
     # ---------------------------------------------------------------------------- link I/O
 
@@ -270,18 +272,18 @@ class Links:
         previous = self._links.get(peer)
         self._links[peer] = link
         if previous is not None:
-            previous.end()
+            previous.close()
             self._hooks.lost(peer)
         self._hooks.ready(peer)
         logger.info("link up node=%s peer=%s address=%s", self._env.node, peer, link.stream.peer)
         reader = self._tasks.spawn(f"raft-read-{peer}", partial(self._read, peer, link))
         writer = self._tasks.spawn(f"raft-write-{peer}", partial(self._write, peer, link))
         try:
-            await link.ended.wait()
+            await link.closed.wait()
         finally:
             reader.cancel()
             writer.cancel()
-            link.end()
+            link.close()
             if self._links.get(peer) is link:
                 del self._links[peer]
                 self._hooks.lost(peer)
@@ -292,13 +294,13 @@ class Links:
             while True:
                 data = await link.stream.receive()
                 await self._env.turn()
-                if data is None or link.ended.is_set():
+                if data is None or link.closed.is_set():
                     return
                 link.last_frame_at = self._env.now()
                 frame = codec.decode(data)
                 if isinstance(frame, codec.Refused):
                     if frame.is_final:
-                        self._hooks.dismissed(frame.why)
+                        self._hooks.evicted(frame.why)
                     raise codec.FrameInvalid(f"rejected by the peer: {frame.why}")
                 if not isinstance(frame, codec.Ping) and peer not in self._removed:
                     self._hooks.received(peer, frame)
@@ -307,7 +309,7 @@ class Links:
         except codec.FrameInvalid as error:
             logger.warning("link closed node=%s peer=%s why=%s", self._env.node, peer, error)
         finally:
-            link.end()
+            link.close()
 
     async def _write(self, peer: int, link: _Link) -> None:
         try:
@@ -322,7 +324,7 @@ class Links:
         except (StreamBroken, CallError) as error:
             logger.debug("link broken node=%s peer=%s why=%s", self._env.node, peer, error)
         finally:
-            link.end()
+            link.close()
 
     def _unblock(self, peer: int, link: _Link) -> None:
         if link.is_blocked and link.queued_bytes < self._settings.link_limit_bytes // 2:
@@ -341,11 +343,11 @@ class Links:
                 if self._env.now() - link.last_frame_at > self._settings.link_silence_s:
                     reason = "silent"
                 elif peer not in self._removed:
-                    reason = self._why_not_trusted(link.stream, peer)
+                    reason = self._certificate_error(link.stream, peer)
                 if reason:
                     logger.warning(
                         "link closed node=%s peer=%s why=%s", self._env.node, peer, reason
                     )
-                    link.end()
+                    link.close()
                 elif not link.queue:
                     link.put(codec.encode(codec.Ping()))

@@ -30,7 +30,7 @@ class Membership:
     ) -> None:
         self._env = context.env
         self._me = context.me
-        self._founding = context.founding
+        self._initial_members = context.initial_members
         self._settings = context.settings
         self._engine = engine
         self._journal = journal
@@ -73,22 +73,22 @@ class Membership:
         new = self._with_own_addresses(current)
         for member in current.members:
             if not member.journal and (journal := self._journal_of(member.raft_id)):
-                new = members.changed(new, member.raft_id, journal=journal)
+                new = members.with_changes(new, member.raft_id, journal=journal)
         for member in new.members:
             # The journal ID must be known first. Otherwise, its vote could come from a wiped disk.
             if not member.is_voter and member.journal and self._has_caught_up(member.raft_id):
-                new = members.changed(new, member.raft_id, is_voter=True)
+                new = members.with_changes(new, member.raft_id, is_voter=True)
                 break
         if new != current:
             self._engine.append(_entry(current, new))
         elif not current.learners() and all(member.journal for member in current.members):
             self._complete = current
 
-    def _with_own_addresses(self, now: Members) -> Members:
-        own = self._founding.get(self._me)
+    def _with_own_addresses(self, current: Members) -> Members:
+        own = self._initial_members.get(self._me)
         assert own is not None
         addresses = {"address": own.address, "control_address": own.control_address}
-        return members.changed(now, self._me, **addresses)
+        return members.with_changes(current, self._me, **addresses)
 
     def progress(self) -> Mapping[int, Progress]:
         """Return the progress of the other members; see `RaftNode.progress`."""
@@ -98,10 +98,10 @@ class Membership:
                 self._engine.matched_index(peer) if self._engine.is_leader else 0,
                 peer in reachable,
             )
-            for peer in self._others()
+            for peer in self._peers()
         }
 
-    def _others(self) -> list[int]:
+    def _peers(self) -> list[int]:
         all_members = self._journal.log.members.members
         return [member.raft_id for member in all_members if member.raft_id != self._me]
 
@@ -112,9 +112,9 @@ class Membership:
         cutoff, engine = self._env.now() - self._settings.leader_fallback_s, self._engine
         return frozenset(
             peer
-            for peer in self._others()
+            for peer in self._peers()
             if self._links.is_up(peer)
-            and (not engine.is_leader or engine.last_answer_at(peer) > cutoff)
+            and (not engine.is_leader or engine.last_response_at(peer) > cutoff)
         ) | {self._me}
 
     def _journal_of(self, peer: int) -> str:
@@ -132,7 +132,7 @@ class Membership:
     def _may_change(self) -> bool:
         return members.may_change(self._journal.log.members_index, self._engine.commit_index)
 
-    async def _change(self, make: Callable[[Members], Members], deadline_s: float) -> None:
+    async def _change(self, transform: Callable[[Members], Members], deadline_s: float) -> None:
         """Wait until no other change is pending, then commit `transform` of the current members."""
         deadline, term = self._env.now() + deadline_s, self._engine.term
         self._leader.check(term)
@@ -144,11 +144,11 @@ class Membership:
             await self._env.clock.sleep(POLL_S)
             self._leader.check(term)
         current = self._journal.log.members
-        new = make(current)
+        new = transform(current)
         if new != current:
             await self._leader.commit(_entry(current, new), deadline - self._env.now())
 
 
-def _entry(now: Members, new: Members) -> bytes:
-    assert members.is_one_step(now, new), (now, new)
+def _entry(current: Members, new: Members) -> bytes:
+    assert members.is_one_step(current, new), (current, new)
     return MEMBERS + members.encode(new)

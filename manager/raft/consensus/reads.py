@@ -67,13 +67,13 @@ class Reads:
         elif self._round is None or self._env.now() - self._sent_at < self._repeat_s:
             return
         self._sent_at = self._env.now()
-        for peer in self._others():
+        for peer in self._other_voters():
             self._send(peer, codec.ReadProbe(self._engine.term, self._round.number))
         self._settle(self._round)
 
-    def receive_answer(self, peer: int, answer: codec.ReadAnswer) -> None:
+    def receive_response(self, peer: int, response: codec.ReadResponse) -> None:
         """Count a peer's confirmation."""
-        if self._round is not None and self._round.number == answer.round:
+        if self._round is not None and self._round.number == response.round:
             self._round.confirmed_by.add(peer)
             self._settle(self._round)
 
@@ -84,7 +84,7 @@ class Reads:
                 read.set_exception(NotLeader(leader))
         self._round, self._waiting = None, []
 
-    def _others(self) -> tuple[int, ...]:
+    def _other_voters(self) -> tuple[int, ...]:
         return self._journal.log.members.other_voters(self._me)
 
     def _settle(self, current: _Round) -> None:
@@ -98,5 +98,5 @@ class Reads:
         """Return whether this node and the confirming peers form a majority of the current
         voters.
         """
-        voters = self._others()
+        voters = self._other_voters()
         return is_majority(len(current.confirmed_by.intersection(voters)), len(voters))

@@ -33,7 +33,7 @@ class Receiver:
         match frame:
             case codec.VoteRequest():
                 self.elections.receive_request(peer, frame)
-            case codec.VoteAnswer():
+            case codec.VoteResponse():
                 self.elections.receive_vote(peer, frame)
             case codec.HigherTerm():
                 if frame.term > self.engine.term:
@@ -43,7 +43,7 @@ class Receiver:
             case codec.TimeoutNow():
                 if frame.term == self.engine.term:
                     self.engine.receive_timeout_now(peer, frame.term)
-            case codec.AppendAnswer() | codec.SnapshotAnswer() | codec.ReadAnswer():
+            case codec.AppendResponse() | codec.SnapshotResponse() | codec.ReadResponse():
                 self._to_leader(peer, frame)
             case codec.Hello() | codec.Refused() | codec.Ping():
                 """These frames are handled by `Links`."""
@@ -51,7 +51,7 @@ class Receiver:
     def needs_step(self, frame: codec.AnyFrame) -> bool:
         """Return whether a frame leaves non-urgent work for the next step."""
         return (
-            not isinstance(frame, codec.AppendAnswer)
+            not isinstance(frame, codec.AppendResponse)
             or not self.engine.is_leader
             or self.is_resend_due
         )
@@ -74,37 +74,37 @@ class Receiver:
                 self._append(peer, frame)
             case codec.Heartbeat():
                 self.engine.receive_heartbeat(peer, frame.term, 0)
-                self._answer(peer, 0, matched=False, reset=False)
+                self._respond(peer, 0, matched=False, reset=False)
             case codec.SnapshotChunk():
                 self.engine.receive_heartbeat(peer, frame.term, 0)
                 self.snapshots.receive_chunk(peer, frame)
             case codec.ReadProbe():
-                self.send(peer, codec.ReadAnswer(frame.term, frame.round))
+                self.send(peer, codec.ReadResponse(frame.term, frame.round))
 
     def _append(self, peer: int, frame: codec.Append) -> None:
         engine = self.engine
         match guard.check_append(self.journal.log, engine.commit_index, frame):
-            case guard.Take(prev_index, prev_term, entries, commit):
+            case guard.Accept(prev_index, prev_term, entries, commit):
                 self._backtrack.match()
                 engine.receive_append(peer, frame.term, commit, (prev_index, prev_term), entries)
             case guard.Present(matched, commit):
                 self._backtrack.match()
                 engine.receive_heartbeat(peer, frame.term, commit)
-                self._answer(peer, matched + 1, matched=True, reset=False)
+                self._respond(peer, matched + 1, matched=True, reset=False)
             case guard.Mismatch(next_index):
                 next_index = self._backtrack.mismatch(frame.term, next_index)
                 engine.receive_heartbeat(peer, frame.term, 0)
-                self._answer(peer, next_index, matched=False, reset=True)
+                self._respond(peer, next_index, matched=False, reset=True)
         if not frame.entries and self.journal.durable < self.journal.sequence:
             # The real response is waiting for the disk. Without a sign of life, the leader would
             # step down, and if all disks are slow, so would its successor.
-            self._answer(peer, 0, matched=False, reset=False)
+            self._respond(peer, 0, matched=False, reset=False)
 
-    def _answer(self, peer: int, next_index: int, *, matched: bool, reset: bool) -> None:
-        self.send(peer, codec.AppendAnswer(self.engine.term, next_index, matched, reset))
+    def _respond(self, peer: int, next_index: int, *, matched: bool, reset: bool) -> None:
+        self.send(peer, codec.AppendResponse(self.engine.term, next_index, matched, reset))
 
     def _to_leader(
-        self, peer: int, frame: codec.AppendAnswer | codec.SnapshotAnswer | codec.ReadAnswer
+        self, peer: int, frame: codec.AppendResponse | codec.SnapshotResponse | codec.ReadResponse
     ) -> None:
         if frame.term > self.engine.term:
             self.engine.receive_term(peer, frame.term)
@@ -112,13 +112,13 @@ class Receiver:
         if frame.term < self.engine.term or not self.engine.is_leader:
             return
         match frame:
-            case codec.AppendAnswer():
-                response = guard.check_append_answer(self.journal.log.last_index, frame)
-                self.engine.receive_append_answer(
+            case codec.AppendResponse():
+                response = guard.check_append_response(self.journal.log.last_index, frame)
+                self.engine.receive_append_response(
                     peer, response.next_index, matched=response.matched, reset=response.reset
                 )
                 self.is_resend_due |= response.reset
-            case codec.SnapshotAnswer():
-                self.snapshots.receive_answer(peer, frame)
-            case codec.ReadAnswer():
-                self.reads.receive_answer(peer, frame)
+            case codec.SnapshotResponse():
+                self.snapshots.receive_response(peer, frame)
+            case codec.ReadResponse():
+                self.reads.receive_response(peer, frame)

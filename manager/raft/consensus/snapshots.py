@@ -45,7 +45,7 @@ class Snapshots:
         self._size_at_last = 0
         self._writing = asyncio.Lock()
         self._is_installing = False
-        self._assembly = snapshot.Assembly(context.settings.snapshot_limit_bytes)
+        self._assembly = snapshot.ChunkAssembler(context.settings.snapshot_limit_bytes)
         self._sending: dict[int, asyncio.Future[bool]] = {}
         self._sending_term = 0
 
@@ -71,12 +71,12 @@ class Snapshots:
         self._last_index = applied
         self._tasks.spawn("raft-snapshot", partial(self._save, base, self._store.state.snapshot()))
 
-    async def _save(self, base: Base, pieces: Iterator[bytes]) -> None:
+    async def _save(self, base: Base, chunks: Iterator[bytes]) -> None:
         async with self._writing:
             if base.index < self._store.index:
                 return  # A newer snapshot was installed concurrently.
-            if await self._write(base.index, snapshot.encode(base, pieces)):
-                self._journal.compact(self._cut(base.index))
+            if await self._write(base.index, snapshot.encode(base, chunks)):
+                self._journal.compact(self._compaction_index(base.index))
                 self._stats.snapshots_taken += 1
                 logger.info("snapshot node=%s index=%s", self._env.node, base.index)
             # If there was no space, retry once the log has grown by the same amount again.
@@ -86,7 +86,7 @@ class Snapshots:
         """Write a snapshot. Return False if the disk is full; the previous snapshot then remains
         valid.
         """
-        with disk_errors_are_fatal(self._env.disk.folder, "writing a snapshot"):
+        with disk_errors_are_fatal(self._env.disk.directory, "writing a snapshot"):
             try:
                 await self._store.replace(index, parts)
             except OSError as error:
@@ -96,7 +96,7 @@ class Snapshots:
                 return False
         return True
 
-    def _cut(self, index: int) -> int:
+    def _compaction_index(self, index: int) -> int:
         """Return the index at which to compact the log, retaining a limited number of covered
         entries.
         """
@@ -126,11 +126,11 @@ class Snapshots:
         """Abort any snapshot transfer to `peer`."""
         self._settle(peer, is_installed=False)
 
-    def receive_answer(self, peer: int, answer: codec.SnapshotAnswer) -> None:
+    def receive_response(self, peer: int, response: codec.SnapshotResponse) -> None:
         """Handle a follower's response that it installed the snapshot or needs it again."""
-        if answer.installed and answer.index <= self._journal.log.last_index:
-            self._engine.receive_append_answer(peer, answer.index + 1, matched=True, reset=True)
-        self._settle(peer, is_installed=answer.installed)
+        if response.installed and response.index <= self._journal.log.last_index:
+            self._engine.receive_append_response(peer, response.index + 1, matched=True, reset=True)
+        self._settle(peer, is_installed=response.installed)
 
     def _settle(self, peer: int, *, is_installed: bool) -> None:
         outcome = self._sending.get(peer)
@@ -146,13 +146,13 @@ class Snapshots:
         finally:
             del self._sending[peer]
 
-    async def _send(self, peer: int, answered: asyncio.Future[bool]) -> None:
+    async def _send(self, peer: int, outcome: asyncio.Future[bool]) -> None:
         reader = None
         try:
-            with disk_errors_are_fatal(self._env.disk.folder, "reading the snapshot"):
+            with disk_errors_are_fatal(self._env.disk.directory, "reading the snapshot"):
                 reader = await self._store.reader()
                 assert reader is not None, "the log was compacted without a snapshot"
-                is_sent = await self._send_file(peer, reader, answered)
+                is_sent = await self._send_file(peer, reader, outcome)
         except snapshot.SnapshotCorrupt as error:
             logger.error("snapshot node=%s why=%s Taking a new snapshot", self._env.node, error)
             self._last_index = -4 * self._settings.snapshot_entries  # Force a new snapshot.
@@ -160,10 +160,10 @@ class Snapshots:
         finally:
             if reader is not None:
                 reader.close()
-        if is_sent and await answered:
+        if is_sent and await outcome:
             self._stats.snapshots_sent += 1
 
-    async def _send_file(self, peer: int, reader: Reader, answered: asyncio.Future[bool]) -> bool:
+    async def _send_file(self, peer: int, reader: Reader, outcome: asyncio.Future[bool]) -> bool:
         """Send a snapshot, and return False if the transfer was aborted.
 
         The snapshot is sent decrypted, because links are encrypted and the receiver has its own
@@ -179,12 +179,12 @@ class Snapshots:
             for _ in decoder.feed(data):
                 """Verify checksums here, so that a corrupt file is not resent forever."""
             is_leader = self._engine.is_leader and self._engine.term == term
-            if not is_leader or answered.done() or not await self._links.drained(peer):
+            if not is_leader or outcome.done() or not await self._links.wait_drained(peer):
                 return False
             chunk = codec.SnapshotChunk(term, base.index, base.term, size, 0, offset, data)
             self._links.send(peer, chunk)
             offset += len(data)
-        decoder.end()
+        decoder.finish()
         logger.info("snapshot node=%s to=%s index=%s", self._env.node, peer, base.index)
         return True
 
@@ -193,32 +193,32 @@ class Snapshots:
     def receive_chunk(self, peer: int, chunk: codec.SnapshotChunk) -> None:
         """Handle a chunk of the leader's snapshot."""
         if self._is_covered(chunk.index, chunk.index_term):
-            self._answer(peer, chunk.index, is_installed=True)
+            self._respond(peer, chunk.index, is_installed=True)
             return
         if self._is_installing:
             # A previous leader's snapshot is still being installed. Without a response, the sender
             # would wait until its deadline.
             if chunk.offset + len(chunk.data) == chunk.size:
-                self._answer(peer, chunk.index, is_installed=False)
+                self._respond(peer, chunk.index, is_installed=False)
             return
         result = self._assembly.add(peer, chunk)
         if isinstance(result, str):
             logger.warning("snapshot node=%s from=%s why=%s", self._env.node, peer, result)
-            self._answer(peer, chunk.index, is_installed=False)
+            self._respond(peer, chunk.index, is_installed=False)
         elif result is not None:
             self._is_installing = True
             self._tasks.spawn("raft-install", partial(self._install, peer, result))
 
-    async def _install(self, peer: int, received: snapshot.Received) -> None:
+    async def _install(self, peer: int, received: snapshot.ReceivedSnapshot) -> None:
         try:
             async with self._writing:
                 is_installed = await self._install_if_new(received)
-            self._answer(peer, received.index, is_installed=is_installed)
+            self._respond(peer, received.index, is_installed=is_installed)
             self._journal.kick()
         finally:
             self._is_installing = False
 
-    async def _install_if_new(self, received: snapshot.Received) -> bool:
+    async def _install_if_new(self, received: snapshot.ReceivedSnapshot) -> bool:
         """Install a snapshot unless the log already covers it. Return False if it must be
         resent.
         """
@@ -249,7 +249,7 @@ class Snapshots:
         return True
 
     async def _write_received(
-        self, received: snapshot.Received, written: asyncio.Future[bool]
+        self, received: snapshot.ReceivedSnapshot, written: asyncio.Future[bool]
     ) -> None:
         try:
             written.set_result(await self._write(received.index, received.parts()))
@@ -259,6 +259,6 @@ class Snapshots:
     def _is_covered(self, index: int, term: int) -> bool:
         return guard.is_covered(self._journal.log, self._engine.commit_index, index, term)
 
-    def _answer(self, peer: int, index: int, *, is_installed: bool) -> None:
-        response = codec.SnapshotAnswer(self._engine.term, index, installed=is_installed)
+    def _respond(self, peer: int, index: int, *, is_installed: bool) -> None:
+        response = codec.SnapshotResponse(self._engine.term, index, installed=is_installed)
         self._links.send(peer, response)

@@ -81,7 +81,7 @@ class Heartbeat(Frame, frozen=True, tag="heartbeat"):
     term: Number
 
 
-class AppendAnswer(Frame, frozen=True, tag="append_answer"):
+class AppendResponse(Frame, frozen=True, tag="append_answer"):
     """The response to Append and Heartbeat.
 
     If `matched` is set, all entries before `next_index` are durable on the sender and match the
@@ -104,7 +104,7 @@ class VoteRequest(Frame, frozen=True, tag="vote_request"):
     pre: bool
 
 
-class VoteAnswer(Frame, frozen=True, tag="vote_answer"):
+class VoteResponse(Frame, frozen=True, tag="vote_answer"):
     """A granted vote. A denied vote has no response."""
 
     term: Number
@@ -130,7 +130,7 @@ class ReadProbe(Frame, frozen=True, tag="read_probe"):
     round: Number
 
 
-class ReadAnswer(Frame, frozen=True, tag="read_answer"):
+class ReadResponse(Frame, frozen=True, tag="read_answer"):
     """A ReadIndex confirmation that the sender knows of no higher term."""
 
     term: Number
@@ -153,7 +153,7 @@ class SnapshotChunk(Frame, frozen=True, tag="snapshot_chunk"):
     data: bytes
 
 
-class SnapshotAnswer(Frame, frozen=True, tag="snapshot_answer"):
+class SnapshotResponse(Frame, frozen=True, tag="snapshot_answer"):
     """The response to a snapshot transfer.
 
     If `installed` is set, everything up to `index` is durable on the sender. Otherwise, the
@@ -171,15 +171,15 @@ AnyFrame = (
     | Ping
     | Append
     | Heartbeat
-    | AppendAnswer
+    | AppendResponse
     | VoteRequest
-    | VoteAnswer
+    | VoteResponse
     | HigherTerm
     | TimeoutNow
     | ReadProbe
-    | ReadAnswer
+    | ReadResponse
     | SnapshotChunk
-    | SnapshotAnswer
+    | SnapshotResponse
 )
 
 Send = Callable[[int, AnyFrame], None]
@@ -207,17 +207,17 @@ def decode(data: bytes) -> AnyFrame:
     return frame
 
 
-def is_promise(frame: AnyFrame) -> bool:
+def requires_durability(frame: AnyFrame) -> bool:
     """Return whether the recipient of a frame relies on the sender's state being on disk."""
     match frame:
-        case VoteRequest(pre=pre) | VoteAnswer(pre=pre):
+        case VoteRequest(pre=pre) | VoteResponse(pre=pre):
             return not pre
-        case AppendAnswer(matched=matched, reset=reset):
+        case AppendResponse(matched=matched, reset=reset):
             return matched or reset
-    return isinstance(frame, SnapshotAnswer)
+    return isinstance(frame, SnapshotResponse)
 
 
-def check_hello(frame: AnyFrame, cluster: str, me: int, expected: int | None) -> Hello:
+def validate_hello(frame: AnyFrame, cluster: str, me: int, expected: int | None) -> Hello:
     """Validate a peer's first frame and return it.
 
     The peer's Raft ID must be `expected` or, if that is None, any ID other than `me`.

@@ -58,19 +58,19 @@ class Cipher:
             (number % _NONCES).to_bytes(NONCE_BYTES, "big") for number in itertools.count(first)
         )
 
-    def encrypt(self, data: bytes, nonce: bytes, place: bytes) -> bytes:
+    def encrypt(self, data: bytes, nonce: bytes, position: bytes) -> bytes:
         """Encrypt data for one position in the file. Decryption requires the same `position`."""
-        sealed: bytes = self._aead.encrypt(nonce, data, place)
+        sealed: bytes = self._aead.encrypt(nonce, data, position)
         return nonce + sealed
 
-    def decrypt(self, data: bytes, place: bytes) -> bytes:
+    def decrypt(self, data: bytes, position: bytes) -> bytes:
         """Decrypt the output of `encrypt`. Raises WrongKey if authentication fails."""
         from cryptography.exceptions import InvalidTag
 
         if len(data) < OVERHEAD_BYTES:
             raise WrongKey("the ciphertext is too short")
         try:
-            plain: bytes = self._aead.decrypt(data[:NONCE_BYTES], data[NONCE_BYTES:], place)
+            plain: bytes = self._aead.decrypt(data[:NONCE_BYTES], data[NONCE_BYTES:], position)
         except InvalidTag:
             raise WrongKey("it was encrypted with a different key") from None
         return plain
@@ -82,13 +82,13 @@ class Cipher:
 #
 # Each block is authenticated with its number. The content itself must reveal a missing last block.
 
-PIECE_BYTES = 64 * 1024
-_ENCRYPTED_BYTES = PIECE_BYTES + OVERHEAD_BYTES
+BLOCK_BYTES = 64 * 1024
+_ENCRYPTED_BYTES = BLOCK_BYTES + OVERHEAD_BYTES
 
 _MAGIC = b"SKEPENC1"
-_HEAD = struct.Struct(f"<8s16s{SALT_BYTES}s")
+_HEADER = struct.Struct(f"<8s16s{SALT_BYTES}s")
 _CHECKSUM = struct.Struct("<I")
-HEAD_BYTES = _HEAD.size + _CHECKSUM.size
+HEADER_BYTES = _HEADER.size + _CHECKSUM.size
 _NUMBER = struct.Struct("<Q")
 
 
@@ -97,35 +97,35 @@ def is_encrypted(data: bytes) -> bool:
     return data.startswith(_MAGIC)
 
 
-def parse_head(data: bytes) -> tuple[str, bytes]:
+def parse_header(data: bytes) -> tuple[str, bytes]:
     """Return the data key ID and the salt. Raises SnapshotCorrupt if the checksum does not
     match.
     """
-    header = data[: _HEAD.size]
-    if data[_HEAD.size : HEAD_BYTES] != _CHECKSUM.pack(zlib.crc32(header)):
+    header = data[: _HEADER.size]
+    if data[_HEADER.size : HEADER_BYTES] != _CHECKSUM.pack(zlib.crc32(header)):
         raise corrupt("checksum mismatch")
-    _, key, salt = _HEAD.unpack(header)
+    _, key, salt = _HEADER.unpack(header)
     return key.decode(), salt
 
 
-def encrypted(parts: Iterable[bytes], key: str, salt: bytes, cipher: Cipher) -> Iterator[bytes]:
+def encrypt_file(parts: Iterable[bytes], key: str, salt: bytes, cipher: Cipher) -> Iterator[bytes]:
     """Yield the header and the encrypted blocks of a file with the content `parts`."""
-    header = _HEAD.pack(_MAGIC, key.encode(), salt)
+    header = _HEADER.pack(_MAGIC, key.encode(), salt)
     yield header + _CHECKSUM.pack(zlib.crc32(header))
     nonces = cipher.nonces()
-    for number, block in enumerate(_regrouped(parts)):
+    for number, block in enumerate(_split_into_blocks(parts)):
         yield cipher.encrypt(block, next(nonces), _NUMBER.pack(number))
 
 
-def _regrouped(parts: Iterable[bytes]) -> Iterator[bytes]:
+def _split_into_blocks(parts: Iterable[bytes]) -> Iterator[bytes]:
     """Regroup bytes into blocks of BLOCK_BYTES. The last block may be shorter."""
     buffer = bytearray()
     for part in parts:
         buffer += part
         offset = 0
-        while len(buffer) - offset >= PIECE_BYTES:
-            yield bytes(buffer[offset : offset + PIECE_BYTES])
-            offset += PIECE_BYTES
+        while len(buffer) - offset >= BLOCK_BYTES:
+            yield bytes(buffer[offset : offset + BLOCK_BYTES])
+            offset += BLOCK_BYTES
         del buffer[:offset]
     if buffer:
         yield bytes(buffer)
@@ -144,13 +144,13 @@ class DecryptingReader:
         self._cipher = cipher
 
     def size(self) -> int:
-        blocks, remainder = divmod(self._reader.size() - HEAD_BYTES, _ENCRYPTED_BYTES)
-        return blocks * PIECE_BYTES + max(0, remainder - OVERHEAD_BYTES)
+        blocks, remainder = divmod(self._reader.size() - HEADER_BYTES, _ENCRYPTED_BYTES)
+        return blocks * BLOCK_BYTES + max(0, remainder - OVERHEAD_BYTES)
 
     async def read(self, offset: int, size: int) -> bytes:
-        first, skipped = divmod(offset, PIECE_BYTES)
-        count = -(-(skipped + size) // PIECE_BYTES)
-        start = HEAD_BYTES + first * _ENCRYPTED_BYTES
+        first, skipped = divmod(offset, BLOCK_BYTES)
+        count = -(-(skipped + size) // BLOCK_BYTES)
+        start = HEADER_BYTES + first * _ENCRYPTED_BYTES
         data = await self._reader.read(start, count * _ENCRYPTED_BYTES)
         try:
             blocks = [

@@ -10,7 +10,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from skep.errors import Fatal
-from skep.manager.raft.core.codec import Append, AppendAnswer, VoteRequest
+from skep.manager.raft.core.codec import Append, AppendResponse, VoteRequest
 from skep.manager.raft.core.log import Log, LogEntry
 from skep.manager.raft.core.members import NO_MEMBERS, Members
 
@@ -23,7 +23,7 @@ class LogBroken(Fatal):
 
 
 @dataclass(frozen=True, slots=True)
-class Take:
+class Accept:
     """The engine may append these entries after (prev_index, prev_term).
 
     Any entries that it truncates as a result are conflicting and uncommitted.
@@ -52,7 +52,7 @@ class Mismatch:
     next_index: int
 
 
-def check_append(log: Log, commit: int, frame: Append) -> Take | Present | Mismatch:
+def check_append(log: Log, commit: int, frame: Append) -> Accept | Present | Mismatch:
     """Apply AppendEntries rules 2 to 5 to a frame of the current term.
 
     Raises:
@@ -69,13 +69,13 @@ def check_append(log: Log, commit: int, frame: Append) -> Take | Present | Misma
         if len(entries) < compacted:
             return Present(commit, 0)
         if entries[compacted - 1].term != log.first_term:
-            raise LogBroken(_two_versions(log, log.first_index, entries[compacted - 1].term))
+            raise LogBroken(_divergence_message(log, log.first_index, entries[compacted - 1].term))
         prev_index, prev_term, entries = log.first_index, log.first_term, entries[compacted:]
     if prev_index > log.last_index:
         return Mismatch(log.last_index + 1)
     if log.term_at(prev_index) != prev_term:
         if prev_index <= commit:
-            raise LogBroken(_two_versions(log, prev_index, prev_term))
+            raise LogBroken(_divergence_message(log, prev_index, prev_term))
         return Mismatch(_start_of_term(log, commit, prev_index))
     present = known_prefix(log, entries)
     matched = prev_index + len(entries)
@@ -84,8 +84,8 @@ def check_append(log: Log, commit: int, frame: Append) -> Take | Present | Misma
     if present:
         prev_index, prev_term = entries[present - 1].index, entries[present - 1].term
     if prev_index < log.last_index and prev_index < commit:
-        raise LogBroken(_two_versions(log, prev_index + 1, entries[present].term))
-    return Take(prev_index, prev_term, tuple(entries[present:]), min(frame.commit, matched))
+        raise LogBroken(_divergence_message(log, prev_index + 1, entries[present].term))
+    return Accept(prev_index, prev_term, tuple(entries[present:]), min(frame.commit, matched))
 
 
 def known_prefix(log: Log, entries: list[LogEntry]) -> int:
@@ -108,7 +108,7 @@ def _start_of_term(log: Log, commit: int, index: int) -> int:
     return max(index, commit + 1)
 
 
-def _two_versions(log: Log, index: int, term: int) -> str:
+def _divergence_message(log: Log, index: int, term: int) -> str:
     return (
         f"the logs have diverged: entry {index} is committed here with term {log.term_at(index)}, "
         f"but the leader sent term {term}; remove this manager and join it again"
@@ -138,25 +138,25 @@ class Backtrack:
         self._hint = 0
 
 
-def check_append_answer(last_index: int, answer: AppendAnswer) -> AppendAnswer:
+def check_append_response(last_index: int, response: AppendResponse) -> AppendResponse:
     """Validate a response from the leader's current term, and return the part that can be trusted.
 
     A response that refers to entries that the leader does not have is treated as a keepalive.
     """
-    if answer.matched and answer.next_index <= last_index + 1:
-        return answer
-    if answer.reset and not answer.matched:
-        next_index = min(max(answer.next_index, 1), last_index + 1)
-        return AppendAnswer(answer.term, next_index, matched=False, reset=True)
-    return AppendAnswer(answer.term, 0, matched=False, reset=False)
+    if response.matched and response.next_index <= last_index + 1:
+        return response
+    if response.reset and not response.matched:
+        next_index = min(max(response.next_index, 1), last_index + 1)
+        return AppendResponse(response.term, next_index, matched=False, reset=True)
+    return AppendResponse(response.term, 0, matched=False, reset=False)
 
 
 # ---------------------------------------------------------------------------------------- votes
 
 
-def is_majority(agreeing: int, others: int) -> bool:
+def is_majority(agreeing: int, other_voters: int) -> bool:
     """Return whether this node plus `agreeing` of the other voters form a majority."""
-    return (agreeing + 1) * 2 > others + 1
+    return (agreeing + 1) * 2 > other_voters + 1
 
 
 def is_up_to_date(log: Log, request: VoteRequest) -> bool:
@@ -164,7 +164,7 @@ def is_up_to_date(log: Log, request: VoteRequest) -> bool:
     return (request.last_term, request.last_index) >= (log.last_term, log.last_index)
 
 
-def may_promise_vote(
+def may_grant_pre_vote(
     log: Log,
     current: int,
     request: VoteRequest,
@@ -210,15 +210,15 @@ class Ballot:
         self._voters.add(voter)
         return True
 
-    def is_won(self, others: int) -> bool:
+    def is_won(self, other_voters: int) -> bool:
         """Return whether the counted votes and this node's own vote form a majority."""
-        return is_majority(len(self._voters), others)
+        return is_majority(len(self._voters), other_voters)
 
 
 # --------------------------------------------------------------------------------------- commit
 
 
-def own_entries_counted(log: Log, *, proposed: int, current: int, durable: int, term: int) -> int:
+def durable_commit_index(log: Log, *, proposed: int, current: int, durable: int, term: int) -> int:
     """Return the commit index of a leader that counts its own entries only once they are durable.
 
     The engine counts entries as soon as they are appended, so its proposal is capped at the last

@@ -87,7 +87,7 @@ class Log:
             members for changed_at, members in reversed(self._configurations) if changed_at <= index
         )
 
-    def found(self, members: Members) -> None:
+    def set_initial_members(self, members: Members) -> None:
         """Set the cluster's initial members, unless the log already has a membership."""
         if self._configurations[0][1] == NO_MEMBERS:
             self._configurations[0] = (self.first_index, members)
@@ -117,7 +117,7 @@ class Log:
         """Remove the entry at `index` and all later entries."""
         assert index > self.first_index, (index, self.first_index)
         offset = index - self.first_index
-        self._forget(self._entries[offset:])
+        self._subtract_size(self._entries[offset:])
         del self._entries[offset:]
         while self.members_index >= index:
             self._configurations.pop()
@@ -132,7 +132,7 @@ class Log:
             if changed_at > index
         ]
         self._configurations = [(index, self.members_at(index)), *later]
-        self._forget(self._entries[1 : offset + 1])
+        self._subtract_size(self._entries[1 : offset + 1])
         self._entries[: offset + 1] = [LogEntry(NOTHING, index, self._entries[offset].term)]
 
     def reset(self, base: Base) -> None:
@@ -147,7 +147,7 @@ class Log:
         self._entries = [LogEntry(NOTHING, base.index, base.term)]
         self.size_bytes = 0
 
-    def go_on_from(self, base: Base) -> None:
+    def continue_from(self, base: Base) -> None:
         """Remove the entries after `base`, or all entries if `base` is not in the log."""
         if self.term_at(base.index) != base.term:
             self.reset(base)
@@ -155,7 +155,7 @@ class Log:
         if base.index < self.last_index:
             self.truncate(base.index + 1)
         # Earlier entries may come from a release that did not record members.
-        self.found(base.members)
+        self.set_initial_members(base.members)
 
     def check_invariants(self) -> None:
         """Assert the log's invariants. Used by tests and the simulator."""
@@ -164,5 +164,5 @@ class Log:
             assert later.term >= earlier.term, (earlier, later)
         assert self.size_bytes == sum(len(entry.command) for entry in self._entries[1:])
 
-    def _forget(self, entries: Iterable[LogEntry]) -> None:
+    def _subtract_size(self, entries: Iterable[LogEntry]) -> None:
         self.size_bytes -= sum(len(entry.command) for entry in entries)

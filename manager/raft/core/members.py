@@ -64,7 +64,7 @@ _encoder = msgspec.msgpack.Encoder()
 _decoder = msgspec.msgpack.Decoder(Members)
 
 
-def in_order(members: Iterable[Member], removed: tuple[int, ...] = ()) -> Members:
+def sorted_members(members: Iterable[Member], removed: tuple[int, ...] = ()) -> Members:
     """Return a membership with the given members sorted by Raft ID."""
     return Members(tuple(sorted(members, key=lambda member: member.raft_id)), removed)
 
@@ -102,10 +102,10 @@ def with_learner(members: Members, new: Member) -> Members:
                 " disk is lost, remove it first"
             )
     learner = msgspec.structs.replace(new, is_voter=False)
-    return in_order((*members.members, learner), members.removed)
+    return sorted_members((*members.members, learner), members.removed)
 
 
-def changed(members: Members, raft_id: int, **changes: object) -> Members:
+def with_changes(members: Members, raft_id: int, **changes: object) -> Members:
     """Return the membership with the given fields of one member changed."""
     return Members(
         tuple(
@@ -132,14 +132,14 @@ def without(members: Members, raft_id: int) -> Members:
     return Members(remaining, (*members.removed, raft_id)[-REMOVED_LIMIT:])
 
 
-def alone(members: Members, raft_id: int) -> Members:
+def with_sole_voter(members: Members, raft_id: int) -> Members:
     """Return a membership with only this manager. Use only for recovery, never on a running
     cluster.
     """
     remaining = tuple(member for member in members.members if member.raft_id == raft_id)
     lost = (member.raft_id for member in members.members if member.raft_id != raft_id)
     removed = (*members.removed, *lost)[-REMOVED_LIMIT:]
-    return changed(Members(remaining, removed), raft_id, is_voter=True)
+    return with_changes(Members(remaining, removed), raft_id, is_voter=True)
 
 
 # ---------------------------------------------------------------------------------------- rules
@@ -172,7 +172,7 @@ def unreachable_majority(members: Members, leaving: int, reachable: frozenset[in
     return missing if (len(remaining) - len(missing)) * 2 <= len(remaining) else []
 
 
-def why_refused(members: Members, removed: tuple[int, ...], raft_id: int, journal: str) -> str:
+def rejection_reason(members: Members, removed: tuple[int, ...], raft_id: int, journal: str) -> str:
     """Return why a connecting manager is permanently rejected with its current disk, or "".
 
     `removed` lists the managers whose removal is committed. `members` may be stale or uncommitted,

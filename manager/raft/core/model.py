@@ -19,7 +19,7 @@ REJOIN = (
 )
 """The remedy for a manager whose disk is missing data."""
 
-LEAP = 1_000_000
+RECOVERY_BUMP = 1_000_000
 """The number of terms and entries that a cluster skips when it restarts from an old state.
 
 This exceeds any progress that can have been made since. Workers reject terms below the highest they
@@ -34,8 +34,8 @@ class NotLeader(Retryable):
     `leader` is the leader's Raft ID, if known.
     """
 
-    def __init__(self, leader: int | None, why: str = "this manager is not the leader") -> None:
-        super().__init__(why)
+    def __init__(self, leader: int | None, message: str = "this manager is not the leader") -> None:
+        super().__init__(message)
         self.leader = leader
 
 
@@ -71,18 +71,18 @@ def is_full(error: OSError) -> bool:
 
 
 @contextmanager
-def disk_errors_are_fatal(folder: str, doing: str) -> Iterator[None]:
+def disk_errors_are_fatal(directory: str, operation: str) -> Iterator[None]:
     """Convert an OSError into DiskFailed, with a message that explains how to recover."""
     try:
         yield
     except OSError as error:
         if is_full(error):
             raise DiskFailed(
-                f"no space left in {folder} ({doing}): free some space and restart this manager. "
-                "No acknowledged data was lost"
+                f"no space left in {directory} ({operation}): free some space and restart this "
+                "manager. No acknowledged data was lost"
             ) from error
         raise DiskFailed(
-            f"disk error in {folder} ({doing}): {error}. Restart this manager; if the error "
+            f"disk error in {directory} ({operation}): {error}. Restart this manager; if the error "
             "recurs, replace the disk, remove the manager from the cluster, and join it again"
         ) from error
 
@@ -104,7 +104,7 @@ class Election:
 
     term: int
     wall_ns: int
-    why: str
+    reason: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -117,10 +117,10 @@ class Progress:
     is_reachable: bool
 
 
-class Loading(Protocol):
+class SnapshotLoader(Protocol):
     """An incremental loader of state from the chunks of a snapshot."""
 
-    def add(self, piece: bytes) -> None:
+    def add(self, chunk: bytes) -> None:
         """Load the next chunk."""
 
     def finish(self, index: int) -> object:
@@ -139,7 +139,7 @@ class StateMachine(Protocol):
         Another thread consumes the chunks while further commands are applied.
         """
 
-    def loading(self) -> Loading:
+    def start_loading(self) -> SnapshotLoader:
         """Start loading a snapshot. The current state is unchanged until loading finishes."""
 
 
@@ -190,7 +190,7 @@ class Settings:
     redial_s: float = 0.2
     # The lower Raft ID dials first. The higher one waits this long, so that both do not dial at
     # once.
-    dial_patience_s: float = 1.0
+    dial_delay_s: float = 1.0
     # The engine stops sending to a peer when more than this is queued for it.
     link_limit_bytes: int = 8 * MIB
 

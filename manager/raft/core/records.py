@@ -125,7 +125,9 @@ def encode_body(record: Record) -> bytes:
     return _encoder.encode(record)
 
 
-def batch(bodies: Iterable[bytes], start: int, cipher: Cipher | None = None) -> Iterator[bytes]:
+def encode_batch(
+    bodies: Iterable[bytes], start: int, cipher: Cipher | None = None
+) -> Iterator[bytes]:
     """Return the parts of a batch that will be written at file offset `start`.
 
     Another thread may consume the parts. The first nonce is drawn here; see `Cipher.nonces`.
@@ -152,14 +154,14 @@ def reset(base: Base) -> Reset:
     return Reset(base.index, base.term, base.members)
 
 
-def segment(opened: Opened, bodies: Iterable[bytes], cipher: Cipher | None = None) -> bytes:
+def encode_segment(opened: Opened, bodies: Iterable[bytes], cipher: Cipher | None = None) -> bytes:
     """Return a sealed segment with the given records, to be written atomically."""
-    return seal(b"".join(batch((encode_body(opened), *bodies), 0, cipher)), cipher)
+    return seal(b"".join(encode_batch((encode_body(opened), *bodies), 0, cipher)), cipher)
 
 
 def label(opened: Opened) -> bytes:
     """Return a journal that contains only its format, for releases that support only format 1."""
-    return b"".join(batch((encode_body(opened),), 0))
+    return b"".join(encode_batch((encode_body(opened),), 0))
 
 
 def seal(data: bytes, cipher: Cipher | None = None) -> bytes:
@@ -169,7 +171,7 @@ def seal(data: bytes, cipher: Cipher | None = None) -> bytes:
 
 def synced(start: int, cipher: Cipher | None = None) -> Iterator[bytes]:
     """Return a batch that marks all preceding records as durable."""
-    return batch((encode_body(Synced()),), start, cipher)
+    return encode_batch((encode_body(Synced()),), start, cipher)
 
 
 class Replay:
@@ -183,7 +185,7 @@ class Replay:
         self.term = 0
         self.voted_for: int | None = None
         self.opened: Opened | None = None
-        self.begins_at = 1
+        self.base_index = 1
         """The index that the most recently read segment continues from."""
         self.bodies: list[bytes] = []
         """The decrypted records of the most recently read segment, excluding the first."""
@@ -200,7 +202,7 @@ class Replay:
         while offset < len(data):
             record = _record_at(data, offset)
             if record is None:
-                _check_unfinished(data, offset, is_last=is_last)
+                _check_torn_write(data, offset, is_last=is_last)
                 break
             body, batch_start, end = record
             try:
@@ -231,7 +233,7 @@ class Replay:
                 _check_owner(record, self._owner)
                 self._cipher = self._ciphers(record)
                 self.opened = record
-                self.begins_at = 0
+                self.base_index = 0
             case HardState(term, voted_for):
                 assert term >= self.term, f"term {term} after {self.term}"
                 self.term, self.voted_for = term, voted_for
@@ -240,8 +242,8 @@ class Replay:
             case Truncated(index):
                 self.log.truncate(index)
             case Reset(index, term, members):
-                self.log.go_on_from(Base(index, term, members))
-                self.begins_at = self.begins_at or index
+                self.log.continue_from(Base(index, term, members))
+                self.base_index = self.base_index or index
             case Synced():
                 """Only its position matters."""
 
@@ -277,21 +279,21 @@ def _record_at(data: bytes, offset: int) -> tuple[bytes, int, int] | None:
     return (body, start, end) if _checksum(offset, body, start) == checksum else None
 
 
-def _check_unfinished(data: bytes, damaged: int, *, is_last: bool) -> None:
+def _check_torn_write(data: bytes, bad_offset: int, *, is_last: bool) -> None:
     """Raise JournalCorrupt unless a crash could have caused the invalid record.
 
     A crash is ruled out if another segment follows, or if a valid record belongs to a batch that
     starts after the invalid one.
     """
     evidence = "another segment follows" if not is_last else ""
-    offset = data.find(_MAGIC, damaged + 1)
+    offset = data.find(_MAGIC, bad_offset + 1)
     while offset >= 0 and not evidence:
         record = _record_at(data, offset)
-        if record is not None and record[1] > damaged:
+        if record is not None and record[1] > bad_offset:
             evidence = f"a valid record follows at byte {offset}"
         offset = data.find(_MAGIC, offset + 1)
     if evidence:
         raise JournalCorrupt(
-            f"it is corrupt at byte {damaged}, and {evidence}: a crash cannot cause this, so "
+            f"it is corrupt at byte {bad_offset}, and {evidence}: a crash cannot cause this, so "
             f"entries that other managers rely on may be missing. {REJOIN}"
         )

@@ -34,11 +34,11 @@ class SnapshotCorrupt(Fatal):
     """A snapshot is corrupt. Nothing was modified."""
 
 
-def encode(base: Base, pieces: Iterable[bytes]) -> Iterator[bytes]:
+def encode(base: Base, chunks: Iterable[bytes]) -> Iterator[bytes]:
     """Yield the parts of a snapshot file that holds the state as of the entry `base`."""
     checksum = zlib.crc32(_MAGIC)
     yield _MAGIC
-    for chunk in _with_ends(msgspec.msgpack.encode(base), pieces):
+    for chunk in _with_ends(msgspec.msgpack.encode(base), chunks):
         length = _NUMBER.pack(len(chunk))
         # Checksums are excluded from the running checksum, because the CRC of any data followed by
         # its own CRC is a constant.
@@ -48,9 +48,9 @@ def encode(base: Base, pieces: Iterable[bytes]) -> Iterator[bytes]:
         yield _NUMBER.pack(checksum)
 
 
-def _with_ends(head: bytes, pieces: Iterable[bytes]) -> Iterator[bytes]:
-    yield head
-    for chunk in pieces:
+def _with_ends(header: bytes, chunks: Iterable[bytes]) -> Iterator[bytes]:
+    yield header
+    for chunk in chunks:
         assert chunk, "an empty chunk would end the file"
         yield chunk
     yield b""
@@ -63,8 +63,8 @@ class Decoder:
         self._base: Base | None = None
         self._buffer = bytearray()
         self._checksum = 0
-        self._is_begun = False
-        self._is_ended = False
+        self._is_started = False
+        self._is_finished = False
 
     def feed(self, data: bytes) -> Iterator[bytes]:
         """Decode more bytes, and yield the state chunks that are now complete.
@@ -76,22 +76,22 @@ class Decoder:
         """
         self._buffer += data
         offset = 0
-        if not self._is_begun and len(self._buffer) >= len(_MAGIC):
+        if not self._is_started and len(self._buffer) >= len(_MAGIC):
             offset = len(_MAGIC)
             if self._buffer[:offset] != _MAGIC:
                 raise corrupt("unrecognized file header")
-            self._checksum, self._is_begun = zlib.crc32(_MAGIC), True
-        while self._is_begun and (chunk := self._piece_at(offset)) is not None:
+            self._checksum, self._is_started = zlib.crc32(_MAGIC), True
+        while self._is_started and (chunk := self._chunk_at(offset)) is not None:
             offset += len(chunk) + 2 * _NUMBER.size
             if self._base is None:
                 self._base = msgspec.msgpack.decode(chunk, type=Base)
             elif chunk:
                 yield chunk
             else:
-                self._is_ended = True
+                self._is_finished = True
         del self._buffer[:offset]
 
-    def begun(self) -> Base:
+    def base(self) -> Base:
         """Return the snapshot's last entry. Raises SnapshotCorrupt if it has not been decoded
         yet.
         """
@@ -99,33 +99,33 @@ class Decoder:
             raise corrupt("the file is truncated")
         return self._base
 
-    def end(self) -> Base:
+    def finish(self) -> Base:
         """Return the snapshot's last entry. Raises SnapshotCorrupt unless the file is complete."""
-        if not self._is_ended or self._buffer:
+        if not self._is_finished or self._buffer:
             raise corrupt("the file is truncated")
-        return self.begun()
+        return self.base()
 
-    def _piece_at(self, at: int) -> bytes | None:
+    def _chunk_at(self, offset: int) -> bytes | None:
         """Return the verified chunk at `offset`, or None if it is incomplete."""
-        if self._is_ended and len(self._buffer) > at:
+        if self._is_finished and len(self._buffer) > offset:
             raise corrupt("unexpected trailing data")
-        if len(self._buffer) < at + _NUMBER.size:
+        if len(self._buffer) < offset + _NUMBER.size:
             return None
-        start = at + _NUMBER.size
-        (length,) = _NUMBER.unpack_from(self._buffer, at)
+        start = offset + _NUMBER.size
+        (length,) = _NUMBER.unpack_from(self._buffer, offset)
         end = start + length
         if len(self._buffer) < end + _NUMBER.size:
             return None
         with memoryview(self._buffer) as view:
-            self._checksum = zlib.crc32(view[at:end], self._checksum)
+            self._checksum = zlib.crc32(view[offset:end], self._checksum)
             if _NUMBER.unpack_from(view, end) != (self._checksum,):
                 raise corrupt("checksum mismatch")
             return bytes(view[start:end])
 
 
-def corrupt(why: str) -> SnapshotCorrupt:
+def corrupt(reason: str) -> SnapshotCorrupt:
     """Return the error for a corrupt snapshot."""
-    return SnapshotCorrupt(f"the snapshot is corrupt: {why}. {REJOIN}")
+    return SnapshotCorrupt(f"the snapshot is corrupt: {reason}. {REJOIN}")
 
 
 def is_old(data: bytes) -> bool:
@@ -147,7 +147,7 @@ def decode_old(data: bytes) -> tuple[Base, bytes]:
 
 
 @dataclass(frozen=True, slots=True)
-class Received:
+class ReceivedSnapshot:
     """A fully received snapshot, which is verified as its parts are read."""
 
     index: int
@@ -162,18 +162,18 @@ class Received:
             SnapshotCorrupt: The data is invalid. This may only be detected after the last part.
         """
         if self.data[0][: len(_MAGIC)] != _MAGIC:
-            yield from self._parts_of_old()
+            yield from self._legacy_parts()
             return
         decoder = Decoder()
         for data in self.data:
             for _ in decoder.feed(data):
                 """Only the checksums matter here."""
             yield data
-        base = decoder.end()
+        base = decoder.finish()
         if (base.index, base.term) != (self.index, self.term):
             raise corrupt(f"it ends at entry {base.index}, but {self.index} was announced")
 
-    def _parts_of_old(self) -> Iterator[bytes]:
+    def _legacy_parts(self) -> Iterator[bytes]:
         """Convert the bare state and checksum that older releases send into a snapshot file."""
         state = b"".join(self.data)
         if zlib.crc32(state) != self.checksum:
@@ -182,7 +182,7 @@ class Received:
 
 
 @dataclass(slots=True)
-class Assembly:
+class ChunkAssembler:
     """A buffer that reassembles the chunks of one leader's snapshot."""
 
     limit_bytes: int
@@ -190,7 +190,7 @@ class Assembly:
     _parts: list[bytes] = field(default_factory=list)
     _received: int = 0
 
-    def add(self, sender: int, chunk: SnapshotChunk) -> Received | str | None:
+    def add(self, sender: int, chunk: SnapshotChunk) -> ReceivedSnapshot | str | None:
         """Add a chunk. Return the complete snapshot, an error message, or None if more chunks are
         needed.
         """
@@ -210,7 +210,7 @@ class Assembly:
             return None
         parts = self._parts
         self.clear()
-        return Received(chunk.index, chunk.index_term, chunk.crc, parts)
+        return ReceivedSnapshot(chunk.index, chunk.index_term, chunk.crc, parts)
 
     def clear(self) -> None:
         """Drop all chunks."""

@@ -24,7 +24,7 @@ from skep.manager.raft.core.model import REJOIN, disk_errors_are_fatal
 from skep.manager.raft.storage.keystore import KeyStore
 from skep.runtime.env import File
 
-FOLDER = "raft/log"
+DIRECTORY = "raft/log"
 # The single-file journal of format 1. It now contains only the current format number; without it, a
 # release that supports only format 1 would find no journal and vote twice.
 LABEL = "raft/journal"
@@ -34,7 +34,7 @@ LABEL = "raft/journal"
 SEAL_AFTER_S = 0.5
 # Maximum number of frames waiting for the disk, which has been stalled for minutes by then. Further
 # frames are dropped, and the leader repeats its requests.
-PROMISES_LIMIT = 10_000
+DEFERRED_SENDS_LIMIT = 10_000
 # After this many consecutive single-record batches below this size, the manager is assumed to be
 # otherwise idle. Such batches also occur under load, but not consecutively.
 LONE_BATCHES, LONE_BYTES = 8, 16 * 1024
@@ -47,12 +47,12 @@ class Segment:
     """A journal file, with its number and the index that its log continues from."""
 
     number: int
-    begins_at: int = 1
+    base_index: int = 1
 
     @property
     def path(self) -> str:
         """The file's path."""
-        return f"{FOLDER}/{self.number:016d}"
+        return f"{DIRECTORY}/{self.number:016d}"
 
 
 class Journal:
@@ -69,14 +69,14 @@ class Journal:
         self.durable_index = 1
         self._env = context.env
         self._stats = context.stats
-        self._founding = context.founding
+        self._initial_members = context.initial_members
         self._segment_bytes = context.settings.segment_bytes
         self._keys = keys
         self._opened = records.Opened(records.FORMAT, context.cluster, context.me)
         self._key = ""
         self._cipher: Cipher | None = None
         self._on_durable = on_durable
-        self._promises: deque[tuple[int, Callable[[], None]]] = deque()
+        self._deferred_sends: deque[tuple[int, Callable[[], None]]] = deque()
         self._segments: deque[Segment] = deque()
         self._file: File | None = None
         self._pending: list[bytes] = []
@@ -105,7 +105,7 @@ class Journal:
             JournalCorrupt: The journal is corrupt or belongs to another node.
             DiskFailed: The disk cannot be read or written.
         """
-        with disk_errors_are_fatal(self._env.disk.folder, "opening the journal"):
+        with disk_errors_are_fatal(self._env.disk.directory, "opening the journal"):
             await self._keys.open()
             await self._read()
         self.durable_index = self._writing_index = self.log.last_index
@@ -119,11 +119,11 @@ class Journal:
         """
         disk, opened = self._env.disk, self._opened
         label, new_label = disk.read(LABEL), records.label(opened)
-        stale, numbers = _split_at_gap(disk.list(FOLDER))
+        stale, numbers = _split_at_gap(disk.list(DIRECTORY))
         files = [(Segment(number).path, Segment(number)) for number in numbers]
         if not files and label == new_label:
             raise records.JournalCorrupt(
-                f"the journal directory {disk.folder}/{FOLDER} is gone: entries that other "
+                f"the journal directory {disk.directory}/{DIRECTORY} is gone: entries that other "
                 f"managers rely on may be missing. {REJOIN}"
             )
         if not files and label is not None:
@@ -132,24 +132,26 @@ class Journal:
         outdated: list[Segment] = []
         for path, segment in files:
             self._read_file(replay, path, is_last=path == files[-1][0])
-            segment.begins_at = replay.begins_at
+            segment.base_index = replay.base_index
             self._segments.append(segment)
-            if replay.opened is not None and replay.opened.key != self._keys.newest:
+            if replay.opened is not None and replay.opened.key != self._keys.latest_key_id:
                 outdated.append(segment)
             await self._env.clock.sleep(0)
         self.log, self.term, self.voted_for = replay.log, replay.term, replay.voted_for
-        self.log.found(self._founding)
+        self.log.set_initial_members(self._initial_members)
         for segment in outdated:
             if segment is not self._segments[-1]:
-                await self._encrypt_again(segment)
+                await self._reencrypt(segment)
         identity = ""
         if replay.opened is not None:
             identity = replay.opened.journal
-            await self._begin(self._segments[-1], replay.opened, replay.bodies)
+            await self._start_segment(self._segments[-1], replay.opened, replay.bodies)
         self._opened = msgspec.structs.replace(opened, journal=identity or self._env.ids.new_id())
         if not identity:
             # The journal is new, or comes from a release that did not record IDs and members.
-            await self._begin_next(self._hard_state(), self.log.base_at(self.log.last_index))
+            await self._start_next_segment(
+                self._hard_state(), self.log.base_at(self.log.last_index)
+            )
         if label != new_label:
             await disk.replace(LABEL, new_label)
         for number in stale:
@@ -160,7 +162,7 @@ class Journal:
         try:
             size = replay.read(data, is_last=is_last)
         except (records.JournalCorrupt, WrongKey) as error:
-            full_path = f"{self._env.disk.folder}/{path}"
+            full_path = f"{self._env.disk.directory}/{path}"
             raise records.JournalCorrupt(f"cannot use journal {full_path}: {error}") from error
         if discarded := len(data[size:].rstrip(b"\0")):
             logger.warning("journal node=%s cut=%d why=unfinished write", self._env.node, discarded)
@@ -171,18 +173,20 @@ class Journal:
         """Return the cipher of a segment, or None if it predates encryption."""
         return self._keys.cipher(opened.key, opened.salt) if opened.key else None
 
-    def _encrypted(self, opened: records.Opened, bodies: Iterable[bytes]) -> tuple[bytes, Cipher]:
+    def _encrypt_segment(
+        self, opened: records.Opened, bodies: Iterable[bytes]
+    ) -> tuple[bytes, Cipher]:
         """Return a new encrypted segment with the given records, and its cipher."""
         key, salt, cipher = self._keys.new_cipher()
         opened = msgspec.structs.replace(opened, format=records.FORMAT, key=key, salt=salt)
-        return records.segment(opened, bodies, cipher), cipher
+        return records.encode_segment(opened, bodies, cipher), cipher
 
-    async def _encrypt_again(self, segment: Segment) -> None:
+    async def _reencrypt(self, segment: Segment) -> None:
         """Re-encrypt a segment with the latest data key."""
         replay = records.Replay(self._opened, self._cipher_of)
         self._read_file(replay, segment.path, is_last=False)
         assert replay.opened is not None, "the segment was already read successfully"
-        data, _ = self._encrypted(replay.opened, replay.bodies)
+        data, _ = self._encrypt_segment(replay.opened, replay.bodies)
         await self._env.disk.replace(segment.path, data)
 
     # ------------------------------------------------------------------------------- recording
@@ -224,8 +228,8 @@ class Journal:
         """Call `send` once everything recorded so far is durable."""
         if self.durable >= self.sequence:
             send()
-        elif len(self._promises) < PROMISES_LIMIT:
-            self._promises.append((self.sequence, send))
+        elif len(self._deferred_sends) < DEFERRED_SENDS_LIMIT:
+            self._deferred_sends.append((self.sequence, send))
 
     def _hard_state(self) -> records.HardState:
         return records.HardState(self.term, self.voted_for)
@@ -252,7 +256,7 @@ class Journal:
         while True:
             is_quiet = await self._wait()
             self._work.clear()
-            with disk_errors_are_fatal(self._env.disk.folder, "writing the journal"):
+            with disk_errors_are_fatal(self._env.disk.directory, "writing the journal"):
                 while self.sequence > self.durable:
                     await self._write_batch()
                 await self._remove_covered()
@@ -263,7 +267,7 @@ class Journal:
 
     async def flush(self) -> None:
         """Write pending records without the `run` task. Raises DiskFailed if a write fails."""
-        with disk_errors_are_fatal(self._env.disk.folder, "writing the journal"):
+        with disk_errors_are_fatal(self._env.disk.directory, "writing the journal"):
             while self.sequence > self.durable:
                 await self._write_batch()
             await self._seal()
@@ -297,32 +301,32 @@ class Journal:
         hard_state, base = self._hard_state(), self.log.base_at(self.log.last_index)
         is_lone = len(bodies) == 1 and len(bodies[0]) < LONE_BYTES
         self._lone_batches = self._lone_batches + 1 if is_lone else 0
-        parts = records.batch(bodies, self._file.size(), self._cipher)
+        parts = records.encode_batch(bodies, self._file.size(), self._cipher)
         is_alone = self._lone_batches > LONE_BATCHES
         self._is_padded |= is_alone
-        await self._file.write(parts, is_alone=is_alone)
+        await self._file.write(parts, low_latency=is_alone)
         self._is_sealed = False
         await self._env.turn()
         self._stats.on_fsync_s(self._env.now() - started)
-        self._written(sequence, self._writing_index)
-        if self._file.size() >= self._segment_bytes or self._key != self._keys.newest:
-            await self._begin_next(hard_state, base)
+        self._mark_durable(sequence, self._writing_index)
+        if self._file.size() >= self._segment_bytes or self._key != self._keys.latest_key_id:
+            await self._start_next_segment(hard_state, base)
 
-    def _written(self, sequence: int, index: int) -> None:
+    def _mark_durable(self, sequence: int, index: int) -> None:
         """Advance the durable position, and send the frames that were waiting for it."""
         self.durable = sequence
         self.durable_index = max(self.durable_index, index)
-        while self._promises and self._promises[0][0] <= sequence:
-            self._promises.popleft()[1]()
+        while self._deferred_sends and self._deferred_sends[0][0] <= sequence:
+            self._deferred_sends.popleft()[1]()
         self._on_durable()
 
-    async def _begin_next(self, hard_state: records.HardState, base: Base) -> None:
+    async def _start_next_segment(self, hard_state: records.HardState, base: Base) -> None:
         """Start a new segment that continues from `base`."""
         await self._remove_padding()
         number = self._segments[-1].number + 1 if self._segments else 1
         self._segments.append(Segment(number, base.index))
         bodies = records.encode_body(hard_state), records.encode_body(records.reset(base))
-        await self._begin(self._segments[-1], self._opened, bodies)
+        await self._start_segment(self._segments[-1], self._opened, bodies)
 
     async def _remove_padding(self) -> None:
         """Remove trailing zeros, which count as corruption in any segment but the latest."""
@@ -332,13 +336,13 @@ class Journal:
             await self._file.sync()
             self._is_padded = False
 
-    async def _begin(
+    async def _start_segment(
         self, segment: Segment, opened: records.Opened, bodies: Iterable[bytes]
     ) -> None:
         """Write a segment atomically, and open it for appending."""
         self.close()
-        self._key = self._keys.newest
-        data, self._cipher = self._encrypted(opened, bodies)
+        self._key = self._keys.latest_key_id
+        data, self._cipher = self._encrypt_segment(opened, bodies)
         await self._env.disk.replace(segment.path, data)
         self._file = self._env.disk.open(segment.path)
         self._is_sealed = True
@@ -346,16 +350,18 @@ class Journal:
     async def _seal(self) -> None:
         """Record that the last batch is durable."""
         assert self._file is not None
-        if self._key != self._keys.newest and self.sequence == self.durable:
+        if self._key != self._keys.latest_key_id and self.sequence == self.durable:
             # Starting a new segment with the new data key has the same effect.
-            await self._begin_next(self._hard_state(), self.log.base_at(self.log.last_index))
+            await self._start_next_segment(
+                self._hard_state(), self.log.base_at(self.log.last_index)
+            )
             return
         await self._file.write(records.synced(self._file.size(), self._cipher))
         self._is_sealed = True
 
     async def _remove_covered(self) -> None:
         """Delete the segments that precede the last one whose base is covered by a snapshot."""
-        base_indexes = [segment.begins_at for segment in self._segments]
+        base_indexes = [segment.base_index for segment in self._segments]
         covered = [
             position for position, index in enumerate(base_indexes) if index <= self._covered_index
         ]

@@ -19,7 +19,7 @@ from skep.manager.raft.core.model import REJOIN
 from skep.runtime.env import Disk, Random
 
 PATH = "raft/keys"
-FOLDER = "raft"
+DIRECTORY = "raft"
 
 FORMAT = 1
 _ID_BITS = 64
@@ -32,7 +32,7 @@ class WrongUnlockKey(Rejected):
     """The data keys are encrypted with a different unlock key."""
 
 
-class KeysDamaged(Fatal):
+class KeyFileCorrupt(Fatal):
     """The data key file is corrupt or has an unsupported format."""
 
 
@@ -101,7 +101,7 @@ class KeyStore:
             OSError: The key file cannot be read or written.
         """
         if self.is_locked:
-            raise Locked(f"{self._disk.folder} is locked: unlock key {self.lock} is required")
+            raise Locked(f"{self._disk.directory} is locked: unlock key {self.lock} is required")
         if self._file is None:
             ring = KeyRing((self._new_key(),), self._rng.randbytes(KEY_BYTES))
             await self._write(ring, "", 0)
@@ -130,7 +130,7 @@ class KeyStore:
 
     def _read(self) -> KeyFile | None:
         data = self._disk.read(PATH)
-        if data is None or self._disk.list(FOLDER) == (PATH.removeprefix(f"{FOLDER}/"),):
+        if data is None or self._disk.list(DIRECTORY) == (PATH.removeprefix(f"{DIRECTORY}/"),):
             # A key file with no other files encrypts nothing: the manager was partly removed, or
             # exited during its first startup. It must not block a fresh start.
             return None
@@ -144,7 +144,7 @@ class KeyStore:
             elif file_format != FORMAT:
                 problem = f"unsupported format {file_format}; this release supports format {FORMAT}"
         if problem:
-            raise KeysDamaged(f"cannot use {self._disk.folder}/{PATH}: {problem}")
+            raise KeyFileCorrupt(f"cannot use {self._disk.directory}/{PATH}: {problem}")
         return msgspec.msgpack.decode(data[_HEADER.size :], type=KeyFile)
 
     # ------------------------------------------------------------------------------------- lock
@@ -168,13 +168,15 @@ class KeyStore:
         Raises:
             OSError: The key file cannot be written.
         """
-        ring = msgspec.structs.replace(self._opened, keys=(self._new_key(), *self._opened.keys))
+        ring = msgspec.structs.replace(
+            self._open_ring, keys=(self._new_key(), *self._open_ring.keys)
+        )
         await self._write(ring, unlock_key, version)
 
     async def drop_old(self) -> None:
         """Drop all keys but the latest. Every file must already be encrypted with that key."""
-        if len(self._opened.keys) > 1:
-            ring = msgspec.structs.replace(self._opened, keys=self._opened.keys[:1])
+        if len(self._open_ring.keys) > 1:
+            ring = msgspec.structs.replace(self._open_ring, keys=self._open_ring.keys[:1])
             await self._write(ring, self._unlock_key, self.lock_version)
 
     async def _write(self, ring: KeyRing, unlock_key: str, version: int) -> None:
@@ -196,33 +198,33 @@ class KeyStore:
     # ---------------------------------------------------------------------------------- ciphers
 
     @property
-    def _opened(self) -> KeyRing:
+    def _open_ring(self) -> KeyRing:
         assert self._ring is not None, "not open"
         return self._ring
 
     @property
-    def newest(self) -> str:
+    def latest_key_id(self) -> str:
         """The ID of the data key for new files."""
-        return self._opened.keys[0].id
+        return self._open_ring.keys[0].id
 
     @property
     def identity_secret(self) -> bytes:
         """The secret that encrypts the manager's private key while autolock is enabled."""
-        return self._opened.identity_secret
+        return self._open_ring.identity_secret
 
     def new_cipher(self) -> tuple[str, bytes, Cipher]:
         """Return the key ID, salt, and cipher for a new file. The file must store the key ID and
         salt.
         """
-        key, salt = self._opened.keys[0], self._rng.randbytes(SALT_BYTES)
+        key, salt = self._open_ring.keys[0], self._rng.randbytes(SALT_BYTES)
         return key.id, salt, Cipher(key.secret, salt, self._rng)
 
     def cipher(self, key_id: str, salt: bytes) -> Cipher:
         """Return the cipher for a file's key ID and salt. Raises WrongKey if the key is unknown."""
-        for key in self._opened.keys:
+        for key in self._open_ring.keys:
             if key.id == key_id:
                 return Cipher(key.secret, salt, self._rng)
         raise WrongKey(
-            f"it is encrypted with data key {key_id}, which is not in {self._disk.folder}/{PATH}. "
-            f"{REJOIN}"
+            f"it is encrypted with data key {key_id}, which is not in "
+            f"{self._disk.directory}/{PATH}. {REJOIN}"
         )

@@ -8,7 +8,7 @@ from skep.errors import Fatal
 from skep.manager.raft.core import encryption, snapshot
 from skep.manager.raft.core.encryption import DecryptingReader, WrongKey
 from skep.manager.raft.core.log import Base
-from skep.manager.raft.core.model import REJOIN, Loading, StateMachine, disk_errors_are_fatal
+from skep.manager.raft.core.model import REJOIN, SnapshotLoader, StateMachine, disk_errors_are_fatal
 from skep.manager.raft.storage.journal import Journal
 from skep.manager.raft.storage.keystore import KeyStore
 from skep.runtime.env import Disk, Env, Reader
@@ -43,13 +43,13 @@ class SnapshotStore:
         """
         first_index = journal.log.first_index
         try:
-            with disk_errors_are_fatal(self._disk.folder, "reading the snapshot"):
+            with disk_errors_are_fatal(self._disk.directory, "reading the snapshot"):
                 loaded = await self._load()
                 if loaded is not None:
-                    await self._encrypt_again()
+                    await self._reencrypt()
                 await self._keys.drop_old()
         except (snapshot.SnapshotCorrupt, WrongKey) as error:
-            full_path = f"{self._disk.folder}/{PATH}"
+            full_path = f"{self._disk.directory}/{PATH}"
             raise snapshot.SnapshotCorrupt(f"cannot use {full_path}: {error}") from error
         if loaded is None:
             if first_index > 1:
@@ -68,32 +68,32 @@ class SnapshotStore:
         loader.finish(base.index)
         self.index = base.index
 
-    async def _load(self) -> tuple[Base, Loading] | None:
+    async def _load(self) -> tuple[Base, SnapshotLoader] | None:
         """Read the snapshot, and return its base and an unfinished loader, or None if there is
         none.
         """
         reader = await self._open()
         if reader is None:
             return None
-        decoder, loader, offset = snapshot.Decoder(), self.state.loading(), 0
+        decoder, loader, offset = snapshot.Decoder(), self.state.start_loading(), 0
         try:
             while data := await reader.read(offset, READ_BYTES):
                 offset += len(data)
                 await self._feed(data, decoder, loader)
         finally:
             reader.close()
-        return decoder.end(), loader
+        return decoder.finish(), loader
 
-    async def load_from(self, parts: Iterable[bytes]) -> tuple[Base, Loading]:
+    async def load_from(self, parts: Iterable[bytes]) -> tuple[Base, SnapshotLoader]:
         """Load a snapshot from the parts of its file. Raises SnapshotCorrupt if it is invalid."""
-        decoder, loader = snapshot.Decoder(), self.state.loading()
+        decoder, loader = snapshot.Decoder(), self.state.start_loading()
         for data in parts:
             await self._feed(data, decoder, loader)
-        return decoder.end(), loader
+        return decoder.finish(), loader
 
-    async def _feed(self, data: bytes, decoder: snapshot.Decoder, loading: Loading) -> None:
+    async def _feed(self, data: bytes, decoder: snapshot.Decoder, loader: SnapshotLoader) -> None:
         for chunk in decoder.feed(data):
-            loading.add(chunk)
+            loader.add(chunk)
             await self._clock.sleep(0)
 
     async def reader(self) -> Reader | None:
@@ -107,10 +107,10 @@ class SnapshotStore:
         if reader is None:
             return None
         try:
-            header = await reader.read(0, encryption.HEAD_BYTES)
+            header = await reader.read(0, encryption.HEADER_BYTES)
             if not encryption.is_encrypted(header):
                 return reader  # Written by a release without encryption.
-            key, salt = encryption.parse_head(header)
+            key, salt = encryption.parse_header(header)
             return DecryptingReader(reader, key, self._keys.cipher(key, salt))
         except BaseException:
             reader.close()
@@ -121,7 +121,7 @@ class SnapshotStore:
         decoder = snapshot.Decoder()
         for _ in decoder.feed(await reader.read(0, READ_BYTES)):
             """Only the start of the file matters here."""
-        return decoder.begun()
+        return decoder.base()
 
     async def replace(self, index: int, parts: Iterable[bytes]) -> None:
         """Durably replace the snapshot with a newer one. Errors from the disk or `parts` are
@@ -141,13 +141,13 @@ class SnapshotStore:
         await write(self._disk, self._keys, snapshot.encode(base, (state,)))
         return await self.reader()
 
-    async def _encrypt_again(self) -> None:
+    async def _reencrypt(self) -> None:
         """Re-encrypt the snapshot unless it already uses the latest data key."""
         reader = await self.reader()
         assert reader is not None, "the snapshot was already loaded"
         parts, offset = [], 0
         try:
-            if isinstance(reader, DecryptingReader) and reader.key == self._keys.newest:
+            if isinstance(reader, DecryptingReader) and reader.key == self._keys.latest_key_id:
                 return
             while data := await reader.read(offset, READ_BYTES):
                 parts.append(data)
@@ -161,8 +161,8 @@ async def write(disk: Disk, keys: KeyStore, parts: Iterable[bytes]) -> None:
     """Encrypt a snapshot and write it atomically. Errors from the disk or `parts` are
     propagated.
     """
-    await disk.write(PATH, encryption.encrypted(parts, *keys.new_cipher()))
+    await disk.write(PATH, encryption.encrypt_file(parts, *keys.new_cipher()))
 
 
-def _missing(why: str) -> SnapshotMissing:
-    return SnapshotMissing(f"the snapshot does not match the journal: {why}. {REJOIN}")
+def _missing(reason: str) -> SnapshotMissing:
+    return SnapshotMissing(f"the snapshot does not match the journal: {reason}. {REJOIN}")

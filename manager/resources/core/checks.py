@@ -38,7 +38,7 @@ def check_name_free(view: View, kind: type[Service | Network], name: str, field:
         raise already_exists(text, f"{field}.name")
 
 
-def check_of_stack(row: Service | Network, stack: Stack, field: str) -> None:
+def check_in_stack(row: Service | Network, stack: Stack, field: str) -> None:
     """Raise CallError if an existing object is outside the stack or is being removed."""
     subject = f"{field}.name: {KINDS[type(row)]} {row.name!r}"
     if row.is_removing:
@@ -57,7 +57,9 @@ def mark_removed(tx: Transaction, row: Service | Network) -> None:
         tx.update(replace(row, is_removing=True))
 
 
-def why_needed(view: View, what: str, is_used_by: Callable[[ServiceSpec], bool]) -> str:
+def find_removal_blocker(
+    view: View, subject: str, is_used_by: Callable[[ServiceSpec], bool]
+) -> str:
     """Explain which services prevent the removal of an object, or return "" if none do.
 
     `subject` describes the object, such as "config 'a'". Specs that only a manual rollback would
@@ -75,11 +77,11 @@ def why_needed(view: View, what: str, is_used_by: Callable[[ServiceSpec], bool])
         remedy = "or update those services"
         if len(users) == 1:
             remedy = "or update that service"
-        return f"{what} is used by {_named(users)}; remove {remedy} first"
+        return f"{subject} is used by {_describe_services(users)}; remove {remedy} first"
     if changing:
         return (
-            f"{what} is still needed by an earlier spec of {_named(changing)}; wait for the "
-            "update to finish"
+            f"{subject} is still needed by an earlier spec of {_describe_services(changing)}; "
+            "wait for the update to finish"
         )
     return ""
 
@@ -90,7 +92,7 @@ def list_needed_specs(view: View) -> list[ServiceSpec]:
     return [spec for service in services for spec, _ in specs_needed(view, service)]
 
 
-def _named(services: Sequence[str]) -> str:
+def _describe_services(services: Sequence[str]) -> str:
     """Format service names for an error message, such as "services a, b"."""
     more = ", ..." if len(services) > NAMES_LIMIT else ""
     names = ", ".join(sorted(services)[:NAMES_LIMIT]) + more

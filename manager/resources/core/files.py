@@ -33,7 +33,7 @@ from skep.domain.rows.stacks import Stack, StackRevision
 from skep.domain.spec.service import ServiceSpec
 from skep.domain.spec.storage import FileReference
 from skep.errors import Rejected
-from skep.manager.resources.core.checks import list_needed_specs, why_needed
+from skep.manager.resources.core.checks import find_removal_blocker, list_needed_specs
 from skep.manager.resources.core.find import find
 from skep.manager.resources.core.stack_revisions import revisions_of
 from skep.manager.rpc.errors import already_exists, failed_precondition
@@ -55,7 +55,7 @@ def create_config(tx: Transaction, request: CreateConfigRequest, new_id: NewId) 
         CallError: The name is already in use.
     """
     check_config(request.spec)
-    row = _made(tx, Config, request, new_id)
+    row = _create_file(tx, Config, request, new_id)
     # No service can be using a new config yet.
     return config_view(tx, row) if request.is_versioned else ConfigView(config=without_data(row))
 
@@ -70,8 +70,8 @@ def create_secret(tx: Transaction, request: CreateSecretRequest, new_id: NewId) 
         CallError: The name is already in use.
     """
     check_secret(request.spec)
-    row = _made(tx, Secret, request, new_id)
-    return secret_view(tx, row) if request.is_versioned else shown(row)
+    row = _create_file(tx, Secret, request, new_id)
+    return secret_view(tx, row) if request.is_versioned else to_secret_view(row)
 
 
 def remove_config(tx: Transaction, request: RemoveRequest) -> RemoveResponse:
@@ -105,8 +105,8 @@ def with_ids(view: View, spec: ServiceSpec, field: str) -> ServiceSpec:
     path = f"{field}.task.run"
     run = replace(
         run,
-        configs=_identified(view, Config, run.configs, f"{path}.configs"),
-        secrets=_identified(view, Secret, run.secrets, f"{path}.secrets"),
+        configs=_resolve_references(view, Config, run.configs, f"{path}.configs"),
+        secrets=_resolve_references(view, Secret, run.secrets, f"{path}.secrets"),
     )
     return replace(spec, task=replace(spec.task, run=run))
 
@@ -124,7 +124,7 @@ def check_files(view: View, specs: Mapping[str, ServiceSpec]) -> None:
             )
 
 
-def _identified(
+def _resolve_references(
     view: View, kind: type[Config] | type[Secret], uses: tuple[FileReference, ...], field: str
 ) -> tuple[FileReference, ...]:
     resolved = []
@@ -158,11 +158,11 @@ def collect_files(tx: Transaction, stack: Stack) -> None:
     send the next deploy, and the previous update can finish in between.
     """
     deploys = (row for row in revisions_of(tx, stack) if not row.is_automatic)
-    deployed_at_ns = next((row.created_ns for row in deploys), tx.now_ns)
+    deployed_at_ns = next((row.created_at_ns for row in deploys), tx.now_ns)
     candidates = [
         row
         for row in _all(tx)
-        if row.stack == stack.name and row.family and row.created_ns <= deployed_at_ns
+        if row.stack == stack.name and row.family and row.created_at_ns <= deployed_at_ns
     ]
     if not candidates:
         return
@@ -187,7 +187,7 @@ def remove_stack_files(tx: Transaction, stack: Stack) -> None:
     specs = list_needed_specs(tx) if rows else ()
     used = {use.id for spec in specs for _, use in revisions.files_of(spec)}
     for row in rows:
-        if row.id in used and (reason := _why_used(tx, row)):
+        if row.id in used and (reason := _find_removal_blocker(tx, row)):
             raise failed_precondition(f"stack {stack.name!r}: {reason}")
         tx.remove(type(row), row.id)
 
@@ -199,20 +199,20 @@ def _all(view: View) -> list[Config | Secret]:
 # -------------------------------------------------------------------------------------- views
 
 
-def config_view(view: View, row: Config, *, has_data: bool = False) -> ConfigView:
+def config_view(view: View, row: Config, *, include_data: bool = False) -> ConfigView:
     """Return a config with the services that use it."""
-    [result] = config_views(view, [row], has_data=has_data)
+    [result] = config_views(view, [row], include_data=include_data)
     return result
 
 
 def config_views(
-    view: View, rows: Iterable[Config], *, has_data: bool = False
+    view: View, rows: Iterable[Config], *, include_data: bool = False
 ) -> tuple[ConfigView, ...]:
     """Return configs with the services that use them."""
     users = _users(view)
     return tuple(
         ConfigView(
-            config=row if has_data else without_data(row), services=tuple(users.get(row.id, ()))
+            config=row if include_data else without_data(row), services=tuple(users.get(row.id, ()))
         )
         for row in rows
     )
@@ -227,17 +227,17 @@ def secret_view(view: View, row: Secret) -> SecretView:
 def secret_views(view: View, rows: Iterable[Secret]) -> tuple[SecretView, ...]:
     """Return the metadata of secrets and the services that use them."""
     users = _users(view)
-    return tuple(shown(row, tuple(users.get(row.id, ()))) for row in rows)
+    return tuple(to_secret_view(row, tuple(users.get(row.id, ()))) for row in rows)
 
 
-def shown(row: Secret, services: tuple[str, ...] = ()) -> SecretView:
+def to_secret_view(row: Secret, services: tuple[str, ...] = ()) -> SecretView:
     """Convert a secret to a view, which omits its content."""
     return SecretView(
         id=row.id,
         name=row.name,
         version=row.version,
-        created_ns=row.created_ns,
-        updated_ns=row.updated_ns,
+        created_at_ns=row.created_at_ns,
+        updated_at_ns=row.updated_at_ns,
         labels=row.spec.labels,
         stack=row.stack,
         services=services,
@@ -251,7 +251,7 @@ def without_data(row: F) -> F:
     return replace(row, spec=bare)
 
 
-def of_stack(view: View, kind: type[F], stack: str | None) -> list[F]:
+def list_files(view: View, kind: type[F], stack: str | None) -> list[F]:
     """Return configs or secrets sorted by name, optionally filtered by stack.
 
     Raises:
@@ -275,7 +275,7 @@ def _users(view: View) -> dict[str, list[str]]:
 # ------------------------------------------------------------------------------------ helpers
 
 
-def _made(
+def _create_file(
     tx: Transaction,
     kind: type[F],
     request: CreateConfigRequest | CreateSecretRequest,
@@ -285,7 +285,7 @@ def _made(
     if request.stack or request.is_versioned:
         check_stack_name(request.stack, "stack")
     if request.is_versioned:
-        existing = _same(tx, kind, request)
+        existing = _reuse_identical(tx, kind, request)
         if existing is not None:
             return existing
         name = _free_name(tx, kind, name)
@@ -307,7 +307,7 @@ def _made(
     return row
 
 
-def _same(
+def _reuse_identical(
     tx: Transaction, kind: type[F], request: CreateConfigRequest | CreateSecretRequest
 ) -> F | None:
     """Return the latest file in the family with the same content, if any.
@@ -324,7 +324,7 @@ def _same(
     ]
     if not matches:
         return None
-    latest = max(matches, key=lambda row: (row.created_ns, row.id))
+    latest = max(matches, key=lambda row: (row.created_at_ns, row.id))
     if latest.spec.labels == request.spec.labels:
         return latest
     spec: Any = replace(latest.spec, labels=request.spec.labels)
@@ -345,16 +345,16 @@ def _free_name(view: View, kind: type[F], name: str) -> str:
 
 def _remove(tx: Transaction, kind: type[F], request: RemoveRequest) -> RemoveResponse:
     row = find(tx, kind, request.ref)
-    reason = _why_used(tx, row)
+    reason = _find_removal_blocker(tx, row)
     if reason:
         raise failed_precondition(reason)
     tx.remove(kind, row.id)
     return RemoveResponse(id=row.id, name=row.name)
 
 
-def _why_used(view: View, row: Config | Secret) -> str:
+def _find_removal_blocker(view: View, row: Config | Secret) -> str:
     """Explain which services prevent the removal of a config or secret, or return ""."""
-    return why_needed(
+    return find_removal_blocker(
         view,
         f"{KINDS[type(row)]} {row.name!r}",
         lambda spec: any(use.id == row.id for _, use in revisions.files_of(spec)),
@@ -400,6 +400,6 @@ def registry_view(row: Registry) -> RegistryView:
         name=row.name,
         username=row.username,
         version=row.version,
-        created_ns=row.created_ns,
-        updated_ns=row.updated_ns,
+        created_at_ns=row.created_at_ns,
+        updated_at_ns=row.updated_at_ns,
     )

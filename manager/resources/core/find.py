@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from typing import TypeVar, cast
 
 from skep.domain.rows.objects import Object, Service, Task
-from skep.domain.spec.stacklabel import labelled_stack
+from skep.domain.spec.stacklabel import labeled_stack
 from skep.errors import CallError, Code
 from skep.manager.store.core.tables import KINDS, NAMED, View
 
@@ -41,7 +41,7 @@ def find(view: View, kind: type[R], ref: str) -> R:
             return named
     matches = [row for row in view.all(kind) if row.id.startswith(ref)]
     if kind is Service:
-        matches = [row for row in view.all(kind) if _is_short(row, ref)] or matches
+        matches = [row for row in view.all(kind) if _matches_short_name(row, ref)] or matches
     if kind is Task and not matches:
         matches = cast("list[R]", _tasks_named(view, ref))
     if len(matches) == 1:
@@ -58,10 +58,10 @@ def find(view: View, kind: type[R], ref: str) -> R:
     raise CallError(Code.NOT_FOUND, f"{kind_name} {ref[:SHOWN_CHARACTERS]!r} not found")
 
 
-def _is_short(row: Object, ref: str) -> bool:
+def _matches_short_name(row: Object, ref: str) -> bool:
     if not isinstance(row, Service) or not row.name.endswith(f"_{ref}"):
         return False
-    return bool(row.stack_id or labelled_stack(row.spec.labels))
+    return bool(row.stack_id or labeled_stack(row.spec.labels))
 
 
 def _tasks_named(view: View, ref: str) -> list[Task]:
@@ -72,8 +72,8 @@ def _tasks_named(view: View, ref: str) -> list[Task]:
     name, _, slot = ref.rpartition(".")
     services = list(view.all(Service)) if name else []
 
-    def tasks_of(found: Iterable[Service]) -> list[Task]:
-        tasks = (task for service in found for task in view.tasks_of_service(service.id))
+    def tasks_of(matches: Iterable[Service]) -> list[Task]:
+        tasks = (task for service in matches for task in view.tasks_of_service(service.id))
         return [task for task in tasks if task.slot_name == slot and task.is_wanted]
 
     return tasks_of(candidate for candidate in services if candidate.name == name) or tasks_of(

@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from skep.domain.base import ClusterId, NodeId, VolumeId, replace
 from skep.domain.filesystems import Filesystem, filesystem_of
 from skep.domain.rows.nodes import Node, NodeState
-from skep.domain.rows.objects import LostPlace, Service, Volume, VolumePlace
+from skep.domain.rows.objects import LostVolume, Service, Volume, VolumeLocation
 from skep.domain.rows.states import TaskState, order
 from skep.domain.spec.storage import SHARED
 from skep.domain.storage import StorageKind, storage_of, writable_storage_of
@@ -26,10 +26,10 @@ from skep.manager.store.core.restore import renewed
 from skep.manager.store.core.tables import View
 from skep.manager.store.core.transaction import Transaction
 
-_LOST_AS_A_WHOLE = (LostPlace(service_name="", slot=0, node_name=""),)
+_LOST_ENTIRELY = (LostVolume(service_name="", slot=0, node_name=""),)
 
 
-def why_needed_for_volumes(view: View, node: Node) -> str:
+def find_volume_blocker(view: View, node: Node) -> str:
     """Explain which volume data would be lost by removing a node, or return "" if none."""
     users: dict[str, set[str]] = {}
     for volume, place in _only_copies_on(view, node):
@@ -56,21 +56,21 @@ def why_needed_for_volumes(view: View, node: Node) -> str:
 
 def lose_volumes(tx: Transaction, node: Node) -> None:
     """Record which slots lose their data with a node that is being removed."""
-    lost: dict[str, list[LostPlace]] = {}
+    lost: dict[str, list[LostVolume]] = {}
     for volume, place in _only_copies_on(tx, node):
         lost.setdefault(volume.id, []).append(_as_lost(place, node.name))
     for volume in tx.all(Volume):
         places = []
-        for place in volume.places:
+        for place in volume.locations:
             if place.node_id != node.id:
                 places.append(place)
             elif (other_node := _other_network_node(tx, volume, place)) is not None:
                 places.append(replace(place, node_id=other_node))
         changed = replace(
             volume,
-            places=tuple(places),
-            former_places=tuple(
-                former for former in volume.former_places if former.node_id != node.id
+            locations=tuple(places),
+            former_locations=tuple(
+                former for former in volume.former_locations if former.node_id != node.id
             ),
             lost=(*volume.lost, *lost.get(volume.id, ())),
             partly_restored_on=without_node(volume, node.id),
@@ -95,10 +95,12 @@ def restore_database(old: Database, cluster_id: ClusterId, block: int, now_ns: i
     names = {node.id: node.name for node in tx.all(Node)}
     new = renewed(old, cluster_id, block, now_ns)
     for volume in tx.all(Volume):
-        missed = (place for place in volume.places if _needs_data(tx, volume, place))
+        missed = (place for place in volume.locations if _needs_data(tx, volume, place))
         lost = (*volume.lost, *(_as_lost(at, names.get(at.node_id, at.node_id)) for at in missed))
-        lost = _LOST_AS_A_WHOLE if volume.driver == SHARED else lost
-        restored = replace(volume, places=(), former_places=(), lost=lost, version=new.version)
+        lost = _LOST_ENTIRELY if volume.driver == SHARED else lost
+        restored = replace(
+            volume, locations=(), former_locations=(), lost=lost, version=new.version
+        )
         # The operator decides about the files anyway, and the old nodes cannot finish a restore.
         new.tables.put(replace(restored, partly_restored_on=()))
     return new
@@ -111,25 +113,25 @@ def resolve_loss(tx: Transaction, volume: Volume, node: Node | None) -> Volume:
     lost node with the same name if there is one, and otherwise the first. Slots that had separate
     copies never get the same files. Without a node, all slots can be scheduled anywhere.
     """
-    if node is None or volume.lost == _LOST_AS_A_WHOLE:
+    if node is None or volume.lost == _LOST_ENTIRELY:
         volume = replace(volume, lost=())
     else:
         names = [place.node_name for place in volume.lost]
         name = node.name if node.name in names else next(iter(names), "")
         restored = (
-            VolumePlace(service_name=place.service_name, slot=place.slot, node_id=node.id)
+            VolumeLocation(service_name=place.service_name, slot=place.slot, node_id=node.id)
             for place in volume.lost
             if place.node_name == name
         )
         remaining = tuple(place for place in volume.lost if place.node_name != name)
-        volume = replace(volume, places=(*volume.places, *restored), lost=remaining)
+        volume = replace(volume, locations=(*volume.locations, *restored), lost=remaining)
     tx.update(volume)
     return volume
 
 
-def is_lost_as_a_whole(volume: Volume) -> bool:
+def is_lost_entirely(volume: Volume) -> bool:
     """Return whether a shared volume awaits a decision after a cluster restore."""
-    return volume.lost == _LOST_AS_A_WHOLE
+    return volume.lost == _LOST_ENTIRELY
 
 
 def _lose_external_volumes(tx: Transaction, service: Service, ids: Iterator[str]) -> None:
@@ -141,7 +143,7 @@ def _lose_external_volumes(tx: Transaction, service: Service, ids: Iterator[str]
         if storage.kind is not StorageKind.SHARED or "{{" in storage.name:
             continue
         if (row := tx.named(Volume, storage.name)) is not None:
-            tx.update(replace(row, lost=_LOST_AS_A_WHOLE))
+            tx.update(replace(row, lost=_LOST_ENTIRELY))
             continue
         row = Volume(
             id=VolumeId(next(ids)),
@@ -149,19 +151,19 @@ def _lose_external_volumes(tx: Transaction, service: Service, ids: Iterator[str]
             stack=stack_name(tx, service),
             driver=storage.mount.driver,
             driver_options=storage.mount.driver_options,
-            lost=_LOST_AS_A_WHOLE,
+            lost=_LOST_ENTIRELY,
         )
         tx.create(row)
 
 
-def _as_lost(place: VolumePlace, node_name: str) -> LostPlace:
-    return LostPlace(service_name=place.service_name, slot=place.slot, node_name=node_name)
+def _as_lost(place: VolumeLocation, node_name: str) -> LostVolume:
+    return LostVolume(service_name=place.service_name, slot=place.slot, node_name=node_name)
 
 
-def _only_copies_on(view: View, node: Node) -> Iterator[tuple[Volume, VolumePlace]]:
+def _only_copies_on(view: View, node: Node) -> Iterator[tuple[Volume, VolumeLocation]]:
     """Yield the volume and location for each slot whose data exists only on this node."""
     for volume in view.all(Volume):
-        for place in volume.places:
+        for place in volume.locations:
             if (
                 place.node_id == node.id
                 and _needs_data(view, volume, place)
@@ -171,14 +173,14 @@ def _only_copies_on(view: View, node: Node) -> Iterator[tuple[Volume, VolumePlac
                 yield volume, place
 
 
-def _other_network_node(view: View, volume: Volume, place: VolumePlace) -> NodeId | None:
+def _other_network_node(view: View, volume: Volume, place: VolumeLocation) -> NodeId | None:
     """Return another node that can access a bind mount's files over a network file system."""
     other_nodes = (node for node in view.all(Node) if place.is_network and node.id != place.node_id)
     mounting = (n.id for n in other_nodes if filesystem_of(n, volume.name) is not Filesystem.LOCAL)
     return next(mounting, None)
 
 
-def _needs_data(view: View, volume: Volume, place: VolumePlace) -> bool:
+def _needs_data(view: View, volume: Volume, place: VolumeLocation) -> bool:
     """Return whether a slot needs its data, now or after a later scale-up or deploy.
 
     Global services have a volume on each node, and movable volumes may start empty. A host path
@@ -194,7 +196,7 @@ def _needs_data(view: View, volume: Volume, place: VolumePlace) -> bool:
     return service.spec.mode.is_counted and not is_exempt
 
 
-def _was_used(view: View, volume: Volume, place: VolumePlace) -> bool:
+def _was_used(view: View, volume: Volume, place: VolumeLocation) -> bool:
     """Return whether any task of a slot may have started with the volume.
 
     The task history can rule that out only if it reaches back to the volume's creation.
@@ -202,7 +204,7 @@ def _was_used(view: View, volume: Volume, place: VolumePlace) -> bool:
     service = view.named(Service, place.service_name)
     tasks = () if service is None else view.tasks_of_service(service.id)
     slot_tasks = [task for task in tasks if task.slot == place.slot]
-    if not slot_tasks or min(task.created_ns for task in slot_tasks) > volume.created_ns:
+    if not slot_tasks or min(task.created_at_ns for task in slot_tasks) > volume.created_at_ns:
         return True
     # These rows may have been created later than the data.
     if volume.is_bind or volume.anonymous is not None:

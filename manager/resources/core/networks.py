@@ -15,23 +15,23 @@ from skep.domain.messages.control import (
     RemoveResponse,
     UpdateNetworkRequest,
 )
-from skep.domain.rows.nodes import ENCRYPTION_NOTE, SUBNETS_LIMIT, Node, can_encrypt
+from skep.domain.rows.nodes import ENCRYPTION_ATTRIBUTE, SUBNETS_LIMIT, Node, can_encrypt
 from skep.domain.rows.objects import Network, Service, Task
 from skep.domain.rows.stacks import Stack
 from skep.domain.spec.routing import is_on_ingress
 from skep.domain.spec.service import NetworkSpec, ServiceSpec, StackSpec
 from skep.errors import CallError, Rejected
 from skep.manager.allocator.core.index import holds_addresses
-from skep.manager.allocator.core.networks import ingress_of
-from skep.manager.allocator.core.numbers import do_overlap
+from skep.manager.allocator.core.networks import find_ingress_network
+from skep.manager.allocator.core.numbers import subnets_overlap
 from skep.manager.allocator.core.subnets import IPV4, known_subnets, outdated_nodes
 from skep.manager.resources.core.checks import (
     NAMES_LIMIT,
+    check_in_stack,
     check_name_free,
-    check_of_stack,
+    find_removal_blocker,
     list_needed_specs,
     mark_removed,
-    why_needed,
 )
 from skep.manager.resources.core.find import find
 from skep.manager.rpc.errors import failed_precondition
@@ -76,20 +76,20 @@ def update_network(tx: Transaction, request: UpdateNetworkRequest) -> Network:
         check_subnet(subnet, field)
         _check_nodes_outside(tx, subnet, field)
         if conflict := next(
-            (existing for existing in subnets if do_overlap(existing, subnet)), None
+            (existing for existing in subnets if subnets_overlap(existing, subnet)), None
         ):
-            raise _misused(
+            raise _field_error(
                 field, f"{subnet} overlaps with the network's existing subnet {conflict}"
             )
         subnets += (subnet,)
     if len(subnets) > SUBNETS_LIMIT:
         reason = f"a network can have at most {SUBNETS_LIMIT} subnets; add a larger subnet instead"
-        raise _misused("subnets_added", reason)
+        raise _field_error("subnets_added", reason)
     changed = replace(network, more_subnets=(*network.more_subnets, *request.subnets_added))
     tx.update(changed)
     for service in tx.all(Service):
         if any(use.network == network.name for use in service.spec.task.networks):
-            check_uses(tx, {f"service {service.name!r}": service.spec})
+            check_network_refs(tx, {f"service {service.name!r}": service.spec})
     return changed
 
 
@@ -104,26 +104,28 @@ def remove_network(tx: Transaction, request: RemoveRequest) -> RemoveResponse:
         raise failed_precondition(
             f"cannot remove network {network.name!r}: it is required for published ports"
         )
-    reason = _why_needed(tx, network)
+    reason = _find_removal_blocker(tx, network)
     if reason:
         raise failed_precondition(reason)
     mark_removed(tx, network)
     return RemoveResponse(id=network.id, name=network.name)
 
 
-def check_uses(view: View, specs: Mapping[str, ServiceSpec]) -> None:
+def check_network_refs(view: View, specs: Mapping[str, ServiceSpec]) -> None:
     """Validate the networks that specs reference. `specs` is keyed by field path in the request.
 
     Raises:
         CallError: A network does not exist, or the subnets of two networks overlap.
         Rejected: A spec references the ingress network.
     """
-    ingress = ingress_of(view)
+    ingress = find_ingress_network(view)
     for field, spec in specs.items():
         missing = revisions.missing_network(view, spec)
         if missing is not None:
             index, reason = missing
-            raise _misused(f"{field}.task.networks[{index}].network", f"{reason}; create it first")
+            raise _field_error(
+                f"{field}.task.networks[{index}].network", f"{reason}; create it first"
+            )
         attached = [ingress] if ingress and is_on_ingress(spec) else []
         for index, use in enumerate(spec.task.networks):
             path = f"{field}.task.networks[{index}].network"
@@ -137,8 +139,8 @@ def check_uses(view: View, specs: Mapping[str, ServiceSpec]) -> None:
                 for subnet, peer_subnet in itertools.product(
                     known_subnets(network), known_subnets(peer)
                 ):
-                    if do_overlap(subnet, peer_subnet):
-                        raise _misused(
+                    if subnets_overlap(subnet, peer_subnet):
+                        raise _field_error(
                             path,
                             f"{network.name!r} ({subnet}) overlaps with {peer.name!r} "
                             f"({peer_subnet}), so a task cannot attach to both; recreate one of "
@@ -161,7 +163,7 @@ def deploy_networks(tx: Transaction, spec: StackSpec, stack: Stack, new_id: NewI
             _add(tx, desired, new_id, stack.id, field)
             created.append(desired.name)
             continue
-        _check_kept(network, desired, stack, field)
+        _check_unchanged(network, desired, stack, field)
         if network.spec != desired:
             tx.update(replace(network, spec=desired))
     return created
@@ -187,7 +189,7 @@ def remove_stack_networks(tx: Transaction, stack: Stack) -> None:
     needed = _find_needed_names(tx) if rows else ()
     for network in rows:
         if network.name in needed:
-            raise failed_precondition(f"stack {stack.name!r}: {_why_needed(tx, network)}")
+            raise failed_precondition(f"stack {stack.name!r}: {_find_removal_blocker(tx, network)}")
         mark_removed(tx, network)
 
 
@@ -235,7 +237,7 @@ def _check_nodes_outside(view: View, subnet: str, field: str) -> None:
     """Reject a subnet that contains a node's address, which its tasks could then not reach."""
     for node in view.all(Node):
         address = node.description.address
-        if IPV4.fullmatch(address) and do_overlap(f"{address}/32", subnet):
+        if IPV4.fullmatch(address) and subnets_overlap(f"{address}/32", subnet):
             raise failed_precondition(
                 f"{field}: {subnet} contains the address of node {node.name} ({address}); choose "
                 "an unused subnet",
@@ -248,13 +250,13 @@ def _check_encryption(view: View, field: str) -> None:
     reasons: dict[str, None] = {}
     has_workers = False
     for node in view.all(Node):
-        note = lookup(node.description.notes, ENCRYPTION_NOTE)
+        note = lookup(node.description.attributes, ENCRYPTION_ATTRIBUTE)
         has_workers |= bool(node.runs_tasks)
         if note is None:
             continue
-        if can_encrypt(node.description.notes):
+        if can_encrypt(node.description.attributes):
             return
-        _, reason = wire_text.split_note(note)
+        _, reason = wire_text.split_attribute(note)
         reasons[f"{node.name}: {reason or 'unknown reason'}"] = None
     message = "no node has joined yet"
     if reasons:
@@ -275,7 +277,7 @@ _STACK_KEYS = {
 }
 
 
-def _as_written(value: str | bool | Pairs) -> str:
+def _format_value(value: str | bool | Pairs) -> str:
     """Format a value as it would appear in a stack file."""
     if isinstance(value, bool):
         return str(value).lower()
@@ -284,14 +286,14 @@ def _as_written(value: str | bool | Pairs) -> str:
     return value or "chosen by the cluster"
 
 
-def _check_kept(network: Network, wanted: NetworkSpec, stack: Stack, field: str) -> None:
+def _check_unchanged(network: Network, desired: NetworkSpec, stack: Stack, field: str) -> None:
     """Reject a stack's network if a network with that name exists with different settings."""
-    check_of_stack(network, stack, field)
+    check_in_stack(network, stack, field)
     # Labels do not affect attached tasks.
     differing = [
-        f"{_STACK_KEYS.get(name, name)} (currently {_as_written(getattr(network.spec, name))})"
+        f"{_STACK_KEYS.get(name, name)} (currently {_format_value(getattr(network.spec, name))})"
         for name in NetworkSpec.__struct_fields__
-        if name != "labels" and getattr(network.spec, name) != getattr(wanted, name)
+        if name != "labels" and getattr(network.spec, name) != getattr(desired, name)
     ]
     if differing:
         raise failed_precondition(
@@ -302,14 +304,14 @@ def _check_kept(network: Network, wanted: NetworkSpec, stack: Stack, field: str)
         )
 
 
-def _why_needed(view: View, network: Network) -> str:
+def _find_removal_blocker(view: View, network: Network) -> str:
     """Explain which services prevent the removal of a network, or return ""."""
-    return why_needed(
+    return find_removal_blocker(
         view,
         f"network {network.name!r}",
         lambda spec: any(use.network == network.name for use in spec.task.networks),
     )
 
 
-def _misused(field: str, why: str) -> CallError:
-    return failed_precondition(f"{field}: {why}", field)
+def _field_error(field: str, reason: str) -> CallError:
+    return failed_precondition(f"{field}: {reason}", field)

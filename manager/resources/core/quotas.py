@@ -32,9 +32,9 @@ from skep.domain.rows.stacks import Stack, StackRevision
 from skep.domain.spec.jobs import Overlap
 from skep.domain.spec.service import FailureAction
 from skep.domain.spec.storage import Mount
-from skep.domain.volumes import is_named_late, is_node_local, slot_volumes
+from skep.domain.volumes import is_node_local, is_templated_shared_volume, slot_volumes
 from skep.errors import CallError, Code
-from skep.manager.allocator.core.subnets import DEPLOYERS_PART, pools_part
+from skep.manager.allocator.core.subnets import DEPLOYER_POOL_FRACTION, pool_usage_fraction
 from skep.manager.orchestrator.core.schedule import ACTIVE_LIMIT
 from skep.manager.services.revisions import stack_name
 from skep.manager.store.core.tables import View
@@ -53,7 +53,7 @@ OWNED: tuple[type[Object], ...] = (
     StackRevision,
 )
 
-_WORDS = {
+_DESCRIPTIONS = {
     "tasks": "{} tasks",
     "objects": "{} services, networks, volumes, configs and other objects",
     "data_bytes": "{} bytes of configs, secrets and specs",
@@ -67,7 +67,7 @@ class Count(NamedTuple):
     """The amount of quota that a set of objects uses."""
 
     tasks: int = 0
-    everywhere: int = 0
+    tasks_per_node: int = 0
     """Tasks of global services, which are charged once per node."""
     objects: int = 0
     data_bytes: int = 0
@@ -77,10 +77,10 @@ class Count(NamedTuple):
         return Count(*(value + sign * delta for value, delta in zip(self, other, strict=True)))
 
 
-_NOTHING = Count()
+_ZERO = Count()
 
 
-class Owners:
+class UsageIndex:
     """An index of each deployer's resource usage (see `skep.manager.reconciler.index`)."""
 
     kinds = OWNED
@@ -88,40 +88,40 @@ class Owners:
     def __init__(self) -> None:
         self._totals: dict[str, Count] = {}
         # Cached by kind and ID, because the store's changes omit config and secret content.
-        self._known: dict[tuple[type[Object], str], tuple[str, Count]] = {}
+        self._charges: dict[tuple[type[Object], str], tuple[str, Count]] = {}
 
-    def of(self, user: str) -> Count:
+    def usage_of(self, user: str) -> Count:
         """Return the usage of one deployer."""
-        return self._totals.get(user, _NOTHING)
+        return self._totals.get(user, _ZERO)
 
     def usages(self, view: View) -> Iterator[Usage]:
         """Yield the usage of every deployer who owns at least one object."""
         for user, count in sorted(self._totals.items()):
-            yield Usage(user=user, **_numbers(view, count))
+            yield Usage(user=user, **_to_quota_fields(view, count))
 
     def change(self, view: View, old: Object | None, new: Object | None) -> None:
         changed: Any = new or old
         key = type(changed), changed.id
-        charge = self._known.pop(key, None)
+        charge = self._charges.pop(key, None)
         if charge is not None:
             self._add(*charge, -1)
         elif not changed.owner:
             return
         row = view.get(*key)
         if row is not None and row.owner:
-            self._known[key] = row.owner, count_of(view, row)
-            self._add(*self._known[key], 1)
+            self._charges[key] = row.owner, count_of(view, row)
+            self._add(*self._charges[key], 1)
 
     def _add(self, owner: str, count: Count, sign: int) -> None:
-        total = self._totals.pop(owner, _NOTHING).plus(count, sign)
-        if total != _NOTHING:
+        total = self._totals.pop(owner, _ZERO).plus(count, sign)
+        if total != _ZERO:
             self._totals[owner] = total
 
     def settle(self, view: View, at_once: int | None = None) -> bool:
         return True
 
     def check(self, view: View) -> None:
-        rebuilt = Owners()
+        rebuilt = UsageIndex()
         for kind in self.kinds:
             for row in view.all(kind):
                 rebuilt.change(view, None, row)
@@ -130,7 +130,7 @@ class Owners:
 
 def count_usage(view: View, user: User) -> Count:
     """Compute a user's usage without an index, by reading every row that can have an owner."""
-    total = _NOTHING
+    total = _ZERO
     for kind in OWNED:
         for row in view.all(kind):
             if getattr(row, "owner", "") == user.id:
@@ -142,12 +142,12 @@ def count_of(view: View, row: Object | None) -> Count:
     """Return the amount of quota that an object uses."""
     match row:
         case Service():
-            times = _runs_at_once(row)
+            times = _max_concurrent_runs(row)
             if not row.spec.mode.is_counted:
-                return Count(everywhere=times, objects=1)
+                return Count(tasks_per_node=times, objects=1)
             runs = () if row.job is None else row.job.active
             in_runs = sum(run.wanted for run in runs if not run.is_waiting)
-            tasks = max(row.spec.replicas * times, in_runs, _after_rollback(view, row))
+            tasks = max(row.spec.replicas * times, in_runs, _replicas_after_rollback(view, row))
             return Count(tasks=tasks, objects=1)
         case Revision() | StackRevision():
             return Count(data_bytes=len(encode(row.spec)))
@@ -161,10 +161,10 @@ def count_of(view: View, row: Object | None) -> Count:
             return Count(objects=1, data_bytes=_size((*row.labels, *row.driver_options)))
         case Registry() | TaskUser():
             return Count(objects=1)
-    return _NOTHING
+    return _ZERO
 
 
-def _runs_at_once(service: Service) -> int:
+def _max_concurrent_runs(service: Service) -> int:
     """Return the maximum number of concurrent runs that a job's schedule allows.
 
     They are charged up front, because scheduled runs start without a quota check.
@@ -173,7 +173,7 @@ def _runs_at_once(service: Service) -> int:
     return 1 if schedule is None or schedule.overlap is not Overlap.ALLOW else ACTIVE_LIMIT
 
 
-def _after_rollback(view: View, service: Service) -> int:
+def _replicas_after_rollback(view: View, service: Service) -> int:
     """Return the replicas that an automatic rollback would restore without a quota check."""
     update = service.update
     if update is None or not update.state.is_on_trial:
@@ -204,7 +204,7 @@ def check_request(view: View, user: User | None, request: object) -> None:
         _check(user, "objects", len(spec.services))
 
 
-def check_quota(tx: Transaction, user: User, had: Count) -> None:
+def check_quota(tx: Transaction, user: User, usage: Count) -> None:
     """Reject a transaction that increases a user's usage beyond their quota.
 
     `usage` is the user's usage before the transaction.
@@ -212,11 +212,11 @@ def check_quota(tx: Transaction, user: User, had: Count) -> None:
     Raises:
         CallError: PERMISSION_DENIED if a limit is exceeded.
     """
-    total, added = had, _NOTHING
+    total, added = usage, _ZERO
     for before, after in tuple(tx.rows()):
         old, new = count_of(tx, before), count_of(tx, after)
         if isinstance(after, Service):
-            pending = _coming_volumes(tx, before, after, user.quota.objects)
+            pending = _count_pending_volumes(tx, before, after, user.quota.objects)
             new = new.plus(Count(objects=pending))
         added = added.plus(new).plus(old, -1)
         total = total.plus(new)
@@ -225,13 +225,13 @@ def check_quota(tx: Transaction, user: User, had: Count) -> None:
         if (log_bytes := _log_bytes(after)) > _log_bytes(before):
             _check(user, "log_bytes", log_bytes)
     _check_subnets(tx, user)
-    increase = _numbers(tx, added)
-    for name, number in _numbers(tx, total).items():
+    increase = _to_quota_fields(tx, added)
+    for name, number in _to_quota_fields(tx, total).items():
         if increase[name] > 0:
             _check(user, name, number)
 
 
-def _coming_volumes(view: View, before: Object | None, service: Service, limit: int) -> int:
+def _count_pending_volumes(view: View, before: Object | None, service: Service, limit: int) -> int:
     """Count the volume rows that will be created when a service's new tasks are scheduled.
 
     They are charged up front, because scheduling has no quota check. Counting stops once `limit` is
@@ -249,7 +249,7 @@ def _coming_volumes(view: View, before: Object | None, service: Service, limit: 
     for task in _slots(view, service):
         named = {
             mount: name
-            for predicate in (is_node_local, is_named_late)
+            for predicate in (is_node_local, is_templated_shared_volume)
             for name, mount in slot_volumes(spec, task, stack, predicate)
         }
         pending.update(name for name in named.values() if view.named(Volume, name) is None)
@@ -285,11 +285,15 @@ def _check_subnets(tx: Transaction, user: User) -> None:
         and (not isinstance(before, Network) or before.more_subnets != after.more_subnets)
     }
     owned = (row for row in tx.all(Network) if row.owner == user.id or row.id in changed)
-    if pools_part(tx, changed.values()) and pools_part(tx, owned) > DEPLOYERS_PART:
+    if (
+        pool_usage_fraction(tx, changed.values())
+        and pool_usage_fraction(tx, owned) > DEPLOYER_POOL_FRACTION
+    ):
         raise CallError(
             Code.PERMISSION_DENIED,
-            f"the subnets of {user.role.value} {user.id} would use more than {DEPLOYERS_PART:.0%} "
-            "of the cluster's network address pool; use smaller subnets or omit them",
+            f"the subnets of {user.role.value} {user.id} would use more than "
+            f"{DEPLOYER_POOL_FRACTION:.0%} of the cluster's network address pool; use smaller "
+            "subnets or omit them",
         )
 
 
@@ -318,9 +322,9 @@ def _log_bytes(row: Object | None) -> int:
         return INT64_MAX  # The engine may accept a format that Skep cannot parse.
 
 
-def _numbers(view: View, count: Count) -> dict[str, int]:
+def _to_quota_fields(view: View, count: Count) -> dict[str, int]:
     """Convert a count to values keyed by quota field name."""
-    tasks = count.tasks + count.everywhere * view.count(Node)
+    tasks = count.tasks + count.tasks_per_node * view.count(Node)
     return {"tasks": tasks, "objects": count.objects, "data_bytes": count.data_bytes}
 
 
@@ -330,6 +334,6 @@ def _check(user: User, name: str, number: int) -> None:
         option = name.removesuffix("_bytes")
         raise CallError(
             Code.PERMISSION_DENIED,
-            f"{user.role.value} {user.id} would have {_WORDS[name].format(number)}, but the limit "
-            f"is {limit}; an admin can change it: skep user limit {user.id} --{option} N",
+            f"{user.role.value} {user.id} would have {_DESCRIPTIONS[name].format(number)}, but "
+            f"the limit is {limit}; an admin can change it: skep user limit {user.id} --{option} N",
         )

@@ -9,7 +9,7 @@ from skep.manager.services.revisions import is_confined, is_confined_in
 from skep.manager.store.core.tables import View
 from skep.manager.store.core.transaction import Transaction
 
-REVISIONS_KEPT = 10
+REVISION_HISTORY_LIMIT = 10
 
 
 def add_revision(  # noqa: PLR0913 - the fields of the row
@@ -39,7 +39,7 @@ def add_revision(  # noqa: PLR0913 - the fields of the row
             confined_services=_find_confined(tx, stack),
         )
     )
-    for row in revisions_of(tx, stack)[REVISIONS_KEPT:]:
+    for row in revisions_of(tx, stack)[REVISION_HISTORY_LIMIT:]:
         if row.number != stack.complete_revision:
             tx.remove(StackRevision, row.id)
 
@@ -58,7 +58,7 @@ def _find_confined(tx: Transaction, stack: Stack) -> tuple[str, ...]:
 def revisions_of(view: View, stack: Stack) -> list[StackRevision]:
     """Return the stored revisions of a stack, newest first."""
     # At most one revision is pruned at a time.
-    oldest = max(0, stack.revision - REVISIONS_KEPT - 1)
+    oldest = max(0, stack.revision - REVISION_HISTORY_LIMIT - 1)
     numbers = dict.fromkeys((*range(stack.revision, oldest, -1), stack.complete_revision))
     rows = (view.get(StackRevision, stack_revision_id(stack.id, number)) for number in numbers)
     return [row for row in rows if row is not None]

@@ -18,19 +18,19 @@ from skep.domain.spec.jobs import JobStatus, Run, RunState
 from skep.domain.spec.service import ServiceMode
 from skep.manager.allocator.core.networks import vip_networks
 from skep.manager.orchestrator.core.desired_slots import desired_slots, revision_for_new_slots
-from skep.manager.orchestrator.core.progress import is_placed_elsewhere, refusal
+from skep.manager.orchestrator.core.progress import is_placed_elsewhere, last_rejected_task
 from skep.manager.orchestrator.core.slots import (
     Slot,
     is_done,
     is_given_up,
-    is_right,
     is_running,
+    is_up_to_date,
     slots_of,
 )
 from skep.manager.orchestrator.core.snapshot import Snapshot, read_snapshot
-from skep.manager.scheduler.core.filters import first_refusal, loads_by_node, takes_tasks
-from skep.manager.scheduler.core.place import why_unplaceable
-from skep.manager.scheduler.core.requirements import Demands
+from skep.manager.scheduler.core.filters import accepts_tasks, first_failed_filter, loads_by_node
+from skep.manager.scheduler.core.place import unschedulable_problem
+from skep.manager.scheduler.core.requirements import RequirementsReader
 from skep.manager.store.core.tables import View
 
 # Maximum number of distinct problems per service, and of slots listed per problem.
@@ -60,7 +60,7 @@ def _phase(view: ServiceView) -> Phase:
     if service.is_removing:
         return Phase.REMOVING
     if service.spec.mode.is_job:
-        run = service.newest_run
+        run = service.latest_run
         has_started = run is not None and not (run.is_active and run.is_waiting)
         return _RUNS.get(run.state, Phase.WAITING) if run and has_started else Phase.WAITING
     if update is not None and update.state in _UPDATES:
@@ -80,11 +80,11 @@ def service_view(view: View, service: Service) -> ServiceView:
     if service.spec.mode.is_job:
         return _job_view(view, service, all_tasks)
     snapshot = read_snapshot(view, service, now_ns=0)
-    count, unavailable = _aim(snapshot)
+    count, unavailable = _count_desired(snapshot)
     tasks = tuple(task for task in all_tasks if task.slot not in unavailable)
     # A slot has two tasks during a handover, but counts once.
     running_slots = {task.slot for task in all_tasks if is_running(task)}
-    up_to_date = {task.id for task in tasks if is_right(snapshot, task)}
+    up_to_date = {task.id for task in tasks if is_up_to_date(snapshot, task)}
     has_leftovers = any(
         _is_reachable(snapshot, task) for task in tasks if task.id not in up_to_date
     )
@@ -93,13 +93,21 @@ def service_view(view: View, service: Service) -> ServiceView:
     tasks = tuple(task for task in tasks if task.slot not in healthy_slots or not is_given_up(task))
     latest = [
         candidate
-        for candidate in _newest(tasks).values()
+        for candidate in _current_by_slot(tasks).values()
         if candidate.revision == service.task_revision
     ]
     done = {task.slot for task in latest if is_done(snapshot, task)}
     missing_vips, update = _networks_without_vip(view, service), service.update
-    errors = (*_problems(service, tasks), *_nowhere(view, snapshot, count), *missing_vips)
-    problems = (*errors, *_not_yet_there(snapshot, unavailable.values()), *_killed(tasks))
+    errors = (
+        *_problems(service, tasks),
+        *_no_eligible_node_problems(view, snapshot, count),
+        *missing_vips,
+    )
+    problems = (
+        *errors,
+        *_unavailable_slot_problems(snapshot, unavailable.values()),
+        *_oom_problems(tasks),
+    )
     status = ServiceView(
         service=service,
         running=len(running_slots),
@@ -108,7 +116,7 @@ def service_view(view: View, service: Service) -> ServiceView:
             len(up_to_date) + len(done) == count
             and not has_leftovers
             and not service.is_removing
-            and _has_its_ports(service)
+            and _has_allocated_ports(service)
             and not missing_vips
             and not (update is not None and (update.state.is_active or update.state.is_paused))
         ),
@@ -119,7 +127,7 @@ def service_view(view: View, service: Service) -> ServiceView:
     return with_phase(status)
 
 
-def _aim(snapshot: Snapshot) -> tuple[int, Mapping[int, Slot]]:
+def _count_desired(snapshot: Snapshot) -> tuple[int, Mapping[int, Slot]]:
     """Return the number of slots that should be running, and the slots that are excluded.
 
     A global service's slot is excluded while its node cannot run it.
@@ -131,18 +139,18 @@ def _aim(snapshot: Snapshot) -> tuple[int, Mapping[int, Slot]]:
     slots = slots_of(snapshot.tasks, snapshot.service.task_revision)
     desired = desired_slots(snapshot, slots)
     remaining = slots.keys() - desired.surplus.keys()
-    is_served = any(is_right(snapshot, task) for task in snapshot.tasks)
+    is_served = any(is_up_to_date(snapshot, task) for task in snapshot.tasks)
     unavailable = {
         number: slots[number]
         for number in remaining
-        if number not in desired.kept
-        or _is_away(snapshot, slots[number])
-        or (is_served and refusal(slots[number]) is not None)
+        if number not in desired.retained
+        or _is_unavailable(snapshot, slots[number])
+        or (is_served and last_rejected_task(slots[number]) is not None)
     }
-    return desired.count - len(unavailable.keys() & desired.kept.keys()), unavailable
+    return desired.count - len(unavailable.keys() & desired.retained.keys()), unavailable
 
 
-def _is_away(snapshot: Snapshot, slot: Slot) -> bool:
+def _is_unavailable(snapshot: Snapshot, slot: Slot) -> bool:
     """Return whether the node of a global slot cannot run it.
 
     This is the case if the node is lost, does not accept the task that the slot needs, or has no
@@ -151,35 +159,37 @@ def _is_away(snapshot: Snapshot, slot: Slot) -> bool:
     current = slot.current
     if current.node_id is not None:
         return snapshot.loss_reason(current) is not None
-    if not takes_tasks(snapshot.nodes[current.pinned_node_id or NodeId("")]):
+    if not accepts_tasks(snapshot.nodes[current.pinned_node_id or NodeId("")]):
         return True
-    details = {} if current.status.cause is None else dict(current.status.cause.facts)
+    details = {} if current.status.cause is None else dict(current.status.cause.details)
     # A node that has just become active again has not been evaluated yet.
     is_rejected = bool(current.status.error) and "ready" not in details
     return is_rejected and is_placed_elsewhere(snapshot, current)
 
 
-def _not_yet_there(snapshot: Snapshot, away: Iterable[Slot]) -> tuple[Problem, ...]:
+def _unavailable_slot_problems(
+    snapshot: Snapshot, unavailable: Iterable[Slot]
+) -> tuple[Problem, ...]:
     """Explain why some nodes do not yet run a global service, or its latest release."""
-    return _on_nodes(
+    return _group_errors_by_node(
         (
             snapshot.nodes.get(slot.current.pinned_node_id or NodeId("")),
-            refusal(slot) or slot.current,
+            last_rejected_task(slot) or slot.current,
         )
-        for slot in away
+        for slot in unavailable
         if slot.current.is_wanted
     )
 
 
-def _on_nodes(found: Iterable[tuple[Node | None, Task]]) -> tuple[Problem, ...]:
+def _group_errors_by_node(tasks: Iterable[tuple[Node | None, Task]]) -> tuple[Problem, ...]:
     """Return each distinct task error with the nodes it occurs on.
 
     Nodes that do not accept tasks are skipped.
     """
     causes: dict[str, Cause] = {}
     names: dict[str, list[str]] = {}
-    for node, task in found:
-        if task.status.error and node is not None and takes_tasks(node):
+    for node, task in tasks:
+        if task.status.error and node is not None and accepts_tasks(node):
             causes.setdefault(task.status.error, task.status.cause or Cause())
             names.setdefault(task.status.error, []).append(node.name)
     return tuple(
@@ -195,7 +205,7 @@ def _is_reachable(snapshot: Snapshot, task: Task) -> bool:
     return not task.is_terminal and (is_up or task.node_id is None)
 
 
-def _has_its_ports(service: Service) -> bool:
+def _has_allocated_ports(service: Service) -> bool:
     """Return whether the allocator has assigned all ports of the current spec."""
     ports, requested = service.ports, service.spec.ports
     return (
@@ -214,39 +224,41 @@ def _networks_without_vip(view: View, service: Service) -> tuple[Problem, ...]:
     allocated = {vip.network_id for vip in service.vips}
     missing = [network for network in vip_networks(view, service) if network.id not in allocated]
     return tuple(
-        Problem(cause=Cause(code=ProblemCode.NO_ADDRESS, facts=(("network", row.name),)))
+        Problem(cause=Cause(code=ProblemCode.NO_ADDRESS, details=(("network", row.name),)))
         for row in missing
     )
 
 
-def _nowhere(view: View, snapshot: Snapshot, count: int) -> tuple[Problem, ...]:
+def _no_eligible_node_problems(view: View, snapshot: Snapshot, count: int) -> tuple[Problem, ...]:
     """Explain why a global service has no task on any node and will not get one."""
     service = snapshot.service
     has_tasks = count > 0 or any(task.is_wanted for task in snapshot.tasks)
     if service.spec.mode is not ServiceMode.GLOBAL or service.is_removing or has_tasks:
         return ()
-    requirements = Demands(view).of(snapshot.new_task(0, revision_for_new_slots(snapshot)))
+    requirements = RequirementsReader(view).read(
+        snapshot.new_task(0, revision_for_new_slots(snapshot))
+    )
     loads = loads_by_node(snapshot.nodes)
     # A node that has recovered can accept a task as soon as its old task has terminated.
     if requirements is None or any(
-        first_refusal(load, requirements) is None for load in loads.values()
+        first_failed_filter(load, requirements) is None for load in loads.values()
     ):
         return ()
-    return (why_unplaceable(requirements, loads),)
+    return (unschedulable_problem(requirements, loads),)
 
 
-def _killed(tasks: Iterable[Task]) -> tuple[Problem, ...]:
+def _oom_problems(tasks: Iterable[Task]) -> tuple[Problem, ...]:
     """Return a problem for each running task in which processes were OOM-killed."""
     return tuple(
         Problem(
             cause=Cause(
                 code=ProblemCode.PROCESSES_KILLED,
-                facts=(("processes", str(task.status.memory_kills)),),
+                details=(("processes", str(task.status.memory_kills)),),
             ),
             slots=(task.name,),
         )
         for task in tasks
-        if task.status.memory_killed_ns and is_running(task)
+        if task.status.memory_killed_at_ns and is_running(task)
     )
 
 
@@ -259,42 +271,44 @@ def _problems(service: Service, tasks: tuple[Task, ...]) -> tuple[Problem, ...]:
     current = [task for task in tasks if task.revision == service.task_revision]
     unhealthy = {
         slot: task
-        for slot, task in _newest(current).items()
+        for slot, task in _current_by_slot(current).items()
         if task.steady_after_ns or not is_running(task)
     }
-    failed = _newest(
+    failed = _current_by_slot(
         task
         for task in current
-        if task.slot in unhealthy and task.is_terminal and _why_replaced(task, unhealthy[task.slot])
+        if task.slot in unhealthy
+        and task.is_terminal
+        and _replacement_reason(task, unhealthy[task.slot])
     )
-    return _errors(
+    return _group_errors_by_slot(
         (task, task if task.status.error else failed.get(slot))
         for slot, task in sorted(unhealthy.items())
     )
 
 
-def _why_replaced(failed: Task | None, by: Task) -> str:
+def _replacement_reason(failed: Task | None, replacement: Task) -> str:
     """Return the error of a replaced task, or "" if there is none.
 
     A restart loop is reported even without an error: the process may always exit with code 0, or
     the failed task may have been deleted.
     """
     if failed is None:
-        return "its tasks keep exiting" if by.steady_after_ns else ""
-    if by.steady_after_ns and failed.status.state is TaskState.COMPLETE:
+        return "its tasks keep exiting" if replacement.steady_after_ns else ""
+    if replacement.steady_after_ns and failed.status.state is TaskState.COMPLETE:
         return f"exited unexpectedly (exit code {failed.status.exit_code or 0})"
     return failed.status.error
 
 
-def _errors(found: Iterable[tuple[Task, Task | None]]) -> tuple[Problem, ...]:
+def _group_errors_by_slot(pairs: Iterable[tuple[Task, Task | None]]) -> tuple[Problem, ...]:
     """Return each distinct error with the first few slots that it affects.
 
     Each pair is a slot's current task and the task that holds its error.
     """
     causes: dict[str, Cause] = {}
     tasks: dict[str, list[Task]] = {}
-    for task, failed in found:
-        if error := _why_replaced(failed, task):
+    for task, failed in pairs:
+        if error := _replacement_reason(failed, task):
             causes.setdefault(error, (failed and failed.status.cause) or Cause())
             tasks.setdefault(error, []).append(task)
     return tuple(
@@ -313,27 +327,30 @@ def _restarts(task: Task) -> int:
     return task.attempt if task.steady_after_ns or task.run else 0
 
 
-def _newest(tasks: Iterable[Task]) -> dict[int, Task]:
+def _current_by_slot(tasks: Iterable[Task]) -> dict[int, Task]:
     """Return the latest task of each slot, ignoring tasks that are marked for removal.
 
     If that task was abandoned in favor of an older task of the same revision whose node has
     recovered, the older task is returned instead.
     """
     remaining = [task for task in tasks if task.desired_state is not DesiredState.REMOVE]
-    latest = _last(remaining)
+    latest = _latest_by_slot(remaining)
     if all(task.is_wanted for task in latest.values()):
         return latest
     unwanted = {slot: task.revision for slot, task in latest.items() if not task.is_wanted}
-    return latest | _last(
+    return latest | _latest_by_slot(
         task for task in remaining if task.is_wanted and unwanted.get(task.slot) == task.revision
     )
 
 
-def _last(tasks: Iterable[Task]) -> dict[int, Task]:
+def _latest_by_slot(tasks: Iterable[Task]) -> dict[int, Task]:
     latest: dict[int, Task] = {}
     for task in tasks:
         previous = latest.get(task.slot)
-        if previous is None or (previous.created_ns, previous.id) < (task.created_ns, task.id):
+        if previous is None or (previous.created_at_ns, previous.id) < (
+            task.created_at_ns,
+            task.id,
+        ):
             latest[task.slot] = task
     return latest
 
@@ -348,7 +365,7 @@ def _job_view(view: View, service: Service, tasks: tuple[Task, ...]) -> ServiceV
     global job does not wait for nodes without capacity once it has completed on the other nodes.
     """
     job = service.job or JobStatus()
-    run = service.newest_run
+    run = service.latest_run
     active = {run.number for run in job.active}
     completed, given_up = _counts(run, tasks)
     is_finished = run is not None and run.completed == run.wanted and not run.is_active
@@ -357,8 +374,10 @@ def _job_view(view: View, service: Service, tasks: tuple[Task, ...]) -> ServiceV
         is_finished = True
     if service.spec.schedule is not None:
         is_finished = job.is_paused or job.next_ns is not None
-    waiting = _without_room(run, tasks)
-    missing = _on_nodes((view.get(Node, task.pinned_node_id or ""), task) for task in waiting)
+    waiting = _waiting_for_capacity(run, tasks)
+    missing = _group_errors_by_node(
+        (view.get(Node, task.pinned_node_id or ""), task) for task in waiting
+    )
     waiting_ids = {task.id for task in waiting}
     tasks = tuple(task for task in tasks if task.id not in waiting_ids)
     status = ServiceView(
@@ -366,14 +385,14 @@ def _job_view(view: View, service: Service, tasks: tuple[Task, ...]) -> ServiceV
         running=len({task.run_slot for task in tasks if task.run in active and is_running(task)}),
         desired=0 if service.is_removing else _desired(service, run, completed),
         is_converged=not service.is_removing and (is_finished or bool(waiting)),
-        problems=(*_job_problems(run, tasks), *missing, *_killed(tasks))[:PROBLEMS_LIMIT],
+        problems=(*_job_problems(run, tasks), *missing, *_oom_problems(tasks))[:PROBLEMS_LIMIT],
         completed=completed,
         given_up=given_up,
     )
     return with_phase(status)
 
 
-def _without_room(run: Run | None, tasks: tuple[Task, ...]) -> list[Task]:
+def _waiting_for_capacity(run: Run | None, tasks: tuple[Task, ...]) -> list[Task]:
     """Return a run's tasks that wait for capacity on their node, if all the rest have completed."""
     if run is None or not run.is_active:
         return []
@@ -416,11 +435,11 @@ def _job_problems(run: Run | None, tasks: tuple[Task, ...]) -> tuple[Problem, ..
     if run.message:
         return (Problem(text=f"run {run.number}: {run.message}"),)
     run_tasks = sorted(
-        (t for t in tasks if t.run == run.number), key=lambda t: (t.created_ns, t.id)
+        (t for t in tasks if t.run == run.number), key=lambda t: (t.created_at_ns, t.id)
     )
     latest = {task.slot: task for task in run_tasks}
     failed = {task.slot: task for task in run_tasks if task.is_terminal and task.status.error}
-    return _errors(
+    return _group_errors_by_slot(
         (task, task if task.status.error else failed.get(slot))
         for slot, task in latest.items()
         if task.status.state is not TaskState.COMPLETE

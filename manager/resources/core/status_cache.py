@@ -15,7 +15,7 @@ from skep.manager.resources.core.status import service_view
 from skep.manager.store.core.tables import View
 
 
-class ServiceViews:
+class StatusCache:
     """A cache of the service views that clients request (see `skep.manager.reconciler.index`)."""
 
     kinds: tuple[type[Object], ...] = (Service, Revision, Task, Node, Network)
@@ -23,7 +23,7 @@ class ServiceViews:
     def __init__(self) -> None:
         self._views: dict[str, ServiceView] = {}
 
-    def of(self, view: View, service: Service) -> ServiceView:
+    def status_of(self, view: View, service: Service) -> ServiceView:
         """Return a service's status, from the cache if possible."""
         # A global service also depends on every other service's resource usage on each node.
         if not service.spec.mode.is_counted:

@@ -9,10 +9,10 @@ from skep.errors import CallError, Code
 from skep.manager.resources.core.find import find
 from skep.manager.rpc.errors import failed_precondition
 from skep.manager.storage.core.pool import (
-    behind,
     candidates,
-    founded,
+    initialize_pool,
     is_ready,
+    lagging_nodes,
     problems,
     role_of,
 )
@@ -41,7 +41,7 @@ def enable_storage(tx: Transaction, request: EnableStorageRequest) -> StorageVie
     if request.replace_after_ns is not None:
         changed = replace(changed, replace_after_ns=max(0, request.replace_after_ns))
     if not changed.bricks:
-        changed = founded(changed, nodes)
+        changed = initialize_pool(changed, nodes)
     if not changed.bricks:
         raise failed_precondition(
             f"GlusterFS is required for shared storage but is not installed on any node; {INSTALL}"
@@ -65,7 +65,7 @@ def view_of(view: View) -> StorageView:
     return StorageView(pool=pool, problems=tuple(problems(pool, nodes)))
 
 
-def why_needed_for_storage(view: View, node: Node) -> str:
+def find_storage_blocker(view: View, node: Node) -> str:
     """Explain why a node's replica of shared volumes prevents its removal, or return ""."""
     pool = view.get(StoragePool, POOL_ID)
     if pool is None or role_of(pool, node.id) != "copy":
@@ -78,7 +78,7 @@ def why_needed_for_storage(view: View, node: Node) -> str:
         )
     peer_id = next(brick.node_id for brick in pool.bricks[: COPIES - 1] if brick.node_id != node.id)
     name = nodes[peer_id].name if peer_id in nodes else "another node"
-    if not is_ready(nodes, peer_id) or peer_id in behind(pool, nodes):
+    if not is_ready(nodes, peer_id) or peer_id in lagging_nodes(pool, nodes):
         return (
             f"node {node.name!r} has the only complete copy of the shared volumes, because {name} "
             "is unavailable or out of sync (skep storage status); use --force to remove it and "

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from functools import cached_property
 
-from skep.domain.options.templates import may_become
+from skep.domain.options.templates import may_expand_to
 from skep.domain.rows.objects import Service
 from skep.domain.spec.service import ServiceSpec
 from skep.domain.spec.storage import MountKind
@@ -41,7 +41,7 @@ class VolumeMatcher:
         if not (self._name.startswith(start) and self._name.endswith(end)):
             return False
         if source not in self._results and len(self._results) < COMPARISONS_LIMIT:
-            self._results[source] = may_become(source, self._name)
+            self._results[source] = may_expand_to(source, self._name)
         return self._results.get(source, True)
 
 

@@ -19,17 +19,22 @@ from skep.domain.rows.objects import Object, Service, Task, Volume
 from skep.domain.rows.states import TaskState, order
 from skep.domain.spec.service import ServiceSpec
 from skep.domain.spec.storage import LOCAL, SHARED, Mount, MountKind
-from skep.domain.volumes import is_node_local, why_invalid_name
-from skep.errors import refuse
-from skep.manager.dispatcher.core.nodes import nodes_with_engine_of
-from skep.manager.resources.core.checks import NAMES_LIMIT, why_needed
+from skep.domain.volumes import is_node_local, volume_name_problem
+from skep.errors import invalid_field
+from skep.manager.dispatcher.core.nodes import nodes_sharing_engine
+from skep.manager.resources.core.checks import NAMES_LIMIT, find_removal_blocker
 from skep.manager.resources.core.find import find
 from skep.manager.resources.core.losses import resolve_loss
 from skep.manager.resources.core.volume_users import VolumeMatcher, VolumeUsers
 from skep.manager.rpc.errors import already_exists, failed_precondition
 from skep.manager.services.anonymous import volumes_of_service
 from skep.manager.services.authors import is_limited
-from skep.manager.services.restores import release, why_incomplete, why_locked, why_unusable
+from skep.manager.services.restores import (
+    incomplete_reason,
+    locked_reason,
+    release,
+    unusable_reason,
+)
 from skep.manager.services.revisions import spec_of
 from skep.manager.store.core.tables import View
 from skep.manager.store.core.transaction import Transaction
@@ -50,7 +55,7 @@ def create_volume(tx: Transaction, request: CreateVolumeRequest, new_id: NewId) 
         CallError: A different volume with this name exists.
     """
     if not VOLUME_NAME.fullmatch(request.name):
-        raise refuse(
+        raise invalid_field(
             "name",
             f"invalid volume name {request.name[:80]!r}: must contain only letters, digits, '_', "
             "'.' and '-'",
@@ -59,7 +64,7 @@ def create_volume(tx: Transaction, request: CreateVolumeRequest, new_id: NewId) 
     check_labels(request.driver_options, "driver_options")
     driver = "" if request.driver == LOCAL else request.driver
     if driver == SHARED and request.driver_options:
-        raise refuse("driver_options", "the 'shared' driver does not accept options")
+        raise invalid_field("driver_options", "the 'shared' driver does not accept options")
     row = tx.named(Volume, request.name)
     if row is None:
         row = Volume(
@@ -72,8 +77,8 @@ def create_volume(tx: Transaction, request: CreateVolumeRequest, new_id: NewId) 
         tx.create(row)
     elif (row.driver, row.driver_options) != (driver, request.driver_options):
         raise already_exists(
-            f"name: a volume named {request.name!r} already exists with {_described(row)}; choose "
-            "another name",
+            f"name: a volume named {request.name!r} already exists with {_describe_driver(row)}; "
+            "choose another name",
             "name",
         )
     return next(iter(volume_views(tx, [row])))
@@ -114,8 +119,8 @@ def _with_driver(tx: Transaction, mount: Mount, field: str, stack: str) -> Mount
         return replace(mount, driver=row.driver, driver_options=row.driver_options)
     if SHARED in (mount.driver, row.driver) and mount.driver != row.driver:
         raise failed_precondition(
-            f"{field}.source: volume {row.name!r} already exists with {_described(row)}, and its "
-            "data cannot be moved to a different driver; choose another name",
+            f"{field}.source: volume {row.name!r} already exists with {_describe_driver(row)}, "
+            "and its data cannot be moved to a different driver; choose another name",
             f"{field}.source",
         )
     return mount
@@ -131,7 +136,7 @@ def _check_engine(view: View, spec: ServiceSpec, mount: Mount, field: str) -> No
         return
     if current is not None and current.spec.task.engine == spec.task.engine:
         return
-    places = (*row.places, *row.former_places)
+    places = (*row.locations, *row.former_locations)
     engines = {place.engine for place in places if place.service_name == spec.name} - {""}
     if engines and spec.task.engine not in engines:
         raise failed_precondition(
@@ -142,7 +147,7 @@ def _check_engine(view: View, spec: ServiceSpec, mount: Mount, field: str) -> No
         )
 
 
-def _described(row: Volume) -> str:
+def _describe_driver(row: Volume) -> str:
     options = ", ".join(f"{name}={value}" for name, value in row.driver_options)
     return f"the driver '{row.driver or LOCAL}'{f' and {options}' if options else ''}"
 
@@ -154,17 +159,17 @@ def remove_volume(tx: Transaction, request: RemoveRequest) -> RemoveResponse:
     data or users.
     """
     row = find(tx, Volume, request.ref)
-    if not row.is_bind and why_invalid_name(row.name):
+    if not row.is_bind and volume_name_problem(row.name):
         tx.remove(Volume, row.id)
         return RemoveResponse(id=row.id, name=row.name)
-    reason = why_needed(tx, f"volume {row.name!r}", VolumeMatcher(row.name).is_used_by)
-    if reason := reason or _why_retained(tx, row) or why_locked(row):
+    reason = find_removal_blocker(tx, f"volume {row.name!r}", VolumeMatcher(row.name).is_used_by)
+    if reason := reason or _describe_retention(tx, row) or locked_reason(row):
         raise failed_precondition(reason)
     tx.remove(Volume, row.id)
     if row.is_bind:
         return RemoveResponse(id=row.id, name=row.name)
     removed: dict[NodeId, dict[str, RemovedVolume]] = {}
-    for place in (*row.places, *row.former_places):
+    for place in (*row.locations, *row.former_locations):
         entry = RemovedVolume(
             id=row.id,
             name=row.name,
@@ -172,7 +177,7 @@ def remove_volume(tx: Transaction, request: RemoveRequest) -> RemoveResponse:
             owner=row.owner,
             is_confined=is_limited(tx.caller),
         )
-        for node in nodes_with_engine_of(tx, place.node_id, place.engine):
+        for node in nodes_sharing_engine(tx, place.node_id, place.engine):
             removed.setdefault(node.id, {})[place.engine] = entry
     for node_id, entries in removed.items():
         if (current := tx.get(Node, node_id)) is not None:
@@ -203,11 +208,11 @@ def iterate_volume_views(view: View, rows: Iterable[Volume]) -> Iterator[VolumeV
         yield VolumeView(volume=row, services=tuple(sorted(names)))
 
 
-def only_loses_volumes(before: Object | None, after: Object | None) -> bool:
+def only_changes_removed_volumes(before: Object | None, after: Object | None) -> bool:
     """Return whether a change affects nothing but a node's `removed_volumes`."""
     if not isinstance(before, Node) or not isinstance(after, Node):
         return False
-    written = replace(before, version=after.version, updated_ns=after.updated_ns)
+    written = replace(before, version=after.version, updated_at_ns=after.updated_at_ns)
     return replace(written, removed_volumes=after.removed_volumes) == after
 
 
@@ -219,7 +224,7 @@ def uses(spec: ServiceSpec, volume: str) -> bool:
     return VolumeMatcher(volume).is_used_by(spec)
 
 
-def why_in_use(view: View, volume: Volume) -> str:
+def describe_usage(view: View, volume: Volume) -> str:
     """Describe the tasks that have a volume mounted or are preparing to, or return "".
 
     Unassigned tasks are ignored.
@@ -240,7 +245,7 @@ def _mounts(view: View, task: Task, volume: Volume, matcher: VolumeMatcher) -> b
     return spec is not None and matcher.is_used_by(spec)
 
 
-def _why_retained(view: View, volume: Volume) -> str:
+def _describe_retention(view: View, volume: Volume) -> str:
     """Describe the tasks that use or wait for a retained anonymous volume, or return ""."""
     matcher = VolumeMatcher(volume.name)
     users = [
@@ -277,7 +282,7 @@ def renew_volume(tx: Transaction, request: RenewVolumeRequest) -> VolumeView:
     node = find(tx, Node, request.node) if request.node else None
     if request.accepts_partial and row.partly_restored_on and not row.restore_id:
         return next(iter(volume_views(tx, [_accept_partial(tx, row, node)])))
-    if reason := why_unusable(row):
+    if reason := unusable_reason(row):
         raise failed_precondition(reason)
     if not row.lost:
         raise failed_precondition(
@@ -290,8 +295,8 @@ def renew_volume(tx: Transaction, request: RenewVolumeRequest) -> VolumeView:
 def _accept_partial(tx: Transaction, volume: Volume, node: Node | None) -> Volume:
     """Treat an interrupted restore as successful, and return the updated row."""
     node_id = volume.partly_restored_on[0] if node is None else node.id
-    if not why_incomplete(volume, node_id):
-        raise failed_precondition(why_unusable(volume))
+    if not incomplete_reason(volume, node_id):
+        raise failed_precondition(unusable_reason(volume))
     volume = release(tx, volume, node_id)
     if node is None and volume.partly_restored_on:
         raise failed_precondition(
@@ -300,6 +305,6 @@ def _accept_partial(tx: Transaction, volume: Volume, node: Node | None) -> Volum
             "node",
         )
     # A restore on a node that has its own copy was not meant for the lost slots.
-    if volume.lost and all(place.node_id != node_id for place in volume.places):
+    if volume.lost and all(place.node_id != node_id for place in volume.locations):
         return resolve_loss(tx, volume, tx.get(Node, node_id))
     return volume

@@ -13,9 +13,9 @@ from dataclasses import dataclass, field
 
 from skep.domain.base import ServiceId
 from skep.domain.rows.objects import Task
-from skep.manager.scheduler.core.filters import Demand
-from skep.manager.scheduler.core.requirements import Demands
-from skep.manager.scheduler.core.volumes import VolumePlaces
+from skep.manager.scheduler.core.filters import TaskRequirements
+from skep.manager.scheduler.core.requirements import RequirementsReader
+from skep.manager.scheduler.core.volumes import VolumeLocations
 
 # Budget for examining all nodes, which is done once per task revision.
 REVISION_STEPS_LIMIT = 40_000
@@ -43,9 +43,11 @@ class PassBudget:
     `postponed`.
     """
 
-    def __init__(self, demands: Demands, places: VolumePlaces, node_count: int) -> None:
+    def __init__(
+        self, reader: RequirementsReader, places: VolumeLocations, node_count: int
+    ) -> None:
         self.postponed: list[Task] = []
-        self._demands = demands
+        self._reader = reader
         self._places = places
         self._node_count = node_count
         self._revisions: set[tuple[ServiceId, int]] = set()
@@ -54,18 +56,18 @@ class PassBudget:
         self._last_task: Task | None = None
         self._charged_effort = 0
 
-    def admit(self, task: Task) -> Demand | None:
+    def admit(self, task: Task) -> TaskRequirements | None:
         """Return a task's requirements and charge them to the budget.
 
         Return None if the task is postponed or its revision was deleted. The first task of a pass
         is always admitted.
         """
-        base = self._demands.without_storage(task)
+        base = self._reader.without_storage(task)
         if base is None:
             return None
         steps = _count_steps(base)
         if not steps:
-            return self._demands.of(task)
+            return self._reader.read(task)
         if self._last_task is not None:
             # The cost of a task's volumes is known only after it has been placed.
             effort, self._charged_effort = self._charged_effort, self._places.effort
@@ -79,7 +81,7 @@ class PassBudget:
         ):
             self.postponed.append(task)
             return None
-        requirements = self._demands.of(task)
+        requirements = self._reader.read(task)
         if is_new:
             self._revisions.add(revision)
             account.revision_steps += steps * self._node_count + _count_group_steps(requirements)
@@ -96,14 +98,16 @@ class PassBudget:
         account.by_service[task.service_id] += steps
 
 
-def _count_steps(demand: Demand) -> int:
+def _count_steps(requirements: TaskRequirements) -> int:
     """Return the steps needed to check one node for a task."""
-    placement = demand.spec.placement
+    placement = requirements.spec.placement
     lists = placement.constraints, placement.preferences, placement.platforms
-    return sum(map(len, (*lists, demand.host_ports, demand.spec.run.mounts)))
+    return sum(map(len, (*lists, requirements.host_ports, requirements.spec.run.mounts)))
 
 
-def _count_group_steps(demand: Demand | None) -> int:
+def _count_group_steps(requirements: TaskRequirements | None) -> int:
     """Return the steps needed to find the services that share storage with a task's service."""
-    services = () if demand is None or demand.group is None else demand.group.services
+    services = (
+        () if requirements is None or requirements.group is None else requirements.group.services
+    )
     return _MOUNT_STEPS * sum(len(spec.task.run.mounts) for spec in services)

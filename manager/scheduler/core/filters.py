@@ -19,9 +19,11 @@ from collections.abc import Callable, Hashable, Mapping
 from dataclasses import dataclass, field
 from typing import TypeVar
 
+import msgspec
+
 from skep.domain.base import NodeId, ServiceId, Struct
 from skep.domain.options.constraints import are_met, is_supported
-from skep.domain.options.templates import may_become
+from skep.domain.options.templates import may_expand_to
 from skep.domain.rows.nodes import Availability, Node, NodeState, can_encrypt, has_engine
 from skep.domain.rows.objects import Task
 from skep.domain.spec.service import Protocol, Resources, ServiceSpec, TaskSpec
@@ -56,13 +58,13 @@ class StorageGroup(Struct, frozen=True):
     volumes: tuple[str, ...]
 
 
-class Demand(Struct, frozen=True):
+class TaskRequirements(Struct, frozen=True):
     """A task and what it requires of a node."""
 
     task: Task
     spec: TaskSpec
     host_ports: tuple[HostPort, ...] = ()
-    lacks_port: bool = False
+    awaits_port: bool = msgspec.field(default=False, name="lacks_port")
     """Whether a host-mode port has not been allocated yet."""
     is_encrypted: bool = False
     volumes: tuple[VolumeUse, ...] = ()
@@ -109,7 +111,7 @@ class SlotCount:
         else:
             del self.by_slot[slot]
 
-    def others(self, slot: RunSlot) -> int:
+    def excluding(self, slot: RunSlot) -> int:
         """Return the number of tasks in all other slots."""
         return self.total - self.by_slot.get(slot, 0)
 
@@ -148,18 +150,18 @@ class NodeLoad:
     is_suspicious: bool = False
     """Whether the node may be lost."""
 
-    def add(self, demand: Demand) -> None:
+    def add(self, requirements: TaskRequirements) -> None:
         """Add a task to the node's load."""
-        self.count(demand, demand.task, 1)
+        self.count(requirements, requirements.task, 1)
 
-    def count(self, demand: Demand, task: Task, count: int) -> None:
+    def count(self, requirements: TaskRequirements, task: Task, count: int) -> None:
         """Add a task to the node's load if `count` is 1, or remove it if `count` is -1."""
-        reserved = demand.spec.reservations
+        reserved = requirements.spec.reservations
         self.free_cpu_nano -= count * (reserved.cpu_nano or 0)
         self.free_memory_bytes -= count * (reserved.memory_bytes or 0)
         # This runs for every task, so avoid `held_by`, which is slower.
         for node_filter in SINGLE_HOLDER_FILTERS:
-            for resource in node_filter.held(demand):
+            for resource in node_filter.held(requirements):
                 _add(self.held, (node_filter.name, resource), count)
         if task.is_wanted:
             self.tasks += count
@@ -184,36 +186,36 @@ class Filter:
     """A condition that a node must meet to run a task."""
 
     name: str
-    passes: Callable[[NodeLoad, Demand], bool]
+    passes: Callable[[NodeLoad, TaskRequirements], bool]
     explain: Callable[[int], str]
     """Returns the message for a given number of rejected nodes."""
-    concerns: Callable[[Demand], object] = lambda requirements: True
+    applies_to: Callable[[TaskRequirements], object] = lambda requirements: True
     """Returns whether the filter applies to a task."""
-    held: Callable[[Demand], tuple[Hashable, ...]] = lambda requirements: ()
+    held: Callable[[TaskRequirements], tuple[Hashable, ...]] = lambda requirements: ()
     """Returns the resources that a task holds exclusively on its node."""
 
 
 def _compatibility(
     name: str,
-    passes: Callable[[Node, Demand], bool],
+    passes: Callable[[Node, TaskRequirements], bool],
     explain: Callable[[int], str],
-    concerns: Callable[[Demand], object] = lambda requirements: True,
+    applies_to: Callable[[TaskRequirements], object] = lambda requirements: True,
 ) -> Filter:
     """Build a filter that depends only on the node, not on its tasks."""
     return Filter(
-        name, lambda load, requirements: passes(load.node, requirements), explain, concerns
+        name, lambda load, requirements: passes(load.node, requirements), explain, applies_to
     )
 
 
 def _single_holder(
     name: str,
-    held: Callable[[Demand], tuple[Hashable, ...]],
+    held: Callable[[TaskRequirements], tuple[Hashable, ...]],
     explain: Callable[[int], str],
 ) -> Filter:
     """Build a filter for resources that only one task on a node can hold at a time."""
 
-    def passes(load: NodeLoad, demand: Demand) -> bool:
-        return not any((name, resource) in load.held for resource in held(demand))
+    def passes(load: NodeLoad, requirements: TaskRequirements) -> bool:
+        return not any((name, resource) in load.held for resource in held(requirements))
 
     return Filter(name, passes, explain, held, held)
 
@@ -222,43 +224,43 @@ def _nodes(count: int) -> str:
     return "1 node" if count == 1 else f"{count} nodes"
 
 
-def takes_tasks(node: Node) -> bool:
+def accepts_tasks(node: Node) -> bool:
     """Return whether a node accepts new tasks."""
     return node.state is NodeState.READY and node.availability is Availability.ACTIVE
 
 
-def _has_room(load: NodeLoad, demand: Demand) -> bool:
-    reserved = demand.spec.reservations
+def _has_resources(load: NodeLoad, requirements: TaskRequirements) -> bool:
+    reserved = requirements.spec.reservations
     has_cpu = (reserved.cpu_nano or 0) <= max(load.free_cpu_nano, 0)
     return has_cpu and (reserved.memory_bytes or 0) <= max(load.free_memory_bytes, 0)
 
 
-def _has_removed_volume(load: NodeLoad, demand: Demand) -> bool:
+def _has_removed_volume(load: NodeLoad, requirements: TaskRequirements) -> bool:
     """Return whether the node still has files of a removed volume with a name that the task uses.
 
     The task would either see the old files, or lose its data when they are deleted.
     """
-    mounts, task = demand.spec.run.mounts, demand.task
+    mounts, task = requirements.spec.run.mounts, requirements.task
     return any(
         any(
-            mount.kind is MountKind.VOLUME and may_become(mount.source, removed.name)
+            mount.kind is MountKind.VOLUME and may_expand_to(mount.source, removed.name)
             for mount in mounts
         )
-        or (demand.retains_volumes and may_be_anonymous_volume_of(task, removed.name))
+        or (requirements.retains_volumes and may_be_anonymous_volume_of(task, removed.name))
         for removed in load.node.removed_volumes
     )
 
 
-def _has_platform(node: Node, demand: Demand) -> bool:
-    platforms = demand.spec.placement.platforms
+def _has_platform(node: Node, requirements: TaskRequirements) -> bool:
+    platforms = requirements.spec.placement.platforms
     return not platforms or is_supported(platforms, node.description)
 
 
-def _is_below_max_replicas(load: NodeLoad, demand: Demand) -> bool:
-    limit = demand.spec.placement.max_replicas_per_node
+def _is_below_max_replicas(load: NodeLoad, requirements: TaskRequirements) -> bool:
+    limit = requirements.spec.placement.max_replicas_per_node
     if limit is None:
         return True
-    return load.active(demand.task.service_id).others(demand.task.run_slot) < limit
+    return load.active(requirements.task.service_id).excluding(requirements.task.run_slot) < limit
 
 
 COMPATIBILITY_FILTERS: tuple[Filter, ...] = (
@@ -271,7 +273,7 @@ COMPATIBILITY_FILTERS: tuple[Filter, ...] = (
     _compatibility(
         "encryption",
         lambda node, requirements: (
-            not requirements.is_encrypted or can_encrypt(node.description.notes)
+            not requirements.is_encrypted or can_encrypt(node.description.attributes)
         ),
         lambda count: f"encrypted networks not supported on {_nodes(count)}",
         lambda requirements: requirements.is_encrypted,
@@ -307,7 +309,7 @@ stop a task that holds one before starting its successor (see `excludes_successo
 FILTERS: tuple[Filter, ...] = (
     Filter(
         "ready",
-        lambda load, requirements: takes_tasks(load.node),
+        lambda load, requirements: accepts_tasks(load.node),
         lambda count: f"{_nodes(count)} not available for new tasks",
     ),
     Filter(
@@ -321,7 +323,9 @@ FILTERS: tuple[Filter, ...] = (
     # temporarily unavailable.
     Filter(
         "storage",
-        lambda load, requirements: has_storage(load.node.description.notes, requirements.spec.run),
+        lambda load, requirements: has_storage(
+            load.node.description.attributes, requirements.spec.run
+        ),
         lambda count: f"shared storage not ready on {_nodes(count)}",
         lambda requirements: requirements.spec.run.mounts,
     ),
@@ -333,7 +337,7 @@ FILTERS: tuple[Filter, ...] = (
     ),
     Filter(
         "resources",
-        _has_room,
+        _has_resources,
         lambda count: f"insufficient resources on {_nodes(count)}",
         lambda requirements: requirements.spec.reservations != Resources(),
     ),
@@ -350,56 +354,58 @@ FILTERS: tuple[Filter, ...] = (
 )
 
 
-def held_by(demand: Demand) -> list[Held]:
+def held_by(requirements: TaskRequirements) -> list[Held]:
     """Return the resources that a task holds exclusively on its node."""
     return [
         (node_filter.name, resource)
         for node_filter in SINGLE_HOLDER_FILTERS
-        for resource in node_filter.held(demand)
+        for resource in node_filter.held(requirements)
     ]
 
 
-def excludes_successor(demand: Demand) -> bool:
+def excludes_successor(requirements: TaskRequirements) -> bool:
     """Return whether two tasks with these requirements can never share a node.
 
     This applies, for example, to the old and new task of a slot.
     """
-    return demand.lacks_port or bool(held_by(demand))
+    return requirements.awaits_port or bool(held_by(requirements))
 
 
-def filters_for(demand: Demand) -> tuple[Filter, ...]:
+def filters_for(requirements: TaskRequirements) -> tuple[Filter, ...]:
     """Return the filters that apply to a task, and to all other tasks of its revision."""
-    return tuple(node_filter for node_filter in FILTERS if node_filter.concerns(demand))
+    return tuple(node_filter for node_filter in FILTERS if node_filter.applies_to(requirements))
 
 
-def first_refusal(
-    load: NodeLoad, demand: Demand, filters: tuple[Filter, ...] = FILTERS
+def first_failed_filter(
+    load: NodeLoad, requirements: TaskRequirements, filters: tuple[Filter, ...] = FILTERS
 ) -> Filter | None:
     """Return the first filter that rejects a node, or None if the node passes them all."""
     for node_filter in filters:
-        if not node_filter.passes(load, demand):
+        if not node_filter.passes(load, requirements):
             return node_filter
     return None
 
 
-def incompatibility(node: Node, demand: Demand) -> str | None:
+def incompatibility(node: Node, requirements: TaskRequirements) -> str | None:
     """Return why a node could not run a task even if it were empty, or None if it could."""
     load = NodeLoad(node, 0, 0)
     failures = (
-        node_filter for node_filter in COMPATIBILITY_FILTERS if not node_filter.passes(load, demand)
+        node_filter
+        for node_filter in COMPATIBILITY_FILTERS
+        if not node_filter.passes(load, requirements)
     )
     failed = next(failures, None)
     return None if failed is None else failed.explain(1)
 
 
-def explain(refused: Mapping[str, int], pins: tuple[str, ...] = ()) -> str:
+def explain(rejections: Mapping[str, int], pins: tuple[str, ...] = ()) -> str:
     """Return a message that explains why no node is suitable.
 
     Volumes that restrict the nodes are listed first, followed by the filters in order of how many
     nodes they rejected.
     """
     texts = {node_filter.name: node_filter.explain for node_filter in FILTERS}
-    ranked = sorted(refused.items(), key=lambda item: (-item[1], item[0]))
+    ranked = sorted(rejections.items(), key=lambda item: (-item[1], item[0]))
     reasons = [*pins, *(texts[name](count) for name, count in ranked)]
     return f"no suitable node ({'; '.join(reasons)})" if reasons else "no suitable node"
 

@@ -6,12 +6,12 @@ import bisect
 from collections.abc import Collection, Iterable, Iterator
 
 from skep.domain.base import NodeId, ServiceId
-from skep.manager.scheduler.core.filters import NodeLoad, takes_tasks
+from skep.manager.scheduler.core.filters import NodeLoad, accepts_tasks
 
 _Entry = tuple[int, str, NodeId, NodeLoad]
 
 
-class EmptiestFirst:
+class LeastLoadedFirst:
     """The nodes that accept tasks, in rank order for a service that has no tasks on them.
 
     An increase in a node's task count is detected automatically; other changes require `update`.
@@ -20,7 +20,7 @@ class EmptiestFirst:
     """
 
     def __init__(self, loads: Iterable[NodeLoad] = ()) -> None:
-        self.looked_at = 0
+        self.visited = 0
         self._sorted: list[_Entry] = []
         self._entries: dict[NodeId, _Entry] = {}
         # These are sorted in lazily, on the next iteration.
@@ -33,29 +33,29 @@ class EmptiestFirst:
     def remove(self, node_id: NodeId) -> None:
         """Remove a node, if it is present."""
         self._changed.pop(node_id, None)
-        self._take_out(node_id)
+        self._discard(node_id)
 
     def __iter__(self) -> Iterator[NodeLoad]:
         while self._changed:
-            self._put_in(self._changed.popitem()[1])
+            self._insert(self._changed.popitem()[1])
         number = 0
         while number < len(self._sorted):
             tasks, _, _, load = self._sorted[number]
             if load.tasks == tasks:
-                self.looked_at += 1
+                self.visited += 1
                 yield load
                 number += 1
             else:
-                self._put_in(load)
+                self._insert(load)
 
-    def _put_in(self, load: NodeLoad) -> None:
+    def _insert(self, load: NodeLoad) -> None:
         node = load.node
-        self._take_out(node.id)
-        if takes_tasks(node):
+        self._discard(node.id)
+        if accepts_tasks(node):
             entry = self._entries[node.id] = load.tasks, node.name, node.id, load
             bisect.insort(self._sorted, entry)
 
-    def _take_out(self, node_id: NodeId) -> None:
+    def _discard(self, node_id: NodeId) -> None:
         if (entry := self._entries.pop(node_id, None)) is not None:
             del self._sorted[bisect.bisect_left(self._sorted, entry[:-1])]
 
@@ -64,7 +64,7 @@ class LoadIndex:
     """Index of nodes by task count, and by the services that have desired tasks on them."""
 
     def __init__(self, loads: Iterable[NodeLoad] = ()) -> None:
-        self.emptiest_first = EmptiestFirst()
+        self.least_loaded = LeastLoadedFirst()
         self._by_service: dict[ServiceId, dict[NodeId, NodeLoad]] = {}
         for load in loads:
             self.add(load)
@@ -75,19 +75,19 @@ class LoadIndex:
 
     def add(self, load: NodeLoad) -> None:
         """Add a node and its current tasks to the index."""
-        self.emptiest_first.update(load)
+        self.least_loaded.update(load)
         for service_id in load.by_service:
-            self.counted(load, service_id)
+            self.refresh(load, service_id)
 
     def remove(self, load: NodeLoad) -> None:
         """Remove a node from the index."""
-        self.emptiest_first.remove(load.node.id)
+        self.least_loaded.remove(load.node.id)
         for service_id in load.by_service:
             self._leave(service_id, load.node.id)
 
-    def counted(self, load: NodeLoad, service_id: ServiceId) -> None:
+    def refresh(self, load: NodeLoad, service_id: ServiceId) -> None:
         """Update the index after a task of a service was added to or removed from a node."""
-        self.emptiest_first.update(load)
+        self.least_loaded.update(load)
         if service_id in load.by_service:
             self._by_service.setdefault(service_id, {})[load.node.id] = load
         elif service_id in self._by_service:
@@ -104,5 +104,5 @@ class LoadIndex:
         simulator.
         """
         built = LoadIndex(loads)
-        assert [*self.emptiest_first] == [*built.emptiest_first]
+        assert [*self.least_loaded] == [*built.least_loaded]
         assert self._by_service == built._by_service

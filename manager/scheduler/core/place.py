@@ -11,23 +11,23 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
 from skep.domain.base import SECOND_NS, NodeId, ServiceId, Struct, pairs, replace
-from skep.domain.rows.objects import Task, VolumePlace
+from skep.domain.rows.objects import Task, VolumeLocation
 from skep.domain.rows.problems import Cause, Problem, ProblemCode
-from skep.domain.rows.states import TaskState, Writer, check_move
+from skep.domain.rows.states import TaskState, Writer, check_transition
 from skep.manager.scheduler.core.filters import (
-    Demand,
     NodeLoad,
+    TaskRequirements,
     explain,
-    first_refusal,
+    first_failed_filter,
 )
 from skep.manager.scheduler.core.loadindex import LoadIndex
 from skep.manager.scheduler.core.spread import FAULTY_NODE_FAILURES, Branch, NodeGroup, rank
-from skep.manager.scheduler.core.volumes import VolumePlaces
+from skep.manager.scheduler.core.volumes import VolumeLocations
 
 # How long a failure counts against its node, as in Swarm.
 FAILURE_WINDOW_NS = 300 * SECOND_NS
 
-DemandOf = Callable[[Task], Demand | None]
+RequirementsOf = Callable[[Task], TaskRequirements | None]
 """Returns a task's requirements, or None if its revision was deleted."""
 
 NO_PORT_YET = Problem(text="waiting for a host-mode port to be allocated")
@@ -42,7 +42,7 @@ class Placement(Struct, frozen=True):
     task: Task
     node_id: NodeId | None
     problem: Problem | None = None
-    volumes: Mapping[str, tuple[VolumePlace, ...]] = {}
+    volumes: Mapping[str, tuple[VolumeLocation, ...]] = {}
 
     @property
     def explanation(self) -> str:
@@ -51,7 +51,10 @@ class Placement(Struct, frozen=True):
 
 
 def count_loads(
-    loads: dict[NodeId, NodeLoad], tasks: Iterable[Task], demand_of: DemandOf, now_ns: int
+    loads: dict[NodeId, NodeLoad],
+    tasks: Iterable[Task],
+    requirements_of: RequirementsOf,
+    now_ns: int,
 ) -> None:
     """Add each node's tasks and recent failures to its load.
 
@@ -72,14 +75,14 @@ def count_loads(
             if weight and is_recent(task, now_ns):
                 load.add_failure(task.service_id, task.revision, weight)
             continue
-        requirements = demand_of(task)
+        requirements = requirements_of(task)
         if requirements is not None:
             load.add(requirements)
 
 
 def failure_weight(task: Task) -> int:
     """Return how much a terminated task counts against its node, or 0 if it did not fail."""
-    if task.ended_ns is None:
+    if task.finished_at_ns is None:
         return 0
     if task.status.state is TaskState.REJECTED:
         return FAULTY_NODE_FAILURES
@@ -88,14 +91,14 @@ def failure_weight(task: Task) -> int:
 
 def is_recent(failed: Task, now_ns: int) -> bool:
     """Return whether a failure is still within the failure window."""
-    return failed.ended_ns is not None and now_ns - failed.ended_ns < FAILURE_WINDOW_NS
+    return failed.finished_at_ns is not None and now_ns - failed.finished_at_ns < FAILURE_WINDOW_NS
 
 
 def place(
     pending: Sequence[Task],
     loads: dict[NodeId, NodeLoad],
-    demand_of: DemandOf,
-    places: VolumePlaces,
+    requirements_of: RequirementsOf,
+    places: VolumeLocations,
     index: LoadIndex | None = None,
 ) -> Iterator[Placement]:
     """Yield a placement for each pending task, oldest first.
@@ -108,11 +111,11 @@ def place(
     branches: dict[ServiceId, dict[int, Branch]] = {}
     # Nodes only fill up during a pass, so if a task is unschedulable, identical tasks are too.
     unplaceable: dict[tuple[ServiceId, int], Problem] = {}
-    for task in sorted(pending, key=lambda task: (task.created_ns, task.slot, task.id)):
-        requirements = demand_of(task)
+    for task in sorted(pending, key=lambda task: (task.created_at_ns, task.slot, task.id)):
+        requirements = requirements_of(task)
         if requirements is None:
             continue
-        if requirements.lacks_port:
+        if requirements.awaits_port:
             yield Placement(task, None, NO_PORT_YET)
             continue
         key = (task.service_id, task.revision)
@@ -124,14 +127,12 @@ def place(
             yield Placement(task, None, unplaceable[key])
             continue
         service_branches = branches.setdefault(task.service_id, {})
-        requirements = places.pinned(requirements)
+        requirements = places.restrict(requirements)
         if requirements.nodes is None:
             if task.revision not in service_branches:
                 labels = requirements.spec.placement.preferences
                 if labels not in groups_by_labels:
-                    groups_by_labels[labels] = NodeGroup(
-                        loads.values(), labels, index.emptiest_first
-                    )
+                    groups_by_labels[labels] = NodeGroup(loads.values(), labels, index.least_loaded)
                 used = index.with_service(task.service_id)
                 service_branches[task.revision] = Branch(groups_by_labels[labels], *key, used)
             best = service_branches[task.revision].best(requirements)
@@ -139,7 +140,7 @@ def place(
             best = _best_pinned(requirements, requirements.nodes, loads)
         if best is not None:
             best.add(requirements)
-            index.counted(best, task.service_id)
+            index.refresh(best, task.service_id)
             for branch in service_branches.values():
                 branch.count(requirements, best)
             volumes = places.take(requirements, best.node.id) if requirements.volumes else {}
@@ -148,20 +149,22 @@ def place(
         if requirements.nodes is not None:
             pinned_nodes = {id_: loads[id_] for id_ in requirements.nodes}
             yield Placement(
-                task, None, why_unplaceable(requirements, pinned_nodes, requirements.pins)
+                task, None, unschedulable_problem(requirements, pinned_nodes, requirements.pins)
             )
             continue
         if key not in unplaceable:
-            unplaceable[key] = why_unplaceable(requirements, loads)
+            unplaceable[key] = unschedulable_problem(requirements, loads)
         yield Placement(task, None, unplaceable[key])
 
 
 def _best_pinned(
-    demand: Demand, nodes: frozenset[NodeId], loads: dict[NodeId, NodeLoad]
+    requirements: TaskRequirements, nodes: frozenset[NodeId], loads: dict[NodeId, NodeLoad]
 ) -> NodeLoad | None:
     """Return the best of the nodes that a task is restricted to, ignoring spread preferences."""
-    task = demand.task
-    fitting = [loads[id_] for id_ in sorted(nodes) if first_refusal(loads[id_], demand) is None]
+    task = requirements.task
+    fitting = [
+        loads[id_] for id_ in sorted(nodes) if first_failed_filter(loads[id_], requirements) is None
+    ]
     return min(
         fitting,
         key=lambda load: rank(load, task.service_id, task.revision, task.run_slot),
@@ -169,11 +172,11 @@ def _best_pinned(
     )
 
 
-def place_instead(
+def place_as_replacement(
     placement: Placement,
     loads: Mapping[NodeId, NodeLoad],
-    demand_of: DemandOf,
-    places: VolumePlaces,
+    requirements_of: RequirementsOf,
+    places: VolumeLocations,
     slot: Iterable[Task],
 ) -> Placement:
     """Place an unschedulable task on the node of another task in its slot, reusing its resources.
@@ -181,17 +184,17 @@ def place_instead(
     The new task must not start until the old task has stopped. Both are counted until then, so that
     no other task gets the resources that they share.
     """
-    task, requirements = placement.task, demand_of(placement.task)
-    if requirements is None or requirements.lacks_port:
+    task, requirements = placement.task, requirements_of(placement.task)
+    if requirements is None or requirements.awaits_port:
         return placement
-    requirements = places.pinned(requirements)
+    requirements = places.restrict(requirements)
     allowed = loads if requirements.nodes is None else requirements.nodes
     for old in slot:
-        load, old_requirements = loads.get(old.node_id or NodeId("")), demand_of(old)
+        load, old_requirements = loads.get(old.node_id or NodeId("")), requirements_of(old)
         if load is None or old_requirements is None or load.node.id not in allowed:
             continue
         load.count(old_requirements, old, -1)
-        is_fit = first_refusal(load, requirements) is None
+        is_fit = first_failed_filter(load, requirements) is None
         load.count(old_requirements, old, 1)
         if is_fit:
             load.add(requirements)
@@ -200,21 +203,21 @@ def place_instead(
     return placement
 
 
-def why_unplaceable(
-    demand: Demand, loads: Mapping[NodeId, NodeLoad], pins: tuple[str, ...] = ()
+def unschedulable_problem(
+    requirements: TaskRequirements, loads: Mapping[NodeId, NodeLoad], pins: tuple[str, ...] = ()
 ) -> Problem:
     """Return the problem that explains why every node rejects a task."""
     rejections: dict[str, int] = {}
     for load in loads.values():
-        failed = first_refusal(load, demand)
-        assert failed is not None, f"task={demand.task.id} fits on node={load.node.id}"
+        failed = first_failed_filter(load, requirements)
+        assert failed is not None, f"task={requirements.task.id} fits on node={load.node.id}"
         rejections[failed.name] = rejections.get(failed.name, 0) + 1
     details = pairs((name, str(count)) for name, count in rejections.items())
-    cause = Cause(code=ProblemCode.NO_NODE, facts=details)
+    cause = Cause(code=ProblemCode.NO_NODE, details=details)
     return Problem(cause=cause, text=explain(rejections, pins))
 
 
-def applied(placement: Placement, now_ns: int) -> Task | None:
+def apply_placement(placement: Placement, now_ns: int) -> Task | None:
     """Return the task with a placement applied, or None if that changes nothing."""
     task = placement.task
     if placement.node_id is None:
@@ -222,7 +225,7 @@ def applied(placement: Placement, now_ns: int) -> Task | None:
         if problem is None or task.status.error == problem.text:
             return None
         return replace(task, status=replace(task.status, error=problem.text, cause=problem.cause))
-    check_move(task.id, task.status.state, TaskState.ASSIGNED, Writer.SCHEDULER)
+    check_transition(task.id, task.status.state, TaskState.ASSIGNED, Writer.SCHEDULER)
     status = replace(
         task.status,
         state=TaskState.ASSIGNED,

@@ -11,21 +11,21 @@ from skep.domain.rows.objects import Network, Service, Task, Volume
 from skep.domain.spec.service import PortMode, Protocol
 from skep.domain.storage import StorageKind
 from skep.manager.scheduler.core.filters import (
-    Demand,
     HostPort,
     NodeLoad,
     RunSlot,
-    first_refusal,
+    TaskRequirements,
+    first_failed_filter,
     loads_by_node,
 )
 from skep.manager.scheduler.core.place import count_loads
 from skep.manager.scheduler.core.storage import ServiceStorage, StorageReader
-from skep.manager.scheduler.core.volumes import VolumePlaces, is_of_slot
+from skep.manager.scheduler.core.volumes import VolumeLocations, belongs_to_slot
 from skep.manager.services.revisions import spec_of
 from skep.manager.store.core.tables import View
 
 
-class Demands:
+class RequirementsReader:
     """Reader for task requirements during one pass.
 
     Tasks of one revision have the same requirements, so each revision is read only once.
@@ -33,11 +33,11 @@ class Demands:
 
     def __init__(self, view: View) -> None:
         self._view = view
-        self._known: dict[tuple[ServiceId, int], Demand | None] = {}
+        self._cache: dict[tuple[ServiceId, int], TaskRequirements | None] = {}
         self._storage: dict[tuple[ServiceId, int], ServiceStorage | None] = {}
         self._reader = StorageReader(view)
 
-    def of(self, task: Task) -> Demand | None:
+    def read(self, task: Task) -> TaskRequirements | None:
         """Return a task's requirements, or None if its revision was deleted."""
         requirements, key = self.without_storage(task), (task.service_id, task.revision)
         if requirements is None:
@@ -49,18 +49,18 @@ class Demands:
         # Storage depends on the slot.
         return requirements if storage is None else storage.add_to(requirements)
 
-    def without_storage(self, task: Task) -> Demand | None:
+    def without_storage(self, task: Task) -> TaskRequirements | None:
         """Return a task's requirements without its volumes, which are the slowest part to read.
 
         This is sufficient for counting a task's resource usage and for `incompatibility`.
         """
         key = (task.service_id, task.revision)
-        if key not in self._known:
-            self._known[key] = self._look_up(task)
-        cached = self._known[key]
+        if key not in self._cache:
+            self._cache[key] = self._look_up(task)
+        cached = self._cache[key]
         return None if cached is None else replace(cached, task=task)
 
-    def _look_up(self, task: Task) -> Demand | None:
+    def _look_up(self, task: Task) -> TaskRequirements | None:
         spec = spec_of(self._view, task.service_id, task.revision)
         if spec is None:
             return None
@@ -84,7 +84,7 @@ class Demands:
                 awaits_port |= not numbers
         networks = [self._view.named(Network, use.network) for use in spec.task.networks]
         is_encrypted = any(network and network.spec.is_encrypted for network in networks)
-        return Demand(task, spec.task, tuple(host_ports), awaits_port, is_encrypted)
+        return TaskRequirements(task, spec.task, tuple(host_ports), awaits_port, is_encrypted)
 
 
 def nodes_for(view: View, tasks: Iterable[Task]) -> frozenset[NodeId]:
@@ -92,87 +92,93 @@ def nodes_for(view: View, tasks: Iterable[Task]) -> frozenset[NodeId]:
 
     Volumes that are not lost still restrict the nodes.
     """
-    reader = Demands(view)
+    reader = RequirementsReader(view)
     loads = loads_by_node({node.id: node for node in view.all(Node)})
     count_loads(loads, view.all(Task), reader.without_storage, 0)
-    places = VolumePlaces((replace(volume, lost=()) for volume in view.all(Volume)), loads)
+    places = VolumeLocations((replace(volume, lost=()) for volume in view.all(Volume)), loads)
     all_requirements = [
-        places.pinned(requirements)
+        places.restrict(requirements)
         for task in tasks
-        if (requirements := reader.of(task)) is not None
+        if (requirements := reader.read(task)) is not None
     ]
     return frozenset(
         node_id
         for node_id, load in loads.items()
         if all(
             (requirements.nodes is None or node_id in requirements.nodes)
-            and first_refusal(load, requirements) is None
+            and first_failed_filter(load, requirements) is None
             for requirements in all_requirements
         )
     )
 
 
-def is_pinned(view: View, demand: Demand | None) -> bool:
+def is_pinned(view: View, requirements: TaskRequirements | None) -> bool:
     """Return whether a task has node-local data that prevents it from running anywhere else."""
-    if demand is None:
+    if requirements is None:
         return False
-    for use in demand.volumes:
+    for use in requirements.volumes:
         row = view.named(Volume, use.name)
-        places = () if row is None else row.places
-        is_network = any(place.is_network and is_of_slot(place, demand.task) for place in places)
+        places = () if row is None else row.locations
+        is_network = any(
+            place.is_network and belongs_to_slot(place, requirements.task) for place in places
+        )
         if use.kind is not StorageKind.SHARED and not use.is_movable and not is_network:
             return True
     return False
 
 
-def has_room(view: View, node_id: NodeId, task: Task, instead_of: ServiceId | None = None) -> bool:
+def has_capacity(
+    view: View, node_id: NodeId, task: Task, instead_of: ServiceId | None = None
+) -> bool:
     """Return whether a node could run a task in place of the other tasks in its slot.
 
     Tasks of the service `instead_of` are also ignored. The orchestrator checks this before it stops
     a serving task, because the successor is scheduled only afterward.
     """
-    return RoomFinder(view, Demands(view), instead_of).has_room(node_id, task)
+    return CapacityChecker(view, RequirementsReader(view), instead_of).has_capacity(node_id, task)
 
 
-class RoomFinder:
+class CapacityChecker:
     """Evaluator of `has_capacity` for many tasks in an unchanging view, counting each node once."""
 
-    def __init__(self, view: View, demands: Demands, instead_of: ServiceId | None = None) -> None:
+    def __init__(
+        self, view: View, reader: RequirementsReader, instead_of: ServiceId | None = None
+    ) -> None:
         self._view = view
-        self._demands = demands
+        self._reader = reader
         self._instead_of = instead_of
         self._loads: dict[NodeId, NodeLoad] = {}
-        self._by_slot: dict[tuple[NodeId, ServiceId, RunSlot], list[Demand]] = {}
+        self._by_slot: dict[tuple[NodeId, ServiceId, RunSlot], list[TaskRequirements]] = {}
 
-    def has_room(self, node_id: NodeId, task: Task) -> bool:
+    def has_capacity(self, node_id: NodeId, task: Task) -> bool:
         """Return whether a node could run a task in place of the other tasks in its slot."""
-        requirements, node = self._demands.of(task), self._view.get(Node, node_id)
+        requirements, node = self._reader.read(task), self._view.get(Node, node_id)
         if requirements is None or node is None or not node.runs_tasks:
             return False
         if requirements.volumes:
-            requirements = self._places.pinned(requirements)
+            requirements = self._places.restrict(requirements)
             if requirements.nodes is not None and node_id not in requirements.nodes:
                 return False
         load = self._count_node(node)
         replaced = self._by_slot.get((node_id, task.service_id, task.run_slot), ())
         for old in replaced:
             load.count(old, old.task, -1)
-        is_fit = first_refusal(load, requirements) is None
+        is_fit = first_failed_filter(load, requirements) is None
         for old in replaced:
             load.add(old)
         return is_fit
 
     @functools.cached_property
-    def _places(self) -> VolumePlaces:
+    def _places(self) -> VolumeLocations:
         loads = loads_by_node({node.id: node for node in self._view.all(Node)})
-        return VolumePlaces(self._view.all(Volume), loads)
+        return VolumeLocations(self._view.all(Volume), loads)
 
     def _count_node(self, node: Node) -> NodeLoad:
         if node.id not in self._loads:
             self._loads |= loads_by_node({node.id: node})
             for task in self._view.tasks_of_node(node.id):
                 is_counted = not task.is_terminal and task.service_id != self._instead_of
-                if is_counted and (requirements := self._demands.without_storage(task)) is not None:
+                if is_counted and (requirements := self._reader.without_storage(task)) is not None:
                     self._loads[node.id].add(requirements)
                     slot = node.id, task.service_id, task.run_slot
                     self._by_slot.setdefault(slot, []).append(requirements)

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from skep.domain.base import VolumeId, pairs, replace
 from skep.domain.colocation import colocated_with, local_storage_of, must_spread, shares_files
 from skep.domain.rows.nodes import Node
-from skep.domain.rows.objects import LostPlace, Service, Task, Volume, VolumePlace
+from skep.domain.rows.objects import LostVolume, Service, Task, Volume, VolumeLocation
 from skep.domain.rows.stacks import Stack
 from skep.domain.spec.service import ServiceSpec
 from skep.domain.spec.storage import BIND
@@ -22,8 +22,8 @@ from skep.domain.storage import (
     normalize_path,
     storage_of,
 )
-from skep.domain.volumes import slot_name_of, why_invalid_name
-from skep.manager.scheduler.core.filters import Demand, StorageGroup, VolumeUse
+from skep.domain.volumes import slot_name_of, volume_name_problem
+from skep.manager.scheduler.core.filters import StorageGroup, TaskRequirements, VolumeUse
 from skep.manager.services.anonymous import volumes_of_service, volumes_of_slot
 from skep.manager.services.revisions import stack_name
 from skep.manager.store.core.tables import View
@@ -43,14 +43,14 @@ class ServiceStorage:
     group: StorageGroup | None
     view: View
 
-    def add_to(self, demand: Demand) -> Demand:
+    def add_to(self, requirements: TaskRequirements) -> TaskRequirements:
         """Return the requirements with the storage of the task's slot added."""
-        task = demand.task
+        task = requirements.task
         retained = volumes_of_slot(self.service, self.spec, task.slot, self.anonymous)
         is_single = is_single_replica(self.service.spec)
         anonymous = (VolumeUse(row.name, kind=StorageKind.ANONYMOUS) for row in retained.values())
         return replace(
-            demand,
+            requirements,
             volumes=(*self._uses(task), *anonymous),
             group=self.group,
             inherits_data=is_single and task.slot == 1,
@@ -88,7 +88,7 @@ class ServiceStorage:
             return self._name(storage, task, node)
         other_names = {self._name(other_storage, task) for other_storage, _ in self.mounts}
         for name, place in self._places_by_slot.get(self._slot_key(task.slot), ()):
-            if isinstance(place, LostPlace):
+            if isinstance(place, LostVolume):
                 is_used = storage.may_be(name) and name not in other_names
             else:
                 node = self.view.get(Node, place.node_id)
@@ -98,10 +98,10 @@ class ServiceStorage:
         return storage.name
 
     @functools.cached_property
-    def _places_by_slot(self) -> Mapping[int, Sequence[tuple[str, VolumePlace | LostPlace]]]:
-        by_slot: dict[int, list[tuple[str, VolumePlace | LostPlace]]] = {}
+    def _places_by_slot(self) -> Mapping[int, Sequence[tuple[str, VolumeLocation | LostVolume]]]:
+        by_slot: dict[int, list[tuple[str, VolumeLocation | LostVolume]]] = {}
         for volume in self.view.all(Volume):
-            places: tuple[VolumePlace | LostPlace, ...] = (*volume.places, *volume.lost)
+            places: tuple[VolumeLocation | LostVolume, ...] = (*volume.locations, *volume.lost)
             for place in places:
                 if place.service_name == self.service.name:
                     by_slot.setdefault(self._slot_key(place.slot), []).append((volume.name, place))
@@ -135,7 +135,7 @@ class StorageReader:
         mounts = tuple(
             (storage, not must_spread(scaled) and self._is_common(storage, service))
             for storage in named
-            if _decides_placement(storage, spec, shared)
+            if _affects_placement(storage, spec, shared)
         )
         group = None
         if peers:
@@ -155,7 +155,7 @@ class StorageReader:
         row = self._view.named(Volume, storage.name)
         if row is None or storage.kind is not StorageKind.LOCAL:
             return False
-        other_services = {location.service_name for location in row.places} | {
+        other_services = {location.service_name for location in row.locations} | {
             location.service_name for location in row.lost
         }
         other_services.discard(service.name)
@@ -179,7 +179,9 @@ class StorageReader:
         return [volume for volume in self._view.all(Volume) if volume.anonymous is not None]
 
 
-def _decides_placement(storage: Storage, spec: ServiceSpec, of_peers: Sequence[Storage]) -> bool:
+def _affects_placement(
+    storage: Storage, spec: ServiceSpec, peer_storage: Sequence[Storage]
+) -> bool:
     """Return whether storage affects a task's placement.
 
     Volumes always do. A bind mount does unless the service is global, or only reads a path that no
@@ -187,12 +189,12 @@ def _decides_placement(storage: Storage, spec: ServiceSpec, of_peers: Sequence[S
     """
     if storage.kind is not StorageKind.BIND:
         return True
-    is_data = storage.is_writable or any(shares_files(storage, peer) for peer in of_peers)
+    is_data = storage.is_writable or any(shares_files(storage, peer) for peer in peer_storage)
     return spec.mode.is_counted and is_data
 
 
-def write_places(
-    tx: Transaction, places: Mapping[str, tuple[VolumePlace, ...]], new_id: Callable[[], str]
+def write_locations(
+    tx: Transaction, places: Mapping[str, tuple[VolumeLocation, ...]], new_id: Callable[[], str]
 ) -> None:
     """Store new locations by volume name or host path, creating rows as needed."""
     for name, locations in places.items():
@@ -202,16 +204,18 @@ def write_places(
                 volume = replace(
                     volume, anonymous=replace(volume.anonymous, slot=locations[-1].slot)
                 )
-            tx.update(replace(volume, places=locations, former_places=_vacated(volume, locations)))
+            tx.update(
+                replace(volume, locations=locations, former_locations=_vacated(volume, locations))
+            )
             continue
-        if not name.startswith("/") and why_invalid_name(name):
+        if not name.startswith("/") and volume_name_problem(name):
             continue
         service = tx.named(Service, locations[0].service_name) if locations else None
         tx.create(
             Volume(
                 id=VolumeId(new_id()),
                 name=name,
-                places=locations,
+                locations=locations,
                 stack=stack_name(tx, service),
                 driver=BIND if name.startswith("/") else "",
                 owner="" if service is None else service.owner,
@@ -219,7 +223,7 @@ def write_places(
         )
 
 
-def _vacated(volume: Volume, places: tuple[VolumePlace, ...]) -> tuple[VolumePlace, ...]:
+def _vacated(volume: Volume, places: tuple[VolumeLocation, ...]) -> tuple[VolumeLocation, ...]:
     """Return one location for each node and engine that slots have left but that still has files.
 
     Skep never deletes the files of a bind mount, so these are not tracked.
@@ -228,7 +232,7 @@ def _vacated(volume: Volume, places: tuple[VolumePlace, ...]) -> tuple[VolumePla
         return ()
     previous = {
         (location.node_id, location.engine): location
-        for location in (*volume.former_places, *volume.places)
+        for location in (*volume.former_locations, *volume.locations)
     }
     used = {(location.node_id, location.engine) for location in places}
     return tuple(place for key, place in previous.items() if key not in used)

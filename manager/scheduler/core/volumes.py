@@ -17,36 +17,38 @@ import msgspec
 
 from skep.domain.base import NodeId, replace
 from skep.domain.filesystems import Filesystem, filesystem_of
-from skep.domain.options.templates import may_become
-from skep.domain.rows.objects import LostPlace, Task, Volume, VolumePlace
+from skep.domain.options.templates import may_expand_to
+from skep.domain.rows.objects import LostVolume, Task, Volume, VolumeLocation
 from skep.domain.spec.service import ServiceSpec
 from skep.domain.storage import StorageKind, are_nested
 from skep.manager.scheduler.core.filters import (
-    Demand,
     NodeLoad,
     StorageGroup,
+    TaskRequirements,
     VolumeUse,
+    accepts_tasks,
     incompatibility,
-    takes_tasks,
 )
-from skep.manager.services.restores import why_unusable
+from skep.manager.services.restores import unusable_reason
 
 # Maximum number of nodes named in an explanation.
 _SHOWN_NODES = 3
 # Evaluating a filter or matching a template takes about as long as examining this many locations.
 _FILTER_EFFORT, _TEMPLATE_EFFORT = 8, 128
 # This many locations fit into a command, even for every mount of a task.
-_FEW_PLACES = 16
+_FEW_LOCATIONS = 16
 # A task's volumes are written together with the task. If they did not fit into one command, no task
 # could be placed.
-PLACES_LIMIT_BYTES = 512 * 1024
-FULL = "its volumes have been used by too many slots: use fewer replicas or volumes, or new volumes"
+LOCATIONS_LIMIT_BYTES = 512 * 1024
+TOO_MANY_LOCATIONS = (
+    "its volumes have been used by too many slots: use fewer replicas or volumes, or new volumes"
+)
 
 Pin = tuple[frozenset[NodeId], str]
 """The nodes that a task is restricted to, and the reason."""
 
 
-class VolumePlaces:
+class VolumeLocations:
     """The locations of all volumes during one pass, updated with each placement.
 
     `effort` counts the locations, paths and nodes that have been examined.
@@ -56,55 +58,59 @@ class VolumePlaces:
         volumes = tuple(volumes)
         self.effort = 0
         self._loads = loads
-        self._places: dict[str, tuple[VolumePlace, ...]] = {
-            volume.name: volume.places for volume in volumes
+        self._places: dict[str, tuple[VolumeLocation, ...]] = {
+            volume.name: volume.locations for volume in volumes
         }
-        self._by_slot: dict[str, dict[tuple[str, int], list[VolumePlace]]] = {}
+        self._by_slot: dict[str, dict[tuple[str, int], list[VolumeLocation]]] = {}
         self._paths = [volume.name for volume in volumes if volume.is_bind]
         self._lost = {volume.name: volume.lost for volume in volumes if volume.lost}
         self._locked = {
-            volume.name: reason for volume in volumes if (reason := why_unusable(volume))
+            volume.name: reason for volume in volumes if (reason := unusable_reason(volume))
         }
 
-    def pinned(self, demand: Demand) -> Demand:
+    def restrict(self, requirements: TaskRequirements) -> TaskRequirements:
         """Return the requirements, restricted to the nodes that the task's storage allows.
 
         A pinned task is restricted to its node and uses that node's volumes. The requirements are
         unchanged if any node is allowed.
         """
-        task = demand.task
-        if not demand.volumes and task.pinned_node_id is None:
-            return demand
-        pins = [pin for use in demand.volumes if (pin := self._pin(use, demand)) is not None]
-        placed = [bool(self._own_places(use, demand)) for use in demand.volumes]
-        if demand.group is not None and not any(placed):
-            pins += filter(None, [self._group_pin(demand.group, demand, pins)])
+        task = requirements.task
+        if not requirements.volumes and task.pinned_node_id is None:
+            return requirements
+        pins = [
+            pin for use in requirements.volumes if (pin := self._pin(use, requirements)) is not None
+        ]
+        placed = [bool(self._own_places(use, requirements)) for use in requirements.volumes]
+        if requirements.group is not None and not any(placed):
+            pins += filter(None, [self._group_pin(requirements.group, requirements, pins)])
         is_new = any(
             use.kind is not StorageKind.SHARED and not has_place
-            for use, has_place in zip(demand.volumes, placed, strict=True)
+            for use, has_place in zip(requirements.volumes, placed, strict=True)
         )
-        if is_new and sum(map(self._measure_row, demand.volumes)) > PLACES_LIMIT_BYTES:
-            pins.append((frozenset(), FULL))
+        if is_new and sum(map(self._measure_row, requirements.volumes)) > LOCATIONS_LIMIT_BYTES:
+            pins.append((frozenset(), TOO_MANY_LOCATIONS))
         allowed = [nodes for nodes, _ in pins]
         if task.pinned_node_id is not None:
             allowed.append(frozenset(self._loads.keys() & {task.pinned_node_id}))
         if not allowed:
-            return demand
+            return requirements
         reasons = tuple(reason for _, reason in pins)
-        return replace(demand, nodes=frozenset.intersection(*allowed), pins=reasons)
+        return replace(requirements, nodes=frozenset.intersection(*allowed), pins=reasons)
 
-    def take(self, demand: Demand, node_id: NodeId) -> dict[str, tuple[VolumePlace, ...]]:
+    def take(
+        self, requirements: TaskRequirements, node_id: NodeId
+    ) -> dict[str, tuple[VolumeLocation, ...]]:
         """Record that a task runs on a node, and return the volume locations that changed."""
-        task, node = demand.task, self._loads[node_id].node
+        task, node = requirements.task, self._loads[node_id].node
         changed = {}
-        for use in demand.volumes:
+        for use in requirements.volumes:
             name = use.name if use.name_on is None else use.name_on(node)
             if use.kind is StorageKind.SHARED or not name:
                 continue
             previous = self._places.get(name, ())
             self.effort += len(previous)
             has_written = any(
-                is_of_slot(location, task)
+                belongs_to_slot(location, task)
                 and location.node_id == node_id
                 and not location.is_read_only
                 for location in previous
@@ -112,19 +118,22 @@ class VolumePlaces:
             is_network = use.kind is StorageKind.BIND and (
                 filesystem_of(node, name) is Filesystem.NETWORK
                 # An automount point reveals its file system type only after a task has used it.
-                or (not use.is_movable and any(p.is_network for p in self._own_places(use, demand)))
+                or (
+                    not use.is_movable
+                    and any(p.is_network for p in self._own_places(use, requirements))
+                )
             )
-            new_location = VolumePlace(
+            new_location = VolumeLocation(
                 service_name=task.service_name,
                 slot=task.slot,
                 node_id=node_id,
-                engine=demand.spec.engine,
+                engine=requirements.spec.engine,
                 is_network=is_network,
                 is_read_only=use.is_read_only and not has_written,
             )
             if new_location in previous:
                 continue
-            other_slots = tuple(place for place in previous if not is_of_slot(place, task))
+            other_slots = tuple(place for place in previous if not belongs_to_slot(place, task))
             if use.kind is StorageKind.ANONYMOUS:
                 # An anonymous volume belongs to one slot at a time.
                 other_slots = tuple(
@@ -148,28 +157,28 @@ class VolumePlaces:
         """
         rows = [self._places.get(use.name, ())]
         if use.name_on is not None and "{{" in use.name:
-            large = [name for name, places in self._places.items() if len(places) > _FEW_PLACES]
+            large = [name for name, places in self._places.items() if len(places) > _FEW_LOCATIONS]
             self.effort += len(self._places) + _TEMPLATE_EFFORT * len(large)
-            rows += (self._places[name] for name in large if may_become(use.name, name))
+            rows += (self._places[name] for name in large if may_expand_to(use.name, name))
         largest = max(rows, key=len)
         self.effort += len(largest)
-        return measure_places(largest)
+        return encoded_size(largest)
 
-    def _pin(self, use: VolumeUse, demand: Demand) -> Pin | None:
+    def _pin(self, use: VolumeUse, requirements: TaskRequirements) -> Pin | None:
         """Return the restriction that one volume or bind mount imposes, or None if there is
         none.
         """
         if use.name in self._locked:
             return frozenset(), self._locked[use.name]
         is_shared = use.kind is StorageKind.SHARED
-        if not is_shared and (use.is_movable or demand.task.pinned_node_id is not None):
+        if not is_shared and (use.is_movable or requirements.task.pinned_node_id is not None):
             return None
-        if (lost := self._lost_place(use, demand)) is not None:
+        if (lost := self._lost_place(use, requirements)) is not None:
             return frozenset(), describe_loss(use.name, use.kind, lost)
-        places = self._own_places(use, demand)
+        places = self._own_places(use, requirements)
         users = "this slot"
         if not places:
-            places = self._places_to_follow(use, demand)
+            places = self._places_to_follow(use, requirements)
             users = ", ".join(sorted({place.service_name for place in places})[:_SHOWN_NODES])
         if not places:
             return None
@@ -184,39 +193,39 @@ class VolumePlaces:
         kind = "bind mount" if use.kind is StorageKind.BIND else "volume"
         return nodes, f"{kind} {use.name} of {users} is on {self._names_of(nodes)}"
 
-    def _lost_place(self, use: VolumeUse, demand: Demand) -> LostPlace | None:
+    def _lost_place(self, use: VolumeUse, requirements: TaskRequirements) -> LostVolume | None:
         """Return the lost data of a task's slot, or of the services that it would share data
         with.
         """
-        lost, task = self._lost.get(use.name, ()), demand.task
+        lost, task = self._lost.get(use.name, ()), requirements.task
         if not lost or use.kind is StorageKind.SHARED:
             return next(iter(lost), None)
         service_losses = [place for place in lost if place.service_name == task.service_name]
-        has_place = bool(self._own_places(use, demand))
+        has_place = bool(self._own_places(use, requirements))
         for place in service_losses:
-            if place.slot == task.slot or (_inherits(use, demand) and not has_place):
+            if place.slot == task.slot or (_inherits(use, requirements) and not has_place):
                 return place
         follows_others = not service_losses or use.is_common
         has_copy = any(not place.is_read_only for place in self._places.get(use.name, ()))
         return lost[0] if follows_others and not has_copy else None
 
-    def _live_places(self, name: str) -> list[VolumePlace]:
+    def _live_places(self, name: str) -> list[VolumeLocation]:
         places = self._places.get(name, ())
         self.effort += 1 + len(places)
         return [place for place in places if place.node_id in self._loads]
 
-    def _own_places(self, use: VolumeUse, demand: Demand) -> list[VolumePlace]:
+    def _own_places(self, use: VolumeUse, requirements: TaskRequirements) -> list[VolumeLocation]:
         """Return the locations of the data of the task's slot.
 
         For a new host path, this may be where the slot used a parent directory or a subdirectory.
         """
-        names, task = [use.name], demand.task
+        names, task = [use.name], requirements.task
         if use.kind is StorageKind.BIND:
             self.effort += _FILTER_EFFORT * len(self._paths)
             names += (path for path in self._paths if are_nested(path, use.name))
         for name in names:
             slot_places = self._find_slot(name, task)
-            if not slot_places and _inherits(use, demand):
+            if not slot_places and _inherits(use, requirements):
                 places = self._live_places(name)
                 slot_places = [
                     place for place in places if place.service_name == task.service_name
@@ -225,19 +234,21 @@ class VolumePlaces:
                 return slot_places
         return []
 
-    def _find_slot(self, name: str, task: Task) -> list[VolumePlace]:
+    def _find_slot(self, name: str, task: Task) -> list[VolumeLocation]:
         """Return the locations of a task's slot in one volume, on nodes that still exist."""
         if task.pinned_node_id is not None:
-            return [place for place in self._live_places(name) if is_of_slot(place, task)]
+            return [place for place in self._live_places(name) if belongs_to_slot(place, task)]
         if name not in self._by_slot:
             by_slot = self._by_slot[name] = {}
             for place in self._live_places(name):
                 by_slot.setdefault((place.service_name, place.slot), []).append(place)
         return self._by_slot[name].get((task.service_name, task.slot), [])
 
-    def _places_to_follow(self, use: VolumeUse, demand: Demand) -> list[VolumePlace]:
+    def _places_to_follow(
+        self, use: VolumeUse, requirements: TaskRequirements
+    ) -> list[VolumeLocation]:
         """Return the locations that a slot must follow when it first uses the storage."""
-        places, name = self._live_places(use.name), demand.task.service_name
+        places, name = self._live_places(use.name), requirements.task.service_name
         other_places = [place for place in places if place.service_name != name]
         has_own = len(other_places) < len(places)
         # A reader may have an empty copy on a different node than the writer.
@@ -250,10 +261,12 @@ class VolumePlaces:
         if use.kind is StorageKind.BIND:
             # Services that are constrained to different nodes may each use the same path on their
             # node.
-            return [place for place in other_places if self._can_run(demand, place.node_id)]
+            return [place for place in other_places if self._can_run(requirements, place.node_id)]
         return other_places
 
-    def _group_pin(self, group: StorageGroup, demand: Demand, pins: Sequence[Pin]) -> Pin | None:
+    def _group_pin(
+        self, group: StorageGroup, requirements: TaskRequirements, pins: Sequence[Pin]
+    ) -> Pin | None:
         """Restrict a task to the nodes that have its group's data, or else can run the whole group.
 
         Return None if the task cannot run on any of them. The deploy has already reported that.
@@ -265,17 +278,17 @@ class VolumePlaces:
             for place in self._live_places(volume)
             if place.service_name in names and not place.is_network
         }
-        nodes = nodes or self._nodes_for_all(group.services, demand.task)
-        usable = frozenset(node_id for node_id in nodes if self._can_run(demand, node_id))
+        nodes = nodes or self._nodes_for_all(group.services, requirements.task)
+        usable = frozenset(node_id for node_id in nodes if self._can_run(requirements, node_id))
         usable = usable.intersection(*(allowed for allowed, _ in pins))
         if not usable:
             return None
-        peers = ", ".join(sorted(names - {demand.task.service_name})[:_SHOWN_NODES])
+        peers = ", ".join(sorted(names - {requirements.task.service_name})[:_SHOWN_NODES])
         return usable, f"storage shared with {peers} requires {self._names_of(usable)}"
 
     def _nodes_for_all(self, services: Sequence[ServiceSpec], task: Task) -> set[NodeId]:
         """Return the nodes that could run all of these services, preferring those with capacity."""
-        all_requirements = [Demand(task, spec.task) for spec in services]
+        all_requirements = [TaskRequirements(task, spec.task) for spec in services]
         cpu = sum((s.task.reservations.cpu_nano or 0) * s.replicas for s in services)
         memory = sum((s.task.reservations.memory_bytes or 0) * s.replicas for s in services)
         compatible = [
@@ -286,16 +299,16 @@ class VolumePlaces:
         with_capacity = [
             load
             for load in compatible
-            if takes_tasks(load.node)
+            if accepts_tasks(load.node)
             and load.free_cpu_nano >= cpu
             and load.free_memory_bytes >= memory
         ]
         return {load.node.id for load in with_capacity or compatible}
 
-    def _can_run(self, demand: Demand, node_id: NodeId) -> bool:
-        placement = demand.spec.placement
+    def _can_run(self, requirements: TaskRequirements, node_id: NodeId) -> bool:
+        placement = requirements.spec.placement
         self.effort += _FILTER_EFFORT * (1 + len(placement.constraints) + len(placement.platforms))
-        return incompatibility(self._loads[node_id].node, demand) is None
+        return incompatibility(self._loads[node_id].node, requirements) is None
 
     def _names_of(self, nodes: frozenset[NodeId]) -> str:
         names = sorted(self._loads[node_id].node.name for node_id in nodes)
@@ -303,17 +316,17 @@ class VolumePlaces:
         return f"node{'s' if len(names) > 1 else ''} {shown}" if names else "no node"
 
 
-def measure_places(places: Sequence[VolumePlace]) -> int:
+def encoded_size(places: Sequence[VolumeLocation]) -> int:
     """Return the size in bytes of these locations in a volume's row."""
     return len(msgspec.msgpack.encode(places))
 
 
-def _inherits(use: VolumeUse, demand: Demand) -> bool:
+def _inherits(use: VolumeUse, requirements: TaskRequirements) -> bool:
     """Return whether a task takes over data that was recorded for another slot of its service."""
-    return demand.inherits_data or use.kind is StorageKind.ANONYMOUS
+    return requirements.inherits_data or use.kind is StorageKind.ANONYMOUS
 
 
-def describe_loss(name: str, kind: StorageKind, lost: LostPlace) -> str:
+def describe_loss(name: str, kind: StorageKind, lost: LostVolume) -> str:
     """Explain why a task is waiting for lost data, and which commands unblock it."""
     command = f"skep volume restore {name}"
     if kind is StorageKind.BIND:
@@ -335,7 +348,7 @@ def describe_loss(name: str, kind: StorageKind, lost: LostPlace) -> str:
     )
 
 
-def is_of_slot(place: VolumePlace, task: Task) -> bool:
+def belongs_to_slot(place: VolumeLocation, task: Task) -> bool:
     """Return whether a volume location was recorded for the task's slot.
 
     Slots of a global service are identified by their node.

@@ -11,7 +11,7 @@ from skep.errors import CallError
 from skep.manager.authorization.core.audit import TEXT_LIMIT
 from skep.manager.authorization.core.writes import check_deferred_step
 from skep.manager.services.authors import act_for, audit_deferred
-from skep.manager.stacks.core.removal import go_on
+from skep.manager.stacks.core.removal import continue_removal
 from skep.manager.stacks.core.stack_changes import StackTransaction
 from skep.manager.stacks.core.stack_updates import advance
 from skep.manager.store.core.transaction import Transaction
@@ -30,7 +30,7 @@ def continue_stack(tx: Transaction, stack_id: str, new_id: Callable[[], str]) ->
         return None
     if stack.is_removing:
         act_for(tx, stack.removed_by)
-        go_on(tx, stack)
+        continue_removal(tx, stack)
         if not tx.is_empty:
             audit_deferred(tx, "ContinueRemoval", stack.name)
         return None
@@ -58,15 +58,17 @@ def continue_stack(tx: Transaction, stack_id: str, new_id: Callable[[], str]) ->
     return retry_at_ns
 
 
-def _pause(update: StackUpdate, why: str, now_ns: int) -> StackUpdate:
-    reason = f"its next step is not allowed: {why}"
+def _pause(update: StackUpdate, denial: str, now_ns: int) -> StackUpdate:
+    reason = f"its next step is not allowed: {denial}"
     if update.state.is_rollback:
         message = f"{update.message}; the rollback is paused because {reason}"
-        return replace(update, state=UpdateState.ROLLBACK_PAUSED, ended_ns=now_ns, message=message)
+        return replace(
+            update, state=UpdateState.ROLLBACK_PAUSED, finished_at_ns=now_ns, message=message
+        )
     return replace(
         update,
         state=UpdateState.PAUSED,
-        ended_ns=now_ns,
+        finished_at_ns=now_ns,
         reason=reason,
         message=f"paused because {reason}",
     )

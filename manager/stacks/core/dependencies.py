@@ -16,7 +16,7 @@ from skep.domain.rows.problems import Phase, ProblemCode
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.states import TaskState
 from skep.domain.rows.updates import ServiceChange, StackUpdate, UpdateState
-from skep.domain.spec.order import Condition, Dependency, optional
+from skep.domain.spec.order import Condition, Dependency, optional_dependencies
 from skep.domain.spec.service import ServiceSpec
 from skep.explain.state import problems
 from skep.manager.resources.core.status import service_view
@@ -31,47 +31,47 @@ _NEEDS = {
 # A new service may crash until an undeclared dependency becomes available.
 LOOP_LIMIT_NS = 60 * SECOND_NS
 # Most processes that cannot start at all exit sooner than this.
-NEW_SERVICE_NS = SECOND_NS
+MIN_READY_NS = SECOND_NS
 _FAILED = (Phase.PAUSED, Phase.ROLLING_BACK, Phase.ROLLED_BACK, Phase.ROLLBACK_PAUSED)
 
 
-class Progress:
+class DependencyChecker:
     """Evaluates the progress and dependencies of a stack's services at one point in an update."""
 
     def __init__(self, view: View, stack: Stack, update: StackUpdate, now_ns: int) -> None:
         self._view = view
         self._now_ns = now_ns
         self._update = update
-        self._optional = optional(stack.spec.dependencies)
-        self._needs: dict[str, list[Dependency]] = {}
-        self._needed_by: dict[str, list[Dependency]] = {}
+        self._optional = optional_dependencies(stack.spec.dependencies)
+        self._dependencies: dict[str, list[Dependency]] = {}
+        self._dependents: dict[str, list[Dependency]] = {}
         for dependency in stack.spec.dependencies:
-            self._needs.setdefault(dependency.service, []).append(dependency)
-            self._needed_by.setdefault(dependency.on, []).append(dependency)
+            self._dependencies.setdefault(dependency.service, []).append(dependency)
+            self._dependents.setdefault(dependency.on, []).append(dependency)
         self.specs: Mapping[str, ServiceSpec] = {spec.name: spec for spec in stack.spec.services}
         self._changes = {change.name: change for change in update.services}
-        self._seen: dict[str, ServiceView | None] = {}
+        self._statuses: dict[str, ServiceView | None] = {}
         # Cached, because each check reads all tasks of a service that may have hundreds of
         # dependents.
-        self._closed_gates: dict[tuple[str, Condition, bool], str] = {}
-        self._proven: dict[str, int] = {}
+        self._unmet: dict[tuple[str, Condition, bool], str] = {}
+        self._stable_at_ns: dict[str, int] = {}
 
     def service(self, name: str) -> ServiceView | None:
         """Return the status of one of the stack's services, or None if it does not exist."""
-        if name not in self._seen:
+        if name not in self._statuses:
             row = self._view.named(Service, name)
-            self._seen[name] = None if row is None else service_view(self._view, row)
-        return self._seen[name]
+            self._statuses[name] = None if row is None else service_view(self._view, row)
+        return self._statuses[name]
 
-    def forget(self, name: str) -> None:
+    def invalidate(self, name: str) -> None:
         """Discard the cached state of a service that has changed."""
-        self._seen.pop(name, None)
-        self._closed_gates.clear()
-        self._proven.pop(name, None)
+        self._statuses.pop(name, None)
+        self._unmet.clear()
+        self._stable_at_ns.pop(name, None)
 
     # ------------------------------------------------------------------------ service changes
 
-    def obstacle(self, change: ServiceChange, old: ServiceSpec | None) -> str:
+    def wait_reason(self, change: ServiceChange, old: ServiceSpec | None) -> str:
         """Return why a service must wait, or "" if its change can start.
 
         `old` is the service's spec before the change.
@@ -80,8 +80,8 @@ class Progress:
         if is_same and not change.is_restarted:
             # Scaling or relabeling a release whose dependencies were already met.
             return ""
-        for dependency in self._of(change.name):
-            if reason := self._closed(dependency):
+        for dependency in self._dependencies_of(change.name):
+            if reason := self._unmet_reason(dependency):
                 return reason
         return ""
 
@@ -92,28 +92,28 @@ class Progress:
             return not change.is_waiting
         if self._is_dropped(change):
             return True
-        if self._is_well(status):
-            return self._proven_ns(change, status) <= self._now_ns
+        if self._is_healthy(status):
+            return self._stable_at(change, status) <= self._now_ns
         may_fail = change.is_retained or self.is_optional(change.name)
-        return may_fail and bool(self._why_failed(change, status))
+        return may_fail and bool(self._failure_reason(change, status))
 
     def retained_failure(self, change: ServiceChange) -> str:
         """Return why a service that a rollback left on its new version has failed, or ""."""
         view = self.service(change.name)
-        return self._why_failed(change, view) if change.is_retained and view else ""
+        return self._failure_reason(change, view) if change.is_retained and view else ""
 
-    def _proven_ns(self, change: ServiceChange, found: ServiceView) -> int:
+    def _stable_at(self, change: ServiceChange, status: ServiceView) -> int:
         """Return when a new service has run long enough to count as healthy, or 0 if it is not
         new.
         """
-        if change.before is not None or found.service.spec.mode.is_job:
+        if change.before is not None or status.service.spec.mode.is_job:
             return 0
-        name = found.service.name
-        if name not in self._proven:
-            tasks = self._view.tasks_of_service(found.service.id)
-            since_ns = [task.healthy_ns or 0 for task in tasks if not task.is_terminal]
-            self._proven[name] = max(since_ns) + NEW_SERVICE_NS if since_ns else 0
-        return self._proven[name]
+        name = status.service.name
+        if name not in self._stable_at_ns:
+            tasks = self._view.tasks_of_service(status.service.id)
+            since_ns = [task.healthy_at_ns or 0 for task in tasks if not task.is_terminal]
+            self._stable_at_ns[name] = max(since_ns) + MIN_READY_NS if since_ns else 0
+        return self._stable_at_ns[name]
 
     def failure(self) -> tuple[str, str] | None:
         """Return the service that fails the update and the reason, or None if it may still succeed.
@@ -125,29 +125,29 @@ class Progress:
             is_ignored = self.is_optional(change.name) or self._is_dropped(change)
             if change.is_waiting or status is None or is_ignored:
                 continue
-            if reason := self._why_failed(change, status):
+            if reason := self._failure_reason(change, status):
                 return change.name, reason
         waiting = (change for change in self._update.services if change.is_waiting)
-        return next(filter(None, map(self._waits_in_vain, waiting)), None)
+        return next(filter(None, map(self._failed_dependency, waiting)), None)
 
     def _is_dropped(self, change: ServiceChange) -> bool:
         """Return whether a change is left over from an earlier update and no longer in the spec."""
         return self._update.state is UpdateState.UPDATING and change.name not in self.specs
 
-    def _why_failed(self, change: ServiceChange, found: ServiceView) -> str:
-        update = found.service.update
-        if self._is_well(found):
-            is_rolled_back = found.service.is_rolled_back
+    def _failure_reason(self, change: ServiceChange, status: ServiceView) -> str:
+        update = status.service.update
+        if self._is_healthy(status):
+            is_rolled_back = status.service.is_rolled_back
             return update.reason or update.message if is_rolled_back and update else ""
-        if found.phase in _FAILED and update is not None and not update.is_requested:
+        if status.phase in _FAILED and update is not None and not update.is_requested:
             return update.reason or update.message
-        if found.phase is Phase.GAVE_UP:
-            return _problems(found) or "its tasks have exited"
-        if change.before is None and self._is_looping(change, found):
-            return _problems(found)
-        return self._lateness(change, found)
+        if status.phase is Phase.GAVE_UP:
+            return _problems(status) or "its tasks have exited"
+        if change.before is None and self._is_looping(change, status):
+            return _problems(status)
+        return self._timeout_reason(change, status)
 
-    def _is_looping(self, change: ServiceChange, found: ServiceView) -> bool:
+    def _is_looping(self, change: ServiceChange, status: ServiceView) -> bool:
         """Return whether a new service has been in a restart loop long enough to count as failed.
 
         A service that has a health check, or that other services are waiting for, gets until its
@@ -155,32 +155,32 @@ class Progress:
         """
         is_awaited = any(
             dependency.is_required and self._is_waiting(dependency.service)
-            for dependency in self._needed_by.get(change.name, ())
+            for dependency in self._dependents.get(change.name, ())
         )
-        has_restarts = any(problem.restarts for problem in found.problems)
-        is_eligible = found.service.spec.task.run.health is None and not is_awaited
+        has_restarts = any(problem.restarts for problem in status.problems)
+        is_eligible = status.service.spec.task.run.health is None and not is_awaited
         return is_eligible and has_restarts and self._now_ns >= change.since_ns + LOOP_LIMIT_NS
 
     def _is_waiting(self, name: str) -> bool:
         change = self._changes.get(name)
         return change is not None and change.is_waiting
 
-    def stuck(self, change: ServiceChange) -> str:
+    def stuck_reason(self, change: ServiceChange) -> str:
         """Return why a service's rollback is stuck, or "" if it can still succeed."""
         status = self.service(change.name)
         if status is None or self.is_done(change):
             return change.message if change.is_waiting else ""
         if status.phase in (Phase.ROLLBACK_PAUSED, Phase.GAVE_UP):
             return _problems(status) or "its rollback is paused"
-        return self._lateness(change, status)
+        return self._timeout_reason(change, status)
 
-    def _is_well(self, found: ServiceView) -> bool:
+    def _is_healthy(self, status: ServiceView) -> bool:
         """Return whether a service is running as specified, ignoring unschedulable slots."""
-        if found.is_converged or _is_updated(found):
+        if status.is_converged or _is_updated(status):
             return True
-        if found.phase is not Phase.STARTING or not found.running:
+        if status.phase is not Phase.STARTING or not status.running:
             return False
-        tasks = self._view.tasks_of_service(found.service.id)
+        tasks = self._view.tasks_of_service(status.service.id)
         pending = [
             task for task in tasks if task.is_wanted and task.status.state is not TaskState.RUNNING
         ]
@@ -190,31 +190,34 @@ class Progress:
         """Return whether a service has dependents and is optional for all of them."""
         return name in self._optional
 
-    def next_ns(self, changes: Sequence[ServiceChange]) -> int | None:
+    def next_deadline_at_ns(self, changes: Sequence[ServiceChange]) -> int | None:
         """Return the earliest upcoming deadline of these changes, if any."""
         deadlines = []
         for change in changes:
-            for name in (change.name, *(dependency.on for dependency in self._of(change.name))):
+            for name in (
+                change.name,
+                *(dependency.on for dependency in self._dependencies_of(change.name)),
+            ):
                 status, related = self.service(name), self._changes.get(name, change)
                 if status is not None and _has_deadline(status):
-                    deadlines.append(self._ends_ns(related, status))
+                    deadlines.append(self._deadline_at_ns(related, status))
                 elif status is not None:
-                    deadlines.append(self._proven_ns(related, status))
+                    deadlines.append(self._stable_at(related, status))
         return min((deadline for deadline in deadlines if deadline > self._now_ns), default=None)
 
     # --------------------------------------------------------------------------- dependencies
 
-    def _of(self, name: str) -> list[Dependency]:
-        return self._needs.get(name, [])
+    def _dependencies_of(self, name: str) -> list[Dependency]:
+        return self._dependencies.get(name, [])
 
-    def _closed(self, dependency: Dependency) -> str:
+    def _unmet_reason(self, dependency: Dependency) -> str:
         """Return why a dependency is not met, or "" if it is met or can be skipped."""
         key = dependency.on, dependency.condition, dependency.is_required
-        if key not in self._closed_gates:
-            self._closed_gates[key] = self._explain_gate(dependency)
-        return self._closed_gates[key]
+        if key not in self._unmet:
+            self._unmet[key] = self._evaluate_dependency(dependency)
+        return self._unmet[key]
 
-    def _explain_gate(self, dependency: Dependency) -> str:
+    def _evaluate_dependency(self, dependency: Dependency) -> str:
         on, condition = dependency.on, dependency.condition
         message = f"waiting for {on} {_NEEDS[condition]}"
         change, status = self._changes.get(on), self.service(on)
@@ -225,28 +228,28 @@ class Progress:
         if self._is_met(status, condition, is_changed=change is not None):
             return ""
         has_failed = status.phase in (*_FAILED, Phase.GAVE_UP) or bool(
-            self._lateness(change, status)
+            self._timeout_reason(change, status)
         )
         return "" if has_failed and not dependency.is_required else message
 
-    def _is_met(self, found: ServiceView, condition: Condition, *, is_changed: bool) -> bool:
-        if found.service.spec.mode.is_job:
+    def _is_met(self, status: ServiceView, condition: Condition, *, is_changed: bool) -> bool:
+        if status.service.spec.mode.is_job:
             if condition is Condition.COMPLETED:
-                return found.phase is Phase.COMPLETED
-            return found.phase is Phase.COMPLETED or found.running > 0
+                return status.phase is Phase.COMPLETED
+            return status.phase is Phase.COMPLETED or status.running > 0
         if condition is Condition.COMPLETED:
-            return found.phase is Phase.COMPLETED
-        if is_changed and found.service.update is not None:
-            return self._is_well(found)
-        if self._is_well(found):
+            return status.phase is Phase.COMPLETED
+        if is_changed and status.service.update is not None:
+            return self._is_healthy(status)
+        if self._is_healthy(status):
             return True  # Possibly with zero replicas.
         if condition is Condition.HEALTHY:
-            return not is_changed and found.running > 0
-        return found.running > 0 or self._has_started(found)
+            return not is_changed and status.running > 0
+        return status.running > 0 or self._has_started(status)
 
-    def _has_started(self, found: ServiceView) -> bool:
+    def _has_started(self, status: ServiceView) -> bool:
         """Return whether a task has finished `post_start` and is awaiting its health check."""
-        tasks = self._view.tasks_of_service(found.service.id)
+        tasks = self._view.tasks_of_service(status.service.id)
         return any(
             task.is_wanted
             and task.status.state is TaskState.STARTING
@@ -256,17 +259,17 @@ class Progress:
 
     # ---------------------------------------------------------------------------- deadlines
 
-    def _waits_in_vain(self, change: ServiceChange) -> tuple[str, str] | None:
+    def _failed_dependency(self, change: ServiceChange) -> tuple[str, str] | None:
         """Return a required dependency that can no longer be met and the reason, if any.
 
         A running job has no deadline.
         """
-        for dependency in self._of(change.name):
+        for dependency in self._dependencies_of(change.name):
             status, dependency_change = (
                 self.service(dependency.on),
                 self._changes.get(dependency.on),
             )
-            if not dependency.is_required or not self._closed(dependency):
+            if not dependency.is_required or not self._unmet_reason(dependency):
                 continue
             if status is None or status.phase is Phase.REMOVING:
                 if not self._is_waiting(dependency.on):
@@ -274,23 +277,23 @@ class Progress:
                 continue
             if status.phase is Phase.GAVE_UP:
                 return dependency.on, _problems(status) or "its tasks have exited"
-            if reason := self._lateness(dependency_change, status):
+            if reason := self._timeout_reason(dependency_change, status):
                 return dependency.on, reason
         return None
 
-    def _lateness(self, change: ServiceChange | None, found: ServiceView) -> str:
+    def _timeout_reason(self, change: ServiceChange | None, status: ServiceView) -> str:
         """Return a message if an unhealthy service has missed its deadline, or "" otherwise."""
-        if not _has_deadline(found) or self._now_ns < self._ends_ns(change, found):
+        if not _has_deadline(status) or self._now_ns < self._deadline_at_ns(change, status):
             return ""
-        limit_s = found.service.spec.update.healthy_deadline_ns / SECOND_NS
-        return f"not healthy after {limit_s:g} s ({_problems(found) or 'still starting'})"
+        limit_s = status.service.spec.update.healthy_deadline_ns / SECOND_NS
+        return f"not healthy after {limit_s:g} s ({_problems(status) or 'still starting'})"
 
-    def _ends_ns(self, change: ServiceChange | None, found: ServiceView) -> int:
+    def _deadline_at_ns(self, change: ServiceChange | None, status: ServiceView) -> int:
         """Return the time by which a service must be healthy."""
         since_ns = change.since_ns if change is not None and change.since_ns else 0
-        health, spec = found.service.spec.task.run.health, found.service.spec
+        health, spec = status.service.spec.task.run.health, status.service.spec
         start_ns = 0 if health is None else health.start_bound_ns
-        since_ns = max(since_ns, self._update.started_ns)
+        since_ns = max(since_ns, self._update.started_at_ns)
         return since_ns + start_ns + spec.update.healthy_deadline_ns
 
 
@@ -299,12 +302,12 @@ def _has_no_node(task: Task) -> bool:
     return task.node_id is None and cause is not None and cause.code is ProblemCode.NO_NODE
 
 
-def _is_updated(found: ServiceView) -> bool:
+def _is_updated(status: ServiceView) -> bool:
     """Return whether the update to the service's current spec has completed.
 
     Slots that the update was allowed to skip may still be failing.
     """
-    update, service = found.service.update, found.service
+    update, service = status.service.update, status.service
     return (
         update is not None
         and update.state is UpdateState.COMPLETED
@@ -312,14 +315,14 @@ def _is_updated(found: ServiceView) -> bool:
     )
 
 
-def _has_deadline(found: ServiceView) -> bool:
+def _has_deadline(status: ServiceView) -> bool:
     """Return whether a service must become healthy by a deadline.
 
     Jobs may run for as long as they need, and updates have separate deadlines.
     """
-    is_changing = found.phase in (Phase.UPDATING, Phase.ROLLING_BACK)
-    return not found.is_converged and not is_changing and not found.service.spec.mode.is_job
+    is_changing = status.phase in (Phase.UPDATING, Phase.ROLLING_BACK)
+    return not status.is_converged and not is_changing and not status.service.spec.mode.is_job
 
 
-def _problems(found: ServiceView) -> str:
-    return "; ".join(problems(found))
+def _problems(status: ServiceView) -> str:
+    return "; ".join(problems(status))

@@ -18,7 +18,7 @@ from skep.domain.messages.control import StackVerdict
 from skep.domain.rows.objects import Network, Service
 from skep.domain.rows.stacks import Stack, StackRevision, stack_revision_id
 from skep.domain.spec.service import ServiceSpec, StackSpec
-from skep.domain.spec.stacklabel import STACK_LABEL, labelled_stack
+from skep.domain.spec.stacklabel import STACK_LABEL, labeled_stack
 from skep.manager.resources.core.stack_revisions import add_revision, revisions_of
 from skep.manager.resources.core.status import service_view
 from skep.manager.rpc.errors import failed_precondition
@@ -33,15 +33,15 @@ NOTE = "by Docker's API"
 SAME_DEPLOY_NS = 30 * SECOND_NS
 
 
-def adopted(tx: Transaction, name: str, new_id: NewId) -> Stack | None:
+def adopt_stack(tx: Transaction, name: str, new_id: NewId) -> Stack | None:
     """Move all services and networks with a stack's label into that stack, creating it if needed.
 
     Returns:
         The stack, or None if it does not exist and nothing has its label.
     """
     stack = tx.named(Stack, name)
-    services = list(_loose(tx, Service, name))
-    networks = list(_loose(tx, Network, name))
+    services = list(_unadopted(tx, Service, name))
+    networks = list(_unadopted(tx, Network, name))
     if stack is None and (services or networks):
         spec = StackSpec(
             name=name,
@@ -75,7 +75,7 @@ def write_spec(tx: Transaction, name: str, spec: ServiceSpec, new_id: NewId) -> 
         CallError: The stack is being removed.
     """
     check_stack_name(name, "stack")
-    stack = adopted(tx, name, new_id)
+    stack = adopt_stack(tx, name, new_id)
     if stack is None:
         stack = Stack(id=StackId(new_id()), name=name, spec=StackSpec(name=name))
         tx.create(stack)
@@ -92,7 +92,7 @@ def forget_service(tx: Transaction, name: str, service: Service, new_id: NewId) 
     The stack is deleted with its last service. Docker clients remove its networks, configs and
     secrets themselves.
     """
-    stack = adopted(tx, name, new_id)
+    stack = adopt_stack(tx, name, new_id)
     if stack is None or stack.is_removing:
         return
     if any(not row.is_removing and row.id != service.id for row in _services(tx, stack)):
@@ -146,16 +146,16 @@ def _change(tx: Transaction, stack: Stack, name: str, spec: ServiceSpec | None) 
     add_revision(tx, stack, NOTE)
 
 
-def _is_open(tx: Transaction, present: StackRevision, name: str) -> bool:
+def _is_open(tx: Transaction, current: StackRevision, name: str) -> bool:
     """Return whether a change to this service is part of the latest revision.
 
     A deploy sends each service only once.
     """
-    is_recent = tx.now_ns - (present.updated_ns or tx.now_ns) < SAME_DEPLOY_NS
-    if present.note != NOTE or not is_recent:
+    is_recent = tx.now_ns - (current.updated_at_ns or tx.now_ns) < SAME_DEPLOY_NS
+    if current.note != NOTE or not is_recent:
         return False
-    before = tx.get(StackRevision, stack_revision_id(present.stack_id, present.number - 1))
-    return _spec_of(present, name) == (None if before is None else _spec_of(before, name))
+    before = tx.get(StackRevision, stack_revision_id(current.stack_id, current.number - 1))
+    return _spec_of(current, name) == (None if before is None else _spec_of(before, name))
 
 
 def _services(view: View, stack: Stack) -> list[Service]:
@@ -166,8 +166,8 @@ def _spec_of(row: Stack | StackRevision, name: str) -> ServiceSpec | None:
     return next((spec for spec in row.spec.services if spec.name == name), None)
 
 
-def _loose(view: View, kind: type[R], name: str) -> Iterator[R]:
+def _unadopted(view: View, kind: type[R], name: str) -> Iterator[R]:
     """Yield the services or networks that have a stack's label but are not yet part of it."""
     for row in view.all(kind):
-        if row.stack_id is None and not row.is_removing and labelled_stack(row.spec.labels) == name:
+        if row.stack_id is None and not row.is_removing and labeled_stack(row.spec.labels) == name:
             yield row

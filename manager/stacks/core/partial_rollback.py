@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from graphlib import CycleError, TopologicalSorter
 
 from skep.domain.base import replace
-from skep.domain.checks.service import collide
+from skep.domain.checks.service import ports_collide
 from skep.domain.messages.planning import PlannedService
 from skep.domain.releases import step_jobs
 from skep.domain.rows.objects import Network, Revision, Service, Volume, revision_id
@@ -96,13 +96,15 @@ def started_writers(view: View, stack: Stack, names: Iterable[str]) -> tuple[Ser
     return tuple(spec for spec in specs if not is_same_version(spec, previous[spec.name]))
 
 
-def with_failure(view: View, summary: PartialRollback, name: str, why: str = "") -> PartialRollback:
+def with_failure(
+    view: View, summary: PartialRollback, name: str, reason: str = ""
+) -> PartialRollback:
     """Add a retained service that has failed to the summary, and report whether it is down."""
     service = view.named(Service, name)
     if service is None or name not in summary.services or name in summary.failed:
         return summary
     state = "failed" if service.spec.mode.is_job else _availability(view, service)
-    message = f"{summary.message}; {name} {state}{f': {why}' if why else ''}"
+    message = f"{summary.message}; {name} {state}{f': {reason}' if reason else ''}"
     return replace(summary, failed=(*summary.failed, name), message=message)
 
 
@@ -237,17 +239,17 @@ def _is_superseded(
 
 def _taken_over(old: ServiceSpec, owner: ServiceSpec, previous: Mapping[str, ServiceSpec]) -> str:
     """Return which resource of the `old` spec `owner` has newly claimed, or ""."""
-    if any(collide(ours, theirs) for ours in old.ports for theirs in owner.ports):
+    if any(ports_collide(ours, theirs) for ours in old.ports for theirs in owner.ports):
         return "published port"
     was_shared = owner.name in previous and write_same_storage(old, previous[owner.name])
     return "storage" if write_same_storage(old, owner) and not was_shared else ""
 
 
-def _is_handed_over(view: View, one: ServiceSpec, other: ServiceSpec) -> bool:
+def _is_handed_over(view: View, first: ServiceSpec, second: ServiceSpec) -> bool:
     """Return whether two services write to the same storage or inherited anonymous volume."""
-    names = {one.name, other.name}
+    names = {first.name, second.name}
     mounts = (volume.anonymous for volume in view.all(Volume) if volume.anonymous is not None)
-    return write_same_storage(one, other) or any(
+    return write_same_storage(first, second) or any(
         names <= {*mount.services, *mount.former_services} for mount in mounts
     )
 

@@ -50,14 +50,14 @@ def _hold_back(tx: Transaction, stack: Stack) -> None:
     if not needed:
         return
     for service in needed:
-        tx.take_back(Service, service.id)
+        tx.discard_write(Service, service.id)
     for old, _ in tuple(tx.rows()):
         if isinstance(old, Stack | StackRevision | Network | Config | Secret):
-            tx.take_back(type(old), old.id)
+            tx.discard_write(type(old), old.id)
     tx.update(replace(stack, is_removing=True, removed_by=author_of(tx)))
 
 
-def go_on(tx: Transaction, stack: Stack) -> None:
+def continue_removal(tx: Transaction, stack: Stack) -> None:
     """Remove the services that are no longer needed, and the stack itself with the last one."""
     remaining = [
         service

@@ -30,7 +30,7 @@ from skep.domain.storage import (
 )
 from skep.manager.resources.core.checks import mark_removed
 from skep.manager.rpc.errors import failed_precondition
-from skep.manager.scheduler.core.requirements import has_room
+from skep.manager.scheduler.core.requirements import has_capacity
 from skep.manager.services.anonymous import volumes_of_service
 from skep.manager.store.core.tables import View
 from skep.manager.store.core.transaction import Transaction
@@ -126,7 +126,7 @@ def _undo_rename(
 def has_never_started(view: View, service: Service) -> bool:
     """Return whether a service should have tasks but none has been allowed to start."""
     return _should_have_tasks(service) and all(
-        task.healthy_ns is None and task.desired_state is not DesiredState.RUNNING
+        task.healthy_at_ns is None and task.desired_state is not DesiredState.RUNNING
         for task in view.tasks_of_service(service.id)
     )
 
@@ -188,8 +188,8 @@ def settle_owners(tx: Transaction, stack: Stack) -> None:
                 replace(
                     volume,
                     anonymous=replace(mount, services=owners, former_services=history),
-                    places=tuple(
-                        place for place in volume.places if place.service_name not in former
+                    locations=tuple(
+                        place for place in volume.locations if place.service_name not in former
                     ),
                     lost=tuple(place for place in volume.lost if place.service_name not in former),
                 )
@@ -234,7 +234,9 @@ def _can_take_over(view: View, task: Task, old: Service) -> bool:
     nodes = {
         old_task.node_id for old_task in view.tasks_of_service(old.id) if not old_task.is_terminal
     }
-    return any(has_room(view, node, task, instead_of=old.id) for node in nodes if node is not None)
+    return any(
+        has_capacity(view, node, task, instead_of=old.id) for node in nodes if node is not None
+    )
 
 
 def _may_succeed(view: View, new: ServiceSpec, old: Service) -> bool:
@@ -307,7 +309,7 @@ def _may_inherit(view: View, new: ServiceSpec, old: Service, volumes: Sequence[V
     if view.named(Service, new.name) is not None and new.name not in old.successors:
         return False
     is_similar = _has_same_target(new, volumes) or _has_same_repository(new, old.spec)
-    return is_similar or _has_had(new, volumes)
+    return is_similar or _previously_owned(new, volumes)
 
 
 def _compare(new: ServiceSpec, old: Service, volumes: Sequence[Volume]) -> tuple[bool, ...]:
@@ -315,7 +317,7 @@ def _compare(new: ServiceSpec, old: Service, volumes: Sequence[Volume]) -> tuple
     run, old_run = new.task.run, old.spec.task.run
     return (
         new.name in old.successors,
-        _has_had(new, volumes),
+        _previously_owned(new, volumes),
         write_same_storage(old.spec, new),
         _has_same_repository(new, old.spec),
         _has_same_target(new, volumes),
@@ -325,7 +327,7 @@ def _compare(new: ServiceSpec, old: Service, volumes: Sequence[Volume]) -> tuple
     )
 
 
-def _has_had(spec: ServiceSpec, volumes: Sequence[Volume]) -> bool:
+def _previously_owned(spec: ServiceSpec, volumes: Sequence[Volume]) -> bool:
     """Return whether a service with this name owned the volumes earlier, as in a rollback."""
     mounts = (volume.anonymous for volume in volumes if volume.anonymous is not None)
     return any(spec.name in (*mount.services, *mount.former_services) for mount in mounts)
@@ -354,11 +356,11 @@ def _inherit_volumes(tx: Transaction, rename: Rename, *, is_merge: bool) -> None
         is_mounted = any(storage.may_reach(volume.name) for storage in storage_of(rename.new))
         if not is_mounted and volume.id not in inherited:
             continue
-        slots = {place.slot for place in volume.places if place.service_name == old}
+        slots = {place.slot for place in volume.locations if place.service_name == old}
         slots |= {place.slot for place in volume.lost if place.service_name == old}
         places = [
             place
-            for place in volume.places
+            for place in volume.locations
             if place.service_name != new or (is_merge and place.slot not in slots)
         ]
         lost = [
@@ -370,7 +372,7 @@ def _inherit_volumes(tx: Transaction, rename: Rename, *, is_merge: bool) -> None
             replace(place, service_name=new) for place in places if place.service_name == old
         ]
         lost += [replace(place, service_name=new) for place in lost if place.service_name == old]
-        changed = replace(volume, places=tuple(places), lost=tuple(lost))
+        changed = replace(volume, locations=tuple(places), lost=tuple(lost))
         mount = volume.anonymous
         if mount is not None and volume.id in inherited:
             names = (*(name for name in mount.services if name not in (old, new)), old, new)

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping
 
 from skep.domain.base import ServiceId, replace
-from skep.domain.checks.service import collide
-from skep.domain.releases import with_kept
+from skep.domain.checks.service import ports_collide
+from skep.domain.releases import with_preserved_fields
 from skep.domain.rows.objects import Service
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.updates import ServiceChange
@@ -55,15 +55,15 @@ def apply_change(
         return ""
     spec = specs[change.name]
     if service is not None:
-        spec = with_kept(spec, service.spec, stack.spec.replicas_kept)
+        spec = with_preserved_fields(spec, service.spec, stack.spec.replicas_kept)
     elif any(existing.name == spec.name for existing in tx.all(Service)):
         return "a service with this name already exists outside this stack; choose another name"
-    pass_ports_on(tx, spec, stack.update.removed if stack.update is not None else ())
-    if problem := obstacle(tx, spec):
+    hand_over_ports(tx, spec, stack.update.removed if stack.update is not None else ())
+    if problem := find_conflict(tx, spec):
         return problem
     if service is None:
         new = Service(id=ServiceId(new_id()), name=spec.name, spec=spec, stack_id=stack.id)
-        revisions.first(tx, new)
+        revisions.create(tx, new)
     elif service.is_removing:
         return "it is being removed"
     else:
@@ -71,7 +71,7 @@ def apply_change(
     return ""
 
 
-def pass_ports_on(tx: Transaction, spec: ServiceSpec, removed: Iterable[str]) -> None:
+def hand_over_ports(tx: Transaction, spec: ServiceSpec, removed: Iterable[str]) -> None:
     """Immediately remove the pruned services whose published ports `spec` takes over.
 
     This happens, for example, when a service is renamed. Other pruned services are removed at the
@@ -87,22 +87,22 @@ def pass_ports_on(tx: Transaction, spec: ServiceSpec, removed: Iterable[str]) ->
         if old is None or spec.name in old.successors:
             continue
         if any(
-            collide(port, held)
-            for held in old.shown_ports
+            ports_collide(port, held)
+            for held in old.effective_ports
             for port in published.get((held.published, held.protocol), ())
         ):
             mark_removed(tx, old)
 
 
-def obstacle(view: Transaction, spec: ServiceSpec) -> str:
+def find_conflict(view: Transaction, spec: ServiceSpec) -> str:
     """Return why a spec can no longer be applied, or "" if it can."""
-    leaving = _leaving_for(view, spec)
-    conflict = revisions.published_clash(view, spec, leaving) or revisions.missing_network(
+    leaving = _services_releasing_ports(view, spec)
+    conflict = revisions.published_port_conflict(view, spec, leaving) or revisions.missing_network(
         view, spec
     )
     return revisions.missing_file(view, spec) if conflict is None else conflict[1]
 
 
-def _leaving_for(view: View, spec: ServiceSpec) -> list[str]:
+def _services_releasing_ports(view: View, spec: ServiceSpec) -> list[str]:
     """Return the names of the services whose ports a spec may take over."""
     return [old.name for old in view.all(Service) if old.is_removing or spec.name in old.successors]

@@ -18,23 +18,23 @@ from skep.manager.resources.core.networks import prune_networks
 from skep.manager.resources.core.stack_revisions import add_revision
 from skep.manager.services import revisions
 from skep.manager.stacks.core import partial_rollback
-from skep.manager.stacks.core.dependencies import Progress
+from skep.manager.stacks.core.dependencies import DependencyChecker
 from skep.manager.stacks.core.renames import settle_owners
 from skep.manager.stacks.core.stack_changes import NewId, apply_change
 from skep.manager.store.core.transaction import Transaction
 
 
-def fail_update(tx: Transaction, stack: Stack, update: StackUpdate, name: str, why: str) -> None:
+def fail_update(tx: Transaction, stack: Stack, update: StackUpdate, name: str, reason: str) -> None:
     """Fail an update because of service `name`, and either pause it or roll it back."""
-    update = replace(update, failed=name, reason=why, ended_ns=tx.now_ns)
+    update = replace(update, failed=name, reason=reason, finished_at_ns=tx.now_ns)
     spec = next((candidate for candidate in stack.spec.services if candidate.name == name), None)
     is_pausing = spec is not None and spec.update.failure_action is FailureAction.PAUSE
     # A rollback cannot fix a service that the update did not change.
     is_pausing |= all(change.name != name for change in update.services)
     base_id = stack_revision_id(stack.id, update.base_revision or 0)
     base = tx.get(StackRevision, base_id)
-    if base is None or update.is_kept or is_pausing:
-        message = f"paused because {name} failed: {why}"
+    if base is None or update.keep_on_failure or is_pausing:
+        message = f"paused because {name} failed: {reason}"
         paused = replace(update, state=UpdateState.PAUSED, message=message)
         tx.update(replace(stack, update=paused))
         return
@@ -78,8 +78,8 @@ def _start_rollback(
         state=UpdateState.ROLLBACK_STARTED,
         services=changes,
         removed=(),
-        started_ns=tx.now_ns,
-        ended_ns=None,
+        started_at_ns=tx.now_ns,
+        finished_at_ns=None,
         message=message if partial is None else f"partially {message}; {partial.message}",
         partial=partial,
         removed_writers=(),
@@ -112,7 +112,7 @@ def _record_partial(tx: Transaction, stack: Stack, partial: PartialRollback) -> 
 
 
 def _retain(
-    tx: Transaction, change: ServiceChange, retained: Revision, failed: str, why: str
+    tx: Transaction, change: ServiceChange, retained: Revision, failed: str, reason: str
 ) -> ServiceChange | None:
     """Keep a service on the `retained` revision, reverting any later version that never started.
 
@@ -122,14 +122,14 @@ def _retain(
     service = tx.named(Service, change.name)
     assert service is not None, change
     if retained.number != service.revision:
-        return _roll_back_service(tx, replace(change, before=retained.number), failed, why)
+        return _roll_back_service(tx, replace(change, before=retained.number), failed, reason)
     if change.name == failed:
         return None
     return replace(change, is_waiting=False, is_retained=True, message="")
 
 
 def _roll_back_service(
-    tx: Transaction, change: ServiceChange, failed: str, why: str
+    tx: Transaction, change: ServiceChange, failed: str, reason: str
 ) -> ServiceChange | None:
     """Roll one service back to its spec from before the update.
 
@@ -155,7 +155,7 @@ def _roll_back_service(
         since = tx.get(Revision, revision_id(service.id, change.before + 1))
         if revisions.needs_new_tasks(row.spec, service.spec):
             cancel_unstarted(tx, service)
-        revisions.roll_back(tx, service, row, why, is_automatic=True, since=since)
+        revisions.roll_back(tx, service, row, reason, automatic=True, since=since)
     elif service.job is not None:
         return None  # Only its run failed.
     return replace(change, is_waiting=False, since_ns=tx.now_ns, message="")
@@ -165,7 +165,7 @@ def continue_rollback(
     tx: Transaction, stack: Stack, update: StackUpdate, new_id: NewId
 ) -> int | None:
     """Advance a rollback. Return the time of the next check, unless an event comes first."""
-    checker = Progress(tx, stack, update, tx.now_ns)
+    checker = DependencyChecker(tx, stack, update, tx.now_ns)
     changes: list[ServiceChange] = []
     for change in update.services:
         service = tx.named(Service, change.name)
@@ -180,33 +180,33 @@ def continue_rollback(
         elif change.is_waiting and service is None:
             problem = apply_change(tx, stack, checker.specs, change, new_id)
             change = replace(change, is_waiting=False, since_ns=tx.now_ns, message=problem)
-            checker.forget(change.name)
+            checker.invalidate(change.name)
         changes.append(change)
     changed = replace(update, services=tuple(changes))
     if all(map(checker.is_done, changes)):
-        changed = replace(changed, state=UpdateState.ROLLBACK_COMPLETED, ended_ns=tx.now_ns)
+        changed = replace(changed, state=UpdateState.ROLLBACK_COMPLETED, finished_at_ns=tx.now_ns)
         stack = replace(stack, update=changed, complete_revision=stack.revision)
         tx.update(stack)
         prune_networks(tx, stack, stack.spec)
         collect_files(tx, stack)
         settle_owners(tx, stack)
         return None
-    stuck = {change.name: reason for change in changes if (reason := checker.stuck(change))}
+    stuck = {change.name: reason for change in changes if (reason := checker.stuck_reason(change))}
     for name, reason in stuck.items():
         message = f"{update.message}; failed to roll back {name}: {reason}"
         state = UpdateState.ROLLBACK_PAUSED
-        changed = replace(changed, state=state, ended_ns=tx.now_ns, message=message)
+        changed = replace(changed, state=state, finished_at_ns=tx.now_ns, message=message)
     if changed != stack.update:
         tx.update(replace(stack, update=changed))
-    return checker.next_ns(changes)
+    return checker.next_deadline_at_ns(changes)
 
 
 def _with_retained_failure(
-    tx: Transaction, stack: Stack, update: StackUpdate, name: str, why: str
+    tx: Transaction, stack: Stack, update: StackUpdate, name: str, reason: str
 ) -> StackUpdate:
     """Record that a service failed after the rollback left it on its new version."""
     assert update.partial is not None, update
-    partial = partial_rollback.with_failure(tx, update.partial, name, why)
+    partial = partial_rollback.with_failure(tx, update.partial, name, reason)
     _record_partial(tx, stack, partial)
     message = update.message.removesuffix(update.partial.message) + partial.message
     return replace(update, partial=partial, message=message)

@@ -23,9 +23,9 @@ from skep.manager.resources.core.networks import prune_networks
 from skep.manager.services import revisions
 from skep.manager.services.authors import author_of
 from skep.manager.stacks.core import partial_rollback
-from skep.manager.stacks.core.dependencies import Progress
+from skep.manager.stacks.core.dependencies import DependencyChecker
 from skep.manager.stacks.core.renames import hand_over, has_never_started, settle_owners
-from skep.manager.stacks.core.stack_changes import NewId, apply_change, pass_ports_on
+from skep.manager.stacks.core.stack_changes import NewId, apply_change, hand_over_ports
 from skep.manager.stacks.core.stack_rollback import continue_rollback, fail_update
 from skep.manager.store.core.tables import View
 from skep.manager.store.core.transaction import Transaction
@@ -35,7 +35,7 @@ from skep.manager.store.core.transaction import Transaction
 RELEASES_LIMIT = 25
 
 
-def begun(
+def start_update(
     tx: Transaction,
     stack: Stack,
     before: Mapping[str, int | None],
@@ -77,9 +77,9 @@ def begun(
         services=tuple(changes),
         removed=removed,
         removed_writers=writers,
-        started_ns=tx.now_ns,
-        is_kept=request.is_kept,
-        is_prune=request.is_prune,
+        started_at_ns=tx.now_ns,
+        keep_on_failure=request.keep_on_failure,
+        prune=request.prune,
         message="update in progress",
         author=author_of(tx),
         restorable=_find_restorable(tx, stack, removed, writers),
@@ -146,8 +146,8 @@ def restart_dependents(tx: Transaction, old: Service) -> None:
             state=UpdateState.UPDATING,
             revision=stack.revision,
             base_revision=stack.complete_revision or None,
-            started_ns=tx.now_ns,
-            is_kept=True,
+            started_at_ns=tx.now_ns,
+            keep_on_failure=True,
             message="update in progress",
             author=author_of(tx),
         )
@@ -169,7 +169,7 @@ def hold_back(tx: Transaction, stack: Stack) -> Stack:
         if isinstance(after, Service)
     }
     changes = {change.name: change for change in update.services}
-    checker = Progress(tx, stack, update, tx.now_ns)
+    checker = DependencyChecker(tx, stack, update, tx.now_ns)
     # Services that depend on a waiting service must wait too.
     while waiting := [
         replace(change, is_waiting=True, message=reason)
@@ -177,16 +177,16 @@ def hold_back(tx: Transaction, stack: Stack) -> Stack:
         if not change.is_waiting
         and change.name in old
         and change.name in checker.specs
-        and (reason := checker.obstacle(change, old[change.name]))
+        and (reason := checker.wait_reason(change, old[change.name]))
     ]:
         for change in waiting:
             service = tx.named(Service, change.name)
             assert service is not None, change
-            tx.take_back(Service, service.id)
-            tx.take_back(Revision, revision_id(service.id, service.revision))
+            tx.discard_write(Service, service.id)
+            tx.discard_write(Revision, revision_id(service.id, service.revision))
             changes[change.name] = change
         update = replace(update, services=tuple(changes.values()))
-        checker = Progress(tx, stack, update, tx.now_ns)
+        checker = DependencyChecker(tx, stack, update, tx.now_ns)
     if update is stack.update:
         return stack
     # Pruned services keep their ports until the services that take them over can start.
@@ -194,12 +194,12 @@ def hold_back(tx: Transaction, stack: Stack) -> Stack:
         pruned = tx.named(Service, name)
         # The successor of a reverted rename must stay removed, or it would start now.
         if pruned is not None and not (pruned.is_removing and has_never_started(tx, pruned)):
-            tx.take_back(Service, pruned.id)
+            tx.discard_write(Service, pruned.id)
             if pruned.successors:
                 tx.update(replace(pruned, is_removing=False))
     for change in changes.values():
         if not change.is_waiting and change.name in checker.specs:
-            pass_ports_on(tx, checker.specs[change.name], update.removed)
+            hand_over_ports(tx, checker.specs[change.name], update.removed)
     stack = replace(stack, update=update)
     tx.update(stack)
     return stack
@@ -220,7 +220,7 @@ def advance(tx: Transaction, stack_id: str, new_id: NewId) -> int | None:
 def _continue_update(
     tx: Transaction, stack: Stack, update: StackUpdate, new_id: NewId
 ) -> int | None:
-    checker = Progress(tx, stack, update, tx.now_ns)
+    checker = DependencyChecker(tx, stack, update, tx.now_ns)
     if failure := checker.failure():
         fail_update(tx, stack, update, *failure)
         return None
@@ -229,14 +229,14 @@ def _continue_update(
     for change in update.services:
         if change.is_waiting and released < RELEASES_LIMIT:
             current = tx.named(Service, change.name)
-            reason = checker.obstacle(change, None if current is None else current.spec)
+            reason = checker.wait_reason(change, None if current is None else current.spec)
             change = replace(change, message=reason)
             if not reason:
                 if problem := apply_change(tx, stack, checker.specs, change, new_id):
                     fail_update(tx, stack, update, change.name, problem)
                     return None
                 change = replace(change, is_waiting=False, since_ns=tx.now_ns)
-                checker.forget(change.name)
+                checker.invalidate(change.name)
                 released += 1
         changes.append(change)
     changed = replace(update, services=tuple(changes))
@@ -246,7 +246,7 @@ def _continue_update(
         return None
     if changed != update:
         tx.update(replace(stack, update=changed))
-    return checker.next_ns(changes)
+    return checker.next_deadline_at_ns(changes)
 
 
 def complete(tx: Transaction, stack: Stack) -> None:
@@ -257,10 +257,12 @@ def complete(tx: Transaction, stack: Stack) -> None:
         service = tx.named(Service, name)
         if service is not None and service.stack_id == stack.id:
             mark_removed(tx, service)
-    update = replace(update, state=UpdateState.COMPLETED, ended_ns=tx.now_ns, message="completed")
+    update = replace(
+        update, state=UpdateState.COMPLETED, finished_at_ns=tx.now_ns, message="completed"
+    )
     stack = replace(stack, update=update, complete_revision=stack.revision)
     tx.update(stack)
-    if update.is_prune:
+    if update.prune:
         prune_networks(tx, stack, stack.spec)
     collect_files(tx, stack)
     settle_owners(tx, stack)

@@ -14,20 +14,20 @@ from skep.domain.base import NodeId, lookup, replace
 from skep.domain.rows.nodes import Availability, Node, NodeState
 from skep.domain.rows.pool import (
     COPIES,
-    PROGRAM_NOTE,
-    UNCONFINED_NOTE,
+    PROGRAM_ATTRIBUTE,
+    UNCONFINED_ATTRIBUTE,
     Brick,
     LostBrick,
     StoragePool,
     StorageReport,
-    report_of,
+    parse_report,
 )
-from skep.domain.volumes import why_not_usable
+from skep.domain.volumes import shared_storage_problem
 
 Nodes = Mapping[NodeId, Node]
 
 
-def founded(pool: StoragePool, nodes: Nodes) -> StoragePool:
+def initialize_pool(pool: StoragePool, nodes: Nodes) -> StoragePool:
     """Return the pool with its first storage nodes: three, or one if fewer are available.
 
     Two copies without an arbiter could each continue on their own and cause a split brain.
@@ -43,7 +43,7 @@ def _changed(pool: StoragePool, bricks: tuple[Brick, ...], new: Iterable[Brick])
     return replace(pool, bricks=bricks, new=ids, serial=pool.serial + 1)
 
 
-def planned(pool: StoragePool, nodes: Nodes, now_ns: int) -> StoragePool:
+def plan_pool(pool: StoragePool, nodes: Nodes, now_ns: int) -> StoragePool:
     """Return the pool after its next step, or unchanged if there is nothing to do."""
     if not pool.bricks:
         return pool
@@ -54,10 +54,10 @@ def planned(pool: StoragePool, nodes: Nodes, now_ns: int) -> StoragePool:
         is_done = any(report.applied >= pool.serial for report in reports.values())
         if is_done:
             return _next_round(pool, applied=pool.serial, new=())
-        return _with_other_new(pool, nodes, now_ns)
+        return _replace_lost_new_node(pool, nodes, now_ns)
     if len(pool.bricks) == 1:
-        return _grown(pool, nodes) if live else pool
-    return _repaired(pool, nodes, reports, now_ns)
+        return _grow(pool, nodes) if live else pool
+    return _repair(pool, nodes, reports, now_ns)
 
 
 def is_ready(nodes: Nodes, node_id: NodeId) -> bool:
@@ -80,7 +80,7 @@ def candidates(pool: StoragePool, nodes: Nodes) -> tuple[Brick, ...]:
         if node.id not in storage_nodes
         and node.state is NodeState.READY
         and node.availability is Availability.ACTIVE
-        and lookup(node.description.notes, PROGRAM_NOTE)
+        and lookup(node.description.attributes, PROGRAM_ATTRIBUTE)
         and node.description.ip_address
         and (not pool.allowed or node.id in pool.allowed)
     )
@@ -106,7 +106,7 @@ def _next_round(pool: StoragePool, **changes: object) -> StoragePool:
     return replace(pool, round=pool.round + 1, **changes)
 
 
-def _grown(pool: StoragePool, nodes: Nodes) -> StoragePool:
+def _grow(pool: StoragePool, nodes: Nodes) -> StoragePool:
     """Add a second copy and an arbiter together, so that there are never two copies alone."""
     added = candidates(pool, nodes)[: COPIES - 1]
     if len(added) < COPIES - 1:
@@ -114,21 +114,21 @@ def _grown(pool: StoragePool, nodes: Nodes) -> StoragePool:
     return _changed(pool, (*pool.bricks, *added), added)
 
 
-def _with_other_new(pool: StoragePool, nodes: Nodes, now_ns: int) -> StoragePool:
+def _replace_lost_new_node(pool: StoragePool, nodes: Nodes, now_ns: int) -> StoragePool:
     """Replace a new node that was lost before it received a copy."""
     if len(pool.lost) != 1 or pool.lost[0].node_id not in pool.new:
         return pool
-    return _replaced(pool, nodes, now_ns)
+    return _replace_lost(pool, nodes, now_ns)
 
 
-def _repaired(
+def _repair(
     pool: StoragePool, nodes: Nodes, reports: Mapping[int, StorageReport], now_ns: int
 ) -> StoragePool:
-    is_safe = len(pool.lost) == 1 and _are_whole(pool, reports)
-    return _replaced(pool, nodes, now_ns) if is_safe else pool
+    is_safe = len(pool.lost) == 1 and _are_in_sync(pool, reports)
+    return _replace_lost(pool, nodes, now_ns) if is_safe else pool
 
 
-def _replaced(pool: StoragePool, nodes: Nodes, now_ns: int) -> StoragePool:
+def _replace_lost(pool: StoragePool, nodes: Nodes, now_ns: int) -> StoragePool:
     """Replace the lost node with another node, if it has been unavailable for long enough."""
     [lost], spares = pool.lost, candidates(pool, nodes)
     # A removed node never comes back.
@@ -140,7 +140,7 @@ def _replaced(pool: StoragePool, nodes: Nodes, now_ns: int) -> StoragePool:
     return _changed(replace(pool, lost=()), bricks, new)
 
 
-def _are_whole(pool: StoragePool, reports: Mapping[int, StorageReport]) -> bool:
+def _are_in_sync(pool: StoragePool, reports: Mapping[int, StorageReport]) -> bool:
     """Return whether the available copies are in sync with each other."""
     return all(
         report.checked == pool.round and not reports.keys() & set(report.behind)
@@ -149,7 +149,7 @@ def _are_whole(pool: StoragePool, reports: Mapping[int, StorageReport]) -> bool:
 
 
 def _report(nodes: Nodes, brick: Brick) -> StorageReport:
-    return report_of(nodes[brick.node_id].description.notes)
+    return parse_report(nodes[brick.node_id].description.attributes)
 
 
 def role_of(pool: StoragePool, node_id: NodeId) -> str:
@@ -177,20 +177,22 @@ def problems(pool: StoragePool, nodes: Nodes) -> Iterable[str]:
         state = "is unavailable"
         if lost.node_id in invalid:
             state = "has an invalid storage address and is considered lost"
-        yield f"{names[lost.node_id]} {state}{_what_next(pool, nodes, lost)}"
+        yield f"{names[lost.node_id]} {state}{_loss_outlook(pool, nodes, lost)}"
     # During a change, the reports describe the previous set of copies.
     if not is_changing:
         if _are_comparing(pool, nodes):
             yield "the nodes are comparing their copies"
-        if lagging := behind(pool, nodes):
+        if lagging := lagging_nodes(pool, nodes):
             yield (
                 "missing files are being synced to "
                 f"{', '.join(names[node_id] for node_id in lagging)}"
             )
     for node in sorted(nodes.values(), key=lambda node: node.name):
-        if node.state is NodeState.READY and (reason := why_not_usable(node.description.notes)):
+        if node.state is NodeState.READY and (
+            reason := shared_storage_problem(node.description.attributes)
+        ):
             yield f"{node.name} cannot use shared volumes yet: {reason}"
-        if exposure := lookup(node.description.notes, UNCONFINED_NOTE):
+        if exposure := lookup(node.description.attributes, UNCONFINED_ATTRIBUTE):
             yield f"other nodes could take over {node.name} through GlusterFS: {exposure}"
 
 
@@ -199,12 +201,12 @@ def _name(nodes: Nodes, node_id: NodeId) -> str:
     return f"removed node {node_id[:12]}" if node is None else node.name
 
 
-def _what_next(pool: StoragePool, nodes: Nodes, lost: LostBrick) -> str:
+def _loss_outlook(pool: StoragePool, nodes: Nodes, lost: LostBrick) -> str:
     if len(pool.bricks) < COPIES:
         return ", so all files are inaccessible"
     if not candidates(pool, nodes):
         return "; no other node is available to replace it"
-    if pool.applied == pool.serial and behind(pool, nodes):
+    if pool.applied == pool.serial and lagging_nodes(pool, nodes):
         return (
             "; it may have the only complete copy, so it is not replaced while the other copies "
             "differ"
@@ -221,7 +223,7 @@ def _are_comparing(pool: StoragePool, nodes: Nodes) -> bool:
     )
 
 
-def behind(pool: StoragePool, nodes: Nodes) -> Collection[NodeId]:
+def lagging_nodes(pool: StoragePool, nodes: Nodes) -> Collection[NodeId]:
     """Return the available nodes that are missing files that other copies have."""
     lagging: dict[NodeId, None] = {}
     for brick in pool.bricks:

@@ -15,7 +15,7 @@ from msgspec.structs import force_setattr
 
 from skep.domain.base import SECOND_NS, Struct
 from skep.domain.messages.control import WatchAction
-from skep.domain.rows.objects import Object, Request, Task
+from skep.domain.rows.objects import IdempotencyRecord, Object, Task
 from skep.domain.rows.people import AuditEntry
 from skep.errors import Fatal
 from skep.manager.store.core.tables import KINDS, TABLES, Tables
@@ -29,8 +29,8 @@ COMMAND_BYTES_LIMIT = 1535 * 1024
 
 # COMMAND_CHANGES_LIMIT tasks fit into a command if their status text is at most this long, in any
 # script, and they are attached to fewer than this many networks.
-USUAL_TEXT_LENGTH = 256
-USUAL_NETWORKS = 8
+TYPICAL_TEXT_LENGTH = 256
+TYPICAL_NETWORKS = 8
 
 # Responses retained for client retries, for much longer than any client retries.
 REQUESTS_LIMIT = 10_000
@@ -92,9 +92,9 @@ _encoder = msgspec.msgpack.Encoder()
 _row_decoders = {name: msgspec.msgpack.Decoder(kind) for name, kind in TABLES.items()}
 
 
-def check_format(found: int, known: int) -> None:
+def check_format(actual: int, supported: int) -> None:
     """Raise WrittenByNewer if a format is newer than the supported one."""
-    if found > known:
+    if actual > supported:
         raise WrittenByNewer
 
 
@@ -125,7 +125,7 @@ def is_too_big(changes: int, size_bytes: int) -> bool:
 def task_weight(task: Task) -> int:
     """Return the space that a task takes in a command, in units of a typical task."""
     length = len(task.status.error) + len(task.status.message)
-    return 1 + length // USUAL_TEXT_LENGTH + len(task.attachments) // USUAL_NETWORKS
+    return 1 + length // TYPICAL_TEXT_LENGTH + len(task.attachments) // TYPICAL_NETWORKS
 
 
 def encode_command(wall_ns: int, changes: Sequence[WireChange]) -> bytes:
@@ -133,7 +133,7 @@ def encode_command(wall_ns: int, changes: Sequence[WireChange]) -> bytes:
     return _encoder.encode(Command(format=FORMAT, wall_ns=wall_ns, changes=tuple(changes)))
 
 
-def _logged(request: Request) -> AuditEntry:
+def _audit_entry(request: IdempotencyRecord) -> AuditEntry:
     """Return the audit log entry for a request.
 
     Each manager derives the entry locally, because replicating another row would make writes 10%
@@ -142,7 +142,7 @@ def _logged(request: Request) -> AuditEntry:
     return AuditEntry(
         id=f"{request.version}.{request.id}",
         version=request.version,
-        created_ns=request.created_ns,
+        created_at_ns=request.created_at_ns,
         caller=request.caller,
         call=request.method,
         subject=request.subject,
@@ -180,11 +180,11 @@ class Database:
         old = self.tables.get(type(row), row.id)
         # Nothing else has seen the new object yet, so there is no need for a copy.
         force_setattr(row, "version", self.version)
-        force_setattr(row, "created_ns", self.wall_ns if old is None else old.created_ns)
-        force_setattr(row, "updated_ns", self.wall_ns)
+        force_setattr(row, "created_at_ns", self.wall_ns if old is None else old.created_at_ns)
+        force_setattr(row, "updated_at_ns", self.wall_ns)
         self.tables.put(row)
-        if type(row) is Request and row.caller:
-            self.tables.log(_logged(row))
+        if type(row) is IdempotencyRecord and row.caller:
+            self.tables.log(_audit_entry(row))
         action = WatchAction.CREATE if old is None else WatchAction.UPDATE
         return Change(self.version, action, row, old)
 
@@ -212,12 +212,12 @@ class Database:
                     self.tables.remove(AuditEntry, row.id)
 
     def _trim_requests(self) -> None:
-        count, size = self.tables.count(Request), self.tables.answers_bytes
+        count, size = self.tables.count(IdempotencyRecord), self.tables.responses_bytes
         expired = []
         # Use a single pass, because a dict is slow to find its first entry after deletions at the
         # front.
-        for oldest in self.tables.all(Request):
-            is_old = oldest.created_ns < self.wall_ns - REQUESTS_AGE_LIMIT_NS
+        for oldest in self.tables.all(IdempotencyRecord):
+            is_old = oldest.created_at_ns < self.wall_ns - REQUESTS_AGE_LIMIT_NS
             is_over_limit = count > REQUESTS_LIMIT or size > REQUESTS_BYTES_LIMIT
             if not is_over_limit and (count <= REQUESTS_FLOOR or not is_old):
                 break
@@ -225,4 +225,4 @@ class Database:
             count -= 1
             size -= len(oldest.answer)
         for id_ in expired:
-            self.tables.remove(Request, id_)
+            self.tables.remove(IdempotencyRecord, id_)

@@ -10,27 +10,27 @@ from skep.domain.rows.objects import (
     LAST_TASK_USER,
     TASK_UIDS,
     Cluster,
+    IdempotencyRecord,
     Object,
-    Request,
     Task,
     TaskUser,
     Volume,
 )
 from skep.domain.rows.people import FIRST_ADMIN, User, UserRole
 from skep.domain.rows.pool import StoragePool
-from skep.manager.raft.core.model import LEAP
+from skep.manager.raft.core.model import RECOVERY_BUMP
 from skep.manager.store.core.command import Database
 from skep.manager.store.core.tables import KINDS, View
 
 # These rows belong to the old cluster's machines, clients, and users. Services get new tasks, and
 # the new cluster has its own CA and users.
-_LEFT_BEHIND = (
-    *(Node, Task, Request, Authority, Certificate, Revocation, User),
+_NOT_RESTORED = (
+    *(Node, Task, IdempotencyRecord, Authority, Certificate, Revocation, User),
     *(StoragePool, Image),
 )
 
 # More UIDs than a cluster assigns to stacks between a backup and its restore.
-_UIDS_PASSED = 1 << 20
+_UIDS_SKIPPED = 1 << 20
 
 
 def renewed(old: Database, cluster_id: ClusterId, block: int, now_ns: int) -> Database:
@@ -39,14 +39,16 @@ def renewed(old: Database, cluster_id: ClusterId, block: int, now_ns: int) -> Da
     `now_ns` is the current wall time.
     """
     new = Database()
-    new.version, new.wall_ns = old.version + LEAP, old.wall_ns
+    new.version, new.wall_ns = old.version + RECOVERY_BUMP, old.wall_ns
     for kind in KINDS:
-        if kind not in _LEFT_BEHIND:
+        if kind not in _NOT_RESTORED:
             for row in old.tables.all(kind):
-                new.tables.put(_renewed(row, cluster_id, block))
+                new.tables.put(_restore_row(row, cluster_id, block))
     new.tables.put(_last_user(new.tables))
     # Managers authenticate callers even before a leader is elected.
-    new.tables.put(User(id=FIRST_ADMIN, role=UserRole.ADMIN, created_ns=now_ns, updated_ns=now_ns))
+    new.tables.put(
+        User(id=FIRST_ADMIN, role=UserRole.ADMIN, created_at_ns=now_ns, updated_at_ns=now_ns)
+    )
     return new
 
 
@@ -58,14 +60,14 @@ def _last_user(view: View) -> TaskUser:
     """
     last = view.get(TaskUser, LAST_TASK_USER)
     users = view.all(TaskUser) if last is None else (last,)
-    position = max((TASK_UIDS.index(user.uid) for user in users), default=0) + _UIDS_PASSED
+    position = max((TASK_UIDS.index(user.uid) for user in users), default=0) + _UIDS_SKIPPED
     return TaskUser(id=LAST_TASK_USER, uid=TASK_UIDS[position % len(TASK_UIDS)])
 
 
-def _renewed(row: Object, cluster_id: ClusterId, block: int) -> Object:
+def _restore_row(row: Object, cluster_id: ClusterId, block: int) -> Object:
     match row:
         case Cluster():
             return replace(row, id=cluster_id, block=block)
         case Volume():
-            return replace(row, places=(), former_places=())
+            return replace(row, locations=(), former_locations=())
     return row

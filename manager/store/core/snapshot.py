@@ -26,7 +26,7 @@ from skep.manager.store.core.tables import KINDS
 FORMAT = 2
 
 # Encoding or decoding a chunk blocks the event loop for well under a millisecond.
-PIECE_BYTES = 32 * 1024
+CHUNK_BYTES = 32 * 1024
 
 
 class Piece(Struct, frozen=True, kw_only=True):
@@ -42,7 +42,7 @@ _encoder = msgspec.msgpack.Encoder()
 _decoder = msgspec.msgpack.Decoder(Piece)
 
 
-def pieces(database: Database) -> Iterator[bytes]:
+def snapshot_chunks(database: Database) -> Iterator[bytes]:
     """Capture the database's current state as chunks, which another thread may consume later."""
     rows = [row for kind in KINDS for row in database.tables.all(kind)]
     return _encoded(rows, database.version, database.wall_ns)
@@ -60,7 +60,7 @@ def _encoded(rows: list[Object], version: int, wall_ns: int) -> Iterator[bytes]:
         wire = encode_row(row)
         batch.append(wire)
         size += wire_size(wire)
-        if size >= PIECE_BYTES:
+        if size >= CHUNK_BYTES:
             yield encode_chunk()
             batch, size = [], 0
     yield encode_chunk()
@@ -73,9 +73,9 @@ class Loader:
         self._database = Database()
         self._finished = finished
 
-    def add(self, piece: bytes) -> None:
+    def add(self, chunk: bytes) -> None:
         """Load the next chunk. Raises WrittenByNewer if it comes from a newer release."""
-        decoded = _decoder.decode(piece)
+        decoded = _decoder.decode(chunk)
         check_format(decoded.format, FORMAT)
         for wire in decoded.rows:
             self._database.tables.put(decode_row(wire))

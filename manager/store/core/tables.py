@@ -17,10 +17,10 @@ from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import (
     Cluster,
     Config,
+    IdempotencyRecord,
     Network,
     Object,
     Registry,
-    Request,
     Revision,
     Secret,
     Service,
@@ -49,7 +49,7 @@ TABLES: Mapping[str, type[Object]] = {
     "volume": Volume,
     "registry": Registry,
     "unlock_key": UnlockKey,
-    "request": Request,
+    "request": IdempotencyRecord,
     "authority": Authority,
     "revocation": Revocation,
     "certificate": Certificate,
@@ -118,7 +118,7 @@ class Tables:
         self._by_service: dict[ServiceId, dict[str, Task]] = {}
         self._by_node: dict[NodeId, dict[str, Task]] = {}
         self._revisions: dict[ServiceId, dict[str, Revision]] = {}
-        self.answers_bytes = 0
+        self.responses_bytes = 0
         """The total size of the responses retained for client retries."""
 
     def get(self, kind: type[R], id_: str) -> R | None:
@@ -179,8 +179,8 @@ class Tables:
                 self._by_node.setdefault(row.node_id, {})[row.id] = row
         elif type(row) is Revision:
             self._revisions.setdefault(row.service_id, {})[row.id] = row
-        elif type(row) is Request:
-            self.answers_bytes += len(row.answer)
+        elif type(row) is IdempotencyRecord:
+            self.responses_bytes += len(row.answer)
 
     def _unindex(self, row: Object) -> None:
         key = name_key(row)
@@ -193,15 +193,15 @@ class Tables:
                 _drop(self._by_node, row.node_id, row.id)
         elif type(row) is Revision:
             _drop(self._revisions, row.service_id, row.id)
-        elif type(row) is Request:
-            self.answers_bytes -= len(row.answer)
+        elif type(row) is IdempotencyRecord:
+            self.responses_bytes -= len(row.answer)
 
     def check_invariants(self) -> None:
         """Verify the indexes against the tables. Used by tests and the simulator."""
         tasks = self._objects[Task]
         assert {id_ for rows in self._by_service.values() for id_ in rows} == set(tasks)
-        response_sizes = (len(row.answer) for row in self._objects[Request].values())
-        assert self.answers_bytes == sum(response_sizes)
+        response_sizes = (len(row.answer) for row in self._objects[IdempotencyRecord].values())
+        assert self.responses_bytes == sum(response_sizes)
         revisions = {id_ for rows in self._revisions.values() for id_ in rows}
         assert revisions == set(self._objects[Revision])
         placed = {id_ for id_, task in tasks.items() if task.node_id is not None}

@@ -85,7 +85,7 @@ class Transaction:
         """Add a new object."""
         assert self.get(type(row), row.id) is None, f"{KINDS[type(row)]}={row.id} exists"
         row = msgspec.structs.replace(
-            row, version=PENDING_VERSION, created_ns=self.now_ns, updated_ns=self.now_ns
+            row, version=PENDING_VERSION, created_at_ns=self.now_ns, updated_at_ns=self.now_ns
         )
         self._write(type(row), row.id, row)
 
@@ -96,7 +96,7 @@ class Transaction:
         if type(row) is Task:
             _check_forward(cast("Task", old), row)
         row = msgspec.structs.replace(
-            row, version=PENDING_VERSION, created_ns=old.created_ns, updated_ns=self.now_ns
+            row, version=PENDING_VERSION, created_at_ns=old.created_at_ns, updated_at_ns=self.now_ns
         )
         self._write(type(row), row.id, row)
 
@@ -104,7 +104,7 @@ class Transaction:
         """Delete an object, if it exists."""
         self._write(kind, id_, None)
 
-    def take_back(self, kind: type[Object], id_: str) -> None:
+    def discard_write(self, kind: type[Object], id_: str) -> None:
         """Discard this transaction's write to an object."""
         self._written.pop((kind, id_), None)
         self._by_kind.get(kind, {}).pop(id_, None)
@@ -173,15 +173,15 @@ class Transaction:
 def _check_forward(old: Task, new: Task) -> None:
     before, after = old.status.state, new.status.state
     if before is not after:
-        assert order(after) >= order(before), _story(old, new)
+        assert order(after) >= order(before), _describe_transition(old, new)
     if old.desired_state is not new.desired_state:
         is_forward = desired_order(new.desired_state) >= desired_order(old.desired_state)
-        assert is_forward, _story(old, new)
+        assert is_forward, _describe_transition(old, new)
     is_moved = old.node_id is not None and new.node_id != old.node_id
-    assert not is_moved, f"{_story(old, new)}: a task cannot move to another node"
+    assert not is_moved, f"{_describe_transition(old, new)}: a task cannot move to another node"
 
 
-def _story(old: Task, new: Task) -> str:
+def _describe_transition(old: Task, new: Task) -> str:
     return (
         f"task={old.id} state={old.status.state.value}->{new.status.state.value} "
         f"desired={old.desired_state.value}->{new.desired_state.value}"

@@ -7,7 +7,7 @@ from collections import deque
 from skep.domain.base import encode, replace
 from skep.domain.rows.authority import Authority, JoinKey
 from skep.domain.rows.nodes import Node
-from skep.domain.rows.objects import Config, Object, Registry, Request, Secret, Task
+from skep.domain.rows.objects import Config, IdempotencyRecord, Object, Registry, Secret, Task
 from skep.domain.rows.people import AuditEntry
 from skep.manager.store.core.command import Change
 
@@ -16,13 +16,13 @@ WINDOW_CHANGES = 10_000
 # A spec can be a megabyte. With typical specs, this is enough for WINDOW_CHANGES changes.
 WINDOW_BYTES = 64 * 1024 * 1024
 # Most changes are to these kinds. Their size is estimated rather than measured.
-_ALIKE = frozenset((Task, Node))
-_ALIKE_BYTES = 1024
+_FIXED_SIZE_KINDS = frozenset((Task, Node))
+_FIXED_SIZE_BYTES = 1024
 
 WITH_CONTENT = frozenset((Config, Secret, Registry, Authority))
 # The audit log has a dedicated call and would fill the window. Responses retained for retries are
 # never watched, and each can be a megabyte.
-_UNWATCHED = frozenset((AuditEntry, Request))
+_UNWATCHED = frozenset((AuditEntry, IdempotencyRecord))
 _NO_KEY = JoinKey(id="", secret=b"", certificate=b"")
 # Retaining content this small is cheaper than stripping it.
 SMALL_BYTES = 1024
@@ -46,18 +46,20 @@ class ChangeWindow:
 
     def add(self, version: int, changes: list[Change]) -> None:
         """Add a commit's changes."""
-        retained = [_bare(change) for change in changes if type(change.row) not in _UNWATCHED]
+        retained = [
+            _strip_content(change) for change in changes if type(change.row) not in _UNWATCHED
+        ]
         if retained:
             size = sum(map(_size, retained))
             self._commits.append((version, retained, size))
             self._count += len(retained)
             self.size_bytes += size
-        while self._commits and self._has_enough():
+        while self._commits and self._can_evict_oldest():
             self._floor, dropped, size = self._commits.popleft()
             self._count -= len(dropped)
             self.size_bytes -= size
 
-    def _has_enough(self) -> bool:
+    def _can_evict_oldest(self) -> bool:
         """Return whether the oldest commit can be evicted. The latest stays for up-to-date
         watchers.
         """
@@ -70,7 +72,7 @@ class ChangeWindow:
         self._count = self.size_bytes = 0
         self._floor = version
 
-    def kept(self) -> list[Change]:
+    def retained(self) -> list[Change]:
         """Return all retained changes in commit order."""
         return [change for _, changes, _ in self._commits for change in changes]
 
@@ -94,15 +96,15 @@ class ChangeWindow:
 
 def _size(change: Change) -> int:
     """Estimate the size of the rows that a change references, and that it may be keeping alive."""
-    if type(change.row) in _ALIKE:
-        return _ALIKE_BYTES
+    if type(change.row) in _FIXED_SIZE_KINDS:
+        return _FIXED_SIZE_BYTES
     rows = [change.row]
     if change.old is not None and change.old is not change.row:
         rows.append(change.old)
     return sum(len(encode(row)) for row in rows)
 
 
-def _bare(change: Change) -> Change:
+def _strip_content(change: Change) -> Change:
     if type(change.row) not in WITH_CONTENT:
         return change
     old = None if change.old is None else _without_content(change.old)

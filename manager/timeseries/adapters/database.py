@@ -21,16 +21,16 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple, TypeVar
 
-from skep.domain.messages.history import MEASURES, STEP_S, HistoryOf, Mark, Subject
-from skep.manager.timeseries.core.minutes import MINUTE_S, POINTS, Minute, Series, merged
+from skep.domain.messages.history import MEASURES, STEP_S, Annotation, HistoryOf, Subject
+from skep.manager.timeseries.core.minutes import MINUTE_S, POINTS, Minute, SeriesKey, merge_points
 from skep.manager.timeseries.core.retention import (
     HOUR_S,
-    KEPT_S,
     QUARTER_S,
+    RETENTION_S,
     SUBJECTS,
-    Question,
+    RangeQuery,
     Table,
-    name_of,
+    series_name,
 )
 
 log = logging.getLogger(__name__)
@@ -60,12 +60,12 @@ CREATE TABLE IF NOT EXISTS quarters (
 CREATE TABLE IF NOT EXISTS marks (at INTEGER, what TEXT, text TEXT, service TEXT, node TEXT);
 CREATE INDEX IF NOT EXISTS marks_at ON marks (at);
 """
-_ALL_TASKS = "service"
+_SERVICE_TOTAL = "service"
 """The subject of the precomputed totals of a service's tasks. Summing them per query takes 100 ms
 or more.
 """
 # The SQL expression for a series' name, by query scope.
-_NAMES = {
+_NAME_EXPRESSIONS = {
     HistoryOf.SERVICES: "service",
     HistoryOf.TASKS: "service || '.' || name",
     HistoryOf.NODES: "node",
@@ -84,10 +84,10 @@ class _Row(NamedTuple):
     minute: Minute
     points: array[float]
     averages: list[float]
-    before: list[float]
+    previous_averages: list[float]
 
 
-class HistoryFile:
+class ThreadedDatabase:
     """A `TimeSeriesStorage` that runs the SQLite database in a dedicated thread."""
 
     def __init__(self, path: Path) -> None:
@@ -96,23 +96,23 @@ class HistoryFile:
         self._database: Database | None = None
 
     async def open(self) -> None:
-        self._database = await self._do(lambda: Database(self._path))
+        self._database = await self._run_in_thread(lambda: Database(self._path))
 
-    async def write(self, minutes: Sequence[Minute], marks: Sequence[Mark]) -> None:
-        await self._do(lambda: self._opened.write(minutes, marks))
+    async def write(self, minutes: Sequence[Minute], marks: Sequence[Annotation]) -> None:
+        await self._run_in_thread(lambda: self._opened.write(minutes, marks))
 
-    async def sum_up(self, now_s: int) -> None:
-        await self._do(lambda: self._opened.sum_up(now_s))
+    async def downsample(self, now_s: int) -> None:
+        await self._run_in_thread(lambda: self._opened.downsample(now_s))
 
-    async def read(self, question: Question, recent: Sequence[Minute]) -> Table:
-        return await self._do(lambda: self._opened.read(question, recent))
+    async def read(self, query: RangeQuery, recent: Sequence[Minute]) -> Table:
+        return await self._run_in_thread(lambda: self._opened.read(query, recent))
 
-    async def marks(self, since_s: int) -> tuple[Mark, ...]:
-        return await self._do(lambda: self._opened.marks(since_s))
+    async def marks(self, since_s: int) -> tuple[Annotation, ...]:
+        return await self._run_in_thread(lambda: self._opened.marks(since_s))
 
     async def close(self) -> None:
         if self._database is not None:
-            await self._do(self._database.close)
+            await self._run_in_thread(self._database.close)
         self._thread.shutdown(wait=False)
 
     @property
@@ -121,7 +121,7 @@ class HistoryFile:
             raise OSError(f"{self._path} is not open")
         return self._database
 
-    async def _do(self, work: Callable[[], T]) -> T:
+    async def _run_in_thread(self, work: Callable[[], T]) -> T:
         try:
             return await asyncio.get_running_loop().run_in_executor(self._thread, work)
         except sqlite3.Error as error:
@@ -144,7 +144,7 @@ class Database:
                 Path(f"{path}{suffix}").unlink(missing_ok=True)
             path.replace(f"{path}.damaged")
             self._open(path)
-        self._ids: dict[Series, int] = {}
+        self._ids: dict[SeriesKey, int] = {}
         self._written_until = 0
 
     def _open(self, path: Path) -> None:
@@ -158,7 +158,7 @@ class Database:
 
     # --------------------------------------------------------------------------------- writing
 
-    def write(self, minutes: Iterable[Minute], marks: Iterable[Mark] = ()) -> None:
+    def write(self, minutes: Iterable[Minute], marks: Iterable[Annotation] = ()) -> None:
         """Write minutes and annotations."""
         with self._transaction():
             rows = [self._row(minute) for minute in minutes]
@@ -175,7 +175,7 @@ class Database:
             self._db.executemany(
                 f"INSERT INTO minutes VALUES ({placeholders}) "
                 f"ON CONFLICT (series, at) DO UPDATE SET {sums}",
-                [(*key, *_padded(added)) for key, added in self._services(rows).items()],
+                [(*key, *_padded(added)) for key, added in self._service_deltas(rows).items()],
             )
             self._db.executemany(
                 "INSERT INTO marks VALUES (?, ?, ?, ?, ?)",
@@ -184,31 +184,34 @@ class Database:
         self._written_until = max((self._written_until, *(row.key[1] for row in rows)))
 
     def _row(self, minute: Minute) -> _Row:
-        id_ = self._id(minute.series)
+        id_ = self._series_id(minute.series)
         previous_averages: list[float] = []
         if minute.at_s <= self._written_until or not self._written_until:
             old = self._db.execute(
                 "SELECT points FROM points WHERE series = ? AND at = ?", (id_, minute.at_s)
             ).fetchone()
             if old is not None:
-                previous_averages = minute._replace(points=_points(old[0])).averages()
-                minute = minute._replace(points=merged(_points(old[0]), minute.points))
+                previous_averages = minute._replace(points=_decode_points(old[0])).averages()
+                minute = minute._replace(points=merge_points(_decode_points(old[0]), minute.points))
         return _Row((id_, minute.at_s), minute, minute.points, minute.averages(), previous_averages)
 
-    def _services(self, rows: Iterable[_Row]) -> dict[tuple[int, int], list[float]]:
+    def _service_deltas(self, rows: Iterable[_Row]) -> dict[tuple[int, int], list[float]]:
         """Return the amounts that these rows add to their services' totals."""
         deltas: dict[tuple[int, int], list[float]] = {}
         for row in rows:
             series, at_s, _ = row.minute
             if series.subject is not Subject.TASK:
                 continue
-            key = self._id(Series(_ALL_TASKS, "", series.service)), at_s
-            new = [now - was for now, was in zip(row.averages, row.before or _ZEROS, strict=False)]
+            key = self._series_id(SeriesKey(_SERVICE_TOTAL, "", series.service)), at_s
+            new = [
+                now - was
+                for now, was in zip(row.averages, row.previous_averages or _ZEROS, strict=False)
+            ]
             old = deltas.get(key)
             deltas[key] = new if old is None else [a + b for a, b in zip(old, new, strict=True)]
         return deltas
 
-    def _id(self, series: Series) -> int:
+    def _series_id(self, series: SeriesKey) -> int:
         if series not in self._ids:
             subject, *rest = series
             key = (subject if isinstance(subject, str) else subject.value, *rest)
@@ -223,7 +226,7 @@ class Database:
             self._ids[series] = cursor.fetchone()[0]
         return self._ids[series]
 
-    def sum_up(self, now_s: int) -> None:
+    def downsample(self, now_s: int) -> None:
         """Write the last hour's 15-minute averages and delete expired data."""
         end = now_s // QUARTER_S * QUARTER_S
         averages = ", ".join(f"sum(v{number}) * {MINUTE_S} / {QUARTER_S}.0" for number in _COLUMNS)
@@ -236,8 +239,8 @@ class Database:
             for table in ("points", "minutes"):
                 cutoff_s = now_s - HOUR_S - QUARTER_S
                 self._db.execute(f"DELETE FROM {table} WHERE at < ?", (cutoff_s,))
-            self._db.execute("DELETE FROM quarters WHERE at < ?", (now_s - KEPT_S,))
-            self._db.execute("DELETE FROM marks WHERE at < ?", (now_s - KEPT_S,))
+            self._db.execute("DELETE FROM quarters WHERE at < ?", (now_s - RETENTION_S,))
+            self._db.execute("DELETE FROM marks WHERE at < ?", (now_s - RETENTION_S,))
             if self._size() > SIZE_LIMIT_BYTES:
                 oldest = self._db.execute("SELECT min(at) FROM quarters").fetchone()[0] or now_s
                 size_cutoff_s = oldest + (now_s - oldest) // 10
@@ -268,14 +271,14 @@ class Database:
 
     # --------------------------------------------------------------------------------- reading
 
-    def read(self, question: Question, recent: Iterable[Minute] = ()) -> Table:
+    def read(self, query: RangeQuery, recent: Iterable[Minute] = ()) -> Table:
         """Run a range query, including the `recent` minutes that are not on disk yet."""
-        scope, names, first_s, count, step_s = question
-        table = _Table(len(MEASURES[SUBJECTS[scope]]), first_s, count, step_s)
+        scope, names, first_s, count, step_s = query
+        table = _TableBuilder(len(MEASURES[SUBJECTS[scope]]), first_s, count, step_s)
         where, values = f"subject = '{SUBJECTS[scope].value}'", list[str]()
         if names:
             placeholders = ", ".join("?" * len(names))
-            where += f" AND ({_NAMES[scope]} IN ({placeholders})"
+            where += f" AND ({_NAME_EXPRESSIONS[scope]} IN ({placeholders})"
             values += names
             if scope in (HistoryOf.PORTS, HistoryOf.HOSTS):
                 where += f" OR service IN ({placeholders})"
@@ -284,15 +287,15 @@ class Database:
         span = (first_s, first_s + count * step_s)
         if step_s < MINUTE_S:
             rows = self._db.execute(
-                f"SELECT {_NAMES[scope]}, at, points FROM series JOIN points ON series = id "
-                f"WHERE {where} AND at >= ? AND at < ?",
+                f"SELECT {_NAME_EXPRESSIONS[scope]}, at, points FROM series JOIN points ON series "
+                f"= id WHERE {where} AND at >= ? AND at < ?",
                 (*values, span[0] - MINUTE_S + STEP_S, span[1]),
             )
             for name, at_s, points in rows:
-                table.add_points(name, at_s, _points(points))
+                table.add_points(name, at_s, _decode_points(points))
         else:
             if scope is HistoryOf.SERVICES:
-                where = where.replace(f"'{Subject.TASK.value}'", f"'{_ALL_TASKS}'", 1)
+                where = where.replace(f"'{Subject.TASK.value}'", f"'{_SERVICE_TOTAL}'", 1)
             tier = "minutes" if step_s < QUARTER_S else "quarters"
             tier_step_s = MINUTE_S if step_s < QUARTER_S else QUARTER_S
             # Grouping dominates the query time, and is unnecessary when the step equals the tier's
@@ -302,7 +305,7 @@ class Database:
                 value, grouping = "v{}", ""
             sums = ", ".join(map(value.format, range(table.width)))
             rows = self._db.execute(
-                f"SELECT {_NAMES[scope]}, (at - {first_s}) / {step_s}, {sums} "
+                f"SELECT {_NAME_EXPRESSIONS[scope]}, (at - {first_s}) / {step_s}, {sums} "
                 f"FROM series JOIN {tier} ON series = id "
                 f"WHERE {where} AND at >= ? AND at < ? {grouping}",
                 (*values, *span),
@@ -312,7 +315,7 @@ class Database:
         for minute in recent:
             if minute.at_s >= span[1]:
                 continue
-            name = name_of(scope, minute.series)
+            name = series_name(scope, minute.series)
             is_named = not names or name in names or minute.series.service in names
             if minute.series.subject is SUBJECTS[scope] and is_named:
                 if step_s < MINUTE_S:
@@ -324,18 +327,18 @@ class Database:
                     )
         return table.columns()
 
-    def marks(self, since_s: int) -> tuple[Mark, ...]:
+    def marks(self, since_s: int) -> tuple[Annotation, ...]:
         """Return the annotations since the given time, oldest first."""
         rows = self._db.execute(
             "SELECT at, what, text, service, node FROM marks WHERE at >= ? ORDER BY at", (since_s,)
         )
         return tuple(
-            Mark(at_s=at, what=what, text=text, service=service, node=node)
+            Annotation(at_s=at, what=what, text=text, service=service, node=node)
             for at, what, text, service, node in rows
         )
 
 
-class _Table:
+class _TableBuilder:
     """Accumulates a result table, summing points with the same name and time."""
 
     def __init__(self, width: int, first_s: int, count: int, step_s: int) -> None:
@@ -344,16 +347,16 @@ class _Table:
         self._unknown = (None,) * width
         self._first_s, self._count, self._step_s = first_s, count, step_s
 
-    def add(self, name: str, place: int, values: Sequence[float | None]) -> None:
+    def add(self, name: str, index: int, values: Sequence[float | None]) -> None:
         """Add the values for one step. Missing values are None or NaN."""
-        if not 0 <= place < self._count:
+        if not 0 <= index < self._count:
             return
         steps = self._steps.get(name)
         if steps is None:
             steps = self._steps[name] = [self._unknown] * self._count
-        if steps[place] is not self._unknown:
-            values = list(map(_sum, steps[place], values))
-        steps[place] = values
+        if steps[index] is not self._unknown:
+            values = list(map(_sum, steps[index], values))
+        steps[index] = values
 
     def columns(self) -> Table:
         """Return the points of each measure, keyed by name."""
@@ -375,18 +378,18 @@ class _Table:
                 self.add(name, index, [value * weight for value in values])
 
 
-def _sum(one: float | None, other: float | None) -> float | None:
+def _sum(left: float | None, right: float | None) -> float | None:
     """Add two values, ignoring None and NaN."""
-    if one is None or math.isnan(one):
-        return other
-    return one if other is None or math.isnan(other) else one + other
+    if left is None or math.isnan(left):
+        return right
+    return left if right is None or math.isnan(right) else left + right
 
 
 def _padded(values: Sequence[float]) -> list[float | None]:
     return [*values, *(None,) * (_WIDTH - len(values))]
 
 
-def _points(data: bytes) -> array[float]:
+def _decode_points(data: bytes) -> array[float]:
     points = array("f")
     points.frombytes(data)
     return points

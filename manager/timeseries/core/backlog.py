@@ -21,11 +21,11 @@ from skep.domain.messages.history import (
 )
 
 # A manager that is offline for longer has a gap in its data.
-KEPT_S = 600.0
+RETENTION_S = 600.0
 # At about 50 bytes per sample, this holds ten minutes of 2,500 tasks, or 15 s of 100,000.
-KEPT_BYTES = 16 * 1024 * 1024
+MAX_BYTES = 16 * 1024 * 1024
 # A few thousand samples. A manager is blocked while it applies a response.
-ANSWER_BYTES = 128 * 1024
+RESPONSE_BYTES = 128 * 1024
 # Repetitive reports compress so well that their compressed size understates that cost.
 COMPRESSION_LIMIT = 4
 # Every leader start creates a source. This is far more than can still have retained reports.
@@ -52,7 +52,7 @@ class Backlog:
         """Add a report received directly from its node."""
         number = self._positions.get(self._source, 0) + 1
         data = zlib.compress(encode(report), 1)
-        self._keep(PackedReport(source=self._source, number=number, node=node, data=data), now)
+        self._append(PackedReport(source=self._source, number=number, node=node, data=data), now)
 
     def request(self) -> FollowHistoryRequest:
         """Return a request for the reports that this manager is missing."""
@@ -61,25 +61,25 @@ class Backlog:
             positions=tuple(HistoryPosition(source=source, number=n) for source, n in positions)
         )
 
-    def answer(self, request: FollowHistoryRequest) -> FollowHistoryResponse:
+    def respond(self, request: FollowHistoryRequest) -> FollowHistoryResponse:
         """Return the reports that another manager is missing, up to about `RESPONSE_BYTES`."""
         reports, size_bytes = list[PackedReport](), 0
         for report in self._after(
             {position.source: position.number for position in request.positions}
         ):
-            if size_bytes >= ANSWER_BYTES:
+            if size_bytes >= RESPONSE_BYTES:
                 return FollowHistoryResponse(reports=tuple(reports), has_more=True)
             reports.append(report)
             unpacked_bytes = len(zlib.decompress(report.data))
             size_bytes += max(len(report.data), unpacked_bytes // COMPRESSION_LIMIT)
         return FollowHistoryResponse(reports=tuple(reports))
 
-    def copy(self, answer: FollowHistoryResponse, now: float) -> list[tuple[str, HistoryReport]]:
+    def merge(self, response: FollowHistoryResponse, now: float) -> list[tuple[str, HistoryReport]]:
         """Add another manager's reports, and return the new ones with their nodes."""
         new = []
-        for packed in answer.reports:
+        for packed in response.reports:
             if packed.number > self._positions.get(packed.source, 0):
-                self._keep(packed, now)
+                self._append(packed, now)
                 new.append((packed.node, _decode(zlib.decompress(packed.data))))
         return new
 
@@ -92,7 +92,7 @@ class Backlog:
                 newer.append(report)
             yield from reversed(newer)
 
-    def _keep(self, report: PackedReport, now: float) -> None:
+    def _append(self, report: PackedReport, now: float) -> None:
         # Move the source to the end, so that the least recently active source is evicted first.
         self._positions.pop(report.source, None)
         self._positions[report.source] = report.number
@@ -103,7 +103,9 @@ class Backlog:
         self._reports.setdefault(report.source, deque()).append(report)
         self._added.append((now, report.source))
         self.size_bytes += len(report.data)
-        while self._added and (self.size_bytes > KEPT_BYTES or self._added[0][0] < now - KEPT_S):
+        while self._added and (
+            self.size_bytes > MAX_BYTES or self._added[0][0] < now - RETENTION_S
+        ):
             _, source = self._added.popleft()
             self.size_bytes -= len(self._reports[source].popleft().data)
             if not self._reports[source]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from skep.domain import wire_text
-from skep.domain.messages.history import Mark
+from skep.domain.messages.history import Annotation
 from skep.domain.rows.nodes import Availability, Node, NodeState
 from skep.domain.rows.objects import Object, Service, Task
 from skep.domain.rows.states import TaskState
@@ -17,25 +17,27 @@ _FAILED = (TaskState.FAILED, TaskState.REJECTED)
 TEXT_LIMIT = 200
 
 
-def mark_of(
+def annotation_for(
     old: Object | None, new: Object, at_s: int, node_name: Callable[[str], str]
-) -> Mark | None:
+) -> Annotation | None:
     """Return the annotation for a row change, or None if the change is not relevant."""
     match old, new:
         case Service() | None, Service():
-            return _of_service(old, new, at_s)
+            return _service_annotation(old, new, at_s)
         case Task(), Task() if new.status.state in _FAILED and old.status.state not in _FAILED:
             text = new.status.error or new.status.state.value
             service, node = new.service_name, node_name(new.node_id or "")
-            return Mark(at_s=at_s, what=CRASH, text=text[:TEXT_LIMIT], service=service, node=node)
+            return Annotation(
+                at_s=at_s, what=CRASH, text=text[:TEXT_LIMIT], service=service, node=node
+            )
         case Node(), Node():
-            return _of_node(old, new, at_s)
+            return _node_annotation(old, new, at_s)
     return None
 
 
-def _of_service(old: Service | None, new: Service, at_s: int) -> Mark | None:
-    def mark(what: str, text: str) -> Mark:
-        return Mark(at_s=at_s, what=what, text=text[:TEXT_LIMIT], service=new.name)
+def _service_annotation(old: Service | None, new: Service, at_s: int) -> Annotation | None:
+    def mark(what: str, text: str) -> Annotation:
+        return Annotation(at_s=at_s, what=what, text=text[:TEXT_LIMIT], service=new.name)
 
     if old is None:
         return mark(RELEASE, wire_text.revision_annotation(1))
@@ -49,9 +51,9 @@ def _of_service(old: Service | None, new: Service, at_s: int) -> Mark | None:
     return mark(SCALED, f"{before} to {after} replicas") if before != after else None
 
 
-def _of_node(old: Node, new: Node, at_s: int) -> Mark | None:
-    def mark(what: str) -> Mark:
-        return Mark(at_s=at_s, what=what, text=what, node=new.name)
+def _node_annotation(old: Node, new: Node, at_s: int) -> Annotation | None:
+    def mark(what: str) -> Annotation:
+        return Annotation(at_s=at_s, what=what, text=what, node=new.name)
 
     if new.availability is not old.availability:
         return mark(ACTIVE if new.availability is Availability.ACTIVE else DRAINED)

@@ -13,7 +13,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from skep.domain.base import replace
-from skep.domain.messages.history import MEASURES, STEP_S, Moment, Reading, Subject
+from skep.domain.messages.history import MEASURES, STEP_S, Sample, SampleBatch, Subject
 
 MINUTE_S = 60
 POINTS = MINUTE_S // STEP_S
@@ -32,7 +32,7 @@ SERIES_PERIOD_S = 3600
 MINUTES_LIMIT = 20_000
 
 
-class Series(NamedTuple):
+class SeriesKey(NamedTuple):
     """Identifies one measured object on one node. `node` is the node ID. See `Sample`."""
 
     subject: Subject | str
@@ -44,7 +44,7 @@ class Series(NamedTuple):
 class Minute(NamedTuple):
     """The points of a series in the minute that starts at `at_s`."""
 
-    series: Series
+    series: SeriesKey
     at_s: int
     points: array[float]
 
@@ -64,31 +64,31 @@ class Minute(NamedTuple):
         return [sum(column) / POINTS if column else math.nan for column in columns]
 
 
-class Minutes:
+class MinuteBuffer:
     """Minutes that have not been written to disk yet."""
 
     def __init__(self) -> None:
-        self._points: dict[tuple[int, Series], array[float]] = {}
+        self._points: dict[tuple[int, SeriesKey], array[float]] = {}
         self._minutes_by_node: Counter[str] = Counter()
-        self._series: defaultdict[tuple[str, Subject], set[Series]] = defaultdict(set)
+        self._series: defaultdict[tuple[str, Subject], set[SeriesKey]] = defaultdict(set)
         self._period = 0
 
-    def take(self, node: str, moments: Iterable[Moment]) -> tuple[Moment, ...]:
+    def ingest(self, node: str, batches: Iterable[SampleBatch]) -> tuple[SampleBatch, ...]:
         """Add a node's sample batches, and return them without the dropped samples.
 
         Samples are dropped if they have another version's format or exceed the node's limits.
         """
         accepted = []
-        for batch in moments:
-            samples = [sample for sample in batch.readings if self._add(node, batch.at_s, sample)]
-            accepted.append(replace(batch, readings=tuple(samples)))
+        for batch in batches:
+            samples = [sample for sample in batch.samples if self._add(node, batch.at_s, sample)]
+            accepted.append(replace(batch, samples=tuple(samples)))
         return tuple(accepted)
 
-    def _add(self, node: str, at_s: int, reading: Reading) -> bool:
-        subject, width = reading.subject, len(reading.values)
+    def _add(self, node: str, at_s: int, sample: Sample) -> bool:
+        subject, width = sample.subject, len(sample.values)
         if width != len(MEASURES[subject]):
             return False
-        series = Series(subject, node, reading.service, reading.name)
+        series = SeriesKey(subject, node, sample.service, sample.name)
         key, index = (at_s // MINUTE_S * MINUTE_S, series), at_s % MINUTE_S // STEP_S
         points = self._points.get(key)
         if points is None:
@@ -98,11 +98,11 @@ class Minutes:
                 return False
             node_series.add(series)
             self._minutes_by_node[node] += 1
-            points = self._points[key] = empty(width)
-        points[index * width : (index + 1) * width] = array("f", reading.values)
+            points = self._points[key] = empty_points(width)
+        points[index * width : (index + 1) * width] = array("f", sample.values)
         return True
 
-    def over(self, now_s: int) -> list[Minute]:
+    def pop_complete(self, now_s: int) -> list[Minute]:
         """Remove and return the minutes that are complete."""
         if self._period != now_s // SERIES_PERIOD_S:
             self._period = now_s // SERIES_PERIOD_S
@@ -116,12 +116,12 @@ class Minutes:
         return (Minute(series, at_s, points) for (at_s, series), points in self._points.items())
 
 
-def empty(width: int) -> array[float]:
+def empty_points(width: int) -> array[float]:
     """Return the points of a minute without samples."""
     return array("f", [math.nan]) * (POINTS * width)
 
 
-def merged(old: Sequence[float], new: array[float]) -> array[float]:
+def merge_points(old: Sequence[float], new: array[float]) -> array[float]:
     """Merge two parts of a minute. `old` was written before the manager restarted."""
     if len(old) != len(new):
         return new

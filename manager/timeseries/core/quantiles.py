@@ -6,7 +6,7 @@ import math
 from collections.abc import Sequence
 
 
-def quantile(counts: Sequence[float], bounds: Sequence[float], share: float) -> float:
+def quantile(counts: Sequence[float], bounds: Sequence[float], fraction: float) -> float:
     """Estimate a quantile from a histogram, as Prometheus does.
 
     Values are assumed to be evenly distributed within a bucket.
@@ -22,7 +22,7 @@ def quantile(counts: Sequence[float], bounds: Sequence[float], share: float) -> 
     total = sum(counts)
     if not total > 0:
         return math.nan
-    rank, seen, lower_bound = share * total, 0.0, 0.0
+    rank, seen, lower_bound = fraction * total, 0.0, 0.0
     for count, bound in zip(counts, bounds, strict=False):
         if count and seen + count >= rank:
             return lower_bound + (bound - lower_bound) * (rank - seen) / count

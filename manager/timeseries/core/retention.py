@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple, Protocol
 
-from skep.domain.messages.history import HistoryOf, Mark, Subject
-from skep.manager.timeseries.core.minutes import Minute, Series
+from skep.domain.messages.history import Annotation, HistoryOf, Subject
+from skep.manager.timeseries.core.minutes import Minute, SeriesKey
 
 HOUR_S = 3600
 QUARTER_S = 900
-KEPT_S = 14 * 24 * HOUR_S
+RETENTION_S = 14 * 24 * HOUR_S
 """Retention of the 15-minute averages. Finer resolutions are retained for an hour."""
 SUBJECTS: Mapping[HistoryOf, Subject] = {
     HistoryOf.STACKS: Subject.TASK,
@@ -25,9 +25,9 @@ Table = dict[str, list[list[float]]]
 """The points of each measure, keyed by object name."""
 
 
-def name_of(of: HistoryOf, series: Series) -> str:
+def series_name(scope: HistoryOf, series: SeriesKey) -> str:
     """Return the name under which a series is reported in the given scope."""
-    match of:
+    match scope:
         case HistoryOf.SERVICES:
             return series.service
         case HistoryOf.TASKS:
@@ -39,35 +39,35 @@ def name_of(of: HistoryOf, series: Series) -> str:
     return series.name
 
 
-class Question(NamedTuple):
+class RangeQuery(NamedTuple):
     """A query for `steps` points, `step_s` apart, starting at `first_s`.
 
     It covers the objects in `names`, or all objects in the scope if `names` is empty.
     """
 
-    of: HistoryOf
+    scope: HistoryOf
     names: tuple[str, ...]
     first_s: int
     steps: int
     step_s: int
 
 
-class HistoryDisk(Protocol):
+class TimeSeriesStorage(Protocol):
     """Persistent storage for time series. Methods raise OSError on failure."""
 
     async def open(self) -> None:
         """Open the storage, creating it if necessary."""
 
-    async def write(self, minutes: Sequence[Minute], marks: Sequence[Mark]) -> None:
+    async def write(self, minutes: Sequence[Minute], marks: Sequence[Annotation]) -> None:
         """Write minutes and annotations."""
 
-    async def sum_up(self, now_s: int) -> None:
+    async def downsample(self, now_s: int) -> None:
         """Write the last hour's 15-minute averages and delete expired data."""
 
-    async def read(self, question: Question, recent: Sequence[Minute]) -> Table:
+    async def read(self, query: RangeQuery, recent: Sequence[Minute]) -> Table:
         """Run a range query, including the `recent` minutes that are not written yet."""
 
-    async def marks(self, since_s: int) -> tuple[Mark, ...]:
+    async def marks(self, since_s: int) -> tuple[Annotation, ...]:
         """Return the annotations since the given time, oldest first."""
 
     async def close(self) -> None:

@@ -16,10 +16,10 @@ from skep.domain import ingress
 from skep.domain.base import lookup
 from skep.domain.rows.authority import split_pem
 from skep.domain.rows.objects import Secret
-from skep.identity.adapters.credentials import Credentials, Presented
+from skep.identity.adapters.credentials import Credentials, TlsMaterial
 from skep.identity.adapters.tls import browser_context
 from skep.manager.store.store import Store
-from skep.manager.webui.context import PageContext
+from skep.manager.webui.context import WebUiContext
 
 log = logging.getLogger(__name__)
 
@@ -27,14 +27,14 @@ log = logging.getLogger(__name__)
 BACKLOG = 128
 
 
-class PageListener:
+class WebUiListener:
     """Binds the web UI's socket eagerly and starts the server on the first connection."""
 
-    def __init__(self, context: PageContext, credentials: Credentials) -> None:
+    def __init__(self, context: WebUiContext, credentials: Credentials) -> None:
         self._context = context
         self._credentials = credentials
-        self._waiting: socket.socket | None = None
-        self._served: Any = None
+        self._idle_socket: socket.socket | None = None
+        self._server: Any = None
 
     def listen(self, address: tuple[str, int], tls: ssl.SSLContext | None) -> int:
         """Listen on `address`, with TLS if a context is given, and return the bound port.
@@ -55,29 +55,29 @@ class PageListener:
 
         def on_connection() -> None:
             loop.remove_reader(sock)
-            self._waiting = None
+            self._idle_socket = None
             self._context.env.spawn("page", self._serve(sock, tls))
 
         loop.add_reader(sock, on_connection)
-        self._waiting = sock
+        self._idle_socket = sock
         return int(sock.getsockname()[1])
 
     async def _serve(self, sock: socket.socket, tls: ssl.SSLContext | None) -> None:
         loop, name = asyncio.get_running_loop(), "skep.manager.webui.adapters.server"
         module = await loop.run_in_executor(None, importlib.import_module, name)
-        self._served = module.ServedPage(self._context)
-        await self._served.start(sock, tls)
+        self._server = module.ServedPage(self._context)
+        await self._server.start(sock, tls)
 
     async def close(self) -> None:
         """Stop listening and close all open connections."""
-        if self._waiting is not None:
-            asyncio.get_running_loop().remove_reader(self._waiting)
-            self._waiting.close()
-        if self._served is not None:
-            await self._served.close()
+        if self._idle_socket is not None:
+            asyncio.get_running_loop().remove_reader(self._idle_socket)
+            self._idle_socket.close()
+        if self._server is not None:
+            await self._server.close()
 
 
-class OwnCertificates:
+class CustomCertificates:
     """User-provided certificates for the web UI, looked up by hostname.
 
     Only secrets that belong to no stack are used, so that a stack-scoped deployer cannot
@@ -87,7 +87,7 @@ class OwnCertificates:
     def __init__(self, store: Store, credentials: Credentials) -> None:
         self._store = store
         self._credentials = credentials
-        self._used: tuple[str, int] = ("", 0)
+        self._loaded_secret: tuple[str, int] = ("", 0)
         self._context: ssl.SSLContext | None = None
 
     def find(self, host: str) -> ssl.SSLContext | None:
@@ -101,18 +101,18 @@ class OwnCertificates:
         secret = next((secrets_by_host[name] for name in names if name in secrets_by_host), None)
         if secret is None:
             return None
-        if self._used != (secret.id, secret.version):
-            self._used = (secret.id, secret.version)
-            self._context = self._loaded(secret)
+        if self._loaded_secret != (secret.id, secret.version):
+            self._loaded_secret = (secret.id, secret.version)
+            self._context = self._load_context(secret)
         return self._context
 
-    def _loaded(self, secret: Secret) -> ssl.SSLContext | None:
+    def _load_context(self, secret: Secret) -> ssl.SSLContext | None:
         chain, key = split_pem(secret.spec.data)
         if not chain or not key:
             return None
-        roots = self._credentials.present.roots
+        roots = self._credentials.tls_material.roots
         try:
-            return browser_context(Presented(key.encode(), chain.encode(), roots))
+            return browser_context(TlsMaterial(key.encode(), chain.encode(), roots))
         except ssl.SSLError as error:
             log.warning("web UI certificate=%s ignored why=%s", secret.name, error)
             return None

@@ -5,18 +5,18 @@ from __future__ import annotations
 import socket
 import ssl
 
-from skep.manager.webui.context import PageContext
+from skep.manager.webui.context import WebUiContext
 from skep.manager.webui.followers import Followers
-from skep.manager.webui.login import PageDoor
+from skep.manager.webui.login import ManagerAuthenticator
 from skep.ui.adapters.server import Server
 
 
 class ServedPage:
     """The web UI's HTTP server, and the followers that feed it cluster state."""
 
-    def __init__(self, context: PageContext) -> None:
-        authenticator = PageDoor(context)
-        self._followers = Followers(context, authenticator.own)
+    def __init__(self, context: WebUiContext) -> None:
+        authenticator = ManagerAuthenticator(context)
+        self._followers = Followers(context, authenticator.manager_caller)
         self._server = Server(context.env, self._followers.use, authenticator)
 
     async def start(self, sock: socket.socket, tls: ssl.SSLContext | None) -> None:

@@ -14,7 +14,7 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from skep.errors import Rejected, Retryable
-from skep.netproxy.dns.adapters.connection import DnsConnection, Silent, kill_unreachable
+from skep.netproxy.dns.adapters.connection import DnsConnection, Unresponsive, kill_unreachable
 from skep.netproxy.dns.core import protocol
 from skep.netproxy.dns.core.protocol import (
     Applied,
@@ -25,7 +25,7 @@ from skep.netproxy.dns.core.protocol import (
     SetScopes,
     Status,
 )
-from skep.netproxy.dns.core.zones import NetworkZone, check
+from skep.netproxy.dns.core.zones import NetworkZone, validate_zone
 from skep.netproxy.ipc.adapters.client import SOCKET_PATH_LIMIT_BYTES
 from skep.runtime import quarantine
 from skep.runtime.backoff import next_delay
@@ -79,7 +79,7 @@ class DnsClient:
         self._resolv_conf = resolv_conf.absolute()
         self._connection: DnsConnection | None = None
         self._lock = asyncio.Lock()
-        self._keeper: asyncio.Task[None] | None = None
+        self._sync_task: asyncio.Task[None] | None = None
         self._version = 0
         self._zones: dict[str, NetworkZone] | None = None  # None before the first `apply`
         self._scopes: dict[str, Listen] = {}
@@ -95,9 +95,9 @@ class DnsClient:
             Retryable: The process could not be started or reached.
         """
         async with self._lock:
-            await self._connected()
-        if self._keeper is None:
-            self._keeper = self._env.spawn("dns keeper", self._keep())
+            await self._ensure_connected()
+        if self._sync_task is None:
+            self._sync_task = self._env.spawn("dns keeper", self._sync_loop())
 
     async def apply(
         self, zones: Iterable[NetworkZone], scopes: Iterable[Listen]
@@ -112,7 +112,7 @@ class DnsClient:
             Retryable: The process is unreachable. The state is applied once it is reachable again.
         """
         zones, scopes = tuple(zones), tuple(scopes)
-        if self._keeper is None:
+        if self._sync_task is None:
             if not scopes:
                 return ()  # A node without networks needs no DNS process.
             await self.start()
@@ -124,7 +124,7 @@ class DnsClient:
             for zone in zones:
                 validated = (self._zones or {}).get(zone.network_id)
                 if validated is not zone:
-                    check(zone, validated)
+                    validate_zone(zone, validated)
         except ValueError as error:
             raise Rejected(str(error)) from None
         self._zones, self._scopes = desired_zones, desired_scopes
@@ -139,7 +139,7 @@ class DnsClient:
             Retryable: The process is unreachable.
         """
         async with self._lock:
-            return await (await self._connected()).ask(GetStatus(), Status)
+            return await (await self._ensure_connected()).call(GetStatus(), Status)
 
     async def close(self, *, leave: bool = True) -> None:
         """Disconnect from the DNS process, and also stop it unless `leave` is set.
@@ -147,17 +147,17 @@ class DnsClient:
         Raises:
             Retryable: The process did not exit.
         """
-        if self._keeper is not None:
-            self._keeper.cancel()
-            await asyncio.wait((self._keeper,))
-            self._keeper = None
+        if self._sync_task is not None:
+            self._sync_task.cancel()
+            await asyncio.wait((self._sync_task,))
+            self._sync_task = None
         connection, self._connection = self._connection, None
         if connection is not None and leave:
             connection.close()
         elif connection is not None:
-            await connection.end_process(END_DEADLINE_S)
+            await connection.stop_process(END_DEADLINE_S)
 
-    async def end(self) -> bool:
+    async def stop_process(self) -> bool:
         """Stop the DNS process, and return whether it was running.
 
         Raises:
@@ -167,12 +167,12 @@ class DnsClient:
             connection = await self._find()
             if connection is None:
                 return False
-            await connection.end_process(END_DEADLINE_S)
+            await connection.stop_process(END_DEADLINE_S)
             return True
 
     async def _send_changes(self) -> None:
         async with self._lock:
-            connection = await self._connected()
+            connection = await self._ensure_connected()
             zones, scopes, version = self._zones, self._scopes, self._version
             if zones is None:
                 return
@@ -184,24 +184,24 @@ class DnsClient:
                 request = SetNetworks(
                     version=version, changed=changed, removed=removed, is_whole=is_whole
                 )
-                await connection.ask(request, Applied)
+                await connection.call(request, Applied)
             listen, unlisten = protocol.scope_changes(sent_scopes, scopes)
             if is_whole or listen or unlisten:
                 scopes_request = SetScopes(listen=listen, unlisten=unlisten, is_whole=is_whole)
-                self._note_errors((await connection.ask(scopes_request, Applied)).errors)
-            self._note_errors(tuple(error for error in self.errors if error.scope_id in scopes))
+                self._record_errors((await connection.call(scopes_request, Applied)).errors)
+            self._record_errors(tuple(error for error in self.errors if error.scope_id in scopes))
             self._sent_zones = zones
             # Failed scopes are resent with the next update.
             failed = {error.scope_id for error in self.errors}
             self._sent_scopes = {key: at for key, at in scopes.items() if key not in failed}
 
-    def _note_errors(self, errors: tuple[ScopeError, ...]) -> None:
+    def _record_errors(self, errors: tuple[ScopeError, ...]) -> None:
         if errors != self.errors:
             for error in errors:
                 log.warning("scope=%s dns=failed why=%r", error.scope_id, error.why)
         self.errors = errors
 
-    async def _keep(self) -> None:
+    async def _sync_loop(self) -> None:
         """Resend the state whenever the process exits or fails to open a socket."""
         backoff_s = FIRST_BACKOFF_S
         while True:
@@ -218,7 +218,7 @@ class DnsClient:
                 await self._env.clock.sleep(backoff_s)
                 backoff_s = next_delay(backoff_s, LONGEST_BACKOFF_S)
 
-    async def _connected(self) -> DnsConnection:
+    async def _ensure_connected(self) -> DnsConnection:
         """Return a connection to a compatible DNS process, starting one if necessary."""
         if self._connection is not None and not self._connection.lost.is_set():
             return self._connection
@@ -228,7 +228,7 @@ class DnsClient:
         while (connection := await self._find()) is None:
             if self._env.now() > started_at + START_DEADLINE_S:
                 raise Retryable(f"{self._state_dir} is locked by an unreachable process")
-            if not await self._started():
+            if not await self._start_process():
                 if self._env.now() > started_at + UNREACHABLE_S:
                     kill_unreachable(MODULE, self._path)
                 await self._env.clock.sleep(START_PAUSE_S)
@@ -243,7 +243,7 @@ class DnsClient:
             return None
         try:
             welcome = await connection.hello()
-        except Silent as error:
+        except Unresponsive as error:
             log.warning("dns=%s pid=%d state=killed why=%r", self._path, connection.pid, str(error))
             connection.kill_process()
             return None
@@ -254,13 +254,13 @@ class DnsClient:
             log.info("dns=%s pid=%d state=found", self._path, welcome.pid)
             return connection
         log.info("dns=%s pid=%d state=ending format=%d", self._path, welcome.pid, welcome.format)
-        await connection.end_process(END_DEADLINE_S)
+        await connection.stop_process(END_DEADLINE_S)
         return None
 
-    async def _started(self) -> bool:
+    async def _start_process(self) -> bool:
         """Start the DNS process. Return False if another process holds the state directory."""
         for path in (self._path, self._state_dir / LOG_FILE):
-            quarantine.make_way(path)
+            quarantine.quarantine_if_directory(path)
         process = await asyncio.create_subprocess_exec(
             # -P prevents importing from a "skep" directory in the working directory.
             *(sys.executable, "-P", "-m", MODULE, "--detach"),

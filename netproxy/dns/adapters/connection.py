@@ -38,7 +38,7 @@ R = TypeVar("R", Welcome, Applied, Status)
 _CREDENTIALS = struct.Struct("3i")
 
 
-class Silent(Retryable):
+class Unresponsive(Retryable):
     """The DNS process is running but does not respond."""
 
 
@@ -68,7 +68,7 @@ class DnsConnection:
             raise
         return DnsConnection(env, connecting)
 
-    async def ask(self, request: Request, kind: type[R]) -> R:
+    async def call(self, request: Request, kind: type[R]) -> R:
         """Send a request and return the response.
 
         Raises:
@@ -76,11 +76,11 @@ class DnsConnection:
             Fatal: The response is not of type `kind`.
         """
         try:
-            waiting = self._control.ask(request)
+            waiting = self._control.call(request)
             response = await self._env.clock.within(REQUEST_DEADLINE_S, waiting)
         except TimeoutError:
             self.close()
-            raise Silent(
+            raise Unresponsive(
                 f"the DNS process did not respond within {REQUEST_DEADLINE_S:g} s"
             ) from None
         if response is None:
@@ -91,9 +91,9 @@ class DnsConnection:
 
     async def hello(self) -> Welcome:
         """Perform the handshake, and return the process's protocol format and PID."""
-        return await self.ask(Hello(protocol.FORMAT), Welcome)
+        return await self.call(Hello(protocol.FORMAT), Welcome)
 
-    async def end_process(self, deadline_s: float) -> None:
+    async def stop_process(self, deadline_s: float) -> None:
         """Tell the process to exit, and wait until it has closed all its sockets.
 
         Raises:
@@ -123,11 +123,11 @@ def kill_unreachable(module: str, path: Path) -> None:
     """
     args = {module.encode(), os.fsencode(path)}
     for name in filter(str.isdecimal, os.listdir(PROC)):
-        if not _has_words(name, args) or (fd := open_process(int(name))) is None:
+        if not _has_args(name, args) or (fd := open_process(int(name))) is None:
             continue
         try:
             # Check again, because the PID may have been reused.
-            if _has_words(name, args):
+            if _has_args(name, args):
                 log.warning("dns=%s pid=%s state=killed why=control socket was deleted", path, name)
                 with contextlib.suppress(ProcessLookupError):
                     signal.pidfd_send_signal(fd, signal.SIGKILL)
@@ -135,8 +135,8 @@ def kill_unreachable(module: str, path: Path) -> None:
             os.close(fd)
 
 
-def _has_words(pid: str, words: Collection[bytes]) -> bool:
+def _has_args(pid: str, args: Collection[bytes]) -> bool:
     try:
-        return set(words) <= set((PROC / pid / "cmdline").read_bytes().split(b"\0"))
+        return set(args) <= set((PROC / pid / "cmdline").read_bytes().split(b"\0"))
     except OSError:
         return False

@@ -29,7 +29,7 @@ from skep.netproxy.dns.core.protocol import (
     Status,
     Welcome,
 )
-from skep.netproxy.dns.core.zones import Names
+from skep.netproxy.dns.core.zones import ZoneStore
 from skep.netproxy.ipc.adapters.loop import Loop
 from skep.netproxy.ipc.adapters.stream import FrameError, Stream, pack, unpack
 
@@ -61,10 +61,10 @@ def listen(path: Path) -> socket.socket:
     return listener
 
 
-class Control:
+class ControlServer:
     """Executes control requests sequentially."""
 
-    def __init__(self, loop: Loop, names: Names, server: Server, upstream: Upstream) -> None:
+    def __init__(self, loop: Loop, names: ZoneStore, server: Server, upstream: Upstream) -> None:
         self._loop = loop
         self._names = names
         self._server = server
@@ -89,11 +89,11 @@ class Control:
         for connection in tuple(self._connections):
             connection.close()
 
-    def closed(self, connection: _Connection) -> None:
+    def on_closed(self, connection: _Connection) -> None:
         """Stop tracking a connection that has closed."""
         self._connections.discard(connection)
 
-    def answer(self, request: Request) -> Response | None:
+    def handle(self, request: Request) -> Response | None:
         """Execute a request and return the response, or None if the process is exiting."""
         match request:
             case Hello(format):
@@ -126,26 +126,26 @@ class Control:
             networks=len(self._names.zones),
             records=sum(len(zone.entries) for zone in self._names.zones.values()),
             scopes=self._server.statuses(),
-            counts=tuple(sorted(self._server.answerer.counts.items())),
+            counts=tuple(sorted(self._server.resolver.counts.items())),
             outstanding=self._upstream.outstanding,
             resolvers=tuple(f"[{host}]:{port}" for host, port in self._upstream.resolvers()),
         )
 
 
 class _Connection:
-    def __init__(self, control: Control, loop: Loop, client: socket.socket) -> None:
+    def __init__(self, control: ControlServer, loop: Loop, client: socket.socket) -> None:
         self._control = control
-        self._stream = Stream(loop, client, self._received, self.close)
+        self._stream = Stream(loop, client, self._on_data, self.close)
 
     def close(self) -> None:
         """Close the connection. Idempotent."""
         self._stream.close()
-        self._control.closed(self)
+        self._control.on_closed(self)
 
-    def _received(self, buffer: bytearray) -> None:
+    def _on_data(self, buffer: bytearray) -> None:
         try:
             for request in unpack(buffer, REQUESTS):
-                response = self._control.answer(request)
+                response = self._control.handle(request)
                 if response is None or not self._stream.is_open:
                     return
                 self._stream.write(pack(response))
@@ -153,4 +153,4 @@ class _Connection:
             log.warning("control=refused why=%r", str(error))
             self._stream.write(pack(Refused(str(error))))
             self._stream.end()
-            self._control.closed(self)
+            self._control.on_closed(self)

@@ -10,11 +10,11 @@ from collections import Counter
 from collections.abc import Callable
 from typing import Any
 
-from skep.domain.address import Address, show_address
+from skep.domain.address import Address, format_address
 from skep.netproxy.dns.adapters.sockets import Sockets, namespace_at, open_all
 from skep.netproxy.dns.adapters.upstream import Upstream
 from skep.netproxy.dns.core import wire
-from skep.netproxy.dns.core.answer import Answerer
+from skep.netproxy.dns.core.answer import LocalResolver
 from skep.netproxy.dns.core.protocol import (
     Applied,
     Listen,
@@ -23,7 +23,7 @@ from skep.netproxy.dns.core.protocol import (
     SetScopes,
 )
 from skep.netproxy.dns.core.wire import BadQuery, Query
-from skep.netproxy.dns.core.zones import Names, View
+from skep.netproxy.dns.core.zones import ScopeState, ZoneStore
 from skep.netproxy.ipc.adapters.loop import Loop, Timer
 from skep.netproxy.ipc.adapters.stream import Stream
 
@@ -44,19 +44,19 @@ UNSENT_LIMIT_BYTES = 4 * wire.MESSAGE_LIMIT_BYTES
 class Server:
     """Serves all DNS scopes of this process."""
 
-    def __init__(self, loop: Loop, names: Names, upstream: Upstream) -> None:
+    def __init__(self, loop: Loop, names: ZoneStore, upstream: Upstream) -> None:
         self.loop = loop
         self.upstream = upstream
-        self.answerer = Answerer(names)
+        self.resolver = LocalResolver(names)
         self.connections: Counter[str] = Counter()  # TCP connections by scope
         self._names = names
-        self._served: dict[str, _Served] = {}
+        self._served: dict[str, _ScopeServer] = {}
 
     def apply(self, request: SetScopes) -> Applied:
         """Open, update and close scopes. A socket stays open if its address is unchanged."""
         desired = {listen.scope.scope_id: listen for listen in request.listen}
         removed = set(self._served if request.is_whole else request.unlisten) - set(desired)
-        moved = {key for key, listen in desired.items() if self._is_elsewhere(listen)}
+        moved = {key for key, listen in desired.items() if self._has_moved(listen)}
         to_close = [key for key in removed | moved if key in self._served]
         for key in to_close:
             self._close(key)
@@ -77,7 +77,7 @@ class Server:
         self.upstream.own = frozenset(item.address for item in own)
         return Applied(touched=len(to_close) + len(to_open), errors=tuple(errors))
 
-    def _is_elsewhere(self, listen: Listen) -> bool:
+    def _has_moved(self, listen: Listen) -> bool:
         served = self._served.get(listen.scope.scope_id)
         if served is None:
             return False
@@ -103,11 +103,11 @@ class Server:
                 log.debug("scope=%s state=failed why=%r", scope_id, str(opened))
                 errors.append(ScopeError(scope_id, f"{listen.address}:{listen.port}: {opened}"))
                 continue
-            served = _Served(self, listen, opened, self._names.views[scope_id])
+            served = _ScopeServer(self, listen, opened, self._names.views[scope_id])
             self._served[scope_id] = served
             log.info(
                 "scope=%s state=listening address=%s namespace=%s",
-                *(scope_id, show_address(served.address), listen.namespace),
+                *(scope_id, format_address(served.address), listen.namespace),
             )
         return errors
 
@@ -125,10 +125,10 @@ class Server:
         return tuple(served.status() for _, served in sorted(self._served.items()))
 
 
-class _Served:
+class _ScopeServer:
     """The sockets and connections of one open scope."""
 
-    def __init__(self, server: Server, listen: Listen, sockets: Sockets, view: View) -> None:
+    def __init__(self, server: Server, listen: Listen, sockets: Sockets, view: ScopeState) -> None:
         self.listen = listen
         self.sockets = sockets
         self.address: Address = sockets.udp.getsockname()[:2]
@@ -136,8 +136,8 @@ class _Served:
         self._view = view
         self._scope_id = view.scope.scope_id
         self._connections: set[_Connection] = set()
-        server.loop.watch(sockets.udp.fileno(), self._receivable)
-        server.loop.watch(sockets.tcp.fileno(), self._acceptable)
+        server.loop.watch(sockets.udp.fileno(), self._on_readable)
+        server.loop.watch(sockets.tcp.fileno(), self._on_acceptable)
 
     def status(self) -> ScopeStatus:
         """Return the scope's status for diagnostics."""
@@ -157,9 +157,9 @@ class _Served:
         for connection in tuple(self._connections):
             connection.close()
 
-    def _receivable(self, _: int) -> None:
+    def _on_readable(self, _: int) -> None:
         udp, view = self.sockets.udp, self._view
-        respond = self._server.answerer.respond
+        respond = self._server.resolver.respond
         for _ in range(BATCH):
             try:
                 data, client = udp.recvfrom(wire.QUERY_LIMIT_BYTES + 1)
@@ -171,14 +171,14 @@ class _Served:
             elif result is not None:
                 upstream = self._server.upstream
                 reply = functools.partial(self._send, client)
-                upstream.ask(upstream.new_key(), (self._scope_id, result, True), reply)
+                upstream.forward(upstream.new_key(), (self._scope_id, result, True), reply)
 
-    def _send(self, client: Any, answer: bytes) -> None:
+    def _send(self, client: Any, response: bytes) -> None:
         # The client may be gone, the buffer full, or the socket closed. Clients retry.
         with contextlib.suppress(OSError):
-            self.sockets.udp.sendto(answer, client)
+            self.sockets.udp.sendto(response, client)
 
-    def _acceptable(self, _: int) -> None:
+    def _on_acceptable(self, _: int) -> None:
         counts = self._server.connections
         for _ in range(ACCEPTS_PER_TURN):
             try:
@@ -189,10 +189,10 @@ class _Served:
             if is_full or counts.total() >= CONNECTIONS_LIMIT:
                 client.close()
                 continue
-            self._connections.add(_Connection(self._server, self._view, client, self._closed))
+            self._connections.add(_Connection(self._server, self._view, client, self._on_closed))
             counts[self._scope_id] += 1
 
-    def _closed(self, connection: _Connection) -> None:
+    def _on_closed(self, connection: _Connection) -> None:
         if connection in self._connections:
             self._connections.discard(connection)
             counts = self._server.connections
@@ -207,7 +207,7 @@ class _Connection:
     def __init__(
         self,
         server: Server,
-        view: View,
+        view: ScopeState,
         client: socket.socket,
         on_close: Callable[[_Connection], None],
     ) -> None:
@@ -215,7 +215,7 @@ class _Connection:
         self._view = view
         self._on_close = on_close
         self._forwarded: set[int] = set()
-        self._stream = Stream(server.loop, client, self._received, self.close)
+        self._stream = Stream(server.loop, client, self._on_data, self.close)
         self._idle: Timer = server.loop.call_later(CONNECTION_IDLE_S, self.close)
 
     def close(self) -> None:
@@ -228,7 +228,7 @@ class _Connection:
             self._server.upstream.drop(key)
         self._forwarded.clear()
 
-    def _received(self, buffer: bytearray) -> None:
+    def _on_data(self, buffer: bytearray) -> None:
         self._idle.cancel()
         self._idle = self._server.loop.call_later(CONNECTION_IDLE_S, self.close)
         try:
@@ -237,7 +237,7 @@ class _Connection:
             self.close()
             return
         for message in messages:
-            result = self._server.answerer.respond(self._view, message, is_udp=False)
+            result = self._server.resolver.respond(self._view, message, is_udp=False)
             if isinstance(result, bytes):
                 self._stream.write(wire.frame(result))
             elif result is not None:
@@ -255,8 +255,8 @@ class _Connection:
         key = upstream.new_key()
         self._forwarded.add(key)
 
-        def reply(answer: bytes) -> None:
+        def reply(response: bytes) -> None:
             self._forwarded.discard(key)
-            self._stream.write(wire.frame(answer))
+            self._stream.write(wire.frame(response))
 
-        upstream.ask(key, (self._view.scope.scope_id, query, False), reply)
+        upstream.forward(key, (self._view.scope.scope_id, query, False), reply)

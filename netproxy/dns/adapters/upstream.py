@@ -20,16 +20,16 @@ from pathlib import Path
 
 from skep.netproxy.dns.core import wire
 from skep.netproxy.dns.core.forward import (
-    Asked,
     DeadlineReached,
     Effect,
     Finished,
-    Forwarding,
+    Forwarder,
+    QueryReceived,
     ReplyReceived,
     Send,
     SetDeadline,
 )
-from skep.netproxy.dns.core.resolv import Resolver, resolvers, usable
+from skep.netproxy.dns.core.resolv import Resolver, parse_resolvers, usable_resolvers
 from skep.netproxy.dns.core.wire import BadQuery, Query
 from skep.netproxy.ipc.adapters.loop import Loop, Timer
 from skep.netproxy.ipc.adapters.stream import Stream
@@ -56,7 +56,7 @@ class ResolvConf:
             if signature != self._seen:
                 with self._path.open("rb") as file:
                     text = file.read(RESOLV_CONF_LIMIT_BYTES).decode("utf-8", "replace")
-                self._resolvers, self._seen = resolvers(text), signature
+                self._resolvers, self._seen = parse_resolvers(text), signature
                 formatted = ",".join(f"[{host}]:{port}" for host, port in self._resolvers)
                 log.info("file=%s resolvers=%s", self._path, formatted)
         except OSError as error:
@@ -86,7 +86,7 @@ class Upstream:
         self._loop = loop
         self._resolv_conf = resolv_conf
         self.own: frozenset[tuple[str, int]] = frozenset()
-        self._core = Forwarding(random.SystemRandom())
+        self._core = Forwarder(random.SystemRandom())
         self._exchanges: dict[int, _Exchange] = {}
         self._keys = itertools.count()
 
@@ -97,13 +97,15 @@ class Upstream:
 
     def resolvers(self) -> tuple[Resolver, ...]:
         """Return the upstream resolvers in use."""
-        return usable(self._resolv_conf.resolvers(), self.own)
+        return usable_resolvers(self._resolv_conf.resolvers(), self.own)
 
     def new_key(self) -> int:
         """Return a unique key for `forward`."""
         return next(self._keys)
 
-    def ask(self, key: int, what: tuple[str, Query, bool], reply: Callable[[bytes], None]) -> None:
+    def forward(
+        self, key: int, request: tuple[str, Query, bool], reply: Callable[[bytes], None]
+    ) -> None:
         """Forward a query to the upstream resolvers.
 
         Args:
@@ -111,9 +113,9 @@ class Upstream:
             request: The scope ID, the query, and whether it arrived over UDP.
             reply: Called once with the response for the client, unless the key is dropped first.
         """
-        scope_id, query, is_udp = what
+        scope_id, query, is_udp = request
         self._exchanges[key] = _Exchange(reply)
-        event = Asked(self._loop.now(), key, scope_id, query, is_udp, self.resolvers())
+        event = QueryReceived(self._loop.now(), key, scope_id, query, is_udp, self.resolvers())
         self._perform(self._core.step(event))
 
     def drop(self, key: int) -> None:
@@ -176,23 +178,23 @@ class Upstream:
             sock = _connect(send.resolver, kind)
         except OSError as error:
             log.debug("resolver=%s why=%r", send.resolver, str(error))
-            return self._failed(send)
+            return self._on_failure(send)
         if send.is_tcp:
             self._send_stream(send, sock)
             return []
         exchange.sockets[send.attempt] = sock
-        self._loop.watch(sock.fileno(), functools.partial(self._answered, send))
+        self._loop.watch(sock.fileno(), functools.partial(self._on_response, send))
         try:
             sock.send(send.message)
         except OSError:
             self._close_udp(exchange, send.attempt)
-            return self._failed(send)
+            return self._on_failure(send)
         return []
 
-    def _failed(self, send: Send) -> list[Effect]:
+    def _on_failure(self, send: Send) -> list[Effect]:
         return self._core.step(ReplyReceived(self._loop.now(), send.key, send.attempt, None))
 
-    def _answered(self, send: Send, _: int) -> None:
+    def _on_response(self, send: Send, _: int) -> None:
         exchange = self._exchanges[send.key]
         try:
             message = exchange.sockets[send.attempt].recv(wire.MESSAGE_LIMIT_BYTES)
@@ -201,7 +203,7 @@ class Upstream:
         except OSError:
             # On a connected socket, the kernel reports a closed port as an error.
             self._close_udp(exchange, send.attempt)
-            self._perform(self._failed(send))
+            self._perform(self._on_failure(send))
             return
         reply = ReplyReceived(self._loop.now(), send.key, send.attempt, message)
         self._perform(self._core.step(reply))
@@ -214,7 +216,7 @@ class Upstream:
                     self._perform(self._core.step(reply))
 
         def on_closed() -> None:
-            self._perform(self._failed(send))
+            self._perform(self._on_failure(send))
 
         stream = Stream(self._loop, connecting, on_data, on_closed)
         self._exchanges[send.key].streams[send.attempt] = stream

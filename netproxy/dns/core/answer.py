@@ -6,7 +6,7 @@ from collections import Counter
 
 from skep.netproxy.dns.core import wire
 from skep.netproxy.dns.core.wire import BadQuery, Query, Type
-from skep.netproxy.dns.core.zones import Names, Outcome, View
+from skep.netproxy.dns.core.zones import Outcome, ScopeState, ZoneStore
 
 _REVERSE = ".in-addr.arpa"
 
@@ -16,15 +16,15 @@ ANSWERED, UNKNOWN, FORWARDED = "answered", "unknown", "forwarded"
 REFUSED = "refused"  # invalid queries
 
 
-class Answerer:
+class LocalResolver:
     """Handles queries that do not need an upstream resolver."""
 
-    def __init__(self, names: Names) -> None:
+    def __init__(self, names: ZoneStore) -> None:
         self._names = names
         # Keys are plain strings, because hashing an enum costs a function call per query.
         self.counts: Counter[str] = Counter()
 
-    def respond(self, view: View, data: bytes, *, is_udp: bool) -> bytes | Query | None:
+    def respond(self, view: ScopeState, data: bytes, *, is_udp: bool) -> bytes | Query | None:
         """Resolve a query locally.
 
         Returns:
@@ -36,9 +36,9 @@ class Answerer:
             query = wire.parse_query(data)
         except BadQuery as error:
             self.counts[REFUSED] += 1
-            return error.answer
+            return error.response
         if query.type == Type.PTR:
-            address = reversed_address(query.name)
+            address = parse_reverse_name(query.name)
             if address is not None:
                 return self._pointer(view, query, address)
         outcome, entry = self._names.find(view, query.name)
@@ -48,9 +48,9 @@ class Answerer:
         if query.type not in (Type.A, Type.ANY):
             return wire.empty(query)
         limit_bytes = query.udp_bytes if is_udp else wire.MESSAGE_LIMIT_BYTES
-        return wire.addresses(query, self._names.turn(view, entry, is_udp), limit_bytes)
+        return wire.addresses(query, self._names.next_rotation(view, entry, is_udp), limit_bytes)
 
-    def _pointer(self, view: View, query: Query, address: str) -> bytes | Query:
+    def _pointer(self, view: ScopeState, query: Query, address: str) -> bytes | Query:
         outcome, name = self._names.find_address(view, address)
         if name is None:
             return self._without_entry(query, outcome)
@@ -66,10 +66,10 @@ class Answerer:
             self.counts[FORWARDED] += 1
             return query
         self.counts[UNKNOWN] += 1
-        return wire.unknown(query)
+        return wire.nxdomain(query)
 
 
-def reversed_address(name: str) -> str | None:
+def parse_reverse_name(name: str) -> str | None:
     """Return the IPv4 address in a name like "4.3.2.1.in-addr.arpa", or None for other names."""
     if not name.endswith(_REVERSE):
         return None

@@ -32,7 +32,7 @@ _FAILURES = frozenset((Rcode.SERVFAIL, Rcode.REFUSED, Rcode.NOTIMP, Rcode.FORMER
 
 
 @dataclass(frozen=True, slots=True)
-class Asked:
+class QueryReceived:
     """A client query needs to be forwarded. The caller never reuses a `key`."""
 
     now: float
@@ -61,7 +61,7 @@ class DeadlineReached:
     key: int
 
 
-Event = Asked | ReplyReceived | DeadlineReached
+Event = QueryReceived | ReplyReceived | DeadlineReached
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,7 +88,7 @@ class Finished:
     """Send the response to the client, close all attempts' sockets, and cancel the deadline."""
 
     key: int
-    answer: bytes
+    response: bytes
 
 
 Effect = Send | SetDeadline | Finished
@@ -103,15 +103,15 @@ class _Attempt:
 
 @dataclass(slots=True)
 class _Pending:
-    asked: Asked
-    left: list[Resolver]  # resolvers still to query, in order
+    request: QueryReceived
+    remaining: list[Resolver]  # resolvers still to query, in order
     next_at: float = 0.0
     started: int = 0
     live: dict[int, _Attempt] = field(default_factory=dict)
     failure: bytes | None = None  # a resolver's error response, used if nothing better arrives
 
 
-class Forwarding:
+class Forwarder:
     """Tracks forwarded queries, using `rng` to generate their IDs."""
 
     def __init__(self, rng: Random) -> None:
@@ -126,46 +126,46 @@ class Forwarding:
 
     def step(self, event: Event) -> list[Effect]:
         """Handle an event and return the resulting effects."""
-        if isinstance(event, Asked):
-            return self._begin(event)
+        if isinstance(event, QueryReceived):
+            return self._start(event)
         pending = self._pending.get(event.key)
         if pending is None:
             return []
         if isinstance(event, DeadlineReached):
-            return self._deadline(event.now, pending)
+            return self._on_deadline(event.now, pending)
         if event.message is None:
             pending.live.pop(event.attempt, None)
-            return self._go_on(event.now, pending)
-        return self._received(event.now, pending, event.attempt, event.message)
+            return self._retry(event.now, pending)
+        return self._on_reply(event.now, pending, event.attempt, event.message)
 
-    def _begin(self, asked: Asked) -> list[Effect]:
-        assert asked.key not in self._pending, asked
+    def _start(self, request: QueryReceived) -> list[Effect]:
+        assert request.key not in self._pending, request
         is_full = len(self._pending) >= OUTSTANDING_LIMIT
-        if not asked.resolvers or is_full or self._by_scope[asked.scope_id] >= SCOPE_LIMIT:
-            return [Finished(asked.key, wire.failure(asked.query, Rcode.SERVFAIL))]
-        pending = _Pending(asked, left=list(asked.resolvers) * TRIES)
-        self._pending[asked.key] = pending
-        self._by_scope[asked.scope_id] += 1
-        return self._ask_next(asked.now, pending)
+        if not request.resolvers or is_full or self._by_scope[request.scope_id] >= SCOPE_LIMIT:
+            return [Finished(request.key, wire.failure(request.query, Rcode.SERVFAIL))]
+        pending = _Pending(request, remaining=list(request.resolvers) * TRIES)
+        self._pending[request.key] = pending
+        self._by_scope[request.scope_id] += 1
+        return self._query_next(request.now, pending)
 
-    def _ask_next(self, now: float, pending: _Pending) -> list[Effect]:
-        send = self._send(pending, pending.left.pop(0), is_tcp=False)
-        pending.next_at = now + TRY_S / len(pending.asked.resolvers)
-        return [send, SetDeadline(pending.asked.key, pending.next_at)]
+    def _query_next(self, now: float, pending: _Pending) -> list[Effect]:
+        send = self._send(pending, pending.remaining.pop(0), is_tcp=False)
+        pending.next_at = now + TRY_S / len(pending.request.resolvers)
+        return [send, SetDeadline(pending.request.key, pending.next_at)]
 
     def _send(self, pending: _Pending, resolver: Resolver, *, is_tcp: bool) -> Send:
         identifier = self._rng.getrandbits(16)
         number = pending.started
         pending.started += 1
         pending.live[number] = _Attempt(resolver, identifier, is_tcp)
-        message = wire.with_id(pending.asked.query.raw, identifier)
-        return Send(pending.asked.key, number, resolver, message, is_tcp)
+        message = wire.with_id(pending.request.query.raw, identifier)
+        return Send(pending.request.key, number, resolver, message, is_tcp)
 
-    def _received(self, now: float, pending: _Pending, number: int, message: bytes) -> list[Effect]:
+    def _on_reply(self, now: float, pending: _Pending, number: int, message: bytes) -> list[Effect]:
         attempt = pending.live.get(number)
         if attempt is None:
             return []
-        request = pending.asked
+        request = pending.request
         reply = wire.read_reply(request.query, attempt.identifier, message)
         if reply is None:
             # Possibly spoofed, so keep waiting for the real response.
@@ -174,7 +174,7 @@ class Forwarding:
         if reply.rcode in _FAILURES:
             pending.failure = response
             del pending.live[number]
-            return self._go_on(now, pending)
+            return self._retry(now, pending)
         if reply.is_truncated and not request.is_udp and not attempt.is_tcp:
             del pending.live[number]
             # Further UDP attempts would also be truncated, so give TCP the remaining time.
@@ -185,39 +185,39 @@ class Forwarding:
             response = wire.truncated(request.query)
         return self._finish(pending, response)
 
-    def _go_on(self, now: float, pending: _Pending) -> list[Effect]:
+    def _retry(self, now: float, pending: _Pending) -> list[Effect]:
         """Start the next attempt after a failure, or give up if none remain."""
-        if pending.left:
-            return self._ask_next(now, pending)
+        if pending.remaining:
+            return self._query_next(now, pending)
         if pending.live:
             return []
         return self._give_up(pending)
 
-    def _deadline(self, now: float, pending: _Pending) -> list[Effect]:
+    def _on_deadline(self, now: float, pending: _Pending) -> list[Effect]:
         if now < pending.next_at:
-            return [SetDeadline(pending.asked.key, pending.next_at)]
-        return self._ask_next(now, pending) if pending.left else self._give_up(pending)
+            return [SetDeadline(pending.request.key, pending.next_at)]
+        return self._query_next(now, pending) if pending.remaining else self._give_up(pending)
 
     def _give_up(self, pending: _Pending) -> list[Effect]:
-        query = pending.asked.query
+        query = pending.request.query
         return self._finish(pending, pending.failure or wire.failure(query, Rcode.SERVFAIL))
 
-    def _finish(self, pending: _Pending, answer: bytes) -> list[Effect]:
-        self.drop(pending.asked.key)
-        return [Finished(pending.asked.key, answer)]
+    def _finish(self, pending: _Pending, response: bytes) -> list[Effect]:
+        self.drop(pending.request.key)
+        return [Finished(pending.request.key, response)]
 
     def drop(self, key: int) -> None:
         """Discard a query after its client has gone away. Idempotent."""
         pending = self._pending.pop(key, None)
         if pending is not None:
-            self._by_scope[pending.asked.scope_id] -= 1
-            if not self._by_scope[pending.asked.scope_id]:
-                del self._by_scope[pending.asked.scope_id]
+            self._by_scope[pending.request.scope_id] -= 1
+            if not self._by_scope[pending.request.scope_id]:
+                del self._by_scope[pending.request.scope_id]
 
     def check_invariants(self) -> None:
         """Assert internal consistency. Tests call this after every step."""
         assert len(self._pending) <= OUTSTANDING_LIMIT
-        assert self._by_scope == Counter(p.asked.scope_id for p in self._pending.values())
+        assert self._by_scope == Counter(p.request.scope_id for p in self._pending.values())
         for key, pending in self._pending.items():
-            assert key == pending.asked.key
-            assert pending.live or pending.left or pending.next_at, key
+            assert key == pending.request.key
+            assert pending.live or pending.remaining or pending.next_at, key

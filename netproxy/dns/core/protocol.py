@@ -131,7 +131,7 @@ REQUESTS: msgspec.msgpack.Decoder[Request] = msgspec.msgpack.Decoder(Request)
 RESPONSES: msgspec.msgpack.Decoder[Response] = msgspec.msgpack.Decoder(Response)
 
 
-def whole(zone: NetworkZone) -> NetworkChange:
+def full_change(zone: NetworkZone) -> NetworkChange:
     """Return a change that replaces all records of a network."""
     return NetworkChange(
         network_id=zone.network_id,
@@ -150,7 +150,7 @@ def network_changes(
     for network_id, zone in after.items():
         old = before.get(network_id)
         if old is None:
-            changes.append(whole(zone))
+            changes.append(full_change(zone))
         elif (difference := _difference(old, zone)) is not None:
             changes.append(difference)
     return tuple(changes), tuple(key for key in before if key not in after)

@@ -30,7 +30,7 @@ def resolv_conf(address: str) -> str:
     return f"{comment}\nnameserver {address}\noptions ndots:0\n"
 
 
-def resolvers(text: str) -> tuple[Resolver, ...]:
+def parse_resolvers(text: str) -> tuple[Resolver, ...]:
     """Return the unique resolvers in a resolv.conf, in order.
 
     Invalid lines are ignored, as in the C library. OpenBSD's `[address]:port` syntax is accepted.
@@ -47,6 +47,8 @@ def resolvers(text: str) -> tuple[Resolver, ...]:
     return tuple(unique)
 
 
-def usable(found: tuple[Resolver, ...], own: frozenset[tuple[str, int]]) -> tuple[Resolver, ...]:
+def usable_resolvers(
+    candidates: tuple[Resolver, ...], own: frozenset[tuple[str, int]]
+) -> tuple[Resolver, ...]:
     """Return the first few resolvers, skipping this process's addresses to avoid a loop."""
-    return tuple(resolver for resolver in found if resolver not in own)[:RESOLVER_LIMIT]
+    return tuple(resolver for resolver in candidates if resolver not in own)[:RESOLVER_LIMIT]

@@ -75,10 +75,10 @@ class BadQuery(Exception):
     `response` is the error to send back, or None if the message must be dropped silently.
     """
 
-    def __init__(self, why: str, answer: bytes | None) -> None:
-        super().__init__(why)
-        self.why = why
-        self.answer = answer
+    def __init__(self, reason: str, response: bytes | None) -> None:
+        super().__init__(reason)
+        self.reason = reason
+        self.response = response
 
 
 class Query(Struct, frozen=True, gc=False):
@@ -107,7 +107,7 @@ def parse_query(data: bytes) -> Query:
     if flags & _IS_ANSWER:
         raise BadQuery("message is a response, not a query", None)
     if flags & _OPCODE:
-        raise BadQuery("unsupported opcode", _headless(data, flags, Rcode.NOTIMP))
+        raise BadQuery("unsupported opcode", _header_only(data, flags, Rcode.NOTIMP))
     try:
         if questions != 1 or answers or authorities or additional > 1:
             raise ValueError("query must contain exactly one question")
@@ -122,7 +122,7 @@ def parse_query(data: bytes) -> Query:
         if kind == Type.OPT:
             raise ValueError("OPT is not a valid query type")
     except (ValueError, IndexError, struct.error) as error:
-        raise BadQuery(str(error), _headless(data, flags, Rcode.FORMERR)) from None
+        raise BadQuery(str(error), _header_only(data, flags, Rcode.FORMERR)) from None
     query = Query(data, flags, name, kind, data[HEADER_BYTES:end], udp_bytes, additional == 1)
     if version:
         raise BadQuery(f"unsupported EDNS version {version}", failure(query, Rcode.BADVERS))
@@ -179,7 +179,7 @@ def truncated(query: Query) -> bytes:
     return _assemble(query, _IS_TRUNCATED, Rcode.NOERROR, b"", 0)
 
 
-def unknown(query: Query) -> bytes:
+def nxdomain(query: Query) -> bytes:
     """Build an authoritative NXDOMAIN response."""
     return _assemble(query, _IS_AUTHORITATIVE, Rcode.NXDOMAIN, b"", 0)
 
@@ -230,7 +230,7 @@ def _assemble(query: Query, flags: int, rcode: Rcode, records: bytes, count: int
     return query.raw[:2] + counts + query.question + records + opt
 
 
-def _headless(data: bytes, flags: int, rcode: Rcode) -> bytes:
+def _header_only(data: bytes, flags: int, rcode: Rcode) -> bytes:
     """Build a header-only response for a query that could not be parsed."""
     flags = _IS_ANSWER | (flags & (_OPCODE | _WANTS_RECURSION)) | rcode
     return _HEADER.pack(int.from_bytes(data[:2], "big"), flags, 0, 0, 0, 0)

@@ -21,7 +21,7 @@ from skep.netproxy.dns.core.wire import a_record
 # Maximum number of round-robin positions per scope. When it is reached, they are all reset.
 ROTATION_LIMIT = 4096
 # Exceeds the number of tasks and services in a cluster. Each entry uses about 100 bytes.
-ADDRESSES_REMEMBERED = 100_000
+ADDRESS_CACHE_SIZE = 100_000
 
 
 class Record(Struct, frozen=True, kw_only=True):
@@ -89,16 +89,16 @@ class Entry:
         """The number of addresses."""
         return len(self.record.addresses)
 
-    def rotated(self, turn: int) -> bytes:
+    def rotated(self, offset: int) -> bytes:
         """Return the A records, rotated by `offset` positions."""
         length = len(self.records_twice) // 2
         if not length:
             return b""
-        start = turn % self.count * (length // self.count)
+        start = offset % self.count * (length // self.count)
         return self.records_twice[start : start + length]
 
 
-def check(zone: NetworkZone, checked: NetworkZone | None = None) -> None:
+def validate_zone(zone: NetworkZone, validated: NetworkZone | None = None) -> None:
     """Validate a zone, skipping records that are unchanged since `validated`.
 
     Raises:
@@ -109,7 +109,7 @@ def check(zone: NetworkZone, checked: NetworkZone | None = None) -> None:
             ipaddress.IPv4Network(subnet, strict=False)
         except ValueError:
             raise ValueError(f"network {zone.name!r}: invalid IPv4 subnet {subnet!r}") from None
-    keys = zone.records if checked is None else changed(checked.records, zone.records)
+    keys = zone.records if validated is None else changed(validated.records, zone.records)
     for record in (zone.records[key] for key in keys if key in zone.records):
         for address in record.addresses:
             if not _is_address(address):
@@ -127,7 +127,7 @@ def _is_address(text: str) -> bool:
     return True
 
 
-@functools.lru_cache(ADDRESSES_REMEMBERED)
+@functools.lru_cache(ADDRESS_CACHE_SIZE)
 def _record_of(address: str) -> bytes:
     """Return the encoded A record for an address. Raises ValueError if it is invalid.
 
@@ -165,18 +165,18 @@ class Zone:
         if is_whole:
             stale = [name for name in self.entries if name not in merged]
         for name in stale:
-            self._forget(name)
+            self._remove(name)
         for name, entry in differing.items():
             if name in self.entries:
                 entry.starts = self.entries[name].starts
-                self._forget(name)
+                self._remove(name)
             self.entries[name] = entry
             if entry.record.reverse:
                 for address in entry.record.addresses:
                     self._names_by_address.setdefault(address, set()).add(name)
         return len(differing) + len(stale)
 
-    def _forget(self, name: str) -> None:
+    def _remove(self, name: str) -> None:
         for address in self.entries.pop(name).record.addresses:
             names = self._names_by_address.get(address)
             if names is not None:
@@ -238,12 +238,12 @@ def merge(records: Iterable[Record]) -> dict[str, Record]:
 
 
 @dataclass(slots=True)
-class View:
+class ScopeState:
     """A scope with its query count and round-robin positions."""
 
     scope: Scope
     queries: int = 0
-    turns: dict[tuple[str, bool], int] = field(default_factory=dict)
+    positions: dict[tuple[str, bool], int] = field(default_factory=dict)
 
 
 class Outcome(enum.Enum):
@@ -254,13 +254,13 @@ class Outcome(enum.Enum):
     FORWARD = "forward"
 
 
-class Names:
+class ZoneStore:
     """All zones and scopes of one node."""
 
     def __init__(self) -> None:
         self.version = 0
         self.zones: dict[str, Zone] = {}
-        self.views: dict[str, View] = {}
+        self.views: dict[str, ScopeState] = {}
 
     def change_networks(
         self, version: int, changes: Iterable[NetworkChange], removed: Iterable[str], is_whole: bool
@@ -290,9 +290,9 @@ class Names:
         self.version = version
         return touched
 
-    def put_scope(self, scope: Scope) -> View:
+    def put_scope(self, scope: Scope) -> ScopeState:
         """Add or replace a scope, preserving its round-robin positions."""
-        view = self.views.setdefault(scope.scope_id, View(scope))
+        view = self.views.setdefault(scope.scope_id, ScopeState(scope))
         view.scope = scope
         return view
 
@@ -300,7 +300,7 @@ class Names:
         """Remove a scope. Idempotent."""
         self.views.pop(scope_id, None)
 
-    def find(self, view: View, name: str) -> tuple[Outcome, Entry | None]:
+    def find(self, view: ScopeState, name: str) -> tuple[Outcome, Entry | None]:
         """Look up a normalized name in a scope."""
         entry = self._find(view, name)
         if entry is not None:
@@ -309,7 +309,7 @@ class Names:
         is_external = "." in name or not name
         return (Outcome.FORWARD if is_external and view.scope.forwards else Outcome.UNKNOWN), None
 
-    def _find(self, view: View, name: str) -> Entry | None:
+    def _find(self, view: ScopeState, name: str) -> Entry | None:
         for zone in self._zones(view):
             entry = zone.entries.get(name)
             if entry is not None:
@@ -321,7 +321,7 @@ class Names:
                     return entry
         return None
 
-    def find_address(self, view: View, address: str) -> tuple[Outcome, str | None]:
+    def find_address(self, view: ScopeState, address: str) -> tuple[Outcome, str | None]:
         """Reverse-resolve an address in a scope. The name is qualified with its network's name."""
         for zone in self._zones(view):
             name = zone.name_of(address)
@@ -331,14 +331,14 @@ class Names:
             return Outcome.UNKNOWN, None
         return Outcome.FORWARD, None
 
-    def _zones(self, view: View) -> Iterator[Zone]:
+    def _zones(self, view: ScopeState) -> Iterator[Zone]:
         for network_id in view.scope.networks:
             zone = self.zones.get(network_id)
             if zone is not None:
                 yield zone
 
     @staticmethod
-    def turn(view: View, entry: Entry, is_udp: bool) -> bytes:
+    def next_rotation(view: ScopeState, entry: Entry, is_udp: bool) -> bytes:
         """Return an entry's A records, rotated one position further on each call.
 
         Each scope rotates independently; otherwise two alternating clients would each see only
@@ -349,14 +349,14 @@ class Names:
         if entry.count < 2:
             return entry.rotated(0)
         key = (entry.record.name, is_udp)
-        position = view.turns.get(key)
+        position = view.positions.get(key)
         if position is None:
-            if len(view.turns) >= ROTATION_LIMIT:
-                view.turns.clear()
+            if len(view.positions) >= ROTATION_LIMIT:
+                view.positions.clear()
             # Hash the scope ID so that different nodes also start at different positions.
             position = entry.starts + crc32(view.scope.scope_id.encode())
             entry.starts += 1
-        view.turns[key] = position + 1
+        view.positions[key] = position + 1
         return entry.rotated(position)
 
     def check_invariants(self) -> None:
@@ -365,4 +365,4 @@ class Names:
             zone.check_invariants()
         for scope_id, view in self.views.items():
             assert view.scope.scope_id == scope_id
-            assert len(view.turns) <= ROTATION_LIMIT
+            assert len(view.positions) <= ROTATION_LIMIT

@@ -115,13 +115,13 @@ class SetRetry:
 
 
 @dataclass(frozen=True, slots=True)
-class Cut:
+class Reconnect:
     """Close this stream and open another."""
 
-    why: str
+    reason: str
 
 
-Effect = SendFollow | SendApplied | Apply | Save | SetRetry | Cut
+Effect = SendFollow | SendApplied | Apply | Save | SetRetry | Reconnect
 
 
 class EndpointTable:
@@ -138,13 +138,13 @@ class EndpointTable:
         self._services: DeltaMap[ServiceId, ServiceEndpoints] = DeltaMap()  # `held.services`
         self._applying: int | None = None
         self._is_dirty = False  # `held` differs from what the data plane was last given
-        self._has_begun = False  # at least one apply has been issued
+        self._has_started = False  # at least one apply has been issued
         self._is_behind = False  # the last apply failed
         self._failures = 0
         self._partial: list[EndpointUpdate] = []
         self._partial_bytes = 0
         self._is_connected = False
-        self._needs_everything = False
+        self._needs_full_sync = False
         self._acknowledged: tuple[int, tuple[str, ...]] | None = None
         self._behind_since: float | None = None
 
@@ -163,22 +163,22 @@ class EndpointTable:
                 # manager sends the endpoints.
                 return self._apply() if version else []
             case StreamOpened():
-                return self._opened()
+                return self._on_opened()
             case StreamLost():
                 self._disconnect()
                 return []
             case UpdateReceived(now, update, size_bytes):
-                return self._received(now, update, size_bytes)
+                return self._on_update(now, update, size_bytes)
             case PlaneApplied():
-                return self._applied(event)
+                return self._on_applied(event)
             case RetryReached():
                 return self._apply() if self._applying is None else []
 
-    def _opened(self) -> list[Effect]:
+    def _on_opened(self) -> list[Effect]:
         self._disconnect()
         self._is_connected = True
         # Incremental updates start from the applied version but are merged into `held`.
-        can_continue = self.applied_version == self.held.version and not self._needs_everything
+        can_continue = self.applied_version == self.held.version and not self._needs_full_sync
         version = self.applied_version if can_continue else 0
         self._acknowledged = (version, ())
         effects: list[Effect] = [SendFollow(version)]
@@ -191,16 +191,16 @@ class EndpointTable:
         self._acknowledged = None
         self._partial, self._partial_bytes = [], 0
 
-    def _received(self, now: float, update: EndpointUpdate, size_bytes: int) -> list[Effect]:
+    def _on_update(self, now: float, update: EndpointUpdate, size_bytes: int) -> list[Effect]:
         if not self._is_connected:
             return []  # The frame was in flight when the stream closed.
         if self._partial and _step_of(self._partial[0]) != _step_of(update):
-            return self._cut(
+            return self._reconnect(
                 f"received a frame of version {update.version} in the middle of another update"
             )
         self._partial_bytes += size_bytes
         if self._partial_bytes > UPDATE_LIMIT_BYTES:
-            return self._cut(
+            return self._reconnect(
                 f"update to version {update.version} exceeds {UPDATE_LIMIT_BYTES} bytes"
             )
         self._partial.append(update)
@@ -209,10 +209,10 @@ class EndpointTable:
         frames, self._partial, self._partial_bytes = self._partial, [], 0
         return self._replace(now, frames) if update.is_complete else self._increment(frames)
 
-    def _cut(self, why: str, *, needs_everything: bool = True) -> list[Effect]:
-        self._needs_everything |= needs_everything
+    def _reconnect(self, reason: str, *, full_sync: bool = True) -> list[Effect]:
+        self._needs_full_sync |= full_sync
         self._disconnect()
-        return [Cut(why)]
+        return [Reconnect(reason)]
 
     def _replace(self, now: float, frames: list[EndpointUpdate]) -> list[Effect]:
         version = frames[-1].version
@@ -223,10 +223,10 @@ class EndpointTable:
                 reason = (
                     f"manager is at version {version}, behind local version {self.held.version}"
                 )
-                return self._cut(reason, needs_everything=False)
+                return self._reconnect(reason, full_sync=False)
             self.applied_version = 0
         self._behind_since = None
-        self._needs_everything = False
+        self._needs_full_sync = False
         services = {item.service_id: item for frame in frames for item in frame.services}
         nodes = {item.node_id: item for frame in frames for item in frame.nodes}
         networks = {item.network_id: item for frame in frames for item in frame.networks}
@@ -234,17 +234,19 @@ class EndpointTable:
         for service_id, service in self._services.items():
             if services.get(service_id) == service:
                 services[service_id] = service
-        return self._hold(version, DeltaMap(services), nodes, networks)
+        return self._store(version, DeltaMap(services), nodes, networks)
 
     def _increment(self, frames: list[EndpointUpdate]) -> list[Effect]:
         from_version, version = frames[-1].from_version, frames[-1].version
         if from_version != self.held.version:
-            return self._cut(
+            return self._reconnect(
                 f"update starts at version {from_version}, but the local version is "
                 f"{self.held.version}"
             )
         if version < from_version:
-            return self._cut(f"update goes backward, from version {from_version} to {version}")
+            return self._reconnect(
+                f"update goes backward, from version {from_version} to {version}"
+            )
         self._behind_since = None
         services: dict[ServiceId, ServiceEndpoints | None] = {}
         nodes, networks = dict(self.held.nodes), dict(self.held.networks)
@@ -257,9 +259,9 @@ class EndpointTable:
             services.update((item.service_id, item) for item in frame.services)
             nodes.update((item.node_id, item) for item in frame.nodes)
             networks.update((item.network_id, item) for item in frame.networks)
-        return self._hold(version, self._services.after(services), nodes, networks)
+        return self._store(version, self._services.with_changes(services), nodes, networks)
 
-    def _hold(
+    def _store(
         self,
         version: int,
         services: DeltaMap[ServiceId, ServiceEndpoints],
@@ -270,7 +272,7 @@ class EndpointTable:
         is_same = is_same and (nodes, networks) == (self.held.nodes, self.held.networks)
         self._services = services
         self.held = ClusterSnapshot(version, services, nodes, networks)
-        if not is_same or not self._has_begun:
+        if not is_same or not self._has_started:
             self._is_dirty = True
             applied: list[Effect] = self._apply() if self._applying is None else []
             return [*applied, Save()]
@@ -281,12 +283,12 @@ class EndpointTable:
 
     def _apply(self) -> list[Effect]:
         assert self._applying is None
-        self._has_begun = True
+        self._has_started = True
         self._applying = self.held.version
         self._is_dirty = False
         return [Apply(self.held)]
 
-    def _applied(self, event: PlaneApplied) -> list[Effect]:
+    def _on_applied(self, event: PlaneApplied) -> list[Effect]:
         assert self._applying == event.version, (self._applying, event.version)
         self._applying = None
         self._is_behind = not event.is_applied

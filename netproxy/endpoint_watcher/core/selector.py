@@ -37,7 +37,7 @@ class StreamFailed:
 
     now: float
     number: int
-    why: str
+    reason: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,11 +59,11 @@ class Dial:
 
 
 @dataclass(frozen=True, slots=True)
-class Leave:
+class CloseStream:
     """Close stream `number` and ignore any further events from it."""
 
     number: int
-    why: str
+    reason: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,7 +73,7 @@ class SetDeadline:
     at: float
 
 
-Effect = Dial | Leave | SetDeadline
+Effect = Dial | CloseStream | SetDeadline
 
 
 class ManagerSelector:
@@ -95,11 +95,11 @@ class ManagerSelector:
     def step(self, event: Event) -> list[Effect]:
         """Handle an event and return the resulting effects."""
         if isinstance(event, DeadlineReached):
-            return self._deadline(event.now)
+            return self._on_deadline(event.now)
         if not self._is_following or event.number != self.number:
             return []
         if isinstance(event, StreamFailed):
-            return self._leave(event.now, event.why)
+            return self._close_stream(event.now, event.reason)
         self._last_frame_at = event.now
         self._failures = 0
         if event.managers:
@@ -115,18 +115,18 @@ class ManagerSelector:
         self._last_frame_at = now
         return [Dial(self.number, self._last), SetDeadline(now + SILENCE_LIMIT_S)]
 
-    def _leave(self, now: float, why: str) -> list[Effect]:
+    def _close_stream(self, now: float, reason: str) -> list[Effect]:
         self._is_following = False
         longest_s = backoff_delay(self._failures, FIRST_BACKOFF_S, LONGEST_BACKOFF_S)
         self._failures = min(self._failures + 1, 16)
         self._dial_at = now + longest_s * self._rng.uniform(0.5, 1.0)
-        return [Leave(self.number, why), SetDeadline(self._dial_at)]
+        return [CloseStream(self.number, reason), SetDeadline(self._dial_at)]
 
-    def _deadline(self, now: float) -> list[Effect]:
+    def _on_deadline(self, now: float) -> list[Effect]:
         if not self._is_following:
             return self._dial(now) if now >= self._dial_at else [SetDeadline(self._dial_at)]
         # A frame may have arrived since the deadline was set.
         silent_until = self._last_frame_at + SILENCE_LIMIT_S
         if now < silent_until:
             return [SetDeadline(silent_until)]
-        return self._leave(now, f"no frame received for {now - self._last_frame_at:.1f} s")
+        return self._close_stream(now, f"no frame received for {now - self._last_frame_at:.1f} s")

@@ -43,18 +43,18 @@ class ControlClient(Generic[M]):
         self._on_message = on_message
         self._received = bytearray()
         self._to_send: deque[tuple[memoryview, Sequence[socket.socket]]] = deque()
-        self._answers: deque[asyncio.Future[M | None]] = deque()
+        self._responses: deque[asyncio.Future[M | None]] = deque()
         self._is_writing = False
         self._loop = asyncio.get_running_loop()
-        self._loop.add_reader(connected.fileno(), self._readable)
+        self._loop.add_reader(connected.fileno(), self._on_readable)
 
-    def ask(self, request: msgspec.Struct) -> asyncio.Future[M | None]:
+    def call(self, request: msgspec.Struct) -> asyncio.Future[M | None]:
         """Send a request and return a future for its response (None if the connection is lost)."""
         response: asyncio.Future[M | None] = self._loop.create_future()
         if self.lost.is_set():
             response.set_result(None)
         else:
-            self._answers.append(response)
+            self._responses.append(response)
             self.send(request)
         return response
 
@@ -78,18 +78,18 @@ class ControlClient(Generic[M]):
         for _, copies in self._to_send:
             _close_all(copies)
         self._to_send.clear()
-        for response in self._answers:
+        for response in self._responses:
             if not response.done():
                 response.set_result(None)
-        self._answers.clear()
+        self._responses.clear()
 
-    def _readable(self) -> None:
+    def _on_readable(self) -> None:
         try:
             data = self._socket.recv(READ_BYTES)
             self._received += data
             for message in unpack(self._received, self._decoder):
                 if not self._on_message(message):
-                    self._answered(message)
+                    self._on_response(message)
         except BlockingIOError:
             return
         except FrameError as error:
@@ -100,10 +100,10 @@ class ControlClient(Generic[M]):
         if not data:
             self.close()
 
-    def _answered(self, message: M) -> None:
-        if not self._answers:
+    def _on_response(self, message: M) -> None:
+        if not self._responses:
             raise FrameError("received a response with no pending request")
-        response = self._answers.popleft()
+        response = self._responses.popleft()
         if not response.done():
             response.set_result(message)
 

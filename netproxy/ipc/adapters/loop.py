@@ -28,7 +28,7 @@ FAILED = select.EPOLLERR
 WATCH_READING = select.EPOLLIN | select.EPOLLRDHUP | select.EPOLLET
 WATCH_BOTH = WATCH_READING | select.EPOLLOUT
 # Limited so that timers and deferred callbacks run on time.
-EVENTS_PER_TURN = 512
+EVENTS_PER_ITERATION = 512
 # Canceled timers stay in the heap until they are due. They are purged once they exceed this limit
 # and outnumber the active timers.
 CANCELLED_LIMIT = 1024
@@ -81,9 +81,9 @@ class Loop:
         descriptor with the same number.
         """
         self._epoll.register(fd, mask)
-        self._handlers[fd] = partial(_guarded, handler) if self._logs_errors else handler
+        self._handlers[fd] = partial(_run_guarded, handler) if self._logs_errors else handler
 
-    def hand_over(self, fd: int, handler: Handler) -> None:
+    def set_handler(self, fd: int, handler: Handler) -> None:
         """Replace the handler of a watched descriptor. Past events are not redelivered."""
         self._handlers[fd] = handler
 
@@ -106,11 +106,11 @@ class Loop:
 
     def call_later(self, delay_s: float, run: Callable[[], object]) -> Timer:
         """Schedule a callback to run once after `delay_s` seconds."""
-        timer = Timer(self, partial(_guarded, run) if self._logs_errors else run)
+        timer = Timer(self, partial(_run_guarded, run) if self._logs_errors else run)
         heapq.heappush(self._timers, (time.monotonic() + delay_s, next(self._order), timer))
         return timer
 
-    def soon(self, run: Callable[[], object]) -> None:
+    def call_soon(self, run: Callable[[], object]) -> None:
         """Schedule a callback to run once after the current batch of events."""
         self._soon.append(run)
 
@@ -130,7 +130,7 @@ class Loop:
         """Handle events until `stop` is called."""
         poll, handler_of = self._epoll.poll, self._handlers.get
         while not self._is_stopped:
-            for fd, events in poll(self._timeout_s(), EVENTS_PER_TURN):
+            for fd, events in poll(self._timeout_s(), EVENTS_PER_ITERATION):
                 handler = handler_of(fd)
                 if handler is not None:
                     handler(events)
@@ -163,7 +163,7 @@ class Loop:
                 run()
 
 
-def _guarded(run: Callable[..., object], *arguments: int) -> None:
+def _run_guarded(run: Callable[..., object], *arguments: int) -> None:
     try:
         run(*arguments)
     except Exception:

@@ -45,7 +45,7 @@ class Stream:
         self._mask = READABLE
         self._is_ending = False
         connected.setblocking(False)
-        loop.watch(connected.fileno(), self._ready)
+        loop.watch(connected.fileno(), self._on_ready)
 
     @property
     def unsent_bytes(self) -> int:
@@ -75,7 +75,7 @@ class Stream:
             self._loop.unwatch(self._socket.fileno())
             self._socket.close()
 
-    def _ready(self, events: int) -> None:
+    def _on_ready(self, events: int) -> None:
         if self._to_send:
             self._send()
         elif events & ~WRITABLE:

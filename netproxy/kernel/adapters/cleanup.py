@@ -45,7 +45,7 @@ KINDS = {
 # ------------------------------------------------------------------------------------- listing
 
 
-def look(config: NodeConfig) -> tuple[str, ...]:
+def list_resources(config: NodeConfig) -> tuple[str, ...]:
     """Return a one-line description of each kernel resource that belongs to the node.
 
     The process must be in the node's network namespace.
@@ -54,10 +54,10 @@ def look(config: NodeConfig) -> tuple[str, ...]:
         OSError: Failed to read the kernel state.
         Retryable: Failed to read the nftables ruleset.
     """
-    return tuple(_left(config))
+    return tuple(_describe_resources(config))
 
 
-def _left(config: NodeConfig) -> Iterator[str]:
+def _describe_resources(config: NodeConfig) -> Iterator[str]:
     for path in (config.sandbox, config.tunnel):
         if netns.is_namespace(path):
             counts = Counter(link.kind for link in netns.run_inside(path, _links))
@@ -72,7 +72,7 @@ def _left(config: NodeConfig) -> Iterator[str]:
     with contextlib.suppress(Rejected):  # no libnftables, so no tables
         if Nft().has(table):
             yield f"nftables table ip {table}"
-    if cgroup.root() is not None and (directory := bpf_vips.folder_of(config.node)).exists():
+    if cgroup.root() is not None and (directory := bpf_vips.cgroup_path(config.node)).exists():
         programs: list[str] = []
         with contextlib.suppress(OSError):  # no bpf(2), so no programs
             programs = cgroup.program_names(directory, bpf_vips.ALL_ATTACH_TYPES)
@@ -118,7 +118,7 @@ def clean_links(config: NodeConfig) -> tuple[str, ...]:
         config.enter()
         _clean_links(config)
 
-    netns.in_thread(enter_and_clean)
+    netns.run_in_thread(enter_and_clean)
     return ()
 
 
@@ -126,21 +126,21 @@ def _clean_links(config: NodeConfig) -> None:
     node_namespaces = (config.sandbox, config.tunnel)
     for path in node_namespaces:
         if netns.is_namespace(path):
-            netns.run_inside(path, _drop_everything)
-    _drop_tagged(config.node)
+            netns.run_inside(path, _delete_all_links)
+    _delete_tagged_links(config.node)
     for task_id in config.task_ids():
         path = config.tasks / task_id
         if netns.is_namespace(path):
-            netns.run_inside(path, lambda: _drop_tagged(config.node))
+            netns.run_inside(path, lambda: _delete_tagged_links(config.node))
         netns.remove(path)
     for path in node_namespaces:
         netns.remove(path)
-    program.end(interface_name(WIREGUARD, config.node))
-    for path in _held_by_processes():
+    program.stop_process(interface_name(WIREGUARD, config.node))
+    for path in _process_namespaces():
         # A namespace without a bind mount disappears when its processes exit, which can happen at
         # any time.
         with contextlib.suppress(FileNotFoundError, ProcessLookupError, PermissionError):
-            netns.run_inside(path, lambda: _drop_tagged(config.node))
+            netns.run_inside(path, lambda: _delete_tagged_links(config.node))
     for directory in (config.tasks, config.home):
         try:
             directory.rmdir()
@@ -150,23 +150,23 @@ def _clean_links(config: NodeConfig) -> None:
                 raise
 
 
-def _drop_everything() -> None:
+def _delete_all_links() -> None:
     """Delete all links, tagged or not, in the current sandbox or tunnel namespace."""
     with Netlink() as netlink:
         indexes = [link.index for link in messages.links(netlink) if link.kind in KINDS]
-        netlink.ask(messages.drop_links(indexes), but_for=(errno.ENODEV,))
+        netlink.execute(messages.drop_links(indexes), ignore=(errno.ENODEV,))
 
 
-def _drop_tagged(node: str) -> None:
+def _delete_tagged_links(node: str) -> None:
     with Netlink() as netlink:
         for link in messages.links(netlink):
             is_unfinished = link.name == interface_name(WIREGUARD, node)
             if is_unfinished or parse_tag(link.alias, node) is not None:
                 # Delete links individually, because this namespace may already use link groups.
-                netlink.ask([messages.drop_link(link.index)], but_for=(errno.ENODEV,))
+                netlink.execute([messages.drop_link(link.index)], ignore=(errno.ENODEV,))
 
 
-def _held_by_processes() -> list[Path]:
+def _process_namespaces() -> list[Path]:
     """Return one path for each network namespace in use by a process, excluding the current one."""
     paths_by_inode: dict[int, Path] = {}
     for pid in os.listdir(PROC):

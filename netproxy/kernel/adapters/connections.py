@@ -28,7 +28,7 @@ from skep.netproxy.kernel.nft.adapters import conntrack
 from skep.netproxy.linux import resets
 from skep.netproxy.linux.connections import is_alive
 from skep.netproxy.linux.netns import run_each, run_inside
-from skep.netproxy.linux.resets import Ends
+from skep.netproxy.linux.resets import ConnectionTuple
 from skep.runtime.env import Env
 
 log = logging.getLogger(__name__)
@@ -36,18 +36,18 @@ log = logging.getLogger(__name__)
 # Nothing listens on this port, but a refused connection proves that the host is up. Tasks have no
 # firewall.
 DISCARD_PORT = 9
-TASKS_TRIED = 2
+MAX_PROBED_TASKS = 2
 # Challenges are sent twice, in case the first is lost.
-AGAIN_S = 1.0
+CHALLENGE_RETRY_S = 1.0
 # Limit per lost node. Any further connections are closed only by TCP keepalive, if it is enabled.
-REMEMBERED_LIMIT = 10_000
+MAX_REMEMBERED_CONNECTIONS = 10_000
 
 Namespace = str | None
 """Path of a task's network namespace, or None for the node's namespace."""
 
 
 @dataclass(frozen=True, slots=True)
-class _Lost:
+class _ConnectionFilter:
     """Criteria that match connections to a lost node's tasks.
 
     A connection matches by its peer address, or by its mark if it entered through that node.
@@ -59,15 +59,15 @@ class _Lost:
 
 
 @dataclass(frozen=True, slots=True)
-class _Reset:
+class _ResetResult:
     """The connections that were reset in one namespace.
 
     `connections` are addressed from the local end to the peer. `clients` are the affected clients
     of published ports.
     """
 
-    ended: tuple[Ends, ...] = ()
-    clients: tuple[Ends, ...] = ()
+    connections: tuple[ConnectionTuple, ...] = ()
+    clients: tuple[ConnectionTuple, ...] = ()
     error: OSError | None = None
 
 
@@ -82,9 +82,9 @@ class TaskConnections:
     ) -> None:
         self._env = env
         self._state = state
-        self._ended: dict[NodeId, dict[Namespace, tuple[Ends, ...]]] = {}
+        self._ended: dict[NodeId, dict[Namespace, tuple[ConnectionTuple, ...]]] = {}
 
-    async def answers(self, node: LostNode, deadline_s: float) -> bool:
+    async def is_reachable(self, node: LostNode, deadline_s: float) -> bool:
         """Return whether the lost node's host still responds on the network.
 
         Any closed port refuses connections unless a firewall drops them. The probes therefore
@@ -94,7 +94,7 @@ class TaskConnections:
         plan, _ = self._state()
         targets = [(node.node.address, NETPROXY_METRICS_PORT)]
         if plan.ingress is not None:
-            tasks = sorted(node.tasks.get(plan.ingress.network_id, ()))[:TASKS_TRIED]
+            tasks = sorted(node.tasks.get(plan.ingress.network_id, ()))[:MAX_PROBED_TASKS]
             targets += [(host, DISCARD_PORT) for host in (node.node.ingress_address, *tasks)]
         probes = [
             self._env.spawn("lost", is_alive(*probe, deadline_s)) for probe in targets if probe[0]
@@ -114,23 +114,25 @@ class TaskConnections:
         number = next((s.number for s in plan.sources if s.address == entry.ingress_address), 0)
         # Connections from tasks to a published port have the node's address as their source.
         node_addresses = frozenset(filter(is_address, (entry.address, entry.ingress_address)))
-        jobs: dict[Namespace, partial[_Reset]] = {}
+        jobs: dict[Namespace, partial[_ResetResult]] = {}
         for path, links in tasks.items():
             hosts = node_addresses.union(
                 *(node.tasks.get(NetworkId(a.network_id), ()) for a in links)
             )
-            jobs[path] = partial(_reset_in, path, _Lost(hosts, number, int(silent_s * 1000)))
+            jobs[path] = partial(
+                _reset_in, path, _ConnectionFilter(hosts, number, int(silent_s * 1000))
+            )
         if plan.ingress is not None:
             hosts = node.tasks.get(plan.ingress.network_id, frozenset())
-            jobs[None] = partial(_reset_in, None, _Lost(hosts, 0, int(silent_s * 1000)))
+            jobs[None] = partial(_reset_in, None, _ConnectionFilter(hosts, 0, int(silent_s * 1000)))
         results = dict(await asyncio.to_thread(run_each, jobs.items()))
         remembered = self._ended.setdefault(entry.node_id, {})
-        capacity = REMEMBERED_LIMIT
+        capacity = MAX_REMEMBERED_CONNECTIONS
         for namespace, result in results.items():
-            remembered[namespace] = result.ended[:capacity]
+            remembered[namespace] = result.connections[:capacity]
             capacity -= len(remembered[namespace])
         await self._challenge({path: result.clients for path, result in results.items()})
-        count = sum(len(result.ended) for result in results.values())
+        count = sum(len(result.connections) for result in results.values())
         log.info("node=%s reset=%d", entry.node_id, count)
         for result in results.values():
             if result.error is not None:
@@ -139,7 +141,7 @@ class TaskConnections:
     async def finish(self, node_id: NodeId) -> None:
         await self._challenge(self._ended.pop(node_id, {}))
 
-    async def _challenge(self, ends: Mapping[Namespace, tuple[Ends, ...]]) -> None:
+    async def _challenge(self, ends: Mapping[Namespace, tuple[ConnectionTuple, ...]]) -> None:
         jobs = [
             (path, partial(_challenge_in, path, connections))
             for path, connections in ends.items()
@@ -147,7 +149,7 @@ class TaskConnections:
         ]
 
         async def retry() -> None:
-            await self._env.clock.sleep(AGAIN_S)
+            await self._env.clock.sleep(CHALLENGE_RETRY_S)
             await asyncio.to_thread(run_each, jobs)
 
         if jobs:
@@ -155,20 +157,20 @@ class TaskConnections:
             self._env.spawn("challenge", retry())
 
 
-def _reset_in(namespace: Namespace, lost: _Lost) -> _Reset:
+def _reset_in(namespace: Namespace, lost: _ConnectionFilter) -> _ResetResult:
     try:
         return run_inside(namespace, partial(_reset, lost, has_clients=namespace is None))
     except FileNotFoundError:
-        return _Reset()  # The task has exited.
+        return _ResetResult()  # The task has exited.
     except OSError as error:
-        return _Reset(error=error)
+        return _ResetResult(error=error)
 
 
-def _reset(lost: _Lost, *, has_clients: bool) -> _Reset:
-    flows = {flow.client: flow for flow in conntrack.translated(lost.hosts)}
-    local: set[Ends] = set()
+def _reset(lost: _ConnectionFilter, *, has_clients: bool) -> _ResetResult:
+    flows = {flow.client: flow for flow in conntrack.translated_flows(lost.hosts)}
+    local: set[ConnectionTuple] = set()
 
-    def is_lost(ends: Ends) -> bool:
+    def is_lost(ends: ConnectionTuple) -> bool:
         if (plain := ends._replace(mark=0)) in flows:
             local.add(plain)
             return True
@@ -184,15 +186,17 @@ def _reset(lost: _Lost, *, has_clients: bool) -> _Reset:
     forwarded = (
         [flow for client, flow in flows.items() if client not in local] if has_clients else []
     )
-    conntrack.forget(forwarded)
+    conntrack.delete_flows(forwarded)
     connections += [_reversed(flow.backend) for flow in forwarded]
-    return _Reset(tuple(connections), tuple(_reversed(flow.client) for flow in forwarded), failure)
+    return _ResetResult(
+        tuple(connections), tuple(_reversed(flow.client) for flow in forwarded), failure
+    )
 
 
-def _reversed(ends: Ends) -> Ends:
-    return Ends(ends.peer_host, ends.peer_port, ends.host, ends.port)
+def _reversed(ends: ConnectionTuple) -> ConnectionTuple:
+    return ConnectionTuple(ends.peer_host, ends.peer_port, ends.host, ends.port)
 
 
-def _challenge_in(namespace: Namespace, ends: tuple[Ends, ...]) -> None:
+def _challenge_in(namespace: Namespace, ends: tuple[ConnectionTuple, ...]) -> None:
     with contextlib.suppress(OSError):  # The task has exited.
         run_inside(namespace, partial(resets.challenge, ends))

@@ -7,13 +7,13 @@ failure or an external change to the kernel state.
 from __future__ import annotations
 
 from skep.errors import Rejected, Retryable
-from skep.netproxy.core.dataplane import of_all_ports
+from skep.netproxy.core.dataplane import mark_all_ports
 from skep.netproxy.kernel.adapters.links import Links
 from skep.netproxy.kernel.core.plan import KernelPlan
 from skep.netproxy.kernel.core.subnets import link_to
 from skep.netproxy.kernel.links.core.names import HOST_INGRESS
 from skep.netproxy.kernel.links.core.overlays import TaskLink
-from skep.netproxy.relay.adapters.pool import WORKER, Relay
+from skep.netproxy.relay.adapters.pool import WORKER_ERROR_PREFIX, Relay
 from skep.netproxy.relay.core.protocol import Listener
 
 
@@ -27,7 +27,7 @@ class Connectivity:
         self._connected: tuple[object, ...] | None = None
         self._served: tuple[Listener, ...] | None = None
         # This node's link to the ingress network.
-        self._own_end: TaskLink | None = None
+        self._ingress_link: TaskLink | None = None
 
     async def connect(self, plan: KernelPlan) -> tuple[str, ...]:
         """Set up the networks, their peers and the node's ingress link, and return any error
@@ -43,15 +43,15 @@ class Connectivity:
                 self._connected = None if problems else desired
             if plan.ingress is not None and plan.ingress_address:
                 link = link_to(plan.ingress, plan.ingress_address, HOST_INGRESS)
-                if link != self._own_end:
-                    self._own_end = None
+                if link != self._ingress_link:
+                    self._ingress_link = None
                     # Another process may have deleted the egress and ingress interfaces.
                     await self._links.repair_egress()
                     await self._links.ensure_ingress(link)
-                    self._own_end = link
+                    self._ingress_link = link
         except (OSError, Retryable, Rejected) as error:
             problems = (f"networks: {error}",)
-        return of_networks(plan, problems)
+        return mark_ingress_problems(plan, problems)
 
     async def serve(self, plan: KernelPlan) -> tuple[str, ...]:
         """Apply the plan's listeners to the relay and return any error messages."""
@@ -59,7 +59,7 @@ class Connectivity:
         if plan.listeners is self._served and has_all_workers:
             return ()
         self._served = None
-        problems = of_all_ports(await self._relay.serve(plan.listeners), WORKER)
+        problems = mark_all_ports(await self._relay.serve(plan.listeners), WORKER_ERROR_PREFIX)
         self._served = None if problems else plan.listeners
         return problems
 
@@ -71,10 +71,10 @@ class Connectivity:
         """Force everything to be reapplied next time, after an external change to the kernel
         state.
         """
-        self._connected = self._served = self._own_end = None
+        self._connected = self._served = self._ingress_link = None
 
 
-def of_networks(plan: KernelPlan, problems: tuple[str, ...]) -> tuple[str, ...]:
+def mark_ingress_problems(plan: KernelPlan, problems: tuple[str, ...]) -> tuple[str, ...]:
     """Mark the network errors that affect all published ports."""
     prefixes = (f"network {plan.ingress.network_id}: ",) if plan.ingress is not None else ()
-    return of_all_ports(problems, "networks: ", *prefixes)
+    return mark_all_ports(problems, "networks: ", *prefixes)

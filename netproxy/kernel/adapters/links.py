@@ -21,7 +21,7 @@ from skep.netproxy.kernel.links.adapters.tasks import TaskNamespace, Tasks
 from skep.netproxy.kernel.links.core.gateway import Gateway
 from skep.netproxy.kernel.links.core.names import HOST_INGRESS
 from skep.netproxy.kernel.links.core.observed import ObservedLinks
-from skep.netproxy.kernel.links.core.overlay_plan import Underlay, wanted_overlays
+from skep.netproxy.kernel.links.core.overlay_plan import Underlay, desired_overlays
 from skep.netproxy.kernel.links.core.overlays import Port, TaskLink, diff, reason
 from skep.netproxy.kernel.wireguard.adapters.device import Encryption, WireGuard
 from skep.netproxy.kernel.wireguard.core import Tunnel
@@ -51,7 +51,7 @@ class Links:
         """Open the node's sandbox, creating it if needed. Raises Rejected or OSError."""
         links = cls(config, encryption)
         try:
-            await links._do(links._open)
+            await links._run(links._open)
         except BaseException:
             links._executor.shutdown(wait=False)
             raise
@@ -61,7 +61,7 @@ class Links:
         """Close the handle once pending operations have finished. Idempotent."""
         opened, self._opened = self._opened, None
         if opened is not None:
-            await self._do(opened[0].close)
+            await self._run(opened[0].close)
         self._executor.shutdown(wait=False)
 
     @property
@@ -74,20 +74,20 @@ class Links:
 
         Applying the same plan again retries the steps that failed.
         """
-        return await self._do(self._apply, plan)
+        return await self._run(self._apply, plan)
 
     async def ensure_ingress(self, link: TaskLink) -> None:
         """Attach the node to a network with the given address, replacing any previous attachment.
 
         Raises Retryable, Rejected or OSError.
         """
-        await self._do(lambda: ensure_ingress(self._parts[0], link))
+        await self._run(lambda: ensure_ingress(self._parts[0], link))
 
     async def repair_egress(self) -> None:
         """Recreate missing parts of the egress network, if it was set up. Raises OSError or
         Rejected.
         """
-        await self._do(lambda: self._parts[1].repair())
+        await self._run(lambda: self._parts[1].repair())
 
     async def attach(
         self,
@@ -95,16 +95,16 @@ class Links:
         links: Sequence[TaskLink],
         *,
         has_egress: bool,
-        takes_any_source: bool = False,
+        allow_any_source: bool = False,
     ) -> TaskNamespace:
         """Set up a task's namespace and links; see `Tasks.attach`.
 
         The task's networks must already have been applied.
         """
         self._leaving = set()  # later detach calls must run after this attach
-        return await self._do(
+        return await self._run(
             lambda: self._parts[2].attach(
-                task_id, links, has_egress=has_egress, takes_any_source=takes_any_source
+                task_id, links, has_egress=has_egress, allow_any_source=allow_any_source
             )
         )
 
@@ -116,17 +116,17 @@ class Links:
         """
         self._config.task(task_id)
         self._leaving.add(task_id)
-        await self._do(self._detach, self._leaving)
+        await self._run(self._detach, self._leaving)
 
     async def attached(self) -> tuple[TaskNamespace, ...]:
         """Return all task namespaces, including incomplete ones, sorted by task ID. Raises
         OSError.
         """
-        return await self._do(self._parts[2].attached)
+        return await self._run(self._parts[2].attached)
 
     async def observe(self) -> ObservedLinks:
         """Reread the sandbox state, which the next `apply` then starts from. Raises OSError."""
-        return await self._do(self._parts[0].read)
+        return await self._run(self._parts[0].read)
 
     async def differences(
         self, plan: KernelPlan, tasks: Mapping[str, Sequence[TaskLink]]
@@ -135,7 +135,7 @@ class Links:
 
         Raises OSError.
         """
-        return await self._do(self._differences, plan, tasks)
+        return await self._run(self._differences, plan, tasks)
 
     # ----------------------------------------------------------------------- on the worker thread
 
@@ -144,7 +144,7 @@ class Links:
         assert self._opened is not None, "links are closed"
         return self._opened
 
-    async def _do(self, work: Callable[..., T], *args: object) -> T:
+    async def _run(self, work: Callable[..., T], *args: object) -> T:
         return await asyncio.get_running_loop().run_in_executor(self._executor, work, *args)
 
     def _open(self) -> None:
@@ -172,8 +172,8 @@ class Links:
             try:
                 self._wireguard.ensure(plan.tunnel)
             except (OSError, ValueError) as error:
-                underlay = replace(underlay, tunnel="", hindrance=str(error))
-        desired, problems = wanted_overlays(plan.networks, plan.peers, underlay, sandbox.overlays)
+                underlay = replace(underlay, tunnel="", no_tunnel_reason=str(error))
+        desired, problems = desired_overlays(plan.networks, plan.peers, underlay, sandbox.overlays)
         problems.extend(sandbox.execute(diff(desired, sandbox.overlays)))
         if self._wireguard is not None and not any(
             network.is_encrypted for network in plan.networks
@@ -188,9 +188,11 @@ class Links:
         """Return the underlay network, including the tunnel if one is available."""
         underlay = self._parts[0].underlay
         if self._wireguard is None:
-            return replace(underlay, hindrance=self._encryption.hindrance)
+            return replace(underlay, no_tunnel_reason=self._encryption.unavailable_reason)
         if tunnel is None:
-            return replace(underlay, hindrance="the node has no address on the ingress network yet")
+            return replace(
+                underlay, no_tunnel_reason="the node has no address on the ingress network yet"
+            )
         return replace(underlay, tunnel=tunnel.address)
 
     def _detach(self, leaving: set[str]) -> None:
@@ -205,7 +207,7 @@ class Links:
         sandbox, egress, namespaces = self._parts
         observed = sandbox.read()
         underlay = self._underlay(plan.tunnel)
-        desired, problems = wanted_overlays(plan.networks, plan.peers, underlay, observed.overlays)
+        desired, problems = desired_overlays(plan.networks, plan.peers, underlay, observed.overlays)
         host_interfaces = (HOST_INGRESS,) if plan.ingress_address else ()
         problems += [
             f"networks: interface {name} is missing on this node"
@@ -219,13 +221,13 @@ class Links:
 
 
 def _task_differences(
-    wanted: Mapping[str, Sequence[TaskLink]],
+    desired: Mapping[str, Sequence[TaskLink]],
     ports: Iterable[Port],
     namespaces: Sequence[TaskNamespace],
 ) -> Iterator[str]:
     by_task = {namespace.task_id: namespace for namespace in namespaces}
     linked = {(port.task_id, port.network_id): port for port in ports if port.task_id}
-    for task_id, links in sorted(wanted.items()):
+    for task_id, links in sorted(desired.items()):
         if task_id not in by_task or not by_task[task_id].cookie:
             yield f"task {task_id}: network namespace is missing"
         for link in links:
@@ -234,5 +236,5 @@ def _task_differences(
                 yield f"task {task_id}: {link.address} is not attached to network {link.network_id}"
     for task_id, network_id in sorted(linked):
         yield f"task {task_id}: unexpected attachment to network {network_id}"
-    for task_id in sorted(by_task.keys() - wanted.keys()):
+    for task_id in sorted(by_task.keys() - desired.keys()):
         yield f"task {task_id}: unexpected network namespace on this node"

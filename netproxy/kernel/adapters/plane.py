@@ -28,18 +28,18 @@ from skep.domain.wire_text import ALL_PORTS
 from skep.errors import Rejected, Retryable
 from skep.netproxy.core.addressing import KernelAddressing
 from skep.netproxy.core.dataplane import AttachResult
-from skep.netproxy.core.snapshot import ClusterSnapshot, check_encryption, reaches_world
+from skep.netproxy.core.snapshot import ClusterSnapshot, check_encryption, has_external_access
 from skep.netproxy.core.stats import Stats
 from skep.netproxy.kernel.adapters.connections import TaskConnections
-from skep.netproxy.kernel.adapters.connectivity import Connectivity, of_networks
+from skep.netproxy.kernel.adapters.connectivity import Connectivity, mark_ingress_problems
 from skep.netproxy.kernel.adapters.counters import Counters, Owners
 from skep.netproxy.kernel.adapters.links import UNTRIED, Links
 from skep.netproxy.kernel.core.attached import AttachedTask, egress_addresses, ingress_links
 from skep.netproxy.kernel.core.plan import ANY_HOST, KernelPlan, Planner
-from skep.netproxy.kernel.core.subnets import check_apart, have_grown, task_links
+from skep.netproxy.kernel.core.subnets import check_no_overlap, has_new_subnets, task_links
 from skep.netproxy.kernel.ingress.adapters import mode
-from skep.netproxy.kernel.ingress.adapters.ingress import Ingress, IngressWanted, differences
-from skep.netproxy.kernel.ingress.core.notrack import LOOK_PERIOD_S
+from skep.netproxy.kernel.ingress.adapters.ingress import DesiredIngress, Ingress, differences
+from skep.netproxy.kernel.ingress.core.notrack import SCAN_PERIOD_S
 from skep.netproxy.kernel.ingress.core.table import Egress, IngressPort
 from skep.netproxy.kernel.links.adapters.node_config import NodeConfig
 from skep.netproxy.kernel.links.core.names import HOST_INGRESS
@@ -102,19 +102,19 @@ class KernelPlane:
         self._expected: frozenset[TaskId] = frozenset()
         # Published ports that other processes had bound at the last attempt to listen. The existing
         # rules are left unchanged until the first attempt.
-        self._taken: frozenset[Key] = frozenset()
+        self._ports_in_use: frozenset[Key] = frozenset()
         self._addressing = KernelAddressing()
         self._rules = concurrent.futures.ThreadPoolExecutor(1, "kernel-rules")
-        self._change = asyncio.Lock()
+        self._lock = asyncio.Lock()
         self._opened: _Parts | None = None
-        self._looking: asyncio.Task[None] | None = None
-        self.means: tuple[str, ...] = ()  # the modes of virtual IPs and published ports
+        self._scan_task: asyncio.Task[None] | None = None
+        self.mode_descriptions: tuple[str, ...] = ()  # the modes of virtual IPs and published ports
         # Nothing in the kernel may be treated as stale before the first `apply`.
         self._is_applied = False
         self.connections = TaskConnections(env, lambda: (self._plan, self._links()))
 
     async def open(
-        self, vip_mode: str, ports_mode: str = modes.NFT, *, counts_traffic: bool = False
+        self, vip_mode: str, ports_mode: str = modes.NFT, *, count_traffic: bool = False
     ) -> None:
         """Adopt the existing kernel state, or initialize it.
 
@@ -126,10 +126,10 @@ class KernelPlane:
         use_fastpath, ports_description = await self._blocking(mode.choose, ports_mode)
         # This fails if nftables is unavailable, before anything has been created.
         sandbox = self._config.sandbox
-        ingress = Ingress(node, None, HOST_INGRESS, has_shortcut=use_fastpath, sandbox=sandbox)
+        ingress = Ingress(node, None, HOST_INGRESS, use_fastpath=use_fastpath, sandbox=sandbox)
         lock = self._config.lock()
         links = await Links.open(self._config, self._encryption)
-        choose = functools.partial(modes.choose, counts_traffic=counts_traffic)
+        choose = functools.partial(modes.choose, count_traffic=count_traffic)
         vips = await self._blocking(choose, node, vip_mode)
         self._opened = _Parts(
             lock=lock,
@@ -140,26 +140,28 @@ class KernelPlane:
             switch=ModeSwitch(node, vips.name),
             counters=Counters(ingress, vips),
         )
-        self.means = (modes.described(vips), ports_description)
+        self.mode_descriptions = (modes.describe(vips), ports_description)
         if use_fastpath:
-            self._looking = self._env.spawn("untracked", self._look_regularly(ingress))
-        log.info("plane=kernel node=%s means=%r", node, self.means)
+            self._scan_task = self._env.spawn("untracked", self._scan_periodically(ingress))
+        log.info("plane=kernel node=%s means=%r", node, self.mode_descriptions)
 
     @property
     def addressing(self) -> KernelAddressing:
         return self._addressing
 
     async def apply(self, snapshot: ClusterSnapshot) -> tuple[str, ...]:
-        async with self._change:
+        async with self._lock:
             plan = self._plan = self._planner.plan(snapshot)
             self._expected = snapshot.tasks
             problems = (*plan.problems, *await self._parts.connectivity.connect(plan))
-            problems += await self._widen(snapshot)
+            problems += await self._route_new_subnets(snapshot)
             self._relay.set_services(snapshot)
             # Listen before writing rules, so that a port bound by another process is not hijacked.
             problems += await self._parts.connectivity.serve(plan)
-            self._taken = frozenset(key for key in _keys(plan) if not self._relay.is_open(key))
-            failures, conflicts = await self._blocking(self._put_rules, plan, dict(self._tasks))
+            self._ports_in_use = frozenset(
+                key for key in _keys(plan) if not self._relay.is_open(key)
+            )
+            failures, conflicts = await self._blocking(self._write_rules, plan, dict(self._tasks))
             self._is_applied = True
             if failures:
                 # New connections may be routed to the wrong tasks.
@@ -167,7 +169,7 @@ class KernelPlane:
             return problems + conflicts
 
     async def attach(self, request: AttachRequest, snapshot: ClusterSnapshot) -> AttachResult:
-        async with self._change:
+        async with self._lock:
             network_ids = {network.network_id for network in self._plan.networks}
             if not {attachment.network_id for attachment in request.attachments} <= network_ids:
                 self._plan = self._planner.plan(snapshot)
@@ -185,7 +187,7 @@ class KernelPlane:
         return AttachResult(namespace=task.scope.path, cgroup=self._parts.vips.cgroup)
 
     async def detach(self, task_ids: Iterable[TaskId]) -> None:
-        async with self._change:
+        async with self._lock:
             for task_id in task_ids:
                 task = self._tasks.pop(task_id, None)
                 if task is not None:
@@ -228,11 +230,13 @@ class KernelPlane:
         return await asyncio.get_running_loop().run_in_executor(None, connect_in_namespace)
 
     async def differences(self) -> tuple[str, ...]:
-        async with self._change:
+        async with self._lock:
             plan, tasks = self._plan, dict(self._tasks)
             links: dict[str, tuple[TaskLink, ...]] = {i: tasks[i].links for i in tasks}
             try:
-                problems = of_networks(plan, await self._parts.links.differences(plan, links))
+                problems = mark_ingress_problems(
+                    plan, await self._parts.links.differences(plan, links)
+                )
                 problems += await self._blocking(self._rule_differences, plan, tasks)
             except (OSError, Rejected, Retryable) as error:
                 problems = (f"{ALL_PORTS}: failed to read kernel state: {error}",)
@@ -244,9 +248,9 @@ class KernelPlane:
             return problems
 
     def facts(self) -> tuple[str, ...]:
-        plan, reason = self._plan, self._parts.ingress.why_tracked
+        plan, reason = self._plan, self._parts.ingress.tracking_reason
         return (
-            *self.means,
+            *self.mode_descriptions,
             *([f"all connections are load balanced by nftables: {reason}"] if reason else ()),
             f"{len(plan.networks)} networks with {sum(map(len, plan.peers.values()))} peers on "
             "this node",
@@ -262,11 +266,11 @@ class KernelPlane:
 
     async def close(self, drain_s: float) -> None:
         """Drain the relay and release resources. The kernel keeps forwarding traffic."""
-        async with self._change:
+        async with self._lock:
             self._is_applied = False  # disables pending `_complete` calls
         await self._relay.close(drain_s)
-        if self._looking is not None:
-            self._looking.cancel()
+        if self._scan_task is not None:
+            self._scan_task.cancel()
         if self._opened is not None:
             await asyncio.get_running_loop().run_in_executor(None, self._opened.counters.close)
             await self._opened.links.close()
@@ -280,21 +284,21 @@ class KernelPlane:
         assert self._opened is not None, "the data plane is not open"
         return self._opened
 
-    async def _look_regularly(self, ingress: Ingress) -> None:
+    async def _scan_periodically(self, ingress: Ingress) -> None:
         """Scan untracked connections periodically.
 
         If scans fail, the BPF permit expires and nftables load balances all connections.
         """
         logged = ""
         while True:
-            await self._env.clock.sleep(self._env.until_tick(LOOK_PERIOD_S))
+            await self._env.clock.sleep(self._env.until_tick(SCAN_PERIOD_S))
             try:
-                await self._blocking(ingress.look)
+                await self._blocking(ingress.scan)
             except OSError as error:
                 if logged != (logged := str(error)):
                     log.warning("connections=untracked why=%r", logged)
 
-    async def _widen(self, snapshot: ClusterSnapshot) -> tuple[str, ...]:
+    async def _route_new_subnets(self, snapshot: ClusterSnapshot) -> tuple[str, ...]:
         """Add routes to attached tasks for any subnets that were added to their networks.
 
         Returns any error messages. The affected tasks keep their existing routes, and the next call
@@ -305,7 +309,7 @@ class KernelPlane:
         problems = []
         for task_id, task in self._tasks.items():
             try:
-                if have_grown(task.links, task.request.attachments, snapshot.networks):
+                if has_new_subnets(task.links, task.request.attachments, snapshot.networks):
                     updated = await self._attach(task.request, snapshot)
                     self._parts.vips.attach(updated.scope, self._plan.vips)
                     self._tasks[task_id] = updated
@@ -319,10 +323,12 @@ class KernelPlane:
         task_networks = [snapshot.networks[entry.network_id] for entry in request.attachments]
         pairs = zip(links, task_networks, strict=True)
         ingress = next((link for link, network in pairs if network.is_ingress), None)
-        check_apart(task_networks, self._parts.links.gateway.subnet, self._config.address)
+        check_no_overlap(task_networks, self._parts.links.gateway.subnet, self._config.address)
         if self._encryption.driver is None:
-            check_encryption(task_networks, self._encryption.hindrance)
-        has_egress = reaches_world(network for network in task_networks if not network.is_ingress)
+            check_encryption(task_networks, self._encryption.unavailable_reason)
+        has_egress = has_external_access(
+            network for network in task_networks if not network.is_ingress
+        )
         try:
             namespace = await self._parts.links.attach(
                 request.task_id,
@@ -330,7 +336,7 @@ class KernelPlane:
                 has_egress=has_egress,
                 # Ingress preserves client addresses, so the inbound path differs from the route to
                 # the source.
-                takes_any_source=ingress is not None,
+                allow_any_source=ingress is not None,
             )
         except (OSError, Rejected) as error:
             # Make the links reread the kernel state on the next call.
@@ -342,16 +348,16 @@ class KernelPlane:
 
     async def _complete(self) -> None:
         """Write the rules for a newly attached task. The next `apply` retries any failures."""
-        async with self._change:
+        async with self._lock:
             if not self._is_applied:
                 return
-            failures, _ = await self._blocking(self._put_rules, self._plan, dict(self._tasks))
+            failures, _ = await self._blocking(self._write_rules, self._plan, dict(self._tasks))
             for failure in failures:
                 log.warning("attached=incomplete why=%r", failure)
 
     # ---------------------------------------------------------------------- on the rules thread
 
-    def _put_rules(
+    def _write_rules(
         self, plan: KernelPlan, tasks: Mapping[TaskId, AttachedTask]
     ) -> tuple[tuple[str, ...], tuple[str, ...]]:
         """Write the rules, and return the failures and any conflicts with third-party rules."""
@@ -359,20 +365,20 @@ class KernelPlane:
         ingress, vips = self._parts.ingress, self._parts.vips
         failures = vips.apply(plan.vips, _scopes(tasks), is_all=is_all)
         try:
-            problems = ingress.apply(self._ingress_wanted(plan, tasks))
+            problems = ingress.apply(self._desired_ingress(plan, tasks))
         except Rejected as error:
             return (*failures, f"{ALL_PORTS}: {error}"), ()
-        conflicts = ingress.in_the_way
+        conflicts = ingress.conflicts
         failures += tuple(p for p in problems if p not in conflicts)
         if is_all and not failures:
             conflicts += self._parts.switch.apply(plan.vips, _scopes(tasks))
         return failures, conflicts
 
-    def _ingress_wanted(
+    def _desired_ingress(
         self, plan: KernelPlan, tasks: Mapping[TaskId, AttachedTask]
-    ) -> IngressWanted:
+    ) -> DesiredIngress:
         gateways = (self._parts.links.gateway.subnet, *egress_addresses(tasks.values()))
-        return IngressWanted(
+        return DesiredIngress(
             ports=self._open_ports(plan),
             egress=Egress(
                 gateways=gateways,
@@ -386,7 +392,7 @@ class KernelPlane:
                         for subnet in network.subnets
                     )
                 ),
-                untracked=self._config.carriers(is_encrypting=plan.tunnel is not None),
+                untracked=self._config.overlay_ports(encrypted=plan.tunnel is not None),
             ),
             nodes=plan.sources,
             tasks=ingress_links(tasks.values(), plan.ingress_address),
@@ -399,13 +405,13 @@ class KernelPlane:
     def _open_ports(self, plan: KernelPlan) -> tuple[IngressPort, ...]:
         """Return the published ports that no other process on this node has bound."""
         keys = zip(plan.ports, _keys(plan), strict=True)
-        return tuple(port for port, key in keys if key not in self._taken)
+        return tuple(port for port, key in keys if key not in self._ports_in_use)
 
     def _rule_differences(
         self, plan: KernelPlan, tasks: Mapping[TaskId, AttachedTask]
     ) -> tuple[str, ...]:
         vip_differences = self._parts.vips.differences(plan.vips, _scopes(tasks))
-        desired = self._ingress_wanted(plan, tasks)
+        desired = self._desired_ingress(plan, tasks)
         observed = self._parts.ingress.observe(desired.tasks)
         return (*vip_differences, *differences(desired, observed))
 

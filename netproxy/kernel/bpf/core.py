@@ -231,7 +231,7 @@ class Assembler:
         self.compute(register, "+=", stack_at)
 
 
-def format_of(
+def fingerprint(
     maps: Mapping[str, MapSpec], kinds: Iterable[K], build: Callable[[K, Mapping[str, int]], bytes]
 ) -> str:
     """Return a seven-character hash of the map specifications and the programs of all kinds."""

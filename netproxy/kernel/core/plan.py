@@ -15,7 +15,7 @@ from skep.domain.messages.endpoints import NetworkEntry, NodeEntry, ServiceEndpo
 from skep.netproxy.core.deltamap import DeltaMap, changed
 from skep.netproxy.core.snapshot import ClusterSnapshot
 from skep.netproxy.kernel.core.service_plan import NO_PLAN, PlanContext, ServicePlan, plan_service
-from skep.netproxy.kernel.core.subnets import common_prefix, number_on
+from skep.netproxy.kernel.core.subnets import address_offset, common_prefix
 from skep.netproxy.kernel.ingress.core.return_routes import NODE_NUMBER_LIMIT, SourceRoute
 from skep.netproxy.kernel.ingress.core.table import IngressPort
 from skep.netproxy.kernel.links.core.names import is_address
@@ -105,8 +105,8 @@ class Planner:
         # Cached parts of the plan; None if they must be recomputed.
         self._vips: DeltaMap[VipKey, tuple[str, ...]] | None = None
         self._vip_names: dict[VipKey, str] = {}
-        self._moved_vips: dict[VipKey, tuple[str, ...] | None] = {}
-        self._has_rivals = False
+        self._changed_vips: dict[VipKey, tuple[str, ...] | None] = {}
+        self._has_vip_conflicts = False
         self._claimed: _Claimed | None = None
         self._peers: tuple[frozenset[NetworkId], dict[str, tuple[Peer, ...]]] | None = None
         self._nodes_plan: _NodesPlan | None = None
@@ -123,27 +123,31 @@ class Planner:
         for service_id in updated:
             service = snapshot.services.get(service_id)
             service_plan = NO_PLAN if service is None else plan_service(context, service)
-            self._follow(service_id, self._service_plans.get(service_id, NO_PLAN), service_plan)
-        return self._whole(snapshot, context.ingress)
+            self._replace_service_plan(
+                service_id, self._service_plans.get(service_id, NO_PLAN), service_plan
+            )
+        return self._build_plan(snapshot, context.ingress)
 
-    def _follow(self, service_id: ServiceId, before: ServicePlan, now: ServicePlan) -> None:
+    def _replace_service_plan(
+        self, service_id: ServiceId, before: ServicePlan, after: ServicePlan
+    ) -> None:
         """Replace a service's plan and invalidate the cached parts that it affects."""
         self._service_plans.pop(service_id, None)
         self._claiming.pop(service_id, None)
-        if now is not NO_PLAN:
-            self._service_plans[service_id] = now
-        if now.claims:
-            self._claiming[service_id] = now
-        if now.peers != before.peers:
+        if after is not NO_PLAN:
+            self._service_plans[service_id] = after
+        if after.claims:
+            self._claiming[service_id] = after
+        if after.peers != before.peers:
             self._peers = None
-        if now.claims != before.claims:
+        if after.claims != before.claims:
             self._claimed = None
-        if now.vips.keys() != before.vips.keys() or now.name != before.name:
+        if after.vips.keys() != before.vips.keys() or after.name != before.name:
             self._vips = None
-        elif now.vips != before.vips:
-            self._moved_vips.update(now.vips)
+        elif after.vips != before.vips:
+            self._changed_vips.update(after.vips)
 
-    def _whole(self, snapshot: ClusterSnapshot, ingress: NetworkEntry | None) -> KernelPlan:
+    def _build_plan(self, snapshot: ClusterSnapshot, ingress: NetworkEntry | None) -> KernelPlan:
         local_node = snapshot.nodes.get(self._node_id)
         address = (
             local_node.ingress_address if local_node is not None and ingress is not None else ""
@@ -175,25 +179,25 @@ class Planner:
 
     def _all_vips(self) -> Mapping[VipKey, tuple[str, ...]]:
         """Return all virtual IPs. If two services briefly share one, the higher service ID wins."""
-        moved, self._moved_vips = self._moved_vips, {}
-        if self._vips is not None and not (moved and self._has_rivals):
-            self._vips = self._vips.after(moved)
+        moved, self._changed_vips = self._changed_vips, {}
+        if self._vips is not None and not (moved and self._has_vip_conflicts):
+            self._vips = self._vips.with_changes(moved)
             return self._vips
         vips: dict[VipKey, tuple[str, ...]] = {}
         self._vip_names = {}
         for _, part in sorted(self._service_plans.items(), key=_by_id):
             vips.update(part.vips)
             self._vip_names.update(dict.fromkeys(part.vips, part.name))
-        self._has_rivals = sum(len(k.vips) for k in self._service_plans.values()) > len(vips)
+        self._has_vip_conflicts = sum(len(k.vips) for k in self._service_plans.values()) > len(vips)
         self._vips = DeltaMap(vips)
         return self._vips
 
     def _peers_on(
-        self, wanted: frozenset[NetworkId], ingress: NetworkEntry | None
+        self, network_ids: frozenset[NetworkId], ingress: NetworkEntry | None
     ) -> dict[str, tuple[Peer, ...]]:
-        if self._peers is not None and self._peers[0] == wanted:
+        if self._peers is not None and self._peers[0] == network_ids:
             return self._peers[1]
-        peers: dict[str, list[Peer]] = {network_id: [] for network_id in sorted(wanted)}
+        peers: dict[str, list[Peer]] = {network_id: [] for network_id in sorted(network_ids)}
         for _, part in sorted(self._service_plans.items(), key=_by_id):
             for (network_id, _), peer in part.peers.items():
                 if network_id in peers:
@@ -207,7 +211,7 @@ class Planner:
         by_network = {
             network_id: tuple(network_peers) for network_id, network_peers in peers.items()
         }
-        self._peers = wanted, by_network
+        self._peers = network_ids, by_network
         return by_network
 
     def _plan_nodes(self, ingress: NetworkEntry | None, address: str) -> _NodesPlan:
@@ -312,4 +316,6 @@ def _sources(ingress: NetworkEntry | None, nodes: Iterable[NodeEntry]) -> Iterat
     if ingress is not None:
         for node in nodes:
             if node.ingress_address:
-                yield SourceRoute(number_on(ingress, node.ingress_address), node.ingress_address)
+                yield SourceRoute(
+                    address_offset(ingress, node.ingress_address), node.ingress_address
+                )

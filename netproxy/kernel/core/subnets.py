@@ -5,7 +5,7 @@ from __future__ import annotations
 import ipaddress
 from collections.abc import Iterable, Mapping
 
-from skep.domain.address import subnet_of
+from skep.domain.address import find_subnet
 from skep.domain.base import NetworkId
 from skep.domain.messages.endpoints import NetworkEntry
 from skep.domain.rows.objects import Attachment
@@ -22,7 +22,7 @@ def link_to(network: NetworkEntry, address: str, interface: str) -> TaskLink:
         Retryable: The address is in no known subnet, because the managers have not sent the latest
             one yet.
     """
-    local_subnet = subnet_of(address, network.subnets)
+    local_subnet = find_subnet(address, network.subnets)
     if not local_subnet:
         raise Retryable(
             f"{address} is not in any subnet of network {network.name} known to this node yet"
@@ -42,7 +42,7 @@ def task_links(
     )
 
 
-def have_grown(
+def has_new_subnets(
     links: tuple[TaskLink, ...],
     attachments: Iterable[Attachment],
     networks: Mapping[NetworkId, NetworkEntry],
@@ -57,7 +57,7 @@ def have_grown(
     return links != task_links(attachments, networks)
 
 
-def number_on(network: NetworkEntry, address: str) -> int:
+def address_offset(network: NetworkEntry, address: str) -> int:
     """Return the offset of an address within a network, or 0 if it is outside the network.
 
     The offset does not change when subnets are added.
@@ -80,7 +80,7 @@ def common_prefix(network: NetworkEntry) -> int:
     return 32 - (min(ends) ^ max(ends)).bit_length()
 
 
-def check_apart(networks: Iterable[NetworkEntry], egress: str, own: str) -> None:
+def check_no_overlap(networks: Iterable[NetworkEntry], egress: str, node_address: str) -> None:
     """Check that no network overlaps the egress subnet or contains the node's address.
 
     Raises:
@@ -88,10 +88,10 @@ def check_apart(networks: Iterable[NetworkEntry], egress: str, own: str) -> None
     """
     for network in networks:
         for subnet in map(ipaddress.IPv4Network, network.subnets):
-            if ipaddress.IPv4Address(own) in subnet:
+            if ipaddress.IPv4Address(node_address) in subnet:
                 raise Retryable(
-                    f"network {network.name} ({subnet}) contains this node's address {own}; "
-                    "recreate it with a different --subnet"
+                    f"network {network.name} ({subnet}) contains this node's address "
+                    f"{node_address}; recreate it with a different --subnet"
                 )
             if subnet.overlaps(ipaddress.IPv4Network(egress)):
                 raise Retryable(

@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 KEY_BYTES = 32
 
 
-def clamped(secret: bytes) -> bytes:
+def clamp(secret: bytes) -> bytes:
     """Clamp random bytes to a Curve25519 private key, the form in which devices report it."""
     assert len(secret) == KEY_BYTES
     first, last = secret[0] & 248, secret[-1] & 127 | 64
@@ -30,7 +30,7 @@ def public_key(private: bytes) -> bytes:
     return X25519PrivateKey.from_private_bytes(private).public_key().public_bytes_raw()
 
 
-def text_of(key: bytes) -> str:
+def encode_key(key: bytes) -> str:
     """Encode a key in base64."""
     return base64.b64encode(key).decode()
 
@@ -80,29 +80,29 @@ class Change:
     peers: Mapping[bytes, TunnelPeer] = field(default_factory=dict)
 
 
-def change(wanted: Device, observed: Device) -> Change:
+def change(desired: Device, observed: Device) -> Change:
     """Return the change from the observed to the desired device, or `Change()` if they match."""
     return Change(
-        None if observed.private_key == wanted.private_key else wanted.private_key,
-        None if observed.port == wanted.port else wanted.port,
-        tuple(sorted(observed.peers.keys() - wanted.peers.keys())),
-        {key: peer for key, peer in wanted.peers.items() if observed.peers.get(key) != peer},
+        None if observed.private_key == desired.private_key else desired.private_key,
+        None if observed.port == desired.port else desired.port,
+        tuple(sorted(observed.peers.keys() - desired.peers.keys())),
+        {key: peer for key, peer in desired.peers.items() if observed.peers.get(key) != peer},
     )
 
 
-def differences(wanted: Device, observed: Device) -> Iterator[str]:
+def differences(desired: Device, observed: Device) -> Iterator[str]:
     """Describe how a device differs from the desired configuration.
 
     Peer endpoints are ignored, because WireGuard updates them to the source of each peer's latest
     packet.
     """
-    if observed.private_key != wanted.private_key:
+    if observed.private_key != desired.private_key:
         yield "WireGuard: the private key does not match this node's key"
-    if observed.port != wanted.port:
-        yield f"WireGuard: listening on port {observed.port} instead of {wanted.port}"
-    for key in sorted(observed.peers.keys() - wanted.peers.keys()):
-        yield f"WireGuard: peer {text_of(key)} does not belong to any node"
-    for key, peer in sorted(wanted.peers.items(), key=lambda item: item[1].address):
+    if observed.port != desired.port:
+        yield f"WireGuard: listening on port {observed.port} instead of {desired.port}"
+    for key in sorted(observed.peers.keys() - desired.peers.keys()):
+        yield f"WireGuard: peer {encode_key(key)} does not belong to any node"
+    for key, peer in sorted(desired.peers.items(), key=lambda item: item[1].address):
         actual = observed.peers.get(key)
         if actual is None or actual.address != peer.address:
             yield f"WireGuard: peer {peer.endpoint} is missing or has the wrong address"
@@ -130,12 +130,12 @@ def request_of(step: Change, port: int) -> str:
     return "\n".join((*lines, "", ""))
 
 
-def parse_device(answer: str) -> Device:
+def parse_device(response: str) -> Device:
     """Parse wireguard-go's description of a device. Raises ValueError if it is malformed."""
     private_key, port = bytes(KEY_BYTES), 0
     peers: dict[bytes, TunnelPeer] = {}
     key = b""
-    for line in answer.splitlines():
+    for line in response.splitlines():
         name, _, value = line.partition("=")
         if name == "private_key":
             private_key = bytes.fromhex(value)

@@ -15,7 +15,7 @@ from skep.domain.base import NetworkId, ServiceId, Struct, TaskId, replace
 from skep.domain.messages.attach import AttachRequest
 from skep.domain.messages.endpoints import NetworkEntry, ServiceEndpoints
 from skep.errors import Retryable
-from skep.netproxy.core.snapshot import reaches_world
+from skep.netproxy.core.snapshot import has_external_access
 from skep.netproxy.dns.core.protocol import Listen
 from skep.netproxy.dns.core.zones import Scope
 from skep.netproxy.network.core.names import lookup_order, network_of
@@ -46,8 +46,8 @@ class Attached(Struct, frozen=True, kw_only=True):
 class Attachments:
     """All tasks attached on a node, using at most `limit` zone sets."""
 
-    def __init__(self, known: Iterable[Attached] = (), limit: int = SET_LIMIT) -> None:
-        self.by_task: dict[TaskId, Attached] = {task.request.task_id: task for task in known}
+    def __init__(self, attached: Iterable[Attached] = (), limit: int = SET_LIMIT) -> None:
+        self.by_task: dict[TaskId, Attached] = {task.request.task_id: task for task in attached}
         self._limit = limit
 
     def add(self, request: AttachRequest, networks: Iterable[NetworkEntry] = ()) -> Attached:
@@ -70,7 +70,7 @@ class Attachments:
         self.by_task[request.task_id] = attached
         return attached
 
-    def learn_stacks(self, services: Mapping[ServiceId, ServiceEndpoints]) -> None:
+    def backfill_stacks(self, services: Mapping[ServiceId, ServiceEndpoints]) -> None:
         """Fill in the stack of tasks that an older release attached, renumbering their zone
         sets.
         """
@@ -83,15 +83,15 @@ class Attachments:
         """Remove tasks, and return whether any of them was attached."""
         return any([self.by_task.pop(task_id, None) is not None for task_id in task_ids])
 
-    def beside(self, held: Collection[TaskId]) -> tuple[TaskId, ...]:
+    def all_except(self, keep: Collection[TaskId]) -> tuple[TaskId, ...]:
         """Return the IDs of the attached tasks that are not in `keep`."""
-        return tuple(sorted(task_id for task_id in self.by_task if task_id not in held))
+        return tuple(sorted(task_id for task_id in self.by_task if task_id not in keep))
 
     def networks(self) -> frozenset[NetworkId]:
         """Return the networks that have attached tasks."""
         return frozenset(i for task in self.by_task.values() for i in task.network_ids)
 
-    def entries(self, sent: Mapping[NetworkId, NetworkEntry]) -> dict[NetworkId, NetworkEntry]:
+    def entries(self, received: Mapping[NetworkId, NetworkEntry]) -> dict[NetworkId, NetworkEntry]:
         """Merge the networks received from managers with those recorded for attached tasks.
 
         An encrypted network stays encrypted, because a manager without encryption support reports
@@ -99,7 +99,7 @@ class Attachments:
         """
         merged = {e.network_id: e for task in self.by_task.values() for e in task.networks}
         encrypted = [network_id for network_id, entry in merged.items() if entry.is_encrypted]
-        merged.update(sent)
+        merged.update(received)
         for network_id in encrypted:
             if not merged[network_id].is_encrypted:
                 merged[network_id] = replace(merged[network_id], is_encrypted=True)
@@ -145,7 +145,7 @@ class ForgottenTasks:
     back until then, or until `waits_until`.
     """
 
-    is_any: bool
+    is_recovering: bool
     waits_until: float
     _sent: frozenset[TaskId] = frozenset()
 
@@ -154,19 +154,19 @@ class ForgottenTasks:
 
         Tasks that remain unknown after an earlier request do not need a network.
         """
-        if self.is_any and not self._sent.issuperset(unknown):
+        if self.is_recovering and not self._sent.issuperset(unknown):
             self._sent = frozenset(unknown)
             return tuple(sorted(unknown))
-        self.is_any = False
+        self.is_recovering = False
         return ()
 
 
-def in_place_of(request: AttachRequest, known: Iterable[Attached]) -> tuple[TaskId, ...]:
+def conflicting_tasks(request: AttachRequest, attached: Iterable[Attached]) -> tuple[TaskId, ...]:
     """Return the other tasks that hold an address now assigned to this task."""
     addresses = {(a.network_id, a.address) for a in request.attachments}
     return tuple(
         task.request.task_id
-        for task in known
+        for task in attached
         if task.request.task_id != request.task_id
         and any((a.network_id, a.address) in addresses for a in task.request.attachments)
     )
@@ -186,13 +186,13 @@ class DnsAddresses:
     namespace.
     """
 
-    def __init__(self, of_set: Callable[[int], tuple[str, int]] | None) -> None:
-        self._of_set = of_set
-        self.are_shared = of_set is not None
+    def __init__(self, set_address: Callable[[int], tuple[str, int]] | None) -> None:
+        self._set_address = set_address
+        self.are_shared = set_address is not None
 
     def address(self, attached: Attached) -> tuple[str, int]:
         """Return the address of a task's DNS server."""
-        return TASK_DNS if self._of_set is None else self._of_set(attached.set_number)
+        return TASK_DNS if self._set_address is None else self._set_address(attached.set_number)
 
     def scope_id(self, attached: Attached) -> str:
         """Return a task's scope ID, which may be shared by all tasks that see the same names."""
@@ -219,7 +219,7 @@ class DnsAddresses:
                 if (network := networks.get(network_of(zone)[0])) and not network.is_ingress
             }
             scope_id, (address, port) = self.scope_id(task), self.address(task)
-            forwards = reaches_world(zones.values())
+            forwards = has_external_access(zones.values())
             scope = Scope(scope_id=scope_id, networks=tuple(zones), forwards=forwards)
             by_scope[scope_id] = Listen(
                 scope=scope, address=address, port=port, namespace=namespace

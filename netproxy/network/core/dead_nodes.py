@@ -37,7 +37,7 @@ class _Node:
     is_reset: bool = False
 
 
-class Losses:
+class DeadNodeTracker:
     """Probe state of the cluster's lost nodes, as seen from this node."""
 
     def __init__(self) -> None:
@@ -49,7 +49,7 @@ class Losses:
         """The lost nodes."""
         return self._nodes.keys()
 
-    def reported(self, now: float, node_ids: Collection[NodeId] | None) -> list[NodeId]:
+    def update(self, now: float, node_ids: Collection[NodeId] | None) -> list[NodeId]:
         """Replace the set of lost nodes, and return the recovered nodes that had been reset.
 
         `node_ids` is None if no manager is reachable, which suspends probing.
@@ -74,7 +74,9 @@ class Losses:
             return None
         return min((node.due_at for node in self._nodes.values()), default=None)
 
-    def tried(self, now: float, node_id: NodeId, *, answers: bool, is_alone: bool) -> Step:
+    def record_probe(
+        self, now: float, node_id: NodeId, *, is_reachable: bool, is_isolated: bool
+    ) -> Step:
         """Record a probe result and return the action to take.
 
         `is_isolated` means that the healthy nodes probed at the same time did not respond either,
@@ -84,10 +86,10 @@ class Losses:
         if node is None or not self._is_known:
             return Step.NOTHING
         was_reset = node.is_reset
-        is_still_down = was_reset and not answers
+        is_still_down = was_reset and not is_reachable
         node.period_s = next_delay(node.period_s, LONGEST_PERIOD_S) if is_still_down else PERIOD_S
         node.due_at = now + node.period_s
-        node.is_reset = not answers and (was_reset or not is_alone)
+        node.is_reset = not is_reachable and (was_reset or not is_isolated)
         if node.is_reset == was_reset:
             return Step.NOTHING
         return Step.RESET if node.is_reset else Step.FINISH

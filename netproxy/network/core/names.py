@@ -31,7 +31,7 @@ from skep.netproxy.core.snapshot import ClusterSnapshot
 from skep.netproxy.dns.core.zones import NetworkZone, Record, key_of, merge
 
 # Exceeds the number of tasks in a cluster. Each entry uses about 300 bytes.
-_TASKS_REMEMBERED = 1 << 17
+_TASK_CACHE_SIZE = 1 << 17
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,7 +44,7 @@ class _ServiceNames:
 
     own: Mapping[str, Record]
     aliases: Mapping[str, Record]
-    titles: tuple[str, ...]
+    service_names: tuple[str, ...]
     tasks: Mapping[TaskId, tuple[Endpoint, str]]
 
     @property
@@ -52,18 +52,18 @@ class _ServiceNames:
         """All lookup keys, including aliases."""
         return self.own.keys() | self.aliases.keys() if self.aliases else self.own.keys()
 
-    def of(self, key: str, *, is_title: bool) -> Iterator[Record]:
+    def records(self, key: str, *, is_service_name: bool) -> Iterator[Record]:
         """Yield the records for a key, ignoring aliases if the key is a service name."""
         if key in self.own:
             yield self.own[key]
-        if key in self.aliases and not is_title:
+        if key in self.aliases and not is_service_name:
             yield self.aliases[key]
 
 
 _NO_NAMES = _ServiceNames({}, {}, (), {})
 
 
-class Names:
+class ZoneBuilder:
     """Builds zones incrementally, so the cost of a change barely depends on the service count."""
 
     def __init__(self, addressing: Addressing) -> None:
@@ -111,7 +111,7 @@ class _Network:
         self._stack = stack
         self._names: dict[ServiceId, _ServiceNames] = {}
         self._services: dict[str, set[ServiceId]] = {}
-        self._titles: Counter[str] = Counter()
+        self._service_names: Counter[str] = Counter()
         # Task IDs and addresses by hostname. There is usually one task per hostname.
         self._hosts: dict[str, tuple[tuple[TaskId, str], ...]] = {}
         self._records: DeltaMap[str, Record] = DeltaMap()
@@ -124,20 +124,20 @@ class _Network:
         # With no services, any remaining records belong to a removed stack.
         touched = set() if self._names else set(self._records)
         for service_id, service in changed.items():
-            if self._is_concerned(service_id, service):
+            if self._is_relevant(service_id, service):
                 touched.update(self._replace(service_id, service))
         changes = {key: self._record(key) for key in touched}
         if self._stack and not self._names:
             # The stack's last tasks are stopping. Their `db` must not resolve to another stack.
             changes.update((key, Record(name=key, addresses=())) for key in self._records)
-        records = self._records.after(changes)
+        records = self._records.with_changes(changes)
         subnets = self._addressing.subnets(entry)
         is_same = (entry.name, subnets) == (self.zone.name, self.zone.subnets)
         if records is not self._records or not is_same:
             self._records = records
             self.zone = self._zone(entry)
 
-    def _is_concerned(self, service_id: ServiceId, service: ServiceEndpoints | None) -> bool:
+    def _is_relevant(self, service_id: ServiceId, service: ServiceEndpoints | None) -> bool:
         """Return whether a service has or had records in this zone.
 
         A service never leaves its stack, even though managers of older releases omit the stack.
@@ -163,9 +163,9 @@ class _Network:
         if service is not None and aliases:
             after = _names_of(self._addressing, service, network_id, itertools.chain(*aliases))
             self._names[service_id] = after
-        if after.titles != before.titles:
-            self._titles.subtract(before.titles)
-            self._titles.update(after.titles)
+        if after.service_names != before.service_names:
+            self._service_names.subtract(before.service_names)
+            self._service_names.update(after.service_names)
         for key in before.keys - after.keys:
             self._services[key].discard(service_id)
         for key in after.keys - before.keys:
@@ -176,30 +176,32 @@ class _Network:
             *self._replace_hosts(before, after),
         )
 
-    def _replace_hosts(self, before: _ServiceNames, now: _ServiceNames) -> Iterator[str]:
+    def _replace_hosts(self, before: _ServiceNames, after: _ServiceNames) -> Iterator[str]:
         """Replace the hostnames of a service's tasks, and yield the keys that may have changed."""
         old = before.tasks
-        changed = [task_id for task_id, task in now.tasks.items() if old.get(task_id) != task]
-        for task_id in (*changed, *(old.keys() - now.tasks.keys())):
+        changed = [task_id for task_id, task in after.tasks.items() if old.get(task_id) != task]
+        for task_id in (*changed, *(old.keys() - after.tasks.keys())):
             for key in host_keys(old[task_id][0]) if task_id in old else ():
                 remaining = tuple(entry for entry in self._hosts.pop(key) if entry[0] != task_id)
                 if remaining:
                     self._hosts[key] = remaining
                 yield key
         for task_id in changed:
-            endpoint, address = now.tasks[task_id]
+            endpoint, address = after.tasks[task_id]
             for key in host_keys(endpoint):
                 self._hosts[key] = (*self._hosts.get(key, ()), (task_id, address))
                 yield key
 
     def _record(self, key: str) -> Record | None:
         """Return the merged record for a key, or None if no service has that name."""
-        is_title = self._titles[key] > 0
+        is_title = self._service_names[key] > 0
         services = sorted(self._services.get(key, ()))
         if not services:
             self._services.pop(key, None)
-            del self._titles[key]
-        records = [r for s in services for r in self._names[s].of(key, is_title=is_title)]
+            del self._service_names[key]
+        records = [
+            r for s in services for r in self._names[s].records(key, is_service_name=is_title)
+        ]
         if not records and key in self._hosts:
             addresses = tuple(dict.fromkeys(address for _, address in sorted(self._hosts[key])))
             return Record(name=key, addresses=addresses, reverse=False)
@@ -207,8 +209,8 @@ class _Network:
 
     def check_invariants(self) -> None:
         """Assert internal consistency. Tests call this after every step."""
-        titles = Counter(title for names in self._names.values() for title in names.titles)
-        assert +self._titles == titles
+        titles = Counter(title for names in self._names.values() for title in names.service_names)
+        assert +self._service_names == titles
         services: dict[str, set[ServiceId]] = {}
         for service_id, names in self._names.items():
             for key in names.keys:
@@ -265,7 +267,7 @@ def host_keys(endpoint: Endpoint) -> Set[str]:
     return {key_of(hostname), key_of(f"{endpoint.name}.{endpoint.task_id}")}
 
 
-@functools.lru_cache(_TASKS_REMEMBERED)
+@functools.lru_cache(_TASK_CACHE_SIZE)
 def _task_record(name: str, address: str) -> tuple[str, Record]:
     """Return the key and record for a task name, in the form that `merge` produces.
 
@@ -275,9 +277,9 @@ def _task_record(name: str, address: str) -> tuple[str, Record]:
     return key, Record(name=key, addresses=(address,))
 
 
-def _differing(before: Mapping[str, Record], now: Mapping[str, Record]) -> Iterator[str]:
-    yield from (key for key, record in now.items() if before.get(key) != record)
-    yield from before.keys() - now.keys()
+def _differing(before: Mapping[str, Record], after: Mapping[str, Record]) -> Iterator[str]:
+    yield from (key for key, record in after.items() if before.get(key) != record)
+    yield from before.keys() - after.keys()
 
 
 def stack_zone(network_id: NetworkId, stack: str) -> NetworkId:

@@ -67,25 +67,25 @@ class AcceptQueue:
         loop, fd = self._loop, client.fileno()
         if not self._are_awaited:
             self._are_awaited = True
-            loop.soon(self._wait_once_more)
+            loop.call_soon(self._wait_once_more)
         self._silent[fd] = AcceptedClient(address, client, peer, loop.now())
-        loop.watch(fd, partial(self._event, fd), WATCH_READING)
+        loop.watch(fd, partial(self._on_event, fd), WATCH_READING)
 
-    def cut(self) -> None:
+    def abort(self) -> None:
         """Reset all clients."""
         for fd, accepted in self._silent.items():
             self._loop.forget(fd)
             accepted.client.close()
         self._silent.clear()
 
-    def _event(self, fd: int, events: int) -> None:
+    def _on_event(self, fd: int, events: int) -> None:
         accepted = self._silent.pop(fd)
         accepted.events = events
         self._serve(accepted)
 
     def _wait_once_more(self) -> None:
         self._are_awaited = False
-        self._loop.soon(partial(self._serve_silent, tuple(self._silent)))
+        self._loop.call_soon(partial(self._serve_silent, tuple(self._silent)))
 
     def _serve_silent(self, fds: tuple[int, ...]) -> None:
         for fd in fds:

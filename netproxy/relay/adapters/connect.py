@@ -16,7 +16,7 @@ from skep.netproxy.relay.core.proxy_protocol import V2_LIMIT_BYTES, ProxyHeaderE
 from skep.netproxy.relay.core.tables import Entry
 
 # Proxies send the header immediately after connecting.
-PREAMBLE_DEADLINE_S = 5.0
+PROXY_HEADER_DEADLINE_S = 5.0
 _WAIT = 0
 
 
@@ -30,7 +30,7 @@ class DialContext(Protocol):
     def relay(self, pending: PendingConnection, first: bytes) -> None:
         """Start relaying a connection once its `task` socket is connected."""
 
-    def failed(self, pending: PendingConnection, kind: str, why: str) -> None:
+    def failed(self, pending: PendingConnection, kind: str, reason: str) -> None:
         """Count and log a failure. The pending connection closes the client socket itself."""
 
 
@@ -41,7 +41,7 @@ class PendingConnection:
     """
 
     __slots__ = (
-        "_context", "_preamble", "_rest", "_timer", "accepted_at", "client", "counts", "dial",
+        "_context", "_proxy_header", "_rest", "_timer", "accepted_at", "client", "counts", "dial",
         "entry", "is_task_watched", "peer", "server", "source", "task",
     )  # fmt: skip
 
@@ -52,7 +52,7 @@ class PendingConnection:
         self, context: DialContext, client: socket.SocketType, peer: Address, counts: Counts
     ) -> None:
         self._context = context
-        self._preamble: bytes | None = None
+        self._proxy_header: bytes | None = None
         self._rest = b""
         self._timer: Timer | None = None
         self.accepted_at = context.loop.now()
@@ -68,52 +68,54 @@ class PendingConnection:
         """Connect the client to one of the entry's tasks."""
         self.entry = entry
         if entry.listener.accepts_proxy:
-            self._read_preamble()
+            self._read_proxy_header()
         else:
             self._dial()
 
-    def go_on(self, entry: Entry, dial: Dial, step: int, first: bytes) -> None:
+    def resume(self, entry: Entry, dial: Dial, step: int, first: bytes) -> None:
         """Resume a dial at `step`. `first` is sent to the task once it is connected."""
         self.entry, self.dial, self._rest = entry, dial, first
-        self._go_on(step)
+        self._advance(step)
 
     def wait_for(self, entry: Entry, dial: Dial, task: socket.SocketType, first: bytes) -> None:
         """Wait for a dial's first attempt. `first` is sent to the task once it is connected."""
         self.entry, self.dial, self.task, self._rest = entry, dial, task, first
         self._wait_for_task(task)
 
-    def is_dialling(self) -> bool:
+    def is_dialing(self) -> bool:
         """Return whether a connection attempt is in progress."""
-        return self._preamble is None
+        return self._proxy_header is None
 
     def withdraw(self) -> None:
         """Try the next candidate because the current one was removed."""
         self._drop_task()
-        self._go_on(self.dial.withdrawn(self._context.loop.now()))
+        self._advance(self.dial.withdrawn(self._context.loop.now()))
 
-    def cut(self) -> None:
+    def abort(self) -> None:
         """Reset the client connection."""
-        if self._preamble is None:
+        if self._proxy_header is None:
             self._drop_task()
             self.dial.abandon()
         self._fail("cut", "the netproxy is shutting down")
 
     # ------------------------------------------------------------------------------ PROXY header
 
-    def _read_preamble(self) -> None:
-        self._preamble = b""
+    def _read_proxy_header(self) -> None:
+        self._proxy_header = b""
         self._context.waiting.add(self)
-        self._timer = self._context.loop.call_later(PREAMBLE_DEADLINE_S, self._preamble_is_late)
+        self._timer = self._context.loop.call_later(
+            PROXY_HEADER_DEADLINE_S, self._on_header_timeout
+        )
         self._context.loop.watch(self.client.fileno(), self._client_readable, READABLE)
 
     def _client_readable(self, _: int) -> None:
-        assert self._preamble is not None
+        assert self._proxy_header is not None
         try:
-            data = self.client.recv(V2_LIMIT_BYTES - len(self._preamble), sockets.DONT_WAIT)
+            data = self.client.recv(V2_LIMIT_BYTES - len(self._proxy_header), sockets.DONT_WAIT)
             if not data:
                 raise ConnectionResetError("connection closed before the PROXY header was complete")
-            self._preamble += data
-            header = parse(self._preamble)
+            self._proxy_header += data
+            header = parse(self._proxy_header)
         except BlockingIOError:
             return
         except (ProxyHeaderError, OSError) as error:
@@ -122,36 +124,36 @@ class PendingConnection:
         if header is not None:
             self._end_waiting()
             self._context.loop.unwatch(self.client.fileno())
-            self._rest, self._preamble = self._preamble[header.length :], None
+            self._rest, self._proxy_header = self._proxy_header[header.length :], None
             self.source = header.source or self.peer
             self.server = header.destination
             self._dial()
 
-    def _preamble_is_late(self) -> None:
+    def _on_header_timeout(self) -> None:
         self._fail(
-            "no_header", f"no complete PROXY header received within {PREAMBLE_DEADLINE_S:g} s"
+            "no_header", f"no complete PROXY header received within {PROXY_HEADER_DEADLINE_S:g} s"
         )
 
     # ------------------------------------------------------------------------------- connecting
 
     def _dial(self) -> None:
         self.dial = Dial(self.entry.balancer)
-        self._go_on(self.dial.begin(self._context.loop.now()))
+        self._advance(self.dial.start(self._context.loop.now()))
 
-    def _go_on(self, step: int) -> None:
+    def _advance(self, step: int) -> None:
         while step == CONNECT:
             step = self._connect()
         if step == FLOW:
-            self._flow()
+            self._start_relaying()
         elif step == GIVE_UP:
             self.counts.ejections += self.dial.ejections
-            self._fail(self.dial.kind, self.dial.why())
+            self._fail(self.dial.kind, self.dial.describe_attempts())
 
     def _connect(self) -> int:
         context = self._context
         try:
             source = context.config.task_source
-            self.task, is_connected = sockets.begin_connect(self._address(), source)
+            self.task, is_connected = sockets.start_connect(self._address(), source)
         except OSError as error:
             return self.dial.refused(context.loop.now(), error.strerror or str(error))
         if is_connected:
@@ -162,7 +164,7 @@ class PendingConnection:
     def _wait_for_task(self, task: socket.SocketType) -> None:
         self.is_task_watched = True
         self._context.waiting.add(self)
-        self._timer = self._context.loop.call_later(self.dial.within_s, self._attempt_is_late)
+        self._timer = self._context.loop.call_later(self.dial.within_s, self._on_attempt_timeout)
         self._context.loop.watch(task.fileno(), partial(self._task_event, task), WATCH_BOTH)
 
     def _task_event(self, task: socket.SocketType, _: int) -> None:
@@ -172,25 +174,25 @@ class PendingConnection:
             if not sockets.is_connected(task, self._address()):
                 return
         except OSError as error:
-            self._go_on(self._refused(error.strerror or str(error)))
+            self._advance(self._refused(error.strerror or str(error)))
             return
         self._end_waiting()
-        self._go_on(self.dial.connected())
+        self._advance(self.dial.connected())
 
-    def _attempt_is_late(self) -> None:
+    def _on_attempt_timeout(self) -> None:
         self._drop_task()
-        self._go_on(self.dial.late(self._context.loop.now()))
+        self._advance(self.dial.timed_out(self._context.loop.now()))
 
-    def _refused(self, why: str) -> int:
+    def _refused(self, reason: str) -> int:
         self._drop_task()
-        return self.dial.refused(self._context.loop.now(), why)
+        return self.dial.refused(self._context.loop.now(), reason)
 
     def _address(self) -> Address:
         """Return the address of the current candidate."""
         assert self.dial.candidate is not None
         return self.dial.candidate.address, self.entry.listener.target
 
-    def _flow(self) -> None:
+    def _start_relaying(self) -> None:
         first, proxy = self._rest, self.entry.listener.sends_proxy
         if proxy:
             server = self.server or self.client.getsockname()[:2]
@@ -213,8 +215,8 @@ class PendingConnection:
             self.task.close()
             self.task, self.is_task_watched = None, False
 
-    def _fail(self, kind: str, why: str) -> None:
+    def _fail(self, kind: str, reason: str) -> None:
         self._end_waiting()
-        self._context.failed(self, kind, why)
+        self._context.failed(self, kind, reason)
         self._context.loop.forget(self.client.fileno())
         self.client.close()

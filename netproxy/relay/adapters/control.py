@@ -32,29 +32,29 @@ class Control:
         self._loop = loop
         self._on_start = on_start
         self._sockets: deque[socket.socket] = deque()
-        self._stream = Stream(loop, connection, self._received, self._ended, self._sockets)
+        self._stream = Stream(loop, connection, self._on_data, self._on_closed, self._sockets)
         self._worker: Worker | None = None
         self._report_period_s = 0.0
         self._reported: Report | None = None
 
-    def _ended(self) -> None:
+    def _on_closed(self) -> None:
         log.info("worker=ending why='the netproxy disconnected'")
         self._loop.stop()
 
-    def _received(self, buffer: bytearray) -> None:
+    def _on_data(self, buffer: bytearray) -> None:
         try:
             for command in unpack(buffer, COMMANDS):
-                self._do(command)
+                self._execute(command)
         except FrameError as error:
             # The netproxy starts another worker.
             log.error("worker=ending why=%r", str(error))
             self._loop.stop()
 
-    def _do(self, command: Command) -> None:
+    def _execute(self, command: Command) -> None:
         if isinstance(command, Start):
             self._worker = self._on_start(command)
             self._report_period_s = command.report_period_s
-            self._report_regularly()
+            self._report_periodically()
             return
         worker = self._worker
         if worker is None:
@@ -66,7 +66,7 @@ class Control:
                         f"received {len(addresses)} addresses but only {len(self._sockets)} sockets"
                     )
                 for address in addresses:
-                    worker.opened(address, self._sockets.popleft())
+                    worker.add_listener(address, self._sockets.popleft())
             case Apply():
                 applied = worker.apply(command)
                 # Report first, so that the counters are current when the response arrives.
@@ -76,9 +76,9 @@ class Control:
                 worker.drain()
                 self._report()
 
-    def _report_regularly(self) -> None:
+    def _report_periodically(self) -> None:
         self._report()
-        self._loop.call_later(self._report_period_s, self._report_regularly)
+        self._loop.call_later(self._report_period_s, self._report_periodically)
 
     def _report(self) -> None:
         assert self._worker is not None

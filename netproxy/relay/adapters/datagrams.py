@@ -13,7 +13,7 @@ from collections.abc import Mapping
 from skep.netproxy.ipc.adapters.loop import Loop, Timer
 from skep.netproxy.relay.adapters.upstreams import DatagramContext, Upstreams
 from skep.netproxy.relay.core.counts import AllCounts
-from skep.netproxy.relay.core.datagrams import FLOW_LIMIT, Kept
+from skep.netproxy.relay.core.datagrams import FLOW_LIMIT, RetryBuffer
 from skep.netproxy.relay.core.protocol import Key
 from skep.netproxy.relay.core.tables import Tables
 
@@ -22,7 +22,7 @@ BUFFER_BYTES = 65_536  # larger than any datagram
 SWEEP_PERIOD_S = 1.0
 
 
-class Datagrams:
+class DatagramRelay:
     """All UDP listeners of a worker. Tasks see `task_source` as the source address."""
 
     def __init__(
@@ -36,7 +36,7 @@ class Datagrams:
         buffer = memoryview(bytearray(BUFFER_BYTES))
         self._loop = loop
         self._context = DatagramContext(
-            loop, task_source, flow_limit, tables, counts, buffer, Kept(), self._arm
+            loop, task_source, flow_limit, tables, counts, buffer, RetryBuffer(), self._arm
         )
         self._listeners: dict[Key, Upstreams] = {}
         self._sweep: Timer | None = None
@@ -64,7 +64,7 @@ class Datagrams:
 
     def buffered_bytes(self) -> int:
         """Return the number of bytes buffered for all listeners."""
-        return self._context.buffer.nbytes + self._context.kept.size_bytes
+        return self._context.buffer.nbytes + self._context.retry_buffer.size_bytes
 
     def close(self) -> None:
         """Close all listeners and flows. Idempotent."""
@@ -75,7 +75,7 @@ class Datagrams:
 
     def check_invariants(self) -> None:
         """Assert internal consistency. Used by tests."""
-        self._context.kept.check_invariants()
+        self._context.retry_buffer.check_invariants()
         for listener in self._listeners.values():
             listener.check_invariants()
 
@@ -86,10 +86,10 @@ class Datagrams:
             expiries = [at for listener in flows if (at := listener.next_expiry()) is not None]
             if expiries:
                 delay_s = max(min(expiries) - self._loop.now(), SWEEP_PERIOD_S)
-                self._sweep = self._loop.call_later(delay_s, self._end_idle)
+                self._sweep = self._loop.call_later(delay_s, self._expire_idle)
 
-    def _end_idle(self) -> None:
+    def _expire_idle(self) -> None:
         self._sweep = None
         for listener in self._listeners.values():
-            listener.end_idle()
+            listener.expire_idle()
         self._arm()

@@ -41,7 +41,7 @@ class ListenerSockets:
         """The addresses being listened on."""
         return tuple(self._sockets)
 
-    def open(self, address: Key, *, is_shared: bool = False) -> None:
+    def open(self, address: Key, *, shared: bool = False) -> None:
         """Listen on an address.
 
         If `shared` is set, other nodes on this machine may listen on it too, and the address does
@@ -53,8 +53,8 @@ class ListenerSockets:
         opened: list[socket.socket] = []
         try:
             for number in range(self._count):
-                exclusive = number == 0 and not is_shared
-                opened.append(_bound(address, is_alone=exclusive, is_anywhere=is_shared))
+                exclusive = number == 0 and not shared
+                opened.append(_bind(address, exclusive=exclusive, freebind=shared))
                 if number == 0 and self._count > 1:
                     opened[0].setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
             for sock in opened:
@@ -66,7 +66,7 @@ class ListenerSockets:
             raise
         self._sockets[address] = tuple(opened)
 
-    def of(self, number: int, address: Key) -> socket.socket:
+    def get(self, number: int, address: Key) -> socket.socket:
         """Return worker `number`'s socket for an address."""
         return self._sockets[address][number]
 
@@ -76,7 +76,7 @@ class ListenerSockets:
             sock.close()
 
 
-def _bound(address: Key, *, is_alone: bool, is_anywhere: bool) -> socket.socket:
+def _bind(address: Key, *, exclusive: bool, freebind: bool) -> socket.socket:
     is_ipv6, is_udp = ":" in address.host, address.protocol == UDP
     listener = socket.socket(
         socket.AF_INET6 if is_ipv6 else socket.AF_INET,
@@ -90,9 +90,9 @@ def _bound(address: Key, *, is_alone: bool, is_anywhere: bool) -> socket.socket:
         if not is_udp:  # For UDP, SO_REUSEADDR would let other processes bind the port too.
             listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             sockets.set_inherited(listener)
-        if is_anywhere:
+        if freebind:
             listener.setsockopt(*(_IPV6_FREEBIND if is_ipv6 else _IP_FREEBIND), 1)
-        if not is_alone:
+        if not exclusive:
             listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
         if is_ipv6:
             # IPv4 and IPv6 use separate listeners.

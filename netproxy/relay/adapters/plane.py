@@ -13,10 +13,10 @@ from skep.domain.base import NodeId, TaskId
 from skep.domain.messages.attach import AttachRequest
 from skep.domain.wire_text import ALL_PORTS
 from skep.netproxy.core.addressing import RelayAddressing
-from skep.netproxy.core.dataplane import AttachResult, of_all_ports
+from skep.netproxy.core.dataplane import AttachResult, mark_all_ports
 from skep.netproxy.core.snapshot import ClusterSnapshot, LostNode, check_encryption
 from skep.netproxy.linux.connections import is_busy, time_connection
-from skep.netproxy.relay.adapters.pool import WORKER, Relay
+from skep.netproxy.relay.adapters.pool import WORKER_ERROR_PREFIX, Relay
 from skep.netproxy.relay.core.listeners import ListenerTable
 
 # The DNS server's port, with and without permission to bind privileged ports.
@@ -26,7 +26,7 @@ DNS_PORT, HIGH_DNS_PORT = 53, 5300
 class _Connections:
     """No-op `Connections`: all nodes share this machine, so connections close with their tasks."""
 
-    async def answers(self, node: LostNode, deadline_s: float) -> bool:
+    async def is_reachable(self, node: LostNode, deadline_s: float) -> bool:
         return True
 
     async def reset(self, node: LostNode, silent_s: float) -> None:
@@ -62,7 +62,7 @@ class RelayPlane:
         listeners, problems = self._listeners.build(snapshot)
         self._relay.set_services(snapshot)
         errors = await self._relay.serve(listeners)
-        return of_all_ports((*problems, *errors), WORKER)
+        return mark_all_ports((*problems, *errors), WORKER_ERROR_PREFIX)
 
     async def attach(self, request: AttachRequest, snapshot: ClusterSnapshot) -> AttachResult:
         """Reject encrypted networks. The relay needs no per-task setup."""

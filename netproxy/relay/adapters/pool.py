@@ -13,14 +13,23 @@ import logging
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from skep.domain.address import show_address
+from skep.domain.address import format_address
 from skep.domain.base import NodeId
 from skep.netproxy.core.snapshot import ClusterSnapshot
 from skep.netproxy.relay.adapters.listeners import OWNER_UID, ListenerSockets
 from skep.netproxy.relay.adapters.process import WorkerProcess
-from skep.netproxy.relay.adapters.reserved_ports import PortKeeper
+from skep.netproxy.relay.adapters.reserved_ports import PortReserver
 from skep.netproxy.relay.core.counts import Totals
-from skep.netproxy.relay.core.protocol import UDP, Answer, Apply, Drain, Key, Listener, Plan, Start
+from skep.netproxy.relay.core.protocol import (
+    UDP,
+    Apply,
+    Drain,
+    Key,
+    Listener,
+    Plan,
+    Start,
+    WorkerMessage,
+)
 from skep.runtime.backoff import next_delay
 from skep.runtime.env import Env
 
@@ -28,19 +37,19 @@ log = logging.getLogger(__name__)
 
 # A response takes a millisecond, or seconds on an overloaded machine. A worker that takes longer is
 # considered hung. Killing it drops its clients' connections.
-ANSWER_S = 10.0
+RESPONSE_TIMEOUT_S = 10.0
 # Allows for Python's startup on a machine that may be busy starting everything else.
-START_S = 20.0
+START_TIMEOUT_S = 20.0
 # Interval between liveness probes of the workers.
 PROBE_PERIOD_S = 10.0
 # A worker that has run for a while is replaced immediately. One that exits sooner is restarted with
 # exponential backoff.
 FIRST_PAUSE_S = 0.05
 LONGEST_PAUSE_S = 5.0
-LIVED_S = 10.0
+STABLE_AFTER_S = 10.0
 DRAIN_POLL_S = 0.01
 # Errors with this prefix concern a worker, and therefore affect every listener.
-WORKER = "relay worker "
+WORKER_ERROR_PREFIX = "relay worker "
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,9 +76,9 @@ class Relay:
         self._env = env
         self._plan = Plan()
         self._sockets = ListenerSockets(config.workers)
-        self._ports = PortKeeper(env, OWNER_UID)
+        self._ports = PortReserver(env, OWNER_UID)
         self._workers: dict[int, WorkerProcess] = {}
-        self._keepers: list[asyncio.Task[None]] = []
+        self._supervisors: list[asyncio.Task[None]] = []
         self._is_closing = False
 
     def set_services(self, snapshot: ClusterSnapshot) -> None:
@@ -86,18 +95,20 @@ class Relay:
             return ()
         errors: list[str] = []
         change = self._plan.update(listeners)
-        opened = self._open_and_close(errors)
+        opened = self._sync_sockets(errors)
         for worker in self._workers.values():
-            worker.send_listeners([(to, self._sockets.of(worker.number, to)) for to in opened])
-        if not self._keepers:
+            worker.send_listeners([(to, self._sockets.get(worker.number, to)) for to in opened])
+        if not self._supervisors:
             for number in range(self.config.workers):
                 self._start(number)
-                self._keepers.append(self._env.spawn(f"relay-{number}", self._keep(number)))
+                self._supervisors.append(
+                    self._env.spawn(f"relay-{number}", self._supervise(number))
+                )
         # All workers apply the change concurrently.
-        pending = [(worker, worker.ask(change)) for worker in self._workers.values()]
+        pending = [(worker, worker.send_apply(change)) for worker in self._workers.values()]
         missing = set(range(self.config.workers)) - self._workers.keys()
-        errors += [f"{WORKER}{number} is not running" for number in sorted(missing)]
-        waiters = [self._env.spawn("apply", self._answer(*item)) for item in pending]
+        errors += [f"{WORKER_ERROR_PREFIX}{number} is not running" for number in sorted(missing)]
+        waiters = [self._env.spawn("apply", self._wait_for_ack(*item)) for item in pending]
         if waiters:
             await asyncio.wait(waiters)
         for waiter in waiters:
@@ -109,7 +120,7 @@ class Relay:
     @property
     def listeners(self) -> tuple[str, ...]:
         """The addresses being listened on, sorted."""
-        return tuple(sorted(map(_shown, self._sockets.addresses)))
+        return tuple(sorted(map(_format_key, self._sockets.addresses)))
 
     def is_open(self, key: Key) -> bool:
         """Return whether the relay is listening on an address."""
@@ -132,45 +143,47 @@ class Relay:
         self._is_closing = True
         for worker in self._workers.values():
             worker.control.send(Drain())
-        pending = [(worker, worker.ask(Apply())) for worker in self._workers.values()]
+        pending = [(worker, worker.send_apply(Apply())) for worker in self._workers.values()]
         for request in pending:
-            await self._answer(*request)
+            await self._wait_for_ack(*request)
         for address in self._sockets.addresses:
             self._sockets.close(address)
         while self.totals.connections and self._env.now() < until:
             await self._env.clock.sleep(DRAIN_POLL_S)
         for worker in self._workers.values():
             worker.control.close()
-        for number, supervisor in enumerate(self._keepers):
+        for number, supervisor in enumerate(self._supervisors):
             if number not in self._workers:
                 supervisor.cancel()  # It is waiting to restart its worker.
-        if self._keepers:
-            await asyncio.wait(self._keepers)
+        if self._supervisors:
+            await asyncio.wait(self._supervisors)
 
-    def _open_and_close(self, errors: list[str]) -> list[Key]:
+    def _sync_sockets(self, errors: list[str]) -> list[Key]:
         """Open and close listening sockets to match the plan, and return the new addresses."""
         for address in self._sockets.addresses:
             if address not in self._plan.listeners:
                 self._sockets.close(address)
-                log.info("listener=%s state=closed", _shown(address))
+                log.info("listener=%s state=closed", _format_key(address))
         opened = []
         for address in self._plan.listeners.keys() - set(self._sockets.addresses):
             listener = self._plan.listeners[address]
-            if reason := self._open(address, is_shared=listener.is_shared):
+            if reason := self._open(address, shared=listener.is_shared):
                 errors.append(f"{listener.service_name}: port {address.port}: {reason}")
             else:
                 opened.append(address)
-                log.info("listener=%s state=open for=%s", _shown(address), listener.service_name)
+                log.info(
+                    "listener=%s state=open for=%s", _format_key(address), listener.service_name
+                )
         return opened
 
-    def _open(self, address: Key, *, is_shared: bool) -> str:
+    def _open(self, address: Key, *, shared: bool) -> str:
         """Listen on an address. Return the reason for a failure, or "" on success."""
-        if reason := self._ports.obstacle(address):
+        if reason := self._ports.conflict(address):
             return reason
         try:
-            self._sockets.open(address, is_shared=is_shared)
+            self._sockets.open(address, shared=shared)
         except OSError as error:
-            return self._ports.failed(address, error)
+            return self._ports.record_failure(address, error)
         return ""
 
     # ---------------------------------------------------------------------------------- workers
@@ -179,7 +192,7 @@ class Relay:
         """Try to start a worker, and send it the full state."""
         try:
             worker = WorkerProcess(
-                self._env, number, lambda report: self.totals.reported(number, report)
+                self._env, number, lambda report: self.totals.add_report(number, report)
             )
         except OSError as error:
             log.error("relay_worker=%d state=not_started why=%r", number, str(error))
@@ -193,27 +206,27 @@ class Relay:
         )
         worker.control.send(start)
         worker.send_listeners(
-            [(to, self._sockets.of(number, to)) for to in self._sockets.addresses]
+            [(to, self._sockets.get(number, to)) for to in self._sockets.addresses]
         )
-        worker.ask(self._plan.whole())
+        worker.send_apply(self._plan.full_state())
         log.info("relay_worker=%d state=started pid=%d", number, worker.pid)
 
-    async def _answer(
-        self, worker: WorkerProcess, asked: asyncio.Future[Answer | None]
+    async def _wait_for_ack(
+        self, worker: WorkerProcess, response: asyncio.Future[WorkerMessage | None]
     ) -> tuple[str, ...]:
         """Wait for a worker to acknowledge a change, killing it on timeout. Return any errors."""
-        timeout_s = ANSWER_S if worker.has_answered else START_S
+        timeout_s = RESPONSE_TIMEOUT_S if worker.has_responded else START_TIMEOUT_S
         reason = "exited"
         try:
-            if await worker.answer(asked, timeout_s) is not None:
+            if await worker.wait_for_response(response, timeout_s) is not None:
                 return ()
         except TimeoutError:
             reason = f"did not respond within {timeout_s:g} s"
         worker.kill()
-        await worker.ended()
-        return (f"{WORKER}{worker.number} {reason}; restarting it",)
+        await worker.wait()
+        return (f"{WORKER_ERROR_PREFIX}{worker.number} {reason}; restarting it",)
 
-    async def _keep(self, number: int) -> None:
+    async def _supervise(self, number: int) -> None:
         """Keep worker `number` running, restarting it with backoff."""
         pause_s = FIRST_PAUSE_S
         while not self._is_closing:
@@ -226,10 +239,10 @@ class Relay:
             started_at = self._env.now()
             status = await self._watch(worker)
             del self._workers[number]
-            self.totals.lost(number)
+            self.totals.remove_worker(number)
             if self._is_closing:
                 return
-            was_stable = self._env.now() - started_at > LIVED_S
+            was_stable = self._env.now() - started_at > STABLE_AFTER_S
             pause_s = FIRST_PAUSE_S if was_stable else next_delay(pause_s, LONGEST_PAUSE_S)
             self.restarts += 1
             log.error(
@@ -244,13 +257,13 @@ class Relay:
             with contextlib.suppress(TimeoutError):
                 await self._env.clock.within(PROBE_PERIOD_S, lost.wait())
             try:
-                await worker.answer(worker.ask(Apply()), ANSWER_S)
+                await worker.wait_for_response(worker.send_apply(Apply()), RESPONSE_TIMEOUT_S)
             except TimeoutError:
                 log.error("relay_worker=%d state=killed why='not responding'", worker.number)
                 worker.kill()
                 break
-        return await worker.ended()
+        return await worker.wait()
 
 
-def _shown(key: Key) -> str:
-    return show_address(key.address) + ("/udp" if key.protocol == UDP else "")
+def _format_key(key: Key) -> str:
+    return format_address(key.address) + ("/udp" if key.protocol == UDP else "")

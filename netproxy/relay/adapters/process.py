@@ -10,7 +10,15 @@ from collections.abc import Callable, Sequence
 
 from skep.netproxy.ipc.adapters.client import ControlClient
 from skep.netproxy.ipc.adapters.stream import SOCKETS_PER_CHUNK
-from skep.netproxy.relay.core.protocol import ANSWERS, Answer, Applied, Apply, Key, Opened, Report
+from skep.netproxy.relay.core.protocol import (
+    WORKER_MESSAGES,
+    Applied,
+    Apply,
+    Key,
+    Opened,
+    Report,
+    WorkerMessage,
+)
 from skep.runtime.env import Env
 
 EXIT_POLL_S = 0.005
@@ -23,7 +31,7 @@ class WorkerProcess:
 
     def __init__(self, env: Env, number: int, on_report: Callable[[Report], None]) -> None:
         self.number = number
-        self.has_answered = False
+        self.has_responded = False
         self._env = env
         self._on_report = on_report
         ours, theirs = socket.socketpair()
@@ -38,7 +46,9 @@ class WorkerProcess:
             except BaseException:
                 ours.close()
                 raise
-        self.control: ControlClient[Answer] = ControlClient(ours, ANSWERS, self._is_report)
+        self.control: ControlClient[WorkerMessage] = ControlClient(
+            ours, WORKER_MESSAGES, self._is_report
+        )
 
     @property
     def pid(self) -> int:
@@ -52,21 +62,23 @@ class WorkerProcess:
             opened = Opened(addresses=tuple(address for address, _ in part))
             self.control.send(opened, [listener for _, listener in part])
 
-    async def answer(self, asked: asyncio.Future[Answer | None], within_s: float) -> Applied | None:
+    async def wait_for_response(
+        self, pending: asyncio.Future[WorkerMessage | None], timeout_s: float
+    ) -> Applied | None:
         """Wait for the response to an `Apply`, or return None if the process has exited.
 
         Raises:
             TimeoutError: The worker did not respond within `timeout_s`.
         """
-        response = await self._env.clock.within(within_s, asked)
+        response = await self._env.clock.within(timeout_s, pending)
         assert response is None or isinstance(response, Applied), response
         return response
 
-    def ask(self, change: Apply) -> asyncio.Future[Answer | None]:
+    def send_apply(self, change: Apply) -> asyncio.Future[WorkerMessage | None]:
         """Send an `Apply` command, and return a future to pass to `wait_for_response`."""
-        return self.control.ask(change)
+        return self.control.call(change)
 
-    async def ended(self) -> int:
+    async def wait(self) -> int:
         """Wait for the process to exit, and return its exit status.
 
         The process is killed if it does not exit soon after its connection closes.
@@ -83,9 +95,9 @@ class WorkerProcess:
         """Kill the process."""
         self._process.kill()
 
-    def _is_report(self, answer: Answer) -> bool:
-        self.has_answered = True
-        if not isinstance(answer, Report):
+    def _is_report(self, message: WorkerMessage) -> bool:
+        self.has_responded = True
+        if not isinstance(message, Report):
             return False
-        self._on_report(answer)
+        self._on_report(message)
         return True

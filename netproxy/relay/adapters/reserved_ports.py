@@ -14,7 +14,7 @@ from skep.domain.wire_text import PORT_IN_USE, PORT_KEPT
 from skep.netproxy.core.snapshot import ClusterSnapshot
 from skep.netproxy.linux.portholders import port_holders
 from skep.netproxy.relay.core.protocol import Key
-from skep.netproxy.relay.core.reserved_ports import ANY_HOST, ANY_HOST_6, HeldPort, HeldPorts
+from skep.netproxy.relay.core.reserved_ports import ANY_HOST, ANY_HOST_6, HeldPort, ReservedPorts
 from skep.runtime import quarantine
 from skep.runtime.env import Env
 
@@ -35,7 +35,7 @@ class SavedPorts(Struct, frozen=True, kw_only=True):
 _decode = decoder(SavedPorts)
 
 
-class PortKeeper:
+class PortReserver:
     """Detects ports that other processes use, and persists their reservations.
 
     Create it when the netproxy starts. The netproxy's sockets are owned by `owner_uid` if it has
@@ -45,48 +45,48 @@ class PortKeeper:
     def __init__(self, env: Env, owner_uid: int, file: str = FILE) -> None:
         self._env = env
         self._file = file
-        self._began_at = env.now()
-        self._owner_uid = owner_uid if _may_give(owner_uid) else None
+        self._started_at = env.now()
+        self._owner_uid = owner_uid if _can_chown_socket(owner_uid) else None
         # If the file is unreadable, processes that currently hold ports are detected again.
         saved = quarantine.load(env.disk, file, _decode)
-        self._held = HeldPorts(() if saved is None else saved.ports)
+        self._reserved = ReservedPorts(() if saved is None else saved.ports)
 
     def update(self, snapshot: ClusterSnapshot, node_id: NodeId) -> None:
-        self._held.update(snapshot, node_id)
+        self._reserved.update(snapshot, node_id)
 
-    def keep(self, used: Iterable[int], given: Iterable[int]) -> None:
-        self._held.keep(used, given)
+    def retain(self, used: Iterable[int], granted: Iterable[int]) -> None:
+        self._reserved.retain(used, granted)
 
-    def look(self, key: Key) -> str:
+    def check(self, key: Key) -> str:
         """Scan an address that Skep is about to listen on, then return `conflict` for it."""
-        self._held.add(key, self._others(key))
-        return self.obstacle(key)
+        self._reserved.add(key, self._foreign_hosts(key))
+        return self.conflict(key)
 
-    def obstacle(self, key: Key) -> str:
+    def conflict(self, key: Key) -> str:
         """Return why an address is reserved for another process, or "" if it is available."""
-        if not self._held.is_held(key):
+        if not self._reserved.is_reserved(key):
             return ""
-        return PORT_IN_USE if self._others(key) else PORT_KEPT
+        return PORT_IN_USE if self._foreign_hosts(key) else PORT_KEPT
 
-    def failed(self, key: Key, error: OSError) -> str:
+    def record_failure(self, key: Key, error: OSError) -> str:
         """Record a failure to listen on an address, and return a human-readable reason."""
         if error.errno == errno.EADDRINUSE:
-            self._held.add(key, self._others(key))
-        return self.obstacle(key) or error.strerror or str(error)
+            self._reserved.add(key, self._foreign_hosts(key))
+        return self.conflict(key) or error.strerror or str(error)
 
     async def save(self) -> None:
         """Write the reserved ports to disk if they changed."""
-        if self._held.is_saved:
+        if self._reserved.is_saved:
             return
-        saved = SavedPorts(format=FORMAT, ports=self._held.ports)
+        saved = SavedPorts(format=FORMAT, ports=self._reserved.ports)
         try:
             await self._env.disk.replace(self._file, encode(saved))
         except OSError as error:
             log.error("held_ports=unsaved why=%r", str(error))
         else:
-            self._held.is_saved = True
+            self._reserved.is_saved = True
 
-    def _others(self, key: Key) -> list[str]:
+    def _foreign_hosts(self, key: Key) -> list[str]:
         """Return the host addresses at which other processes' sockets conflict with `key`."""
         try:
             holders = port_holders(key.port, key.protocol)
@@ -94,14 +94,14 @@ class PortKeeper:
             log.error("port=%d holder=unknown why=%r", key.port, str(error))
             return []
         own_uid = self._owner_uid
-        if own_uid is None and self._env.now() < self._began_at + REPLACED_S:
+        if own_uid is None and self._env.now() < self._started_at + REPLACED_S:
             own_uid = os.geteuid()
         hosts = [holder.host for holder in holders if holder.uid != own_uid]
         anywhere = (ANY_HOST, ANY_HOST_6)
         return [host for host in hosts if key.host in anywhere or host in (key.host, *anywhere)]
 
 
-def _may_give(uid: int) -> bool:
+def _can_chown_socket(uid: int) -> bool:
     with socket.socket() as sock, contextlib.suppress(OSError):
         os.fchown(sock.fileno(), uid, -1)
         return True

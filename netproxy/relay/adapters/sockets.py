@@ -58,10 +58,10 @@ def set_inherited(listener: socket.SocketType) -> None:
     set_keepalive(listener)
 
 
-def set_keepalive(of: socket.SocketType) -> None:
+def set_keepalive(sock: socket.SocketType) -> None:
     """Enable TCP keepalive to detect a dead peer."""
     for level, option, value in _KEEPALIVE:
-        of.setsockopt(level, option, value)
+        sock.setsockopt(level, option, value)
 
 
 def accept(listener: socket.SocketType) -> tuple[socket.SocketType, Address]:
@@ -70,13 +70,13 @@ def accept(listener: socket.SocketType) -> tuple[socket.SocketType, Address]:
     return _Socket(_INET if len(peer) == 2 else _INET6, _STREAM, 0, fd), peer[:2]
 
 
-def begin_connect(address: Address, source: str) -> tuple[socket.SocketType, bool]:
+def start_connect(address: Address, source: str) -> tuple[socket.SocketType, bool]:
     """Start connecting, and return the socket and whether it is already connected.
 
     Raises:
         OSError: The connection failed immediately.
     """
-    connecting = _fresh()
+    connecting = _new_socket()
     try:
         result = _connect(connecting, address, source)
         if result == _IN_PROGRESS:
@@ -98,7 +98,7 @@ def connect_with(
     The count is None if the socket is not connected yet. The caller must then send `first`, because
     the last packet of the handshake is delayed until there is data.
     """
-    connecting = _fresh()
+    connecting = _new_socket()
     try:
         connecting.setsockopt(_TCP, _QUICKACK, 0)
         _check(_connect(connecting, address, source))
@@ -135,7 +135,7 @@ def close_orderly(connected: socket.SocketType) -> None:
     connected.close()
 
 
-def _fresh() -> socket.SocketType:
+def _new_socket() -> socket.SocketType:
     connecting = _Socket(_INET, _CONNECTING)
     connecting.setsockopt(_TCP, _NODELAY, 1)
     _libc_setsockopt(connecting.fileno(), _SOL, _LINGER, _RESET_AT, 8)

@@ -17,7 +17,7 @@ _FLAGS = os.SPLICE_F_NONBLOCK | os.SPLICE_F_MOVE
 SPARE_LIMIT = 16
 
 
-class Conduit:
+class SplicePipe:
     """A kernel pipe that currently contains `held` bytes.
 
     It is filled only when empty, so a fill that would block means that the socket has no data.
@@ -62,24 +62,24 @@ class Conduit:
         os.close(self._out)
 
 
-class Conduits:
+class PipePool:
     """A per-process pool of idle splice pipes."""
 
     def __init__(self) -> None:
-        self._spare: list[Conduit] = []
+        self._spare: list[SplicePipe] = []
 
-    def take(self) -> Conduit | None:
+    def acquire(self) -> SplicePipe | None:
         """Return an empty pipe, or None if the open file limit has been reached."""
         if self._spare:
             return self._spare.pop()
         try:
-            return Conduit()
+            return SplicePipe()
         except OSError:
             return None
 
-    def give_back(self, conduit: Conduit) -> None:
+    def release(self, pipe: SplicePipe) -> None:
         """Return a pipe to the pool, or close it if it contains data or the pool is full."""
-        if conduit.held or len(self._spare) >= SPARE_LIMIT:
-            conduit.close()
+        if pipe.held or len(self._spare) >= SPARE_LIMIT:
+            pipe.close()
         else:
-            self._spare.append(conduit)
+            self._spare.append(pipe)

@@ -14,7 +14,7 @@ SockAddr = tuple[Any, ...]
 Ancillary = tuple[tuple[int, int, bytes], ...]
 
 # Errors from ICMP or the routing table that mean the destination is unreachable.
-GONE = frozenset(
+UNREACHABLE_ERRORS = frozenset(
     (errno.ECONNREFUSED, errno.EHOSTUNREACH, errno.ENETUNREACH, errno.EHOSTDOWN, errno.EPERM)
 )
 # Linux constants that Python does not define.
@@ -32,7 +32,7 @@ class Client(NamedTuple):
     """
 
     address: SockAddr
-    answer_with: Ancillary
+    reply_ancillary: Ancillary
 
 
 class ListenerSocket:
@@ -43,8 +43,8 @@ class ListenerSocket:
         self.socket = bound
         # A wildcard socket would respond from the route's preferred source address, which clients
         # reject. Have the kernel report each datagram's destination instead.
-        self._is_for_all = bound.getsockname()[0] in ("0.0.0.0", "::")
-        if self._is_for_all:
+        self._is_wildcard = bound.getsockname()[0] in ("0.0.0.0", "::")
+        if self._is_wildcard:
             if bound.family == socket.AF_INET6:
                 bound.setsockopt(socket.IPPROTO_IPV6, _IPV6_RECVPKTINFO, 1)
             else:
@@ -61,16 +61,16 @@ class ListenerSocket:
             BlockingIOError: No datagram is available.
             OSError: The socket reported an error.
         """
-        if not self._is_for_all:
+        if not self._is_wildcard:
             count, address = self.socket.recvfrom_into(buffer)
             return count, Client(address, ())
         count, ancillary, _, address = self.socket.recvmsg_into((buffer,), _ANCILLARY_BYTES)
-        return count, Client(address, _answer_with(ancillary))
+        return count, Client(address, _reply_ancillary(ancillary))
 
     def send(self, payload: memoryview, client: Client) -> None:
         """Send a datagram to a client. Raises OSError on failure."""
-        if client.answer_with:
-            self.socket.sendmsg((payload,), client.answer_with, 0, client.address)
+        if client.reply_ancillary:
+            self.socket.sendmsg((payload,), client.reply_ancillary, 0, client.address)
         else:
             self.socket.sendto(payload, client.address)
 
@@ -99,7 +99,7 @@ def connect(address: Address, source: str) -> socket.socket:
     return connected
 
 
-def _answer_with(ancillary: list[tuple[int, int, bytes]]) -> Ancillary:
+def _reply_ancillary(ancillary: list[tuple[int, int, bytes]]) -> Ancillary:
     for level, kind, data in ancillary:
         if (level, kind) == (socket.IPPROTO_IP, _IP_PKTINFO):
             _, _, local = _INFO4.unpack_from(data)

@@ -20,7 +20,7 @@ from skep.netproxy.ipc.adapters.loop import Loop
 from skep.netproxy.relay.adapters import udp
 from skep.netproxy.relay.adapters.udp import Client, ListenerSocket
 from skep.netproxy.relay.core.counts import AllCounts, Counts
-from skep.netproxy.relay.core.datagrams import Flow, Flows, Kept
+from skep.netproxy.relay.core.datagrams import Flow, Flows, RetryBuffer
 from skep.netproxy.relay.core.pipe import CLIENT, TASK
 from skep.netproxy.relay.core.protocol import Key
 from skep.netproxy.relay.core.tables import Tables
@@ -28,7 +28,7 @@ from skep.netproxy.relay.core.tables import Tables
 WAY = "ingress_udp"
 """Value of the "way" metric label for UDP traffic."""
 # Limit per socket and loop iteration, so that a flood on one port cannot starve the others.
-READS_PER_TURN = 64
+READS_PER_ITERATION = 64
 # Attempts to create a socket (which fails if there is no route) before dropping the datagram.
 TRIES = 3
 
@@ -42,7 +42,7 @@ class DatagramContext(NamedTuple):
     tables: Tables
     counts: AllCounts
     buffer: memoryview
-    kept: Kept
+    retry_buffer: RetryBuffer
     on_open: Callable[[], None]
 
 
@@ -76,7 +76,7 @@ class Upstreams:
     def next_expiry(self) -> float | None:
         return self._flows.next_expiry()
 
-    def end_idle(self) -> None:
+    def expire_idle(self) -> None:
         """Close flows that have been idle for too long."""
         for flow in self._flows.expired(self._context.loop.now()):
             self._end(flow)
@@ -94,7 +94,7 @@ class Upstreams:
         assert set(self._flows.all()) == set(self._upstreams)
 
     def _listener_readable(self, _: int) -> None:
-        for _ in range(READS_PER_TURN):
+        for _ in range(READS_PER_ITERATION):
             try:
                 count, client = self._listening.receive_into(self._context.buffer)
             except OSError:
@@ -104,7 +104,7 @@ class Upstreams:
     def _deliver(self, client: Client, payload: memoryview) -> None:
         flow = self._flows.find(self._context.loop.now(), client) or self._open(client, ())
         if flow is None:
-            self._lose("no_task")
+            self._count_drop("no_task")
             return
         self._upstreams[flow].counts.received[CLIENT] += len(payload)
         self._send(flow, payload, is_retried=False)
@@ -118,12 +118,12 @@ class Upstreams:
         flow = self._flows.open(self._context.loop.now(), client, entry, tried)
         if flow is None:
             return None
-        counts = self._context.counts.of(entry.listener.service_name, WAY)
+        counts = self._context.counts.get(entry.listener.service_name, WAY)
         address = flow.candidate.address, entry.listener.target
         try:
             connected = udp.connect(address, self._context.task_source)
         except OSError as error:
-            return self._not_connected(flow, tried, counts, error)
+            return self._on_connect_error(flow, tried, counts, error)
         self._upstreams[flow] = _Upstream(counts, connected)
         counts.connections += 1
         counts.active += 1
@@ -131,11 +131,11 @@ class Upstreams:
         self._context.on_open()
         return flow
 
-    def _not_connected(
+    def _on_connect_error(
         self, flow: Flow[Client], tried: tuple[TaskId, ...], counts: Counts, error: OSError
     ) -> Flow[Client] | None:
         counts.failed("no_socket")
-        if error.errno in udp.GONE and len(tried) + 1 < TRIES:
+        if error.errno in udp.UNREACHABLE_ERRORS and len(tried) + 1 < TRIES:
             counts.ejections += self._flows.refuse(self._context.loop.now(), flow)
             return self._open(flow.key, (*tried, flow.candidate.task_id))
         self._flows.end(flow)
@@ -149,21 +149,21 @@ class Upstreams:
         try:
             upstream.socket.send(payload)
         except OSError as error:
-            if error.errno in udp.GONE:
+            if error.errno in udp.UNREACHABLE_ERRORS:
                 if error.errno != errno.ECONNREFUSED:
-                    self._context.kept.take(flow)
+                    self._context.retry_buffer.take(flow)
                 # The ICMP error is for the previous datagram; this one was not sent.
-                self._refused(flow)
+                self._on_refused(flow)
                 self._send_elsewhere(flow, payload, is_retried)
             else:
-                upstream.counts.failed(_loss(error))
+                upstream.counts.failed(_drop_kind(error))
             return
         flow.is_retried = is_retried
-        self._context.kept.put(flow, bytes(payload))
+        self._context.retry_buffer.put(flow, bytes(payload))
 
-    def _refused(self, flow: Flow[Client]) -> None:
+    def _on_refused(self, flow: Flow[Client]) -> None:
         """Handle the task refusing the last datagram, and resend it to another task."""
-        last_datagram = self._context.kept.take(flow)
+        last_datagram = self._context.retry_buffer.take(flow)
         counts = self._upstreams[flow].counts
         counts.failed("task_refused")
         counts.ejections += self._flows.refuse(self._context.loop.now(), flow)
@@ -178,37 +178,37 @@ class Upstreams:
             now, tried = self._context.loop.now(), (flow.candidate.task_id,)
             replacement = self._flows.find(now, flow.key) or self._open(flow.key, tried)
         if replacement is None:
-            self._lose("undeliverable")
+            self._count_drop("undeliverable")
         else:
             self._send(replacement, payload, is_retried=True)
 
-    def _lose(self, kind: str) -> None:
+    def _count_drop(self, kind: str) -> None:
         entry = self._context.tables.at(self._key)
         if entry is not None:
-            self._context.counts.of(entry.listener.service_name, WAY).failed(kind)
+            self._context.counts.get(entry.listener.service_name, WAY).failed(kind)
 
     def _task_readable(self, flow: Flow[Client], _: int) -> None:
         upstream = self._upstreams.get(flow)
         if upstream is None:
             return  # The flow was closed in this loop iteration.
         buffer = self._context.buffer
-        for _ in range(READS_PER_TURN):
+        for _ in range(READS_PER_ITERATION):
             try:
                 count = upstream.socket.recv_into(buffer)
             except OSError as error:
-                if error.errno in udp.GONE:
-                    self._refused(flow)
+                if error.errno in udp.UNREACHABLE_ERRORS:
+                    self._on_refused(flow)
                 return
-            self._answered(flow, upstream, buffer[:count])
+            self._on_response(flow, upstream, buffer[:count])
 
-    def _answered(self, flow: Flow[Client], upstream: _Upstream, payload: memoryview) -> None:
-        self._flows.answered(self._context.loop.now(), flow)
-        self._context.kept.take(flow)
+    def _on_response(self, flow: Flow[Client], upstream: _Upstream, payload: memoryview) -> None:
+        self._flows.record_response(self._context.loop.now(), flow)
+        self._context.retry_buffer.take(flow)
         upstream.counts.received[TASK] += len(payload)
         try:
             self._listening.send(payload, flow.key)
         except OSError as error:
-            upstream.counts.failed(_loss(error))
+            upstream.counts.failed(_drop_kind(error))
 
     def _evict(self) -> None:
         flow = self._flows.oldest()
@@ -216,7 +216,7 @@ class Upstreams:
         self._end(flow)
 
     def _end(self, flow: Flow[Client]) -> None:
-        self._context.kept.take(flow)
+        self._context.retry_buffer.take(flow)
         self._flows.end(flow)
         self._close(flow)
 
@@ -227,7 +227,7 @@ class Upstreams:
         upstream.counts.active -= 1
 
 
-def _loss(error: OSError) -> str:
+def _drop_kind(error: OSError) -> str:
     if error.errno == errno.EMSGSIZE:
         return "too_large"
     return "too_fast" if error.errno in (errno.EAGAIN, errno.ENOBUFS) else "unreachable"

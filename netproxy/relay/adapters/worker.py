@@ -14,14 +14,14 @@ import logging
 import socket
 from functools import partial
 
-from skep.domain.address import Address, show_address
+from skep.domain.address import Address, format_address
 from skep.domain.base import TaskId
 from skep.netproxy.ipc.adapters.loop import READABLE, Loop
 from skep.netproxy.relay.adapters import sockets
 from skep.netproxy.relay.adapters.accept import AcceptedClient, AcceptQueue
 from skep.netproxy.relay.adapters.connect import PendingConnection
-from skep.netproxy.relay.adapters.connection import Connection, Shared
-from skep.netproxy.relay.adapters.datagrams import Datagrams
+from skep.netproxy.relay.adapters.connection import Connection, SharedState
+from skep.netproxy.relay.adapters.datagrams import DatagramRelay
 from skep.netproxy.relay.core.balance import Balancer
 from skep.netproxy.relay.core.counts import AllCounts, Counts
 from skep.netproxy.relay.core.dial import Dial
@@ -32,13 +32,13 @@ from skep.netproxy.relay.core.tables import Entry, Tables
 log = logging.getLogger("skep.netproxy.relay")
 
 # Limit per loop iteration, so that a burst of new clients cannot starve open connections.
-ACCEPTS_PER_TURN = 64
+ACCEPTS_PER_ITERATION = 64
 # Pause after accept fails for lack of descriptors or memory. Clients wait in the kernel's backlog.
 ACCEPT_PAUSE_S = 0.1
 # Log at most one line per service and failure kind in this period, because a service with no tasks
 # may have many clients. Metrics still count every failure.
-NOTE_PERIOD_S = 1.0
-NOTE_LIMIT = 1024
+LOG_PERIOD_S = 1.0
+LOG_KEY_LIMIT = 1024
 # Keepalive is enabled on task connections at about this age, before the first probe would be due.
 # Most connections have closed by then.
 KEEPALIVE_PERIOD_S = sockets.KEEPALIVE_IDLE_S / 4
@@ -54,25 +54,25 @@ class Worker:
         self._tables = Tables()
         self._counts = AllCounts()
         self._connections: set[Connection] = set()
-        self._shared = Shared(loop, self._ended)
+        self._shared = SharedState(loop, self._on_closed)
         self._accept_queue = AcceptQueue(loop, self._serve)
         self._opened: dict[Key, socket.socket] = {}
         self._watched: set[Key] = set()
-        self._datagrams = Datagrams(loop, config.task_source, self._tables, self._counts)
-        self._noted_at: dict[tuple[str, str], float] = {}
+        self._datagrams = DatagramRelay(loop, config.task_source, self._tables, self._counts)
+        self._logged_at: dict[tuple[str, str], float] = {}
         loop.call_later(KEEPALIVE_PERIOD_S, self._keep_alive)
 
     # ---------------------------------------------------------------------------- commands
 
-    def opened(self, address: Key, listener: socket.socket) -> None:
+    def add_listener(self, address: Key, listener: socket.socket) -> None:
         """Take ownership of a listening socket, which becomes active with the next `Apply`."""
         self._close_listener(address)
         self._opened[address] = listener
 
-    def apply(self, wanted: Apply) -> Applied:
+    def apply(self, change: Apply) -> Applied:
         """Apply a change atomically."""
-        self._tables.update(wanted.changed, wanted.removed)
-        for address in wanted.removed:
+        self._tables.update(change.changed, change.removed)
+        for address in change.removed:
             self._close_listener(address)
         for pending in tuple(self.waiting):
             self._withdraw(pending)
@@ -83,7 +83,7 @@ class Worker:
                 self._watch(address, listener)
         bound = {key: sock for key, sock in self._opened.items() if key.protocol == UDP}
         self._datagrams.configure(bound)  # This also closes removed listeners.
-        if wanted.changed or wanted.removed:
+        if change.changed or change.removed:
             self._datagrams.tables_changed()
         return Applied()
 
@@ -105,18 +105,18 @@ class Worker:
             buffered_bytes=buffered,
         )
 
-    def cut(self) -> None:
+    def abort(self) -> None:
         """Stop accepting and reset all connections."""
         self.drain()
-        self._accept_queue.cut()
+        self._accept_queue.abort()
         for pending in tuple(self.waiting):
-            pending.cut()
+            pending.abort()
         for connection in tuple(self._connections):
             connection.reset()
 
     def _withdraw(self, pending: PendingConnection) -> None:
         # An earlier withdrawal may have already closed it.
-        if pending not in self.waiting or not pending.is_dialling():
+        if pending not in self.waiting or not pending.is_dialing():
             return
         candidate = pending.dial.candidate
         if candidate is not None and candidate not in pending.entry.balancer.candidates:
@@ -127,7 +127,7 @@ class Worker:
     def _watch(self, address: Key, listener: socket.socket) -> None:
         accept = partial(self._accept, address, listener)
         # Accept after the iteration's other events, so that open connections take priority.
-        self.loop.watch(listener.fileno(), lambda _: self.loop.soon(accept), READABLE)
+        self.loop.watch(listener.fileno(), lambda _: self.loop.call_soon(accept), READABLE)
 
     def _close_listener(self, address: Key) -> None:
         listener = self._opened.pop(address, None)
@@ -141,7 +141,7 @@ class Worker:
         if self._opened.get(address) is not listener:
             return  # The listener was closed in this iteration.
         accept = sockets.accept
-        for _ in range(ACCEPTS_PER_TURN):
+        for _ in range(ACCEPTS_PER_ITERATION):
             try:
                 client, peer = accept(listener)
             except (BlockingIOError, ConnectionAbortedError):
@@ -149,10 +149,12 @@ class Worker:
             except OSError as error:
                 self._pause_accepting(address, listener, error)
                 return
-            self._accepted(address, client, peer)
+            self._on_accepted(address, client, peer)
 
     def _pause_accepting(self, address: Key, listener: socket.socket, error: OSError) -> None:
-        log.error("listener=%s accepting=paused why=%r", show_address(address.address), str(error))
+        log.error(
+            "listener=%s accepting=paused why=%r", format_address(address.address), str(error)
+        )
         self.loop.unwatch(listener.fileno())
 
         def resume() -> None:
@@ -161,7 +163,7 @@ class Worker:
 
         self.loop.call_later(ACCEPT_PAUSE_S, resume)
 
-    def _accepted(self, address: Key, client: socket.SocketType, peer: Address) -> None:
+    def _on_accepted(self, address: Key, client: socket.SocketType, peer: Address) -> None:
         entry = self._tables.at(address)
         if entry is not None and entry.is_plain:
             self._accept_queue.add(address, client, peer)
@@ -176,7 +178,7 @@ class Worker:
         if entry is None or not entry.is_plain:
             # The listener has changed since the client was accepted.
             self.loop.unwatch(client.fileno())
-            self._accepted(accepted.address, client, accepted.peer)
+            self._on_accepted(accepted.address, client, accepted.peer)
             return
         counts = self._admit(entry)
         if counts is None:
@@ -201,11 +203,11 @@ class Worker:
         # a tenth of the time per connection.
         client, task = accepted.client, None
         dial = Dial(entry.balancer)
-        step, candidate = dial.begin(accepted.accepted_at), dial.candidate
+        step, candidate = dial.start(accepted.accepted_at), dial.candidate
         if candidate is not None:
             address = candidate.address, entry.listener.target
             try:
-                task, sent = self._begin_connect(address, first)
+                task, sent = self._start_connect(address, first)
             except OSError as error:
                 step = dial.refused(self.loop.now(), error.strerror or str(error))
             else:
@@ -214,23 +216,25 @@ class Worker:
                     counts.connected(self.loop.now() - accepted.accepted_at)
                     backend = entry.balancer, candidate.task_id
                     connection = self._relay(client, task, counts, backend)
-                    connection.go_on(accepted.events, first[sent:])
+                    connection.resume(accepted.events, first[sent:])
                     return
         self.loop.unwatch(client.fileno())
         pending = PendingConnection(self, client, accepted.peer, counts)
         if task is not None:
             pending.wait_for(entry, dial, task, first)
         else:
-            pending.go_on(entry, dial, step, first)
+            pending.resume(entry, dial, step, first)
 
-    def _begin_connect(self, to: Address, first: bytes) -> tuple[socket.SocketType, int | None]:
+    def _start_connect(
+        self, address: Address, first: bytes
+    ) -> tuple[socket.SocketType, int | None]:
         if first:
-            return sockets.connect_with(to, self.config.task_source, first)
-        task, is_connected = sockets.begin_connect(to, self.config.task_source)
+            return sockets.connect_with(address, self.config.task_source, first)
+        task, is_connected = sockets.start_connect(address, self.config.task_source)
         return task, 0 if is_connected else None
 
     def _admit(self, entry: Entry) -> Counts | None:
-        counts = self._counts.of(entry.listener.service_name, "ingress")
+        counts = self._counts.get(entry.listener.service_name, "ingress")
         if self._connection_count() >= self.config.connection_limit:
             counts.failed("too_many")
             return None
@@ -257,28 +261,28 @@ class Worker:
         client: socket.SocketType,
         task: socket.SocketType,
         counts: Counts,
-        held: tuple[Balancer, TaskId],
+        backend: tuple[Balancer, TaskId],
     ) -> Connection:
-        connection = Connection(self._shared, client, task, counts, held)
+        connection = Connection(self._shared, client, task, counts, backend)
         self._connections.add(connection)
         return connection
 
-    def failed(self, pending: PendingConnection, kind: str, why: str) -> None:
+    def failed(self, pending: PendingConnection, kind: str, reason: str) -> None:
         counts = pending.counts
         counts.active -= 1
         counts.failed(kind)
         key, now = (counts.service_name, kind), self.loop.now()
-        if now - self._noted_at.get(key, -NOTE_PERIOD_S) < NOTE_PERIOD_S:
+        if now - self._logged_at.get(key, -LOG_PERIOD_S) < LOG_PERIOD_S:
             return
-        if len(self._noted_at) >= NOTE_LIMIT:
-            self._noted_at.clear()
-        self._noted_at[key] = now
+        if len(self._logged_at) >= LOG_KEY_LIMIT:
+            self._logged_at.clear()
+        self._logged_at[key] = now
         log.warning(
             "connect=failed service=%s from=%s kind=%s why=%r",
-            *(counts.service_name, show_address(pending.peer), kind, why),
+            *(counts.service_name, format_address(pending.peer), kind, reason),
         )
 
-    def _ended(self, connection: Connection) -> None:
+    def _on_closed(self, connection: Connection) -> None:
         self._connections.discard(connection)
         connection.counts.active -= 1
         connection.balancer.release(connection.task_id)

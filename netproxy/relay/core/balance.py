@@ -93,7 +93,7 @@ class Balancer:
         else:
             del self._active[task_id]
 
-    def refuse(self, now: float, task_id: TaskId) -> bool:
+    def record_failure(self, now: float, task_id: TaskId) -> bool:
         """Record a refused or timed-out connection, and return whether the task was ejected.
 
         A listener's only candidate is never ejected.
@@ -111,7 +111,7 @@ class Balancer:
         self._ejected[task_id] = _Ejection(now + for_s, for_s)
         return True
 
-    def succeed(self, task_id: TaskId) -> None:
+    def record_success(self, task_id: TaskId) -> None:
         """Record a successful connection, which ends the task's ejection."""
         if self._ejected:
             self._ejected.pop(task_id, None)

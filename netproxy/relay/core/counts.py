@@ -80,7 +80,7 @@ class AllCounts:
         self._reported: dict[tuple[str, str], Count] = {}
         self._forgotten: list[tuple[str, str]] = []
 
-    def of(self, service_name: str, way: str) -> Counts:
+    def get(self, service_name: str, way: str) -> Counts:
         """Return the counters for a service and entry point, creating them if necessary."""
         key = (service_name, way)
         counts = self._counts.get(key)
@@ -136,24 +136,24 @@ class Totals:
         self._ended: dict[Key, Counts] = {}
         self.services: dict[Key, Counts] = {}
 
-    def reported(self, worker: int, report: Report) -> None:
+    def add_report(self, worker: int, report: Report) -> None:
         """Record a worker's report. Its counters are cumulative since the worker started."""
         reported = self._workers.setdefault(worker, _Reported())
         reported.connections, reported.buffered_bytes = report.connections, report.buffered_bytes
         for key in report.forgotten:
             dropped = reported.counts.pop(key, None)
             if dropped is not None:
-                self._keep(dropped)
+                self._retain(dropped)
         for count in report.counts:
             key = (count.service_name, count.way)
             reported.counts[key] = count
             self._sum(key)
 
-    def lost(self, worker: int) -> None:
+    def remove_worker(self, worker: int) -> None:
         """Remove an exited worker's connections while preserving its cumulative counters."""
         reported = self._workers.pop(worker, _Reported())
         for key, count in reported.counts.items():
-            self._keep(count)
+            self._retain(count)
             self._sum(key)
 
     def forget(self, present: frozenset[str]) -> None:
@@ -173,7 +173,7 @@ class Totals:
         """The number of bytes buffered across all workers."""
         return sum(reported.buffered_bytes for reported in self._workers.values())
 
-    def _keep(self, count: Count) -> None:
+    def _retain(self, count: Count) -> None:
         key = (count.service_name, count.way)
         total = self._ended.setdefault(key, Counts(*key))
         total.add(count)

@@ -27,7 +27,7 @@ FLOW_IDLE_S = 60.0
 # Per listener. Each flow uses a file descriptor and a local port toward its task.
 FLOW_LIMIT = 4096
 # Buffer for datagrams that may still be refused, which happens within one round trip.
-KEPT_LIMIT_BYTES = 4 * 1024 * 1024
+RETRY_BUFFER_LIMIT_BYTES = 4 * 1024 * 1024
 
 K = TypeVar("K")
 
@@ -87,10 +87,10 @@ class Flows(Generic[K]):
         """Return the least recently used flow. There must be at least one flow."""
         return next(iter(self._by_age))
 
-    def answered(self, now: float, flow: Flow[K]) -> None:
+    def record_response(self, now: float, flow: Flow[K]) -> None:
         """Record a response from the flow's task."""
         self.touch(now, flow)
-        flow.entry.balancer.succeed(flow.candidate.task_id)
+        flow.entry.balancer.record_success(flow.candidate.task_id)
 
     def open(self, now: float, key: K, entry: Entry, tried: Container[TaskId]) -> Flow[K] | None:
         """Open a flow to a task that is not in `tried`, or return None if there is none."""
@@ -114,12 +114,12 @@ class Flows(Generic[K]):
     def refuse(self, now: float, flow: Flow[K]) -> bool:
         """Remove a flow that its task refused, and return whether the task was ejected."""
         self.end(flow)
-        return flow.entry.balancer.refuse(now, flow.candidate.task_id)
+        return flow.entry.balancer.record_failure(now, flow.candidate.task_id)
 
-    def retire(self, is_named: Callable[[Flow[K]], bool]) -> None:
+    def retire(self, is_current: Callable[[Flow[K]], bool]) -> None:
         """Retire the flows to removed tasks."""
         for key, flow in tuple(self._by_key.items()):
-            if not is_named(flow):
+            if not is_current(flow):
                 flow.is_retired = True
                 del self._by_key[key]
 
@@ -153,10 +153,10 @@ class Flows(Generic[K]):
         assert ages == sorted(ages), ages
 
 
-class Kept:
+class RetryBuffer:
     """Holds each flow's last unanswered datagram, so that it can be resent if it is refused."""
 
-    def __init__(self, limit_bytes: int = KEPT_LIMIT_BYTES) -> None:
+    def __init__(self, limit_bytes: int = RETRY_BUFFER_LIMIT_BYTES) -> None:
         self._limit_bytes = limit_bytes
         self._data: OrderedDict[object, bytes] = OrderedDict()
         self.size_bytes = 0

@@ -56,30 +56,30 @@ class Dial:
         self.ejections = 0  # number of ejections that this client's attempts caused
         self.kind = ""
 
-    def begin(self, now: float) -> int:
+    def start(self, now: float) -> int:
         """Pick the first candidate. Returns CONNECT or GIVE_UP."""
-        assert self._state == _IDLE, self._story()
+        assert self._state == _IDLE, self._describe()
         self._gives_up_at = now + TOTAL_S
         return self._try_next(now)
 
     def connected(self) -> int:
         """Record that the candidate is connected. Returns FLOW."""
         candidate = self.candidate
-        assert self._state == _CONNECTING, self._story()
+        assert self._state == _CONNECTING, self._describe()
         assert candidate is not None
         self._state = _OVER
-        self._balancer.succeed(candidate.task_id)
+        self._balancer.record_success(candidate.task_id)
         return FLOW
 
-    def refused(self, now: float, why: str) -> int:
+    def refused(self, now: float, reason: str) -> int:
         """Record a failed attempt. Returns CONNECT or GIVE_UP."""
-        candidate = self._end_attempt(why)
-        self.ejections += self._balancer.refuse(now, candidate.task_id)
+        candidate = self._end_attempt(reason)
+        self.ejections += self._balancer.record_failure(now, candidate.task_id)
         return self._try_next(now)
 
-    def late(self, now: float) -> int:
+    def timed_out(self, now: float) -> int:
         """Record that the candidate did not respond in time. Returns CONNECT or GIVE_UP."""
-        assert self.candidate is not None, self._story()
+        assert self.candidate is not None, self._describe()
         self._slow.append(self.candidate.task_id)
         return self.refused(now, f"timed out after {self.within_s:.1f} s")
 
@@ -94,18 +94,18 @@ class Dial:
             self._end_attempt("abandoned")
         self._state = _OVER
 
-    def why(self) -> str:
+    def describe_attempts(self) -> str:
         """Return a summary of the failed attempts for the log."""
         summary = ", ".join(f"{task_id} {reason}" for task_id, reason in self._tried.items())
         return summary or "no healthy task"
 
-    def _end_attempt(self, why: str) -> Candidate:
+    def _end_attempt(self, reason: str) -> Candidate:
         candidate = self.candidate
-        assert self._state == _CONNECTING, self._story()
+        assert self._state == _CONNECTING, self._describe()
         assert candidate is not None
         self._state = _IDLE
         self.candidate = None
-        self._tried[candidate.task_id] = why
+        self._tried[candidate.task_id] = reason
         self._balancer.release(candidate.task_id)
         return candidate
 
@@ -131,5 +131,5 @@ class Dial:
         self.kind = kind
         return GIVE_UP
 
-    def _story(self) -> str:
+    def _describe(self) -> str:
         return f"{_STATES[self._state]}; tried {self._tried}; now {self.candidate}"

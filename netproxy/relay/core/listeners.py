@@ -41,7 +41,7 @@ class ListenerTable:
         self._host = host
         self._vip_address = vip_address
         self._services: Mapping[ServiceId, ServiceEndpoints] = {}
-        self._wanted: dict[ServiceId, tuple[Listener, ...]] = {}
+        self._desired: dict[ServiceId, tuple[Listener, ...]] = {}
         self._problems: dict[ServiceId, tuple[str, ...]] = {}
         # The services that claim each address, and the listener that currently holds it.
         self._claims: dict[Key, dict[ServiceId, Listener]] = {}
@@ -62,7 +62,7 @@ class ListenerTable:
     def _update(self, service_id: ServiceId, service: ServiceEndpoints | None) -> set[Key]:
         """Replace a service's desired listeners, and return their old and new addresses."""
         self._problems.pop(service_id, None)
-        before = {listener.key for listener in self._wanted.pop(service_id, ())}
+        before = {listener.key for listener in self._desired.pop(service_id, ())}
         for key in before:
             del self._claims[key][service_id]
         if service is None:
@@ -72,7 +72,7 @@ class ListenerTable:
         if problems:
             self._problems[service_id] = tuple(problems)
         if desired:
-            self._wanted[service_id] = desired
+            self._desired[service_id] = desired
         for listener in desired:
             self._claims.setdefault(listener.key, {})[service_id] = listener
         return before | {listener.key for listener in desired}
@@ -132,8 +132,8 @@ class ListenerTable:
         for key, holder in self._listeners.items():
             assert self._claims[key][holder.service_id] is holder
         claimed = {id(item) for claims in self._claims.values() for item in claims.values()}
-        assert claimed == {id(item) for desired in self._wanted.values() for item in desired}
-        assert self._wanted.keys() | self._problems.keys() <= self._services.keys()
+        assert claimed == {id(item) for desired in self._desired.values() for item in desired}
+        assert self._desired.keys() | self._problems.keys() <= self._services.keys()
 
 
 def _candidates(service: ServiceEndpoints, problems: dict[str, None]) -> Iterator[Candidate]:

@@ -46,50 +46,50 @@ class Pipe:
     or it has reached EOF.
     """
 
-    __slots__ = ("_ended", "_for_client", "_for_task", "_held", "deaf", "is_closed")
+    __slots__ = ("_ended", "_for_client", "_for_task", "_held", "is_closed", "paused")
 
     def __init__(self) -> None:
-        self.deaf = 0
+        self.paused = 0
         self.is_closed = False
         self._ended = 0
         self._held = 0
         self._for_client: memoryview | None = None
         self._for_task: memoryview | None = None
 
-    def stuck(self, to: int, rest: bytes) -> None:
+    def buffer_unsent(self, to: int, rest: bytes) -> None:
         """Buffer data that the socket of side `to` did not accept."""
         source = 1 << (to ^ 1)
-        if not rest or self.is_closed or self.deaf & source:
-            raise IllegalEvent(f"{len(rest)} more bytes for {SIDE_NAMES[to]} in {self._story()}")
-        self.deaf |= source
-        self._keep(to, memoryview(rest))
+        if not rest or self.is_closed or self.paused & source:
+            raise IllegalEvent(f"{len(rest)} more bytes for {SIDE_NAMES[to]} in {self._describe()}")
+        self.paused |= source
+        self._set_buffer(to, memoryview(rest))
 
     def sent(self, to: int, count: int) -> int:
         """Record that side `to` accepted `count` buffered bytes. Returns NOTHING or READ."""
         waiting = self.waiting(to)
         if waiting is None or not 0 <= count <= len(waiting):
-            raise IllegalEvent(f"{count} bytes sent to {SIDE_NAMES[to]} in {self._story()}")
+            raise IllegalEvent(f"{count} bytes sent to {SIDE_NAMES[to]} in {self._describe()}")
         if count < len(waiting):
-            self._keep(to, waiting[count:])
+            self._set_buffer(to, waiting[count:])
             return NOTHING
-        self._keep(to, None)
-        self.deaf &= ~(1 << (to ^ 1))
+        self._set_buffer(to, None)
+        self.paused &= ~(1 << (to ^ 1))
         return READ
 
     def held(self, to: int) -> None:
         """Record that data for side `to` is waiting in a splice pipe."""
         source = 1 << (to ^ 1)
-        if self.is_closed or self.deaf & source:
-            raise IllegalEvent(f"more bytes for {SIDE_NAMES[to]} in {self._story()}")
-        self.deaf |= source
+        if self.is_closed or self.paused & source:
+            raise IllegalEvent(f"more bytes for {SIDE_NAMES[to]} in {self._describe()}")
+        self.paused |= source
         self._held |= 1 << to
 
-    def passed(self, to: int) -> int:
+    def drained(self, to: int) -> int:
         """Record that the splice pipe for side `to` is empty. Returns READ."""
         if not self.is_held(to):
-            raise IllegalEvent(f"nothing is held for {SIDE_NAMES[to]} in {self._story()}")
+            raise IllegalEvent(f"nothing is held for {SIDE_NAMES[to]} in {self._describe()}")
         self._held &= ~(1 << to)
-        self.deaf &= ~(1 << (to ^ 1))
+        self.paused &= ~(1 << (to ^ 1))
         return READ
 
     def is_held(self, to: int) -> bool:
@@ -99,10 +99,10 @@ class Pipe:
     def ended(self, source: int) -> int:
         """Record EOF from `source`. Returns END_WRITING or CLOSE."""
         # Reading pauses while data is buffered, so EOF always follows all the data.
-        if self.is_closed or self.deaf & 1 << source:
-            raise IllegalEvent(f"end of data from {SIDE_NAMES[source]} in {self._story()}")
+        if self.is_closed or self.paused & 1 << source:
+            raise IllegalEvent(f"end of data from {SIDE_NAMES[source]} in {self._describe()}")
         self._ended |= 1 << source
-        self.deaf |= 1 << source
+        self.paused |= 1 << source
         if self._ended == _BOTH:
             self.is_closed = True
             return CLOSE
@@ -111,7 +111,7 @@ class Pipe:
     def broken(self) -> int:
         """Record a socket error. Returns RESET."""
         if self.is_closed:
-            raise IllegalEvent(f"socket error in {self._story()}")
+            raise IllegalEvent(f"socket error in {self._describe()}")
         self.is_closed = True
         self._for_client = self._for_task = None
         self._held = 0
@@ -129,13 +129,13 @@ class Pipe:
         """Return the number of buffered bytes."""
         return sum(len(chunk) for chunk in (self._for_client, self._for_task) if chunk is not None)
 
-    def _keep(self, to: int, rest: memoryview | None) -> None:
+    def _set_buffer(self, to: int, rest: memoryview | None) -> None:
         if to:
             self._for_task = rest
         else:
             self._for_client = rest
 
-    def _story(self) -> str:
+    def _describe(self) -> str:
         ended = [SIDE_NAMES[side] for side in (CLIENT, TASK) if self.has_ended(side)]
         waiting = f"waiting={self.buffered_bytes()} held={self._held}"
         return f"{waiting} ended={ended} closed={self.is_closed}"
@@ -145,12 +145,12 @@ class Pipe:
         for side in (CLIENT, TASK):
             waiting = self.waiting(side ^ 1)
             is_stuck = waiting is not None or self.is_held(side ^ 1)
-            assert not (waiting is not None and self.is_held(side ^ 1)), self._story()
+            assert not (waiting is not None and self.is_held(side ^ 1)), self._describe()
             if waiting is not None:
-                assert 0 < len(waiting) <= CHUNK_BYTES, self._story()
-                assert not self.has_ended(side), self._story()
+                assert 0 < len(waiting) <= CHUNK_BYTES, self._describe()
+                assert not self.has_ended(side), self._describe()
             if not self.is_closed:
-                assert bool(self.deaf & 1 << side) == (is_stuck or self.has_ended(side))
+                assert bool(self.paused & 1 << side) == (is_stuck or self.has_ended(side))
         if self.is_closed:
-            assert not self.buffered_bytes(), self._story()
-            assert not self._held, self._story()
+            assert not self.buffered_bytes(), self._describe()
+            assert not self._held, self._describe()

@@ -133,10 +133,10 @@ class Report(Struct, frozen=True, kw_only=True, tag=True):
 
 
 Command = Start | Opened | Apply | Drain
-Answer = Applied | Report
+WorkerMessage = Applied | Report
 
 COMMANDS: msgspec.msgpack.Decoder[Command] = msgspec.msgpack.Decoder(Command)
-ANSWERS: msgspec.msgpack.Decoder[Answer] = msgspec.msgpack.Decoder(Answer)
+WORKER_MESSAGES: msgspec.msgpack.Decoder[WorkerMessage] = msgspec.msgpack.Decoder(WorkerMessage)
 
 
 class Plan:
@@ -147,13 +147,13 @@ class Plan:
     def __init__(self) -> None:
         self.listeners: dict[Key, Listener] = {}
 
-    def update(self, wanted: Iterable[Listener]) -> Apply:
+    def update(self, desired: Iterable[Listener]) -> Apply:
         """Replace the listeners, and return the difference as an `Apply` command.
 
         If several listeners claim the same address, the first one wins.
         """
         before, self.listeners = self.listeners, {}
-        for listener in wanted:
+        for listener in desired:
             self.listeners.setdefault(listener.key, listener)
         return Apply(
             changed=tuple(
@@ -162,7 +162,7 @@ class Plan:
             removed=tuple(key for key in before if key not in self.listeners),
         )
 
-    def whole(self) -> Apply:
+    def full_state(self) -> Apply:
         """Return an `Apply` with all listeners, for a newly started worker."""
         return Apply(changed=tuple(self.listeners.values()))
 

@@ -16,7 +16,7 @@ from skep.netproxy.relay.core.protocol import Key
 
 ANY_HOST, ANY_HOST_6 = "0.0.0.0", "::"
 # More than any node needs. The oldest reservations are dropped first.
-HELD_LIMIT = 1000
+RESERVED_LIMIT = 1000
 
 
 class HeldPort(Struct, frozen=True, kw_only=True):
@@ -29,13 +29,13 @@ class HeldPort(Struct, frozen=True, kw_only=True):
     protocol: str
 
 
-class HeldPorts:
+class ReservedPorts:
     """The ports reserved for other processes. `is_saved` is true if they match the file on disk."""
 
     def __init__(self, ports: Iterable[HeldPort] = ()) -> None:
         self._ports = dict.fromkeys(ports)
         # Ports that services may take regardless of other processes.
-        self._given: frozenset[int] = frozenset()
+        self._granted: frozenset[int] = frozenset()
         self.is_saved = True
 
     @property
@@ -50,26 +50,26 @@ class HeldPorts:
         A later service can then take such a port if it is free.
         """
         node = snapshot.nodes.get(node_id)
-        used = (port for service in snapshot.services.values() for port in _numbers(service))
-        self.keep(used, () if node is None else node.service_ports)
+        used = (port for service in snapshot.services.values() for port in _port_numbers(service))
+        self.retain(used, () if node is None else node.service_ports)
 
-    def keep(self, used: Iterable[int], given: Iterable[int]) -> None:
+    def retain(self, used: Iterable[int], granted: Iterable[int]) -> None:
         """Keep only the reservations for ports that are `used` and not `granted` to services."""
-        self._given = frozenset(given)
+        self._granted = frozenset(granted)
         if self._ports:
-            retained = set(used) - self._given
+            retained = set(used) - self._granted
             self._forget(entry for entry in self._ports if entry.port not in retained)
 
-    def is_held(self, key: Key) -> bool:
+    def is_reserved(self, key: Key) -> bool:
         """Return whether another process uses or has used this address."""
-        return any(_meets(entry, key) for entry in self._ports)
+        return any(_conflicts(entry, key) for entry in self._ports)
 
     def add(self, key: Key, hosts: Iterable[str]) -> None:
         """Reserve the port of `key` at each of the `hosts` that conflicts with it."""
-        if key.port in self._given:
+        if key.port in self._granted:
             return
         listening = [HeldPort(host=host, port=key.port, protocol=key.protocol) for host in hosts]
-        conflicts = [entry for entry in listening if _meets(entry, key)]
+        conflicts = [entry for entry in listening if _conflicts(entry, key)]
         if not conflicts and any(entry.host == ANY_HOST_6 for entry in listening):
             # An IPv6 socket may also accept IPv4 connections.
             conflicts = [replace(listening[0], host="")]
@@ -77,7 +77,7 @@ class HeldPorts:
             if entry not in self._ports:
                 self._ports[entry] = None
                 self.is_saved = False
-        self._forget(self.ports[:-HELD_LIMIT])
+        self._forget(self.ports[:-RESERVED_LIMIT])
 
     def _forget(self, ports: Iterable[HeldPort]) -> None:
         for entry in tuple(ports):
@@ -85,16 +85,16 @@ class HeldPorts:
             self.is_saved = False
 
 
-def _meets(held: HeldPort, key: Key) -> bool:
-    if (held.port, held.protocol) != (key.port, key.protocol):
+def _conflicts(reserved: HeldPort, key: Key) -> bool:
+    if (reserved.port, reserved.protocol) != (key.port, key.protocol):
         return False
-    if held.host in ("", key.host):
+    if reserved.host in ("", key.host):
         return True
-    is_same_family = (":" in held.host) == (":" in key.host)
-    return is_same_family and not {held.host, key.host}.isdisjoint((ANY_HOST, ANY_HOST_6))
+    is_same_family = (":" in reserved.host) == (":" in key.host)
+    return is_same_family and not {reserved.host, key.host}.isdisjoint((ANY_HOST, ANY_HOST_6))
 
 
-def _numbers(service: ServiceEndpoints) -> Iterator[int]:
+def _port_numbers(service: ServiceEndpoints) -> Iterator[int]:
     """Yield the ports that the netproxy may listen on for a service.
 
     These are its published ports and, in the relay plane, the ports of its virtual IPs.

@@ -24,15 +24,15 @@ from skep.netproxy.core.addressing import Addressing
 from skep.netproxy.core.deltamap import changed
 from skep.netproxy.core.snapshot import ClusterSnapshot
 from skep.netproxy.router.core import headertimeout
-from skep.netproxy.router.core.requests import requests
+from skep.netproxy.router.core.requests import parse_request_counts
 from skep.netproxy.router.core.services import (
     API_VERSION,
     LOOPBACK,
     NO_LISTING,
     Listing,
-    OwnPorts,
+    LocalPorts,
+    build_listing,
     certificates_file,
-    listing,
     targets,
 )
 from skep.runtime import unixsocket
@@ -44,13 +44,13 @@ log = logging.getLogger(__name__)
 IDLE_S, HOLD_S = 60.0, 30.0
 # How long to wait for the router to apply a change, which normally takes milliseconds. A hung
 # router does not forward requests anyway.
-APPLIED_S, FIRST_LOOK_S, LOOK_LATER = 3.0, 0.002, 1.5
+APPLY_TIMEOUT_S, FIRST_POLL_S, POLL_BACKOFF_FACTOR = 3.0, 0.002, 1.5
 OK = 200
 # How long to wait for a new router to load its certificates and start listening.
-STARTED_S, START_LOOK_S = 60.0, 0.05
-METRICS_PATH, METRICS_S = "/metrics", 2.0
+START_TIMEOUT_S, START_POLL_S = 60.0, 0.05
+METRICS_PATH, METRICS_TIMEOUT_S = "/metrics", 2.0
 # Delay before removing certificates. A router that exits is replaced within seconds.
-REMOVED_S = 60.0
+REMOVAL_DELAY_S = 60.0
 
 
 class RouterServer:
@@ -59,47 +59,47 @@ class RouterServer:
     `directory` is the router's directory, and `host` is this node's address.
     """
 
-    def __init__(self, folder: Path, addressing: Addressing, host: str) -> None:
-        self._folder = folder
+    def __init__(self, directory: Path, addressing: Addressing, host: str) -> None:
+        self._directory = directory
         self._addressing = addressing
         self._hosts = (host, LOOPBACK)
         self._snapshot = ClusterSnapshot()
         self._listing = NO_LISTING
         self._is_current = False  # The listing is rebuilt lazily.
-        self._news = asyncio.Event()  # Replaced after each change.
+        self._changed = asyncio.Event()  # Replaced after each change.
         self._routers: dict[asyncio.StreamReader, asyncio.StreamWriter] = {}
-        self._is_silent = False
+        self._is_unresponsive = False
         self._challenges: Mapping[str, str] = {}
         self._servers: list[asyncio.Server] = []
         self._closed = socket.socket()  # Bound but not listening, so it refuses connections.
-        self._ports = OwnPorts(0, 0)
+        self._ports = LocalPorts(0, 0)
         self._entry_ports: tuple[int, ...] = ()
         self._default: tuple[str, str] | None = None
         self._removal: asyncio.TimerHandle | None = None
-        self.counted: tuple[TrafficCount, ...] = ()
+        self.request_counts: tuple[TrafficCount, ...] = ()
         """The latest result of `requests`."""
 
     async def start(self) -> None:
         """Write the router's files and start listening. Raises OSError on failure."""
-        self._folder.mkdir(mode=0o700, exist_ok=True)
+        self._directory.mkdir(mode=0o700, exist_ok=True)
         for name, text in headertimeout.FILES.items():
-            (self._folder / name).parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-            (self._folder / name).write_text(text)
-        certificates = self._folder / ROUTER_FILE
+            (self._directory / name).parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+            (self._directory / name).write_text(text)
+        certificates = self._directory / ROUTER_FILE
         if not certificates.exists():
             # Traefik exits if this file is missing.
             _replace(certificates, certificates_file(()))
-        listening = unixsocket.bind(self._folder / ROUTER_SOCKET)
+        listening = unixsocket.bind(self._directory / ROUTER_SOCKET)
         self._servers.append(
             await asyncio.start_unix_server(
                 self._serve_router, sock=listening, **unixsocket.KEEP_PATH
             )
         )
-        responder = await asyncio.start_server(self._serve_authority, LOOPBACK, 0)
+        responder = await asyncio.start_server(self._serve_challenges, LOOPBACK, 0)
         self._servers.append(responder)
         self._closed.bind((LOOPBACK, 0))
         sockets = (responder.sockets[0], self._closed)
-        self._ports = OwnPorts(*(sock.getsockname()[1] for sock in sockets))
+        self._ports = LocalPorts(*(sock.getsockname()[1] for sock in sockets))
 
     async def update(self, snapshot: ClusterSnapshot) -> None:
         """Switch the router to the tasks in a snapshot, which must already be reachable.
@@ -113,35 +113,35 @@ class RouterServer:
             service and service.router_labels for service in touched
         ):
             old = self._listing if self._is_current else None
-            self._renew()
+            self._invalidate()
             # Wait only if tasks were removed; additions are not urgent.
             if self._has_router() and (old is None or old.ids - self._current().ids):
                 await self._wait_for_router()
 
-    def _renew(self) -> None:
+    def _invalidate(self) -> None:
         self._is_current = False
-        self._news.set()
-        self._news = asyncio.Event()
+        self._changed.set()
+        self._changed = asyncio.Event()
 
     def _has_router(self) -> bool:
         return any(not reader.at_eof() for reader in self._routers)
 
     async def _wait_for_router(self) -> None:
-        if self._is_silent:
+        if self._is_unresponsive:
             return
-        pause_s = FIRST_LOOK_S
+        pause_s = FIRST_POLL_S
         try:
-            async with asyncio.timeout(APPLIED_S):
+            async with asyncio.timeout(APPLY_TIMEOUT_S):
                 while self._has_router():
                     path = self._current().applied_path
                     for host in self._hosts:
                         if await _status((host, PING_PORT), path) == OK:
                             return
                     await asyncio.sleep(pause_s)
-                    pause_s = next_delay(pause_s, APPLIED_S, factor=LOOK_LATER)
+                    pause_s = next_delay(pause_s, APPLY_TIMEOUT_S, factor=POLL_BACKOFF_FACTOR)
         except TimeoutError:
-            self._is_silent = True
-            log.warning("router=unresponsive after=%g s; no longer waiting for it", APPLIED_S)
+            self._is_unresponsive = True
+            log.warning("router=unresponsive after=%g s; no longer waiting for it", APPLY_TIMEOUT_S)
 
     async def requests(self) -> tuple[TrafficCount, ...]:
         """Return the router's request counts, or an empty tuple if they are unavailable."""
@@ -149,11 +149,13 @@ class RouterServer:
             return ()
         for host in self._hosts:
             if text := await _body((host, PING_PORT), METRICS_PATH):
-                self.counted = tuple(requests(text, self._snapshot.services.values()))
-                return self.counted
+                self.request_counts = tuple(
+                    parse_request_counts(text, self._snapshot.services.values())
+                )
+                return self.request_counts
         return ()
 
-    def take(self, files: RouterFiles) -> None:
+    def set_files(self, files: RouterFiles) -> None:
         """Update the router's certificates and the ACME challenge responses.
 
         If this node no longer runs a router, the certificates are removed after a delay, because
@@ -164,11 +166,11 @@ class RouterServer:
             self._removal = None
         if not files.is_here:
             loop = asyncio.get_running_loop()
-            self._removal = loop.call_later(REMOVED_S, self._write, certificates_file(()))
+            self._removal = loop.call_later(REMOVAL_DELAY_S, self._write, certificates_file(()))
             return
         if (challenges := dict(files.challenges)) != self._challenges:
             self._challenges = challenges
-            self._renew()
+            self._invalidate()
         self._entry_ports = files.ports
         self._default = self._default or self_signed()
         certificates = ((cert.chain, cert.key) for cert in files.certificates)
@@ -176,7 +178,7 @@ class RouterServer:
         self._write(certificates_file(certificates, self._default, has_plugin=has_plugin))
 
     def _write(self, data: bytes) -> None:
-        path = self._folder / ROUTER_FILE
+        path = self._directory / ROUTER_FILE
         try:
             if path.read_bytes() != data:
                 _replace(path, data)
@@ -190,12 +192,14 @@ class RouterServer:
             server.close()
         for writer in self._routers.values():
             writer.transport.abort()
-        self._renew()
+        self._invalidate()
 
     def _current(self) -> Listing:
         if not self._is_current:
             router_targets = targets(self._snapshot, self._addressing)
-            self._listing = listing(router_targets, self._ports, self._challenges, self._listing)
+            self._listing = build_listing(
+                router_targets, self._ports, self._challenges, self._listing
+            )
             self._is_current = True
         return self._listing
 
@@ -213,13 +217,13 @@ class RouterServer:
             nonlocal last_sent
             name = f"/{path.rpartition('/')[2]}"
             if name == "/services":
-                self._is_silent = False
+                self._is_unresponsive = False
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(HOLD_S):
                         while self._current().applied_path == last_sent and not writer.is_closing():
-                            await self._news.wait()
+                            await self._changed.wait()
                 last_sent = self._current().applied_path
-            return b"OK" if name == "/_ping" else self._current().answers.get(name)
+            return b"OK" if name == "/_ping" else self._current().responses.get(name)
 
         self._routers[reader] = writer
         try:
@@ -230,11 +234,11 @@ class RouterServer:
     async def _limit_headers(self, router: asyncio.StreamReader) -> None:
         """Wait for a new router, and make its read timeout apply only to request headers."""
         try:
-            async with asyncio.timeout(STARTED_S):
+            async with asyncio.timeout(START_TIMEOUT_S):
                 while not router.at_eof():
                     if await self.has_limited_headers():
                         return
-                    await asyncio.sleep(START_LOOK_S)
+                    await asyncio.sleep(START_POLL_S)
         except TimeoutError:
             log.warning(
                 "uploads=limited why='router is outdated; run skep ingress enable again to "
@@ -247,11 +251,11 @@ class RouterServer:
             return False
         http, https = ((self._hosts[0], port) for port in self._entry_ports)
         by_http = await _status(http, headertimeout.PATH)
-        by_https = await _status(https, headertimeout.PATH, _any_server())
+        by_https = await _status(https, headertimeout.PATH, _insecure_tls_context())
         # An entry point may redirect all requests to HTTPS.
         return by_https == headertimeout.DONE and (by_http == by_https or 300 <= by_http < 400)
 
-    async def _serve_authority(
+    async def _serve_challenges(
         self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
         await _serve(reader, writer, self._challenge)
@@ -312,7 +316,7 @@ async def _status(address: tuple[str, int], path: str, tls: ssl.SSLContext | Non
 async def _body(address: tuple[str, int], path: str) -> str:
     """Send a GET request and return the response body, or "" on failure."""
     try:
-        async with asyncio.timeout(METRICS_S):
+        async with asyncio.timeout(METRICS_TIMEOUT_S):
             reader, writer = await asyncio.open_connection(*address)
             try:
                 # Use HTTP/1.0 so that the response is not chunked.
@@ -325,7 +329,7 @@ async def _body(address: tuple[str, int], path: str) -> str:
         return ""
 
 
-def _any_server() -> ssl.SSLContext:
+def _insecure_tls_context() -> ssl.SSLContext:
     """Return a TLS context that skips verification, for requests to the local router.
 
     The router's certificates are issued for other hostnames.

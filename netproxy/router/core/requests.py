@@ -18,7 +18,7 @@ _HOST = re.compile(r"Host(?:Regexp)?\(\s*[`'\"]([^`'\"]+)[`'\"]", re.IGNORECASE)
 _INFINITE = "+Inf"
 
 
-def requests(text: str, services: Iterable[ServiceEndpoints]) -> Iterator[TrafficCount]:
+def parse_request_counts(text: str, services: Iterable[ServiceEndpoints]) -> Iterator[TrafficCount]:
     """Yield request counts by service and hostname, with values in `MEASURES` order."""
     counts: dict[str, list[float]] = {}
     for name, pairs, value in _LINE.findall(text):
@@ -29,24 +29,24 @@ def requests(text: str, services: Iterable[ServiceEndpoints]) -> Iterator[Traffi
         if name == "requests_total":
             row[0] += float(value)
             row[1] += float(value) if labels.get("code", "").startswith("5") else 0.0
-        elif (index := _PLACES.get(labels.get("le", ""))) is not None:
+        elif (index := _BUCKET_INDEXES.get(labels.get("le", ""))) is not None:
             row[2 + index] += float(value)
     sums: dict[tuple[str, str], list[float]] = {}
     for router, (service, host) in hosts(services).items():
         if router in counts:
             total = sums.setdefault((service, host), [0.0] * len(counts[router]))
-            total[:] = map(sum, zip(total, _apart(counts[router]), strict=True))
+            total[:] = map(sum, zip(total, _to_per_bucket(counts[router]), strict=True))
     for (service, host), values in sums.items():
         yield TrafficCount(subject=Subject.HOST, service=service, name=host, values=tuple(values))
 
 
-_PLACES = {
+_BUCKET_INDEXES = {
     each: place
     for place, each in enumerate((*(f"{bound:g}" for bound in LATENCY_BOUNDS_S), _INFINITE))
 }
 
 
-def _apart(counts: list[float]) -> list[float]:
+def _to_per_bucket(counts: list[float]) -> list[float]:
     """Convert cumulative Prometheus buckets to per-bucket counts."""
     buckets = counts[2:]
     return [*counts[:2], *(b - a for a, b in zip([0.0, *buckets], buckets, strict=False))]

@@ -12,7 +12,7 @@ import json
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, NamedTuple
 
-from skep.domain.claims import Claimant, settled
+from skep.domain.claims import Claimant, resolve_claims
 from skep.domain.ingress import APPLIED_PATH, PING
 from skep.domain.messages.endpoints import ServiceEndpoints
 from skep.domain.spec.routing import HTTP, HTTPS, TO_HTTPS
@@ -38,7 +38,7 @@ _ATTEMPTS = 10
 _FIRST = 1_000_000_000
 
 
-class OwnPorts(NamedTuple):
+class LocalPorts(NamedTuple):
     """The netproxy's loopback ports for the router.
 
     `responder` serves ACME challenges, and `closed` refuses all connections.
@@ -51,7 +51,7 @@ class OwnPorts(NamedTuple):
 class Listing(NamedTuple):
     """A version of the router's configuration."""
 
-    answers: Mapping[str, bytes] = {}
+    responses: Mapping[str, bytes] = {}
     """Docker API response bodies, by path."""
     ids: frozenset[str] = frozenset()
     """IDs of all listed entries."""
@@ -68,9 +68,9 @@ class Listing(NamedTuple):
 NO_LISTING = Listing()
 
 
-def listing(
+def build_listing(
     targets: Iterable[Target],
-    own_ports: OwnPorts,
+    own_ports: LocalPorts,
     challenges: Iterable[str] = (),
     before: Listing = NO_LISTING,
 ) -> Listing:
@@ -80,7 +80,7 @@ def listing(
     """
     listed = []
     targets = tuple(targets)
-    labels_of = settled([_claimant(service) for service, _ in targets])
+    labels_of = resolve_claims([_claimant(service) for service, _ in targets])
     for service, addresses in targets:
         labels = dict(labels_of[service.name])
         if service.routed and any(label.startswith(_ROUTERS) for label in labels):
@@ -97,7 +97,7 @@ def listing(
             middlewares |= _router(service.service_id, f"Path(`/{service.service_id}`)")
             middlewares[f"{_SERVICES}{service.service_id}{_PORT}"] = str(own_ports.closed)
             listed.append(_service(service.service_id, service.name, middlewares, LOOPBACK))
-    builtin = _own_labels(own_ports.responder, sorted(challenges))
+    builtin = _builtin_labels(own_ports.responder, sorted(challenges))
     digest = hashlib.sha256(_encoded([listed, builtin])).hexdigest()[:16]
     if digest == before.digest:
         return before
@@ -109,7 +109,7 @@ def listing(
         "/services": _encoded(listed),
         "/networks": _encoded([{"Id": _NETWORK, "Name": _NETWORK, "Scope": "swarm"}]),
     }
-    return result._replace(answers=responses)
+    return result._replace(responses=responses)
 
 
 def _claimant(service: ServiceEndpoints) -> Claimant:
@@ -118,7 +118,7 @@ def _claimant(service: ServiceEndpoints) -> Claimant:
         name=service.name,
         stack=service.stack,
         labels=service.router_labels,
-        created_ns=service.created_ns,
+        created_at_ns=service.created_at_ns,
         claims=service.claims,
     )
 
@@ -194,7 +194,7 @@ def _middlewares(labels: Iterable[tuple[str, str]]) -> Iterator[tuple[str, str]]
     return (pair for pair in labels if pair[0].lower().startswith(_MIDDLEWARES))
 
 
-def _own_labels(port: int, tokens: list[str]) -> dict[str, str]:
+def _builtin_labels(port: int, tokens: list[str]) -> dict[str, str]:
     """Return the labels for the built-in middlewares and the ACME challenge route."""
     labels: dict[str, str] = {}
     for name in (TO_HTTPS, _COMMON_REDIRECT):

@@ -6,7 +6,7 @@ import asyncio
 import sys
 from collections.abc import Sequence
 
-from skep.cli.cluster.session import LOOK_PERIOD_S
+from skep.cli.cluster.session import POLL_INTERVAL_S
 from skep.cli.errors import Exit, Failure
 from skep.cli.terminal import output
 from skep.cli.terminal.output import Progress
@@ -32,12 +32,12 @@ def confirm(question: str, declined: str = "nothing was deleted") -> None:
         raise Failure(declined, Exit.REFUSED)
 
 
-async def files_of(cluster: Cluster, views: Sequence[VolumeView]) -> list[str]:
+async def describe_volume_data(cluster: Cluster, views: Sequence[VolumeView]) -> list[str]:
     """Describe the volumes that have data to delete, such as "data on w1, w2"."""
     names = {node.id: node.name for node in await cluster.nodes.list()}
     descriptions = []
     for volume in (view.volume for view in views):
-        node_ids = {location.node_id for location in (*volume.places, *volume.former_places)}
+        node_ids = {location.node_id for location in (*volume.locations, *volume.former_locations)}
         nodes = sorted(names[node_id] for node_id in node_ids if node_id in names)
         if nodes and not volume.is_bind:
             descriptions.append(f"{volume.name} on {', '.join(nodes)}")
@@ -56,7 +56,7 @@ async def remove_volume(cluster: Cluster, volume: Volume, timeout_s: float | Non
     """
     removed = await cluster.volumes.remove(volume.id)
     if timeout_s is not None and removed.nodes:
-        await _until_deleted(cluster, volume, removed.nodes, timeout_s)
+        await _wait_until_deleted(cluster, volume, removed.nodes, timeout_s)
     if volume.is_bind:
         output.note(
             f"{volume.name}: its files remain on the node, and no longer pin new services to it"
@@ -66,7 +66,7 @@ async def remove_volume(cluster: Cluster, volume: Volume, timeout_s: float | Non
     print(removed.name, flush=True)
 
 
-async def _until_deleted(
+async def _wait_until_deleted(
     cluster: Cluster, volume: Volume, nodes: Sequence[NodeId], timeout_s: float
 ) -> None:
     progress = Progress()
@@ -74,13 +74,13 @@ async def _until_deleted(
         async with asyncio.timeout(timeout_s):
             while True:
                 members = [node for node in await cluster.nodes.list() if node.id in nodes]
-                pending = [node for node in members if _lacks_deletion(node, volume)]
+                pending = [node for node in members if _is_deletion_pending(node, volume)]
                 down = [node.name for node in pending if node.state is NodeState.DOWN]
                 if len(pending) == len(down):
                     break
                 problems = _problems(pending, volume)
-                progress.say(f"deleting data of volume {volume.name}: {problems}")
-                await asyncio.sleep(LOOK_PERIOD_S)
+                progress.update(f"deleting data of volume {volume.name}: {problems}")
+                await asyncio.sleep(POLL_INTERVAL_S)
     except TimeoutError:
         raise Failure(
             f"volume {volume.name} was removed, but its data was not fully deleted within "
@@ -97,7 +97,7 @@ async def _until_deleted(
         )
 
 
-def _lacks_deletion(node: Node, volume: Volume) -> bool:
+def _is_deletion_pending(node: Node, volume: Volume) -> bool:
     return any(removal.id == volume.id for removal in node.removed_volumes)
 
 

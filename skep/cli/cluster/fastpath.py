@@ -39,7 +39,7 @@ def try_run(command: str, options: ClusterOptions) -> bool:
     from skep.cli.views import shown
     from skep.listing.rows import Listing
 
-    result = ask(shown.request(command, options), options)
+    result = query(shown.request(command, options), options)
     if result is None:
         return False
     is_list = "inspect" not in command
@@ -47,9 +47,9 @@ def try_run(command: str, options: ClusterOptions) -> bool:
     return True
 
 
-def ask(request: dict[str, Any], options: ClusterOptions, limit_ms: int = CALL_LIMIT_MS) -> Any:
+def query(request: dict[str, Any], options: ClusterOptions, limit_ms: int = CALL_LIMIT_MS) -> Any:
     """Send a `ShowRequest` and return the response, or None if the fast path cannot serve it."""
-    connection = connection_cache.read(FILE).get(connection_cache.which(options))
+    connection = connection_cache.read(FILE).get(connection_cache.cache_key(options))
     if connection is None or connection["until_ns"] < time.time_ns():
         return None
     if connection_cache.stamps(connection["stamps"]) != connection["stamps"]:
@@ -62,7 +62,7 @@ def ask(request: dict[str, Any], options: ClusterOptions, limit_ms: int = CALL_L
     return None
 
 
-def _call(address: str, way: dict[str, Any], body: bytes, limit_ms: int) -> bytes | None:
+def _call(address: str, connection: dict[str, Any], body: bytes, limit_ms: int) -> bytes | None:
     """Return a manager's response message: empty on error, or None if it is unreachable."""
     try:
         import pycurl
@@ -74,13 +74,13 @@ def _call(address: str, way: dict[str, Any], body: bytes, limit_ms: int) -> byte
     port = address.rpartition(":")[2]
     for option, value in (
         # The certificate is issued for this name, regardless of the address.
-        (pycurl.URL, f"https://{way['host']}:{port}{URL}"),
+        (pycurl.URL, f"https://{connection['host']}:{port}{URL}"),
         (pycurl.CONNECT_TO, [f"::{address}"]),
         (pycurl.PROXY, ""),
         (pycurl.HTTP_VERSION, pycurl.CURL_HTTP_VERSION_2TLS),
-        (pycurl.CAINFO, os.path.join(way["identity"], "ca.pem")),
-        (pycurl.SSLCERT, os.path.join(way["identity"], "cert.pem")),
-        (pycurl.SSLKEY, os.path.join(way["identity"], "key.pem")),
+        (pycurl.CAINFO, os.path.join(connection["identity"], "ca.pem")),
+        (pycurl.SSLCERT, os.path.join(connection["identity"], "cert.pem")),
+        (pycurl.SSLKEY, os.path.join(connection["identity"], "key.pem")),
         (pycurl.CONNECTTIMEOUT_MS, min(CONNECT_LIMIT_MS, limit_ms)),
         (pycurl.TIMEOUT_MS, limit_ms),
         (pycurl.NOSIGNAL, 1),
@@ -105,7 +105,7 @@ def _call(address: str, way: dict[str, Any], body: bytes, limit_ms: int) -> byte
     return frame[_FRAME.size :]
 
 
-def remember(options: ClusterOptions, access: Access) -> None:
+def cache_connection(options: ClusterOptions, access: Access) -> None:
     """Cache a cluster's connection details for the fast path.
 
     The fast path is not used if the identity's key is encrypted, or if its certificate expires
@@ -118,14 +118,14 @@ def remember(options: ClusterOptions, access: Access) -> None:
     from skep.discovery.local import home
     from skep.domain.identity import manager_host
     from skep.errors import Rejected
-    from skep.identity.adapters.credentials import read_note
+    from skep.identity.adapters.credentials import read_identity_metadata
     from skep.identity.adapters.privatekey import is_encrypted_key
 
     if not access.identity:
         return
     directory = os.path.abspath(access.identity)
     try:
-        note = read_note(Path(directory))
+        note = read_identity_metadata(Path(directory))
         with open(os.path.join(directory, "key.pem"), "rb") as file:
             if is_encrypted_key(file.read()):
                 return
@@ -136,7 +136,7 @@ def remember(options: ClusterOptions, access: Access) -> None:
         context_store.path(),
         home.root() / "default/cluster.json",
         Path(directory).parent / "cluster.json",
-        *(machine.file(unit) for unit in (layout.MANAGER, layout.AGENT)),
+        *(machine.config_file(unit) for unit in (layout.MANAGER, layout.AGENT)),
         *(Path(directory) / name for name in ("identity.json", "cert.pem", "ca.pem")),
     )
     connection = {
@@ -146,6 +146,6 @@ def remember(options: ClusterOptions, access: Access) -> None:
         "until_ns": note.expires_ns - expiry.WARNING_NS,
         "stamps": connection_cache.stamps([str(path) for path in paths]),
     }
-    entry = connection_cache.which(options)
+    entry = connection_cache.cache_key(options)
     if connection_cache.read(FILE).get(entry) != {**connection, "managers": [*access.managers]}:
         connection_cache.write(FILE, entry, connection)

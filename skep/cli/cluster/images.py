@@ -11,14 +11,14 @@ from skep.build.reporting import Reporter
 from skep.cli.errors import Exit, Failure, as_failure
 from skep.cli.terminal.output import Progress, note
 from skep.client import Cluster
-from skep.stackfile import ReadStack
+from skep.stackfile import ParsedStack
 
 
 class _TerminalReporter(Reporter):
     def __init__(self, *, quiet: bool) -> None:
         self.builder_output = None if quiet else sys.stderr
         # A log file needs only the result of a push.
-        self._progress = Progress(is_quiet=not sys.stderr.isatty())
+        self._progress = Progress(quiet=not sys.stderr.isatty())
 
     def info(self, message: str) -> None:
         note(message)
@@ -27,7 +27,7 @@ class _TerminalReporter(Reporter):
         note(output)
 
     def push_progress(self, message: str) -> None:
-        self._progress.say(message)
+        self._progress.update(message)
 
     def push_finished(self) -> None:
         self._progress.done()
@@ -46,17 +46,17 @@ def reporting(*, quiet: bool = False) -> Iterator[Reporter]:
 
 
 async def prepare_images(
-    cluster: Cluster, stack: ReadStack, *, no_build: bool = False, quiet: bool = False
-) -> ReadStack:
+    cluster: Cluster, stack: ParsedStack, *, no_build: bool = False, quiet: bool = False
+) -> ParsedStack:
     """Build and push the stack's images, and return the stack with their digests. With
     `no_build`, use the images that were pushed last."""
     with reporting(quiet=quiet) as reporter:
         if no_build:
-            return await pipeline.with_built(cluster.images, stack, reporter)
-        return await pipeline.released(cluster.images, cluster.nodes, stack, reporter)
+            return await pipeline.resolve_built_images(cluster.images, stack, reporter)
+        return await pipeline.build_and_push(cluster.images, cluster.nodes, stack, reporter)
 
 
-async def build_only(cluster: Cluster, stack: ReadStack, *, quiet: bool) -> None:
+async def build_only(cluster: Cluster, stack: ParsedStack, *, quiet: bool) -> None:
     """Build and push the stack's images, and print their references."""
     if not stack.builds:
         raise Failure(

@@ -9,14 +9,20 @@ from dataclasses import dataclass
 from typing import Any, get_args
 
 from skep import client
-from skep.cli.cluster.session import LOOK_PERIOD_S
+from skep.cli.cluster.session import POLL_INTERVAL_S
 from skep.cli.errors import Exit, Failure, as_failure
 from skep.cli.terminal import output
 from skep.cli.terminal.output import Progress
 from skep.cli.views import convergence
 from skep.client import Cluster
-from skep.client.cluster import last_lines
-from skep.client.convergence import PATIENCE_LEAST_S, LeftoverWait, Refs, counts_text, patience_s
+from skep.client.cluster import tail_task_logs
+from skep.client.convergence import (
+    MIN_TIMEOUT_S,
+    Refs,
+    StallDetector,
+    counts_text,
+    default_timeout_s,
+)
 from skep.domain.messages.control import ServiceView
 from skep.domain.messages.managers import ManagerRole
 from skep.domain.rows.objects import Task
@@ -28,7 +34,7 @@ AGENT_LOGS = "'journalctl -u skep-agent -u skep-manager' on that node"
 
 
 @dataclass(frozen=True)
-class Limits:
+class WaitLimits:
     """Timeouts for a convergence wait."""
 
     total_s: float
@@ -37,24 +43,24 @@ class Limits:
     """Timeout for tasks that have still not converged after all updates have finished."""
 
 
-_Ending = (
+_WaitFailure = (
     client.RolledBack
     | client.UpdatePaused
     | client.GivenUp
     | client.Superseded
     | client.NotConverged
 )
-_ENDINGS: tuple[Any, ...] = get_args(_Ending)
+_WAIT_FAILURES: tuple[Any, ...] = get_args(_WaitFailure)
 """Errors that end a convergence wait."""
 
 
 async def converge(
     cluster: Cluster,
     refs: Refs,
-    limits: Limits,
+    limits: WaitLimits,
     *,
     stable_s: float = 0.0,
-    is_quiet: bool = False,
+    quiet: bool = False,
 ) -> tuple[ServiceView, ...]:
     """Wait for services to converge, showing a progress line for each. See `wait_converged`.
 
@@ -62,13 +68,13 @@ async def converge(
         Failure: The services did not converge. Includes recent logs of failing tasks and next
             steps.
     """
-    progress = Progress(is_quiet=is_quiet)
+    progress = Progress(quiet=quiet)
     leftovers = (
-        None if limits.leftover_s is None else LeftoverWait(limits.leftover_s, cluster.clock)
+        None if limits.leftover_s is None else StallDetector(limits.leftover_s, cluster.clock)
     )
 
     async def report(views: tuple[ServiceView, ...]) -> None:
-        if not is_quiet:
+        if not quiet:
             await show(views)
         if leftovers is not None:
             leftovers.check(views)
@@ -80,11 +86,11 @@ async def converge(
         views = await cluster.wait_converged(
             refs, timeout_s=limits.total_s, stable_s=stable_s, progress=report
         )
-    except _ENDINGS as error:
-        raise await explained(cluster, error) from None
+    except _WAIT_FAILURES as error:
+        raise await explain_failure(cluster, error) from None
     finally:
         progress.keep()
-    progress.done(convergence.verified(views))
+    progress.done(convergence.converged_summary(views))
     for line in convergence.warnings(views):
         output.note(line)
     return views
@@ -109,26 +115,26 @@ async def _tasks(cluster: Cluster, view: ServiceView) -> tuple[Task, ...]:
         return ()
 
 
-async def limits(
+async def compute_limits(
     cluster: Cluster,
-    given_s: float | None,
+    timeout_s: float | None,
     specs: Sequence[ServiceSpec],
     policy: UpdatePolicy | None = None,
-) -> Limits:
+) -> WaitLimits:
     """Return the timeouts for updating services to `specs`.
 
     Without an explicit `timeout_s`, allow as long as the slowest update can take under `policy`, or
     under its own policy if that is None.
     """
-    if given_s is not None:
-        return Limits(given_s)
+    if timeout_s is not None:
+        return WaitLimits(timeout_s)
     has_global = any(spec.mode is ServiceMode.GLOBAL for spec in specs)
     nodes = len(await cluster.nodes.list()) if has_global else 0
-    total_s = max((patience_s(spec, policy, nodes) for spec in specs), default=PATIENCE_LEAST_S)
-    return Limits(total_s, leftover_s=PATIENCE_LEAST_S)
+    total_s = max((default_timeout_s(spec, policy, nodes) for spec in specs), default=MIN_TIMEOUT_S)
+    return WaitLimits(total_s, leftover_s=MIN_TIMEOUT_S)
 
 
-async def explained(
+async def explain_failure(
     cluster: Cluster, error: client.WaitError, *, restart: bool = True, rollback: bool = True
 ) -> Failure:
     """Convert a wait error to a failure with recent logs of failing tasks and next steps.
@@ -145,18 +151,18 @@ async def explained(
             # The failure can be reported without the logs.
             with contextlib.suppress(client.ClientError):
                 evidence += await _evidence(cluster, view, str(failure))
-        evidence += remedies.not_an_image(view)
+        evidence += remedies.image_as_command_hint(view)
     failure.evidence, failure.steps = tuple(evidence), tuple(steps)
     return failure
 
 
 async def _evidence(cluster: Cluster, view: ServiceView, reported: str) -> list[str]:
-    tasks = await cluster.tasks.list(service=view.service.id, is_all=True)
+    tasks = await cluster.tasks.list(service=view.service.id, all=True)
     task = convergence.failing_task(view.service, tasks, reported)
     if task is None:
         return []
     nodes = {str(node.id): node.name for node in await cluster.nodes.list()}
-    lines, problem = await last_lines(cluster, task.id, convergence.LINES_SHOWN)
+    lines, problem = await tail_task_logs(cluster, task.id, convergence.LINES_SHOWN)
     return convergence.evidence(task, lines, nodes, reported, problem)
 
 
@@ -180,22 +186,24 @@ async def warn_of_interruptions(
         output.note(f"skep: note: {line}")
 
 
-def counts(views: Sequence[ServiceView]) -> str:
+def format_counts(views: Sequence[ServiceView]) -> str:
     """Summarize the running task counts and problems of each service."""
     return ", ".join(map(counts_text, views)) or "no services"
 
 
-async def until_removed(cluster: Cluster, services: Mapping[str, str], timeout_s: float) -> None:
+async def wait_until_removed(
+    cluster: Cluster, services: Mapping[str, str], timeout_s: float
+) -> None:
     """Wait until services are removed, showing progress. `services` maps IDs to names."""
     progress = Progress()
-    progress.say(f"removing {', '.join(services.values())}")
+    progress.update(f"removing {', '.join(services.values())}")
     try:
         await cluster.wait_removed(tuple(services), timeout_s=timeout_s)
     finally:
         progress.done()
 
 
-async def until_networks_removed(
+async def wait_until_networks_removed(
     cluster: Cluster, networks: Mapping[str, str], timeout_s: float
 ) -> None:
     """Wait until networks are removed, showing progress. `networks` maps IDs to names.
@@ -215,8 +223,8 @@ async def until_networks_removed(
                     if network_id in existing
                 }
                 if remaining:
-                    progress.say(f"removing {', '.join(remaining.values())}")
-                    await asyncio.sleep(LOOK_PERIOD_S)
+                    progress.update(f"removing {', '.join(remaining.values())}")
+                    await asyncio.sleep(POLL_INTERVAL_S)
     except TimeoutError:
         names = ", ".join(remaining.values())
         text = (
@@ -228,7 +236,7 @@ async def until_networks_removed(
         progress.done()
 
 
-async def until_voter(
+async def wait_until_voter(
     cluster: Cluster, node_id: str, name: str, timeout_s: float, logs: str
 ) -> None:
     """Wait until a node's manager becomes a voter, showing progress.
@@ -244,10 +252,10 @@ async def until_voter(
             manager = managers.get(node_id)
             if manager is not None and manager.role is not ManagerRole.LEARNER:
                 return
-            progress.say(
+            progress.update(
                 f"{name} {'is syncing the database' if manager else 'is starting its manager'}"
             )
-            await clock.sleep(LOOK_PERIOD_S)
+            await clock.sleep(POLL_INTERVAL_S)
     finally:
         progress.done()
     raise Failure(

@@ -20,7 +20,7 @@ from skep.domain.messages.managers import ManagerView
 
 # Short, because a user is waiting. An election takes about a second.
 CALL_DEADLINE_S = 10.0
-LOOK_PERIOD_S = 0.2
+POLL_INTERVAL_S = 0.2
 
 Script = Callable[[Cluster], Coroutine[Any, Any, None]]
 OptionsT = TypeVar("OptionsT", bound=ClusterOptions)
@@ -50,13 +50,13 @@ def run(options: ClusterOptions, script: Script) -> None:
     try:
         asyncio.run(run_script())
     except Failure as failure:
-        flags = contextfile.suffix(options)
+        flags = contextfile.cluster_flags(options)
         failure.steps = tuple(
             (command + flags, description) for command, description in failure.steps
         )
         raise
     except client.Unavailable as error:
-        if not error.answered or stale or not isinstance(options, StaleOptions):
+        if not error.reachable or stale or not isinstance(options, StaleOptions):
             if not target.context:
                 raise
             hint = "run 'skep context show' to see its addresses"
@@ -64,7 +64,7 @@ def run(options: ClusterOptions, script: Script) -> None:
             raise Failure(message, Exit.UNREACHABLE) from None
         hint = "use --stale to read possibly outdated data"
         raise Failure(f"{error}; {hint}", Exit.UNREACHABLE) from None
-    fastpath.remember(options, Access(addresses, identity))
+    fastpath.cache_connection(options, Access(addresses, identity))
     if user is not None:
         expiry.warn(user)
     if stale:

@@ -5,14 +5,14 @@ from __future__ import annotations
 import contextlib
 
 from skep import client
-from skep.cli.cluster.service_wait import Limits, explained, progress_lines
+from skep.cli.cluster.service_wait import WaitLimits, explain_failure, progress_lines
 from skep.cli.errors import Failure
 from skep.cli.terminal import output
 from skep.cli.terminal.output import Progress
 from skep.cli.views import convergence
 from skep.client import Cluster, NotFound
-from skep.client.convergence import has_leftovers
-from skep.client.wait import patience_s, timeout_error
+from skep.client.convergence import is_stalled
+from skep.client.wait import default_timeout_s, timeout_error
 from skep.domain.base import SECOND_NS
 from skep.domain.messages.control import DeployStackResponse, StackView
 from skep.domain.rows.problems import Phase
@@ -27,7 +27,7 @@ from skep.explain.text import ago, printable
 async def wait(  # noqa: PLR0913 - three are options
     cluster: Cluster,
     stack: Stack,
-    limits: Limits,
+    limits: WaitLimits,
     *,
     stable_s: float,
     quiet: bool = False,
@@ -39,7 +39,7 @@ async def wait(  # noqa: PLR0913 - three are options
     is_updating = stack.update is not None and stack.update.state.is_active
     if limits.leftover_s is not None and (is_updating or deploy is None):
         # Without --timeout, outlast the manager's deadlines.
-        timeout_s = patience_s(stack, timeout_s)
+        timeout_s = default_timeout_s(stack, timeout_s)
     try:
         view = await cluster.stacks.wait(
             stack.id,
@@ -70,7 +70,7 @@ async def wait(  # noqa: PLR0913 - three are options
         converged.sort(key=lambda service: positions[service.service.name])
     is_degraded = bool(tolerated) and not converged
     summary = f"verify: revision {view.stack.revision} completed with warnings"
-    reporter.progress.done(summary if is_degraded else convergence.verified(converged))
+    reporter.progress.done(summary if is_degraded else convergence.converged_summary(converged))
     for line in convergence.warnings(converged):
         output.note(line)
     for line in warning_lines(view):
@@ -80,8 +80,10 @@ async def wait(  # noqa: PLR0913 - three are options
 class _Reporter:
     """Displays a stack's progress, and ends a wait that nothing on the manager would end."""
 
-    def __init__(self, cluster: Cluster, limits: Limits, stable_s: float, *, quiet: bool) -> None:
-        self.progress = Progress(is_quiet=quiet)
+    def __init__(
+        self, cluster: Cluster, limits: WaitLimits, stable_s: float, *, quiet: bool
+    ) -> None:
+        self.progress = Progress(quiet=quiet)
         self.stack: Stack | None = None
         self._cluster = cluster
         self._stuck_limit_s = limits.leftover_s
@@ -101,7 +103,7 @@ class _Reporter:
             lines += [printable(f"{name}: {reason}") for name, reason in waiting.items()]
             self.progress.lines(lines)
         # An active update has deadlines on the manager, which alone decides its outcome.
-        if active or not view.causes or not all(map(has_leftovers, view.select(view.causes))):
+        if active or not view.causes or not all(map(is_stalled, view.select(view.causes))):
             self._unstuck_at = now
         elif self._stuck_limit_s is not None and now - self._unstuck_at >= self._stuck_limit_s:
             raise timeout_error(view, round(now - self._started))
@@ -115,11 +117,11 @@ async def _explain(
     partial = None if update is None else update.partial
     is_rollback = update is not None and update.state.is_rollback
     # Changing a single service would make it differ from the stack's spec.
-    failure = await explained(
+    failure = await explain_failure(
         cluster, error, restart=partial is None and not is_rollback, rollback=partial is None
     )
     if deploy is not None and is_rollback:
-        failure.evidence += await _done(cluster, deploy.stack)
+        failure.evidence += await _completed_job_notes(cluster, deploy.stack)
     if partial is not None:
         step = (
             f"skep stack rollback {stack.name} --to {partial.rollback_to}",
@@ -142,9 +144,9 @@ def _rollback_target(stack: Stack, deploy: DeployStackResponse | None) -> int:
     return base or deploy.stack.revision - 1 if has_changed else 0
 
 
-async def _done(cluster: Cluster, stack: Stack) -> tuple[str, ...]:
+async def _completed_job_notes(cluster: Cluster, stack: Stack) -> tuple[str, ...]:
     """Return a note for each job that completed during the update, which a rollback cannot undo."""
-    notes, started_at_ns = [], 0 if stack.update is None else stack.update.started_ns
+    notes, started_at_ns = [], 0 if stack.update is None else stack.update.started_at_ns
     for name in (spec.name for spec in stack.spec.services if spec.mode.is_job):
         with contextlib.suppress(NotFound):
             job = (await cluster.services.get(name)).service.job
@@ -156,12 +158,12 @@ async def _done(cluster: Cluster, stack: Stack) -> tuple[str, ...]:
     return tuple(notes)
 
 
-async def ends(cluster: Cluster, answer: DeployStackResponse) -> dict[str, str]:
+async def completed_job_suffixes(cluster: Cluster, response: DeployStackResponse) -> dict[str, str]:
     """Return, for each completed job that a deploy left unchanged, text to append to its name."""
     suffixes = {}
-    for spec in answer.stack.spec.services:
-        if spec.mode.is_job and spec.name in answer.unchanged:
-            run = (await cluster.services.get(spec.name)).service.newest_run
+    for spec in response.stack.spec.services:
+        if spec.mode.is_job and spec.name in response.unchanged:
+            run = (await cluster.services.get(spec.name)).service.latest_run
             if run is not None and run.state is RunState.COMPLETE and run.ended_ns is not None:
                 when = ago(run.ended_ns / SECOND_NS)
                 suffixes[spec.name] = f" (completed {when}, not run again)"

@@ -46,7 +46,9 @@ async def print_unmounted(cluster: Cluster, stack: StackSpec) -> None:
 async def print_drain(cluster: Cluster, nodes: Sequence[Node]) -> None:
     """Print the slots that cannot leave these drained nodes."""
     volumes = await _volumes(cluster)
-    if any(place.node_id == node.id for node in nodes for row in volumes for place in row.places):
+    if any(
+        place.node_id == node.id for node in nodes for row in volumes for place in row.locations
+    ):
         specs = [view.service.spec for view in await cluster.services.list()]
         tasks = await cluster.tasks.list()
         for node in nodes:
@@ -69,7 +71,7 @@ async def _tasks(cluster: Cluster, services: Iterable[str]) -> list[Task]:
     for name in services:
         # A service that waits for its dependencies does not exist yet.
         with contextlib.suppress(NotFound):
-            tasks += await cluster.tasks.list(service=name, is_all=True)
+            tasks += await cluster.tasks.list(service=name, all=True)
     return tasks
 
 

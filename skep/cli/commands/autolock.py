@@ -22,10 +22,10 @@ from skep.manager.adapters import unlocking
 async def switch(cluster: Cluster, options: AutolockOptions) -> None:
     """Enable autolock and print the unlock key, or disable it."""
     if options.state == "off":
-        await cluster.autolock.turn_off()
+        await cluster.autolock.disable()
         print("autolock is off: managers restart without a key")
     else:
-        print(explained(await cluster.autolock.turn_on()))
+        print(format_unlock_key(await cluster.autolock.enable()))
 
 
 @session.on_cluster
@@ -36,12 +36,12 @@ async def show(cluster: Cluster, options: UnlockKeyOptions) -> None:
         raise Failure("autolock is off; enable it with 'skep cluster autolock on'", Exit.REFUSED)
     if options.rotate:
         key = await cluster.autolock.rotate()
-    print(key if options.quiet else explained(key))
+    print(key if options.quiet else format_unlock_key(key))
     if options.rotate and not options.quiet:
         print("Keep the old key until all managers that are currently stopped have been started.")
 
 
-def explained(key: str) -> str:
+def format_unlock_key(key: str) -> str:
     """Return the unlock key with instructions for using it."""
     return (
         "autolock is on: after a manager restarts, run 'skep unlock' and provide this key:\n\n    "
@@ -54,7 +54,7 @@ INSTALLED = Path("/etc/skep/manager.json")
 
 def unlock(options: UnlockOptions) -> None:
     """Send the unlock key to all locked managers on this machine."""
-    locked = _waiting(_managers(options))
+    locked = _filter_locked(_managers(options))
     if not locked:
         raise Failure("no locked manager found on this machine", Exit.REFUSED)
     key = passphrase.unlock_key(options.unlock_key_file)
@@ -84,18 +84,18 @@ def _managers(options: UnlockOptions) -> list[tuple[str, Path]]:
     return []
 
 
-def waiting(of: Home, plan: core.LocalCluster) -> list[tuple[str, Path]]:
+def locked_managers(home: Home, plan: core.LocalCluster) -> list[tuple[str, Path]]:
     """Return the name and data directory of each locked manager of a local cluster."""
-    return _waiting(_local(of, plan))
+    return _filter_locked(_local(home, plan))
 
 
-def _waiting(managers: list[tuple[str, Path]]) -> list[tuple[str, Path]]:
+def _filter_locked(managers: list[tuple[str, Path]]) -> list[tuple[str, Path]]:
     return [(name, data_dir) for name, data_dir in managers if unlocking.is_waiting(data_dir)]
 
 
-def _local(of: Home, plan: core.LocalCluster) -> list[tuple[str, Path]]:
+def _local(home: Home, plan: core.LocalCluster) -> list[tuple[str, Path]]:
     return [
-        (process.name, Path(of.config(plan, process)["data_dir"]))
+        (process.name, Path(home.config(plan, process)["data_dir"]))
         for process in core.processes(plan)
         if process.kind is core.Kind.MANAGER
     ]

@@ -20,7 +20,7 @@ from skep.client.backupfile import read_backup
 from skep.domain.base import SECOND_NS
 from skep.domain.messages.managers import BackupHead
 from skep.errors import Fatal, Rejected
-from skep.explain.text import counted
+from skep.explain.text import pluralize
 from skep.manager.store.core.command import Database
 from skep.manager.store.core.snapshot import Loader
 from skep.manager.store.core.tables import TABLES
@@ -45,7 +45,7 @@ def create(options: ClusterBackupOptions) -> None:
     async def script(cluster: Cluster) -> None:
         for attempt in range(1, ATTEMPTS + 1):
             try:
-                with written(options.file) as file:
+                with open_atomic(options.file) as file:
                     async for data in cluster.backup(passphrase=secret):
                         file.write(data)
                 return
@@ -66,11 +66,11 @@ def _new_passphrase(path: str | None) -> str:
             "are encrypted by default: use --passphrase-file or --unencrypted",
             Exit.USAGE,
         )
-    return passphrase.new(path)
+    return passphrase.read_new(path)
 
 
 @contextlib.contextmanager
-def written(path: str) -> Iterator[BinaryIO]:
+def open_atomic(path: str) -> Iterator[BinaryIO]:
     """Open a file with mode 0600 that is moved into place only once complete. Raises OSError."""
     if path == STDOUT:
         yield sys.stdout.buffer
@@ -102,13 +102,13 @@ def verify(options: ClusterVerifyOptions) -> None:
     print(f"  cluster  {head.cluster_id}")
     print(f"  created  {taken:%Y-%m-%d %H:%M:%S %z}, at version {head.version}")
     print(f"  release  {head.release}")
-    print(f"  objects  {content(database)}")
+    print(f"  objects  {summarize_contents(database)}")
 
 
-def content(database: Database) -> str:
+def summarize_contents(database: Database) -> str:
     """Describe how many objects of each kind the database contains."""
     counts = {name: database.tables.count(kind) for name, kind in TABLES.items()}
-    parts = [counted(n, name) for name, n in counts.items() if n and name not in INTERNAL]
+    parts = [pluralize(n, name) for name, n in counts.items() if n and name not in INTERNAL]
     return ", ".join(parts) or "nothing"
 
 
@@ -118,10 +118,10 @@ def load(path: str, passphrase_file: str | None) -> tuple[BackupHead, Database]:
     head = None
     with open(path, "rb") as file:
         try:
-            for part in read_backup(file.read, lambda: passphrase.known(passphrase_file)):
+            for part in read_backup(file.read, lambda: passphrase.read_existing(passphrase_file)):
                 head = part.head or head
-                if part.piece:
-                    loader.add(part.piece)
+                if part.chunk:
+                    loader.add(part.chunk)
         except (Rejected, Fatal) as error:
             raise Failure(f"{path}: {error}", Exit.USAGE) from None
     assert head is not None

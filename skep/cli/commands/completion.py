@@ -17,8 +17,8 @@ from skep.cli.parser.users import CompletionOptions
 from skep.errors import ErrorKind, OperationError
 
 # How long to wait for a manager when cached names are available, and when they are not.
-PATIENCE_S = 0.7
-FIRST_PATIENCE_S = 5.0
+CACHED_TIMEOUT_S = 0.7
+UNCACHED_TIMEOUT_S = 5.0
 # For this long, cached names are used if the fast path fails, because a word is often completed in
 # several steps.
 FRESH_S = 5.0
@@ -92,15 +92,15 @@ def _objects(kind: str) -> Callable[[NameQueryOptions], list[str]]:
     def list_names(options: NameQueryOptions) -> list[str]:
         """Return the names from the cluster, or cached names if no manager responds in time."""
         parent = options.of or ""
-        entry = f"{kind} {parent} {connection_cache.which(options)}"
+        entry = f"{kind} {parent} {connection_cache.cache_key(options)}"
         cached_at_s, cached = connection_cache.read(FILE).get(entry, (0.0, None))
-        timeout_s = FIRST_PATIENCE_S if cached is None else PATIENCE_S
+        timeout_s = UNCACHED_TIMEOUT_S if cached is None else CACHED_TIMEOUT_S
         refs = (kind, parent) if parent else (kind,)
         request = {"command": "names", "refs": refs}
-        names = fastpath.ask(request, options, limit_ms=int(timeout_s * 1000))
+        names = fastpath.query(request, options, limit_ms=int(timeout_s * 1000))
         is_fresh = time.time() - cached_at_s < FRESH_S
         if names is None and not is_fresh:
-            names = _in_time(lambda: _ask(options, kind, parent), timeout_s)
+            names = _call_with_timeout(lambda: _query_names(options, kind, parent), timeout_s)
         if names is None:
             return cached or []
         names = [str(name) for name in names[:NAMES_LIMIT]]
@@ -111,7 +111,7 @@ def _objects(kind: str) -> Callable[[NameQueryOptions], list[str]]:
     return list_names
 
 
-def _in_time(find: Callable[[], list[str]], patience_s: float) -> list[str] | None:
+def _call_with_timeout(find: Callable[[], list[str]], timeout_s: float) -> list[str] | None:
     """Return the result of `find`, or None if it fails or times out.
 
     After a timeout, `find` keeps running until the process exits.
@@ -126,11 +126,11 @@ def _in_time(find: Callable[[], list[str]], patience_s: float) -> list[str] | No
 
     thread = threading.Thread(target=run, daemon=True)
     thread.start()
-    thread.join(patience_s)
+    thread.join(timeout_s)
     return results[0] if results else None
 
 
-def _ask(options: NameQueryOptions, kind: str, of: str) -> list[str]:
+def _query_names(options: NameQueryOptions, kind: str, parent: str) -> list[str]:
     import asyncio
 
     from skep import client
@@ -146,13 +146,13 @@ def _ask(options: NameQueryOptions, kind: str, of: str) -> list[str]:
 
     async def query() -> list[str]:
         connection = client.connect(
-            where.managers, identity=where.identity, deadline_s=FIRST_PATIENCE_S
+            where.managers, identity=where.identity, deadline_s=UNCACHED_TIMEOUT_S
         )
         async with connection as cluster:
-            return await names(cluster, kind, of)
+            return await names(cluster, kind, parent)
 
     result = asyncio.run(query())
-    fastpath.remember(options, where)
+    fastpath.cache_connection(options, where)
     return result
 
 

@@ -33,12 +33,12 @@ from skep.domain.address import (
     DOCKER_PORT,
     DOCKER_SOCKET,
     Address,
+    format_address,
     parse_address,
-    show_address,
 )
 from skep.domain.identity import Identity
 from skep.errors import Rejected
-from skep.identity.adapters.credentials import read_note
+from skep.identity.adapters.credentials import read_identity_metadata
 from skep.listing.fields import Field, Fields
 from skep.runtime.unixsocket import short_path
 
@@ -70,8 +70,8 @@ def _managers_text(managers: list[str]) -> str:
 
 def create(options: ContextCreateOptions) -> None:
     """Add a context."""
-    managers = contexts.addresses(options.managers_address)
-    context_store.change(lambda config: contexts.create(config, options.name, managers))
+    managers = contexts.parse_addresses(options.managers_address)
+    context_store.update(lambda config: contexts.create(config, options.name, managers))
     print(options.name)
 
 
@@ -81,16 +81,18 @@ def import_context(options: ContextImportOptions) -> None:
     user = userfile.read(source)
     expiry.check(user)
     name = options.name or source.name.removesuffix(userfile.SUFFIX)
-    directory = context_store.identity(name)
+    directory = context_store.identity_dir(name)
     is_known = _identity_in(directory) == user.identity
 
     def edit(config: contexts.Config) -> contexts.Config:
-        changed = contexts.imported(config, name, user.managers, str(directory), is_known=is_known)
+        changed = contexts.import_context(
+            config, name, user.managers, str(directory), is_known=is_known
+        )
         # The identity must exist before the context that refers to it.
-        userfile.put(directory, user)
+        userfile.install_identity(directory, user)
         return changed
 
-    context_store.change(edit)
+    context_store.update(edit)
     print(name)
     if context_store.load().current == name:
         output.note(f"skep: note: this is now the current context, authenticated as {user.who}")
@@ -112,21 +114,21 @@ def export_context(options: ContextExportOptions) -> None:
             Exit.REFUSED,
         )
     path = Path(options.file or f"{options.name}{userfile.SUFFIX}")
-    userfile.check_free(path)
-    userfile.write(path, userfile.of_folder(context.managers, Path(context.identity)))
+    userfile.check_can_create(path)
+    userfile.write(path, userfile.from_directory(context.managers, Path(context.identity)))
     print(path)
 
 
-def _identity_in(folder: Path) -> Identity | None:
+def _identity_in(directory: Path) -> Identity | None:
     try:
-        return read_note(folder).identity
+        return read_identity_metadata(directory).identity
     except Rejected:
         return None
 
 
 def use(options: ContextUseOptions) -> None:
     """Set the current context."""
-    context_store.change(lambda config: contexts.use(config, options.name))
+    context_store.update(lambda config: contexts.use(config, options.name))
     print(options.name)
     for name in ("SKEP_ADDRESS", "SKEP_CONTEXT"):
         if os.environ.get(name):
@@ -144,7 +146,7 @@ def show(options: ContextShowOptions) -> None:
     )
     if target.managers is not None and not target.context:
         description = "no context"
-    print(f"{description} (from {target.why})")
+    print(f"{description} (from {target.source})")
     if target.managers is not None:
         print("\n".join(f"  {address}" for address in target.managers))
 
@@ -153,20 +155,20 @@ def docker_host(options: ContextDockerHostOptions) -> None:
     """Print the address of a manager's Docker Engine API."""
     target = contextfile.target(options)
     if sockets := _docker_sockets(target):
-        path = next(filter(_answers, sockets), None)
+        path = next(filter(_is_listening, sockets), None)
         if path is None:
             raise Failure(f"cannot connect to a manager at {sockets[0]}", Exit.UNREACHABLE)
         print(f"unix://{path}")
         return
     hosts = [(parse_address(address)[0], DOCKER_PORT) for address in target.managers or ()]
-    host = next(filter(_answers, hosts), None)
+    host = next(filter(_is_listening, hosts), None)
     if host is None:
-        tried = ", ".join(map(show_address, hosts))
+        tried = ", ".join(map(format_address, hosts))
         raise Failure(f"cannot connect to a manager's Docker API at {tried}", Exit.UNREACHABLE)
     identity = session.access(options).identity
     if (user := expiry.read(identity)) is not None:
         expiry.check(user, identity)
-    print(f"tcp://{show_address(host)}")
+    print(f"tcp://{format_address(host)}")
     output.note(
         "skep: note: Docker clients also need TLS credentials: export DOCKER_TLS_VERIFY=1 "
         f"DOCKER_CERT_PATH={shlex.quote(identity or 'DIR')}"
@@ -188,7 +190,7 @@ def _docker_sockets(target: contexts.Target) -> list[Path]:
     return [machine.manager_state / DOCKER_SOCKET] if is_local else []
 
 
-def _answers(address: Path | Address) -> bool:
+def _is_listening(address: Path | Address) -> bool:
     """Return whether the address accepts connections."""
     try:
         if not isinstance(address, Path):
@@ -205,7 +207,7 @@ def _answers(address: Path | Address) -> bool:
 def rm(options: ContextRemoveOptions) -> None:
     """Remove contexts atomically."""
 
-    context_store.change(lambda config: contexts.remove(config, options.names))
+    context_store.update(lambda config: contexts.remove(config, options.names))
     for name in options.names:
-        shutil.rmtree(context_store.identity(name), ignore_errors=True)
+        shutil.rmtree(context_store.identity_dir(name), ignore_errors=True)
     print("\n".join(options.names))

@@ -21,8 +21,8 @@ from skep.client.events import follow as in_words
 from skep.domain.base import SECOND_NS
 from skep.domain.messages.control import WatchEvent
 from skep.explain import text
-from skep.explain.changes import KINDS, Change, fits
-from skep.listing.objects import plain
+from skep.explain.changes import KINDS, Change, matches
+from skep.listing.objects import to_json_value
 
 
 def events(options: EventsOptions) -> None:
@@ -30,7 +30,7 @@ def events(options: EventsOptions) -> None:
     if options.format == "objects":
         _objects(options)
         return
-    seen = Seen(options.since)
+    seen = Cursor(options.since)
 
     async def script(cluster: Cluster) -> None:
         def watch(version: int) -> AsyncGenerator[WatchEvent, None]:
@@ -38,8 +38,11 @@ def events(options: EventsOptions) -> None:
             return follow(cluster, seen, (), options)
 
         async for change in in_words(cluster, watch):
-            if fits(change, options.filter):
-                print(line(change) if options.format == "table" else _json(change), flush=True)
+            if matches(change, options.filter):
+                print(
+                    format_change(change) if options.format == "table" else _json(change),
+                    flush=True,
+                )
 
     _run(options, script)
     if options.format == "table" and seen.version is not None:
@@ -61,7 +64,7 @@ def _objects(options: EventsOptions) -> None:
         raise Failure(
             f"invalid --filter kind '{unknown[0]}': must be one of {supported}", Exit.USAGE
         )
-    seen = Seen(options.since)
+    seen = Cursor(options.since)
 
     async def script(cluster: Cluster) -> None:
         if seen.version is None:
@@ -84,11 +87,11 @@ def _object(event: WatchEvent) -> dict[str, object]:
     for kind in KINDS.values():
         row = getattr(event, kind)
         if row is not None and event.action is not None:
-            return {"action": event.action.value, "kind": kind, "object": plain(row)}
+            return {"action": event.action.value, "kind": kind, "object": to_json_value(row)}
     return {}
 
 
-class Seen:
+class Cursor:
     """The version up to which all changes have been received, or None initially."""
 
     def __init__(self, version: int | None) -> None:
@@ -96,22 +99,22 @@ class Seen:
 
 
 async def follow(
-    cluster: Cluster, seen: Seen, kinds: tuple[str, ...], options: EventsOptions
+    cluster: Cluster, cursor: Cursor, kinds: tuple[str, ...], options: EventsOptions
 ) -> AsyncGenerator[WatchEvent, None]:
     """Yield the changes after `cursor` and advance it, until the limit set by the options."""
     until: int | None = options.until
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(options.span_s):
-            async for event in cluster.watch(from_version=seen.version, kinds=kinds):
+            async for event in cluster.watch(from_version=cursor.version, kinds=kinds):
                 if until is not None and event.version > until:
-                    seen.version = until
+                    cursor.version = until
                     return
                 yield event
                 if event.action is None:
-                    seen.version = event.version
-                elif seen.version is None or event.version - 1 > seen.version:
+                    cursor.version = event.version
+                elif cursor.version is None or event.version - 1 > cursor.version:
                     # A commit can contain several changes, so only earlier commits are complete.
-                    seen.version = event.version - 1
+                    cursor.version = event.version - 1
                 if until is not None and event.action is None and event.version >= until:
                     return
 
@@ -124,9 +127,9 @@ def _run(options: EventsOptions, script: session.Script) -> None:
             output.note("")
 
 
-def line(change: Change) -> str:
+def format_change(change: Change) -> str:
     """Format a change as one line."""
-    when = text.clock(round(change.time * SECOND_NS)) if change.time else " " * 19
+    when = text.format_time(round(change.time * SECOND_NS)) if change.time else " " * 19
     subject = f"{change.subject}: " if change.kind != "resync" else ""
     return text.printable(f"{when}  {subject}{change.what}")
 

@@ -34,11 +34,11 @@ def execute(options: ExecOptions) -> None:
 
     async def script(cluster: Cluster) -> None:
         nonlocal code
-        task = await _find(cluster, options.task)
+        task = await _find_task(cluster, options.task)
         execution = await cluster.tasks.start_exec(task.id, spec)
         try:
             with _raw_terminal() if spec.is_tty else contextlib.nullcontext():
-                await _talk(execution, spec)
+                await _attach(execution, spec)
         finally:
             await execution.close()
         code = execution.exit_code
@@ -72,7 +72,7 @@ def _spec(options: ExecOptions) -> ExecSpec:
     )
 
 
-async def _find(cluster: Cluster, ref: str) -> Task:
+async def _find_task(cluster: Cluster, ref: str) -> Task:
     """Return the task named by `ref`, or the first running task of the service with that name."""
     try:
         return await cluster.tasks.get(ref)
@@ -89,9 +89,9 @@ async def _find(cluster: Cluster, ref: str) -> Task:
     return running[0]
 
 
-async def _talk(execution: Execution, spec: ExecSpec) -> None:
+async def _attach(execution: Execution, spec: ExecSpec) -> None:
     sending = asyncio.ensure_future(_send(execution)) if spec.has_input else None
-    with _resizing(execution) if spec.is_tty else contextlib.nullcontext():
+    with _forward_resizes(execution) if spec.is_tty else contextlib.nullcontext():
         try:
             while (received := await execution.receive()) is not None:
                 out = sys.stdout if received.stream is LogStream.STDOUT else sys.stderr
@@ -107,7 +107,7 @@ async def _send(execution: Execution) -> None:
     """Forward stdin, which may be a terminal, a pipe or a file."""
     fd = sys.stdin.fileno()
     while True:
-        await _readable(fd)
+        await _wait_readable(fd)
         data = os.read(fd, INPUT_BYTES)
         if not data:
             await execution.end_input()
@@ -115,7 +115,7 @@ async def _send(execution: Execution) -> None:
         await execution.send(data)
 
 
-async def _readable(fd: int) -> None:
+async def _wait_readable(fd: int) -> None:
     loop = asyncio.get_running_loop()
     ready = asyncio.Event()
     try:
@@ -141,7 +141,7 @@ def _raw_terminal() -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def _resizing(execution: Execution) -> Iterator[None]:
+def _forward_resizes(execution: Execution) -> Iterator[None]:
     """Forward terminal size changes to the command."""
     loop = asyncio.get_running_loop()
     pending: set[asyncio.Future[None]] = set()

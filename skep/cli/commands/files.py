@@ -29,7 +29,7 @@ STDIN = "-"
 
 def create_config(options: FileCreateOptions) -> None:
     """Create a config and print its ID."""
-    data, labels = _data(options.file, CONFIG_LIMIT_BYTES), _labels(options)
+    data, labels = _read_data(options.file, CONFIG_LIMIT_BYTES), _labels(options)
     is_template = options.template_driver is not None
     spec = ConfigSpec(name=options.name, data=data, labels=labels, is_template=is_template)
 
@@ -41,7 +41,7 @@ def create_config(options: FileCreateOptions) -> None:
 
 def create_secret(options: FileCreateOptions) -> None:
     """Create a secret and print its ID."""
-    data, labels = _data(options.file, SECRET_LIMIT_BYTES), _labels(options)
+    data, labels = _read_data(options.file, SECRET_LIMIT_BYTES), _labels(options)
     is_template = options.template_driver is not None
     spec = SecretSpec(name=options.name, data=data, labels=labels, is_template=is_template)
 
@@ -51,7 +51,7 @@ def create_secret(options: FileCreateOptions) -> None:
     session.run(options, script)
 
 
-def _data(path: str, limit: int) -> bytes:
+def _read_data(path: str, limit: int) -> bytes:
     """Read a file or stdin.
 
     From stdin, read at most one byte over the limit, so that the manager rejects oversized data.
@@ -76,7 +76,7 @@ def _data(path: str, limit: int) -> bytes:
 def _labels(options: FileCreateOptions) -> Pairs:
     from skep.cli.spec.lists import named_values
 
-    return named_values("--label", options.label, least="KEY=VALUE")
+    return named_values("--label", options.label, expected="KEY=VALUE")
 
 
 # ------------------------------------------------------------------------------------- lists
@@ -125,8 +125,8 @@ def _text(view: SecretView) -> str:
     lines: list[Line] = [(0, "ID", view.id), (0, "Name", view.name)]
     lines.append((0, "Stack", view.stack or None))
     lines += label_lines("Labels", view.labels)
-    lines.append((0, "Created at", timestamp(view.created_ns)))
-    lines.append((0, "Updated at", timestamp(view.updated_ns)))
+    lines.append((0, "Created at", timestamp(view.created_at_ns)))
+    lines.append((0, "Updated at", timestamp(view.updated_at_ns)))
     lines.append((0, "Services", ", ".join(view.services) or None))
     return text_of(lines)
 

@@ -19,38 +19,41 @@ from skep.domain.rows.objects import Revision, Service, Task
 from skep.domain.rows.states import TaskState
 from skep.explain import diff as differ
 from skep.explain import text
-from skep.explain.text import ago, seconds
+from skep.explain.text import ago, to_seconds
 from skep.listing.fields import Field, Fields
 
 
 @session.on_cluster
 async def history(cluster: Cluster, options: ServiceHistoryOptions) -> None:
     """List a service's revisions, latest first."""
-    service = (await cluster.services.get(options.ref, is_stale=options.stale)).service
-    revisions = await cluster.services.history(service.id, is_stale=options.stale)
-    tasks = await cluster.tasks.list(service=service.id, is_stale=options.stale)
+    service = (await cluster.services.get(options.ref, allow_stale=options.stale)).service
+    revisions = await cluster.services.history(service.id, allow_stale=options.stale)
+    tasks = await cluster.tasks.list(service=service.id, allow_stale=options.stale)
     show(revisions, fields(service, revisions, tasks), options, key="revision")
 
 
-def fields(service: Service, kept: Sequence[Revision], tasks: Sequence[Task]) -> Fields[Revision]:
+def fields(
+    service: Service, revisions: Sequence[Revision], tasks: Sequence[Task]
+) -> Fields[Revision]:
     """Return the table fields for a service's revisions, which are ordered latest first."""
     running = Counter(t.revision for t in tasks if t.status.state is TaskState.RUNNING)
     # Revisions with the same task spec share their tasks, which are counted under the latest.
     latest = {
-        revision.task_revision or revision.number: revision.number for revision in reversed(kept)
+        revision.task_revision or revision.number: revision.number
+        for revision in reversed(revisions)
     }
-    older = dict(zip((revision.number for revision in kept), kept[1:], strict=False))
+    older = dict(zip((revision.number for revision in revisions), revisions[1:], strict=False))
 
     def is_current(of: Revision) -> bool:
         return of.number == service.revision
 
-    def tasks_of(of: Revision) -> int:
-        shared = of.task_revision or of.number
-        return running[shared] if latest[shared] == of.number else 0
+    def tasks_of(revision: Revision) -> int:
+        shared = revision.task_revision or revision.number
+        return running[shared] if latest[shared] == revision.number else 0
 
-    def changes(of: Revision) -> str:
-        before = older.get(of.number)
-        return differ.summary(differ.changes(before.spec, of.spec)) if before else ""
+    def changes(revision: Revision) -> str:
+        before = older.get(revision.number)
+        return differ.summary(differ.changes(before.spec, revision.spec)) if before else ""
 
     def description(of: Revision) -> str:
         return of.note if of.note not in ("", "updated") else changes(of) or of.note
@@ -62,7 +65,7 @@ def fields(service: Service, kept: Sequence[Revision], tasks: Sequence[Task]) ->
             lambda revision: f"{revision.number}{' *' if is_current(revision) else ''}",
         ),
         Field("revision", "", lambda revision: revision.number),
-        Field("created", "CREATED", lambda revision: seconds(revision.created_ns), ago),
+        Field("created", "CREATED", lambda revision: to_seconds(revision.created_at_ns), ago),
         Field("image", "IMAGE", lambda revision: revision.spec.task.run.image),
         Field("running", "TASKS", tasks_of),
         Field("", "CHANGES", description),
@@ -77,7 +80,7 @@ async def diff(cluster: Cluster, options: ServiceDiffOptions) -> None:
     """Show the differences between two revisions."""
     service = (await cluster.services.get(options.ref)).service
     revisions = await cluster.services.history(service.id)
-    old, new = _pair(service, revisions, options)
+    old, new = _select_revisions(service, revisions, options)
     differences = differ.changes(old.spec, new.spec)
     if options.format != "text":
         header = {"service": service.name, "from": old.number, "to": new.number}
@@ -86,10 +89,10 @@ async def diff(cluster: Cluster, options: ServiceDiffOptions) -> None:
         return
     print(f"{service.name}: revision {old.number} to {new.number}")
     for line in differ.lines(differences) if differences else ["no differences"]:
-        print(coloured(text.printable(line)))
+        print(colorize(text.printable(line)))
 
 
-def coloured(line: str) -> str:
+def colorize(line: str) -> str:
     """Color a diff line if the terminal supports it."""
     is_plain = os.environ.get("NO_COLOR") or os.environ.get("TERM") == "dumb"
     color = {"-": "\x1b[31m", "+": "\x1b[32m"}.get(line[0])
@@ -98,14 +101,16 @@ def coloured(line: str) -> str:
     return f"{color}{line}\x1b[0m"
 
 
-def _pair(
-    service: Service, kept: Sequence[Revision], options: ServiceDiffOptions
+def _select_revisions(
+    service: Service, revisions: Sequence[Revision], options: ServiceDiffOptions
 ) -> tuple[Revision, Revision]:
     """Return the two revisions to compare. Raises Failure."""
-    by_number = {revision.number: revision for revision in kept}
-    new = _found(service, by_number, service.revision if options.new is None else options.new)
+    by_number = {revision.number: revision for revision in revisions}
+    new = _get_revision(
+        service, by_number, service.revision if options.new is None else options.new
+    )
     if options.old is not None:
-        return _found(service, by_number, options.old), new
+        return _get_revision(service, by_number, options.old), new
     earlier = [number for number in by_number if number < new.number]
     if not earlier:
         raise Failure(
@@ -115,7 +120,7 @@ def _pair(
     return by_number[max(earlier)], new
 
 
-def _found(service: Service, by_number: dict[int, Revision], number: int) -> Revision:
+def _get_revision(service: Service, by_number: dict[int, Revision], number: int) -> Revision:
     if number not in by_number:
         available = ", ".join(map(str, sorted(by_number))) or "none"
         raise Failure(f"{service.name} has no revision {number}; available revisions: {available}")

@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from skep import client
 from skep.build import engine
-from skep.build.pipeline import ImageName, sent_with_progress
+from skep.build.pipeline import ImageName, push_with_progress
 from skep.cli.cluster import session
 from skep.cli.cluster.images import reporting
 from skep.cli.errors import Exit, Failure
@@ -24,7 +24,7 @@ from skep.client import Cluster
 from skep.domain.base import SECOND_NS
 from skep.domain.rows.images import Image, image_users
 from skep.domain.spec.imagename import DEFAULT_TAG, parse_image
-from skep.explain.text import ago, data_size, listed, seconds
+from skep.explain.text import ago, data_size, join_names, to_seconds
 from skep.listing.fields import Field, Fields
 
 RECENT_NS = 3600 * SECOND_NS
@@ -43,9 +43,9 @@ _FIELDS: Fields[_Row] = (
     Field("tag", "TAG", lambda row: row.image.tag),
     Field("digest", "DIGEST", lambda row: row.image.digest, lambda text: text[:19]),
     Field("size_bytes", "SIZE", lambda row: row.image.size_bytes, data_size),
-    Field("pushed", "PUSHED", lambda row: seconds(row.image.pushed_ns), ago),
-    Field("nodes", "NODES", lambda row: row.nodes, lambda names: listed(names) or "none"),
-    Field("services", "SERVICES", lambda row: row.services, listed),
+    Field("pushed", "PUSHED", lambda row: to_seconds(row.image.pushed_at_ns), ago),
+    Field("nodes", "NODES", lambda row: row.nodes, lambda names: join_names(names) or "none"),
+    Field("services", "SERVICES", lambda row: row.services, join_names),
     Field("image", "", lambda row: row.image.reference),
 )
 
@@ -53,9 +53,9 @@ _FIELDS: Fields[_Row] = (
 @session.on_cluster
 async def ls(cluster: Cluster, options: ImageListOptions) -> None:
     """List the images in the built-in registry."""
-    images = await cluster.images.list(is_stale=options.stale)
-    nodes = {node.id: node.name for node in await cluster.nodes.list(is_stale=options.stale)}
-    services = await cluster.services.list(is_stale=options.stale)
+    images = await cluster.images.list(allow_stale=options.stale)
+    nodes = {node.id: node.name for node in await cluster.nodes.list(allow_stale=options.stale)}
+    services = await cluster.services.list(allow_stale=options.stale)
     users = image_users(view.service.spec for view in services)
     rows = [
         _Row(
@@ -80,14 +80,14 @@ async def push(cluster: Cluster, options: ImagePushOptions) -> None:
     # Official Docker Hub images are named without the "library/" namespace.
     name = f"{reference.repository.removeprefix('library/')}:{reference.tag or DEFAULT_TAG}"
     with reporting() as reporter:
-        local_engine = await engine.find(reporter)
+        local_engine = await engine.find_engine(reporter)
         try:
-            image = await local_engine.image(options.image)
+            image = await local_engine.inspect_image(options.image)
         except engine.CommandError as error:
             raise Failure(
                 f"image {options.image} not found in {local_engine.program}: {error}"
             ) from None
-        sent = await sent_with_progress(
+        sent = await push_with_progress(
             cluster.images, local_engine, image, ImageName(name, name), reporter
         )
     print(sent.image)
@@ -98,7 +98,7 @@ async def rm(cluster: Cluster, options: ImageRemoveOptions) -> None:
     """Remove images that are not used by any service."""
     images = await cluster.images.list()
     for ref in options.refs:
-        matches = [image for image in images if _is_meant(ref, image)]
+        matches = [image for image in images if _matches_ref(ref, image)]
         if not matches:
             raise Failure(f"image {ref} not found; run 'skep image ls' to list images", Exit.USAGE)
         for image in matches:
@@ -106,7 +106,7 @@ async def rm(cluster: Cluster, options: ImageRemoveOptions) -> None:
             print(image.id)
 
 
-def _is_meant(ref: str, image: Image) -> bool:
+def _matches_ref(ref: str, image: Image) -> bool:
     """Return whether `ref` refers to the image, by name with optional tag and digest."""
     name, _, digest = ref.removeprefix("skep.internal/").partition("@")
     if digest:
@@ -119,7 +119,7 @@ async def prune(cluster: Cluster, options: ImagePruneOptions) -> None:
     """Remove all unused images, except recently pushed images that may be about to be used."""
     before_ns, removed_bytes = time.time_ns() - RECENT_NS, 0
     for image in await cluster.images.list():
-        if image.pushed_ns < before_ns:
+        if image.pushed_at_ns < before_ns:
             with contextlib.suppress(client.Refused, client.NotFound):
                 await cluster.images.remove(image.id)
                 print(image.id)

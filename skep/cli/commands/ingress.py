@@ -18,14 +18,14 @@ from skep.cli.views import ingress as views
 from skep.cli.views.table import show
 from skep.client import Cluster, NotFound
 from skep.domain import ingress
-from skep.domain.address import OWN_PORTS
+from skep.domain.address import SKEP_PORTS
 from skep.domain.base import Pairs, lookup, pairs
 from skep.domain.ingress import is_router
 from skep.domain.rows.objects import Service
 from skep.domain.spec.service import DOCKER, PROCESS, PortMode, ServiceSpec
 
 IMAGE = "traefik:v3.7"
-AUTHORITIES = {
+ACME_DIRECTORIES = {
     "letsencrypt": "https://acme-v02.api.letsencrypt.org/directory",
     "letsencrypt-staging": "https://acme-staging-v02.api.letsencrypt.org/directory",
 }
@@ -37,7 +37,7 @@ def enable(options: IngressEnableOptions) -> None:
     async def script(cluster: Cluster) -> None:
         from skep.cli.cluster import service_wait
 
-        _check(options)
+        _validate(options)
         await _check_ports(cluster, options)
         nodes = await cluster.nodes.list()
         engine = options.engine or (DOCKER if options.image else PROCESS)
@@ -45,7 +45,7 @@ def enable(options: IngressEnableOptions) -> None:
             program = options.image or IMAGE
         else:
             is_local = contextfile.target(options).managers is None
-            program = options.program or (_program() if is_local else "traefik")
+            program = options.program or (_find_traefik() if is_local else "traefik")
         constraints = tuple(options.constraint)
         if options.node:
             for ref in options.node:
@@ -57,26 +57,26 @@ def enable(options: IngressEnableOptions) -> None:
             http_port=options.http_port,
             https_port=options.https_port,
             constraints=constraints,
-            labels=_authority(options),
+            labels=_acme_labels(options),
             settings=lists.named_values("--set", options.set),
         )
         spec = router_spec(router, shares_machine=is_on_one_machine(nodes))
-        service = await _deployed(cluster, spec)
+        service = await _deploy_router(cluster, spec)
         print(service.name, flush=True)
         if not options.detach:
-            limits = await service_wait.limits(cluster, options.timeout, [service.spec])
+            limits = await service_wait.compute_limits(cluster, options.timeout, [service.spec])
             await service_wait.converge(
                 cluster,
                 {service.id: service.revision},
                 limits,
                 stable_s=1.0,
-                is_quiet=options.quiet,
+                quiet=options.quiet,
             )
 
     session.run(options, script)
 
 
-def _check(options: IngressEnableOptions) -> None:
+def _validate(options: IngressEnableOptions) -> None:
     if options.image and (options.program or options.engine == PROCESS):
         raise Failure("--image cannot be used with --program or --engine process", Exit.USAGE)
     if options.program and options.engine == DOCKER:
@@ -84,23 +84,23 @@ def _check(options: IngressEnableOptions) -> None:
     if options.http_port == options.https_port:
         raise Failure("--http-port and --https-port must be different", Exit.USAGE)
     for port in (options.http_port, options.https_port):
-        if port in OWN_PORTS:
-            reserved = f"{OWN_PORTS[0]} to {OWN_PORTS[-1]}"
+        if port in SKEP_PORTS:
+            reserved = f"{SKEP_PORTS[0]} to {SKEP_PORTS[-1]}"
             raise Failure(
                 f"cannot use port {port}: ports {reserved} are reserved for Skep on all nodes",
                 Exit.USAGE,
             )
 
 
-def _authority(options: IngressEnableOptions) -> Pairs:
+def _acme_labels(options: IngressEnableOptions) -> Pairs:
     """Return the labels that configure the ACME certificate authority."""
     if options.certificates is None:
         if options.email or options.ca_file:
             raise Failure("--email and --ca-file require --certificates", Exit.USAGE)
         return ()
-    server = AUTHORITIES.get(options.certificates, options.certificates)
+    server = ACME_DIRECTORIES.get(options.certificates, options.certificates)
     if not server.startswith("https://"):
-        names = ", ".join(AUTHORITIES)
+        names = ", ".join(ACME_DIRECTORIES)
         raise Failure(f"invalid --certificates: must be {names}, or an https:// URL", Exit.USAGE)
     labels = {ingress.ACME_SERVER: server, ingress.ACME_EMAIL: options.email}
     if options.ca_file:
@@ -111,7 +111,7 @@ def _authority(options: IngressEnableOptions) -> Pairs:
     return pairs((name, value) for name, value in labels.items() if value)
 
 
-def _program() -> str:
+def _find_traefik() -> str:
     """Return the path of the Traefik binary on this machine, for a local cluster."""
     bundled = Path(sys.executable).with_name("traefik")
     path = str(bundled) if bundled.exists() else shutil.which("traefik")
@@ -130,7 +130,7 @@ async def _check_ports(cluster: Cluster, options: IngressEnableOptions) -> None:
     """
     router_ports = (options.http_port, options.https_port)
     for view in await cluster.services.list():
-        for port in view.service.shown_ports:
+        for port in view.service.effective_ports:
             if port.published in router_ports and port.mode in PortMode:
                 raise Failure(
                     f"port {port.published} is required by the router but is already published by "
@@ -139,7 +139,7 @@ async def _check_ports(cluster: Cluster, options: IngressEnableOptions) -> None:
                 )
 
 
-async def _deployed(cluster: Cluster, spec: ServiceSpec) -> Service:
+async def _deploy_router(cluster: Cluster, spec: ServiceSpec) -> Service:
     try:
         existing = (await cluster.services.get(spec.name)).service
     except NotFound:
@@ -168,7 +168,9 @@ def disable(options: IngressDisableOptions) -> None:
         if not options.detach:
             from skep.cli.cluster import service_wait
 
-            await service_wait.until_removed(cluster, {response.id: response.name}, options.timeout)
+            await service_wait.wait_until_removed(
+                cluster, {response.id: response.name}, options.timeout
+            )
 
     session.run(options, script)
 
@@ -176,8 +178,8 @@ def disable(options: IngressDisableOptions) -> None:
 @session.on_cluster
 async def ls(cluster: Cluster, options: IngressListOptions) -> None:
     """List hosts with their services and certificates."""
-    services = await cluster.services.list(is_stale=options.stale)
-    secrets = await cluster.secrets.list(is_stale=options.stale)
+    services = await cluster.services.list(allow_stale=options.stale)
+    secrets = await cluster.secrets.list(allow_stale=options.stale)
     router = next((view for view in services if is_router(view.service.spec)), None)
     if router is None:
         output.note("ingress is not enabled; enable it with 'skep ingress enable'")

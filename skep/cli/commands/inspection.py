@@ -10,7 +10,7 @@ from skep.cli.options import InspectOptions
 from skep.cli.terminal import output
 from skep.cli.views import gotemplate
 from skep.client import Cluster
-from skep.listing.objects import plain
+from skep.listing.objects import to_json_value
 
 V = TypeVar("V")
 
@@ -19,7 +19,7 @@ def inspect(
     options: InspectOptions,
     get: Callable[[Cluster, str], Awaitable[V]],
     pretty: Callable[[Cluster, Sequence[V]], Awaitable[Iterable[str]]],
-    docker: Callable[[V], dict[str, Any]] = plain,
+    docker: Callable[[V], dict[str, Any]] = to_json_value,
 ) -> None:
     """Print the objects named in the options.
 
@@ -29,7 +29,7 @@ def inspect(
         pretty: Returns the text of each object, for --pretty.
         docker: Returns an object's fields under Docker's names, for templates.
     """
-    template = gotemplate.asked(options)
+    template = gotemplate.from_options(options)
 
     async def script(cluster: Cluster) -> None:
         views = [await get(cluster, ref) for ref in options.refs]
@@ -37,8 +37,8 @@ def inspect(
             print("\n\n".join(await pretty(cluster, views)))
         elif template is not None:
             for view in views:
-                print(gotemplate.fill(template, docker(view), plain(view)))
+                print(gotemplate.fill(template, docker(view), to_json_value(view)))
         else:
-            output.write([plain(view) for view in views], shape=options.format)
+            output.write([to_json_value(view) for view in views], shape=options.format)
 
     session.run(options, script)

@@ -17,19 +17,19 @@ from skep.cli.parser.service import (
     JobRunOptions,
 )
 from skep.cli.terminal import output
-from skep.cli.views.loglines import Looks
+from skep.cli.views.loglines import LogFormatter
 from skep.cli.views.table import show
 from skep.client import Cluster
 from skep.domain.messages.control import RunJobResponse, ServiceView
 from skep.domain.rows.objects import Task
 from skep.domain.spec.jobs import Gap, JobStatus, Run, RunState
 from skep.explain import state
-from skep.explain.jobs import planned_text
-from skep.explain.text import age, clock, seconds
+from skep.explain.jobs import schedule_text
+from skep.explain.text import age, format_time, to_seconds
 from skep.listing import filters
 from skep.listing.fields import Field, Fields
 
-LOOK_PERIOD_S = 0.2
+POLL_INTERVAL_S = 0.2
 # How long to wait for the last log lines after a run has finished.
 OUTPUT_DEADLINE_S = 10.0
 # Maximum number of concurrent log streams. Additional tasks wait for a free stream.
@@ -41,7 +41,7 @@ def _job(view: ServiceView) -> JobStatus:
 
 
 def _last(view: ServiceView) -> Run | None:
-    return view.service.newest_run
+    return view.service.latest_run
 
 
 def _last_run(view: ServiceView) -> str:
@@ -54,7 +54,7 @@ def _last_run(view: ServiceView) -> str:
 
 def _next_run(view: ServiceView) -> str:
     job = _job(view)
-    return "paused" if job.is_paused else "-" if job.next_ns is None else clock(job.next_ns)
+    return "paused" if job.is_paused else "-" if job.next_ns is None else format_time(job.next_ns)
 
 
 # `next` is null if no run is scheduled.
@@ -75,7 +75,7 @@ _JOBS: Fields[ServiceView] = (
     Field("state", "", lambda view: run.status if (run := _last(view)) else ""),
     Field("completed", "", lambda view: view.completed),
     Field("wanted", "", lambda view: getattr(_last(view), "wanted", 0)),
-    Field("next", "", lambda view: seconds(_job(view).next_ns)),
+    Field("next", "", lambda view: to_seconds(_job(view).next_ns)),
     Field("message", "", lambda view: "; ".join(state.problems(view))),
 )
 
@@ -83,20 +83,20 @@ _JOBS: Fields[ServiceView] = (
 @session.on_cluster
 async def ls(cluster: Cluster, options: JobListOptions) -> None:
     """List jobs with their latest run and next scheduled time."""
-    jobs = await cluster.jobs.list(is_stale=options.stale)
+    jobs = await cluster.jobs.list(allow_stale=options.stale)
     show(filters.services(jobs, options.filter), _JOBS, options)
 
 
-def _took(of: Run | Gap) -> str:
-    if isinstance(of, Gap):
+def _duration(entry: Run | Gap) -> str:
+    if isinstance(entry, Gap):
         return ""
-    return age(((of.ended_ns or time.time_ns()) - of.started_ns) / 1e9)
+    return age(((entry.ended_ns or time.time_ns()) - entry.started_ns) / 1e9)
 
 
-def _exit_code(of: Run | Gap) -> int | None:
-    if isinstance(of, Run) and of.state is not RunState.COMPLETE:
-        return of.exit_code
-    return 0 if isinstance(of, Run) else None
+def _exit_code(entry: Run | Gap) -> int | None:
+    if isinstance(entry, Run) and entry.state is not RunState.COMPLETE:
+        return entry.exit_code
+    return 0 if isinstance(entry, Run) else None
 
 
 # Rows are runs and skipped schedule times. For skipped times, `run` is null and the range is
@@ -108,7 +108,7 @@ _RUNS: Fields[Run | Gap] = (
         lambda entry: getattr(entry, "number", None),
         lambda number: str(number or "-"),
     ),
-    Field("", "PLANNED", planned_text),
+    Field("", "PLANNED", schedule_text),
     Field(
         "state",
         "STATE",
@@ -119,21 +119,21 @@ _RUNS: Fields[Run | Gap] = (
         "COMPLETED",
         lambda entry: f"{entry.completed}/{entry.wanted}" if isinstance(entry, Run) else "",
     ),
-    Field("", "TOOK", _took),
+    Field("", "TOOK", _duration),
     Field("exit_code", "EXIT", _exit_code),
     Field("message", "WHY", lambda entry: entry.message),
     Field(
         "planned",
         "",
-        lambda entry: seconds(entry.planned_ns if isinstance(entry, Run) else entry.first_ns),
+        lambda entry: to_seconds(entry.planned_ns if isinstance(entry, Run) else entry.first_ns),
     ),
     Field(
         "planned_until",
         "",
-        lambda entry: seconds(entry.planned_ns if isinstance(entry, Run) else entry.last_ns),
+        lambda entry: to_seconds(entry.planned_ns if isinstance(entry, Run) else entry.last_ns),
     ),
-    Field("started", "", lambda entry: seconds(getattr(entry, "started_ns", None))),
-    Field("ended", "", lambda entry: seconds(getattr(entry, "ended_ns", None))),
+    Field("started", "", lambda entry: to_seconds(getattr(entry, "started_ns", None))),
+    Field("ended", "", lambda entry: to_seconds(getattr(entry, "ended_ns", None))),
     Field("completed", "", lambda entry: getattr(entry, "completed", 0)),
     Field("wanted", "", lambda entry: getattr(entry, "wanted", 0)),
 )
@@ -142,7 +142,7 @@ _RUNS: Fields[Run | Gap] = (
 @session.on_cluster
 async def history(cluster: Cluster, options: JobHistoryOptions) -> None:
     """List a job's runs and skipped schedule times, latest first."""
-    service = (await cluster.services.get(options.ref, is_stale=options.stale)).service
+    service = (await cluster.services.get(options.ref, allow_stale=options.stale)).service
     if not service.spec.mode.is_job:
         raise Failure(f"{service.name} is not a job: its mode is '{service.spec.mode.value}'")
     job = service.job or JobStatus()
@@ -162,7 +162,7 @@ def run(options: JobRunOptions) -> None:
         started = await cluster.jobs.start(options.ref)
         if not options.wait:
             print(started.run, flush=True)
-        await _note_earlier(cluster, started)
+        await _report_blocking_runs(cluster, started)
         if not options.wait:
             return
         output.note(f"{started.name}: run {started.run}")
@@ -170,21 +170,21 @@ def run(options: JobRunOptions) -> None:
 
     session.run(options, script)
     if finished:
-        _end(finished[0])
+        _check_result(finished[0])
 
 
-async def _note_earlier(cluster: Cluster, began: RunJobResponse) -> None:
+async def _report_blocking_runs(cluster: Cluster, started: RunJobResponse) -> None:
     """Print the earlier runs that this run is waiting for, if any."""
-    job = (await cluster.services.get(began.service_id)).service.job or JobStatus()
-    if job.waiting is not None and job.waiting.number == began.run:
+    job = (await cluster.services.get(started.service_id)).service.job or JobStatus()
+    if job.waiting is not None and job.waiting.number == started.run:
         for earlier in job.active[: job.active.index(job.waiting)]:
             output.note(
-                f"run {began.run} will start after run {earlier.number} finishes, because this "
-                f"job does not allow concurrent runs; see: skep service why {began.name}"
+                f"run {started.run} will start after run {earlier.number} finishes, because this "
+                f"job does not allow concurrent runs; see: skep service why {started.name}"
             )
 
 
-def _end(run: Run) -> None:
+def _check_result(run: Run) -> None:
     """Raise Failure or SystemExit if the run did not complete."""
     if run.state is RunState.REPLACED:
         raise Failure(f"run {run.number}: {run.message}", Exit.REFUSED)
@@ -195,30 +195,30 @@ def _end(run: Run) -> None:
         raise SystemExit(run.exit_code)
 
 
-async def _follow(cluster: Cluster, began: RunJobResponse, timeout_s: float | None) -> Run:
+async def _follow(cluster: Cluster, started: RunJobResponse, timeout_s: float | None) -> Run:
     """Stream the logs of a run's tasks until it finishes, and return the run."""
-    printer = Printer(Looks(is_raw=True, is_timed=False, is_whole=False), is_follow=True)
+    printer = Printer(LogFormatter(raw=True, timestamps=False, no_trunc=False), follow=True)
     semaphore = asyncio.Semaphore(READERS_LIMIT)
     readers: dict[str, asyncio.Task[None]] = {}
 
     async def read(task: Task) -> None:
-        async with semaphore, aclosing(cluster.logs(tasks=[task.id], is_follow=True)) as events:
+        async with semaphore, aclosing(cluster.logs(tasks=[task.id], follow=True)) as events:
             async for event in events:
-                printer.take(event)
+                printer.add(event)
 
     async def start_readers() -> None:
-        for task in await cluster.tasks.list(service=began.service_id, is_all=True):
-            if task.run == began.run and task.node_id is not None and task.id not in readers:
+        for task in await cluster.tasks.list(service=started.service_id, all=True):
+            if task.run == started.run and task.node_id is not None and task.id not in readers:
                 readers[task.id] = asyncio.create_task(read(task))
 
     async def poll_tasks() -> None:
         while True:
             await start_readers()
-            await asyncio.sleep(LOOK_PERIOD_S)
+            await asyncio.sleep(POLL_INTERVAL_S)
 
     poller = asyncio.create_task(poll_tasks())
     try:
-        run = await cluster.jobs.wait(began.service_id, began.run, timeout_s=timeout_s)
+        run = await cluster.jobs.wait(started.service_id, started.run, timeout_s=timeout_s)
         poller.cancel()
         await start_readers()
         if readers:

@@ -16,33 +16,33 @@ def ls(options: LocalListOptions) -> None:
     """List processes. Fields such as `pid` are null for stopped processes."""
     home, cluster = processes.find(options.cluster)
 
-    def state(each: processes.State) -> str:
-        if each.found is None:
+    def state(entry: processes.State) -> str:
+        if entry.running is None:
             return "stopped"
-        return "paused" if each.found.state in "Tt" else "running"
+        return "paused" if entry.running.state in "Tt" else "running"
 
     fields: Fields[processes.State] = (
         Field("name", "NAME", lambda entry: entry.process.name),
-        Field("pid", "PID", lambda entry: entry.found and entry.found.pid),
+        Field("pid", "PID", lambda entry: entry.running and entry.running.pid),
         Field("state", "STATE", state),
         Field("uptime_s", "UPTIME", _uptime_s, lambda x: "" if x is None else text.age(x)),
         Field("address", "ADDRESS", lambda entry: core.address_of(cluster, entry.process)),
-        Field("metrics", "METRICS", lambda entry: core.metrics_of(cluster, entry.process)),
+        Field("metrics", "METRICS", lambda entry: core.metrics_address(cluster, entry.process)),
         Field(
             "memory_bytes",
             "MEMORY",
-            lambda entry: entry.found and entry.found.rss_bytes,
+            lambda entry: entry.running and entry.running.rss_bytes,
             lambda size: "" if size is None else text.megabytes(size),
         ),
         Field("node", "", lambda entry: entry.process.node.name),
         Field("kind", "", lambda entry: entry.process.kind.name.lower()),
-        Field("log", "", lambda entry: str(home.log(entry.process))),
+        Field("log", "", lambda entry: str(home.log_path(entry.process))),
     )
     show(processes.states(home, cluster), fields, options, key="name")
 
 
-def _uptime_s(each: processes.State) -> float | None:
-    return round(procs.age_s(each.found), 1) if each.found else None
+def _uptime_s(entry: processes.State) -> float | None:
+    return round(procs.age_s(entry.running), 1) if entry.running else None
 
 
 def start(options: LocalProcessOptions) -> None:
@@ -58,8 +58,8 @@ def start(options: LocalProcessOptions) -> None:
 def stop(options: LocalProcessOptions) -> None:
     """Stop processes with SIGTERM."""
     for state in _running(options):
-        assert state.found is not None
-        killed = local.stop([state.found])
+        assert state.running is not None
+        killed = local.stop([state.running])
         print(state.process.name)
         if killed:
             output.note(
@@ -71,7 +71,7 @@ def stop(options: LocalProcessOptions) -> None:
 def kill(options: LocalProcessOptions) -> None:
     """Kill processes simultaneously."""
     running = _running(options)
-    local.kill([state.found for state in running if state.found])
+    local.kill([state.running for state in running if state.running])
     for state in running:
         print(state.process.name)
 
@@ -80,7 +80,7 @@ def _running(options: LocalProcessOptions) -> list[processes.State]:
     home, cluster = processes.find(options.cluster)
     selected = processes.choose(cluster, options.names)
     states = [state for state in processes.states(home, cluster) if state.process in selected]
-    running = [state for state in states if state.found]
+    running = [state for state in states if state.running]
     if not running:
         names = ", ".join(state.process.name for state in states)
         raise Failure(f"{names}: not running; start it with 'skep local start'")

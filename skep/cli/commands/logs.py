@@ -22,7 +22,7 @@ from skep.cli.parser.options import seconds
 from skep.cli.parser.service import ServiceLogsOptions
 from skep.cli.parser.stack import StackLogsOptions
 from skep.cli.terminal.output import note
-from skep.cli.views.loglines import Looks, Merge, Missing
+from skep.cli.views.loglines import LogFormatter, LogMerger, MissingLogs
 from skep.client import Cluster
 from skep.domain.base import SECOND_NS, TaskId
 from skep.domain.messages.logs import LogEvent, LogLine, LogStream
@@ -44,50 +44,52 @@ class Sources:
         # A service or stack may have been removed concurrently.
         for service in self.services:
             with contextlib.suppress(client.NotFound):
-                tasks += await cluster.tasks.list(service=service, is_all=True)
+                tasks += await cluster.tasks.list(service=service, all=True)
         for stack in self.stacks:
             with contextlib.suppress(client.NotFound):
-                tasks += await cluster.tasks.list(stack=stack, is_all=True)
+                tasks += await cluster.tasks.list(stack=stack, all=True)
         return tasks
 
 
 def logs(options: ServiceLogsOptions) -> None:
     """Print the logs of services, stacks and individual tasks."""
-    _print(options, lambda cluster: _find(cluster, options.refs))
+    _print(options, lambda cluster: _resolve_sources(cluster, options.refs))
 
 
 def of_stack(options: StackLogsOptions) -> None:
     """Print the logs of a stack, or of some of its services."""
-    _print(options, lambda cluster: _find_in_stack(cluster, options.name, options.refs))
+    _print(options, lambda cluster: _resolve_stack_sources(cluster, options.name, options.refs))
 
 
 def _print(options: LogOptions, find: Callable[[Cluster], Awaitable[Sources]]) -> None:
-    tail, since_ns = read_tail(options.tail), read_since(options.since, time.time_ns())
-    formatter = Looks(is_raw=options.raw, is_timed=options.timestamps, is_whole=options.no_trunc)
-    printer = Printer(formatter, is_follow=options.follow)
+    tail, since_ns = parse_tail(options.tail), parse_since(options.since, time.time_ns())
+    formatter = LogFormatter(
+        raw=options.raw, timestamps=options.timestamps, no_trunc=options.no_trunc
+    )
+    printer = Printer(formatter, follow=options.follow)
     has_missing_logs = False
 
     async def script(cluster: Cluster) -> None:
         nonlocal has_missing_logs
         sources = await find(cluster)
         if not options.raw:
-            await _entitle(cluster, formatter, sources, options)
+            await _set_prefixes(cluster, formatter, sources, options)
         events = cluster.logs(
             sources.services,
             [task.id for task in sources.tasks],
             stacks=sources.stacks,
             tail=tail,
             since_ns=since_ns,
-            is_follow=options.follow,
-            has_replaced=options.all,
+            follow=options.follow,
+            include_replaced=options.all,
         )
         async with aclosing(events):
             async for event in events:
                 if options.no_resolve and not options.raw:
-                    await _entitle_late(cluster, formatter, event)
-                printer.take(event)
-        printer.end()
-        has_missing_logs = await _is_missed(cluster, sources, printer.missing.task_ids)
+                    await _set_late_prefix(cluster, formatter, event)
+                printer.add(event)
+        printer.finish()
+        has_missing_logs = await _has_missing_logs(cluster, sources, printer.missing.task_ids)
 
     try:
         session.run(options, script)
@@ -100,7 +102,7 @@ def _print(options: LogOptions, find: Callable[[Cluster], Awaitable[Sources]]) -
         raise Failure("some logs could not be retrieved; see the warnings above")
 
 
-async def _find(cluster: Cluster, refs: Iterable[str]) -> Sources:
+async def _resolve_sources(cluster: Cluster, refs: Iterable[str]) -> Sources:
     sources = Sources()
     for ref in refs:
         stack: Stack | None = None
@@ -132,7 +134,7 @@ async def _task(cluster: Cluster, ref: str) -> Task:
         raise Failure(f"service, stack or task '{ref[:80]}' not found") from None
 
 
-async def _find_in_stack(cluster: Cluster, name: str, refs: Collection[str]) -> Sources:
+async def _resolve_stack_sources(cluster: Cluster, name: str, refs: Collection[str]) -> Sources:
     """Resolve a stack, or the given services in it. Names may omit the stack prefix."""
     stack = await cluster.stacks.get(name)
     if not refs:
@@ -161,7 +163,7 @@ def _warn(problem: str) -> None:
     note(f"skep: warning: {' '.join(problem.split())}")
 
 
-async def _is_missed(
+async def _has_missing_logs(
     cluster: Cluster, sources: Sources, missing: Collection[TaskId | None]
 ) -> bool:
     """Return whether missing logs should fail the command.
@@ -176,27 +178,29 @@ async def _is_missed(
     return any(task.is_wanted and task.id in missing for task in tasks)
 
 
-async def _entitle(cluster: Cluster, looks: Looks, sources: Sources, options: LogOptions) -> None:
+async def _set_prefixes(
+    cluster: Cluster, formatter: LogFormatter, sources: Sources, options: LogOptions
+) -> None:
     """Register the prefixes of current tasks up front, so that all lines are aligned."""
     names = {node.id: node.name for node in await cluster.nodes.list()}
     for task in await sources.all_tasks(cluster):
         node_id = task.node_id
         if options.no_resolve:
-            looks.entitle(task.id, f"{task.service_id}.{task.slot}", node_id or "")
+            formatter.set_prefix(task.id, f"{task.service_id}.{task.slot}", node_id or "")
         elif node_id is not None:
-            looks.entitle(task.id, task.name, names.get(node_id, node_id))
+            formatter.set_prefix(task.id, task.name, names.get(node_id, node_id))
 
 
-async def _entitle_late(cluster: Cluster, looks: Looks, event: LogEvent) -> None:
+async def _set_late_prefix(cluster: Cluster, formatter: LogFormatter, event: LogEvent) -> None:
     """Register the prefix of a task that was created after the command started."""
     if event.task_id is None or not event.lines:
         return
-    if looks.titles.get(event.task_id, "@").endswith("@"):
+    if formatter.prefixes.get(event.task_id, "@").endswith("@"):
         try:
             task = await cluster.tasks.get(event.task_id)
         except client.NotFound:
             return
-        looks.entitle(task.id, f"{task.service_id}.{task.slot}", task.node_id or "")
+        formatter.set_prefix(task.id, f"{task.service_id}.{task.slot}", task.node_id or "")
 
 
 class Printer:
@@ -205,19 +209,19 @@ class Printer:
     With `follow`, lines are printed as they arrive. Otherwise they are sorted by timestamp.
     """
 
-    def __init__(self, looks: Looks, *, is_follow: bool) -> None:
-        self._looks = looks
-        self._is_follow = is_follow
-        self._merge = Merge()
-        self.missing = Missing()
+    def __init__(self, formatter: LogFormatter, *, follow: bool) -> None:
+        self._formatter = formatter
+        self._follow = follow
+        self._merge = LogMerger()
+        self.missing = MissingLogs()
         self._last: TextIO | None = None
         self._is_safe = {out: out.isatty() for out in (sys.stdout, sys.stderr)}
         is_plain = bool(os.environ.get("NO_COLOR")) or os.environ.get("TERM") == "dumb"
-        self._is_coloured = {out: out.isatty() and not is_plain for out in self._is_safe}
+        self._use_color = {out: out.isatty() and not is_plain for out in self._is_safe}
 
-    def take(self, event: LogEvent) -> None:
+    def add(self, event: LogEvent) -> None:
         """Process a log event and print the lines that are ready."""
-        if not self._is_follow:
+        if not self._follow:
             self._show(self._merge.add(event))
             if event.problem:
                 self.missing.add(event)
@@ -226,10 +230,10 @@ class Printer:
         if problem := self.missing.report(event):
             _warn(problem)
 
-    def end(self) -> None:
+    def finish(self) -> None:
         """Print the remaining lines, and warnings about missing logs."""
         self._show(self._merge.rest())
-        if not self._is_follow:
+        if not self._follow:
             for problem in self.missing.lines():
                 _warn(problem)
 
@@ -240,8 +244,8 @@ class Printer:
                 self._flush()
                 self._last = out
             out.buffer.write(
-                self._looks.line(
-                    event, line, is_safe=self._is_safe[out], is_coloured=self._is_coloured[out]
+                self._formatter.line(
+                    event, line, escape=self._is_safe[out], use_color=self._use_color[out]
                 )
             )
         self._flush()
@@ -251,7 +255,7 @@ class Printer:
             self._last.flush()
 
 
-def read_tail(text: str) -> int | None:
+def parse_tail(text: str) -> int | None:
     """Parse --tail into a line count, or None for "all". Raises Failure."""
     if text == "all":
         return None
@@ -260,7 +264,7 @@ def read_tail(text: str) -> int | None:
     return int(text)
 
 
-def read_since(text: str | None, now_ns: int) -> int | None:
+def parse_since(text: str | None, now_ns: int) -> int | None:
     """Parse --since into a wall-clock time in nanoseconds.
 
     Accepts a duration before now, a Unix timestamp or an ISO 8601 date. Raises Failure.

@@ -10,8 +10,8 @@ import sys
 from skep import client
 from skep.cli.cluster import session
 from skep.cli.commands import backup, restore, user
-from skep.cli.commands.autolock import explained
-from skep.cli.commands.manual_steps import print_programs, print_settings
+from skep.cli.commands.autolock import format_unlock_key
+from skep.cli.commands.manual_steps import print_settings, print_start_commands
 from skep.cli.commands.volume import SHARED_TRUST
 from skep.cli.context import contextfile
 from skep.cli.errors import Exit, Failure
@@ -35,40 +35,44 @@ from skep.domain.rows.nodes import Availability, Node, NodeRole
 from skep.domain.rows.objects import DEFAULT_ADDRESS_POOLS, DEFAULT_SUBNET_PREFIX
 from skep.errors import CallError, Code, Rejected
 from skep.machine import membership
-from skep.machine.pools import free_pools, overlaps, used_networks
+from skep.machine.pools import find_overlaps, free_pools, used_networks
 from skep.manager.store.core.command import Database
 from skep.nodesetup import host
 from skep.nodesetup.manager import become_manager
 
 # An arbitrary external address. The route to it identifies the interface that reaches other nodes.
-ELSEWHERE = "192.0.2.1"
+EXTERNAL_ADDRESS = "192.0.2.1"
 CALL_DEADLINE_S = 30.0
 # The same minimum as in Docker Swarm.
-LEAST_LIFE_S = 3600.0
+MIN_CERT_EXPIRY_S = 3600.0
 
 
 def init(options: InitOptions) -> None:
     """Create a cluster, or resume an interrupted `skep init`."""
     machine = this_machine()
     host.require_root(machine, "init")
-    if machine.is_real and options.cert_expiry is not None and options.cert_expiry < LEAST_LIFE_S:
+    if (
+        machine.is_real
+        and options.cert_expiry is not None
+        and options.cert_expiry < MIN_CERT_EXPIRY_S
+    ):
         raise Failure("invalid --cert-expiry: must be at least 1h", Exit.USAGE)
     pools = tuple(options.default_addr_pool)
     if pools:
         check_address_pools(pools, options.default_addr_pool_mask_length or 24)
-    restored = _backup(options)
+    restored = _load_backup(options)
     with host.locked(machine):
-        _check_free(machine, "init")
-        if not machine.file(MANAGER).exists():
+        _check_not_member(machine, "init")
+        if not machine.config_file(MANAGER).exists():
             output.note("initializing a new cluster")
             if not pools and restored is None and machine.is_real:
                 pools = _free_pools(options.default_addr_pool_mask_length)
             address_flags = (options.advertise_addr, options.listen_addr, options.data_path_addr)
-            membership.found(
+            membership.init_cluster(
                 machine,
-                options.name or _own_name(),
-                host.addresses(*address_flags, ELSEWHERE),
-                membership.Founding(
+                options.name or _hostname(),
+                host.resolve_addresses(*address_flags, EXTERNAL_ADDRESS),
+                membership.BootstrapConfig(
                     pools,
                     options.default_addr_pool_mask_length,
                     options.cert_expiry,
@@ -78,13 +82,13 @@ def init(options: InitOptions) -> None:
             )
         if restored is not None:
             print("The new cluster was initialized from the backup.")
-            restore.print_places(restored)
+            restore.print_manual_steps(restored)
         if not host.start(machine, MANAGER, NETPROXY, AGENT):
-            print_programs(machine, MANAGER, NETPROXY, AGENT)
+            print_start_commands(machine, MANAGER, NETPROXY, AGENT)
             print_settings(machine, options)
             return
         output.note("waiting for this node to become ready")
-        node = membership.until_ready(machine, is_manager=True)
+        node = membership.wait_until_ready(machine, is_manager=True)
 
     async def script(cluster: Cluster) -> None:
         if options.availability != Availability.ACTIVE.value:
@@ -101,9 +105,9 @@ def init(options: InitOptions) -> None:
             output.note(SHARED_TRUST)
             await cluster.volumes.enable_shared()
         if options.autolock:
-            print(f"\n{explained(await cluster.autolock.turn_on())}")
+            print(f"\n{format_unlock_key(await cluster.autolock.enable())}")
 
-    _as_manager(machine, script)
+    _run_as_manager(machine, script)
 
 
 def _free_pools(subnet_prefix: int | None) -> tuple[str, ...]:
@@ -121,7 +125,7 @@ def _free_pools(subnet_prefix: int | None) -> tuple[str, ...]:
     return pools
 
 
-def _backup(options: InitOptions) -> Database | None:
+def _load_backup(options: InitOptions) -> Database | None:
     """Return the database to restore, or None without --restore. Raises Failure."""
     if options.restore is None:
         return None
@@ -131,7 +135,7 @@ def _backup(options: InitOptions) -> Database | None:
             "address pools",
             Exit.USAGE,
         )
-    if this_machine().file(MANAGER).exists():
+    if this_machine().config_file(MANAGER).exists():
         raise Failure(
             "this machine is already a manager, and restoring a backup creates a new cluster: "
             "restore on another machine, or run 'skep leave' first. To resume an interrupted "
@@ -141,15 +145,18 @@ def _backup(options: InitOptions) -> Database | None:
     return backup.load(options.restore, options.passphrase_file)[1]
 
 
-def _check_free(of: Layout, command: str) -> None:
+def _check_not_member(machine: Layout, command: str) -> None:
     """Raise Failure if the machine is already a node, unless `command` was interrupted."""
-    manager, agent = layout.read(of.file(MANAGER)), layout.read(of.file(AGENT))
+    manager, agent = (
+        layout.read(machine.config_file(MANAGER)),
+        layout.read(machine.config_file(AGENT)),
+    )
     is_first_manager = manager is not None and not manager.get("joins")
     if manager is None and agent is None:
-        _check_no_former_node(of)
+        _check_no_former_node(machine)
         return
     # manager.json is written last, so if it is missing, nothing has been started yet.
-    if command == "init" and (is_first_manager or (manager is None and not of.has_tasks)):
+    if command == "init" and (is_first_manager or (manager is None and not machine.has_tasks)):
         return
     name = (agent or manager or {}).get("name", "")
     raise Failure(
@@ -158,18 +165,18 @@ def _check_free(of: Layout, command: str) -> None:
     )
 
 
-def _check_no_former_node(of: Layout) -> None:
+def _check_no_former_node(machine: Layout) -> None:
     """Raise Failure if data from a former node remains, because a new node would reuse it."""
-    if of.has_database or of.has_tasks:
+    if machine.has_database or machine.has_tasks:
         raise Failure(
-            f"{of.agent_state.parent} contains node data, but the node's configuration in "
-            f"{of.config} is missing; restore the configuration to keep this node, or run 'skep "
-            "leave' to delete the data",
+            f"{machine.agent_state.parent} contains node data, but the node's configuration in "
+            f"{machine.config} is missing; restore the configuration to keep this node, or run "
+            "'skep leave' to delete the data",
             Exit.REFUSED,
         )
 
 
-def _own_name() -> str:
+def _hostname() -> str:
     return socket.gethostname().partition(".")[0]
 
 
@@ -177,15 +184,15 @@ def _ip(node: Node) -> str:
     return node.control_address.rpartition(":")[0] or node.description.address
 
 
-def _as_manager(of: Layout, script: session.Script) -> None:
+def _run_as_manager(machine: Layout, script: session.Script) -> None:
     """Run a script with the identity of this machine's manager."""
-    config = layout.read(of.file(MANAGER))
+    config = layout.read(machine.config_file(MANAGER))
     assert config is not None
 
     async def run_script() -> None:
         async with client.connect(
-            tuple(dict.fromkeys((config["control"], *layout.managers(of)))),
-            identity=str(of.manager_identity),
+            tuple(dict.fromkeys((config["control"], *layout.managers(machine)))),
+            identity=str(machine.manager_identity),
             deadline_s=CALL_DEADLINE_S,
         ) as cluster:
             await script(cluster)
@@ -203,42 +210,42 @@ def join(options: JoinOptions) -> None:
     token = parse_token(sys.stdin.readline() if options.token == "-" else options.token)
     manager_host, port = _host_and_port(options.address)
     with host.locked(machine):
-        agent = layout.read(machine.file(AGENT))
+        agent = layout.read(machine.config_file(AGENT))
         if agent is not None:
-            _check_same(machine, agent, token.root)
-            is_manager = machine.file(MANAGER).exists()
+            _check_same_cluster(machine, agent, token.root)
+            is_manager = machine.config_file(MANAGER).exists()
         else:
             _check_no_former_node(machine)
             address_flags = (options.advertise_addr, options.listen_addr, options.data_path_addr)
-            addresses = host.addresses(*address_flags, _resolved(manager_host))
+            addresses = host.resolve_addresses(*address_flags, _resolve_host(manager_host))
             output.note(f"joining the cluster via {manager_host}")
             try:
                 is_manager = membership.join_cluster(
                     machine,
-                    membership.Invitation(token, manager_host, port),
-                    options.name or _own_name(),
+                    membership.JoinTarget(token, manager_host, port),
+                    options.name or _hostname(),
                     addresses,
                     Availability(options.availability),
                 )
                 if is_manager:
                     become_manager(machine, addresses.advertised, addresses.listening)
             except CallError as error:
-                raise _refused(error) from None
+                raise _join_failure(error) from None
         units = (*((MANAGER,) if is_manager else ()), NETPROXY, AGENT)
         if not host.start(machine, *units):
-            print_programs(machine, *units)
+            print_start_commands(machine, *units)
             return
         output.note("waiting for this node to become ready")
-        node = membership.until_ready(machine, is_manager=is_manager)
+        node = membership.wait_until_ready(machine, is_manager=is_manager)
     if machine.is_real:
-        _note_overlaps()
+        _warn_of_overlaps()
     role = "a manager, and also runs tasks" if is_manager else "a worker"
     print(f"{node.name} ({_ip(node)}) joined the cluster as {role}.")
 
 
-def _note_overlaps() -> None:
+def _warn_of_overlaps() -> None:
     """Warn about cluster subnets that overlap this machine's networks."""
-    for cluster_subnet, host_subnet in overlaps():
+    for cluster_subnet, host_subnet in find_overlaps():
         output.note(
             f"warning: service subnet {cluster_subnet} overlaps this machine's network "
             f"{host_subnet}, so some addresses are unreachable from this machine; see 'Network "
@@ -246,7 +253,7 @@ def _note_overlaps() -> None:
         )
 
 
-def _resolved(name: str) -> str:
+def _resolve_host(name: str) -> str:
     try:
         return socket.gethostbyname(name)
     except socket.gaierror as error:
@@ -268,12 +275,12 @@ def _host_and_port(text: str) -> tuple[str, int]:
     return host_part, int(port)
 
 
-def _check_same(of: Layout, agent: dict[str, str], root: bytes) -> None:
+def _check_same_cluster(machine: Layout, agent: dict[str, str], root: bytes) -> None:
     """Raise Failure if this machine belongs to a different cluster than the token."""
     from skep.identity import certificates
     from skep.identity.adapters.credentials import Credentials
 
-    if certificates.digest(Credentials(of.agent_identity).present.roots) != root:
+    if certificates.digest(Credentials(machine.agent_identity).tls_material.roots) != root:
         raise Failure(
             f"this machine is already part of another cluster as node '{agent['name']}'; run "
             "'skep leave' to leave it",
@@ -281,7 +288,7 @@ def _check_same(of: Layout, agent: dict[str, str], root: bytes) -> None:
         )
 
 
-def _refused(error: CallError) -> Failure:
+def _join_failure(error: CallError) -> Failure:
     code = Exit.UNREACHABLE if error.code in (Code.UNAVAILABLE, Code.UNKNOWN) else Exit.REFUSED
     return Failure(error.message, code)
 
@@ -294,26 +301,29 @@ def leave(options: LeaveOptions) -> None:
     machine = this_machine()
     host.require_root(machine, "leave")
     with host.locked(machine):
-        manager, agent = layout.read(machine.file(MANAGER)), layout.read(machine.file(AGENT))
+        manager, agent = (
+            layout.read(machine.config_file(MANAGER)),
+            layout.read(machine.config_file(AGENT)),
+        )
         if manager is None and agent is None and not (machine.has_database or machine.has_tasks):
             print("this machine is not part of a cluster")
             return
         if manager is None and machine.has_database and not options.force:
             raise Failure(
                 f"{machine.manager_state} contains a manager database, but "
-                f"{machine.file(MANAGER)} is missing; use --force to delete the database",
+                f"{machine.config_file(MANAGER)} is missing; use --force to delete the database",
                 Exit.REFUSED,
             )
         if agent is not None and not options.force:
-            membership.check_leaving(machine)
+            membership.check_can_leave(machine)
         if manager is not None:
-            _resign(machine, manager["node_id"], is_forced=options.force)
+            _demote_self(machine, manager["node_id"], force=options.force)
         output.note("stopping this node's tasks; each gets its stop grace period")
-        membership.leave(machine, is_forced=options.force)
+        membership.leave(machine, force=options.force)
     print("this machine left the cluster")
 
 
-def _resign(of: Layout, node_id: str, *, is_forced: bool) -> None:
+def _demote_self(machine: Layout, node_id: str, *, force: bool) -> None:
     """Remove this machine's manager from the cluster."""
 
     async def script(cluster: Cluster) -> None:
@@ -321,10 +331,10 @@ def _resign(of: Layout, node_id: str, *, is_forced: bool) -> None:
 
     try:
         # An earlier attempt may already have demoted it.
-        if membership.own_node(of).control_address:
-            _as_manager(of, script)
+        if membership.get_own_node(machine).control_address:
+            _run_as_manager(machine, script)
     except (client.ClientError, CallError, Rejected) as error:
-        if not is_forced and not membership.is_removed(error):
+        if not force and not membership.is_removed(error):
             raise Failure(
                 f"cannot remove this machine's manager: {error}; use --force to leave anyway. "
                 "Removing the last manager erases all cluster state",
@@ -342,10 +352,10 @@ def join_token(options: JoinTokenOptions) -> None:
     async def script(cluster: Cluster) -> None:
         life_s = None if options.expires is None else int(options.expires)
         rotate_token = options.rotate or life_s is not None
-        response = await cluster.membership.join_token(role, is_rotated=rotate_token, life_s=life_s)
-        if response.expires_ns is not None:
+        response = await cluster.membership.join_token(role, rotate=rotate_token, lifetime_s=life_s)
+        if response.expires_at_ns is not None:
             expires_at = datetime.datetime.fromtimestamp(
-                response.expires_ns // SECOND_NS
+                response.expires_at_ns // SECOND_NS
             ).astimezone()
             output.note(f"this token expires at {expires_at:%Y-%m-%d %H:%M %Z}")
         if options.quiet:
@@ -362,7 +372,7 @@ def join_token(options: JoinTokenOptions) -> None:
 async def authority(cluster: Cluster, options: CAListOptions) -> None:
     """Display the cluster's certificate authority."""
     view = await cluster.membership.authority()
-    until = datetime.datetime.fromtimestamp(view.expires_ns / SECOND_NS, datetime.UTC)
+    until = datetime.datetime.fromtimestamp(view.expires_at_ns / SECOND_NS, datetime.UTC)
     print(f"root certificate  SHA-256 {view.root}")
     print(f"valid until       {until:%Y-%m-%d}")
     print(f"state             {_progress(view)}")
@@ -387,15 +397,15 @@ def rotate(options: CARotateOptions) -> None:
 
     async def start_rotation(cluster: Cluster) -> None:
         if options.force:
-            await cluster.membership.rotate_root(is_forced=True)
+            await cluster.membership.rotate_root(force=True)
             return
         await cluster.membership.rotate_root()
         # User certificates are not renewed automatically, and the old root will be rejected.
-        await user.renew_own(cluster, options)
-        current_user = user.own_name(options)
+        await user.renew_current_user(cluster, options)
+        current_user = user.current_user_name(options)
         names = ", ".join(
             account.id
-            for account in (await cluster.people.list()).users
+            for account in (await cluster.users.list()).users
             if account.id != current_user
         )
         if names:
@@ -410,7 +420,7 @@ def rotate(options: CARotateOptions) -> None:
         deadline = clock.now() + options.timeout
         try:
             while view.is_rotating and not options.detach:
-                progress.say(_progress(view))
+                progress.update(_progress(view))
                 if clock.now() > deadline:
                     raise Failure(
                         f"timed out after {options.timeout:g} s: {_progress(view)}; the rotation "
@@ -418,7 +428,7 @@ def rotate(options: CARotateOptions) -> None:
                         "--force' to complete it without nodes that are down",
                         Exit.TIMED_OUT,
                     )
-                await clock.sleep(session.LOOK_PERIOD_S)
+                await clock.sleep(session.POLL_INTERVAL_S)
                 view = await cluster.membership.authority()
         finally:
             progress.done()

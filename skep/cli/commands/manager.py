@@ -44,7 +44,7 @@ def add(options: ManagerAddOptions) -> None:
     """Add a manager."""
     target = contextfile.target(options)
     if target.managers is None:
-        _add_here(options, Home(target.cluster))
+        _add_local(options, Home(target.cluster))
     else:
         raise Failure(
             "this command only works on local clusters; use 'skep node promote NODE', or join a "
@@ -53,10 +53,10 @@ def add(options: ManagerAddOptions) -> None:
         )
 
 
-def _add_here(options: ManagerAddOptions, of: Home) -> None:
-    of.require()
-    with of.locked():
-        plan = core.with_manager(of.require(), options.name, local.new_ids())
+def _add_local(options: ManagerAddOptions, home: Home) -> None:
+    home.require()
+    with home.locked():
+        plan = core.with_manager(home.require(), options.name, local.new_ids())
         node = plan.nodes[-1]
 
         async def admit(cluster: Cluster) -> None:
@@ -69,19 +69,19 @@ def _add_here(options: ManagerAddOptions, of: Home) -> None:
             )
 
         session.run(options, admit)
-        local.save(of, plan)
-        local.start(of, plan, core.named(plan, (node.name,)), output.warn)
+        local.save(home, plan)
+        local.start(home, plan, core.select_processes(plan, (node.name,)), output.warn)
     if not options.detach:
-        from skep.cli.cluster.service_wait import until_voter
+        from skep.cli.cluster.service_wait import wait_until_voter
 
-        logs = f"'skep cluster status' and {of.logs / node.name}.log"
+        logs = f"'skep cluster status' and {home.logs / node.name}.log"
         until = (node.node_id, node.name, options.timeout, logs)
-        session.run(options, lambda cluster: until_voter(cluster, *until))
+        session.run(options, lambda cluster: wait_until_voter(cluster, *until))
     print(node.name)
-    _warn(options)
+    _warn_if_even(options)
 
 
-def _warn(options: ClusterOptions, removed: Collection[NodeId] = ()) -> None:
+def _warn_if_even(options: ClusterOptions, removed: Collection[NodeId] = ()) -> None:
     """Warn about an even number of managers."""
 
     async def script(cluster: Cluster) -> None:
@@ -99,7 +99,7 @@ def rm(options: ManagerRemoveOptions) -> None:
     target = contextfile.target(options)
     removed_ids = set[NodeId]()
     if target.managers is None:
-        _remove_here(options, Home(target.cluster))
+        _remove_local(options, Home(target.cluster))
     else:
 
         async def script(cluster: Cluster) -> None:
@@ -108,7 +108,7 @@ def rm(options: ManagerRemoveOptions) -> None:
                 removed = await cluster.managers.remove(ref)
                 removed_ids.add(removed.node_id)
                 print(removed.name, flush=True)
-                contextfile.keep_managers(
+                contextfile.update_managers(
                     target, before, await session.managers_without(cluster, removed_ids)
                 )
 
@@ -117,13 +117,13 @@ def rm(options: ManagerRemoveOptions) -> None:
             "their manager processes will stop; run 'skep leave' on those machines to delete "
             "their data"
         )
-    _warn(options, removed_ids)
+    _warn_if_even(options, removed_ids)
 
 
-def _remove_here(options: ManagerRemoveOptions, of: Home) -> None:
-    with of.locked():
+def _remove_local(options: ManagerRemoveOptions, home: Home) -> None:
+    with home.locked():
         for ref in options.refs:
-            plan = of.require()
+            plan = home.require()
             here = next(
                 (node for node in plan.managers() if ref in (node.name, node.node_id)), None
             )
@@ -138,7 +138,7 @@ def _remove_here(options: ManagerRemoveOptions, of: Home) -> None:
 
             session.run(options, script)
             if here is not None:
-                local.remove_node(of, plan, here)
+                local.remove_node(home, plan, here)
             print(ref, flush=True)
 
 
@@ -152,8 +152,8 @@ async def show_status(cluster: Cluster, options: ClusterStatusOptions) -> None:
     show(snapshot.managers, managers.STATUS_FIELDS, options)
     if is_table:
         for view in snapshot.managers:
-            if view.figures and view.figures.disk_problem:
-                output.note(f"skep: warning: {view.figures.disk_problem}")
+            if view.metrics and view.metrics.disk_problem:
+                output.note(f"skep: warning: {view.metrics.disk_problem}")
     if is_table and (warning := core.even_warning(managers.voters(snapshot.managers))):
         output.note(warning)
 

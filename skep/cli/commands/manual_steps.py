@@ -12,20 +12,20 @@ from skep.domain.rows.nodes import Availability
 _MODULES = {MANAGER: "skep.manager.main", AGENT: "skep.worker.main"}
 
 
-def print_programs(of: Layout, *units: str) -> None:
+def print_start_commands(machine: Layout, *units: str) -> None:
     """Print the commands that start the given units with the current Python interpreter."""
     print(
-        f"Configuration written to {of.config}. systemd is not available, so start these "
+        f"Configuration written to {machine.config}. systemd is not available, so start these "
         "processes manually:\n"
     )
     for unit in units:
         module = _MODULES.get(unit, "skep.netproxy.main")
-        print(f"  {sys.executable} -P -m {module} --config {of.file(unit)}")
+        print(f"  {sys.executable} -P -m {module} --config {machine.config_file(unit)}")
 
 
-def print_settings(of: Layout, options: InitOptions) -> None:
+def print_settings(machine: Layout, options: InitOptions) -> None:
     """Print the commands for the `skep init` options that require a running cluster."""
-    name = (layout.read(of.file(MANAGER)) or {}).get("name", "")
+    name = (layout.read(machine.config_file(MANAGER)) or {}).get("name", "")
     commands = []
     # A restored database already has the node's availability set.
     if options.availability != Availability.ACTIVE.value and options.restore is None:

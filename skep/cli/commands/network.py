@@ -34,7 +34,7 @@ from skep.listing import docker
 
 ENCRYPTED = "encrypted"
 # Time allowed for the latest changes to reach all nodes.
-DOCTOR_PATIENCE_S = 2.0
+DOCTOR_TIMEOUT_S = 2.0
 DOCTOR_PERIOD_S = 0.2
 
 
@@ -64,7 +64,7 @@ def _spec(options: NetworkCreateOptions) -> NetworkSpec:
 
     # As in Docker, an option's value may be omitted.
     words = [word if "=" in word else f"{word}=" for word in options.opt]
-    opts = named_values("--opt", words, least="KEY=VALUE")
+    opts = named_values("--opt", words, expected="KEY=VALUE")
     word = lookup(opts, ENCRYPTED)
     is_encrypted = False if word is None else encryption(word)
     if is_encrypted is None:
@@ -79,7 +79,7 @@ def _spec(options: NetworkCreateOptions) -> NetworkSpec:
         is_internal=options.internal,
         is_attachable=options.attachable,
         is_encrypted=options.encrypted or is_encrypted,
-        labels=named_values("--label", options.label, least="KEY=VALUE"),
+        labels=named_values("--label", options.label, expected="KEY=VALUE"),
         options=pairs((key, value) for key, value in opts if key != ENCRYPTED),
     )
 
@@ -100,7 +100,7 @@ def inspect(options: NetworkInspectOptions) -> None:
 async def _pretty(cluster: Cluster, views: Sequence[NetworkView]) -> Iterable[str]:
     from skep.cli.views import network_text, pretty
 
-    scene = network_text.Scene(
+    scene = network_text.ClusterObjects(
         nodes=await cluster.nodes.list(),
         services=await cluster.services.list(),
         tasks=await cluster.tasks.list(),
@@ -119,7 +119,7 @@ async def rm(cluster: Cluster, options: NetworkRemoveOptions) -> None:
         removed[response.id] = response.name or response.id
         print(removed[response.id], flush=True)
     if not options.detach:
-        await service_wait.until_networks_removed(cluster, removed, options.timeout)
+        await service_wait.wait_until_networks_removed(cluster, removed, options.timeout)
 
 
 # ------------------------------------------------------------------------- doctor and why
@@ -131,12 +131,12 @@ async def doctor(cluster: Cluster, options: NetworkDoctorOptions) -> None:
     response = await cluster.networks.diagnose()
     version = response.version
     with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(DOCTOR_PATIENCE_S):
+        async with asyncio.timeout(DOCTOR_TIMEOUT_S):
             while diagnosis.is_behind(response, version):
                 await asyncio.sleep(DOCTOR_PERIOD_S)
                 response = await cluster.networks.diagnose()
     names = {str(node.id): node.name for node in await cluster.nodes.list()}
-    report = diagnosis.report(response, names, version)
+    report = diagnosis.build_report(response, names, version)
     if options.format != "table":
         output.write(msgspec.to_builtins(report), shape=options.format)
     else:
@@ -153,7 +153,7 @@ async def doctor(cluster: Cluster, options: NetworkDoctorOptions) -> None:
         print(output.table(("NODE", "PLANE", "VERSION", "STATUS", "FACTS"), cells))
         for line in diagnosis.details(report):
             print(text.printable(line))
-    if not report.is_well:
+    if not report.is_healthy:
         raise Failure(diagnosis.summary(report, version))
 
 
@@ -162,7 +162,7 @@ async def why(cluster: Cluster, options: NetworkWhyOptions) -> None:
     """Explain how a name resolves for a task."""
     task = await _task(cluster, options.from_task)
     response = await cluster.networks.diagnose(options.name, task.id)
-    scene = await _scene(cluster, task, response, options.name)
+    scene = await _diagnosis_input(cluster, task, response, options.name)
     story = resolution.explain(scene)
     if options.format != "table":
         output.write(msgspec.to_builtins(story), shape=options.format)
@@ -187,35 +187,35 @@ async def _task(cluster: Cluster, ref: str) -> Task:
     return task
 
 
-async def _scene(
-    cluster: Cluster, task: Task, answer: DiagnoseNetworkResponse, name: str
-) -> resolution.Scene:
+async def _diagnosis_input(
+    cluster: Cluster, task: Task, response: DiagnoseNetworkResponse, name: str
+) -> resolution.ResolutionInput:
     nodes = await cluster.nodes.list()
     node_diagnosis = next(
-        (candidate for candidate in answer.diagnoses if candidate.answer is not None), None
+        (candidate for candidate in response.diagnoses if candidate.answer is not None), None
     )
     if node_diagnosis is None or node_diagnosis.answer is None:
         node_name = next((node.name for node in nodes if node.id == task.node_id), "")
-        reason = dict(answer.silent).get(node_name) or "no response"
+        reason = dict(response.unresponsive).get(node_name) or "no response"
         if task.node_id is None:
             raise Failure(f"{task.name} is not assigned to a node yet; try again later")
         location = node_name or "its node"
         raise Failure(
             f"cannot get the resolution of '{name}' from the netproxy on {location}: {reason}"
         )
-    return resolution.Scene(
+    return resolution.ResolutionInput(
         task=task,
-        uses=await _uses(cluster, task),
+        uses=await _task_networks(cluster, task),
         diagnosis=node_diagnosis,
-        answer=node_diagnosis.answer,
-        version=answer.version,
+        response=node_diagnosis.answer,
+        version=response.version,
         services=await cluster.services.list(),
         tasks=await cluster.tasks.list(),
         nodes=nodes,
     )
 
 
-async def _uses(cluster: Cluster, task: Task) -> tuple[NetworkUse, ...]:
+async def _task_networks(cluster: Cluster, task: Task) -> tuple[NetworkUse, ...]:
     """Return the networks in the task's revision, or in the current spec if that was pruned."""
     for revision in await cluster.services.history(task.service_id):
         if revision.number == task.revision:

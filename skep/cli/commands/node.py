@@ -35,7 +35,7 @@ async def ls(cluster: Cluster, options: NodeListOptions) -> None:
     await shown.show(cluster, "node.ls", options)
 
 
-async def _note_jobs(cluster: Cluster, nodes: Sequence[Node]) -> None:
+async def _report_running_jobs(cluster: Cluster, nodes: Sequence[Node]) -> None:
     """Print the drained nodes that still run jobs, their deadline, and how to stop the jobs."""
     from skep.explain import drains
 
@@ -43,7 +43,7 @@ async def _note_jobs(cluster: Cluster, nodes: Sequence[Node]) -> None:
         if node.jobs_end_ns is not None:
             tasks = await cluster.tasks.list(node=node.id)
             if text := drains.jobs_text(node, tasks):
-                output.note(f"{node.name} {text}; {drains.end_jobs(node).render()}")
+                output.note(f"{node.name} {text}; {drains.stop_jobs_advice(node).render()}")
 
 
 @session.on_cluster
@@ -69,7 +69,7 @@ def update(options: NodeUpdateOptions) -> None:
     """Update nodes. With --wait, wait until they are drained."""
     from skep.cli.spec.lists import named_values
 
-    labels = dict(named_values("--label-add", options.label_add, least="KEY=VALUE"))
+    labels = dict(named_values("--label-add", options.label_add, expected="KEY=VALUE"))
     is_drain = options.availability == Availability.DRAIN.value
     if options.job_deadline_s is not None and not is_drain:
         raise Failure("--job-deadline requires --availability drain", Exit.USAGE)
@@ -99,9 +99,9 @@ def update(options: NodeUpdateOptions) -> None:
 
             await storage_notes.print_drain(cluster, changed)
         if options.wait:
-            await _drained(cluster, changed, options.wait_s)
+            await _wait_until_drained(cluster, changed, options.wait_s)
         elif is_drain:
-            await _note_jobs(cluster, changed)
+            await _report_running_jobs(cluster, changed)
 
     session.run(options, script)
 
@@ -126,14 +126,16 @@ def _check_labels(node: Node, removed: Sequence[str]) -> None:
             raise Failure(f"--label-rm: {problem}", Exit.USAGE)
 
 
-async def _drained(cluster: Cluster, nodes: Sequence[Node], asked_s: float | None) -> None:
+async def _wait_until_drained(
+    cluster: Cluster, nodes: Sequence[Node], requested_timeout_s: float | None
+) -> None:
     from skep.cli.views import convergence
 
     names = [node.name for node in nodes]
-    timeout_s = job_timeout_s = asked_s or DRAIN_TIMEOUT_S
-    if asked_s is None:
+    timeout_s = job_timeout_s = requested_timeout_s or DRAIN_TIMEOUT_S
+    if requested_timeout_s is None:
         # Use the managers' clock, which has reached at least the time of the update.
-        remaining_ns = max((node.jobs_end_ns or 0) - node.updated_ns for node in nodes)
+        remaining_ns = max((node.jobs_end_ns or 0) - node.updated_at_ns for node in nodes)
         job_timeout_s += max(remaining_ns, 0) / SECOND_NS
     progress = output.Progress()
 
@@ -171,7 +173,7 @@ def demote(options: NodeRoleOptions) -> None:
 
 
 def _set_role(options: NodeRoleOptions, role: NodeRole) -> None:
-    from skep.cli.cluster.service_wait import AGENT_LOGS, until_voter
+    from skep.cli.cluster.service_wait import AGENT_LOGS, wait_until_voter
 
     target = contextfile.target(options)
     if target.managers is None:
@@ -187,11 +189,11 @@ def _set_role(options: NodeRoleOptions, role: NodeRole) -> None:
         for node in nodes:
             await cluster.membership.set_role(node.id, role)
             if role is NodeRole.MANAGER and not options.detach:
-                await until_voter(cluster, node.id, node.name, options.timeout, AGENT_LOGS)
+                await wait_until_voter(cluster, node.id, node.name, options.timeout, AGENT_LOGS)
             print(node.name, flush=True)
         demoted = {node.id for node in nodes} if role is NodeRole.WORKER else ()
         after = await session.managers_without(cluster, demoted)
-        contextfile.keep_managers(target, before, after)
+        contextfile.update_managers(target, before, after)
         if warning := core.even_warning(len(after)):
             output.note(warning)
 
@@ -224,7 +226,7 @@ def rm(options: NodeRemoveOptions) -> None:
 
     async def script(cluster: Cluster) -> None:
         for ref in options.refs:
-            removed = await cluster.nodes.remove(ref, is_forced=options.force)
+            removed = await cluster.nodes.remove(ref, force=options.force)
             ids.add(removed.id)
             print(removed.name or removed.id)
             if options.force:
@@ -235,17 +237,17 @@ def rm(options: NodeRemoveOptions) -> None:
     finally:
         target = contextfile.target(options)
         if ids and target.managers is None:
-            _leave_here(Home(target.cluster), ids)
+            _stop_local_workers(Home(target.cluster), ids)
 
 
-def _leave_here(of: Home, ids: Collection[str]) -> None:
+def _stop_local_workers(home: Home, ids: Collection[str]) -> None:
     """Stop the removed workers of a local cluster, as `skep leave` does on a real machine."""
     from skep.localcluster import cluster as local
 
-    with of.locked():
-        for node in of.require().workers():
+    with home.locked():
+        for node in home.require().workers():
             if node.node_id in ids:
-                local.reset_worker(of, of.require(), node, output.note)
+                local.reset_worker(home, home.require(), node, output.note)
                 output.note(
                     f"{node.name} was stopped; run 'skep local start {node.name}' to rejoin it"
                 )

@@ -24,7 +24,7 @@ from skep.worker.engine.docker.core.daemonfile import RUNTIME
 
 def setup(options: NodeSetupDockerOptions) -> None:
     """Install the runtime, register it with dockerd, and enable Docker on this node's agent."""
-    directory = Path(options.folder or docker.FOLDER).absolute()
+    directory = Path(options.folder or docker.INSTALL_DIR).absolute()
     daemon_file = Path(options.daemon_file or docker.DAEMON_FILE).absolute()
     pid_file = Path(options.pid_file or docker.PID_FILE)
     try:
@@ -39,25 +39,25 @@ def setup(options: NodeSetupDockerOptions) -> None:
             print(f'{daemon_file}: set runtime "{RUNTIME}" to {program}')
         else:
             print(f'{daemon_file}: runtime "{RUNTIME}" is already configured')
-        _reload(pid_file, is_wanted=not options.no_reload)
-        _offer_containers(this_machine())
+        _reload(pid_file, reload=not options.no_reload)
+        _enable_docker(this_machine())
     except PermissionError as error:
         raise _not_root(error) from None
 
 
-def _offer_containers(of: Layout) -> None:
+def _enable_docker(machine: Layout) -> None:
     """Enable Docker on this machine's agent, if the node was set up without it."""
-    agent = layout.read(of.file(AGENT))
+    agent = layout.read(machine.config_file(AGENT))
     if agent is None or agent["docker"]:
         return
     address = host.docker_address()
     if not address:
         print("this node cannot run containers yet; start Docker and run this command again")
         return
-    with host.locked(of):
-        host.write(of.file(AGENT), {**agent, "docker": address})
-    print(f"{of.file(AGENT)}: this node now runs containers using {address}")
-    if host.has_systemd(of):
+    with host.locked(machine):
+        host.write(machine.config_file(AGENT), {**agent, "docker": address})
+    print(f"{machine.config_file(AGENT)}: this node now runs containers using {address}")
+    if host.has_systemd(machine):
         host.run("systemctl", "try-restart", AGENT)
         print("restarted the agent; running tasks are not affected")
     else:
@@ -82,15 +82,15 @@ def _not_root(error: PermissionError) -> Failure:
     return Failure(f"{error.filename}: {error.strerror}; run this command as root", Exit.REFUSED)
 
 
-def _reload(pid_file: Path, *, is_wanted: bool) -> None:
+def _reload(pid_file: Path, *, reload: bool) -> None:
     """Reload dockerd, or print how to do so.
 
     This is needed even if nothing changed, because an earlier run may have been interrupted.
     """
-    pid = docker.running_dockerd(pid_file)
+    pid = docker.find_dockerd_pid(pid_file)
     if pid is None:
         print("dockerd is not running; it will load the runtime when it starts")
-    elif is_wanted:
+    elif reload:
         docker.reload_dockerd(pid)
         print(f"reloading the configuration of dockerd (pid {pid}); containers keep running")
     else:
@@ -100,12 +100,12 @@ def _reload(pid_file: Path, *, is_wanted: bool) -> None:
 def clean(options: LocalCleanOptions) -> None:
     """Clean up nodes. Without --yes, only list what would be removed."""
     home, cluster = processes.find(options.cluster)
-    nodes = _chosen(cluster, options.refs, is_all=options.all)
+    nodes = _select_nodes(cluster, options.refs, all_nodes=options.all)
     with home.locked():
         running = [
             state.process.name
             for state in processes.states(home, cluster)
-            if state.found and state.process.node in nodes
+            if state.running and state.process.node in nodes
             if state.process.kind is core.Kind.NETPROXY
         ]
         if running:
@@ -133,17 +133,17 @@ def _print(
         for line in lines:
             print(f"{node.name}: {line}")
         if result.returncode:
-            failed.append(f"{node.name}: {local.reason(result)}")
+            failed.append(f"{node.name}: {local.netproxy_error(result)}")
         elif not lines:
             print(f"{node.name}: nothing to clean up")
     return failed
 
 
-def _chosen(
-    cluster: core.LocalCluster, names: Sequence[str], *, is_all: bool
+def _select_nodes(
+    cluster: core.LocalCluster, names: Sequence[str], *, all_nodes: bool
 ) -> tuple[core.LocalNode, ...]:
     workers = {node.name: node for node in cluster.workers()}
-    if is_all == bool(names):
+    if all_nodes == bool(names):
         raise Failure("specify either the nodes to clean up or --all", Exit.USAGE)
     for name in names:
         if name not in workers:
@@ -153,5 +153,7 @@ def _chosen(
                 Exit.USAGE,
             )
     return (
-        tuple(workers.values()) if is_all else tuple(workers[name] for name in dict.fromkeys(names))
+        tuple(workers.values())
+        if all_nodes
+        else tuple(workers[name] for name in dict.fromkeys(names))
     )

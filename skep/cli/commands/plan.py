@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable, Iterator
 
 from skep.cli.cluster import session, storage_notes
 from skep.cli.commands import preview
-from skep.cli.commands.stack import sources_of
+from skep.cli.commands.stack import stack_sources
 from skep.cli.errors import Exit, Failure, as_failure
 from skep.cli.files.stacks import check_name, stack_reader
 from skep.cli.parser.stack import StackChangeOptions, StackPlanOptions
@@ -17,18 +17,18 @@ from skep.domain.messages.control import ResolveImage
 from skep.domain.messages.planning import PlannedChange, PlannedService, PlanStackResponse
 from skep.domain.spec.service import DOCKER
 from skep.explain import diff as differ
-from skep.explain.stackerrors import placed
+from skep.explain.stackerrors import with_file_location
 from skep.listing.fields import Field, Fields
 
 
 def plan(options: StackPlanOptions) -> None:
     """Show what a deploy would change. Exits with `Exit.CHANGES` if there are any changes."""
-    read = planner(options)
+    read = make_planner(options)
 
     async def script(cluster: Cluster) -> None:
         response = await read(cluster)
         show(response.services, _FIELDS, options, key="name")
-        for line in _others(response):
+        for line in _summary_lines(response):
             output.note(line)
         specs = [service.new for service in response.services if service.new is not None]
         unchanged = {s.name for s in response.services if s.change is PlannedChange.NONE}
@@ -40,13 +40,13 @@ def plan(options: StackPlanOptions) -> None:
     session.run(options, script)
 
 
-def planner(options: StackChangeOptions) -> Callable[[Cluster], Awaitable[PlanStackResponse]]:
+def make_planner(options: StackChangeOptions) -> Callable[[Cluster], Awaitable[PlanStackResponse]]:
     """Read the stack files, and return a function that requests a deploy plan from a cluster.
 
     Both this function and the returned one raise Failure.
     """
     preview.check_options(options)
-    sources = sources_of(options)
+    sources = stack_sources(options)
     read = stack_reader(sources)
 
     async def plan(cluster: Cluster) -> PlanStackResponse:
@@ -64,7 +64,7 @@ def planner(options: StackChangeOptions) -> Callable[[Cluster], Awaitable[PlanSt
                 stack.spec,
                 configs=stack.configs,
                 secrets=stack.secrets,
-                is_prune=options.prune,
+                prune=options.prune,
                 resolve_image=ResolveImage(options.resolve_image),
                 lifetime_s=preview.lifetime_s(options),
                 preview=preview.identify(stack.spec.name, options),
@@ -72,44 +72,44 @@ def planner(options: StackChangeOptions) -> Callable[[Cluster], Awaitable[PlanSt
         except ClientError as error:
             failure = as_failure(error)
             assert failure is not None
-            raise Failure(placed(str(failure), stack), failure.code) from None
+            raise Failure(with_file_location(str(failure), stack), failure.code) from None
 
     return plan
 
 
-def _why(of: PlannedService) -> str:
-    if of.old is None or of.new is None or of.change is PlannedChange.REMOVE:
+def _changed_fields(service: PlannedService) -> str:
+    if service.old is None or service.new is None or service.change is PlannedChange.REMOVE:
         return ""
-    return differ.summary(differ.changes(of.old, of.new))
+    return differ.summary(differ.changes(service.old, service.new))
 
 
-def _notes(of: PlannedService) -> Iterator[str]:
-    if of.waits_for:
-        yield f"after {', '.join(of.waits_for)}"
-    if of.is_interrupted:
+def _notes(service: PlannedService) -> Iterator[str]:
+    if service.waits_for:
+        yield f"after {', '.join(service.waits_for)}"
+    if service.is_interrupted:
         yield "interrupted"
-    if of.was_retained:
+    if service.was_retained:
         yield "kept on its new version by the last rollback"
-    if of.is_retained_on_failure:
+    if service.is_retained_on_failure:
         yield "not rolled back once started (writable storage)"
-    if of.unplaced:
-        yield f"{of.unplaced} of {of.tasks} tasks cannot be scheduled: {of.problem}"
+    if service.unplaced:
+        yield f"{service.unplaced} of {service.tasks} tasks cannot be scheduled: {service.problem}"
 
 
-def _others(found: PlanStackResponse) -> Iterator[str]:
-    for name in (*found.networks_created, *found.files_created):
+def _summary_lines(response: PlanStackResponse) -> Iterator[str]:
+    for name in (*response.networks_created, *response.files_created):
         yield f"would create {name}"
-    for new, old in found.renamed:
+    for new, old in response.renamed:
         yield f"would replace {old} with {new}, which takes over its data"
-    for name in found.kept:
+    for name in response.kept:
         yield f"would keep {name}, which is no longer in the stack; use --prune to remove it"
-    if not found.is_changed:
+    if not response.is_changed:
         yield "nothing would change"
 
 
 _FIELDS: Fields[PlannedService] = (
     Field("name", "SERVICE", lambda service: service.name),
     Field("change", "CHANGE", lambda service: service.change.value),
-    Field("fields", "FIELDS", _why),
+    Field("fields", "FIELDS", _changed_fields),
     Field("notes", "NOTES", lambda service: "; ".join(_notes(service))),
 )

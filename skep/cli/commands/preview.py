@@ -9,21 +9,21 @@ from skep.cli.errors import Exit, Failure
 from skep.cli.parser.stack import StackChangeOptions, StackDeployOptions
 from skep.cli.terminal import output
 from skep.client import Cluster, NotFound
-from skep.client.stacks import PREVIEW_S
+from skep.client.stacks import PREVIEW_LIFETIME_S
 from skep.domain.rows.nodes import Node, NodeState
 from skep.domain.rows.objects import Service
 from skep.domain.rows.stacks import Stack
 from skep.domain.spec.preview import PreviewSpec, allowance_problem, identify_preview
 from skep.domain.spec.routing import routing_of
 from skep.domain.spec.service import PortMode, Protocol
-from skep.explain.text import clock
+from skep.explain.text import format_time
 
 
 def lifetime_s(options: StackChangeOptions) -> float | None:
     """Return the preview's lifetime in seconds, or None for a regular deploy. Raises Failure."""
     expires = options.expires if isinstance(options, StackDeployOptions) else None
     if options.preview:
-        return PREVIEW_S if expires is None else expires
+        return PREVIEW_LIFETIME_S if expires is None else expires
     if expires is not None:
         raise Failure("--expires requires --preview NAME", Exit.USAGE)
     return None
@@ -77,10 +77,10 @@ async def report(cluster: Cluster, stack: Stack) -> None:
     for view in await cluster.services.list(stack=stack.id):
         for url in _urls(view.service, host):
             print(f"{url}  ({view.service.name})")
-    if stack.expires_ns is not None:
+    if stack.expires_at_ns is not None:
         output.note(
-            f"{stack.name} and its volumes will be removed at {clock(stack.expires_ns)} unless it "
-            "is redeployed"
+            f"{stack.name} and its volumes will be removed at {format_time(stack.expires_at_ns)} "
+            "unless it is redeployed"
         )
 
 
@@ -88,7 +88,7 @@ def _urls(service: Service, host: str) -> Iterator[str]:
     routing = routing_of(service.spec)
     for name in routing.hosts:
         yield f"{'https' if name in routing.secured else 'http'}://{name}/"
-    for port in service.shown_ports:
+    for port in service.effective_ports:
         # A host-mode port is open only on nodes that run a task.
         is_everywhere = port.mode is PortMode.INGRESS and port.protocol is Protocol.TCP
         if port.published is not None and is_everywhere and host:

@@ -16,7 +16,7 @@ from skep.cli.commands import backup
 from skep.cli.errors import Exit, Failure
 from skep.cli.parser.cluster import ClusterRecoverOptions
 from skep.cli.terminal import output, passphrase
-from skep.client.adapters.join import shown_chain
+from skep.client.adapters.join import fetch_certificate_chain
 from skep.discovery.local import core, processes
 from skep.discovery.local.home import Home
 from skep.domain.address import parse_address
@@ -26,9 +26,9 @@ from skep.errors import Fatal, Rejected
 from skep.identity.certificates import read_caller
 from skep.localcluster import cluster as local
 from skep.machine.managerdisk import manager_disk
-from skep.manager.main import ConfigFile, founding
+from skep.manager.main import ConfigFile, initial_members
 from skep.manager.raft.core.members import Member
-from skep.manager.raft.offline import Survivor
+from skep.manager.raft.offline import OfflineNode
 from skep.manager.raft.storage.keystore import KeyStore
 from skep.manager.store.core.command import Database
 from skep.manager.store.core.snapshot import Loader
@@ -40,41 +40,43 @@ from skep.runtime.env import real_env
 def recover(options: ClusterRecoverOptions) -> None:
     """Show a manager's state, ask for confirmation, and make it the only manager."""
     if options.config is None:
-        _here(options, Home(options.cluster))
+        _recover_local(options, Home(options.cluster))
         return
     if options.manager is not None:
         raise Failure(
             "specify either a manager of the local cluster or --config, not both", Exit.USAGE
         )
-    config = _read(Path(options.config).read_bytes(), options.config)
-    others = _go_on_alone(config, options, "")
+    config = _parse_config(Path(options.config).read_bytes(), options.config)
+    others = _force_new_cluster(config, options, "")
     print(f"{config.name} is now the only manager. Next steps:")
     print("  start it: systemctl start skep-manager")
     print(f"  never restart {others} with their old data")
     print("  add two new managers: skep join-token manager, or skep node promote")
 
 
-def _here(options: ClusterRecoverOptions, of: Home) -> None:
-    with of.locked():
-        plan = of.require()
-        survivor = _survivor(of, plan, options.manager)
-        (process,) = core.named(plan, (survivor.name,))
+def _recover_local(options: ClusterRecoverOptions, home: Home) -> None:
+    with home.locked():
+        plan = home.require()
+        survivor = _survivor(home, plan, options.manager)
+        (process,) = core.select_processes(plan, (survivor.name,))
         local.stop(
-            [s.found for s in processes.states(of, plan) if s.process == process and s.found]
+            [s.running for s in processes.states(home, plan) if s.process == process and s.running]
         )
-        config = _read(msgspec.json.encode(of.config(plan, process)), survivor.name)
+        config = _parse_config(msgspec.json.encode(home.config(plan, process)), survivor.name)
         try:
-            _go_on_alone(config, options, " and delete their local data")
+            _force_new_cluster(config, options, " and delete their local data")
             for node in plan.managers():
                 if node != survivor:
-                    local.remove_node(of, of.require(), node)
+                    local.remove_node(home, home.require(), node)
         finally:
-            plan = of.require()
-            local.start(of, plan, core.named(plan, (survivor.name,)), output.warn)
-    print(f"{survivor.name} is now the only manager; to add more, run: skep manager add{of.option}")
+            plan = home.require()
+            local.start(home, plan, core.select_processes(plan, (survivor.name,)), output.warn)
+    print(
+        f"{survivor.name} is now the only manager; to add more, run: skep manager add{home.option}"
+    )
 
 
-def _survivor(of: Home, plan: core.LocalCluster, name: str | None) -> core.LocalNode:
+def _survivor(home: Home, plan: core.LocalCluster, name: str | None) -> core.LocalNode:
     """Return the manager to recover from. Raises Failure if other managers are running."""
     names = [node.name for node in plan.managers()]
     if name is None or name not in names:
@@ -84,15 +86,15 @@ def _survivor(of: Home, plan: core.LocalCluster, name: str | None) -> core.Local
         raise Failure(f"{problem}; available managers: {', '.join(names)}", Exit.USAGE)
     running = [
         state.process.node.name
-        for state in processes.states(of, plan)
-        if state.found and state.process.kind is core.Kind.MANAGER and state.process.name != name
+        for state in processes.states(home, plan)
+        if state.running and state.process.kind is core.Kind.MANAGER and state.process.name != name
     ]
     if running:
-        raise Failure(_others_run(running, "skep manager rm NAME"), Exit.REFUSED)
+        raise Failure(_still_running_message(running, "skep manager rm NAME"), Exit.REFUSED)
     return next(node for node in plan.managers() if node.name == name)
 
 
-def _others_run(names: Sequence[str], remove: str) -> str:
+def _still_running_message(names: Sequence[str], remove: str) -> str:
     """Return the error message for a recovery attempted while other managers are running."""
     return (
         f"{' and '.join(names)} {'is' if len(names) == 1 else 'are'} still running. If the "
@@ -102,14 +104,16 @@ def _others_run(names: Sequence[str], remove: str) -> str:
     )
 
 
-def _read(data: bytes, where: str) -> ConfigFile:
+def _parse_config(data: bytes, source: str) -> ConfigFile:
     try:
         return msgspec.json.decode(data, type=ConfigFile)
     except msgspec.DecodeError as error:
-        raise Failure(f"{where}: {error}", Exit.USAGE) from None
+        raise Failure(f"{source}: {error}", Exit.USAGE) from None
 
 
-def _go_on_alone(config: ConfigFile, options: ClusterRecoverOptions, also: str) -> str:
+def _force_new_cluster(
+    config: ConfigFile, options: ClusterRecoverOptions, question_suffix: str
+) -> str:
     """Make one manager the only member, and return the removed managers' names. Raises Failure."""
 
     async def run_recovery() -> str:
@@ -119,8 +123,8 @@ def _go_on_alone(config: ConfigFile, options: ClusterRecoverOptions, also: str) 
             keys = KeyStore(disk, env.rng)
             if keys.is_locked:
                 keys.unlock(passphrase.unlock_key(options.unlock_key_file))
-            survivor = Survivor(
-                env, config.cluster_id, config.raft_id, founding(config), store, keys
+            survivor = OfflineNode(
+                env, config.cluster_id, config.raft_id, initial_members(config), store, keys
             )
             with closing(survivor):
                 await survivor.open()
@@ -131,13 +135,13 @@ def _go_on_alone(config: ConfigFile, options: ClusterRecoverOptions, also: str) 
                 others = ", ".join(names)
                 if not others:
                     raise Rejected(f"{config.name} is already the only manager; start it normally")
-                _show(config.name, others, survivor.last_entry, store)
+                _print_state(config.name, others, survivor.last_entry, store)
                 # If they form a majority they keep running, which would split the cluster in two.
                 # Nodes would then follow this manager, because its term is higher.
                 if running := await running_managers(members, config.cluster_id, config.raft_id):
-                    raise Rejected(_others_run(running, "skep node demote NAME"))
-                _ask(options, f"Recover from {config.name}, remove {others}{also}?")
-                await survivor.go_on_alone()
+                    raise Rejected(_still_running_message(running, "skep node demote NAME"))
+                _confirm(options, f"Recover from {config.name}, remove {others}{question_suffix}?")
+                await survivor.force_new_cluster()
                 return others
 
     try:
@@ -146,24 +150,24 @@ def _go_on_alone(config: ConfigFile, options: ClusterRecoverOptions, also: str) 
         raise Failure(f"nothing was changed: {error}", Exit.REFUSED) from None
 
 
-def _show(name: str, others: str, last_entry: tuple[int, int], store: Store) -> None:
-    database = _as_written(store)
+def _print_state(name: str, others: str, last_entry: tuple[int, int], store: Store) -> None:
+    database = _load_database(store)
     last = datetime.fromtimestamp(database.wall_ns / SECOND_NS).astimezone()
     print(f"{name} has all data up to version {database.version}:")
     print(f"  last write  {last:%Y-%m-%d %H:%M:%S %z}")
     print("  last entry  term {}, index {}".format(*last_entry))
-    print(f"  objects     {backup.content(database)}")
+    print(f"  objects     {backup.summarize_contents(database)}")
     print(f"Later writes that reached only {others} will be lost.")
 
 
-def _as_written(store: Store) -> Database:
+def _load_database(store: Store) -> Database:
     loader = Loader()
     for piece in store.snapshot():
         loader.add(piece)
     return loader.finish(store.version)
 
 
-def _ask(options: ClusterRecoverOptions, question: str) -> None:
+def _confirm(options: ClusterRecoverOptions, question: str) -> None:
     if options.yes:
         return
     if not sys.stdin.isatty():
@@ -175,10 +179,13 @@ def _ask(options: ClusterRecoverOptions, question: str) -> None:
 
 # Running managers are detected by their server certificates. No client certificate is used, because
 # this manager's key may be locked.
-async def running_managers(members: Iterable[Member], cluster_id: str, me: int) -> list[str]:
+async def running_managers(
+    members: Iterable[Member], cluster_id: str, own_raft_id: int
+) -> list[str]:
     """Return the names of the other members that have a running manager."""
     others = sorted(
-        (member for member in members if member.raft_id != me), key=lambda member: member.name
+        (member for member in members if member.raft_id != own_raft_id),
+        key=lambda member: member.name,
     )
     # Probe concurrently, because an unreachable address only fails after the timeout.
     results = await asyncio.gather(
@@ -190,7 +197,7 @@ async def running_managers(members: Iterable[Member], cluster_id: str, me: int) 
 def _is_running(address: str, cluster_id: str) -> bool:
     """Return whether a manager of this cluster, rather than another process, is at `address`."""
     try:
-        leaf, *_ = shown_chain(*parse_address(address))
+        leaf, *_ = fetch_certificate_chain(*parse_address(address))
         identity = read_caller(ssl.DER_cert_to_PEM_cert(leaf).encode()).identity
     except (OSError, Rejected):
         return False

@@ -11,7 +11,7 @@ from skep.cli.terminal import output
 from skep.cli.views.table import show
 from skep.client import Cluster
 from skep.domain.messages.files import RegistryView
-from skep.explain.text import ago, seconds
+from skep.explain.text import ago, to_seconds
 from skep.listing.fields import Field, Fields
 
 
@@ -21,7 +21,7 @@ def login(options: RegistryLoginOptions) -> None:
         raise Failure("--password and --password-stdin are mutually exclusive", Exit.USAGE)
     if options.password_stdin and not options.username:
         raise Failure("--password-stdin requires --username", Exit.USAGE)
-    username = options.username or _asked("Username: ", "--username")
+    username = options.username or _prompt("Username: ", "--username")
     password = _password(options)
 
     async def script(cluster: Cluster) -> None:
@@ -35,7 +35,7 @@ def login(options: RegistryLoginOptions) -> None:
     session.run(options, script)
 
 
-def _asked(question: str, option: str) -> str:
+def _prompt(question: str, option: str) -> str:
     if not sys.stdin.isatty():
         raise Failure(f"cannot prompt without a terminal; use {option}", Exit.USAGE)
     print(question, end="", file=sys.stderr, flush=True)
@@ -62,7 +62,7 @@ def _password(options: RegistryLoginOptions) -> str:
 _FIELDS: Fields[RegistryView] = (
     Field("name", "REGISTRY", lambda view: view.name),
     Field("username", "USERNAME", lambda view: view.username),
-    Field("updated", "UPDATED", lambda view: seconds(view.updated_ns), ago),
+    Field("updated", "UPDATED", lambda view: to_seconds(view.updated_at_ns), ago),
     Field("id", "", lambda view: view.id),
 )
 
@@ -70,7 +70,7 @@ _FIELDS: Fields[RegistryView] = (
 @session.on_cluster
 async def ls(cluster: Cluster, options: RegistryListOptions) -> None:
     """List the registries that have stored credentials."""
-    show(await cluster.registries.list(is_stale=options.stale), _FIELDS, options, key="name")
+    show(await cluster.registries.list(allow_stale=options.stale), _FIELDS, options, key="name")
 
 
 @session.on_cluster

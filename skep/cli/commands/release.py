@@ -8,8 +8,8 @@ import msgspec
 
 from skep import stackfile
 from skep.cli.cluster import deletion, session
-from skep.cli.commands.history import coloured
-from skep.cli.commands.plan import planner
+from skep.cli.commands.history import colorize
+from skep.cli.commands.plan import make_planner
 from skep.cli.commands.stack import report_and_wait
 from skep.cli.errors import Failure
 from skep.cli.parser.stack import (
@@ -26,14 +26,14 @@ from skep.domain.spec.service import ServiceSpec, StackSpec
 from skep.explain import diff as differ
 from skep.explain import text
 from skep.explain.stacks import downgrade_warning, partial_note
-from skep.explain.text import ago, seconds
+from skep.explain.text import ago, to_seconds
 from skep.listing.fields import Field, Fields
 
 
 @session.on_cluster
 async def history(cluster: Cluster, options: StackHistoryOptions) -> None:
     """List a stack's revisions, latest first."""
-    revisions = await cluster.stacks.history(options.ref, is_stale=options.stale)
+    revisions = await cluster.stacks.history(options.ref, allow_stale=options.stale)
     older = dict(zip((revision.number for revision in revisions), revisions[1:], strict=False))
 
     def describe_changes(of: StackRevision) -> str:
@@ -43,7 +43,7 @@ async def history(cluster: Cluster, options: StackHistoryOptions) -> None:
 
     fields: Fields[StackRevision] = (
         Field("revision", "REVISION", lambda revision: revision.number),
-        Field("created", "CREATED", lambda revision: seconds(revision.created_ns), ago),
+        Field("created", "CREATED", lambda revision: to_seconds(revision.created_at_ns), ago),
         Field("services", "SERVICES", lambda revision: len(revision.spec.services)),
         Field("changes", "CHANGES", describe_changes),
     )
@@ -54,7 +54,7 @@ def diff(options: StackDiffOptions) -> None:
     """Compare two revisions, or compare the live services with a revision or with files."""
     if options.files:
         options.name = options.ref
-        read = planner(options)
+        read = make_planner(options)
 
         async def diff_files(cluster: Cluster) -> None:
             response = await read(cluster)
@@ -67,13 +67,15 @@ def diff(options: StackDiffOptions) -> None:
 
     async def diff_revisions(cluster: Cluster) -> None:
         revisions = await cluster.stacks.history(options.ref)
-        new = _found(options.ref, revisions, options.new)
+        new = _get_revision(options.ref, revisions, options.new)
         if options.live:
             views = await cluster.services.list(stack=options.ref)
             live = [view.service.spec for view in views]
             _show_changes(options, (new.number, "live services"), new.spec.services, live)
             return
-        old = _found(options.ref, revisions, new.number - 1 if options.old is None else options.old)
+        old = _get_revision(
+            options.ref, revisions, new.number - 1 if options.old is None else options.old
+        )
         numbers = (old.number, new.number)
         _show_changes(options, numbers, old.spec.services, new.spec.services)
 
@@ -82,7 +84,7 @@ def diff(options: StackDiffOptions) -> None:
 
 def _show_changes(
     options: StackDiffOptions,
-    of: tuple[int | str, int | str],
+    labels: tuple[int | str, int | str],
     old: Sequence[ServiceSpec],
     new: Sequence[ServiceSpec],
 ) -> None:
@@ -95,18 +97,18 @@ def _show_changes(
         StackSpec(name=name, services=tuple(old)), StackSpec(name=name, services=tuple(new))
     )
     if options.format != "text":
-        header = {"stack": name, "from": of[0], "to": of[1]}
+        header = {"stack": name, "from": labels[0], "to": labels[1]}
         output.write(header | {"services": msgspec.to_builtins(differences)}, shape=options.format)
         return
-    before, after = (f"revision {label}" if isinstance(label, int) else label for label in of)
+    before, after = (f"revision {label}" if isinstance(label, int) else label for label in labels)
     print(f"{name}: {before} to {after}")
     for service, changes in differences.items():
         if isinstance(changes, str):
-            print(coloured(f"{'+' if changes == 'added' else '-'} {service} {changes}"))
+            print(colorize(f"{'+' if changes == 'added' else '-'} {service} {changes}"))
             continue
         print(f"{service}:")
         for line in differ.lines(changes):
-            print(coloured(text.printable(line)))
+            print(colorize(text.printable(line)))
     if not differences:
         print("no differences")
 
@@ -115,7 +117,7 @@ def _show_changes(
 async def show_file(cluster: Cluster, options: StackShowOptions) -> None:
     """Print a revision as a stack file."""
     revisions = await cluster.stacks.history(options.ref)
-    spec = _found(options.ref, revisions, options.revision).spec
+    spec = _get_revision(options.ref, revisions, options.revision).spec
     output.write(stackfile.stack_values(spec), shape=options.format)
 
 
@@ -139,10 +141,12 @@ async def rollback(cluster: Cluster, options: StackRollbackOptions) -> None:
     await report_and_wait(cluster, response, options)
 
 
-def _found(ref: str, kept: Sequence[StackRevision], number: int | None) -> StackRevision:
+def _get_revision(
+    ref: str, revisions: Sequence[StackRevision], number: int | None
+) -> StackRevision:
     """Return the given revision, or the latest if `number` is None. Raises Failure."""
-    for row in kept:
+    for row in revisions:
         if number in (None, row.number):
             return row
-    numbers = ", ".join(str(row.number) for row in kept) or "none"
+    numbers = ", ".join(str(row.number) for row in revisions) or "none"
     raise Failure(f"stack {ref} has no revision {number}; available revisions: {numbers}")

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from skep import client
 from skep.cli.cluster import session
-from skep.cli.cluster.service_wait import AGENT_LOGS, until_voter
+from skep.cli.cluster.service_wait import AGENT_LOGS, wait_until_voter
 from skep.cli.errors import Exit, Failure
 from skep.cli.parser.machine import MachineAddOptions, MachineCloudInitOptions
 from skep.cli.terminal import output
@@ -31,24 +31,24 @@ def add(options: MachineAddOptions) -> None:
     role = NodeRole(options.role)
 
     def accept(question: str) -> bool:
-        return _accepted(question, is_assumed=options.yes)
+        return _confirm_host_key(question, assume_yes=options.yes)
 
     async def script(cluster: Cluster) -> None:
         invitation = await cluster.membership.join_token(role)
         async with ssh.log_in(address, accept, _ask_password) as host:
-            machine_facts = await setup.look(host, invitation.managers)
+            machine_facts = await setup.gather_facts(host, invitation.managers)
             output.note(f"{host.name}: {facts.describe(machine_facts)}")
             setup.check(host, machine_facts, package, invitation.managers)
             await host.become_root(machine_facts.uid)
             if machine_facts.is_node:
-                await _check_ours(cluster, host)
+                await _check_membership(cluster, host)
             await _set_up(host, machine_facts, package, invitation, options.name)
-            _, node_id = await setup.own_id(host)
-        node = await _until_ready(cluster, node_id)
+            _, node_id = await setup.read_node_identity(host)
+        node = await _wait_until_ready(cluster, node_id)
         if role is NodeRole.MANAGER:
             if node.role is not role:
                 await cluster.membership.set_role(node.id, role)
-            await until_voter(cluster, node.id, node.name, VOTER_DEADLINE_S, AGENT_LOGS)
+            await wait_until_voter(cluster, node.id, node.name, VOTER_DEADLINE_S, AGENT_LOGS)
         is_manager = NodeRole.MANAGER in (role, node.role)
         description = "a manager, and also runs tasks" if is_manager else "a worker"
         print(f"{node.name} ({node.description.address}) is ready as {description}.")
@@ -56,9 +56,9 @@ def add(options: MachineAddOptions) -> None:
     session.run(options, script)
 
 
-def _accepted(question: str, *, is_assumed: bool) -> bool:
+def _confirm_host_key(question: str, *, assume_yes: bool) -> bool:
     output.note(question)
-    if is_assumed:
+    if assume_yes:
         return True
     if not sys.stdin.isatty():
         raise Failure(
@@ -71,9 +71,9 @@ def _accepted(question: str, *, is_assumed: bool) -> bool:
     return sys.stdin.readline().strip().lower() in ("y", "yes")
 
 
-async def _check_ours(cluster: Cluster, host: setup.Host) -> None:
+async def _check_membership(cluster: Cluster, host: setup.Host) -> None:
     """Raise Failure if the host is a node that does not belong to this cluster."""
-    name, node_id = await setup.own_id(host)
+    name, node_id = await setup.read_node_identity(host)
     try:
         await cluster.nodes.get(node_id)
     except client.NotFound:
@@ -86,7 +86,7 @@ async def _check_ours(cluster: Cluster, host: setup.Host) -> None:
 
 async def _set_up(
     host: setup.Host,
-    found: Facts,
+    machine_facts: Facts,
     package: PackageFile | None,
     invitation: GetJoinTokenResponse,
     name: str | None,
@@ -94,22 +94,22 @@ async def _set_up(
     """Install Skep if needed and join the cluster, showing progress."""
     progress = output.Progress()
     try:
-        if package is not None and facts.needs(found, package):
+        if package is not None and facts.needs_install(machine_facts, package):
             size = f"{len(package.data) / 1e6:.0f} MB"
-            progress.say(f"{host.name}: copying and installing Skep {package.release} ({size})")
+            progress.update(f"{host.name}: copying and installing Skep {package.release} ({size})")
             await setup.install(host, package)
-        elif package is not None and package.release != found.release:
+        elif package is not None and package.release != machine_facts.release:
             output.note(
-                f"{host.name} is already a node and stays on Skep {found.release}; use 'skep "
-                "upgrade' to change its version"
+                f"{host.name} is already a node and stays on Skep {machine_facts.release}; use "
+                "'skep upgrade' to change its version"
             )
-        progress.say(f"{host.name}: joining via {found.manager}")
-        await setup.join(host, invitation.token, found.manager, name)
+        progress.update(f"{host.name}: joining via {machine_facts.manager}")
+        await setup.join(host, invitation.token, machine_facts.manager, name)
     finally:
         progress.done()
 
 
-async def _until_ready(cluster: Cluster, node_id: str) -> Node:
+async def _wait_until_ready(cluster: Cluster, node_id: str) -> Node:
     """Wait until the node is ready, and return it. Raises Failure on timeout."""
     deadline = cluster.clock.now() + READY_DEADLINE_S
     while True:
@@ -122,7 +122,7 @@ async def _until_ready(cluster: Cluster, node_id: str) -> Node:
                 "on that node",
                 Exit.TIMED_OUT,
             )
-        await cluster.clock.sleep(session.LOOK_PERIOD_S)
+        await cluster.clock.sleep(session.POLL_INTERVAL_S)
 
 
 def cloud_init(options: MachineCloudInitOptions) -> None:

@@ -21,7 +21,7 @@ from skep.domain.base import ClusterId
 from skep.domain.rows import objects
 from skep.domain.rows.nodes import Availability, Node
 from skep.domain.rows.objects import Volume
-from skep.machine.managerdisk import plant_database
+from skep.machine.managerdisk import write_initial_database
 from skep.manager.resources.core.losses import restore_database
 from skep.manager.store.core.command import Database
 
@@ -30,15 +30,15 @@ def restore(options: ClusterRestoreOptions) -> None:
     """Restore a backup to a local cluster, or to the first manager of a multi-machine cluster."""
     head, database = backup.load(options.file, options.passphrase_file)
     if options.config is not None:
-        _first_manager(options.config, head.cluster_id, database)
+        _restore_first_manager(options.config, head.cluster_id, database)
     else:
-        _local(options, database)
+        _restore_local(options, database)
 
 
 # ----------------------------------------------------------------------------- local cluster
 
 
-def _local(options: ClusterRestoreOptions, old: Database) -> None:
+def _restore_local(options: ClusterRestoreOptions, database: Database) -> None:
     home = Home(options.cluster)
     if home.load() is not None:
         raise Failure(
@@ -47,7 +47,7 @@ def _local(options: ClusterRestoreOptions, old: Database) -> None:
             Exit.REFUSED,
         )
     if options.engine is None:
-        options.engine = next(iter(old.tables.all(objects.Cluster))).default_engine
+        options.engine = next(iter(database.tables.all(objects.Cluster))).default_engine
 
     def write_databases(plan: core.LocalCluster) -> None:
         try:
@@ -55,16 +55,16 @@ def _local(options: ClusterRestoreOptions, old: Database) -> None:
                 if process.kind is core.Kind.MANAGER:
                     data_dir = home.config(plan, process)["data_dir"]
                     cluster_id = ClusterId(plan.cluster_id)
-                    plant_database(
+                    write_initial_database(
                         Path(data_dir),
-                        restore_database(old, cluster_id, plan.block, time.time_ns()),
+                        restore_database(database, cluster_id, plan.block, time.time_ns()),
                     )
         except BaseException:
             home.remove()
             raise
 
     async def finish_restore(cluster: Cluster, left_s: float) -> None:
-        await _mark(cluster, old.tables.all(Node))
+        await _restore_node_settings(cluster, database.tables.all(Node))
         lost = [view for view in await cluster.volumes.list() if view.volume.lost]
         _print_lost(view.volume for view in lost)
         blocked = {name for view in lost for name in view.services}
@@ -74,29 +74,31 @@ def _local(options: ClusterRestoreOptions, old: Database) -> None:
         is_blocked = any(service.name in blocked for service in services)
         revisions = {} if is_blocked else {service.id: service.revision for service in services}
         if revisions and not options.detach:
-            await service_wait.converge(cluster, revisions, service_wait.Limits(left_s))
+            await service_wait.converge(cluster, revisions, service_wait.WaitLimits(left_s))
 
-    up.bring_up(home, options, up.Plans(before_start=write_databases, when_ready=finish_restore))
+    up.bring_up(
+        home, options, up.StartHooks(before_start=write_databases, when_ready=finish_restore)
+    )
 
 
-async def _mark(cluster: Cluster, old: Iterable[Node]) -> None:
+async def _restore_node_settings(cluster: Cluster, old: Iterable[Node]) -> None:
     """Restore the labels and availability of nodes, matching them by name."""
     new = {node.name: node for node in (await cluster.nodes.snapshot()).nodes}
     for node in old:
-        if node.name in new and _is_marked(node):
+        if node.name in new and _has_settings(node):
             await cluster.nodes.update(
                 new[node.name].id, availability=node.availability, labels_set=dict(node.labels)
             )
 
 
-def _is_marked(node: Node) -> bool:
+def _has_settings(node: Node) -> bool:
     return bool(node.labels) or node.availability is not Availability.ACTIVE
 
 
 # ----------------------------------------------------------------------- multi-machine cluster
 
 
-def _first_manager(path: str, old_id: ClusterId, old: Database) -> None:
+def _restore_first_manager(path: str, old_id: ClusterId, database: Database) -> None:
     from skep.manager.main import ConfigFile
 
     try:
@@ -119,8 +121,8 @@ def _first_manager(path: str, old_id: ClusterId, old: Database) -> None:
             Exit.REFUSED,
         )
     cluster_id = ClusterId(config.cluster_id)
-    plant_database(
-        Path(config.data_dir), restore_database(old, cluster_id, config.block, time.time_ns())
+    write_initial_database(
+        Path(config.data_dir), restore_database(database, cluster_id, config.block, time.time_ns())
     )
     print(f"Restored the backup to {config.data_dir}. Next steps:")
     start_command = f"{sys.executable} -P -m skep.manager.main --config {shlex.quote(path)}"
@@ -128,7 +130,7 @@ def _first_manager(path: str, old_id: ClusterId, old: Database) -> None:
         f"  start this manager (systemctl start skep-manager, or: {start_command}), and the workers"
     )
     print("  add the other managers: skep join-token manager")
-    print_places(old)
+    print_manual_steps(database)
 
 
 def _print_lost(volumes: Iterable[Volume]) -> None:
@@ -150,12 +152,12 @@ def _print_lost(volumes: Iterable[Volume]) -> None:
         print(f"    {command} --empty")
 
 
-def print_places(old: Database) -> None:
+def print_manual_steps(database: Database) -> None:
     """Print the commands for restoring volume data and node settings manually."""
-    restored = restore_database(old, ClusterId(""), 0, time.time_ns())
+    restored = restore_database(database, ClusterId(""), 0, time.time_ns())
     _print_lost(restored.tables.all(Volume))
-    for node in old.tables.all(Node):
-        if _is_marked(node):
+    for node in database.tables.all(Node):
+        if _has_settings(node):
             labels = "".join(f" --label-add {shlex.quote(f'{k}={v}')}" for k, v in node.labels)
             state = f" --availability {node.availability.value}"
             print(f"  restore node settings: skep node update{state}{labels} {node.name}")

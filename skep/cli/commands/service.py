@@ -58,9 +58,9 @@ async def ps(cluster: Cluster, options: ServiceTasksOptions) -> None:
     try:
         await shown.show(cluster, "service.ps", options)
     except NotFound:
-        from skep.explain.remedies import not_a_service
+        from skep.explain.remedies import task_as_service_hint
 
-        hint = next(filter(None, map(not_a_service, options.refs)), "")
+        hint = next(filter(None, map(task_as_service_hint, options.refs)), "")
         if not hint:
             raise
         raise Failure(hint) from None
@@ -86,10 +86,10 @@ async def _pretty(cluster: Cluster, views: Sequence[ServiceView]) -> Iterable[st
     from skep.cli.views import network_text, pretty
 
     tasks = [task for view in views for task in await cluster.tasks.list(service=view.service.id)]
-    scene = network_text.Scene(tasks=tasks)
+    scene = network_text.ClusterObjects(tasks=tasks)
     # Older clusters do not support networks.
     with contextlib.suppress(Unsupported):
-        scene = network_text.Scene(
+        scene = network_text.ClusterObjects(
             nodes=await cluster.nodes.list(),
             tasks=tasks,
             networks=await cluster.networks.list(),
@@ -101,11 +101,11 @@ async def _pretty(cluster: Cluster, views: Sequence[ServiceView]) -> Iterable[st
 def create(options: ServiceCreateOptions) -> None:
     """Create a service, and wait until it has run for the update monitor period."""
     from skep.cli.cluster import service_wait
-    from skep.cli.files.stacks import variables_of
+    from skep.cli.files.stacks import read_env_files
     from skep.cli.spec import flags
 
     # --env takes precedence over --env-file.
-    file_variables = variables_of(options.env_file)
+    file_variables = read_env_files(options.env_file)
     options.env = [*(f"{name}={value}" for name, value in file_variables.items()), *options.env]
 
     async def script(cluster: Cluster) -> None:
@@ -117,10 +117,10 @@ def create(options: ServiceCreateOptions) -> None:
                 "process to run the command without one",
                 Exit.USAGE,
             )
-        spec = flags.created(options, engine)
-        with _by_option(is_new=True):
-            service = await cluster.services.create(spec, resolve_image=_resolving(options))
-        _warn(service)
+        spec = flags.build_spec(options, engine)
+        with _map_errors_to_flags(is_new=True):
+            service = await cluster.services.create(spec, resolve_image=_resolve_policy(options))
+        _warn_of_image_problems(service)
         await _warn_of_conflicts(cluster, service)
         print(service.id, flush=True)
         async with _storage_notes(cluster, [service], options):
@@ -129,15 +129,15 @@ def create(options: ServiceCreateOptions) -> None:
                 await service_wait.converge(
                     cluster,
                     {service.id: service.revision},
-                    service_wait.Limits(options.timeout),
+                    service_wait.WaitLimits(options.timeout),
                     stable_s=spec.update.monitor_ns / SECOND_NS,
-                    is_quiet=options.quiet,
+                    quiet=options.quiet,
                 )
 
     session.run(options, script)
 
 
-def _resolving(options: ServiceSpecOptions) -> ResolveImage:
+def _resolve_policy(options: ServiceSpecOptions) -> ResolveImage:
     """Return when to resolve the image digest.
 
     As in Docker, specifying an image always queries the registry, even if it is unchanged.
@@ -147,7 +147,7 @@ def _resolving(options: ServiceSpecOptions) -> ResolveImage:
     return ResolveImage.CHANGED if options.image is None else ResolveImage.ALWAYS
 
 
-def _warn(service: Service) -> None:
+def _warn_of_image_problems(service: Service) -> None:
     from skep.explain import images
 
     for line in images.warnings([service.spec], {service.name: service.image_problem}):
@@ -157,12 +157,12 @@ def _warn(service: Service) -> None:
 async def _warn_of_conflicts(cluster: Cluster, service: Service) -> None:
     from skep.client import conflicts
 
-    for line in await conflicts.warnings(cluster, [service.spec]):
+    for line in await conflicts.route_warnings(cluster, [service.spec]):
         output.note(line)
 
 
 @contextlib.contextmanager
-def _by_option(*, is_new: bool) -> Iterator[None]:
+def _map_errors_to_flags(*, is_new: bool) -> Iterator[None]:
     """Rewrite manager errors to name the flag that set the offending spec field."""
     from skep.cli.spec import flags
 
@@ -171,12 +171,14 @@ def _by_option(*, is_new: bool) -> Iterator[None]:
     except (AlreadyExists, InvalidArgument, Refused) as error:
         failure = as_failure(error)
         assert failure is not None
-        raise Failure(flags.by_option(str(failure), is_new=is_new), failure.code) from None
+        raise Failure(
+            flags.replace_field_with_flag(str(failure), is_new=is_new), failure.code
+        ) from None
 
 
 def scale(options: ServiceScaleOptions) -> None:
     """Scale services, then wait for all of them to converge."""
-    targets = [_target(text) for text in options.targets]
+    targets = [_parse_target(text) for text in options.targets]
 
     async def script(cluster: Cluster) -> None:
         # Resolve all names first, so that a misspelled name changes nothing.
@@ -200,7 +202,7 @@ def scale(options: ServiceScaleOptions) -> None:
 
 @contextlib.asynccontextmanager
 async def _storage_notes(
-    cluster: Cluster, written: Sequence[Service], options: RolloutOptions
+    cluster: Cluster, services: Sequence[Service], options: RolloutOptions
 ) -> AsyncIterator[None]:
     """Print storage notes before and after the wait for a change.
 
@@ -208,7 +210,7 @@ async def _storage_notes(
     """
     from skep.cli.cluster import storage_notes
 
-    specs = [service.spec for service in written if service.spec.replicas]
+    specs = [service.spec for service in services if service.spec.replicas]
     await storage_notes.print_placement(cluster, specs)
     yield
     if not options.quiet:
@@ -216,17 +218,17 @@ async def _storage_notes(
 
 
 async def _warn_of_interruptions(
-    cluster: Cluster, written: Sequence[Service], options: RolloutOptions
+    cluster: Cluster, services: Sequence[Service], options: RolloutOptions
 ) -> None:
     from skep.cli.cluster import service_wait
 
     if not options.quiet:
-        await service_wait.warn_of_interruptions(cluster, [service.spec for service in written])
+        await service_wait.warn_of_interruptions(cluster, [service.spec for service in services])
 
 
 async def _wait(
     cluster: Cluster,
-    written: Sequence[Service],
+    services: Sequence[Service],
     options: RolloutOptions,
     policy: UpdatePolicy | None = None,
 ) -> None:
@@ -238,13 +240,13 @@ async def _wait(
         return
     from skep.cli.cluster import service_wait
 
-    specs = [service.spec for service in written]
-    limits = await service_wait.limits(cluster, options.timeout, specs, policy)
-    revisions = {service.id: service.revision for service in written}
-    await service_wait.converge(cluster, revisions, limits, is_quiet=options.quiet)
+    specs = [service.spec for service in services]
+    limits = await service_wait.compute_limits(cluster, options.timeout, specs, policy)
+    revisions = {service.id: service.revision for service in services}
+    await service_wait.converge(cluster, revisions, limits, quiet=options.quiet)
 
 
-def _target(text: str) -> tuple[str, int]:
+def _parse_target(text: str) -> tuple[str, int]:
     name, separator, number = text.partition("=")
     if not separator or not name or not (number.isascii() and number.isdigit()):
         raise Failure(
@@ -270,19 +272,19 @@ def update(options: ServiceUpdateOptions) -> None:
             )
         session.run(options, lambda cluster: _roll_back(cluster, options.ref, None, options))
         return
-    edit = flags.edited(options)
+    edit = flags.build_edit(options)
 
     async def script(cluster: Cluster) -> None:
         before = (await cluster.services.get(options.ref)).service
-        for line in flags.missing(options, before.spec):
+        for line in flags.missing_item_warnings(options, before.spec):
             output.note(line)
-        if await _released_with_steps(cluster, before, edit(before.spec), options):
+        if await _deploy_through_stack(cluster, before, edit(before.spec), options):
             return
-        resolve_image = _resolving(options)
-        with _by_option(is_new=False):
+        resolve_image = _resolve_policy(options)
+        with _map_errors_to_flags(is_new=False):
             service = await cluster.services.change(before.id, edit, resolve_image=resolve_image)
         if resolve_image is ResolveImage.ALWAYS:
-            _warn(service)
+            _warn_of_image_problems(service)
         if service.spec == before.spec:
             outcome = "resuming its update" if is_paused(before) else "nothing was changed"
             output.note(f"{service.name} is already up to date; {outcome}")
@@ -296,7 +298,7 @@ def update(options: ServiceUpdateOptions) -> None:
     session.run(options, script)
 
 
-async def _released_with_steps(
+async def _deploy_through_stack(
     cluster: Cluster, before: Service, spec: ServiceSpec, options: ServiceUpdateOptions
 ) -> bool:
     """Deploy a change through the service's stack if it has pre-start steps, such as a migration.
@@ -357,11 +359,11 @@ async def wait(cluster: Cluster, options: ServiceWaitOptions) -> None:
     from skep.cli.cluster import service_wait
 
     services = [(await cluster.services.get(ref)).service for ref in options.refs]
-    limits = await service_wait.limits(
+    limits = await service_wait.compute_limits(
         cluster, options.timeout, [service.spec for service in services]
     )
-    revisions = {service.id: service.asked_revision for service in services}
-    await service_wait.converge(cluster, revisions, limits, is_quiet=options.quiet)
+    revisions = {service.id: service.requested_revision for service in services}
+    await service_wait.converge(cluster, revisions, limits, quiet=options.quiet)
 
 
 async def _check_replaced(cluster: Cluster, successors: Mapping[TaskId, TaskId]) -> None:
@@ -432,4 +434,4 @@ async def rm(cluster: Cluster, options: ServiceRemoveOptions) -> None:
     if not options.detach:
         from skep.cli.cluster import service_wait
 
-        await service_wait.until_removed(cluster, removed, options.timeout)
+        await service_wait.wait_until_removed(cluster, removed, options.timeout)

@@ -13,7 +13,7 @@ from skep.cli.files.stacks import (
     Sources,
     check_name,
     raw_stack,
-    shown_stack,
+    read_for_display,
     stack_paths,
     stack_reader,
 )
@@ -35,8 +35,8 @@ from skep.domain.messages.control import DeployStackResponse, ResolveImage
 from skep.domain.messages.files import VolumeView
 from skep.domain.spec.service import DOCKER
 from skep.explain import images
-from skep.explain.stackerrors import placed
-from skep.stackfile import ReadStack
+from skep.explain.stackerrors import with_file_location
+from skep.stackfile import ParsedStack
 
 # How long new services must keep running. Most processes that cannot start exit sooner.
 NEW_SERVICE_S = 1.0
@@ -48,7 +48,7 @@ def deploy(options: StackDeployOptions) -> None:
     preview.check_options(options)
     if options.build_only and options.no_build:
         raise Failure("--build-only and --no-build are mutually exclusive", Exit.USAGE)
-    sources = sources_of(options)
+    sources = stack_sources(options)
     read = stack_reader(sources)
 
     async def script(cluster: Cluster) -> None:
@@ -65,7 +65,7 @@ def deploy(options: StackDeployOptions) -> None:
             await build_only(cluster, stack, quiet=options.quiet)
             return
         response = await deploy_and_wait(cluster, stack, options)
-        if response.stack.expires_ns is not None:
+        if response.stack.expires_at_ns is not None:
             await preview.report(cluster, response.stack)
 
     session.run(options, script)
@@ -73,20 +73,20 @@ def deploy(options: StackDeployOptions) -> None:
 
 def config(options: StackConfigOptions) -> None:
     """Print the merged and normalized stack files."""
-    sources = sources_of(options)
+    sources = stack_sources(options)
     if options.no_interpolate:
         values = raw_stack(sources)
     else:
         # --quiet only validates the files, as strictly as a deploy.
         is_strict = options.strict or options.quiet
-        stack = shown_stack(sources, options.engine or "", is_strict=is_strict)
+        stack = read_for_display(sources, options.engine or "", strict=is_strict)
         values = stackfile.stack_values(stack.spec, stack.origins, stack.undefined)
         values = stackfile.with_builds(values, stack.builds)
     if not options.quiet:
         output.write(values, shape=options.format)
 
 
-def sources_of(options: StackFileOptions) -> Sources:
+def stack_sources(options: StackFileOptions) -> Sources:
     """Return the stack files and variables selected by the options."""
     name, variables = "", {}
     if isinstance(options, StackChangeOptions):
@@ -96,7 +96,7 @@ def sources_of(options: StackFileOptions) -> Sources:
 
 
 async def deploy_and_wait(
-    cluster: Cluster, stack: ReadStack, options: StackDeployOptions
+    cluster: Cluster, stack: ParsedStack, options: StackDeployOptions
 ) -> DeployStackResponse:
     """Deploy a stack, print the changes, and wait for it to converge."""
     if stack.builds:
@@ -105,25 +105,25 @@ async def deploy_and_wait(
         stack = await prepare_images(cluster, stack, no_build=options.no_build, quiet=options.quiet)
     spec = stack.spec
     resolve_image = ResolveImage(options.resolve_image)
-    before = await _files(cluster, stack)
-    _note(await conflicts.shared_volumes(cluster, stack))
+    before = await _list_configs_and_secrets(cluster, stack)
+    _note(await conflicts.shared_volume_warnings(cluster, stack))
     try:
         response = await cluster.stacks.deploy(
             spec,
             configs=stack.configs,
             secrets=stack.secrets,
-            is_prune=options.prune,
+            prune=options.prune,
             resolve_image=resolve_image,
-            is_kept=options.keep,
+            keep_on_failure=options.keep,
             lifetime_s=preview.lifetime_s(options),
             preview=preview.identify(spec.name, options),
         )
     except client.ClientError as error:
         failure = as_failure(error)
         assert failure is not None
-        raise Failure(placed(str(failure), stack), failure.code) from None
+        raise Failure(with_file_location(str(failure), stack), failure.code) from None
     _note(f"preview: {note}" for note in response.preview_notes)
-    after = await _files(cluster, stack)
+    after = await _list_configs_and_secrets(cluster, stack)
     _note(f"created {name}" for name in sorted(after - before))
     _note(f"removed {name}" for name in sorted(before - after))
     if resolve_image is ResolveImage.NEVER:
@@ -133,61 +133,61 @@ async def deploy_and_wait(
 
 
 async def report_and_wait(
-    cluster: Cluster, answer: DeployStackResponse, options: RolloutOptions
+    cluster: Cluster, response: DeployStackResponse, options: RolloutOptions
 ) -> None:
     """Print the changes made by a deploy, and wait for the stack to converge."""
-    for name in answer.networks_created:
+    for name in response.networks_created:
         output.note(f"created network {name}")
-    suffixes = await stack_wait.ends(cluster, answer)
+    suffixes = await stack_wait.completed_job_suffixes(cluster, response)
     for action, names in (
-        ("created", answer.created),
-        ("updated", answer.updated),
-        ("unchanged", answer.unchanged),
-        ("removed", answer.removed),
+        ("created", response.created),
+        ("updated", response.updated),
+        ("unchanged", response.unchanged),
+        ("removed", response.removed),
     ):
         for name in names:
             output.note(f"{action} {name}{suffixes.get(name, '')}")
-    for new, old in answer.renamed:
+    for new, old in response.renamed:
         output.note(
             f"{new} replaces {old} and takes over its data; it starts once {old} has stopped"
         )
-    for scaled in answer.scaled_down:
+    for scaled in response.scaled_down:
         output.note(
             f"scaled {scaled.name} down from {scaled.before} to {scaled.after} to match the stack "
             "file; omit 'replicas' to keep the current count"
         )
-    _note(images.warnings(answer.stack.spec.services, dict(answer.image_problems)))
-    _note(await conflicts.warnings(cluster, answer.stack.spec.services))
-    _note([f"skep: warning: {node}: {alert}" for node, alert in answer.disk_alerts])
-    services = answer.stack.spec.services
-    changes = () if answer.stack.update is None else answer.stack.update.services
+    _note(images.warnings(response.stack.spec.services, dict(response.image_problems)))
+    _note(await conflicts.route_warnings(cluster, response.stack.spec.services))
+    _note([f"skep: warning: {node}: {alert}" for node, alert in response.disk_alerts])
+    services = response.stack.spec.services
+    changes = () if response.stack.update is None else response.stack.update.services
     deferred = {change.name for change in changes if change.is_waiting}
     changed = [
         service
         for service in services
-        if service.name in (*answer.created, *answer.updated) and service.name not in deferred
+        if service.name in (*response.created, *response.updated) and service.name not in deferred
     ]
-    modified = [spec for spec in services if spec.name in (*answer.created, *answer.updated)]
+    modified = [spec for spec in services if spec.name in (*response.created, *response.updated)]
     await storage_notes.print_placement(cluster, modified, services)
-    await service_wait.warn_of_interruptions(cluster, changed, answer.created)
-    for name in answer.kept:
+    await service_wait.warn_of_interruptions(cluster, changed, response.created)
+    for name in response.kept:
         output.note(f"kept {name}, which is no longer in the stack; use --prune to remove it")
-    for name in answer.jobs_kept:
+    for name in response.jobs_kept:
         output.note(f"job {name} is not run by a rollback; its effects are not undone")
     if not options.detach:
         # Only updated services extend the timeout, because new services have no tasks to replace.
-        changed = [service for service in services if service.name in answer.updated]
-        limits = await service_wait.limits(cluster, options.timeout, changed)
+        changed = [service for service in services if service.name in response.updated]
+        limits = await service_wait.compute_limits(cluster, options.timeout, changed)
         # Managers from earlier releases do not monitor new services.
-        is_watched = answer.stack.update is not None or not answer.created
+        is_watched = response.stack.update is not None or not response.created
         stable_s = 0.0 if is_watched else NEW_SERVICE_S
         await stack_wait.wait(
-            cluster, answer.stack, limits, stable_s=stable_s, quiet=options.quiet, deploy=answer
+            cluster, response.stack, limits, stable_s=stable_s, quiet=options.quiet, deploy=response
         )
-        if answer.removed:
-            removed = {name: name for name in answer.removed}
-            await service_wait.until_removed(cluster, removed, limits.total_s)
-        await storage_notes.print_unmounted(cluster, answer.stack.spec)
+        if response.removed:
+            removed = {name: name for name in response.removed}
+            await service_wait.wait_until_removed(cluster, removed, limits.total_s)
+        await storage_notes.print_unmounted(cluster, response.stack.spec)
     await storage_notes.print_anonymous(cluster, modified)
 
 
@@ -196,7 +196,7 @@ def _note(lines: Iterable[str]) -> None:
         output.note(line)
 
 
-async def _files(cluster: Cluster, stack: ReadStack) -> set[str]:
+async def _list_configs_and_secrets(cluster: Cluster, stack: ParsedStack) -> set[str]:
     """Return the stack's existing configs and secrets, if the stack files define any."""
     names: set[str] = set()
     if stack.configs or stack.secrets:
@@ -225,7 +225,7 @@ async def rm(cluster: Cluster, options: StackRemoveOptions) -> None:
     """Remove stacks, and wait until their services and networks have been removed."""
     stack_services: dict[str, str] = {}
     networks: dict[str, str] = {}
-    volumes = await _own_volumes(cluster, options) if options.volumes else ()
+    volumes = await _volumes_to_remove(cluster, options) if options.volumes else ()
     for name in options.names:
         views = await cluster.services.list(stack=name)
         stack_services |= {view.service.id: view.service.name for view in views}
@@ -235,15 +235,17 @@ async def rm(cluster: Cluster, options: StackRemoveOptions) -> None:
         response = await cluster.stacks.remove(name)
         print(response.name or response.id)
     if stack_services and not options.detach:
-        await service_wait.until_removed(cluster, stack_services, options.timeout)
+        await service_wait.wait_until_removed(cluster, stack_services, options.timeout)
     if networks and not options.detach:
         # A deploy that follows immediately must not find networks that are still being removed.
-        await service_wait.until_networks_removed(cluster, networks, options.timeout)
+        await service_wait.wait_until_networks_removed(cluster, networks, options.timeout)
     for view in volumes:
         await deletion.remove_volume(cluster, view.volume, options.timeout)
 
 
-async def _own_volumes(cluster: Cluster, options: StackRemoveOptions) -> tuple[VolumeView, ...]:
+async def _volumes_to_remove(
+    cluster: Cluster, options: StackRemoveOptions
+) -> tuple[VolumeView, ...]:
     """Return the volumes to remove with the stacks, after asking for confirmation.
 
     Only volumes named after their stack are included, because other volumes may predate it. Raises
@@ -269,11 +271,11 @@ async def _own_volumes(cluster: Cluster, options: StackRemoveOptions) -> tuple[V
             output.note(
                 f"kept volume {name}, which is also used by {', '.join(sorted(other_services))}"
             )
-        elif not view.volume.is_of_its_stack:
+        elif not view.volume.is_stack_owned:
             output.note(f"kept volume {name}, which is not named after its stack")
         else:
             volumes.append(view)
-    files = await deletion.files_of(cluster, volumes)
+    files = await deletion.describe_volume_data(cluster, volumes)
     if files and not options.force:
         deletion.confirm(f"Delete all data in volumes {'; '.join(files)}?")
     return tuple(volumes)

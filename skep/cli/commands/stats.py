@@ -31,7 +31,7 @@ class _Row(NamedTuple):
 
     name: str
     measures: dict[str, Sequence[float]]
-    before: Sequence[float]
+    cpu_history: Sequence[float]
 
 
 @session.on_cluster
@@ -41,16 +41,16 @@ async def stats(cluster: Cluster, options: ServiceStatsOptions) -> None:
     step_s = _step(since_s)
     names = []
     if options.refs:
-        named = [await cluster.services.get(ref, is_stale=options.stale) for ref in options.refs]
+        named = [await cluster.services.get(ref, allow_stale=options.stale) for ref in options.refs]
         names = [view.service.name for view in named]
     elif options.stack:
-        views = await cluster.services.list(stack=options.stack, is_stale=options.stale)
+        views = await cluster.services.list(stack=options.stack, allow_stale=options.stale)
         names = [view.service.name for view in views]
     if len(names) == 1 and options.format == "table" and not options.quiet:
-        await _detail(cluster, names[0], since_s, step_s, is_stale=options.stale)
+        await _detail(cluster, names[0], since_s, step_s, allow_stale=options.stale)
         return
     response = await cluster.history.get(
-        HistoryOf.SERVICES, *names, since_s=since_s, step_s=step_s, is_stale=options.stale
+        HistoryOf.SERVICES, *names, since_s=since_s, step_s=step_s, allow_stale=options.stale
     )
     if options.format in ("json", "yaml"):
         document = msgspec.to_builtins(response)
@@ -58,12 +58,12 @@ async def stats(cluster: Cluster, options: ServiceStatsOptions) -> None:
         output.write(document, shape=options.format)
         return
     current = await cluster.history.get(
-        HistoryOf.SERVICES, *names, since_s=15, step_s=5, is_stale=options.stale
+        HistoryOf.SERVICES, *names, since_s=15, step_s=5, allow_stale=options.stale
     )
-    history = curves.by_name(response.curves)
+    history = curves.group_by_name(response.series)
     rows = [
         _Row(name, measures, history.get(name, {}).get("cpu", ()))
-        for name, measures in curves.by_name(current.curves).items()
+        for name, measures in curves.group_by_name(current.series).items()
     ]
     rows.sort(key=lambda row: _rank(row, options.sort))
     show(rows, _fields(), options, key="name")
@@ -85,7 +85,7 @@ def _step(since_s: int) -> int:
 
 
 def _rank(row: _Row, by: str) -> tuple[float, str]:
-    value = 0.0 if by == "name" else curves.present(row.measures[by]) or 0.0
+    value = 0.0 if by == "name" else curves.current_value(row.measures[by]) or 0.0
     return -value, row.name
 
 
@@ -94,14 +94,14 @@ def _fields() -> Fields[_Row]:
         return Field(
             measure,
             title,
-            lambda row: curves.present(row.measures[measure]),
-            lambda value: curves.amount(measure, value),
+            lambda row: curves.current_value(row.measures[measure]),
+            lambda value: curves.format_value(measure, value),
         )
 
     return (
         Field("name", "NAME", lambda row: row.name),
         current("cpu", "CPU"),
-        Field("curve", "CPU BEFORE", lambda row: curves.bars(row.before, SHORT_WIDTH)),
+        Field("curve", "CPU BEFORE", lambda row: curves.sparkline(row.cpu_history, SHORT_WIDTH)),
         current("memory", "MEMORY"),
         current("received", "RECEIVED"),
         current("sent", "SENT"),
@@ -111,45 +111,47 @@ def _fields() -> Fields[_Row]:
 
 
 async def _detail(
-    cluster: Cluster, name: str, since_s: int, step_s: int, *, is_stale: bool
+    cluster: Cluster, name: str, since_s: int, step_s: int, *, allow_stale: bool
 ) -> None:
     async def read() -> list[GetHistoryResponse]:
         return [
-            await cluster.history.get(kind, name, since_s=since_s, step_s=step_s, is_stale=is_stale)
+            await cluster.history.get(
+                kind, name, since_s=since_s, step_s=step_s, allow_stale=allow_stale
+            )
             for kind in (HistoryOf.SERVICES, HistoryOf.PORTS, HistoryOf.HOSTS)
         ]
 
     usage, *traffic = await read()
-    if not usage.curves and step_s > FINEST_S:
+    if not usage.series and step_s > FINEST_S:
         # A new service does not have a complete interval yet.
         since_s, step_s = NEW_S, FINEST_S
         usage, *traffic = await read()
     first, last = (
         usage.first_s,
         usage.first_s
-        + step_s * max((len(curve.points) for curve in usage.curves), default=since_s // step_s),
+        + step_s * max((len(curve.points) for curve in usage.series), default=since_s // step_s),
     )
     print(f"{name}, {_clock(first)} to {_clock(last)}")
-    if not usage.curves:
+    if not usage.series:
         print("no metrics yet; they are available about 10 seconds after a task starts")
     for title, measures in (
-        ("", curves.by_name(usage.curves).get(name, {})),
+        ("", curves.group_by_name(usage.series).get(name, {})),
         *(
             (label, values)
             for response in traffic
-            for label, values in curves.by_name(response.curves).items()
+            for label, values in curves.group_by_name(response.series).items()
         ),
     ):
         if title:
             print(printable(title))
         for measure, points in measures.items():
-            value = curves.amount(measure, curves.present(points))
+            value = curves.format_value(measure, curves.current_value(points))
             samples = [values for values in points if values == values]
-            peak = curves.amount(measure, max(samples, default=None))
+            peak = curves.format_value(measure, max(samples, default=None))
             if any(samples) or measure in ("cpu", "memory"):
-                line = curves.bars(points, WIDTH)
+                line = curves.sparkline(points, WIDTH)
                 print(f"  {curves.NAMES[measure]:<12} {value:>12}  {line}  max {peak}")
-    for mark in usage.marks:
+    for mark in usage.annotations:
         location = f" on {mark.node}" if mark.node else ""
         print(printable(f"  {_clock(mark.at_s)} {mark.what}{location}: {mark.text}"))
 

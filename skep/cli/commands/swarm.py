@@ -11,11 +11,11 @@ from skep.cli.parser.stack import ImportSwarmOptions
 from skep.cli.terminal.output import note, table
 from skep.domain.spec.imagename import DOCKER_HUB, registry_of
 from skep.swarmimport import render
-from skep.swarmimport.convert import Found, convert
+from skep.swarmimport.convert import Conversion, convert
 from skep.swarmimport.engine import Engine
-from skep.swarmimport.folder import Folder
-from skep.swarmimport.inventory import survey
-from skep.swarmimport.secrets import bring_secrets
+from skep.swarmimport.folder import OutputDirectory
+from skep.swarmimport.inventory import read_swarm
+from skep.swarmimport.secrets import copy_secrets
 
 
 def import_swarm(options: ImportSwarmOptions) -> None:
@@ -23,82 +23,86 @@ def import_swarm(options: ImportSwarmOptions) -> None:
     if options.secrets and options.folder is None:
         raise Failure("--secrets requires an output directory", Exit.USAGE)
     with contextlib.closing(Engine(options.host)) as engine:
-        _bring(engine, options)
+        _import(engine, options)
 
 
-def _bring(engine: Engine, options: ImportSwarmOptions) -> None:
-    swarm = survey(engine)
+def _import(engine: Engine, options: ImportSwarmOptions) -> None:
+    swarm = read_swarm(engine)
     converted = convert(swarm)
     if not swarm.services:
         print("this Swarm has no services")
         return
     texts = {
-        f"{stack.spec.name}.yaml": render.stack_text(converted, stack) for stack in converted.stacks
+        f"{stack.spec.name}.yaml": render.render_stack(converted, stack)
+        for stack in converted.stacks
     }
-    script = render.script_text(converted)
+    script = render.render_script(converted)
     _show(converted, texts, has_script=bool(script))
     if options.folder is None:
         note("nothing was written; to write these files, run: skep import swarm DIR")
         return
-    directory = Folder(options.folder, overwrites=options.overwrite)
+    directory = OutputDirectory(options.folder, overwrite=options.overwrite)
     for name, text in texts.items():
         directory.write(name, text.encode())
     for name, config in converted.configs.items():
         directory.write(render.path_of("config", name), config.data)
     if script:
-        directory.write(render.SCRIPT, script.encode(), is_program=True)
-    missing = bring_secrets(engine, swarm, converted, directory, is_wanted=options.secrets)
+        directory.write(render.SCRIPT, script.encode(), executable=True)
+    missing = copy_secrets(engine, swarm, converted, directory, read_containers=options.secrets)
     _report(directory, missing, has_script=bool(script))
 
 
 # ------------------------------------------------------------------------------------------ output
 
 
-def _show(found: Found, texts: Mapping[str, str], *, has_script: bool) -> None:
+def _show(converted: Conversion, texts: Mapping[str, str], *, has_script: bool) -> None:
     """Print the files to be written, and what behaves differently in Skep."""
     rows = [
         (name, ", ".join(service.source for service in stack.services))
-        for name, stack in zip(texts, found.stacks, strict=True)
+        for name, stack in zip(texts, converted.stacks, strict=True)
     ]
     if has_script:
-        rows.append((render.SCRIPT, _shared(found)))
+        rows.append((render.SCRIPT, _shared(converted)))
     print(table(("FILE", "CONTENT"), rows))
     registries = {
         registry_of(service.spec.task.run.image)
-        for stack in found.stacks
+        for stack in converted.stacks
         for service in stack.services
     }
     rejected = [
         line
-        for name, stack in zip(texts, found.stacks, strict=True)
-        for line in render.read_back(found, stack, texts[name])
+        for name, stack in zip(texts, converted.stacks, strict=True)
+        for line in render.verify_stack_file(converted, stack, texts[name])
     ]
     _section(
         "not supported by Skep, and omitted:",
-        (*found.left_out, *(line for stack in found.stacks for line in render.problems(stack))),
+        (
+            *converted.unsupported,
+            *(line for stack in converted.stacks for line in render.problems(stack)),
+        ),
     )
     _section("must be fixed before 'skep stack deploy' accepts the files:", rejected)
-    _section("note:", (line for stack in found.stacks for line in render.hints(stack)))
+    _section("note:", (line for stack in converted.stacks for line in render.hints(stack)))
     _section(
         "networks shared by several stacks, which must be migrated together to stay connected:",
-        _connected(found),
+        _connected(converted),
     )
-    _section("not used by any service, and omitted:", found.unused)
+    _section("not used by any service, and omitted:", converted.unused)
     _section(
         "registries that may need credentials, which Docker does not expose:",
         (f"skep registry login {name}" for name in sorted(registries - {DOCKER_HUB, ""})),
     )
 
 
-def _shared(found: Found) -> str:
+def _shared(converted: Conversion) -> str:
     """List the objects that the script creates."""
-    shared = [f"network {spec.name}" for spec in render.shared(found)]
-    for kind, names in (("config", found.configs), ("secret", found.secrets)):
-        shared += [f"{kind} {name}" for name in names if (kind, name) not in found.owners]
-    return ", ".join((*shared, *(("node labels",) if found.labels else ())))
+    shared = [f"network {spec.name}" for spec in render.shared_networks(converted)]
+    for kind, names in (("config", converted.configs), ("secret", converted.secrets)):
+        shared += [f"{kind} {name}" for name in names if (kind, name) not in converted.owners]
+    return ", ".join((*shared, *(("node labels",) if converted.labels else ())))
 
 
-def _report(folder: Folder, missing: Iterable[str], *, has_script: bool) -> None:
+def _report(directory: OutputDirectory, missing: Iterable[str], *, has_script: bool) -> None:
     """Print the files that were written, and the next steps."""
     _section(
         "secrets to copy manually, because Docker does not expose them; --secrets copies the "
@@ -106,28 +110,28 @@ def _report(folder: Folder, missing: Iterable[str], *, has_script: bool) -> None
         missing,
     )
     print()
-    for name in folder.written:
-        print(f"wrote {folder.path / name}")
-    for name in folder.kept:
+    for name in directory.written:
+        print(f"wrote {directory.path / name}")
+    for name in directory.skipped:
         print(
-            f"kept {folder.path / name}, which differs from the Swarm; use --overwrite to replace "
-            "it"
+            f"kept {directory.path / name}, which differs from the Swarm; use --overwrite to "
+            "replace it"
         )
-    if not folder.written:
+    if not directory.written:
         print("nothing was written")
         return
     note("next steps:")
     if has_script:
-        note(f"  sh {shlex.quote(str(folder.path / render.SCRIPT))}")
+        note(f"  sh {shlex.quote(str(directory.path / render.SCRIPT))}")
     note("  follow the migration commands at the top of each stack file")
 
 
-def _connected(found: Found) -> Iterator[str]:
+def _connected(converted: Conversion) -> Iterator[str]:
     """Yield each network that several stacks share, with the names of those stacks."""
-    for name in found.networks:
+    for name in converted.networks:
         stacks = [
             stack.spec.name
-            for stack in found.stacks
+            for stack in converted.stacks
             if any(
                 name == use.network
                 for service in stack.services

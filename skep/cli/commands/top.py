@@ -24,14 +24,14 @@ from skep.domain.messages.control import ServiceView
 from skep.domain.messages.history import STEP_S, HistoryOf
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Task
-from skep.explain.changes import Change, Sight
-from skep.explain.curves import PRESENT, by_name, present
+from skep.explain.changes import Change, ClusterSnapshot
+from skep.explain.curves import RECENT_POINTS, current_value, group_by_name
 
 # Fast enough to look live, and cheap for the managers.
 DRAW_PERIOD_S = 0.25
 # Redraw even without changes, because the displayed ages keep increasing.
 QUIET_PERIOD_S = 1.0
-LOOK_DEADLINE_S = 1.5
+READ_DEADLINE_S = 1.5
 RETRY_DELAY_S = 1.0
 # Enough to fill a tall terminal. Includes changes from before the dashboard started.
 CHANGES_SHOWN = 100
@@ -39,14 +39,14 @@ CHANGES_SHOWN = 100
 _UNREACHABLE = (client.Unavailable, client.OutcomeUnknown)
 
 
-class Chosen(NamedTuple):
+class ViewOptions(NamedTuple):
     """The sort order of services, and the stack to show (None for all stacks)."""
 
     sort: str = "name"
     stack: str | None = None
 
 
-ALL = Chosen()
+ALL = ViewOptions()
 
 
 def top(options: TopOptions) -> None:
@@ -55,11 +55,11 @@ def top(options: TopOptions) -> None:
     title = target.context or (target.cluster if target.managers is None else "cluster")
 
     async def script(cluster: Cluster) -> None:
-        view_options = Chosen(options.sort, options.stack)
+        view_options = ViewOptions(options.sort, options.stack)
         if options.once or not can_be_live():
-            await once(cluster, title, view_options)
+            await print_once(cluster, title, view_options)
         else:
-            await live(cluster, title, "press q to quit", view_options)
+            await run_live(cluster, title, "press q to quit", view_options)
 
     session.run(options, script)
 
@@ -69,20 +69,22 @@ def can_be_live() -> bool:
     return sys.stdout.isatty() and os.environ.get("TERM", "dumb") != "dumb"
 
 
-async def once(cluster: Cluster, title: str, chosen: Chosen = ALL) -> None:
+async def print_once(cluster: Cluster, title: str, view_options: ViewOptions = ALL) -> None:
     """Print the dashboard once, as plain text."""
-    model = _Look(cluster, title, "", chosen)
-    model.sight = Sight((await read_all(cluster))[1])
+    model = _DashboardModel(cluster, title, "", view_options)
+    model.snapshot = ClusterSnapshot((await read_all(cluster))[1])
     await model.refresh()
     print("\n".join(render(model.state())))
 
 
-async def live(cluster: Cluster, title: str, hint: str, chosen: Chosen = ALL) -> None:
+async def run_live(
+    cluster: Cluster, title: str, hint: str, view_options: ViewOptions = ALL
+) -> None:
     """Run the dashboard until the user quits.
 
     Termination signals are re-raised after the terminal has been restored.
     """
-    model = _Look(cluster, title, hint, chosen)
+    model = _DashboardModel(cluster, title, hint, view_options)
     stop = asyncio.Event()
     received_signals: list[signal.Signals] = []
     use_color = not os.environ.get("NO_COLOR")
@@ -91,7 +93,7 @@ async def live(cluster: Cluster, title: str, hint: str, chosen: Chosen = ALL) ->
 
         def draw() -> None:
             columns, lines = screen.size()
-            screen.draw(render(model.state(), columns, lines, is_coloured=use_color))
+            screen.draw(render(model.state(), columns, lines, use_color=use_color))
 
         def on_signal(by: signal.Signals) -> None:
             received_signals.append(by)
@@ -116,14 +118,14 @@ async def live(cluster: Cluster, title: str, hint: str, chosen: Chosen = ALL) ->
             signal.SIGTSTP: suspend,
             signal.SIGWINCH: draw,
         }
-        with _handling(handlers), _reading(screen, on_input):
-            await _until(stop, model.follow(), model.paint(draw))
+        with _signal_handlers(handlers), _key_reader(screen, on_input):
+            await _run_until(stop, model.follow(), model.paint(draw))
     for signum in received_signals:
         signal.signal(signum, signal.SIG_DFL)
         os.kill(os.getpid(), signum)
 
 
-async def _until(stop: asyncio.Event, *work: Coroutine[None, None, None]) -> None:
+async def _run_until(stop: asyncio.Event, *work: Coroutine[None, None, None]) -> None:
     """Run coroutines until `stop` is set, propagating their errors."""
     tasks = [asyncio.create_task(coroutine) for coroutine in (*work, stop.wait())]
     try:
@@ -137,7 +139,7 @@ async def _until(stop: asyncio.Event, *work: Coroutine[None, None, None]) -> Non
 
 
 @contextlib.contextmanager
-def _handling(handlers: dict[signal.Signals, Callable[[], None]]) -> Iterator[None]:
+def _signal_handlers(handlers: dict[signal.Signals, Callable[[], None]]) -> Iterator[None]:
     loop = asyncio.get_running_loop()
     for number, handler in handlers.items():
         loop.add_signal_handler(number, handler)
@@ -149,34 +151,36 @@ def _handling(handlers: dict[signal.Signals, Callable[[], None]]) -> Iterator[No
 
 
 @contextlib.contextmanager
-def _reading(screen: Screen, typed: Callable[[], None]) -> Iterator[None]:
+def _key_reader(screen: Screen, on_input: Callable[[], None]) -> Iterator[None]:
     loop = asyncio.get_running_loop()
     if not screen.has_keys:
         yield
         return
-    loop.add_reader(sys.stdin.fileno(), typed)
+    loop.add_reader(sys.stdin.fileno(), on_input)
     try:
         yield
     finally:
         loop.remove_reader(sys.stdin.fileno())
 
 
-class _Look:
+class _DashboardModel:
     """The cluster state behind the dashboard, updated continuously."""
 
-    def __init__(self, cluster: Cluster, title: str, hint: str, chosen: Chosen = ALL) -> None:
+    def __init__(
+        self, cluster: Cluster, title: str, hint: str, view_options: ViewOptions = ALL
+    ) -> None:
         self._cluster = cluster
-        self._chosen = chosen
-        self._used: dict[HistoryOf, dict[str, Usage]] = {}
-        self._used_at = float("-inf")
+        self._view_options = view_options
+        self._usage_by_kind: dict[HistoryOf, dict[str, Usage]] = {}
+        self._usage_read_at = float("-inf")
         self._title = title
         self._hint = hint
         self._views: tuple[ServiceView, ...] = ()
         self._leader = ""
         self._changes: deque[Change] = deque(maxlen=CHANGES_SHOWN)
         self._changed = asyncio.Event()
-        self._trouble = "connecting to managers"
-        self.sight = Sight()
+        self._warning = "connecting to managers"
+        self.snapshot = ClusterSnapshot()
 
     def state(self) -> State:
         """Return the state to display."""
@@ -185,14 +189,14 @@ class _Look:
             now_ns=time.time_ns(),
             leader=self._leader,
             views=self._views,
-            nodes=tuple(self.sight.all(Node)),
-            tasks=tuple(self.sight.all(Task)),
+            nodes=tuple(self.snapshot.all(Node)),
+            tasks=tuple(self.snapshot.all(Task)),
             changes=tuple(self._changes),
-            trouble=self._trouble,
+            warning=self._warning,
             hint=self._hint,
-            services=self._used.get(HistoryOf.SERVICES, {}),
-            machines=self._used.get(HistoryOf.NODES, {}),
-            sort=self._chosen.sort,
+            services=self._usage_by_kind.get(HistoryOf.SERVICES, {}),
+            machines=self._usage_by_kind.get(HistoryOf.NODES, {}),
+            sort=self._view_options.sort,
         )
 
     async def follow(self) -> None:
@@ -201,21 +205,21 @@ class _Look:
         while True:
             try:
                 version, rows = await read_all(self._cluster)
-                self.sight.read(rows)
+                self.snapshot.reset(rows)
                 self._changed.set()
                 start_version = (
                     max(0, version - CHANGES_SHOWN) if last_version is None else last_version
                 )
                 async for event in self._cluster.watch(from_version=start_version):
                     if event.is_resync:
-                        self.sight.read((await read_all(self._cluster))[1])
-                    elif (change := self.sight.take(event, has_steps=False)) is not None:
+                        self.snapshot.reset((await read_all(self._cluster))[1])
+                    elif (change := self.snapshot.apply(event, include_steps=False)) is not None:
                         self._changes.append(change)
                     last_version = event.version
                     if event.action is not None or event.is_resync:
                         self._changed.set()
             except _UNREACHABLE as error:
-                self._trouble = str(error)
+                self._warning = str(error)
                 await asyncio.sleep(RETRY_DELAY_S)
 
     async def paint(self, draw: Callable[[], None]) -> None:
@@ -225,18 +229,18 @@ class _Look:
         while True:
             self._changed.clear()
             started_at = loop.time()
-            await self._refresh_in_sight(draw)
+            await self._refresh_with_status(draw)
             draw()
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(self._changed.wait(), QUIET_PERIOD_S)
             await asyncio.sleep(max(0.0, started_at + DRAW_PERIOD_S - loop.time()))
 
-    async def _refresh_in_sight(self, draw: Callable[[], None]) -> None:
+    async def _refresh_with_status(self, draw: Callable[[], None]) -> None:
         """Refresh, marking the dashboard as outdated while the managers do not respond."""
         refreshing = asyncio.create_task(self.refresh())
         try:
             while not (await asyncio.wait([refreshing], timeout=QUIET_PERIOD_S))[0]:
-                self._trouble = self._trouble or "outdated: the managers are not responding"
+                self._warning = self._warning or "outdated: the managers are not responding"
                 draw()
         finally:
             refreshing.cancel()
@@ -245,33 +249,33 @@ class _Look:
     async def refresh(self) -> None:
         """Read the state that the watch does not deliver: service progress and the leader."""
         try:
-            await self._read(is_stale=False)
-            self._trouble = ""
+            await self._read(allow_stale=False)
+            self._warning = ""
         except _UNREACHABLE as error:
-            self._trouble = f"outdated: {error}"
+            self._warning = f"outdated: {error}"
             with contextlib.suppress(*_UNREACHABLE):
-                await self._read(is_stale=True)
+                await self._read(allow_stale=True)
 
-    async def _read(self, *, is_stale: bool) -> None:
+    async def _read(self, *, allow_stale: bool) -> None:
         cluster = self._cluster
-        snapshot = await cluster.nodes.snapshot(is_stale=is_stale, deadline_s=LOOK_DEADLINE_S)
+        snapshot = await cluster.nodes.snapshot(allow_stale=allow_stale, deadline_s=READ_DEADLINE_S)
         self._leader = next((n.name for n in snapshot.nodes if n.id == snapshot.leader_id), "")
         self._views = await cluster.services.list(
-            stack=self._chosen.stack, is_stale=is_stale, deadline_s=LOOK_DEADLINE_S
+            stack=self._view_options.stack, allow_stale=allow_stale, deadline_s=READ_DEADLINE_S
         )
-        if time.monotonic() >= self._used_at + STEP_S:
-            self._used_at = time.monotonic()
+        if time.monotonic() >= self._usage_read_at + STEP_S:
+            self._usage_read_at = time.monotonic()
             # Managers from earlier releases do not support this request.
             with contextlib.suppress(client.ClientError):
                 for kind in (HistoryOf.SERVICES, HistoryOf.NODES):
-                    self._used[kind] = await self._usage(kind, is_stale=is_stale)
+                    self._usage_by_kind[kind] = await self._usage(kind, allow_stale=allow_stale)
 
-    async def _usage(self, of: HistoryOf, *, is_stale: bool) -> dict[str, Usage]:
+    async def _usage(self, kind: HistoryOf, *, allow_stale: bool) -> dict[str, Usage]:
         """Return the current resource usage of all services or all nodes."""
         response = await self._cluster.history.get(
-            of, since_s=PRESENT * STEP_S, step_s=STEP_S, is_stale=is_stale
+            kind, since_s=RECENT_POINTS * STEP_S, step_s=STEP_S, allow_stale=allow_stale
         )
         return {
-            name: Usage(present(measures["cpu"]), present(measures["memory"]))
-            for name, measures in by_name(response.curves).items()
+            name: Usage(current_value(measures["cpu"]), current_value(measures["memory"]))
+            for name, measures in group_by_name(response.series).items()
         }

@@ -26,11 +26,11 @@ from skep.cli.errors import Exit, Failure
 from skep.cli.parser.events import UIOptions
 from skep.cli.terminal.output import note
 from skep.client import Cluster
-from skep.domain.address import PAGE_PORT, is_loopback, page_url, parse_address
+from skep.domain.address import WEB_UI_PORT, is_loopback, parse_address, web_ui_url
 from skep.domain.messages.managers import ManagerRole
 from skep.domain.rows.people import FIRST_ADMIN, UserRole
-from skep.explain.text import counted
-from skep.identity.adapters.credentials import read_note
+from skep.explain.text import pluralize
+from skep.identity.adapters.credentials import read_identity_metadata
 from skep.ui.accounts import Account
 from skep.ui.users import User
 
@@ -49,14 +49,14 @@ class _Links(NamedTuple):
     browser: str
 
 
-class _About(NamedTuple):
+class _ClusterInfo(NamedTuple):
     """The cluster's title in the web UI, and the CLI flags that select the cluster."""
 
     title: str
-    at: str
+    cluster_flags: str
 
 
-class _OwnDoor:
+class _LocalAuthenticator:
     """Authenticator that admits only the user running this process, which listens on `port`."""
 
     command = "skep ui"
@@ -73,18 +73,18 @@ class _OwnDoor:
         self._is_opened = False
 
     async def log_in(self, token: str, port: int) -> str | None:
-        if _is_same(token, self._links.printed):
+        if _tokens_match(token, self._links.printed):
             return self._key
-        if self._is_opened or not _is_same(token, self._links.browser):
+        if self._is_opened or not _tokens_match(token, self._links.browser):
             return None
         # Root could read the key from this process anyway.
-        if _owner(port, self._port) not in (0, os.geteuid()):
+        if _peer_uid(port, self._port) not in (0, os.geteuid()):
             return None
         self._is_opened = True
         return self._key
 
     def user_of(self, key: str, address: str) -> User | None:
-        return self._user if _is_same(key, self._key) else None
+        return self._user if _tokens_match(key, self._key) else None
 
     def cluster_for(self, user: User) -> Cluster:
         return self._cluster
@@ -108,10 +108,10 @@ def ui(options: UIOptions) -> None:
         expiry.warn(credentials)
     target = contextfile.target(options)
     title = target.context or (target.cluster if target.managers is None else "cluster")
-    sock, links = _bound(options.port), _Links(secrets.token_hex(16), secrets.token_hex(16))
+    sock, links = _listen(options.port), _Links(secrets.token_hex(16), secrets.token_hex(16))
     # The URL fragment stays in the browser and is not sent with requests.
     address = f"http://{HOST}:{sock.getsockname()[1]}/#login="
-    info = _About(title, contextfile.suffix(options))
+    info = _ClusterInfo(title, contextfile.cluster_flags(options))
     # Ctrl-C is the normal way to stop the server.
     with contextlib.suppress(KeyboardInterrupt):
         print(address + links.printed, flush=True)
@@ -124,12 +124,12 @@ def ui(options: UIOptions) -> None:
         asyncio.run(_serve(addresses, identity, info, sock, links))
 
 
-def _is_same(given: str, wanted: str) -> bool:
+def _tokens_match(actual: str, expected: str) -> bool:
     """Compare two tokens in constant time."""
-    return hmac.compare_digest(given.encode(), wanted.encode())
+    return hmac.compare_digest(actual.encode(), expected.encode())
 
 
-def _owner(port: int, server_port: int) -> int | None:
+def _peer_uid(port: int, server_port: int) -> int | None:
     """Return the UID of the process that connected from `port`. See proc(5)."""
     host = f"{int.from_bytes(socket.inet_aton(HOST), sys.byteorder):08X}"
     endpoints = [f"{host}:{port:04X}", f"{host}:{server_port:04X}"]
@@ -137,9 +137,9 @@ def _owner(port: int, server_port: int) -> int | None:
     return next((int(line[7]) for line in lines if line[1:3] == endpoints), None)
 
 
-def _bound(port: int | None) -> socket.socket:
+def _listen(port: int | None) -> socket.socket:
     """Return a listening loopback socket. Raises Failure if the requested port is in use."""
-    for candidate in (PAGE_PORT, 0) if port is None else (port,):
+    for candidate in (WEB_UI_PORT, 0) if port is None else (port,):
         sock = socket.socket()
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
@@ -159,15 +159,19 @@ def _bound(port: int | None) -> socket.socket:
 
 def _user(identity: str) -> User:
     """Return the user identified by this process's certificate."""
-    subject = read_note(Path(identity)).identity if identity else None
-    if subject is None or not subject.role.is_person:
+    subject = read_identity_metadata(Path(identity)).identity if identity else None
+    if subject is None or not subject.role.is_user:
         # Root on a manager's machine uses the manager's identity.
         return User(name=FIRST_ADMIN, role=UserRole.ADMIN)
     return User(name=subject.name, role=UserRole(subject.role.value))
 
 
 async def _serve(
-    where: tuple[str, ...], identity: str, about: _About, sock: socket.socket, links: _Links
+    addresses: tuple[str, ...],
+    identity: str,
+    info: _ClusterInfo,
+    sock: socket.socket,
+    links: _Links,
 ) -> None:
     # Import late: the module records the process that loaded it, and commands may run in a fork.
     from skep.client.adapters.grpc import client_env
@@ -177,13 +181,15 @@ async def _serve(
     stop = asyncio.Event()
     for number in (signal.SIGINT, signal.SIGTERM):
         asyncio.get_running_loop().add_signal_handler(number, stop.set)
-    async with client.connect(where, env=env, deadline_s=session.CALL_DEADLINE_S) as cluster:
-        follower = Follower(cluster, env, about.title)
+    async with client.connect(addresses, env=env, deadline_s=session.CALL_DEADLINE_S) as cluster:
+        follower = Follower(cluster, env, info.title)
         # Read the cluster state while the server module loads.
         follower.leave(follower.join())
         module = await asyncio.to_thread(importlib.import_module, "skep.ui.adapters.server")
         port = sock.getsockname()[1]
-        authenticator = _OwnDoor(links, port, _user(identity), cluster, about.at)
+        authenticator = _LocalAuthenticator(
+            links, port, _user(identity), cluster, info.cluster_flags
+        )
         server = module.Server(env, lambda _: contextlib.nullcontext(follower), authenticator)
         await server.start(sock, frozenset(f"http://{host}:{port}" for host in (HOST, "localhost")))
         await stop.wait()
@@ -206,18 +212,18 @@ async def print_link(cluster: Cluster, managers: tuple[str, ...], identity: str)
     )
     hosts = dict.fromkeys(parse_address(address)[0] for address in addresses)
     for host in hosts:
-        fingerprint = await _reach(host, identity)
+        fingerprint = await _fetch_fingerprint(host, identity)
         if fingerprint is not None:
             break
     else:
         raise Failure(
-            f"cannot connect to TCP port {PAGE_PORT} on {', '.join(hosts)}; open that port to "
+            f"cannot connect to TCP port {WEB_UI_PORT} on {', '.join(hosts)}; open that port to "
             "this machine, or run 'skep ui', which needs no additional port",
             Exit.UNREACHABLE,
         )
-    link = await cluster.people.page_link()
-    print(f"{page_url(host)}/#login={link.token}", flush=True)
-    minutes = counted(link.life_s // 60, "minute")
+    link = await cluster.users.create_login_link()
+    print(f"{web_ui_url(host)}/#login={link.token}", flush=True)
+    minutes = pluralize(link.life_s // 60, "minute")
     note(
         f"this link is valid for {minutes} and a single login with your permissions; do not share "
         "it"
@@ -229,7 +235,7 @@ async def print_link(cluster: Cluster, managers: tuple[str, ...], identity: str)
         )
 
 
-async def _reach(host: str, identity: str) -> str | None:
+async def _fetch_fingerprint(host: str, identity: str) -> str | None:
     """Return the certificate fingerprint of a manager's web UI.
 
     The result is "" if it does not use TLS, and None if it is unreachable. Raises Failure if the
@@ -237,14 +243,14 @@ async def _reach(host: str, identity: str) -> str | None:
     """
     try:
         async with asyncio.timeout(CONNECT_DEADLINE_S):
-            _, writer = await asyncio.open_connection(host, PAGE_PORT)
+            _, writer = await asyncio.open_connection(host, WEB_UI_PORT)
         if not is_loopback(host):
             context = ssl.create_default_context(cafile=Path(identity) / "ca.pem")
             async with asyncio.timeout(HANDSHAKE_DEADLINE_S):
                 await writer.start_tls(context, server_hostname=host)
     except ssl.SSLError as error:
         raise Failure(
-            f"{host}:{PAGE_PORT} is not a manager of this cluster: {error.reason or error}"
+            f"{host}:{WEB_UI_PORT} is not a manager of this cluster: {error.reason or error}"
         ) from None
     except (OSError, TimeoutError):
         return None

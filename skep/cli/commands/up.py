@@ -19,27 +19,27 @@ from skep.cli.terminal import output
 from skep.cli.terminal.output import Progress
 from skep.discovery import contexts
 from skep.discovery.local import core, processes
-from skep.discovery.local.home import Home, accepts, names, root
-from skep.domain.address import own_url, page_url, parse_address
+from skep.discovery.local.home import Home, accepts_connections, names, root
+from skep.domain.address import endpoint_url, parse_address, web_ui_url
 from skep.domain.spec.service import DOCKER, PROCESS, Port, Protocol
 from skep.errors import OperationError
-from skep.explain.text import counted
+from skep.explain.text import pluralize
 from skep.localcluster import cluster as local
 from skep.localcluster import dockerhost, orphans
 
 if TYPE_CHECKING:
     from skep import client
-    from skep.stackfile import ReadStack
+    from skep.stackfile import ParsedStack
 
 # Checking processes and managers takes milliseconds.
-LOOK_PERIOD_S = 0.2
-LOOK_DEADLINE_S = 1.0
+POLL_INTERVAL_S = 0.2
+POLL_DEADLINE_S = 1.0
 # Published ports normally open within milliseconds of convergence. This allows for a busy machine.
 PORTS_DEADLINE_S = 5.0
 
 
 @dataclass(frozen=True)
-class Plans:
+class StartHooks:
     """Callbacks that run while a local cluster starts."""
 
     before_start: Callable[[core.LocalCluster], None] | None = None
@@ -50,7 +50,7 @@ class Plans:
 
 def up(options: UpOptions) -> None:
     """Start any missing processes, deploy the stack, and print the cluster's addresses."""
-    hooks = Plans()
+    hooks = StartHooks()
     home = Home(options.cluster)
     if options.file is not None:
         # Read the file first, so that an invalid file starts nothing.
@@ -59,57 +59,57 @@ def up(options: UpOptions) -> None:
         existing = home.load()
         engine = options.engine or (PROCESS if existing is None else existing.engine)
         stack = read_stack(Sources([options.file]), engine)
-        hooks = Plans(when_ready=partial(_deploy, stack, options))
+        hooks = StartHooks(when_ready=partial(_deploy, stack, options))
     bring_up(home, options, hooks)
 
 
 async def _deploy(
-    stack: ReadStack, options: UpOptions, cluster: client.Cluster, left_s: float
+    stack: ParsedStack, options: UpOptions, cluster: client.Cluster, remaining_s: float
 ) -> None:
     from skep.cli.commands.stack import deploy_and_wait
 
-    deploy = StackDeployOptions(detach=options.detach, timeout=left_s, quiet=False)
+    deploy = StackDeployOptions(detach=options.detach, timeout=remaining_s, quiet=False)
     await deploy_and_wait(cluster, stack, deploy)
 
 
-def bring_up(of: Home, options: LocalStartOptions, plans: Plans) -> None:
+def bring_up(home: Home, options: LocalStartOptions, hooks: StartHooks) -> None:
     """Start a local cluster with the options of `skep up`. Raises Failure."""
     try:
-        _up(of, options, plans)
+        _up(home, options, hooks)
     except KeyboardInterrupt:
         raise Failure(
-            f"interrupted, but cluster '{of.name}' is still running; run 'skep up{of.option}' to "
-            f"resume, or 'skep down{of.option}' to stop it",
+            f"interrupted, but cluster '{home.name}' is still running; run 'skep up{home.option}' "
+            f"to resume, or 'skep down{home.option}' to stop it",
             Exit.INTERRUPTED,
         ) from None
 
 
-def _up(of: Home, options: LocalStartOptions, plans: Plans) -> None:
+def _up(home: Home, options: LocalStartOptions, hooks: StartHooks) -> None:
     deadline = time.monotonic() + options.timeout
-    with of.locked(), local.opened(of, _wanted(options)) as cluster:
+    with home.locked(), local.open_cluster(home, _desired_cluster(options)) as cluster:
         if cluster.docker:
-            dockerhost.look(
+            dockerhost.check_engine(
                 cluster.docker, output.warn, is_kernel=cluster.plane is core.Plane.KERNEL
             )
-        if plans.before_start is not None:
-            plans.before_start(cluster)
-        started = local.start(of, cluster, core.processes(cluster), output.warn)
+        if hooks.before_start is not None:
+            hooks.before_start(cluster)
+        started = local.start(home, cluster, core.processes(cluster), output.warn)
         if started:
             names = ", ".join(process.name for process in started)
             output.note(f"started {names}")
         # The address block stays reserved until the managers listen on it.
-        _drive(of, cluster, options, plans, deadline)
+        _finish_startup(home, cluster, options, hooks, deadline)
     if warning := core.even_warning(len(cluster.managers())):
         output.note(warning)
     if options.watch:
         # Watch without the lock, so that other commands can change the cluster.
-        _watch(of, cluster)
+        _watch(home, cluster)
 
 
-def _wanted(options: LocalStartOptions) -> core.Wanted:
+def _desired_cluster(options: LocalStartOptions) -> core.ClusterOptions:
     plane = None if options.plane is None else core.Plane(options.plane)
-    docker = dockerhost.chosen(options.docker_host) if options.engine == DOCKER else ""
-    return core.Wanted(
+    docker = dockerhost.select_host(options.docker_host) if options.engine == DOCKER else ""
+    return core.ClusterOptions(
         options.managers,
         options.workers,
         plane,
@@ -120,7 +120,7 @@ def _wanted(options: LocalStartOptions) -> core.Wanted:
     )
 
 
-def _watch(of: Home, plan: core.LocalCluster) -> None:
+def _watch(home: Home, plan: core.LocalCluster) -> None:
     """Run the dashboard until the user quits."""
     from skep import client
     from skep.cli.cluster import session
@@ -129,23 +129,23 @@ def _watch(of: Home, plan: core.LocalCluster) -> None:
     async def run_dashboard() -> None:
         addresses = plan.control_addresses()
         async with client.connect(
-            addresses, identity=str(of.identity), deadline_s=session.CALL_DEADLINE_S
+            addresses, identity=str(home.identity), deadline_s=session.CALL_DEADLINE_S
         ) as cluster:
             if top.can_be_live():
-                await top.live(cluster, of.name, "press q to quit; the cluster keeps running")
+                await top.run_live(cluster, home.name, "press q to quit; the cluster keeps running")
             else:
-                await top.once(cluster, of.name)
+                await top.print_once(cluster, home.name)
 
     asyncio.run(run_dashboard())
-    output.note(f"cluster '{of.name}' is still running; run 'skep down{of.option}' to stop it")
+    output.note(f"cluster '{home.name}' is still running; run 'skep down{home.option}' to stop it")
 
 
-def _drive(
-    of: Home,
+def _finish_startup(
+    home: Home,
     plan: core.LocalCluster,
     options: LocalStartOptions,
-    plans: Plans,
-    ends: float,
+    hooks: StartHooks,
+    deadline: float,
 ) -> None:
     from skep import client
     from skep.cli.cluster import session
@@ -153,35 +153,35 @@ def _drive(
 
     async def finish() -> None:
         addresses = plan.control_addresses()
-        if (expired := expiry.read(str(of.identity))) is not None and expiry.is_over(expired):
-            await _renew_admin(of, plan, expired.identity.name, ends)
+        if (expired := expiry.read(str(home.identity))) is not None and expiry.is_expired(expired):
+            await _renew_admin(home, plan, expired.identity.name, deadline)
         async with client.connect(
-            addresses, identity=str(of.identity), deadline_s=session.CALL_DEADLINE_S
+            addresses, identity=str(home.identity), deadline_s=session.CALL_DEADLINE_S
         ) as cluster:
-            leader = await _until_ready(of, plan, cluster, ends)
-            if plans.when_ready is not None:
-                await plans.when_ready(cluster, max(0.0, ends - time.monotonic()))
+            leader = await _wait_until_ready(home, plan, cluster, deadline)
+            if hooks.when_ready is not None:
+                await hooks.when_ready(cluster, max(0.0, deadline - time.monotonic()))
             views = await cluster.services.list()
             hosts = [plan.host(node) for node in plan.workers()]
             published = [
                 (view.service.name, endpoints)
                 for view in views
-                for port in view.service.shown_ports
-                if (endpoints := places_of(port, hosts))
+                for port in view.service.effective_ports
+                if (endpoints := published_addresses(port, hosts))
             ]
             if not options.detach:
-                await _until_open(
+                await _wait_until_open(
                     {endpoint for _, endpoints in published for endpoint in endpoints}
                 )
-            _use(of)
-            _say_where(of, plan, leader, published, service_wait.counts(views))
+            _make_current(home)
+            _print_summary(home, plan, leader, published, service_wait.format_counts(views))
             if options.autolock:
-                print(f"\n{autolock.explained(await cluster.autolock.turn_on())}")
+                print(f"\n{autolock.format_unlock_key(await cluster.autolock.enable())}")
 
     asyncio.run(finish())
 
 
-async def _renew_admin(of: Home, plan: core.LocalCluster, name: str, ends: float) -> None:
+async def _renew_admin(home: Home, plan: core.LocalCluster, name: str, deadline: float) -> None:
     """Renew the expired certificate of the cluster's admin. Raises Failure.
 
     This authenticates as a manager, using the manager keys in the cluster's directory.
@@ -189,25 +189,28 @@ async def _renew_admin(of: Home, plan: core.LocalCluster, name: str, ends: float
     from skep import client
     from skep.cli.cluster import session
     from skep.identity import certificates
-    from skep.identity.adapters.credentials import read_note, write_identity
+    from skep.identity.adapters.credentials import read_identity_metadata, write_identity
 
-    identity_dir = of.node(plan.managers()[0]) / "identity"
-    while read_note(identity_dir).expires_ns <= time.time_ns() and time.monotonic() < ends:
+    identity_dir = home.node_dir(plan.managers()[0]) / "identity"
+    while (
+        read_identity_metadata(identity_dir).expires_ns <= time.time_ns()
+        and time.monotonic() < deadline
+    ):
         # Managers first renew their own certificates, using the state on disk.
-        processes.check_alive(of, plan)
-        await asyncio.sleep(LOOK_PERIOD_S)
+        processes.check_alive(home, plan)
+        await asyncio.sleep(POLL_INTERVAL_S)
     async with client.connect(
         plan.control_addresses(), identity=str(identity_dir), deadline_s=session.CALL_DEADLINE_S
     ) as cluster:
-        await _until_ready(of, plan, cluster, ends)
+        await _wait_until_ready(home, plan, cluster, deadline)
         key = certificates.new_key()
-        response = await cluster.people.rotate(name, certificates.public_key(key))
-    write_identity(of.identity, response.issued(), key)
+        response = await cluster.users.rotate(name, certificates.public_key(key))
+    write_identity(home.identity, response.to_issued_identity(), key)
     output.note(f"renewed the expired certificate of admin {name}")
 
 
-async def _until_ready(
-    of: Home, plan: core.LocalCluster, cluster: client.Cluster, ends: float
+async def _wait_until_ready(
+    home: Home, plan: core.LocalCluster, cluster: client.Cluster, deadline: float
 ) -> str:
     """Wait for a leader and all workers, and return the leader's name.
 
@@ -220,12 +223,12 @@ async def _until_ready(
     status, reason = "no leader yet", ""
     try:
         while True:
-            processes.check_alive(of, plan)
+            processes.check_alive(home, plan)
             try:
-                nodes = await cluster.nodes.snapshot(deadline_s=LOOK_DEADLINE_S)
+                nodes = await cluster.nodes.snapshot(deadline_s=POLL_DEADLINE_S)
             except (client.Unavailable, client.OutcomeUnknown) as error:
-                _check_unlocked(of, plan)
-                has_responded = isinstance(error, client.Unavailable) and error.answered
+                _check_unlocked(home, plan)
+                has_responded = isinstance(error, client.Unavailable) and error.reachable
                 status = "the managers have not elected a leader yet"
                 status, reason = (
                     status if has_responded else "no manager is accepting requests yet",
@@ -239,32 +242,32 @@ async def _until_ready(
                 if leaders and not pending:
                     return leaders[0]
                 status = f"waiting for {', '.join(pending) or 'a leader'}"
-            progress.say(status)
-            if time.monotonic() > ends:
+            progress.update(status)
+            if time.monotonic() > deadline:
                 raise Failure(
-                    f"timed out waiting for cluster '{of.name}': {status}{reason}; its processes "
-                    f"are still running: see 'skep local ls' and {of.logs}",
+                    f"timed out waiting for cluster '{home.name}': {status}{reason}; its processes "
+                    f"are still running: see 'skep local ls' and {home.logs}",
                     Exit.TIMED_OUT,
                 )
-            await asyncio.sleep(LOOK_PERIOD_S)
+            await asyncio.sleep(POLL_INTERVAL_S)
     finally:
         progress.done()
 
 
-def _check_unlocked(of: Home, plan: core.LocalCluster) -> None:
+def _check_unlocked(home: Home, plan: core.LocalCluster) -> None:
     """Raise Failure if any manager is waiting for the unlock key."""
-    from skep.cli.commands.autolock import waiting
+    from skep.cli.commands.autolock import locked_managers
 
-    names = [name for name, _ in waiting(of, plan)]
+    names = [name for name, _ in locked_managers(home, plan)]
     if names:
         raise Failure(
-            f"cluster '{of.name}' is locked: the unlock key is required by {', '.join(names)}; "
-            f"run 'skep unlock{of.option}' and try again",
+            f"cluster '{home.name}' is locked: the unlock key is required by {', '.join(names)}; "
+            f"run 'skep unlock{home.option}' and try again",
             Exit.REFUSED,
         )
 
 
-def places_of(port: Port, hosts: list[str]) -> list[tuple[str, int]]:
+def published_addresses(port: Port, hosts: list[str]) -> list[tuple[str, int]]:
     """Return the addresses on which a published port accepts connections.
 
     That is the port's host IP if it has one, and otherwise all workers. UDP ports have none.
@@ -274,13 +277,13 @@ def places_of(port: Port, hosts: list[str]) -> list[tuple[str, int]]:
     return [(host, port.published) for host in ([port.host_ip] if port.host_ip else hosts)]
 
 
-async def _until_open(closed: set[tuple[str, int]]) -> None:
+async def _wait_until_open(closed: set[tuple[str, int]]) -> None:
     """Wait until all of these addresses accept connections."""
     deadline = time.monotonic() + PORTS_DEADLINE_S
     while closed and time.monotonic() < deadline:
-        closed = {address for address in closed if not accepts(*address)}
+        closed = {address for address in closed if not accepts_connections(*address)}
         if closed:
-            await asyncio.sleep(LOOK_PERIOD_S)
+            await asyncio.sleep(POLL_INTERVAL_S)
     if closed:
         listed = ", ".join(f"{host}:{port}" for host, port in sorted(closed))
         output.note(
@@ -289,27 +292,27 @@ async def _until_open(closed: set[tuple[str, int]]) -> None:
         )
 
 
-def _use(of: Home) -> None:
+def _make_current(home: Home) -> None:
     """Make this cluster the current context."""
-    before = contextfile.follow(lambda config: contexts.started(config, of.name))
-    if before.current not in (None, of.name) and _is_meant(of):
+    before = contextfile.try_update(lambda config: contexts.use_local_cluster(config, home.name))
+    if before.current not in (None, home.name) and _is_current(home):
         output.note(
             "skep: note: this cluster is now the current context; to switch back, run: skep "
             f"context use {before.current}"
         )
 
 
-def _say_where(
-    of: Home,
+def _print_summary(
+    home: Home,
     plan: core.LocalCluster,
     leader: str,
     published: list[tuple[str, list[tuple[str, int]]]],
     counts: str,
 ) -> None:
-    name = "" if _is_meant(of) else f" --cluster {of.name}"
+    name = "" if _is_current(home) else f" --cluster {home.name}"
     lines = [
-        f"cluster '{of.name}' is up: {counted(len(plan.managers()), 'manager')} "
-        f"(leader {leader}), {counted(len(plan.workers()), 'worker')}",
+        f"cluster '{home.name}' is up: {pluralize(len(plan.managers()), 'manager')} "
+        f"(leader {leader}), {pluralize(len(plan.workers()), 'worker')}",
         f"services  {counts}",
     ]
     for service, addresses in published:
@@ -317,24 +320,25 @@ def _say_where(
         urls = "  ".join(f"http://{host}:{port}/" for host, port in endpoints)
         lines.append(f"open      {urls}  ({service})")
     lines += [
-        f"web UI    {page_url(plan.host(plan.managers()[0]))}/ (log in with: skep ui --link{name})",
+        f"web UI    {web_ui_url(plan.host(plan.managers()[0]))}/ (log in with: skep ui "
+        f"--link{name})",
         f"control   {' '.join(plan.control_addresses())}",
-        f"identity  {of.identity}",
+        f"identity  {home.identity}",
         *metrics_lines(plan),
-        f"logs      {of.logs}",
-        f"status    skep node ls{name}; skep service ls{name}; skep local ls{of.option}",
-        f"stop      skep down{of.option}",
+        f"logs      {home.logs}",
+        f"status    skep node ls{name}; skep service ls{name}; skep local ls{home.option}",
+        f"stop      skep down{home.option}",
     ]
     print("\n".join(lines))
 
 
-def _is_meant(of: Home) -> bool:
+def _is_current(home: Home) -> bool:
     """Return whether commands use this cluster by default."""
     try:
         target = contextfile.target(ClusterOptions())
     except OperationError:
         return False
-    return target.managers is None and target.cluster == of.name
+    return target.managers is None and target.cluster == home.name
 
 
 def metrics_lines(plan: core.LocalCluster) -> list[str]:
@@ -342,7 +346,7 @@ def metrics_lines(plan: core.LocalCluster) -> list[str]:
     lines = []
     for kind in core.Kind:
         urls = [
-            f"{own_url(parse_address(core.metrics_of(plan, process)))}/metrics"
+            f"{endpoint_url(parse_address(core.metrics_address(plan, process)))}/metrics"
             for process in core.processes(plan)
             if process.kind is kind
         ]
@@ -355,9 +359,11 @@ def down(options: DownOptions) -> None:
     """Stop a local cluster and remove its directory."""
     home = Home(options.cluster)
     if home.load() is None:
-        contextfile.follow(lambda config: contexts.ended(config, home.name))
-        if orphans.end(home.folder, local.STOP_GRACE_S):
-            print(f"cluster '{home.name}' is down; its directory {home.folder} was already removed")
+        contextfile.try_update(lambda config: contexts.remove_local_cluster(config, home.name))
+        if orphans.terminate(home.directory, local.STOP_GRACE_S):
+            print(
+                f"cluster '{home.name}' is down; its directory {home.directory} was already removed"
+            )
             return
         hints = "".join(f"; for '{name}': skep down --cluster {name}" for name in names())
         print(f"cluster '{home.name}' not found in {root()}; nothing to stop{hints}")
@@ -365,6 +371,6 @@ def down(options: DownOptions) -> None:
     with home.locked():
         cluster = home.load()
         if cluster is not None:
-            local.take_down(home, cluster, output.note)
-    contextfile.follow(lambda config: contexts.ended(config, home.name))
-    print(f"cluster '{home.name}' is down; removed {home.folder}")
+            local.tear_down(home, cluster, output.note)
+    contextfile.try_update(lambda config: contexts.remove_local_cluster(config, home.name))
+    print(f"cluster '{home.name}' is down; removed {home.directory}")

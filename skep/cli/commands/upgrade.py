@@ -22,7 +22,7 @@ from skep.client import Cluster
 from skep.domain import wire_text
 from skep.domain.base import lookup
 from skep.domain.messages.managers import ManagerRole, ManagerView
-from skep.domain.rows.nodes import RELEASE_NOTE, Node, NodeState
+from skep.domain.rows.nodes import RELEASE_ATTRIBUTE, Node, NodeState
 from skep.machine.packages import PackageFile, read_package
 
 # Maps uname(1) architectures to their Debian names.
@@ -36,19 +36,19 @@ class Target(NamedTuple):
     node: Node
     manager: ManagerView | None
 
-    def has(self, release: str) -> bool:
+    def runs_release(self, release: str) -> bool:
         """Return whether the node's agent and manager both run this release."""
         manager = self.manager
         is_manager_done = manager is None or (
             manager.is_reachable
             and manager.role is not ManagerRole.LEARNER
-            and manager.figures is not None
-            and manager.figures.release == release
+            and manager.metrics is not None
+            and manager.metrics.release == release
         )
         return (
             is_manager_done
             and self.node.state is NodeState.READY
-            and lookup(self.node.description.notes, RELEASE_NOTE) == release
+            and lookup(self.node.description.attributes, RELEASE_ATTRIBUTE) == release
         )
 
     @property
@@ -103,7 +103,7 @@ def upgrade(options: UpgradeOptions) -> None:
         )
 
     async def script(cluster: Cluster) -> None:
-        remaining = await _chosen(cluster, options.nodes, packages)
+        remaining = await _select_targets(cluster, options.nodes, packages)
         while remaining:
             # Recompute the order, because the leader may have changed.
             ordered = [target for target in await _targets(cluster) if target.node.id in remaining]
@@ -119,7 +119,7 @@ async def _targets(cluster: Cluster) -> list[Target]:
     return targets(await cluster.nodes.list(), await cluster.managers.list())
 
 
-async def _chosen(
+async def _select_targets(
     cluster: Cluster, refs: list[str], packages: Mapping[str, PackageFile]
 ) -> dict[str, Target]:
     """Return the nodes that run a different release, by ID.
@@ -133,7 +133,7 @@ async def _chosen(
     for target in await _targets(cluster):
         if refs and target.node.id not in ids:
             continue
-        if target.has(release):
+        if target.runs_release(release):
             print(f"{target.node.name}: already running {release}", flush=True)
             continue
         selected[target.node.id] = target
@@ -152,35 +152,38 @@ async def _chosen(
 
 
 async def upgrade_node(
-    cluster: Cluster, one: Target, packages: Mapping[str, PackageFile], timeout_s: float
+    cluster: Cluster, target: Target, packages: Mapping[str, PackageFile], timeout_s: float
 ) -> None:
     """Upgrade one node and wait until it reports the new release. Raises Failure."""
-    name = one.node.name
-    if one.manager is not None:
-        problem = quorum_problem(await cluster.managers.list(), one.manager)
+    name = target.node.name
+    if target.manager is not None:
+        problem = quorum_problem(await cluster.managers.list(), target.manager)
         if problem:
             raise Failure(f"cannot upgrade {name}: {problem}", Exit.REFUSED)
-    package = packages[ARCHS.get(one.node.description.arch, one.node.description.arch)]
-    has_autolock = one.manager is not None and bool(await cluster.autolock.unlock_key())
+    package = packages[ARCHS.get(target.node.description.arch, target.node.description.arch)]
+    has_autolock = target.manager is not None and bool(await cluster.autolock.unlock_key())
     progress = output.Progress()
-    progress.say(f"{name}: installing {package.release}")
+    progress.update(f"{name}: installing {package.release}")
     deadline = time.monotonic() + timeout_s
     try:
-        await _send_package(cluster, one, package, deadline)
-        while not ((current := await _present(cluster, one)) and current.has(package.release)):
+        await _send_package(cluster, target, package, deadline)
+        while not (
+            (current := await _refresh_target(cluster, target))
+            and current.runs_release(package.release)
+        ):
             advice = _SEE_LOGS
             if has_autolock and not (current and current.manager and current.manager.is_reachable):
                 advice = (
                     "its manager must be unlocked after the restart: run 'skep unlock' on that node"
                 )
-                progress.say(f"{name}: {advice}")
+                progress.update(f"{name}: {advice}")
             if time.monotonic() > deadline:
                 raise Failure(
                     f"{name} did not report {package.release} within {timeout_s:g} s; {advice}, "
                     "then try again",
                     Exit.TIMED_OUT,
                 )
-            await asyncio.sleep(session.LOOK_PERIOD_S)
+            await asyncio.sleep(session.POLL_INTERVAL_S)
     finally:
         progress.done()
     print(f"{name}: {package.release}", flush=True)
@@ -199,9 +202,9 @@ async def _send_package(
             await cluster.nodes.upgrade(target.node.id, package.release, package.data)
         except client.Refused as error:
             if wire_text.is_node_not_connected(error.message) and time.monotonic() < deadline:
-                current = await _present(cluster, target)
+                current = await _refresh_target(cluster, target)
                 if current is None or not current.problem:
-                    await asyncio.sleep(session.LOOK_PERIOD_S)
+                    await asyncio.sleep(session.POLL_INTERVAL_S)
                     continue
             raise Failure(f"cannot upgrade {target.node.name}: {error}", Exit.REFUSED) from None
         except (client.OutcomeUnknown, client.Unavailable):
@@ -209,14 +212,14 @@ async def _send_package(
         return
 
 
-async def _present(cluster: Cluster, one: Target) -> Target | None:
+async def _refresh_target(cluster: Cluster, target: Target) -> Target | None:
     """Return the current state of a node and its manager, or None if no manager responds."""
     try:
         return next(
             (
                 candidate
                 for candidate in await _targets(cluster)
-                if candidate.node.id == one.node.id
+                if candidate.node.id == target.node.id
             ),
             None,
         )

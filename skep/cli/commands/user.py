@@ -33,7 +33,7 @@ from skep.domain.identity import IssuedIdentity
 from skep.domain.options.values import size_text
 from skep.domain.ports import parse_numbers
 from skep.domain.rows.people import AuditEntry, ListUsersResponse, Quota, Usage, User, UserRole
-from skep.explain.text import age, ago, clock, printable, seconds
+from skep.explain.text import age, ago, format_time, printable, to_seconds
 from skep.identity import certificates
 from skep.identity.adapters.credentials import write_identity
 from skep.listing.fields import Field, Fields, listing, rows
@@ -41,19 +41,19 @@ from skep.listing.fields import Field, Fields, listing, rows
 
 def create(options: UserCreateOptions) -> None:
     """Create a user and write their credentials file."""
-    path = _name_file(options)
-    userfile.check_free(path)
+    path = _output_path(options)
+    userfile.check_can_create(path)
     key = certificates.new_key()
 
     async def script(cluster: Cluster) -> None:
-        response = await cluster.people.create(
+        response = await cluster.users.create(
             options.name,
             UserRole(options.role),
             certificates.public_key(key),
             stacks=tuple(options.stacks),
             images=tuple(options.images),
         )
-        _write((await cluster.info()).managers, path, response.issued(), key)
+        _write((await cluster.info()).managers, path, response.to_issued_identity(), key)
 
     session.run(options, script)
 
@@ -63,17 +63,17 @@ def rotate(options: UserRotateOptions) -> None:
 
     An existing file for the same user is overwritten, because it is no longer valid.
     """
-    path = _name_file(options)
+    path = _output_path(options)
     key = certificates.new_key()
 
     async def script(cluster: Cluster) -> None:
-        is_same_user = await _is_earlier(cluster, path, options.name)
+        is_same_user = await _is_file_for_user(cluster, path, options.name)
         if not is_same_user:
-            userfile.check_free(path)
-        response = await cluster.people.rotate(options.name, certificates.public_key(key))
+            userfile.check_can_create(path)
+        response = await cluster.users.rotate(options.name, certificates.public_key(key))
         if is_same_user:
             path.unlink()
-        _write((await cluster.info()).managers, path, response.issued(), key)
+        _write((await cluster.info()).managers, path, response.to_issued_identity(), key)
 
     session.run(options, script)
 
@@ -81,26 +81,26 @@ def rotate(options: UserRotateOptions) -> None:
 @session.on_cluster
 async def renew(cluster: Cluster, options: UserRenewOptions) -> None:
     """Renew the current user's certificate."""
-    user = await renew_own(cluster, options)
+    user = await renew_current_user(cluster, options)
     if user is None:
         raise Failure("not authenticated as a user; see 'skep context show'", Exit.USAGE)
-    print(f"{user.id}: valid until {_day(user.expires_ns / SECOND_NS)}")
+    print(f"{user.id}: valid until {_day(user.expires_at_ns / SECOND_NS)}")
 
 
-def own_name(options: ClusterOptions) -> str:
+def current_user_name(options: ClusterOptions) -> str:
     """Return the name of the current user, or "" if the identity is not a user's."""
     credentials = expiry.read(session.access(options).identity)
     return "" if credentials is None else credentials.identity.name
 
 
-async def renew_own(cluster: Cluster, options: ClusterOptions) -> User | None:
+async def renew_current_user(cluster: Cluster, options: ClusterOptions) -> User | None:
     """Renew the current certificate if it belongs to a user, and return that user."""
     identity_dir = session.access(options).identity
     if expiry.read(identity_dir) is None:
         return None
     key = (Path(identity_dir) / "key.pem").read_bytes()
-    response = await cluster.people.renew(certificates.public_key(key))
-    write_identity(Path(identity_dir), response.issued())
+    response = await cluster.users.renew(certificates.public_key(key))
+    write_identity(Path(identity_dir), response.to_issued_identity())
     return response.user
 
 
@@ -122,8 +122,8 @@ def _quota(user: User, usages: Mapping[str, Usage]) -> dict[str, Any]:
     }
 
 
-def _by_user(found: ListUsersResponse) -> dict[str, Usage]:
-    return {usage.user: usage for usage in found.usages}
+def _by_user(response: ListUsersResponse) -> dict[str, Usage]:
+    return {usage.user: usage for usage in response.usages}
 
 
 def _quota_text(quota: dict[str, Any]) -> str:
@@ -156,8 +156,8 @@ _FIELDS: Fields[User] = (
     Field("name", "NAME", lambda user: user.id),
     Field("role", "ROLE", lambda user: user.role.value),
     Field("stacks", "STACKS", lambda user: list(user.stacks), lambda x: ", ".join(x) or "all"),
-    Field("created", "CREATED", lambda user: seconds(user.created_ns), ago),
-    Field("expires", "EXPIRES", lambda user: seconds(user.expires_ns or None), _expiry),
+    Field("created", "CREATED", lambda user: to_seconds(user.created_at_ns), ago),
+    Field("expires", "EXPIRES", lambda user: to_seconds(user.expires_at_ns or None), _expiry),
 )
 _PORTS_FIELD: Field[User] = Field("ports", "PORTS", _list_ports, lambda x: ",".join(x) or "-")
 
@@ -165,7 +165,7 @@ _PORTS_FIELD: Field[User] = Field("ports", "PORTS", _list_ports, lambda x: ",".j
 @session.on_cluster
 async def ls(cluster: Cluster, options: UserListOptions) -> None:
     """List users."""
-    response = await cluster.people.list(is_stale=options.stale)
+    response = await cluster.users.list(allow_stale=options.stale)
     usages = _by_user(response)
     quota: Field[User] = Field("quota", "QUOTA", lambda user: _quota(user, usages), _quota_text)
     show(response.users, (*_FIELDS, _PORTS_FIELD, quota), options, key="name")
@@ -174,7 +174,7 @@ async def ls(cluster: Cluster, options: UserListOptions) -> None:
 @session.on_cluster
 async def limit(cluster: Cluster, options: UserLimitOptions) -> None:
     """Update a user's quota and allowed ports."""
-    response = await cluster.people.list()
+    response = await cluster.users.list()
     # The manager rejects unknown user names.
     quota = next((user.quota for user in response.users if user.id == options.name), Quota())
     requested = {name: getattr(options, name) for name in Quota.__struct_fields__}
@@ -182,7 +182,7 @@ async def limit(cluster: Cluster, options: UserLimitOptions) -> None:
     added, removed = options.ports_add or "", options.ports_rm or ""
     if not (changes or added or removed):
         raise Failure("nothing to update; specify a limit, such as --tasks 100", Exit.USAGE)
-    changed = await cluster.people.set_quota(
+    changed = await cluster.users.set_quota(
         options.name, replace(quota, **changes), ports_added=added, ports_removed=removed
     )
     allowed = parse_numbers(changed.ports)
@@ -201,15 +201,15 @@ async def limit(cluster: Cluster, options: UserLimitOptions) -> None:
 async def rm(cluster: Cluster, options: UserRemoveOptions) -> None:
     """Remove users."""
     for name in options.names:
-        print((await cluster.people.remove(name)).name, flush=True)
+        print((await cluster.users.remove(name)).name, flush=True)
 
 
-def _name_file(options: UserCreateOptions | UserRotateOptions) -> Path:
+def _output_path(options: UserCreateOptions | UserRotateOptions) -> Path:
     # Managers reject names with slashes, but also keep the file in the current directory.
     return Path(options.file or f"{Path(options.name).name}{userfile.SUFFIX}")
 
 
-async def _is_earlier(cluster: Cluster, path: Path, name: str) -> bool:
+async def _is_file_for_user(cluster: Cluster, path: Path, name: str) -> bool:
     """Return whether `path` is a credentials file for the same user and cluster."""
     try:
         identity = userfile.read(path).identity
@@ -219,7 +219,7 @@ async def _is_earlier(cluster: Cluster, path: Path, name: str) -> bool:
 
 
 def _write(managers: tuple[str, ...], path: Path, issued: IssuedIdentity, key: bytes) -> None:
-    userfile.write(path, userfile.of_issued(managers, issued, key))
+    userfile.write(path, userfile.from_issued(managers, issued, key))
     print(path)
     output.note(
         f"this file contains the credentials of {issued.identity.name}; transfer it securely, "
@@ -231,7 +231,7 @@ def _day(at_s: float) -> str:
     return time.strftime("%Y-%m-%d", time.localtime(at_s))
 
 
-LOOK_PERIOD_S = 1.0
+POLL_INTERVAL_S = 1.0
 
 
 def _call(entry: AuditEntry) -> str:
@@ -244,8 +244,8 @@ _ENTRY_FIELDS: Fields[AuditEntry] = (
     Field(
         "time",
         "TIME",
-        lambda entry: seconds(entry.created_ns),
-        lambda at: clock(round(at * SECOND_NS)),
+        lambda entry: to_seconds(entry.created_at_ns),
+        lambda at: format_time(round(at * SECOND_NS)),
     ),
     Field("caller", "CALLER", lambda entry: entry.caller),
     Field(
@@ -265,7 +265,7 @@ def audit(options: AuditOptions) -> None:
     """Print the audit log."""
 
     async def script(cluster: Cluster) -> None:
-        response = await cluster.people.audit(is_stale=options.stale)
+        response = await cluster.users.audit(allow_stale=options.stale)
         # --tail applies after filtering.
         entries = _matching(response.entries, options)
         if options.tail is not None:
@@ -275,8 +275,8 @@ def audit(options: AuditOptions) -> None:
             return
         _print(entries, options)
         while True:
-            await asyncio.sleep(LOOK_PERIOD_S)
-            response = await cluster.people.audit(after=response.version)
+            await asyncio.sleep(POLL_INTERVAL_S)
+            response = await cluster.users.audit(after=response.version)
             _print(_matching(response.entries, options), options)
 
     try:
@@ -288,9 +288,9 @@ def audit(options: AuditOptions) -> None:
             output.note("")
 
 
-def _print(shown: Iterable[AuditEntry], options: AuditOptions) -> None:
+def _print(entries: Iterable[AuditEntry], options: AuditOptions) -> None:
     """Print one line per entry, without column alignment, because later entries may be wider."""
-    for entry in shown:
+    for entry in entries:
         if options.format == "table":
             cells = (field.text(field.value(entry)) for field in _ENTRY_FIELDS if field.title)
             print(printable("  ".join(cells)), flush=True)
@@ -303,12 +303,12 @@ def _print(shown: Iterable[AuditEntry], options: AuditOptions) -> None:
 
 
 def _matching(entries: Iterable[AuditEntry], options: AuditOptions) -> list[AuditEntry]:
-    def matches(of: AuditEntry) -> bool:
+    def matches(entry: AuditEntry) -> bool:
         values = {
-            "user": of.caller.partition(" ")[2],
-            "call": _call(of),
-            "subject": of.subject,
-            "refused": str(bool(of.refusal)).lower(),
+            "user": entry.caller.partition(" ")[2],
+            "call": _call(entry),
+            "subject": entry.subject,
+            "refused": str(bool(entry.refusal)).lower(),
         }
         return all(values[key] in accepted for key, accepted in options.filter.items())
 

@@ -34,7 +34,7 @@ from skep.domain.spec.storage import BACKUP_LABEL, LOCAL, SHARED
 from skep.explain.text import megabytes
 from skep.listing import filters
 from skep.listing.fields import Field, Fields
-from skep.listing.objects import labels_text, plain
+from skep.listing.objects import labels_text, to_json_value
 
 STDIO = "-"
 READ_BYTES = 256 * 1024
@@ -48,8 +48,8 @@ def create(options: VolumeCreateOptions) -> None:
     """Create a volume and print its name."""
     from skep.cli.spec.lists import named_values
 
-    driver_options = dict(named_values("--opt", options.opt, least="KEY=VALUE"))
-    labels = dict(named_values("--label", options.label, least="KEY=VALUE"))
+    driver_options = dict(named_values("--opt", options.opt, expected="KEY=VALUE"))
+    labels = dict(named_values("--label", options.label, expected="KEY=VALUE"))
 
     async def script(cluster: Cluster) -> None:
         view = await cluster.volumes.create(
@@ -63,10 +63,10 @@ def create(options: VolumeCreateOptions) -> None:
 @session.on_cluster
 async def ls(cluster: Cluster, options: VolumeListOptions) -> None:
     """List volumes and the nodes that store them."""
-    nodes = await cluster.nodes.list(is_stale=options.stale)
+    nodes = await cluster.nodes.list(allow_stale=options.stale)
     names = {str(node.id): node.name for node in nodes}
-    views = await cluster.volumes.list(is_stale=options.stale, bind_mounts=options.bind_mounts)
-    services = [view.service for view in await cluster.services.list(is_stale=options.stale)]
+    views = await cluster.volumes.list(allow_stale=options.stale, bind_mounts=options.bind_mounts)
+    services = [view.service for view in await cluster.services.list(allow_stale=options.stale)]
     existing = {service.name for service in services}
     on_each_node = {service.name for service in services if not service.spec.mode.is_counted}
     matching = filters.volumes(views, options.filter, names)
@@ -74,7 +74,7 @@ async def ls(cluster: Cluster, options: VolumeListOptions) -> None:
     def places(view: VolumeView) -> list[dict[str, Any]]:
         """Return the volume's nodes, each with its slot, such as "db.1" or "agent.w1"."""
         entries = []
-        for location in view.volume.places:
+        for location in view.volume.locations:
             node, service = names.get(location.node_id, location.node_id), location.service_name
             name = f"{service}.{node if service in on_each_node else location.slot}"
             entries.append({"node": node, "service": service, "slot": location.slot, "name": name})
@@ -119,12 +119,12 @@ async def ls(cluster: Cluster, options: VolumeListOptions) -> None:
     show(matching, fields, options, key="name")
 
 
-def _text(places: list[dict[str, Any]]) -> str:
+def _text(locations: list[dict[str, Any]]) -> str:
     return ", ".join(
         f"{'lost with ' if 'is_lost' in location else ''}{location['node']} ({location['name']})"
         if location["service"]
         else "waiting for restore"
-        for location in places
+        for location in locations
     )
 
 
@@ -132,7 +132,7 @@ async def _size(cluster: Cluster, view: VolumeView) -> int | None:
     """Return a volume's total size across nodes, or None if it cannot be measured now."""
     if view.volume.is_bind:
         return None
-    nodes = dict.fromkeys(str(location.node_id) for location in view.volume.places) or {"": None}
+    nodes = dict.fromkeys(str(location.node_id) for location in view.volume.locations) or {"": None}
     try:
         return sum([await cluster.volumes.measure(view.volume.id, node=node) for node in nodes])
     except (client.Refused, client.NotFound) as error:
@@ -144,7 +144,7 @@ async def _size(cluster: Cluster, view: VolumeView) -> int | None:
 async def inspect(cluster: Cluster, options: VolumeInspectOptions) -> None:
     """Display volumes in full."""
     views = [await cluster.volumes.get(ref) for ref in options.refs]
-    output.write([plain(view) for view in views], shape=options.format)
+    output.write([to_json_value(view) for view in views], shape=options.format)
 
 
 @session.on_cluster
@@ -154,7 +154,7 @@ async def rm(cluster: Cluster, options: VolumeRemoveOptions) -> None:
         view = await cluster.volumes.get(ref)
         # Managers reject a named volume that a service uses, even one that is scaled to zero.
         if not options.force and (not view.services or view.volume.anonymous is not None):
-            for description in await deletion.files_of(cluster, [view]):
+            for description in await deletion.describe_volume_data(cluster, [view]):
                 deletion.confirm(f"Delete all data in volume {description}?")
         timeout_s = None if options.detach else options.timeout
         await deletion.remove_volume(cluster, view.volume, timeout_s)
@@ -165,7 +165,7 @@ async def rm(cluster: Cluster, options: VolumeRemoveOptions) -> None:
 
 def backup(options: VolumeBackupOptions) -> None:
     """Save a volume's files as a tar archive."""
-    from skep.cli.commands.backup import written
+    from skep.cli.commands.backup import open_atomic
 
     if options.file != STDIO and os.path.lexists(options.file) and not options.overwrite:
         raise Failure(
@@ -174,8 +174,8 @@ def backup(options: VolumeBackupOptions) -> None:
 
     async def script(cluster: Cluster) -> None:
         view = await cluster.volumes.get(options.name)
-        async with _prepared(cluster, view):
-            with written(options.file) as file:
+        async with _backup_hooks(cluster, view):
+            with open_atomic(options.file) as file:
                 async for data in cluster.volumes.backup(view.volume.id, node=options.node or ""):
                     file.write(data)
 
@@ -207,7 +207,7 @@ def restore(options: VolumeRestoreOptions) -> None:
             await cluster.volumes.measure(volume.id, node=options.node or "")
         accepts_partial = options.existing and bool(volume.partly_restored_on)
         view = await cluster.volumes.renew(
-            options.name, node=options.node or "", accepts_partial=accepts_partial
+            options.name, node=options.node or "", accept_partial=accepts_partial
         )
         _note_lost(view)
 
@@ -219,7 +219,7 @@ def restore(options: VolumeRestoreOptions) -> None:
         session.run(options, without_backup)
         return
     try:
-        with _opened(options.file) as file:
+        with _open_input(options.file) as file:
             parts = iter(lambda: file.read(READ_BYTES), b"")
             session.run(options, lambda cluster: from_backup(cluster, parts))
     except OSError as error:
@@ -235,7 +235,7 @@ def _note_lost(view: VolumeView) -> None:
 
 
 @contextlib.contextmanager
-def _opened(path: str) -> Iterator[BinaryIO]:
+def _open_input(path: str) -> Iterator[BinaryIO]:
     if path == STDIO:
         yield sys.stdin.buffer
     else:
@@ -244,7 +244,7 @@ def _opened(path: str) -> Iterator[BinaryIO]:
 
 
 @contextlib.asynccontextmanager
-async def _prepared(cluster: Cluster, view: VolumeView) -> AsyncIterator[None]:
+async def _backup_hooks(cluster: Cluster, view: VolumeView) -> AsyncIterator[None]:
     """Run the backup hooks of the services that use a volume.
 
     Each service's `before` command runs in one of its tasks on entry. Its `after` command runs on

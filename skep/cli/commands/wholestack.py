@@ -20,9 +20,9 @@ async def wait(cluster: Cluster, options: StackWaitOptions) -> None:
     from skep.cli.cluster import service_wait, stack_wait
     from skep.cli.commands.stack import NEW_SERVICE_S
 
-    status = await cluster.stacks.whole(options.ref)
+    status = await cluster.stacks.status(options.ref)
     specs = [view.service.spec for view in status.services]
-    limits = await service_wait.limits(cluster, options.timeout, specs)
+    limits = await service_wait.compute_limits(cluster, options.timeout, specs)
     await stack_wait.wait(
         cluster, status.stack, limits, stable_s=NEW_SERVICE_S, quiet=options.quiet
     )

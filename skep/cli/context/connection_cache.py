@@ -18,11 +18,11 @@ if TYPE_CHECKING:
     from skep.cli.options import ClusterOptions
 
 # Without a limit, entries would accumulate when scripts create clusters.
-KEPT_LIMIT = 50
+MAX_ENTRIES = 50
 _VARIABLES = ("SKEP_ADDRESS", "SKEP_CONTEXT", "SKEP_CONFIG", "SKEP_HOME", "SKEP_IDENTITY", "HOME")
 
 
-def folder() -> str:
+def cache_directory() -> str:
     """Return the cache directory: $XDG_CACHE_HOME/skep or ~/.cache/skep.
 
     The result is "" if the directory belongs to another user, as it does under sudo.
@@ -38,7 +38,7 @@ def folder() -> str:
 def read(name: str) -> dict[str, Any]:
     """Return the entries of a cache file, or an empty dict if it cannot be read."""
     try:
-        with open(os.path.join(folder() or os.devnull, name), encoding="utf-8") as file:
+        with open(os.path.join(cache_directory() or os.devnull, name), encoding="utf-8") as file:
             entries = json.load(file)
     except (OSError, ValueError):
         return {}
@@ -48,11 +48,11 @@ def read(name: str) -> dict[str, Any]:
 def write(name: str, entry: str, value: object) -> None:
     """Store an entry in a cache file, ignoring I/O errors."""
     entries = {key: old for key, old in read(name).items() if key != entry}
-    entries = dict([*entries.items()][1 - KEPT_LIMIT :]) | {entry: value}
-    path = os.path.join(folder(), name)
+    entries = dict([*entries.items()][1 - MAX_ENTRIES :]) | {entry: value}
+    path = os.path.join(cache_directory(), name)
     temporary = f"{path}.{os.getpid()}"
     try:
-        os.makedirs(folder() or os.devnull, mode=0o700, exist_ok=True)
+        os.makedirs(cache_directory() or os.devnull, mode=0o700, exist_ok=True)
         with open(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w") as file:
             json.dump(entries, file)
         os.replace(temporary, path)
@@ -60,7 +60,7 @@ def write(name: str, entry: str, value: object) -> None:
         return
 
 
-def which(options: ClusterOptions) -> str:
+def cache_key(options: ClusterOptions) -> str:
     """Return a cache key built from the options and variables that select a cluster."""
     flags = (options.managers_address, options.context, options.cluster)
     return json.dumps([*flags, *map(os.environ.get, _VARIABLES), os.geteuid(), sys.prefix])

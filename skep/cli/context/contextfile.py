@@ -7,13 +7,13 @@ from collections.abc import Callable, Iterable
 from skep.cli.options import ClusterOptions
 from skep.cli.terminal.output import note
 from skep.discovery import contexts
-from skep.discovery.context_store import change, load
+from skep.discovery.context_store import load, update
 from skep.discovery.resolve import select_target
 from skep.domain.messages.managers import ManagerView
 from skep.errors import OperationError
 
 
-def follow(edit: Callable[[contexts.Config], contexts.Config]) -> contexts.Config:
+def try_update(edit: Callable[[contexts.Config], contexts.Config]) -> contexts.Config:
     """Update the context file after a local cluster was started or removed.
 
     Returns the previous configuration. A corrupt or read-only file only causes a warning.
@@ -21,14 +21,14 @@ def follow(edit: Callable[[contexts.Config], contexts.Config]) -> contexts.Confi
     try:
         before = load()
         if edit(before) != before:
-            change(edit)
+            update(edit)
     except (OperationError, OSError) as error:
         note(f"skep: warning: failed to update the current context: {error}")
         return contexts.Config()
     return before
 
 
-def keep_managers(
+def update_managers(
     target: contexts.Target, before: Iterable[ManagerView], after: Iterable[ManagerView]
 ) -> None:
     """Update the manager addresses in the context.
@@ -43,7 +43,7 @@ def keep_managers(
     ):
         return
     name, managers = target.context, tuple(view.control_address for view in after)
-    change(lambda config: contexts.moved(config, name, managers))
+    update(lambda config: contexts.update_managers(config, name, managers))
 
 
 def target(options: ClusterOptions) -> contexts.Target:
@@ -51,7 +51,7 @@ def target(options: ClusterOptions) -> contexts.Target:
     return select_target(options.managers_address, options.context, options.cluster)
 
 
-def suffix(options: ClusterOptions) -> str:
+def cluster_flags(options: ClusterOptions) -> str:
     """Return the flags that point a suggested command at the same cluster."""
     if options.managers_address:
         return f" --managers-address {options.managers_address}"

@@ -12,59 +12,61 @@ from skep.discovery.local import home
 from skep.domain.base import SECOND_NS
 from skep.domain.identity import Identity, Role
 from skep.errors import Rejected
-from skep.identity.adapters.credentials import IdentityNote, read_note
+from skep.identity.adapters.credentials import IdentityMetadata, read_identity_metadata
 
 # Some clusters are used only once a month.
 WARNING_NS = 30 * 86_400 * SECOND_NS
 
 
-def read(folder: str) -> IdentityNote | None:
+def read(directory: str) -> IdentityMetadata | None:
     """Return the identity in `directory` if it belongs to a user."""
     try:
-        credentials = read_note(Path(folder)) if folder else None
+        credentials = read_identity_metadata(Path(directory)) if directory else None
     except Rejected:
         # The error is reported when connecting.
         return None
-    return credentials if credentials is not None and credentials.identity.role.is_person else None
+    return credentials if credentials is not None and credentials.identity.role.is_user else None
 
 
-def is_over(of: IdentityNote | UserFile) -> bool:
+def is_expired(credentials: IdentityMetadata | UserFile) -> bool:
     """Return whether a certificate has expired, according to this machine's clock."""
-    return of.expires_ns <= time.time_ns()
+    return credentials.expires_ns <= time.time_ns()
 
 
-def check(of: IdentityNote | UserFile, folder: str = "") -> None:
+def check(credentials: IdentityMetadata | UserFile, directory: str = "") -> None:
     """Raise Failure if a certificate has expired, because managers reject it without a reason.
 
     `directory` is the identity directory, if the certificate is in use.
     """
-    if is_over(of):
-        subject = f"{of.identity.role.value} {of.identity.name}"
+    if is_expired(credentials):
+        subject = f"{credentials.identity.role.value} {credentials.identity.name}"
         raise Failure(
-            f"the certificate of {subject} expired on {_day(of)}; {_way_out(of.identity, folder)}",
+            f"the certificate of {subject} expired on {_day(credentials)}; "
+            f"{_renewal_hint(credentials.identity, directory)}",
             Exit.REFUSED,
         )
 
 
-def _way_out(of: Identity, folder: str) -> str:
+def _renewal_hint(identity: Identity, directory: str) -> str:
     for name in home.names():
         local = home.Home(name)
-        if folder and Path(folder) == local.identity:
+        if directory and Path(directory) == local.identity:
             return f"to renew it, run: skep up{local.option}"
-    issuer = "another admin, or root on a manager," if of.role is Role.ADMIN else "an admin"
+    issuer = "another admin, or root on a manager," if identity.role is Role.ADMIN else "an admin"
     return (
-        f"ask {issuer} for a new one ('skep user rotate {of.name}'), then run: skep context "
+        f"ask {issuer} for a new one ('skep user rotate {identity.name}'), then run: skep context "
         "import FILE"
     )
 
 
-def warn(of: IdentityNote) -> None:
+def warn(credentials: IdentityMetadata) -> None:
     """Remind the user to renew a certificate that expires soon."""
-    if of.expires_ns - time.time_ns() < WARNING_NS:
+    if credentials.expires_ns - time.time_ns() < WARNING_NS:
         note(
-            f"skep: note: your certificate expires on {_day(of)}; to renew it, run: skep user renew"
+            f"skep: note: your certificate expires on {_day(credentials)}; to renew it, run: skep "
+            "user renew"
         )
 
 
-def _day(of: IdentityNote | UserFile) -> str:
-    return time.strftime("%Y-%m-%d", time.localtime(of.expires_ns / SECOND_NS))
+def _day(credentials: IdentityMetadata | UserFile) -> str:
+    return time.strftime("%Y-%m-%d", time.localtime(credentials.expires_ns / SECOND_NS))

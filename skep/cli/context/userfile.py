@@ -13,7 +13,7 @@ import msgspec
 from skep.cli.errors import Exit, Failure
 from skep.domain.identity import Identity, IssuedIdentity
 from skep.explain.text import json_file
-from skep.identity.adapters.credentials import read_note, write_identity
+from skep.identity.adapters.credentials import read_identity_metadata, write_identity
 
 FORMAT = 1
 SUFFIX = ".skep"
@@ -39,46 +39,46 @@ class UserFile(msgspec.Struct, frozen=True, kw_only=True):
         return f"{self.identity.role.value} {self.identity.name}"
 
 
-def of_issued(managers: tuple[str, ...], issued: IssuedIdentity, key: bytes) -> UserFile:
+def from_issued(managers: tuple[str, ...], issued: IssuedIdentity, key: bytes) -> UserFile:
     """Build the credentials file for a newly issued identity."""
     return UserFile(
         managers=managers,
         identity=issued.identity,
-        begins_ns=issued.begins_ns,
-        expires_ns=issued.expires_ns,
+        begins_ns=issued.starts_at_ns,
+        expires_ns=issued.expires_at_ns,
         certificate=issued.certificate.decode(),
         roots=issued.roots.decode(),
         key=key.decode(),
     )
 
 
-def of_folder(managers: tuple[str, ...], folder: Path) -> UserFile:
+def from_directory(managers: tuple[str, ...], directory: Path) -> UserFile:
     """Build the credentials file from an identity directory. Raises Rejected or OSError."""
-    note = read_note(folder)
+    note = read_identity_metadata(directory)
     return UserFile(
         managers=managers,
         identity=note.identity,
         begins_ns=note.begins_ns,
         expires_ns=note.expires_ns,
-        certificate=(folder / "cert.pem").read_text(),
-        roots=(folder / "ca.pem").read_text(),
-        key=(folder / "key.pem").read_text(),
+        certificate=(directory / "cert.pem").read_text(),
+        roots=(directory / "ca.pem").read_text(),
+        key=(directory / "key.pem").read_text(),
     )
 
 
-def put(folder: Path, of: UserFile) -> None:
+def install_identity(directory: Path, credentials: UserFile) -> None:
     """Write the identity to a directory. Raises OSError."""
     issued = IssuedIdentity(
-        uri=of.identity.uri,
-        begins_ns=of.begins_ns,
-        expires_ns=of.expires_ns,
-        certificate=of.certificate.encode(),
-        roots=of.roots.encode(),
+        uri=credentials.identity.uri,
+        starts_at_ns=credentials.begins_ns,
+        expires_at_ns=credentials.expires_ns,
+        certificate=credentials.certificate.encode(),
+        roots=credentials.roots.encode(),
     )
-    write_identity(folder, issued, of.key.encode())
+    write_identity(directory, issued, credentials.key.encode())
 
 
-def check_free(path: Path) -> None:
+def check_can_create(path: Path) -> None:
     """Raise Failure if a new file cannot be created at `path`."""
     if path.exists():
         raise Failure(f"{path} already exists; choose another file with --file", Exit.USAGE)
@@ -86,11 +86,11 @@ def check_free(path: Path) -> None:
         raise Failure(f"{path}: directory is not writable; choose another location with --file")
 
 
-def write(path: Path, of: UserFile) -> None:
+def write(path: Path, credentials: UserFile) -> None:
     """Write a new file that only its owner can read. Raises OSError."""
     descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
     with os.fdopen(descriptor, "wb") as file:
-        file.write(json_file(of))
+        file.write(json_file(credentials))
 
 
 def read(path: Path) -> UserFile:

@@ -17,16 +17,16 @@ from skep.client.adapters.project import GIT, Project
 from skep.client.adapters.stackfiles import (
     NAMES,
     STDIN,
-    beside,
-    content,
-    is_by_folder,
+    is_named_after_directory,
     load,
+    read_default_env_file,
+    read_file,
 )
 from skep.client.adapters.stackfiles import Sources as Sources
 from skep.client.adapters.stackfiles import read as read_loaded
 from skep.domain.spec.service import DOCKER, PROCESS
 from skep.errors import Rejected
-from skep.stackfile import NeedsContainerError, Reading, ReadStack, StackFileError, StackText
+from skep.stackfile import NeedsContainerError, ParsedStack, ReadOptions, StackFileError, StackText
 
 OVERRIDES = (
     *("compose.override.yml", "compose.override.yaml"),
@@ -34,15 +34,15 @@ OVERRIDES = (
 )
 
 
-def stack_paths(given: Sequence[str], *, is_preview: bool = False) -> Sequence[str]:
+def stack_paths(explicit: Sequence[str], *, is_preview: bool = False) -> Sequence[str]:
     """Return the stack files to read. Raises Failure.
 
     Without explicit paths, follow Compose: use COMPOSE_FILE, or else `compose.yaml` and its
     override file in the current directory or a parent. For a preview, files in the project cannot
     redirect the search outside of it.
     """
-    if given:
-        return given
+    if explicit:
+        return explicit
     cwd = Path.cwd()
     try:
         if paths := _read_compose_file_variable(cwd, is_preview=is_preview):
@@ -72,7 +72,10 @@ def _read_compose_file_variable(directory: Path, *, is_preview: bool) -> list[st
     if is_preview:
         project.check(dotenv)
     # Malformed lines are reported later, when the file is read for interpolation.
-    variables = {**beside(dotenv, {} if is_preview else os.environ, lambda _: None), **os.environ}
+    variables = {
+        **read_default_env_file(dotenv, {} if is_preview else os.environ, lambda _: None),
+        **os.environ,
+    }
     value = variables.get("COMPOSE_FILE")
     paths = value.split(variables.get("COMPOSE_PATH_SEPARATOR") or os.pathsep) if value else []
     if is_preview and "COMPOSE_FILE" not in os.environ:
@@ -83,7 +86,7 @@ def _read_compose_file_variable(directory: Path, *, is_preview: bool) -> list[st
     return paths
 
 
-def read_stack(sources: Sources, engine: str = PROCESS) -> ReadStack:
+def read_stack(sources: Sources, engine: str = PROCESS) -> ParsedStack:
     """Read a stack from its files. Raises Failure.
 
     `engine` is the default for services that specify none. `process` implies that the cluster
@@ -92,7 +95,7 @@ def read_stack(sources: Sources, engine: str = PROCESS) -> ReadStack:
     return stack_reader(sources)(engine, engine == DOCKER)
 
 
-def stack_reader(sources: Sources) -> Callable[[str, bool], ReadStack]:
+def stack_reader(sources: Sources) -> Callable[[str, bool], ParsedStack]:
     """Load the stack files, and return a function that finishes reading them.
 
     The returned function takes the cluster's default engine and whether any node runs containers.
@@ -104,19 +107,19 @@ def stack_reader(sources: Sources) -> Callable[[str, bool], ReadStack]:
     except Rejected as error:
         raise _failure(error, warnings) from None
 
-    def read(engine: str, has_containers: bool) -> ReadStack:
+    def read(engine: str, has_containers: bool) -> ParsedStack:
         try:
             settings = replace(reading, default_engine=engine, has_containers=has_containers)
             stack = read_loaded(files, replace(settings, can_build=True), sources)
         except Rejected as error:
             raise _failure(error, warnings) from None
-        warn_of_new(reading.folder, stack.spec.name, warnings)
+        warn_of_new(reading.directory, stack.spec.name, warnings)
         return stack
 
     return read
 
 
-def shown_stack(sources: Sources, engine: str, *, is_strict: bool) -> ReadStack:
+def read_for_display(sources: Sources, engine: str, *, strict: bool) -> ParsedStack:
     """Read a stack for display only. Raises Failure.
 
     Errors that would prevent a deploy are reported as warnings unless `strict` is set. Without
@@ -126,8 +129,8 @@ def shown_stack(sources: Sources, engine: str, *, is_strict: bool) -> ReadStack:
         files, reading = load(sources, warn)
     except Rejected as error:
         raise _failure(error) from None
-    reading = replace(reading, for_deploy=is_strict, can_build=True)
-    results: list[tuple[ReadStack, list[str]]] = []
+    reading = replace(reading, for_deploy=strict, can_build=True)
+    results: list[tuple[ParsedStack, list[str]]] = []
     errors: list[StackFileError] = []
     for candidate in (engine,) if engine else (PROCESS, DOCKER):
         try:
@@ -139,7 +142,7 @@ def shown_stack(sources: Sources, engine: str, *, is_strict: bool) -> ReadStack:
                 break
     if not results:
         # Report the errors of the engine that has the fewest.
-        raise _failure(min(errors, key=_wrongness))
+        raise _failure(min(errors, key=_error_rank))
     # On a tie, prefer containers, which preserve more of the files' settings.
     stack, warnings = min(reversed(results), key=lambda candidate: len(candidate[0].deploy_errors))
     for line in (
@@ -150,15 +153,15 @@ def shown_stack(sources: Sources, engine: str, *, is_strict: bool) -> ReadStack:
     return stack
 
 
-def _read(files: Sequence[StackText], reading: Reading) -> tuple[ReadStack, list[str]]:
+def _read(files: Sequence[StackText], reading: ReadOptions) -> tuple[ParsedStack, list[str]]:
     """Return the stack in the files and its warnings. Raises StackFileError."""
     warnings: list[str] = []
     return stackfile.read(files, replace(reading, warn=warnings.append)), warnings
 
 
-def _wrongness(error: StackFileError) -> tuple[int, bool]:
+def _error_rank(error: StackFileError) -> tuple[int, bool]:
     """Return a sort key that puts the engine with the fewest errors first."""
-    return len(error.others), isinstance(error, NeedsContainerError)
+    return len(error.additional_errors), isinstance(error, NeedsContainerError)
 
 
 def raw_stack(sources: Sources) -> dict[str, Any]:
@@ -171,17 +174,21 @@ def raw_stack(sources: Sources) -> dict[str, Any]:
     return values
 
 
-def _failure(error: Rejected, odd: Sequence[str] = ()) -> Failure:
+def _failure(error: Rejected, warnings: Sequence[str] = ()) -> Failure:
     # Print warnings first, because an unset variable may be the cause of an error.
-    for line in odd:
+    for line in warnings:
         warn(line)
-    others = error.others if isinstance(error, StackFileError) else ()
+    others = error.additional_errors if isinstance(error, StackFileError) else ()
     return Failure(str(error), Exit.USAGE, others=others)
 
 
-def check_name(stack: ReadStack, paths: Sequence[str]) -> None:
+def check_name(stack: ParsedStack, paths: Sequence[str]) -> None:
     """Raise Failure if the stack has no name and the first file's name is not a valid one."""
-    if stack.is_named or is_by_folder(paths[0]) or stack.spec.name == Path(paths[0]).stem:
+    if (
+        stack.is_named
+        or is_named_after_directory(paths[0])
+        or stack.spec.name == Path(paths[0]).stem
+    ):
         return
     first = "stdin" if paths[0] == STDIN else paths[0]
     files = " ".join(f"-c {shlex.quote(path)}" for path in paths)
@@ -192,12 +199,12 @@ def check_name(stack: ReadStack, paths: Sequence[str]) -> None:
     )
 
 
-def variables_of(paths: Sequence[str]) -> Mapping[str, str]:
+def read_env_files(paths: Sequence[str]) -> Mapping[str, str]:
     """Read variables from `--env-file` files. Later files take precedence. Raises Failure."""
     variables: dict[str, str] = {}
     for path in paths:
         try:
-            text = stackfile.decode(content(path), file=path)
+            text = stackfile.decode(read_file(path), file=path)
         except Rejected as error:
             raise _failure(error) from None
         variables |= stackfile.read_raw(text, os.environ)

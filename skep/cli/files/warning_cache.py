@@ -9,7 +9,7 @@ from collections.abc import Iterable, Sequence
 
 from skep.cli.terminal.output import note
 from skep.discovery.local.home import root
-from skep.explain.text import counted
+from skep.explain.text import pluralize
 
 _AT = re.compile(r"(\S+:\d+:\d+): ")
 # Enough for one user's stacks. The most recently deployed stacks are retained.
@@ -21,7 +21,7 @@ def warn(line: str) -> None:
     note(f"skep: warning: {line}")
 
 
-def warn_of_new(folder: str, name: str, lines: Sequence[str]) -> None:
+def warn_of_new(directory: str, name: str, lines: Sequence[str]) -> None:
     """Print the warnings that the stack's previous deploy from this directory did not have.
 
     A warning that occurs in several locations is printed once.
@@ -30,13 +30,13 @@ def warn_of_new(folder: str, name: str, lines: Sequence[str]) -> None:
     cache: dict[str, list[str]] = {}
     with contextlib.suppress(OSError, ValueError):
         cache = json.loads(path.read_text("utf-8"))
-    key = f"{folder}\0{name}"
+    key = f"{directory}\0{name}"
     previous = cache.pop(key, [])
     warnings = _by_text(lines)
     for text, locations in warnings.items():
         if text not in previous:
             suffix = (
-                f" (and {counted(len(locations) - 1, 'other location')})" if locations[1:] else ""
+                f" (and {pluralize(len(locations) - 1, 'other location')})" if locations[1:] else ""
             )
             warn(f"{locations[0]}{text}{suffix}")
     if count := sum(text in previous for text in warnings):

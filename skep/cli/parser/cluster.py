@@ -49,7 +49,7 @@ def up(up: Parser) -> None:
     up.options_type = UpOptions
     waiting(up)
     up.argument("file", "FILE", "stack file to deploy", nargs="?")
-    shapes(up)
+    add_local_cluster_flags(up)
     up.switch("--watch", "stay in the foreground and show the 'skep top' dashboard")
 
 
@@ -110,7 +110,7 @@ def local(local: Subparsers) -> None:
     clean.switch("-y --yes", "remove the state (default: only list what would be removed)")
 
 
-def shapes(command: Parser) -> None:
+def add_local_cluster_flags(command: Parser) -> None:
     """Add the flags of commands that start a local cluster."""
     command.value("--managers", "N", "number of managers (default: 3)", type=count)
     command.value("--workers", "N", "number of workers (default: 3)", type=count)
@@ -217,7 +217,7 @@ def cluster(cluster: Subparsers) -> None:
         "--config", "manager.json", "configuration file of the stopped manager to recover from"
     )
     recover.switch("-y --yes", "do not prompt for confirmation")
-    takes_key(recover)
+    add_unlock_key_flag(recover)
     local_name(recover)
 
 
@@ -274,7 +274,7 @@ def _add_backups(cluster: Subparsers) -> None:
         "a local cluster"
     )
     restore.value("--config", "manager.json", text)
-    shapes(restore)
+    add_local_cluster_flags(restore)
     restore.set_defaults(watch=False)
 
 
@@ -322,11 +322,11 @@ def unlock(unlock: Parser) -> None:
         "configuration file of the manager to unlock (default: all managers of the local cluster, "
         "then /etc/skep/manager.json)",
     )
-    takes_key(unlock)
+    add_unlock_key_flag(unlock)
     local_name(unlock)
 
 
-def takes_key(command: Parser) -> None:
+def add_unlock_key_flag(command: Parser) -> None:
     """Add --unlock-key-file to a command that may need the unlock key."""
     text = "read the unlock key from a file, or '-' for stdin (default: prompt)"
     command.value("--unlock-key-file", "FILE", text)

@@ -12,7 +12,7 @@ from skep.cli.parser.options import Parser, add_parser, loader
 
 # Each entry has the command's name, its handler ("" for a command group), the function in this
 # package that adds its flags or subcommands, and its help text.
-_FIRST_WORDS = (
+_TOP_LEVEL_COMMANDS = (
     ("up", "up.up", "cluster.up", "start a local cluster, and optionally deploy a stack"),
     ("down", "up.down", "cluster.down", "stop a local cluster and delete all of its data"),
     ("local", "", "cluster.local", "manage the processes of a local cluster"),
@@ -75,7 +75,7 @@ _FIRST_WORDS = (
 )
 
 
-class _Top(Parser):
+class _RootParser(Parser):
     """The root parser. Its help lists commands by group."""
 
     def format_help(self) -> str:
@@ -105,12 +105,12 @@ class _Version(argparse.Action):
 @functools.cache
 def top() -> Parser:
     """Return the root parser. Subcommand parsers are built on first use."""
-    parser = _Top(
+    parser = _RootParser(
         prog="skep", description="Deploy and run self-healing services across multiple machines."
     )
     parser.add_argument("--version", action=_Version, nargs=0, help="show the Skep version")
     commands = parser.add_commands(Parser)
-    for name, target, options, text in _FIRST_WORDS:
+    for name, target, options, text in _TOP_LEVEL_COMMANDS:
         subparser = add_parser(commands, name, text)
         if target:
             subparser.set_defaults(run=loader(target))

@@ -24,7 +24,7 @@ def events(events: Parser) -> None:
     filtered(events, "service= node= stack= kind=", names="--filter")
     text = "output format: text, the same events as JSON, or each changed object as a line of JSON"
     events.choice("--format", "table|json|objects", text, default="table")
-    _ends(events)
+    _add_stop_flags(events)
 
 
 class TopOptions(ClusterOptions):
@@ -66,7 +66,7 @@ def ui(ui: Parser) -> None:
     )
 
 
-def _ends(command: Parser) -> None:
+def _add_stop_flags(command: Parser) -> None:
     """Add the flags that stop the event stream."""
     text = "stop after printing all changes up to this version"
     command.value("--until --until-version", "VERSION", text, type=count)

@@ -21,10 +21,10 @@ from skep.cli.parser.options import (
     details,
     filtered,
     listing,
-    of_tasks,
     seconds,
     stale,
     target,
+    task_filter,
     waiting,
 )
 
@@ -54,7 +54,7 @@ class InitOptions(NodeSetupOptions):
 def init(init: Parser) -> None:
     """Add the options of `skep init`."""
     init.options_type = InitOptions
-    _describes_node(init)
+    _add_node_flags(init)
     text = "address pool for networks that do not specify a subnet (default: 10.0.0.0/8)"
     init.values("--default-addr-pool", "CIDR", text)
     init.value(
@@ -92,7 +92,7 @@ def join(join: Parser) -> None:
     text = "join token from 'skep join-token worker' on a manager, or '-' to read it from stdin"
     join.argument("token", "TOKEN", text)
     join.argument("address", "HOST[:PORT]", "address of any manager")
-    _describes_node(join)
+    _add_node_flags(join)
 
 
 class LeaveOptions(Options):
@@ -155,7 +155,7 @@ def authority(ca: Subparsers) -> None:
     rotate.set_defaults(timeout=300.0)
 
 
-def _describes_node(command: Parser) -> None:
+def _add_node_flags(command: Parser) -> None:
     """Add the flags for the node's name, addresses and availability."""
     command.value("--name", "NAME", "node name (default: the hostname)")
     for name, text in (
@@ -293,7 +293,7 @@ def node(node: Subparsers) -> None:
         "list the tasks running on one or more nodes",
         listing,
         target,
-        of_tasks,
+        task_filter,
     )
     ps.refs("NODE")
     ps.switch("-a --all", "include terminated tasks")

@@ -31,7 +31,7 @@ ALIASES = {"ls": ("list",), "rm": ("remove",)}
 # Longer numbers are assumed to be typos.
 COUNT_DIGITS = 9
 # Commands with output that a manager can render. See `skep.cli.cluster.fastpath`.
-_QUICK = (
+_FAST_PATH_COMMANDS = (
     *("service.ls", "service.ps", "service.ps_anywhere", "service.inspect"),
     *("node.ls", "node.ps", "node.inspect"),
     *("stack.services", "stack.ps", "wholestack.ls", "network.ls", "network.inspect"),
@@ -62,7 +62,7 @@ def loader(path: str) -> Callable[[Options], None]:
     """Return a function that imports a command's handler and runs it."""
 
     def run(options: Options) -> None:
-        if path in _QUICK and isinstance(options, ClusterOptions):
+        if path in _FAST_PATH_COMMANDS and isinstance(options, ClusterOptions):
             fastpath = importlib.import_module("skep.cli.cluster.fastpath")
             if fastpath.try_run(path, options):
                 return
@@ -124,10 +124,12 @@ ANY = "repeat a key to match any of its values"
 ANY_BUT_LABELS = "repeat a key to match any of its values, except that all labels must match"
 
 
-def filtered(command: Parser, keys: str, how: str = ANY, names: str = "-f --filter") -> Parser:
+def filtered(
+    command: Parser, keys: str, repeat_help: str = ANY, names: str = "-f --filter"
+) -> Parser:
     """Add --filter with the given keys, such as "name= dangling=true|false"."""
     *first, last = keys.split()
-    text = f"filter output by {', '.join(first)} or {last}; {how}"
+    text = f"filter output by {', '.join(first)} or {last}; {repeat_help}"
     command.value(names, "KEY=VALUE", text, action=_Filter, default={}, const=keys.split())
     return command
 
@@ -150,17 +152,17 @@ class _Filter(argparse.Action):
         setattr(namespace, self.dest, {**filters, key: [*filters.get(key, ()), value]})
 
 
-def of_services(command: Parser) -> Parser:
+def service_filter(command: Parser) -> Parser:
     """Add --filter for service lists."""
     return filtered(command, "name= id= label=", ANY_BUT_LABELS)
 
 
-def of_tasks(command: Parser) -> Parser:
+def task_filter(command: Parser) -> Parser:
     """Add --filter for task lists."""
     return filtered(command, "name= id= node= desired-state=ready|running|shutdown|remove")
 
 
-def of_output(logs: Parser) -> None:
+def log_flags(logs: Parser) -> None:
     """Add the flags of commands that print logs."""
     logs.switch("-f --follow", "follow log output")
     logs.value(
@@ -193,7 +195,7 @@ def waiting(command: Parser, *, for_updates: bool = False) -> Parser:
     return command
 
 
-def awaiting(command: Parser) -> Parser:
+def wait_only_flags(command: Parser) -> Parser:
     """Add the flags of commands that only wait."""
     text = "how long to wait (default: based on the update policies)"
     command.value("--timeout", "DURATION", text, type=seconds)

@@ -126,7 +126,7 @@ class Parser(argparse.ArgumentParser):
             return super().parse_known_args(args, namespace)
         option_names = [name for action in self._actions for name in action.option_strings]
         args = args or ()
-        end = self._own(args) if self.get_default("is_rest_command") else len(args)
+        end = self._count_own_words(args) if self.get_default("is_rest_command") else len(args)
         args, command = args[:end], args[end:]
         for word in args:
             name = word.partition("=")[0]
@@ -153,7 +153,7 @@ class Parser(argparse.ArgumentParser):
         if re.fullmatch("--[a-z0-9-]+|-[A-Za-z]", name) and name not in self._option_string_actions:
             self.error(f"'{name}' must come after the command, for example: skep node ls -q")
 
-    def _own(self, words: Sequence[str]) -> int:
+    def _count_own_words(self, words: Sequence[str]) -> int:
         """Return how many words belong to this command: its options and first argument."""
         value_options = {
             name for action in self._actions if action.nargs != 0 for name in action.option_strings
@@ -207,12 +207,12 @@ class Parser(argparse.ArgumentParser):
             normalized.append(name)
         return normalized, switches
 
-    def _unknown(self, name: str, known: Sequence[str]) -> NoReturn:
+    def _unknown(self, name: str, option_names: Sequence[str]) -> NoReturn:
         from skep.explain import typos
 
         command = self.prog.partition(" ")[2]
         runs = self.get_default("needs_command") is not None
-        self.error(typos.problem(command, name, known, runs=runs))
+        self.error(typos.unknown_option_message(command, name, option_names, takes_command=runs))
 
     def _check_value(self, action: argparse.Action, value: object) -> None:
         if isinstance(action, argparse._SubParsersAction) and value not in action.choices:
@@ -220,7 +220,7 @@ class Parser(argparse.ArgumentParser):
             from skep.explain import typos
 
             group = self.prog.partition(" ")[2]
-            self.error(typos.command_problem(group, str(value), command_line.names()))
+            self.error(typos.unknown_command_message(group, str(value), command_line.names()))
         super()._check_value(action, value)
 
     def error(self, message: str) -> NoReturn:

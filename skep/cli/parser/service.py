@@ -17,18 +17,18 @@ from skep.cli.options import (
 from skep.cli.parser.options import (
     Parser,
     Subparsers,
-    awaiting,
     command,
     count,
     docker_details,
     listing,
-    of_output,
-    of_services,
-    of_tasks,
+    log_flags,
     report,
     seconds,
+    service_filter,
     stale,
     target,
+    task_filter,
+    wait_only_flags,
     waiting,
 )
 
@@ -93,7 +93,7 @@ def add(service: Subparsers) -> None:
         ServiceListOptions,
         "list services",
         listing,
-        of_services,
+        service_filter,
         target,
         stale,
     )
@@ -108,14 +108,14 @@ def add(service: Subparsers) -> None:
     docker_details(inspect, "{{.Spec.Name}}")
     text = "list the tasks of one or more services, including terminated tasks"
     command(
-        service, "ps", "service.ps", ServiceTasksOptions, text, listing, target, of_tasks, stale
+        service, "ps", "service.ps", ServiceTasksOptions, text, listing, target, task_filter, stale
     ).refs("SERVICE")
     text = "diagnose services that are not in their desired state"
     command(service, "why", "why.why", ServiceWhyOptions, text, target, report).refs("SERVICE|TASK")
     text = "fetch the logs of services or tasks"
     logs_parser = command(service, "logs", "logs.logs", ServiceLogsOptions, text, target)
     logs_parser.refs("SERVICE|TASK")
-    of_output(logs_parser)
+    log_flags(logs_parser)
     # The options classes of create and update are loaded with their flags, on first use.
     create = command(
         service, "create", "service.create", Options, "create a service", target, waiting
@@ -131,10 +131,10 @@ def add(service: Subparsers) -> None:
     waiting(restart, for_updates=True)
     restart.switch("-q --quiet", QUIET)
     text = "wait for services to converge"
-    command(service, "wait", "service.wait", ServiceWaitOptions, text, target, awaiting).refs(
-        "SERVICE"
-    )
-    _past(service)
+    command(
+        service, "wait", "service.wait", ServiceWaitOptions, text, target, wait_only_flags
+    ).refs("SERVICE")
+    _add_history_commands(service)
     command(
         service,
         "rm",
@@ -156,7 +156,7 @@ class TaskListOptions(ClusterOptions, ListOptions, FilterOptions, StaleOptions):
 def ps(ps: Parser) -> None:
     """Add the options of `skep ps`."""
     ps.options_type = TaskListOptions
-    of_tasks(stale(target(listing(ps))))
+    task_filter(stale(target(listing(ps))))
     ps.switch("-a --all", "include terminated tasks")
     ps.argument(
         "refs",
@@ -177,7 +177,7 @@ def logs(logs: Parser) -> None:
     """Add the options of `skep logs`."""
     logs.options_type = ServiceLogsOptions
     target(logs).refs("SERVICE|STACK|TASK")
-    of_output(logs)
+    log_flags(logs)
 
 
 def _create(create: Parser) -> None:
@@ -250,7 +250,7 @@ class ServiceDiffOptions(ClusterOptions):
     format: str
 
 
-def _past(service: Subparsers) -> None:
+def _add_history_commands(service: Subparsers) -> None:
     rollback = command(
         service,
         "rollback",
@@ -330,7 +330,9 @@ class JobResumeOptions(ClusterOptions):
 
 def job(job: Subparsers) -> None:
     """Add the commands of `skep job`."""
-    command(job, "ls", "job.ls", JobListOptions, "list jobs", listing, of_services, target, stale)
+    command(
+        job, "ls", "job.ls", JobListOptions, "list jobs", listing, service_filter, target, stale
+    )
     text = "list a job's runs and missed schedule times"
     history = command(
         job, "history", "job.history", JobHistoryOptions, text, listing, target, stale

@@ -5,7 +5,7 @@ from __future__ import annotations
 from skep.cli.options import ClusterOptions, RolloutOptions
 from skep.cli.parser.options import Parser
 from skep.domain.options.option import Option, Shape, value_at
-from skep.domain.options.service import PLAIN, SERVICE
+from skep.domain.options.service import DEFAULT_SPEC, SERVICE
 from skep.domain.spec.service import LogPolicy
 
 
@@ -189,7 +189,7 @@ def _add(command: Parser, option: Option, *, is_new: bool) -> None:
 
 
 def _default(option: Option) -> str:
-    value = value_at(PLAIN, option.field)
+    value = value_at(DEFAULT_SPEC, option.field)
     if value in (None, "", ()):
         return ""
     rendered = option.type.write(value)

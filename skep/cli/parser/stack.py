@@ -17,17 +17,17 @@ from skep.cli.options import (
 from skep.cli.parser.options import (
     Parser,
     Subparsers,
-    awaiting,
     command,
     count,
     listing,
-    of_output,
-    of_services,
-    of_tasks,
+    log_flags,
     report,
     seconds,
+    service_filter,
     stale,
     target,
+    task_filter,
+    wait_only_flags,
     waiting,
 )
 
@@ -114,12 +114,12 @@ def stack(stack: Subparsers) -> None:
     command(stack, "deploy", "stack.deploy", StackDeployOptions, text, deploy, aliases=("up",))
     text = "preview the changes that a deploy would make; exits with 8 if there are any"
     plan = command(
-        stack, "plan", "plan.plan", StackPlanOptions, text, listing, target, _reads_files
+        stack, "plan", "plan.plan", StackPlanOptions, text, listing, target, _add_file_flags
     )
     _add_preview_options(plan)
-    _chooses(plan)
+    _add_apply_flags(plan)
     text = "print the merged and normalized stack files"
-    config = command(stack, "config", "stack.config", StackConfigOptions, text, _reads_files)
+    config = command(stack, "config", "stack.config", StackConfigOptions, text, _add_file_flags)
     config.choice("--format", "yaml|json", "output format (default: yaml)", default="yaml")
     config.choice(
         "--engine",
@@ -134,9 +134,9 @@ def stack(stack: Subparsers) -> None:
     config.switch("--no-interpolate", "do not interpolate variables or validate keys")
     command(stack, "ls", "wholestack.ls", StackListOptions, "list stacks", listing, target, stale)
     text = "list the tasks in a stack, including terminated tasks"
-    command(stack, "ps", "stack.ps", StackTasksOptions, text, listing, target, of_tasks).argument(
-        "name", "STACK"
-    )
+    command(
+        stack, "ps", "stack.ps", StackTasksOptions, text, listing, target, task_filter
+    ).argument("name", "STACK")
     text = "list the services in a stack"
     services = command(
         stack,
@@ -146,7 +146,7 @@ def stack(stack: Subparsers) -> None:
         text,
         listing,
         target,
-        of_services,
+        service_filter,
     )
     services.argument("name", "STACK")
     text = "fetch the logs of a stack"
@@ -155,14 +155,14 @@ def stack(stack: Subparsers) -> None:
     logs.argument(
         "refs", "SERVICE", "only show the logs of these services, such as 'web'", nargs="*"
     )
-    of_output(logs)
+    log_flags(logs)
     text = "diagnose stacks that are not in their desired state"
     command(stack, "why", "why.of_stack", StackWhyOptions, text, target, report).refs("STACK")
     text = "wait for a stack's latest deploy to converge"
-    command(stack, "wait", "wholestack.wait", StackWaitOptions, text, target, awaiting).argument(
-        "ref", "STACK"
-    )
-    _past(stack)
+    command(
+        stack, "wait", "wholestack.wait", StackWaitOptions, text, target, wait_only_flags
+    ).argument("ref", "STACK")
+    _add_history_commands(stack)
     rm = command(
         stack, "rm", "stack.rm", StackRemoveOptions, "remove one or more stacks", target, waiting
     )
@@ -203,7 +203,7 @@ class StackShowOptions(ClusterOptions):
     format: str
 
 
-def _past(stack: Subparsers) -> None:
+def _add_history_commands(stack: Subparsers) -> None:
     text = "roll back all services of a stack to an earlier revision"
     rollback = command(stack, "rollback", "release.rollback", StackRollbackOptions, text, target)
     waiting(rollback, for_updates=True)
@@ -252,15 +252,15 @@ def deploy(deploy: Parser) -> None:
     """Add the options of `skep deploy`."""
     deploy.options_type = StackDeployOptions
     waiting(target(deploy), for_updates=True)
-    _reads_files(deploy)
+    _add_file_flags(deploy)
     deploy.switch("-q --quiet", "suppress progress output")
     text = "keep the changes if the deploy fails, instead of rolling back the whole stack"
     deploy.switch("--keep", text)
     _add_preview_options(deploy)
     text = "remove the preview and its volumes this long after its last deploy (default: 3d)"
     deploy.value("--expires", "DURATION", text, type=seconds)
-    _builds(deploy)
-    _chooses(deploy)
+    _add_build_flags(deploy)
+    _add_apply_flags(deploy)
 
 
 def _add_preview_options(command: Parser) -> None:
@@ -278,20 +278,20 @@ def _add_preview_options(command: Parser) -> None:
     command.values("--env", "NAME[=VALUE]", text, dest="preview_env")
 
 
-def _builds(command: Parser) -> None:
+def _add_build_flags(command: Parser) -> None:
     text = "build and push the images of services with 'build', without deploying"
     command.switch("--build-only", text)
     text = "do not build; deploy the most recently pushed images of services with 'build'"
     command.switch("--no-build", text)
 
 
-def _chooses(command: Parser) -> None:
+def _add_apply_flags(command: Parser) -> None:
     command.switch("--prune", "remove services that are no longer in the stack file")
     text = "when to query the registry to resolve image digests (default: always)"
     command.choice("--resolve-image", "always|changed|never", text, default="always")
 
 
-def _reads_files(command: Parser) -> None:
+def _add_file_flags(command: Parser) -> None:
     text = (
         "stack file, or '-' for stdin; multiple files are merged in order (default: compose.yaml "
         "and its override file, in the current directory or a parent)"

@@ -58,7 +58,7 @@ class FileRemoveOptions(ClusterOptions):
     refs: list[str]
 
 
-def _add_files(files: Subparsers, name: str, shown: str) -> None:
+def _add_files(files: Subparsers, name: str, inspect_subject: str) -> None:
     create = command(
         files, "create", f"files.create_{name}", FileCreateOptions, f"create a {name}", target
     )
@@ -76,7 +76,7 @@ def _add_files(files: Subparsers, name: str, shown: str) -> None:
         "inspect",
         f"files.inspect_{name}s",
         FileInspectOptions,
-        f"display detailed information on {shown}",
+        f"display detailed information on {inspect_subject}",
         target,
     )
     docker_details(inspect, "{{.Spec.Name}}")

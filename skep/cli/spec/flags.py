@@ -19,8 +19,8 @@ from skep.domain.base import pairs, replace
 from skep.domain.options import values
 from skep.domain.options.containertypes import NETWORK_MODES
 from skep.domain.options.option import Shape, value_at, with_value
-from skep.domain.options.ports import port_text
-from skep.domain.options.service import PLAIN, SERVICE
+from skep.domain.options.ports import format_port
+from skep.domain.options.service import DEFAULT_SPEC, SERVICE
 from skep.domain.spec.container import ContainerSpec
 from skep.domain.spec.jobs import Schedule
 from skep.domain.spec.modes import NO_REPLICAS
@@ -37,10 +37,10 @@ from skep.domain.spec.service import (
     ServiceSpec,
     TaskSpec,
 )
-from skep.stackfile.logs import OWN_DRIVERS
+from skep.stackfile.logs import LOCAL_DRIVERS
 
 # Options of `service update` that do not affect the spec.
-_OF_THE_COMMAND = frozenset(
+_NON_SPEC_OPTIONS = frozenset(
     [
         "ref",
         "cluster",
@@ -54,24 +54,24 @@ _OF_THE_COMMAND = frozenset(
     ]
 )
 # Subfields that the error message already identifies.
-_OBVIOUS = ("name", "network", "published")
+_IMPLIED_SUBFIELDS = ("name", "network", "published")
 _HEALTH = "task.run.health."
 _SCHEDULE = "schedule."
 
 Edit = Callable[[ServiceSpec], ServiceSpec]
 
 
-def created(options: ServiceCreateOptions, engine: str = PROCESS) -> ServiceSpec:
+def build_spec(options: ServiceCreateOptions, engine: str = PROCESS) -> ServiceSpec:
     """Build the spec for `service create` with the given engine. Raises Failure."""
     # A container without a stop signal uses the image's default.
     bare = RunSpec(stop_signal="") if engine == DOCKER else RunSpec()
     run = replace(bare, **_new_command(options, engine))
     mode = ServiceMode.REPLICATED_JOB if options.schedule else ServiceMode.REPLICATED
     spec = ServiceSpec(name=options.name, task=TaskSpec(run=run, engine=engine), mode=mode)
-    return _described(options)(_listed(spec, lists.changes(options, is_new=True)))
+    return _shared_edit(options)(_apply_list_changes(spec, lists.changes(options, is_new=True)))
 
 
-def edited(options: ServiceUpdateOptions) -> Edit:
+def build_edit(options: ServiceUpdateOptions) -> Edit:
     """Return a function that applies the options of `service update` to a spec.
 
     Raises Failure for invalid options. The returned function raises Failure if the options conflict
@@ -79,7 +79,7 @@ def edited(options: ServiceUpdateOptions) -> Edit:
     """
     command = _command(options)
     changes = lists.changes(options, is_new=False)
-    describe = _described(options)
+    describe = _shared_edit(options)
 
     def edit(spec: ServiceSpec) -> ServiceSpec:
         task = spec.task
@@ -88,12 +88,12 @@ def edited(options: ServiceUpdateOptions) -> Edit:
             run=replace(task.run, **command),
             force_update=task.force_update + (1 if options.force else 0),
         )
-        return describe(_listed(replace(spec, task=task), changes))
+        return describe(_apply_list_changes(replace(spec, task=task), changes))
 
     return edit
 
 
-def missing(options: ServiceUpdateOptions, spec: ServiceSpec) -> list[str]:
+def missing_item_warnings(options: ServiceUpdateOptions, spec: ServiceSpec) -> list[str]:
     """Return a warning for each item to remove that is not in the spec. Raises Failure."""
     spec = _with_modes_as_networks(spec)
     return [
@@ -101,7 +101,7 @@ def missing(options: ServiceUpdateOptions, spec: ServiceSpec) -> list[str]:
     ]
 
 
-def by_option(message: str, *, is_new: bool) -> str:
+def replace_field_with_flag(message: str, *, is_new: bool) -> str:
     """Replace the field path in a manager's error message with the flag that sets the field.
 
     Uses the flags of `service create` if `is_new`, and those of `service update` otherwise.
@@ -119,12 +119,14 @@ def by_option(message: str, *, is_new: bool) -> str:
         return message
     field = max(matches, key=len)
     rest = path[len(field) + 1 :]
-    return f"{flags[field]}{f' {rest}' if rest and rest not in _OBVIOUS else ''}: {problem}"
+    return (
+        f"{flags[field]}{f' {rest}' if rest and rest not in _IMPLIED_SUBFIELDS else ''}: {problem}"
+    )
 
 
 def is_empty(options: ServiceUpdateOptions) -> bool:
     """Return whether `service update` was given no flags that change the spec."""
-    spec_values = (value for name, value in vars(options).items() if name not in _OF_THE_COMMAND)
+    spec_values = (value for name, value in vars(options).items() if name not in _NON_SPEC_OPTIONS)
     # 0 and false count as values.
     return all(value is None or value == [] for value in spec_values)
 
@@ -159,14 +161,14 @@ def _command(options: ServiceUpdateOptions) -> dict[str, Any]:
     if options.command:
         return {"command": (), "args": tuple(options.command)}
     if options.args is not None:
-        return {"args": read("--args", options.args, values.words_with_templates)}
+        return {"args": read("--args", options.args, values.split_templated_command)}
     return {}
 
 
 # ------------------------------------------------------------------------------------- networks
 
 
-def _listed(spec: ServiceSpec, changes: Iterable[lists.Change]) -> ServiceSpec:
+def _apply_list_changes(spec: ServiceSpec, changes: Iterable[lists.Change]) -> ServiceSpec:
     spec = _with_modes_as_networks(spec)
     for change in changes:
         spec = change.apply(spec)
@@ -174,16 +176,16 @@ def _listed(spec: ServiceSpec, changes: Iterable[lists.Change]) -> ServiceSpec:
     modes = [use.network for use in networks if use.network in NETWORK_MODES]
     if modes and len(networks) > 1:
         raise Failure(f"--network {modes[0]} cannot be combined with other networks", Exit.USAGE)
-    return _networked(spec, modes[0], ()) if modes else spec
+    return _with_networks(spec, modes[0], ()) if modes else spec
 
 
 def _with_modes_as_networks(spec: ServiceSpec) -> ServiceSpec:
     """Return the spec with its network mode listed as a network, as the flags express it."""
     mode = spec.task.run.container.network_mode
-    return _networked(spec, "", (NetworkUse(network=mode),)) if mode else spec
+    return _with_networks(spec, "", (NetworkUse(network=mode),)) if mode else spec
 
 
-def _networked(spec: ServiceSpec, mode: str, networks: tuple[NetworkUse, ...]) -> ServiceSpec:
+def _with_networks(spec: ServiceSpec, mode: str, networks: tuple[NetworkUse, ...]) -> ServiceSpec:
     spec = with_value(spec, "task.run.container.network_mode", mode)
     return replace(spec, task=replace(spec.task, networks=networks))
 
@@ -191,9 +193,9 @@ def _networked(spec: ServiceSpec, mode: str, networks: tuple[NetworkUse, ...]) -
 # ------------------------------------------------------------------------------- shared options
 
 
-def _described(options: ServiceSpecOptions) -> Edit:
+def _shared_edit(options: ServiceSpecOptions) -> Edit:
     """Return a function that applies the flags shared by both commands to a spec."""
-    specified = _given(options)
+    specified = _specified_fields(options)
     has_health_flags = any(field.startswith(_HEALTH) for field, _ in specified)
     if has_health_flags and options.no_healthcheck:
         raise Failure("--no-healthcheck conflicts with --health-* options", Exit.USAGE)
@@ -221,7 +223,7 @@ def _described(options: ServiceSpecOptions) -> Edit:
     return describe
 
 
-def _given(options: ServiceSpecOptions) -> list[tuple[str, Any]]:
+def _specified_fields(options: ServiceSpecOptions) -> list[tuple[str, Any]]:
     """Return the fields set by flags, with their new values.
 
     Lists and the log driver are handled separately.
@@ -241,7 +243,9 @@ def _given(options: ServiceSpecOptions) -> list[tuple[str, Any]]:
             continue
         if isinstance(value, str):
             value = read(f"--{flag.name}", value, value_type.parse)
-        fields.append((option.field, value_at(PLAIN, option.field) if value is None else value))
+        fields.append(
+            (option.field, value_at(DEFAULT_SPEC, option.field) if value is None else value)
+        )
     return fields
 
 
@@ -250,7 +254,7 @@ def _check_endpoint_mode(spec: ServiceSpec) -> None:
     published = [port for port in spec.ports if port.mode is PortMode.INGRESS]
     if spec.endpoint_mode is EndpointMode.DNSRR and published:
         raise Failure(
-            f"port {port_text(published[0])} cannot be published in ingress mode with endpoint "
+            f"port {format_port(published[0])} cannot be published in ingress mode with endpoint "
             "mode dnsrr; publish it with mode=host, or use --endpoint-mode vip",
             Exit.USAGE,
         )
@@ -283,7 +287,7 @@ def _with_log(run: RunSpec, driver: str | None, texts: Sequence[str]) -> RunSpec
     """
     container, log_options = run.container, named_values("--log-opt", texts)
     if driver is not None:
-        driver = "" if driver in OWN_DRIVERS else driver
+        driver = "" if driver in LOCAL_DRIVERS else driver
         container = replace(container, log_driver=driver, log_options=())
     if container.log_driver:
         options = pairs((*container.log_options, *log_options))
@@ -308,7 +312,7 @@ def _with_log(run: RunSpec, driver: str | None, texts: Sequence[str]) -> RunSpec
 
 
 def _with_capabilities(
-    of: ContainerSpec, added: Sequence[str], dropped: Sequence[str]
+    container: ContainerSpec, added: Sequence[str], dropped: Sequence[str]
 ) -> ContainerSpec:
     """Apply --cap-add and --cap-drop using Docker's rules.
 
@@ -316,17 +320,17 @@ def _with_capabilities(
     dropping the same capability adds it. RESET discards earlier settings.
     """
     if not (added or dropped):
-        return of
+        return container
     new_adds, new_drops = _by_capability(added), _by_capability(dropped)
-    adds = {} if new_adds.pop("RESET", None) else _by_capability(of.cap_add)
-    drops = {} if new_drops.pop("RESET", None) else _by_capability(of.cap_drop)
+    adds = {} if new_adds.pop("RESET", None) else _by_capability(container.cap_add)
+    drops = {} if new_drops.pop("RESET", None) else _by_capability(container.cap_drop)
     for name, text in new_drops.items():
         if name not in new_adds and adds.pop(name, None) is None:
             drops.setdefault(name, text)
     for name, text in new_adds.items():
         if drops.pop(name, None) is None:
             adds.setdefault(name, text)
-    return replace(of, cap_add=_all_or(adds), cap_drop=_all_or(drops))
+    return replace(container, cap_add=_all_or(adds), cap_drop=_all_or(drops))
 
 
 def _by_capability(texts: Iterable[str]) -> dict[str, str]:

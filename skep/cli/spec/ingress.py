@@ -24,8 +24,8 @@ from skep.domain.spec.service import (
 )
 from skep.domain.spec.storage import Mount, MountKind
 
-FOLDER = "{{.Node.Router}}"
-IN_CONTAINER = "/run/skep-router"
+ROUTER_DIR = "{{.Node.Router}}"
+CONTAINER_ROUTER_DIR = "/run/skep-router"
 # Time for in-flight requests to finish when the router is replaced.
 GRACE_NS = 15 * SECOND_NS
 
@@ -61,11 +61,13 @@ def router_spec(router: Router, *, shares_machine: bool) -> ServiceSpec:
     cluster's ingress network.
     """
     is_container = router.engine == DOCKER
-    directory = IN_CONTAINER if is_container else FOLDER
+    directory = CONTAINER_ROUTER_DIR if is_container else ROUTER_DIR
     host = "{{.Node.Address}}" if shares_machine else ""
     ping = f"--entryPoints.{ingress.PING}.address={host or '127.0.0.1'}:{ingress.PING_PORT}"
     program = "traefik" if is_container else router.program
-    mount = Mount(kind=MountKind.BIND, source=FOLDER, target=IN_CONTAINER, is_read_only=True)
+    mount = Mount(
+        kind=MountKind.BIND, source=ROUTER_DIR, target=CONTAINER_ROUTER_DIR, is_read_only=True
+    )
     run = RunSpec(
         image=router.program if is_container else "",
         command=(program,),
@@ -103,7 +105,7 @@ def router_spec(router: Router, *, shares_machine: bool) -> ServiceSpec:
     )
 
 
-def _arguments(router: Router, folder: str, host: str, ping: str) -> tuple[str, ...]:
+def _arguments(router: Router, directory: str, host: str, ping: str) -> tuple[str, ...]:
     """Return Traefik's static configuration as command-line arguments.
 
     Args:
@@ -129,10 +131,10 @@ def _arguments(router: Router, folder: str, host: str, ping: str) -> tuple[str, 
         "--metrics.prometheus.addRoutersLabels=true",
         "--metrics.prometheus.addEntryPointsLabels=false",
         "--metrics.prometheus.addServicesLabels=false",
-        f"--providers.swarm.endpoint=unix://{folder}/{ROUTER_SOCKET}",
+        f"--providers.swarm.endpoint=unix://{directory}/{ROUTER_SOCKET}",
         # netproxy holds the response until something changes.
         "--providers.swarm.refreshSeconds=20ms",
-        f"--providers.file.filename={folder}/{ROUTER_FILE}",
+        f"--providers.file.filename={directory}/{ROUTER_FILE}",
         "--providers.providersThrottleDuration=10ms",
         # Servers also close idle connections, most after 5 s and some after 2 s. A request sent at
         # that moment would be lost.

@@ -15,8 +15,8 @@ from typing import Any, NamedTuple
 from skep.cli.errors import Exit, Failure
 from skep.cli.parser.service_options import ServiceSpecOptions
 from skep.domain.base import Pairs, pairs
-from skep.domain.options.option import Option, Shape, read_parts, value_at, with_value
-from skep.domain.options.ports import exposed_text, port_text
+from skep.domain.options.option import Option, Shape, parse_key_values, value_at, with_value
+from skep.domain.options.ports import format_exposed_port, format_port
 from skep.domain.options.service import SERVICE
 from skep.domain.options.values import BadValue
 from skep.domain.spec.service import ExposedPort, Port, ServiceSpec
@@ -35,14 +35,16 @@ def read(flag: str, text: str, parse: Callable[[str], Any]) -> Any:
         raise Failure(f"{flag}: {error}", Exit.USAGE) from None
 
 
-def named_values(flag: str, texts: Iterable[str], *, least: str = "NAME=VALUE") -> Pairs:
+def named_values(flag: str, texts: Iterable[str], *, expected: str = "NAME=VALUE") -> Pairs:
     """Parse pairs such as "NAME=VALUE". Raises Failure."""
     parsed = {}
     for text in texts:
         name, separator, value = text.partition("=")
         if not name or not separator:
             missing_part = "value" if name else "name"
-            raise Failure(f"{flag}: '{text}' has no {missing_part}; expected {least}", Exit.USAGE)
+            raise Failure(
+                f"{flag}: '{text}' has no {missing_part}; expected {expected}", Exit.USAGE
+            )
         parsed[name] = value
     return pairs(parsed)
 
@@ -50,73 +52,75 @@ def named_values(flag: str, texts: Iterable[str], *, least: str = "NAME=VALUE") 
 # ------------------------------------------------------------------------------------- item keys
 
 
-def _squeezed(text: str) -> str:
+def _normalize_constraint(text: str) -> str:
     """Remove insignificant whitespace from a constraint."""
     return re.sub(r"\s*([=!]=)\s*", r"\1", text.strip())
 
 
-def _outside(port: Port) -> Any:
+def _port_key(port: Port) -> Any:
     """Return the key that identifies a port uniquely within a service."""
     return port if port.published is None else (port.published, port.protocol)
 
 
 # An item's key is unique within its list, and defaults to the item itself.
 _KEYS: Mapping[str, Callable[[Any], Any]] = {
-    "ports": _outside,
+    "ports": _port_key,
     "routes": lambda route: route.host + route.path,
     "task.networks": lambda use: use.network,
     "task.run.mounts": lambda mount: mount.target,
     "task.run.configs": lambda use: use.name,
     "task.run.secrets": lambda use: use.name,
     "task.run.container.ulimits": lambda limit: limit.name,
-    "task.placement.constraints": _squeezed,
+    "task.placement.constraints": _normalize_constraint,
 }
 
 
-def _key(of: Option, item: Any) -> Any:
-    if of.type.shape is Shape.MAP:
+def _key(option: Option, item: Any) -> Any:
+    if option.type.shape is Shape.MAP:
         return item[0]
-    return _KEYS[of.field](item) if of.field in _KEYS else item
+    return _KEYS[option.field](item) if option.field in _KEYS else item
 
 
-def _items(of: Option, flag: str, texts: Sequence[str]) -> tuple[Any, ...]:
-    if of.type.shape is Shape.MAP:
+def _items(option: Option, flag: str, texts: Sequence[str]) -> tuple[Any, ...]:
+    if option.type.shape is Shape.MAP:
         return named_values(flag, texts)
     items: list[Any] = []
     for text in texts:
-        has_parts = any(part.flag for part in of.type.options)
-        is_long = has_parts and ("=" in text or of.type.parse is str)
-        parse = functools.partial(read_parts, of.type) if is_long else of.type.parse
+        has_parts = any(part.flag for part in option.type.options)
+        is_long = has_parts and ("=" in text or option.type.parse is str)
+        parse = functools.partial(parse_key_values, option.type) if is_long else option.type.parse
         item = read(flag, text, parse)
         items += item if isinstance(item, list) else [item]
     return tuple(items)
 
 
-def _removed(of: Option, flag: str, texts: Sequence[str]) -> tuple[Any, ...]:
+def _removed(option: Option, flag: str, texts: Sequence[str]) -> tuple[Any, ...]:
     """Parse the items to remove: ports, preferences and constraints in full, others by key."""
-    if of.field in ("ports", "exposed", "task.placement.preferences"):
-        return _items(of, flag, texts)
-    return tuple(map(_squeezed, texts) if of.field == "task.placement.constraints" else texts)
+    if option.field in ("ports", "exposed", "task.placement.preferences"):
+        return _items(option, flag, texts)
+    return tuple(
+        map(_normalize_constraint, texts) if option.field == "task.placement.constraints" else texts
+    )
 
 
-def _is_meant(of: Option, item: Any, removed: Any) -> bool:
+def _matches(option: Option, item: Any, removed: Any) -> bool:
     """Return whether an item matches a removal."""
-    if of.field == "ports":
+    if option.field == "ports":
         if item.protocol is not removed.protocol:
             return False
         if removed.published is None:
             return removed.target in (item.published, item.target)
         return (item.published, item.target) == (removed.published, removed.target)
-    if of.field == "task.run.container.extra_hosts":
+    if option.field == "task.run.container.extra_hosts":
         # A hostname alone removes all of its addresses; with an address, only that entry.
         return removed in (item, item.partition(":")[0])
-    return bool(_key(of, item) == removed)
+    return bool(_key(option, item) == removed)
 
 
-def _text(of: Option, item: Any) -> str:
+def _text(option: Option, item: Any) -> str:
     if isinstance(item, Port):
-        return port_text(item)
-    return exposed_text(item) if isinstance(item, ExposedPort) else str(_key(of, item))
+        return format_port(item)
+    return format_exposed_port(item) if isinstance(item, ExposedPort) else str(_key(option, item))
 
 
 # --------------------------------------------------------------------------------------- changes
@@ -125,17 +129,17 @@ def _text(of: Option, item: Any) -> str:
 class Change(NamedTuple):
     """The requested changes to one list field."""
 
-    of: Option
+    option: Option
     added: tuple[Any, ...]
     removed: tuple[Any, ...]
 
     def apply(self, spec: ServiceSpec) -> ServiceSpec:
         """Apply the changes to a spec."""
-        option = self.of
+        option = self.option
         by_key = {
             _key(option, item): item
             for item in value_at(spec, option.field)
-            if not any(_is_meant(option, item, removed) for removed in self.removed)
+            if not any(_matches(option, item, removed) for removed in self.removed)
         }
         for item in self.added:
             # A string item is fully described by its key, so keep its original spelling.
@@ -146,7 +150,7 @@ class Change(NamedTuple):
 
     def missing(self, spec: ServiceSpec) -> list[str]:
         """Return a warning for each item to remove that does not exist."""
-        option, items = self.of, value_at(spec, self.of.field)
+        option, items = self.option, value_at(spec, self.option.field)
         existing = [_text(option, item) for item in items]
         summary = ", ".join(existing[:NAMED_LIMIT]) or "none"
         if len(existing) > NAMED_LIMIT:
@@ -157,7 +161,7 @@ class Change(NamedTuple):
             f"'{removed if isinstance(removed, str) else _text(option, removed)}' not found; "
             f"current values: {summary}"
             for removed in self.removed
-            if not any(_is_meant(option, item, removed) for item in items)
+            if not any(_matches(option, item, removed) for item in items)
         ]
 
 

@@ -20,7 +20,7 @@ def write(value: Any, *, shape: str) -> None:
     if shape == "yaml":
         from skep.explain.yamltext import to_yaml
 
-        print(to_yaml(value, shows_all=shows_all), end="")
+        print(to_yaml(value, allow_unicode=shows_all), end="")
     else:
         print(json.dumps(value, indent=2, ensure_ascii=not shows_all, default=_plain))
 
@@ -59,21 +59,21 @@ class Progress:
     each change is printed as a new line.
     """
 
-    def __init__(self, *, is_quiet: bool = False) -> None:
-        self._is_quiet = is_quiet
+    def __init__(self, *, quiet: bool = False) -> None:
+        self._quiet = quiet
         self._is_terminal = sys.stderr.isatty() and os.environ.get("TERM") != "dumb"
-        self._is_coloured = self._is_terminal and not os.environ.get("NO_COLOR")
+        self._use_color = self._is_terminal and not os.environ.get("NO_COLOR")
         self._last: list[str] = []
         self._drawn = 0
 
-    def say(self, text: str) -> None:
+    def update(self, text: str) -> None:
         """Display a single line."""
         self.lines([text])
 
     def lines(self, texts: Sequence[str]) -> None:
         """Display several lines. Callers must keep them in the same order."""
         previous, self._last = self._last, list(texts)
-        if self._is_quiet or previous == self._last:
+        if self._quiet or previous == self._last:
             return
         if self._is_terminal:
             self._draw()
@@ -93,8 +93,8 @@ class Progress:
         if self._drawn:
             print(self._to_top(), end="", file=sys.stderr, flush=True)
         self._drawn, self._last = 0, []
-        if text and not self._is_quiet:
-            note(f"\x1b[32m{text}\x1b[0m" if self._is_coloured else text)
+        if text and not self._quiet:
+            note(f"\x1b[32m{text}\x1b[0m" if self._use_color else text)
 
     def _draw(self) -> None:
         size = os.get_terminal_size(sys.stderr.fileno())
@@ -104,7 +104,7 @@ class Progress:
         visible = self._last
         if len(visible) > max_lines:
             visible = [*visible[: max_lines - 1], f"... and {len(visible) - max_lines + 1} more"]
-        text = "\n".join(_fitted(line, columns - 1) for line in visible)
+        text = "\n".join(_truncate(line, columns - 1) for line in visible)
         print(f"{self._to_top()}{text}", end="", file=sys.stderr, flush=True)
         self._drawn = len(visible)
 
@@ -114,5 +114,5 @@ class Progress:
         return f"\r{up}\x1b[J"
 
 
-def _fitted(text: str, columns: int) -> str:
+def _truncate(text: str, columns: int) -> str:
     return text if len(text) <= columns else text[: max(0, columns - 1)] + "…"

@@ -9,26 +9,26 @@ from skep.cli.errors import Exit, Failure
 STDIN = "-"
 
 
-def new(path: str | None) -> str:
+def read_new(path: str | None) -> str:
     """Read a new passphrase from a file, or prompt for it twice. Raises Failure or OSError."""
     if path is not None:
         return _from_file(path)
-    first = _asked("Passphrase: ")
-    if _asked("Confirm passphrase: ") != first:
+    first = _prompt("Passphrase: ")
+    if _prompt("Confirm passphrase: ") != first:
         raise Failure("passphrases do not match", Exit.USAGE)
     return first
 
 
-def known(
+def read_existing(
     path: str | None, *, question: str = "Passphrase: ", option: str = "--passphrase-file"
 ) -> str:
     """Read an existing secret from a file, or prompt for it. Raises Failure or OSError."""
-    return _asked(question, option) if path is None else _from_file(path)
+    return _prompt(question, option) if path is None else _from_file(path)
 
 
 def unlock_key(key_file: str | None) -> str:
     """Read the unlock key from a file, or prompt for it. Raises Failure or OSError."""
-    return known(key_file, question="Unlock key: ", option="--unlock-key-file")
+    return read_existing(key_file, question="Unlock key: ", option="--unlock-key-file")
 
 
 def _from_file(path: str) -> str:
@@ -38,18 +38,18 @@ def _from_file(path: str) -> str:
         with open(path, encoding="utf-8") as file:
             text = file.read()
     # Strip the trailing newline that `echo` and editors add.
-    return _checked(text.removesuffix("\n").removesuffix("\r"))
+    return _require_nonempty(text.removesuffix("\n").removesuffix("\r"))
 
 
-def _asked(question: str, option: str = "--passphrase-file") -> str:
+def _prompt(question: str, option: str = "--passphrase-file") -> str:
     if not sys.stdin.isatty():
         raise Failure(f"cannot prompt without a terminal; use {option}", Exit.USAGE)
     import getpass
 
-    return _checked(getpass.getpass(question, stream=sys.stderr))
+    return _require_nonempty(getpass.getpass(question, stream=sys.stderr))
 
 
-def _checked(passphrase: str) -> str:
+def _require_nonempty(passphrase: str) -> str:
     if not passphrase:
         raise Failure("passphrase must not be empty", Exit.USAGE)
     return passphrase

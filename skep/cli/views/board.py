@@ -19,7 +19,7 @@ from skep.domain.rows.states import TaskState
 from skep.explain import curves, drains
 from skep.explain import state as state_words
 from skep.explain.changes import Change
-from skep.explain.text import counted, fit, pad, printable, width
+from skep.explain.text import fit, pad, pluralize, printable, width
 
 # Minimum section height: a blank line, the heading, one row and the count of omitted rows.
 SECTION_MINIMUM = 4
@@ -32,7 +32,7 @@ LAST_MINIMUM = 20
 # Wider than any line.
 NO_LIMIT = 1_000_000
 
-_COLOURS = {"head": "1", "good": "32", "busy": "33", "bad": "31", "faint": "2", "": ""}
+_COLORS = {"head": "1", "good": "32", "busy": "33", "bad": "31", "faint": "2", "": ""}
 
 
 class Usage(msgspec.Struct, frozen=True):
@@ -54,7 +54,7 @@ class State(msgspec.Struct, frozen=True, kw_only=True):
     tasks: tuple[Task, ...] = ()
     changes: tuple[Change, ...] = ()
     """Recent events, oldest first."""
-    trouble: str = ""
+    warning: str = msgspec.field(default="", name="trouble")
     """Why the data may be outdated, if it is."""
     hint: str = ""
     """Text for the bottom line."""
@@ -77,12 +77,12 @@ def render(
     columns: int = NO_LIMIT,
     height: int | None = None,
     *,
-    is_coloured: bool = False,
+    use_color: bool = False,
 ) -> list[str]:
     """Render the dashboard in `columns` columns and at most `height` lines (None for no limit)."""
     top = _header(state, columns)
-    if state.trouble:
-        top.append(("bad", printable(state.trouble)))
+    if state.warning:
+        top.append(("bad", printable(state.warning)))
     usage_headers = ("CPU", "MEMORY") if state.services else ()
     headers = ("SERVICE", "RUNNING", *usage_headers, "TASKS", "STATUS")
     services = _table(headers, _services(state), columns, (len(headers) - 2, 0))
@@ -93,50 +93,52 @@ def render(
     footer = [("faint", state.hint)] if state.hint else []
     if height is not None:
         available = height - len(top) - len(footer)
-        heights = _rooms(available, len(services), len(nodes), len(events))
+        heights = _section_heights(available, len(services), len(nodes), len(events))
         services, nodes = _cut(services, heights[0]), _cut(nodes, heights[1])
         events = _cut_events(events, heights[2])
     lines = [*top, *services, *nodes, *events]
     if height is not None:
         blank = max(0, height - len(lines) - len(footer))
         lines = [*lines[: height - len(footer)], *[("", "")] * blank, *footer][:height]
-    return [_painted(style, fit(text, columns), is_coloured=is_coloured) for style, text in lines]
+    return [_colorize(style, fit(text, columns), use_color=use_color) for style, text in lines]
 
 
-def _painted(look: str, text: str, *, is_coloured: bool) -> str:
+def _colorize(style: str, text: str, *, use_color: bool) -> str:
     stripped = text.rstrip()
-    code = _COLOURS[look]
-    return f"\x1b[{code}m{stripped}\x1b[0m" if is_coloured and code and stripped else stripped
+    code = _COLORS[style]
+    return f"\x1b[{code}m{stripped}\x1b[0m" if use_color and code and stripped else stripped
 
 
-def _rooms(room: int, services: int, nodes: int, events: int) -> tuple[int, int, int]:
+def _section_heights(
+    available: int, services: int, nodes: int, events: int
+) -> tuple[int, int, int]:
     """Divide the available lines among the sections, giving services priority."""
-    reserved = min(events, EVENTS_MINIMUM) if room >= EVENTS_HEIGHT else 0
-    remaining = room - reserved
+    reserved = min(events, EVENTS_MINIMUM) if available >= EVENTS_HEIGHT else 0
+    remaining = available - reserved
     for_nodes = min(nodes, max(SECTION_MINIMUM, remaining // 3))
     if remaining - for_nodes < SECTION_MINIMUM:
         for_nodes = 0
     for_services = min(services, remaining - for_nodes)
     for_nodes = min(nodes, remaining - for_services)
-    return for_services, for_nodes, max(0, room - for_services - for_nodes)
+    return for_services, for_nodes, max(0, available - for_services - for_nodes)
 
 
-def _cut(section: list[Line], room: int) -> list[Line]:
+def _cut(section: list[Line], height: int) -> list[Line]:
     """Truncate a section to `height` lines, ending with the count of omitted rows."""
-    if len(section) <= room:
+    if len(section) <= height:
         return section
-    if room < SECTION_MINIMUM:
+    if height < SECTION_MINIMUM:
         return []
-    return [*section[: room - 1], ("faint", f"… {len(section) - room + 1} more")]
+    return [*section[: height - 1], ("faint", f"… {len(section) - height + 1} more")]
 
 
-def _cut_events(section: list[Line], room: int) -> list[Line]:
+def _cut_events(section: list[Line], height: int) -> list[Line]:
     """Truncate the events section, keeping the latest events."""
-    if len(section) <= room:
+    if len(section) <= height:
         return section
-    if room < SECTION_MINIMUM:
+    if height < SECTION_MINIMUM:
         return []
-    return [*section[:2], *section[2 - room :]]
+    return [*section[:2], *section[2 - height :]]
 
 
 # ------------------------------------------------------------------------------- header
@@ -149,8 +151,8 @@ def _header(state: State, columns: int) -> list[Line]:
     parts = [
         f"skep: {state.title}",
         f"leader {state.leader}" if state.leader else "no leader",
-        f"{ready} of {counted(len(workers), 'node')} ready",
-        f"{converged} of {counted(len(state.views), 'service')} converged",
+        f"{ready} of {pluralize(len(workers), 'node')} ready",
+        f"{converged} of {pluralize(len(state.views), 'service')} converged",
     ]
     clock = time.strftime("%H:%M:%S", time.localtime(state.now_ns / SECOND_NS))
     text = printable("   ".join(parts))
@@ -162,7 +164,7 @@ def _header(state: State, columns: int) -> list[Line]:
 
 
 def _table(
-    heads: Sequence[str], rows: Sequence[Row], columns: int, yielding: Sequence[int]
+    headers: Sequence[str], rows: Sequence[Row], columns: int, shrinkable: Sequence[int]
 ) -> list[Line]:
     """Lay out a table as a blank line, a heading and rows.
 
@@ -173,16 +175,19 @@ def _table(
         return []
     cells = [(style, [printable(cell) for cell in row]) for style, row in rows]
     widths = [
-        max(len(head), *(width(row[index]) for _, row in cells)) for index, head in enumerate(heads)
+        max(len(head), *(width(row[index]) for _, row in cells))
+        for index, head in enumerate(headers)
     ]
     third = max(LAST_MINIMUM, columns // 3)
-    widths[0] = min(widths[0], max(len(heads[0]), columns // 3))
-    shortfall = min(widths[-1], third) - (columns - sum(widths[:-1]) - len(GAP) * (len(heads) - 1))
-    for index in yielding:
-        reduction = max(0, min(shortfall, widths[index] - len(heads[index])))
+    widths[0] = min(widths[0], max(len(headers[0]), columns // 3))
+    shortfall = min(widths[-1], third) - (
+        columns - sum(widths[:-1]) - len(GAP) * (len(headers) - 1)
+    )
+    for index in shrinkable:
+        reduction = max(0, min(shortfall, widths[index] - len(headers[index])))
         widths[index], shortfall = widths[index] - reduction, shortfall - reduction
     lines: list[Line] = [("", "")]
-    for style, row in [("head", list(heads)), *cells]:
+    for style, row in [("head", list(headers)), *cells]:
         padded = [pad(cell, cell_width) for cell, cell_width in zip(row[:-1], widths, strict=False)]
         lines.append((style, GAP.join([*padded, row[-1]])))
     return lines
@@ -206,7 +211,7 @@ def _services(state: State) -> list[Row]:
     ordered = sorted(state.views, key=rank)
     rows: list[Row] = []
     for view in ordered:
-        style, status = state_words.of_service(view)
+        style, status = state_words.status_line(view)
         tasks = _by_state(live.get(view.service.id, []))
         running = f"{view.running}/{view.desired}"
         used = _used(state.services, view.service.name)
@@ -218,7 +223,7 @@ def _used(usages: Mapping[str, Usage], name: str) -> tuple[str, ...]:
     if not usages:
         return ()
     usage = usages.get(name, Usage())
-    return curves.amount("cpu", usage.cpu), curves.amount("memory", usage.memory)
+    return curves.format_value("cpu", usage.cpu), curves.format_value("memory", usage.memory)
 
 
 def _by_state(tasks: Sequence[Task]) -> str:

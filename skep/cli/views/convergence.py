@@ -12,7 +12,7 @@ from skep.client import (
     Superseded,
     UpdatePaused,
 )
-from skep.client.convergence import ROLLBACKS, drain_text, lacks_nodes
+from skep.client.convergence import ROLLBACK_STATES, drain_text, is_unschedulable
 from skep.domain.base import SECOND_NS
 from skep.domain.messages.control import ServiceView
 from skep.domain.messages.logs import LogLine
@@ -43,10 +43,10 @@ def progress_line(view: ServiceView, stable_s: float = 0.0, tasks: Sequence[Task
     if view.service.job is not None and not view.service.is_removing:
         return printable(jobs.progress_text(view))
     if update is not None and is_changing(view):
-        return printable(f"{name}: {_changing(view, update, tasks)}")
+        return printable(f"{name}: {_update_text(view, update, tasks)}")
     is_watched = view.is_converged and view.running and stable_s
     watched = f", monitoring for {stable_s:g} s" if is_watched else ""
-    return printable(f"{name} {view.running}/{view.desired}: {_doing(view)}{watched}")
+    return printable(f"{name} {view.running}/{view.desired}: {_status_text(view)}{watched}")
 
 
 def is_changing(view: ServiceView) -> bool:
@@ -54,10 +54,10 @@ def is_changing(view: ServiceView) -> bool:
     return view.phase in (Phase.UPDATING, Phase.ROLLING_BACK)
 
 
-def _doing(view: ServiceView) -> str:
+def _status_text(view: ServiceView) -> str:
     update, details = view.service.update, "; ".join(state.problems(view))
     problems = f" ({details})" if details else ""
-    doing = state.PHASES[view.phase].doing
+    doing = state.PHASES[view.phase].activity
     if view.phase in (Phase.PAUSED, Phase.ROLLBACK_PAUSED) and update is not None:
         return update.message or doing
     if view.is_converged:
@@ -67,12 +67,12 @@ def _doing(view: ServiceView) -> str:
     if view.running > view.desired:
         return f"stopping {view.running - view.desired}{problems}"
     exited = view.given_up + view.completed
-    doing = "waiting for nodes" if lacks_nodes(view) else doing
+    doing = "waiting for nodes" if is_unschedulable(view) else doing
     return f"{doing}{f', {exited} exited' if exited else ''}{problems}"
 
 
-def _changing(view: ServiceView, update: UpdateStatus, tasks: Sequence[Task]) -> str:
-    updated, in_flight, old = _changed(view, tasks)
+def _update_text(view: ServiceView, update: UpdateStatus, tasks: Sequence[Task]) -> str:
+    updated, in_flight, old = _update_counts(view, tasks)
     failed = f", {len(update.failed_slots)} failed" if update.failed_slots else ""
     moving = f" ({in_flight} in flight)" if in_flight else ""
     is_all = updated >= view.desired and not in_flight and not old
@@ -87,7 +87,7 @@ def _changing(view: ServiceView, update: UpdateStatus, tasks: Sequence[Task]) ->
     return f"{rollback_text}{suffix}{f': {update.reason}' if update.reason else ''}"
 
 
-def _changed(view: ServiceView, tasks: Sequence[Task]) -> tuple[int, int, int]:
+def _update_counts(view: ServiceView, tasks: Sequence[Task]) -> tuple[int, int, int]:
     """Return the numbers of updated slots, slots with a starting task, and remaining old tasks."""
     current = [task for task in tasks if task.revision == view.service.task_revision]
     healthy = {task.slot for task in current if task.is_wanted and _runs(task)}
@@ -95,7 +95,7 @@ def _changed(view: ServiceView, tasks: Sequence[Task]) -> tuple[int, int, int]:
     return len(healthy), len(starting), len(tasks) - len(current)
 
 
-def verified(views: Sequence[ServiceView]) -> str:
+def converged_summary(views: Sequence[ServiceView]) -> str:
     """Return the summary line for services that have converged."""
     if len(views) == 1:
         (view,) = views
@@ -107,7 +107,7 @@ def verified(views: Sequence[ServiceView]) -> str:
 
 def runs_nowhere(view: ServiceView) -> bool:
     """Return whether a global service has converged only because no node is eligible."""
-    return view.is_converged and not view.desired and lacks_nodes(view)
+    return view.is_converged and not view.desired and is_unschedulable(view)
 
 
 def warnings(views: Sequence[ServiceView]) -> list[str]:
@@ -148,7 +148,7 @@ def failing_task(service: Service, tasks: Iterable[Task], reported: str) -> Task
     """
     update = service.update
     revision = service.task_revision
-    if update is not None and update.state in ROLLBACKS:
+    if update is not None and update.state in ROLLBACK_STATES:
         revision = update.revision
     if service.job is not None and service.job.runs:
         # After a stack rollback, the job's spec is older than the revision of its last run.
@@ -160,7 +160,7 @@ def failing_task(service: Service, tasks: Iterable[Task], reported: str) -> Task
     placed = [t for t in candidates if t.is_wanted and t.node_id is not None and not t.is_terminal]
     pending = [task for task in placed if not _runs(task)]
     return max(
-        failed or pending, key=lambda t: (t.status.since_ns, t.created_ns, t.id), default=None
+        failed or pending, key=lambda t: (t.status.since_ns, t.created_at_ns, t.id), default=None
     )
 
 
@@ -200,20 +200,20 @@ def next_steps(
     The logs command is omitted if the tasks produced no logs.
     """
     causes = remedies.causes(view)
-    has_output = all(map(remedies.has_output, causes))
+    has_output = all(map(remedies.may_have_logs, causes))
     steps = _next_steps(
         error, view.service, has_output=has_output, restart=restart, rollback=rollback
     )
-    fix = _mend(view.service, causes)
+    fix = _suggest_fix(view.service, causes)
     return [fix, *steps] if fix is not None else steps
 
 
-def _mend(service: Service, causes: Sequence[Cause]) -> Step | None:
+def _suggest_fix(service: Service, causes: Sequence[Cause]) -> Step | None:
     """Return the spec change that would let the service run, if its problems indicate one."""
     change, task = f"skep service update {service.name}", service.spec.task
-    if (remedy := remedies.remedy(causes)) is not None:
+    if (remedy := remedies.find_remedy(causes)) is not None:
         return f"{change} {remedy.flags}", remedy.effect
-    unplaced = [cause.facts for cause in causes if cause.code is ProblemCode.NO_NODE]
+    unplaced = [cause.details for cause in causes if cause.code is ProblemCode.NO_NODE]
     refusals = {name for facts in unplaced for name, _ in facts}
     if "constraints" in refusals:
         if len(task.placement.constraints) != 1:

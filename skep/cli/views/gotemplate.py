@@ -44,7 +44,7 @@ def parse(text: str) -> Template:
     return [*parts, (_unescaped(text[end:]), ())]
 
 
-def asked(options: InspectOptions) -> Template | None:
+def from_options(options: InspectOptions) -> Template | None:
     """Return the template in --format, or None for json and yaml. Raises Failure."""
     if options.format in ("json", "yaml"):
         return None

@@ -6,13 +6,13 @@ from collections.abc import Iterable, Sequence
 from datetime import UTC, datetime
 from typing import NamedTuple
 
-from skep.client.conflicts import lost
+from skep.client.conflicts import find_shadowed_routes
 from skep.domain import ingress
 from skep.domain.base import lookup
 from skep.domain.messages.files import SecretView
 from skep.domain.rows.objects import Service
 from skep.domain.spec.routing import routing_of
-from skep.explain.text import seconds
+from skep.explain.text import to_seconds
 from skep.listing.fields import Field, Fields
 
 EXPIRED = "its certificate has expired, and browsers will reject it"
@@ -63,12 +63,12 @@ def hosts(services: Iterable[Service], secrets: Iterable[SecretView], now_s: flo
         secured.update(routing.secured)
         notes += [f"{service.name}: {note}" for note in routing.notes]
     rows = []
-    conflicts = _in_vain(services)
+    conflicts = _route_conflicts(services)
     for host, names in sorted(users.items()):
         wildcard = certificates.get(f"*.{host.partition('.')[2]}")
         secret = certificates.get(host, wildcard) if host in secured else None
         expires = lookup(secret.labels, ingress.EXPIRES_NS) if secret else None
-        expires_s = seconds(int(expires)) if expires else None
+        expires_s = to_seconds(int(expires)) if expires else None
         problem = lookup(secret.labels, ingress.PROBLEM) if secret else None
         expired = EXPIRED if expires_s is not None and expires_s <= now_s else None
         rows.append(
@@ -84,10 +84,10 @@ def hosts(services: Iterable[Service], secrets: Iterable[SecretView], now_s: flo
     return Hosts(rows, notes)
 
 
-def _in_vain(services: Iterable[Service]) -> dict[str, list[str]]:
+def _route_conflicts(services: Iterable[Service]) -> dict[str, list[str]]:
     """Describe, for each host, the routes that a service claims but another service receives."""
     conflicts: dict[str, list[str]] = {}
-    for name, lost_routes in sorted(lost(services).items()):
+    for name, lost_routes in sorted(find_shadowed_routes(services).items()):
         for requests, winner in sorted(lost_routes.items()):
             host = requests.partition("/")[0]
             conflicts.setdefault(host, []).append(

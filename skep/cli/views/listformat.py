@@ -15,12 +15,12 @@ from skep.cli.terminal.output import table
 from skep.cli.views.gotemplate import fill, parse
 
 # Docker's field names for columns that have a different header.
-_ALSO = {"CREATED": "CreatedAt", "UPDATED": "UpdatedAt"}
+_FIELD_ALIASES = {"CREATED": "CreatedAt", "UPDATED": "UpdatedAt"}
 # Header words that keep more than one capital letter in field names.
 _WORDS = {"ID": "ID", "PID": "PID", "TLS": "TLS", "IPV4": "IPv4", "IPV6": "IPv6"}
 # The only non-string field in Docker's JSON.
 _SELF = "Self"
-_WHOLE = re.compile(r"\{\{\s*json\s+\.\s*\}\}")
+_JSON_ROW = re.compile(r"\{\{\s*json\s+\.\s*\}\}")
 _TABLE = "table "
 
 Cells = Sequence[tuple[str, str]]
@@ -29,18 +29,18 @@ Cells = Sequence[tuple[str, str]]
 
 def check(text: str) -> None:
     """Raise Failure if the template is invalid."""
-    if not _WHOLE.fullmatch(text):
+    if not _JSON_ROW.fullmatch(text):
         parse(text.removeprefix(_TABLE))
 
 
-def shows(text: str, name: str) -> bool:
+def uses_field(text: str, name: str) -> bool:
     """Return whether a template includes the given field. Raises Failure."""
-    return bool(_WHOLE.fullmatch(text)) or any(path == (name,) for _, path in parse(text))
+    return bool(_JSON_ROW.fullmatch(text)) or any(path == (name,) for _, path in parse(text))
 
 
-def written(text: str, rows: Sequence[tuple[Cells, Mapping[str, object]]]) -> list[str]:
+def render(text: str, rows: Sequence[tuple[Cells, Mapping[str, object]]]) -> list[str]:
     """Render a list with a template. Each row has its cells and its JSON form. Raises Failure."""
-    if _WHOLE.fullmatch(text):
+    if _JSON_ROW.fullmatch(text):
         return [json.dumps(_whole(cells)) for cells, _ in rows]
     template = parse(text.removeprefix(_TABLE))
     lines = [fill(template, _fields(cells), plain) for cells, plain in rows]
@@ -60,8 +60,8 @@ def _fields(cells: Cells) -> dict[str, str]:
     for title, text in cells:
         words = (_WORDS.get(word, word.capitalize()) for word in title.split())
         fields["".join(words)] = text
-        if title in _ALSO:
-            fields[_ALSO[title]] = text
+        if title in _FIELD_ALIASES:
+            fields[_FIELD_ALIASES[title]] = text
     return fields
 
 

@@ -14,11 +14,11 @@ from skep.explain.text import ID_SHOWN
 
 GAP = b"    | "
 # Excludes red, which suggests errors, and black and white, which may match the background.
-_COLOURS = (36, 33, 32, 35, 34, 96, 93, 92, 95, 94)
+_COLORS = (36, 33, 32, 35, 34, 96, 93, 92, 95, 94)
 
 
 @dataclass
-class Merge:
+class LogMerger:
     """Merger that orders log lines by timestamp.
 
     Events arrive in the order of their first lines. All lines older than an event's first line are
@@ -47,7 +47,7 @@ class Merge:
 
 
 @dataclass
-class Missing:
+class MissingLogs:
     """The tasks with unavailable logs, and the reasons.
 
     A reason that many tasks share, such as a node being down, is reported once.
@@ -96,37 +96,37 @@ def _shared_reason(event: LogEvent) -> str | None:
 
 
 @dataclass
-class Looks:
+class LogFormatter:
     """Formatter for log lines. `prefixes` maps task IDs to prefixes, padded to the same width."""
 
-    is_raw: bool = False
-    is_timed: bool = False
-    is_whole: bool = False
-    titles: dict[str, str] = field(default_factory=dict)
+    raw: bool = False
+    timestamps: bool = False
+    no_trunc: bool = False
+    prefixes: dict[str, str] = field(default_factory=dict)
     _width: int = 0
 
-    def entitle(self, task_id: str, name: str, node: str) -> None:
+    def set_prefix(self, task_id: str, name: str, node: str) -> None:
         """Set the prefix for a task's lines."""
-        display_id = task_id if self.is_whole else task_id[:ID_SHOWN]
-        self.titles[task_id] = f"{name}.{display_id}@{node}"
-        self._width = max(self._width, len(self.titles[task_id]))
+        display_id = task_id if self.no_trunc else task_id[:ID_SHOWN]
+        self.prefixes[task_id] = f"{name}.{display_id}@{node}"
+        self._width = max(self._width, len(self.prefixes[task_id]))
 
-    def line(self, event: LogEvent, line: LogLine, *, is_safe: bool, is_coloured: bool) -> bytes:
+    def line(self, event: LogEvent, line: LogLine, *, escape: bool, use_color: bool) -> bytes:
         """Format a line, including its newline. With `escape`, escape control characters."""
         parts = []
-        if self.is_timed:
+        if self.timestamps:
             parts.append(f"{rfc3339(line.time_ns)} ".encode())
-        if not self.is_raw:
+        if not self.raw:
             task_id = event.task_id or ""
-            if task_id not in self.titles:
-                self.entitle(task_id, event.task_name, event.node_name)
-            title = self.titles[task_id]
+            if task_id not in self.prefixes:
+                self.set_prefix(task_id, event.task_name, event.node_name)
+            title = self.prefixes[task_id]
             prefix = f"{title:{self._width}}"
-            if is_coloured:
-                color = _COLOURS[sum(title.encode()) % len(_COLOURS)]
+            if use_color:
+                color = _COLORS[sum(title.encode()) % len(_COLORS)]
                 prefix = f"\x1b[{color}m{prefix}\x1b[0m"
             parts += [prefix.encode(), GAP]
-        parts += [safe(line.text) if is_safe else line.text, b"\n"]
+        parts += [escape_unprintable(line.text) if escape else line.text, b"\n"]
         return b"".join(parts)
 
 
@@ -136,7 +136,7 @@ def rfc3339(time_ns: int) -> str:
     return f"{datetime.fromtimestamp(seconds, UTC):%Y-%m-%dT%H:%M:%S}.{rest:09d}Z"
 
 
-def safe(text: bytes) -> bytes:
+def escape_unprintable(text: bytes) -> bytes:
     """Escape non-printable characters."""
     # Allow Windows line endings.
     decoded = text.removesuffix(b"\r").decode(errors="backslashreplace")

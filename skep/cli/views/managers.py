@@ -6,30 +6,30 @@ from collections.abc import Callable, Iterable
 from typing import Any
 
 from skep.domain.messages.managers import ListManagersResponse, ManagerRole, ManagerView
-from skep.explain.text import ago, clock, counted, megabytes, seconds
+from skep.explain.text import ago, format_time, megabytes, pluralize, to_seconds
 from skep.listing.fields import Field, Fields
 
 MS_NS = 1_000_000
 
 
-def _figure(name: str) -> Callable[[ManagerView], Any]:
+def _metric(name: str) -> Callable[[ManagerView], Any]:
     """Return a getter for a manager's metric, which is None while the manager is unreachable."""
-    return lambda view: getattr(view.figures, name, None)
+    return lambda view: getattr(view.metrics, name, None)
 
 
 def _sync_ms(name: str) -> Callable[[ManagerView], float | None]:
     """Return a getter for an fsync latency in ms, which is None before the first fsync."""
 
     def read(view: ManagerView) -> float | None:
-        metrics = view.figures
+        metrics = view.metrics
         return getattr(metrics, name) / MS_NS if metrics is not None and metrics.syncs else None
 
     return read
 
 
 def _election(view: ManagerView) -> dict[str, Any] | None:
-    last = view.figures and view.figures.election
-    return {"term": last.term, "at": seconds(last.at_ns), "why": last.why} if last else None
+    last = view.metrics and view.metrics.election
+    return {"term": last.term, "at": to_seconds(last.at_ns), "why": last.reason} if last else None
 
 
 _ROLE = Field[ManagerView]("role", "ROLE", lambda view: view.role.value, str.capitalize)
@@ -40,11 +40,11 @@ _REACHABLE = Field[ManagerView](
     lambda value: "Reachable" if value else "Unreachable",
 )
 _ADDRESS = Field[ManagerView]("address", "ADDRESS", lambda view: view.control_address)
-_FIGURES: Fields[ManagerView] = (
-    Field("term", "", _figure("term")),
-    Field("log_entries", "", _figure("log_entries")),
-    Field("log_bytes", "", _figure("log_bytes")),
-    Field("snapshot_bytes", "", _figure("snapshot_bytes")),
+_METRIC_FIELDS: Fields[ManagerView] = (
+    Field("term", "", _metric("term")),
+    Field("log_entries", "", _metric("log_entries")),
+    Field("log_bytes", "", _metric("log_bytes")),
+    Field("snapshot_bytes", "", _metric("snapshot_bytes")),
     Field("fsync_median_ms", "", _sync_ms("sync_median_ns")),
     Field("fsync_p99_ms", "", _sync_ms("sync_p99_ns")),
     Field("fsync_max_ms", "", _sync_ms("sync_max_ns")),
@@ -53,15 +53,15 @@ _FIGURES: Fields[ManagerView] = (
 
 
 def _lag(lag: int | None) -> str:
-    return "unknown" if lag is None else "0" if lag == 0 else counted(lag, "entry")
+    return "unknown" if lag is None else "0" if lag == 0 else pluralize(lag, "entry")
 
 
 def _log(view: ManagerView) -> str:
-    return f"{_size(view.figures.log_bytes)} ({view.figures.log_entries})" if view.figures else ""
+    return f"{_size(view.metrics.log_bytes)} ({view.metrics.log_entries})" if view.metrics else ""
 
 
 def _snapshot(view: ManagerView) -> str:
-    size_bytes = view.figures.snapshot_bytes if view.figures else 0
+    size_bytes = view.metrics.snapshot_bytes if view.metrics else 0
     return _size(size_bytes) if size_bytes else ""
 
 
@@ -71,7 +71,7 @@ def _size(size_bytes: int) -> str:
 
 
 def _syncs(view: ManagerView) -> str:
-    metrics = view.figures
+    metrics = view.metrics
     if metrics is None or not metrics.syncs:
         return ""
     return (
@@ -94,16 +94,16 @@ STATUS_FIELDS: Fields[ManagerView] = (
     Field("", "FSYNC MEDIAN / P99 / MAX", _syncs),
     _ADDRESS,
     Field("id", "", lambda view: view.node_id),
-    *_FIGURES,
+    *_METRIC_FIELDS,
 )
 
 
-def summary(found: ListManagersResponse) -> str:
+def summary(response: ListManagersResponse) -> str:
     """Summarize the leader, its last election, and how many more manager failures are tolerated."""
-    count = voters(found.managers)
-    reachable = voters(view for view in found.managers if view.is_reachable)
+    count = voters(response.managers)
+    reachable = voters(view for view in response.managers if view.is_reachable)
     needed = count // 2 + 1
-    leader = next((view for view in found.managers if view.node_id == found.leader_id), None)
+    leader = next((view for view in response.managers if view.node_id == response.leader_id), None)
     if leader is None:
         return (
             f"no leader: {reachable} of {count} voting managers are reachable, but quorum "
@@ -115,13 +115,13 @@ def summary(found: ListManagersResponse) -> str:
         if spare == 0
         else f"{spare} more can fail without losing quorum"
     )
-    election = leader.figures and leader.figures.election
+    election = leader.metrics and leader.metrics.election
     since = ""
-    if election and election.term == found.term:
-        elected_at = clock(election.at_ns)
-        since = f" since {elected_at} ({ago(election.at_ns / 1e9)}), because {election.why}"
+    if election and election.term == response.term:
+        elected_at = format_time(election.at_ns)
+        since = f" since {elected_at} ({ago(election.at_ns / 1e9)}), because {election.reason}"
     return (
-        f"{leader.name} is the leader{since}; term {found.term}\n{reachable} of {count} voting "
+        f"{leader.name} is the leader{since}; term {response.term}\n{reachable} of {count} voting "
         f"managers are reachable: {tolerance}"
     )
 

@@ -24,7 +24,7 @@ NUMBER_LIMIT = 31
 
 
 @dataclass(frozen=True)
-class Scene:
+class ClusterObjects:
     """The objects that the text refers to. `block` is the cluster's loopback address block."""
 
     nodes: Sequence[Node] = ()
@@ -54,9 +54,9 @@ def label_lines(name: str, pairs: Pairs) -> Iterator[Line]:
         yield from ((1, key, value or '""') for key, value in pairs)
 
 
-def vip_text(vip: Vip, scene: Scene) -> str:
+def vip_text(vip: Vip, objects: ClusterObjects) -> str:
     """Format a virtual IP as tasks see it. In the relay data plane, each node has its own."""
-    workers = [node for node in scene.nodes if node.runs_tasks]
+    workers = [node for node in objects.nodes if node.runs_tasks]
     forms = []
     if not workers or any(node.description.plane == KERNEL for node in workers):
         forms.append(vip.address)
@@ -64,10 +64,10 @@ def vip_text(vip: Vip, scene: Scene) -> str:
         numbers = {
             node.name: number
             for node in workers
-            if node.description.plane == RELAY and (number := _number(node, scene.block))
+            if node.description.plane == RELAY and (number := _number(node, objects.block))
         }
         forms += [
-            f"{relay_vip(scene.block, number, vip.index)} on {name}"
+            f"{relay_vip(objects.block, number, vip.index)} on {name}"
             for name, number in list(numbers.items())[:NODES_SHOWN]
         ]
         if len(numbers) > NODES_SHOWN:
@@ -82,22 +82,22 @@ def _number(node: Node, block: int) -> int:
     return number if number <= NUMBER_LIMIT else 0
 
 
-def service_lines(view: ServiceView, scene: Scene) -> Iterator[Line]:
+def service_lines(view: ServiceView, objects: ClusterObjects) -> Iterator[Line]:
     """Yield a service's networks, with its aliases and virtual IPs on each."""
     service = view.service
     yield 0, "Endpoint Mode", service.spec.endpoint_mode.value
     if not service.spec.task.networks:
         return
     yield 0, "Networks", ""
-    vips = {scene.network_name(vip.network_id): vip for vip in service.vips}
+    vips = {objects.network_name(vip.network_id): vip for vip in service.vips}
     for use in service.spec.task.networks:
         vip = vips.get(use.network)
-        addresses = [vip_text(vip, scene)] if vip else []
+        addresses = [vip_text(vip, objects)] if vip else []
         names = [f"as {', '.join(use.aliases)}"] if use.aliases else []
         yield 1, use.network, "; ".join((*addresses, *names)) or "no address yet"
 
 
-def network_lines(view: NetworkView, scene: Scene) -> Iterator[Line]:
+def network_lines(view: NetworkView, objects: ClusterObjects) -> Iterator[Line]:
     """Yield the lines that describe a network, its services and its tasks."""
     network = view.network
     spec = network.spec
@@ -118,17 +118,17 @@ def network_lines(view: NetworkView, scene: Scene) -> Iterator[Line]:
     yield 0, "Is", ", ".join(mark for mark, is_so in marks.items() if is_so) or None
     yield from label_lines("Labels", spec.labels)
     yield from label_lines("Options", spec.options)
-    yield from _users(view, scene)
+    yield from _users(view, objects)
 
 
-def _users(view: NetworkView, scene: Scene) -> Iterator[Line]:
+def _users(view: NetworkView, objects: ClusterObjects) -> Iterator[Line]:
     network_id = view.network.id
-    services = [entry.service for entry in scene.services if entry.service.name in view.services]
+    services = [entry.service for entry in objects.services if entry.service.name in view.services]
     yield 0, "Services", "" if services else "none"
     for service in services:
-        vips = [vip_text(vip, scene) for vip in service.vips if vip.network_id == network_id]
+        vips = [vip_text(vip, objects) for vip in service.vips if vip.network_id == network_id]
         if view.network.is_ingress:
-            vips = [ports_text(service.shown_ports)]
+            vips = [ports_text(service.effective_ports)]
         elif service.spec.endpoint_mode is EndpointMode.DNSRR:
             vips = ["task addresses (dnsrr)"]
         uses = [use for use in service.spec.task.networks if use.network == view.network.name]
@@ -136,14 +136,14 @@ def _users(view: NetworkView, scene: Scene) -> Iterator[Line]:
         yield 1, service.name, "; ".join((*vips, *names)) or "no address yet"
     held = [
         (task, at.address)
-        for task in scene.tasks
+        for task in objects.tasks
         if not task.is_terminal
         for at in task.attachments
         if at.network_id == network_id
     ]
     yield 0, "Tasks", "" if held else "none"
     for task, address in held:
-        node = scene.node(task.node_id)
+        node = objects.node(task.node_id)
         where = f" on {node.name}" if node else ""
         if node and node.description.plane == RELAY and task.address:
             # In the relay data plane, names resolve to the task's own address.

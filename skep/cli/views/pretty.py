@@ -5,11 +5,11 @@ from __future__ import annotations
 import shlex
 from collections.abc import Iterable, Iterator
 
-from skep.cli.views.network_text import Line, Scene, label_lines, service_lines
+from skep.cli.views.network_text import ClusterObjects, Line, label_lines, service_lines
 from skep.domain.base import SECOND_NS
 from skep.domain.messages.control import ServiceView
 from skep.domain.messages.managers import ListManagersResponse
-from skep.domain.options.ports import exposed_text
+from skep.domain.options.ports import format_exposed_port
 from skep.domain.options.values import duration_text, size_text
 from skep.domain.rows.nodes import Node, NodeRole
 from skep.domain.rows.objects import Service
@@ -19,8 +19,8 @@ from skep.domain.spec.jobs import JobStatus
 from skep.domain.spec.routing import routing_of
 from skep.domain.spec.service import HealthCheck, Resources, ServiceMode, ServiceSpec, UpdatePolicy
 from skep.explain import jobs, state
-from skep.explain.diff import IMAGES_OWN, container_fields, health_test
-from skep.explain.interruptions import policy_words
+from skep.explain.diff import IMAGE_DEFAULT, container_fields, health_test
+from skep.explain.interruptions import describe_policy
 from skep.explain.text import ago, printable
 from skep.listing.services import ports_text
 
@@ -48,12 +48,12 @@ def _text(indent: int, name: str, value: str | None) -> str:
     return f"{head.ljust(24)} {printable(value)}".rstrip() if value else head
 
 
-def service_text(view: ServiceView, scene: Scene) -> str:
+def service_text(view: ServiceView, objects: ClusterObjects) -> str:
     """Format a service for --pretty."""
-    return text_of(_service(view, scene))
+    return text_of(_service(view, objects))
 
 
-def _service(view: ServiceView, scene: Scene) -> Iterator[Line]:
+def _service(view: ServiceView, objects: ClusterObjects) -> Iterator[Line]:
     service, spec = view.service, view.service.spec
     yield 0, "ID", service.id
     yield 0, "Name", service.name
@@ -74,15 +74,15 @@ def _service(view: ServiceView, scene: Scene) -> Iterator[Line]:
         if spec.mode is ServiceMode.REPLICATED:
             yield 1, "Failed slots", ", ".join(map(str, service.update.failed_slots)) or None
     if service.job is None:
-        context = (spec, scene.tasks_of(service.id), scene.nodes)
-        words = policy_words(spec.update, *context)
+        context = (spec, objects.tasks_of(service.id), objects.nodes)
+        words = describe_policy(spec.update, *context)
         yield from _policy("UpdateConfig", spec.update, *words)
-        words = policy_words(spec.rollback, *context, is_rollback=True)
+        words = describe_policy(spec.rollback, *context, is_rollback=True)
         yield from _policy("RollbackConfig", spec.rollback, *words)
     yield from _task(spec)
-    yield from service_lines(view, scene)
-    yield 0, "Ports", ports_text(service.shown_ports) or None
-    yield 0, "Exposed", ", ".join(map(exposed_text, spec.exposed)) or None
+    yield from service_lines(view, objects)
+    yield 0, "Ports", ports_text(service.effective_ports) or None
+    yield 0, "Exposed", ", ".join(map(format_exposed_port, spec.exposed)) or None
     yield 0, "Hosts", ", ".join(routing_of(spec).hosts) or None
 
 
@@ -93,7 +93,7 @@ def _job(service: Service, job: JobStatus) -> Iterator[Line]:
         yield 1, "Schedule", f"{spec.schedule.cron} {spec.schedule.zone}"
         yield 1, "Overlap", spec.schedule.overlap.value
     yield 1, "Next", jobs.next_text(service)
-    run = service.newest_run
+    run = service.latest_run
     yield 1, "Last", jobs.state_text(run) if run else None
 
 
@@ -131,16 +131,16 @@ def _node(node: Node, managers: ListManagersResponse) -> Iterator[Line]:
     yield 0, "Data plane", DATA_PLANES.get(description.plane, description.plane) or None
     yield 0, "Ingress address", node.ingress_address or None
     yield 0, "Disk", description.disk_alert or None
-    yield from label_lines("Notes", description.notes)
+    yield from label_lines("Notes", description.attributes)
 
 
 def _update(update: UpdateStatus) -> Iterator[Line]:
     yield 0, "UpdateStatus", ""
     yield 1, "State", STATES[update.state.value]
-    yield 1, "Started", ago(update.started_ns / SECOND_NS)
-    if update.ended_ns is not None:
+    yield 1, "Started", ago(update.started_at_ns / SECOND_NS)
+    if update.finished_at_ns is not None:
         ended = "Paused" if "paused" in update.state.value else "Completed"
-        yield 1, ended, ago(update.ended_ns / SECOND_NS)
+        yield 1, ended, ago(update.finished_at_ns / SECOND_NS)
     yield 1, "Message", update.message or None
 
 
@@ -168,7 +168,7 @@ def _task(spec: ServiceSpec) -> Iterator[Line]:
     yield (
         1,
         "Stop",
-        f"{run.stop_signal or IMAGES_OWN}, {duration_text(run.stop_grace_ns)} grace period",
+        f"{run.stop_signal or IMAGE_DEFAULT}, {duration_text(run.stop_grace_ns)} grace period",
     )
     yield 1, "Drain", f"up to {duration_text(run.drain_ns)} for in-flight requests before stopping"
     if task.stop_after_disconnect_ns is not None:
@@ -183,7 +183,7 @@ def _task(spec: ServiceSpec) -> Iterator[Line]:
         yield (
             1,
             name,
-            ", then ".join(shlex.join(hook.command) or IMAGES_OWN for hook in hooks) or None,
+            ", then ".join(shlex.join(hook.command) or IMAGE_DEFAULT for hook in hooks) or None,
         )
     attempts = f", {restart.max_attempts} attempts" if restart.max_attempts is not None else ""
     window = f" in {duration_text(restart.window_ns)}" if restart.window_ns is not None else ""

@@ -43,7 +43,7 @@ def _shows_certificates(options: Options) -> bool:
         return False
     from skep.cli.views import listformat
 
-    return listformat.shows(options.format, "TLSStatus")
+    return listformat.uses_field(options.format, "TLSStatus")
 
 
 async def show(cluster: Cluster, command: str, options: Options) -> None:
@@ -54,17 +54,17 @@ async def show(cluster: Cluster, command: str, options: Options) -> None:
     write(await READS[command](cluster, ShowRequest(**request(command, options))), options)
 
 
-def write(found: Any, options: Options) -> None:
+def write(result: Any, options: Options) -> None:
     """Print a list, or full objects given as pairs of Docker-style and native fields."""
     if isinstance(options, ListOptions):
-        table.write(found, options)
+        table.write(result, options)
         return
     assert isinstance(options, InspectOptions)
     if options.format in ("json", "yaml"):
-        output.write([native for _, native in found], shape=options.format)
+        output.write([native for _, native in result], shape=options.format)
     else:
         from skep.cli.views import gotemplate
 
         template = gotemplate.parse(options.format)
-        for docker, native in found:
+        for docker, native in result:
             print(gotemplate.fill(template, docker, native))

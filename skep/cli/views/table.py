@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 ID_SHOWN = 12
 # Spacing between columns, and the minimum width of a truncated column.
 GAP = 3
-LEAST = 12
+MIN_COLUMN_WIDTH = 12
 # ANSI color codes by style.
 _CODES = {"good": "32", "busy": "33", "bad": "31", "": "39"}
 
@@ -33,49 +33,49 @@ def show(objects: Sequence[T], fields: Fields[T], options: ListOptions, *, key: 
     write(listing(objects, fields, key=key), options)
 
 
-def write(found: Listing, options: ListOptions) -> None:
+def write(listing: Listing, options: ListOptions) -> None:
     """Print an already rendered list in the requested format."""
     if options.quiet:
-        for row in found.as_json:
-            print(row[found.key])
+        for row in listing.as_json:
+            print(row[listing.key])
     elif options.format in ("json", "yaml"):
-        output.write(found.as_json, shape=options.format)
+        output.write(listing.as_json, shape=options.format)
     else:
-        write_text(found, options)
+        write_text(listing, options)
         if options.format == "table":
-            for line in found.notes:
+            for line in listing.notes:
                 output.note(line)
 
 
-def write_text(found: Listing, options: ListOptions) -> None:
+def write_text(listing: Listing, options: ListOptions) -> None:
     """Print a list as a table or with a template."""
-    titles = [title for title, _ in found.columns]
+    titles = [title for title, _ in listing.columns]
     cells = [
         [_shown(text, title, options) for title, text in zip(titles, row, strict=True)]
-        for row in found.cells
+        for row in listing.cells
     ]
     if options.format == "table":
-        visible = [index for index, (_, is_hidden) in enumerate(found.columns) if not is_hidden]
+        visible = [index for index, (_, is_hidden) in enumerate(listing.columns) if not is_hidden]
         rows = [[row[index] for index in visible] for row in [titles, *cells]]
         if sys.stdout.isatty() and os.environ.get("TERM") != "dumb":
             columns = 0 if options.no_trunc else os.get_terminal_size(sys.stdout.fileno()).columns
             styles = {
                 visible.index(index): column_styles
-                for index, column_styles in found.looks
+                for index, column_styles in listing.looks
                 if index in visible
             }
-            rows = on_terminal(rows, columns, {} if os.environ.get("NO_COLOR") else styles)
+            rows = fit_to_terminal(rows, columns, {} if os.environ.get("NO_COLOR") else styles)
         print(output.table(rows[0], rows[1:]))
         return
     from skep.cli.views import listformat
 
     named = [list(zip(titles, row, strict=True)) for row in cells]
-    for line in listformat.written(options.format, list(zip(named, found.as_json, strict=True))):
+    for line in listformat.render(options.format, list(zip(named, listing.as_json, strict=True))):
         print(line)
 
 
-def on_terminal(
-    rows: Sequence[Sequence[str]], columns: int, looks: Mapping[int, Sequence[str]]
+def fit_to_terminal(
+    rows: Sequence[Sequence[str]], columns: int, styles: Mapping[int, Sequence[str]]
 ) -> list[list[str]]:
     """Fit a table to the terminal's width, and color its cells.
 
@@ -101,17 +101,17 @@ def on_terminal(
     wide = [index for index in visible if rows[0][index] != "NAME"]
     while wide and excess() > 0:
         widest = max(wide, key=widths.__getitem__)
-        if widths[widest] <= LEAST:
+        if widths[widest] <= MIN_COLUMN_WIDTH:
             break
         widths[widest] -= 1
 
-    def cell(number: int, place: int) -> str:
-        text, width = rows[number][place], widths[place]
+    def cell(row_index: int, index: int) -> str:
+        text, width = rows[row_index][index], widths[index]
         text = text if len(text) <= width else f"{text[: width - 1]}…"
-        if place not in looks:
+        if index not in styles:
             return text
         # Every cell in the column gets control codes of equal length, so widths still match.
-        code = _CODES[looks[place][number - 1] if number else ""]
+        code = _CODES[styles[index][row_index - 1] if row_index else ""]
         return f"\x1b[{code}m{text.ljust(width)}\x1b[0m"
 
     return [[cell(number, index) for index in visible] for number in range(len(rows))]

@@ -7,7 +7,7 @@ from skep.discovery.resolve import Access, resolve_access, select_target
 from skep.errors import OperationError
 
 
-def managers_here() -> Access:
+def discover_cluster() -> Access:
     """Return the manager addresses and the identity that the `skep` command would use.
 
     They come from the current context, the local cluster, or the cluster that this machine belongs

@@ -18,19 +18,19 @@ from skep.domain.base import Struct
 from skep.domain.messages.joining import JoinRequest, JoinResponse, JoinToken
 from skep.errors import CallError, Code, Rejected
 from skep.identity import certificates
-from skep.identity.adapters.credentials import Credentials, FixedCredentials, Presented
+from skep.identity.adapters.credentials import Credentials, FixedCredentials, TlsMaterial
 from skep.rpc.transport import GrpcTransport
 from skep.runtime.env import LoopClock
 
 SERVICE = "skep.v1.Identity"
 CONNECT_DEADLINE_S = 5.0
 CALL_DEADLINE_S = 10.0
-PAUSE_S = 0.1
+RETRY_DELAY_S = 0.1
 
 R = TypeVar("R", bound=Struct)
 
 
-def shown_chain(host: str, port: int) -> tuple[bytes, ...]:
+def fetch_certificate_chain(host: str, port: int) -> tuple[bytes, ...]:
     """Return the manager's certificate chain in DER format, without verifying it.
 
     Raises:
@@ -63,8 +63,8 @@ async def join(token: JoinToken, host: str, port: int, request: JoinRequest) -> 
         Rejected: The manager belongs to a different cluster, or the token has expired.
     """
     key = certificates.key_from_secret(token.secret)
-    chain = shown_chain(host, port)
-    root, token_certificate = certificates.find(
+    chain = fetch_certificate_chain(host, port)
+    root, token_certificate = certificates.find_join_certificates(
         chain, root=token.root, public=certificates.public_key(key)
     )
     if certificates.expires_ns(token_certificate) <= time.time_ns():
@@ -72,7 +72,7 @@ async def join(token: JoinToken, host: str, port: int, request: JoinRequest) -> 
             "join token has expired; check this machine's clock, or run 'skep join-token' on a "
             "manager to get a new token"
         )
-    credentials = FixedCredentials(Presented(key, token_certificate, root))
+    credentials = FixedCredentials(TlsMaterial(key, token_certificate, root))
     address = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
     return await call((address,), credentials, "Join", request, JoinResponse)
 
@@ -82,7 +82,7 @@ async def call(
     credentials: Credentials | FixedCredentials,
     method: str,
     request: Struct,
-    answer: type[R],
+    response_type: type[R],
 ) -> R:
     """Call an idempotent `skep.v1.Identity` method, retrying until the cluster has a leader.
 
@@ -99,7 +99,7 @@ async def call(
                 data = await channel.call(
                     f"{SERVICE}/{method}", codec.encode(request), deadline_s=CALL_DEADLINE_S
                 )
-                return codec.decode(answer, data)
+                return codec.decode(response_type, data)
             except CallError as error:
                 if error.code not in (Code.UNAVAILABLE, Code.UNKNOWN, Code.DEADLINE_EXCEEDED):
                     raise
@@ -108,5 +108,5 @@ async def call(
                 await channel.close()
         if time.monotonic() > deadline:
             break
-        await clock.sleep(PAUSE_S)
+        await clock.sleep(RETRY_DELAY_S)
     raise last_error

@@ -96,7 +96,7 @@ class Project:
             _check_options(build.options)
             return build._replace(options=self._resolve_options(build.options), hides_git=True)
         except Rejected as error:
-            raise Rejected(f"{build.place}: build of '{build.key}': {error}") from None
+            raise Rejected(f"{build.location}: build of '{build.key}': {error}") from None
 
     def _resolve_options(self, original: Mapping[str, object]) -> dict[str, object]:
         options = dict(original)

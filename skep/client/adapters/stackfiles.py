@@ -14,7 +14,7 @@ from skep.client.adapters.project import Project
 from skep.domain.messages.control import STACK_FILE_LIMIT_BYTES
 from skep.domain.spec.storage import CONFIG_LIMIT_BYTES
 from skep.errors import Rejected
-from skep.stackfile import Reading, ReadStack, StackFileError, StackText
+from skep.stackfile import ParsedStack, ReadOptions, StackFileError, StackText
 
 STDIN = "-"
 # In Compose's order of preference.
@@ -44,7 +44,7 @@ class Sources(NamedTuple):
     """
 
 
-def load(sources: Sources, warn: Callable[[str], None]) -> tuple[list[StackText], Reading]:
+def load(sources: Sources, warn: Callable[[str], None]) -> tuple[list[StackText], ReadOptions]:
     """Load the stack files and return their contents with the options for parsing them.
 
     Raises:
@@ -63,23 +63,23 @@ def load(sources: Sources, warn: Callable[[str], None]) -> tuple[list[StackText]
     files = []
     for path in paths:
         display_name = "stdin" if path == STDIN else path
-        files.append(StackText(display_name, stackfile.decode(content(path), file=display_name)))
+        files.append(StackText(display_name, stackfile.decode(read_file(path), file=display_name)))
     inherited = {
         name: value for name, value in os.environ.items() if project is None or name in _SETTINGS
     }
-    variables = _variables(
+    variables = _load_variables(
         Path(directory), sources.env_files, {**inherited, **sources.environ}, warn
     )
     if project is not None:
-        _warn_of_withheld(files, variables, warn)
+        _warn_about_withheld_variables(files, variables, warn)
     profiles = (variables.get(stackfile.PROFILES_VARIABLE, ""), *sources.profiles)
-    reading = Reading(
+    reading = ReadOptions(
         environ={**variables, stackfile.PROFILES_VARIABLE: ",".join(filter(None, profiles))},
         name=sources.name or variables.get(stackfile.NAME_VARIABLE, ""),
-        fallback_name=_name_after(first),
-        folder=directory,
+        fallback_name=_default_stack_name(first),
+        directory=directory,
         warn=warn,
-        open=_named_file if project is None else project.read,
+        open=_read_referenced_file if project is None else project.read,
         mode=(lambda path: os.stat(path).st_mode) if project is None else project.read_mode,
     )
     return files, reading
@@ -94,7 +94,7 @@ def _check_links(project: Project, directory: str, sources: Sources) -> None:
             Project(os.getcwd()).check_links(path)
 
 
-def _warn_of_withheld(
+def _warn_about_withheld_variables(
     files: Sequence[StackText], variables: Mapping[str, str], warn: Callable[[str], None]
 ) -> None:
     used = {name for file in files for name in re.findall(r"(?<!\$)\$\{?(\w+)", file.text)}
@@ -102,22 +102,22 @@ def _warn_of_withheld(
         warn(f"previews do not inherit {name} from the environment; pass it with --env {name}")
 
 
-def read(files: Sequence[StackText], reading: Reading, sources: Sources) -> ReadStack:
+def read(files: Sequence[StackText], reading: ReadOptions, sources: Sources) -> ParsedStack:
     """Parse loaded stack files. Raises Rejected if they are invalid."""
     if sources.preview:
         stack = stackfile.read_preview(files, reading, sources.preview)
-        builds = map(Project(reading.folder).confine_build, stack.builds)
+        builds = map(Project(reading.directory).confine_build, stack.builds)
         return stack._replace(builds=tuple(builds))
     return stackfile.read(files, reading)
 
 
-def _name_after(path: str) -> str:
+def _default_stack_name(path: str) -> str:
     """Return the default stack name for a file that does not set one.
 
     This is the file name with invalid characters replaced. For `compose.yaml` and its variants, it
     is the directory name, normalized as in Compose.
     """
-    if is_by_folder(path):
+    if is_named_after_directory(path):
         return re.sub("[^a-z0-9_-]+", "", Path(os.path.abspath(path)).parent.name.lower()).lstrip(
             "-_"
         )
@@ -125,12 +125,12 @@ def _name_after(path: str) -> str:
     return re.sub("[^A-Za-z0-9_-]+", "-", stem).strip("-_") or "stack"
 
 
-def is_by_folder(path: str) -> bool:
+def is_named_after_directory(path: str) -> bool:
     """Return whether the file's default stack name comes from its directory."""
     return Path(path).name in NAMES
 
 
-def content(path: str) -> bytes:
+def read_file(path: str) -> bytes:
     """Read a stack file or an env file. Raises Rejected if it cannot be read."""
     # Read one byte past the limit so that the parser can report an oversized file.
     if path == STDIN:
@@ -143,14 +143,14 @@ def content(path: str) -> bytes:
         raise Rejected(f"{path}: {reason}") from None
 
 
-def _named_file(path: str) -> bytes:
+def _read_referenced_file(path: str) -> bytes:
     """Read a file that a stack file references, up to one byte past the size limit."""
     with open(path, "rb") as file:
         return file.read(CONFIG_LIMIT_BYTES + 1)
 
 
-def _variables(
-    folder: Path,
+def _load_variables(
+    directory: Path,
     env_files: Sequence[str],
     environ: Mapping[str, str],
     warn: Callable[[str], None],
@@ -161,16 +161,18 @@ def _variables(
     the `.env` file in the stack file's directory is used.
     """
     if not env_files:
-        return {**beside(folder / ".env", environ, warn), **environ}
+        return {**read_default_env_file(directory / ".env", environ, warn), **environ}
     variables: dict[str, str] = {}
     for path in env_files:
-        text = stackfile.decode(content(path), file=path)
+        text = stackfile.decode(read_file(path), file=path)
         defined = {**variables, **environ}
         variables |= stackfile.read_dotenv(text, file=path, environ=defined, warn=warn)
     return {**variables, **environ}
 
 
-def beside(path: Path, environ: Mapping[str, str], warn: Callable[[str], None]) -> dict[str, str]:
+def read_default_env_file(
+    path: Path, environ: Mapping[str, str], warn: Callable[[str], None]
+) -> dict[str, str]:
     """Return the variables in a `.env` file, if it exists.
 
     Invalid lines are skipped, because the file may be intended for another tool.
@@ -179,12 +181,12 @@ def beside(path: Path, environ: Mapping[str, str], warn: Callable[[str], None]) 
         return {}
     display_name = os.path.relpath(path)
     try:
-        text = stackfile.decode(content(display_name), file=display_name)
+        text = stackfile.decode(read_file(display_name), file=display_name)
     except StackFileError as error:
         warn(f"{error}; ignoring this file")
         return {}
     return dict(
         stackfile.read_dotenv(
-            text, file=display_name, environ=environ, warn=warn, skips_odd_lines=True
+            text, file=display_name, environ=environ, warn=warn, skip_invalid_lines=True
         )
     )

@@ -23,15 +23,15 @@ R = TypeVar("R")
 T = TypeVar("T")
 
 # Number of items to prefetch. Beyond that, a slow reader applies backpressure to the stream.
-ROOM = 64
+PREFETCH_LIMIT = 64
 
 # Canceled calls finish within milliseconds. A stuck call must not block process exit.
 CLOSE_LIMIT_S = 5.0
 
 # Maximum delay before a wait notices a Ctrl-C that did not interrupt it.
-INTERRUPTIBLE_S = 1.0
+INTERRUPT_POLL_S = 1.0
 
-Goodbye = Callable[[], Awaitable[None]]
+CloseHook = Callable[[], Awaitable[None]]
 
 
 class _Phase(enum.Enum):
@@ -44,11 +44,11 @@ class _Phase(enum.Enum):
 class _Shared:
     """State shared by the thread and its owner. It holds no reference to the owner."""
 
-    def __init__(self, goodbye: Goodbye) -> None:
+    def __init__(self, on_close: CloseHook) -> None:
         self.loop = asyncio.new_event_loop()
-        self.loop.set_exception_handler(_report)
-        self.goodbye = goodbye
-        self.ending = asyncio.Event()
+        self.loop.set_exception_handler(_handle_loop_error)
+        self.on_close = on_close
+        self.closing = asyncio.Event()
         self.phase = _Phase.OPEN
         self.pid = os.getpid()
         # Keeps the loop open between checking the phase and scheduling work. The lock is reentrant
@@ -69,7 +69,7 @@ class _Call(Generic[T]):
         self._coroutine = coroutine
         self._task: asyncio.Task[T] | None = None
 
-    def begin(self) -> None:
+    def start(self) -> None:
         """Start the coroutine. Must be called in the loop's thread."""
         self._task = asyncio.get_running_loop().create_task(self._coroutine)
         self._task.add_done_callback(self._finish)
@@ -96,8 +96,8 @@ class LoopThread:
     `on_close` is awaited at shutdown, after all other tasks have finished.
     """
 
-    def __init__(self, goodbye: Goodbye) -> None:
-        self._shared = _Shared(goodbye)
+    def __init__(self, on_close: CloseHook) -> None:
+        self._shared = _Shared(on_close)
         self._shared.thread.start()
         self._finalizer = weakref.finalize(self, _abandon, self._shared)
 
@@ -115,11 +115,11 @@ class LoopThread:
             _wait(done)
             return call.future.result()
         except concurrent.futures.CancelledError:
-            raise self._ended() from None
+            raise self._closed_error() from None
         finally:
             self._release(call)
 
-    def run_calling(
+    def run_with_callback(
         self,
         start: Callable[[Callable[[N], Awaitable[R]]], Coroutine[Any, Any, T]],
         callback: Callable[[N], R],
@@ -141,14 +141,14 @@ class LoopThread:
             changed.set()
             return await answer
 
-        with contextlib.closing(self._taking(_Call(start(invoke)), pending, changed)) as requests:
+        with contextlib.closing(self._drain(_Call(start(invoke)), pending, changed)) as requests:
             while True:
                 try:
                     item, reply = next(requests)
                 except StopIteration as end:
                     result: T = end.value
                     return result
-                self._in_loop(functools.partial(reply.set_result, callback(item)))
+                self._call_soon(functools.partial(reply.set_result, callback(item)))
 
     def iterate(self, source: AsyncIterator[N]) -> Generator[N, None, None]:
         """Yield the items of `source`, prefetching a few after the first `next` call.
@@ -160,7 +160,7 @@ class LoopThread:
         """
         items: collections.deque[N] = collections.deque()
         changed = threading.Event()
-        capacity = asyncio.Semaphore(ROOM)
+        capacity = asyncio.Semaphore(PREFETCH_LIMIT)
 
         async def pump() -> None:
             try:
@@ -172,18 +172,18 @@ class LoopThread:
                 if isinstance(source, AsyncGenerator):
                     await source.aclose()
 
-        with contextlib.closing(self._taking(_Call(pump()), items, changed)) as received:
+        with contextlib.closing(self._drain(_Call(pump()), items, changed)) as received:
             for item in received:
-                self._in_loop(capacity.release)
+                self._call_soon(capacity.release)
                 yield item
 
     def close(self) -> None:
         """Cancel all calls and stop the thread. Safe to call repeatedly or after a fork."""
         self._finalizer.detach()
-        _end(self._shared, _Phase.CLOSED)
+        _request_close(self._shared, _Phase.CLOSED)
         _join(self._shared)
 
-    def _taking(
+    def _drain(
         self, call: _Call[T], items: collections.deque[N], changed: threading.Event
     ) -> Generator[N, None, T]:
         """Yield items as they arrive, and return the call's result."""
@@ -202,7 +202,7 @@ class LoopThread:
                 if is_done:
                     return call.future.result()
         except concurrent.futures.CancelledError:
-            raise self._ended() from None
+            raise self._closed_error() from None
         finally:
             self._release(call)
 
@@ -212,17 +212,17 @@ class LoopThread:
         except RuntimeError:
             call.cancel()
             raise
-        if not self._in_loop(call.begin):
+        if not self._call_soon(call.start):
             call.cancel()
-            raise self._ended()
+            raise self._closed_error()
 
     def _release(self, call: _Call[T]) -> None:
         # After a fork, no thread runs the child's copy of the loop, and its file descriptors are
         # shared with the parent.
         if not call.future.done() and os.getpid() == self._shared.pid:
-            self._in_loop(call.cancel)
+            self._call_soon(call.cancel)
 
-    def _in_loop(self, action: Callable[[], None]) -> bool:
+    def _call_soon(self, action: Callable[[], None]) -> bool:
         """Schedule `action` in the loop's thread. Return False if the loop is closing."""
         with self._shared.lock:
             is_open = self._shared.phase is _Phase.OPEN
@@ -237,7 +237,7 @@ class LoopThread:
                 "connecting, or use the 'spawn' start method"
             )
 
-    def _ended(self) -> BaseException:
+    def _closed_error(self) -> BaseException:
         if self._shared.phase is _Phase.EXITING:
             # SystemExit stops a daemon thread without a traceback.
             return SystemExit()
@@ -250,7 +250,7 @@ def _wait(event: threading.Event) -> None:
     Python misses a signal that arrives just before it blocks on a lock, or that is delivered to
     another thread.
     """
-    while not event.wait(INTERRUPTIBLE_S):
+    while not event.wait(INTERRUPT_POLL_S):
         pass
 
 
@@ -258,13 +258,13 @@ def _serve(shared: _Shared) -> None:
     """Run the event loop until it is closed."""
     asyncio.set_event_loop(shared.loop)
     try:
-        shared.loop.run_until_complete(_until_ended(shared))
+        shared.loop.run_until_complete(_run_until_closed(shared))
     finally:
         shared.loop.close()
 
 
-async def _until_ended(shared: _Shared) -> None:
-    await shared.ending.wait()
+async def _run_until_closed(shared: _Shared) -> None:
+    await shared.closing.wait()
     current = asyncio.current_task()
     while tasks := [task for task in asyncio.all_tasks() if task is not current]:
         for task in tasks:
@@ -272,7 +272,7 @@ async def _until_ended(shared: _Shared) -> None:
         _, stuck = await asyncio.wait(tasks, timeout=CLOSE_LIMIT_S)
         if stuck:
             break
-    await shared.goodbye()
+    await shared.on_close()
     await shared.loop.shutdown_asyncgens()
 
 
@@ -280,20 +280,20 @@ def _abandon(shared: _Shared) -> None:
     """Shut down the loop when the connection is garbage-collected or the interpreter exits."""
     # The interpreter marks the main thread as stopped before it runs finalizers.
     is_exit = not threading.main_thread().is_alive()
-    _end(shared, _Phase.EXITING if is_exit else _Phase.CLOSED)
+    _request_close(shared, _Phase.EXITING if is_exit else _Phase.CLOSED)
     if is_exit:
         # Block only at exit. During garbage collection, this can run in any thread at any point.
         _join(shared)
 
 
-def _end(shared: _Shared, phase: _Phase) -> None:
+def _request_close(shared: _Shared, phase: _Phase) -> None:
     if os.getpid() != shared.pid:
         return
     with shared.lock:
         if shared.phase is not _Phase.OPEN:
             return
         shared.phase = phase
-        shared.loop.call_soon_threadsafe(shared.ending.set)
+        shared.loop.call_soon_threadsafe(shared.closing.set)
 
 
 def _join(shared: _Shared) -> None:
@@ -301,7 +301,7 @@ def _join(shared: _Shared) -> None:
         shared.thread.join(2 * CLOSE_LIMIT_S)
 
 
-def _report(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+def _handle_loop_error(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
     """Report event loop errors, except for BlockingIOError.
 
     gRPC wakes every loop in the process for each event, and all but one have nothing to read.

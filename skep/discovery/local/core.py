@@ -21,7 +21,7 @@ import msgspec
 from skep.domain.address import AGENT_METRICS_PORT, NETPROXY_METRICS_PORT
 from skep.domain.spec.service import PROCESS
 from skep.errors import Rejected
-from skep.explain.text import counted
+from skep.explain.text import pluralize
 from skep.runtime.env import Ids
 
 FORMAT = 1
@@ -139,7 +139,7 @@ def even_warning(count: int) -> str:
     return f"skep: warning: {fewer}; use an odd number"
 
 
-class Wanted(NamedTuple):
+class ClusterOptions(NamedTuple):
     """Options for a local cluster.
 
     None selects the default for a new cluster, and matches any value in an existing one.
@@ -154,19 +154,19 @@ class Wanted(NamedTuple):
     port_mode: str = "auto"
 
 
-def plan_cluster(name: str, wanted: Wanted, block: int, ids: Ids) -> LocalCluster:
+def plan_cluster(name: str, options: ClusterOptions, block: int, ids: Ids) -> LocalCluster:
     """Plan a new cluster with managers m1, m2, ... and workers w1, w2, ...
 
     Raises:
         Rejected: There is no manager, or the number of nodes is out of range.
     """
-    managers = 3 if wanted.managers is None else wanted.managers
-    workers = 3 if wanted.workers is None else wanted.workers
+    managers = 3 if options.managers is None else options.managers
+    workers = 3 if options.workers is None else options.workers
     if managers < 1:
         raise Rejected("a cluster needs at least one manager; use --managers 1 or more")
     if workers < 0 or managers + workers > NODE_LIMIT:
         raise Rejected(
-            f"cannot create {counted(managers, 'manager')} and {counted(workers, 'worker')}: a "
+            f"cannot create {pluralize(managers, 'manager')} and {pluralize(workers, 'worker')}: a "
             f"local cluster supports at most {NODE_LIMIT} nodes"
         )
     nodes = [
@@ -190,11 +190,11 @@ def plan_cluster(name: str, wanted: Wanted, block: int, ids: Ids) -> LocalCluste
         cluster_id=ids.new_id(),
         block=block,
         nodes=tuple(nodes),
-        plane=wanted.plane or Plane.RELAY,
-        vip=wanted.vip,
-        port_mode=wanted.port_mode,
-        engine=wanted.engine or PROCESS,
-        docker=wanted.docker,
+        plane=options.plane or Plane.RELAY,
+        vip=options.vip,
+        port_mode=options.port_mode,
+        engine=options.engine or PROCESS,
+        docker=options.docker,
     )
 
 
@@ -225,7 +225,7 @@ def with_manager(cluster: LocalCluster, name: str | None, ids: Ids) -> LocalClus
     return msgspec.structs.replace(cluster, nodes=(*cluster.nodes, node))
 
 
-def without(cluster: LocalCluster, node: LocalNode) -> LocalCluster:
+def without_node(cluster: LocalCluster, node: LocalNode) -> LocalCluster:
     """Return the cluster without the given node."""
     remaining = tuple(member for member in cluster.nodes if member != node)
     return msgspec.structs.replace(cluster, nodes=remaining)
@@ -274,7 +274,7 @@ def processes(cluster: LocalCluster) -> tuple[LocalProcess, ...]:
     return tuple(result)
 
 
-def named(cluster: LocalCluster, names: Collection[str]) -> tuple[LocalProcess, ...]:
+def select_processes(cluster: LocalCluster, names: Collection[str]) -> tuple[LocalProcess, ...]:
     """Return the named processes. A worker's name selects both its agent and its netproxy.
 
     Raises:
@@ -302,7 +302,7 @@ def address_of(cluster: LocalCluster, process: LocalProcess) -> str:
     return f"{cluster.host(process.node)}:{port}"
 
 
-def metrics_of(cluster: LocalCluster, process: LocalProcess) -> str:
+def metrics_address(cluster: LocalCluster, process: LocalProcess) -> str:
     """Return the address at which a process serves metrics."""
     ports = cluster.ports
     port = {
@@ -313,15 +313,15 @@ def metrics_of(cluster: LocalCluster, process: LocalProcess) -> str:
     return f"{cluster.host(process.node)}:{port}"
 
 
-def config_of(cluster: LocalCluster, process: LocalProcess, folder: str) -> dict[str, Any]:
+def config_of(cluster: LocalCluster, process: LocalProcess, node_dir: str) -> dict[str, Any]:
     """Return the configuration of a process. `node_dir` must be an absolute path."""
     node, host, ports = process.node, cluster.host(process.node), cluster.ports
     config: dict[str, Any] = {
         "name": node.name,
         "node_id": node.node_id,
         "cluster_id": cluster.cluster_id,
-        "metrics": metrics_of(cluster, process),
-        "identity": f"{folder}/identity",
+        "metrics": metrics_address(cluster, process),
+        "identity": f"{node_dir}/identity",
     }
     if process.kind is Kind.MANAGER:
         return config | {
@@ -331,7 +331,7 @@ def config_of(cluster: LocalCluster, process: LocalProcess, folder: str) -> dict
             "default_engine": cluster.engine,
             "control": f"{host}:{ports.control}",
             "raft": f"{host}:{ports.raft}",
-            "data_dir": f"{folder}/raft",
+            "data_dir": f"{node_dir}/raft",
             "peers": {
                 str(peer.raft_id): {
                     "raft": f"{cluster.host(peer)}:{ports.raft}",
@@ -349,26 +349,26 @@ def config_of(cluster: LocalCluster, process: LocalProcess, folder: str) -> dict
         "managers": list(cluster.control_addresses()),
         "plane": cluster.plane.value,
     }
-    attach = f"unix:{folder}/attach.sock"
+    attach = f"unix:{node_dir}/attach.sock"
     if process.kind is Kind.AGENT:
         if cluster.docker:
-            config |= {"docker": cluster.docker, "containers_dir": f"{folder}/containers"}
+            config |= {"docker": cluster.docker, "containers_dir": f"{node_dir}/containers"}
         return config | {
-            "shared_dir": shared_folder(folder),
+            "shared_dir": shared_dir(node_dir),
             "netproxy": attach,
-            "data_dir": f"{folder}/agent",
-            "tasks_dir": f"{folder}/tasks",
+            "data_dir": f"{node_dir}/agent",
+            "tasks_dir": f"{node_dir}/tasks",
         }
     if cluster.vip != "auto":
         config["vip"] = cluster.vip
     if cluster.port_mode != "auto":
         config["ports"] = cluster.port_mode
-    return config | {"attach": attach, "state_dir": f"{folder}/netproxy"}
+    return config | {"attach": attach, "state_dir": f"{node_dir}/netproxy"}
 
 
-def shared_folder(node_folder: str) -> str:
+def shared_dir(node_dir: str) -> str:
     """Return the directory that a cluster's nodes share, given the directory of any node."""
-    return posixpath.normpath(posixpath.join(node_folder, "..", "..", SHARED))
+    return posixpath.normpath(posixpath.join(node_dir, "..", "..", SHARED))
 
 
 def arguments_of(
@@ -386,10 +386,10 @@ def arguments_of(
     return (*start, *flags)
 
 
-def is_ours(arguments: tuple[str, ...], wanted: tuple[str, ...]) -> bool:
+def matches_arguments(arguments: tuple[str, ...], expected: tuple[str, ...]) -> bool:
     """Return whether a running process was started with the `expected` arguments.
 
     The module and the last argument, which is unique to the node, must match.
     """
-    last_argument = wanted[-1]
-    return wanted[2] in arguments[:5] and last_argument in arguments
+    last_argument = expected[-1]
+    return expected[2] in arguments[:5] and last_argument in arguments

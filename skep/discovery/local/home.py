@@ -51,26 +51,26 @@ class Home:
                 ErrorKind.INVALID,
             )
         self.name = name
-        self.folder = root() / name
-        self.logs = self.folder / "logs"
-        self.identity = self.folder / "identity"
+        self.directory = root() / name
+        self.logs = self.directory / "logs"
+        self.identity = self.directory / "identity"
 
     @property
     def option(self) -> str:
         """The command-line option that selects this cluster, or "" for the default cluster."""
         return "" if self.name == "default" else f" --cluster {self.name}"
 
-    def node(self, node: core.LocalNode) -> Path:
+    def node_dir(self, node: core.LocalNode) -> Path:
         """Return a node's directory."""
-        return self.folder / "nodes" / node.name
+        return self.directory / "nodes" / node.name
 
     def config_path(self, process: core.LocalProcess) -> Path:
         """Return the path of a process's configuration file."""
         stem = process.kind.value.split(".")[1]
         names = {"manager": "manager.json", "worker": "agent.json", "netproxy": "netproxy.json"}
-        return self.node(process.node) / names[stem]
+        return self.node_dir(process.node) / names[stem]
 
-    def log(self, process: core.LocalProcess) -> Path:
+    def log_path(self, process: core.LocalProcess) -> Path:
         """Return the path of a process's log file."""
         return self.logs / f"{process.name}.log"
 
@@ -80,7 +80,7 @@ class Home:
         Raises:
             OperationError: cluster.json is invalid.
         """
-        path = self.folder / "cluster.json"
+        path = self.directory / "cluster.json"
         try:
             return core.read_cluster(path.read_bytes())
         except (FileNotFoundError, NotADirectoryError):
@@ -103,13 +103,13 @@ class Home:
 
     def save(self, cluster: core.LocalCluster) -> None:
         """Write cluster.json and the configuration of every process."""
-        self.folder.mkdir(parents=True, exist_ok=True, mode=0o700)
+        self.directory.mkdir(parents=True, exist_ok=True, mode=0o700)
         for process in core.processes(cluster):
-            node_dir = self.node(process.node)
+            node_dir = self.node_dir(process.node)
             node_dir.mkdir(parents=True, exist_ok=True, mode=0o700)
             self.save_config(cluster, process)
-        (self.folder / core.SHARED / "volumes").mkdir(parents=True, exist_ok=True)
-        _write(self.folder / "cluster.json", cluster)
+        (self.directory / core.SHARED / "volumes").mkdir(parents=True, exist_ok=True)
+        _write(self.directory / "cluster.json", cluster)
 
     def save_config(self, cluster: core.LocalCluster, process: core.LocalProcess) -> None:
         """Write the configuration of a process."""
@@ -117,7 +117,7 @@ class Home:
 
     def config(self, cluster: core.LocalCluster, process: core.LocalProcess) -> dict[str, Any]:
         """Return the configuration of a process."""
-        return core.config_of(cluster, process, str(self.node(process.node)))
+        return core.config_of(cluster, process, str(self.node_dir(process.node)))
 
     def arguments(self, cluster: core.LocalCluster, process: core.LocalProcess) -> tuple[str, ...]:
         """Return the interpreter arguments that start a process."""
@@ -126,7 +126,7 @@ class Home:
 
     def remove(self) -> None:
         """Delete the cluster's directory."""
-        shutil.rmtree(self.folder)
+        shutil.rmtree(self.directory)
 
     @contextlib.contextmanager
     def locked(self) -> Iterator[None]:
@@ -178,7 +178,7 @@ def _write(path: Path, value: object) -> None:
 # ------------------------------------------------------------------------------- blocks
 
 
-def blocks_in_folders() -> set[int]:
+def allocated_blocks() -> set[int]:
     """Return the blocks allocated to this user's clusters, including stopped clusters."""
     blocks = set()
     for path in root().glob("*/cluster.json"):
@@ -200,7 +200,7 @@ def is_listening(block: int, ports: core.Ports) -> bool:
 
 
 @contextlib.contextmanager
-def reserved(block: int) -> Iterator[bool]:
+def reserve_block(block: int) -> Iterator[bool]:
     """Reserve a block against concurrent commands, and yield whether that succeeded.
 
     The reservation is an abstract socket. Like the loopback interface, it is scoped to the network
@@ -217,7 +217,7 @@ def reserved(block: int) -> Iterator[bool]:
             yield True
 
 
-def accepts(host: str, port: int) -> bool:
+def accepts_connections(host: str, port: int) -> bool:
     """Return whether a TCP connection to this IP address and port succeeds."""
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     try:

@@ -16,16 +16,18 @@ class State(NamedTuple):
     """A configured process and its running instance, if there is one."""
 
     process: core.LocalProcess
-    found: procs.Found | None
+    running: procs.ProcessInfo | None
 
 
-def states(of: home.Home, cluster: core.LocalCluster) -> list[State]:
+def states(cluster_home: home.Home, cluster: core.LocalCluster) -> list[State]:
     """Return the state of every process in the cluster, running or not."""
-    expected = {process: of.arguments(cluster, process) for process in core.processes(cluster)}
-    running: dict[core.LocalProcess, procs.Found] = {}
+    expected = {
+        process: cluster_home.arguments(cluster, process) for process in core.processes(cluster)
+    }
+    running: dict[core.LocalProcess, procs.ProcessInfo] = {}
     for pid, arguments in procs.command_lines():
         for process, expected_arguments in expected.items():
-            if core.is_ours(arguments, expected_arguments):
+            if core.matches_arguments(arguments, expected_arguments):
                 info = procs.look_up(pid)
                 if info is not None:
                     running[process] = info
@@ -42,25 +44,27 @@ def identity_for(managers: Collection[str]) -> str:
     return ""
 
 
-def check_managers(of: home.Home, cluster: core.LocalCluster) -> None:
+def check_managers(cluster_home: home.Home, cluster: core.LocalCluster) -> None:
     """Raise OperationError if no manager is running, so that calls fail without a timeout."""
     endpoints = [address.rpartition(":") for address in cluster.control_addresses()]
-    if any(home.accepts(host, int(port)) for host, _, port in endpoints):
+    if any(home.accepts_connections(host, int(port)) for host, _, port in endpoints):
         return
-    managers = [state for state in states(of, cluster) if state.process.kind is core.Kind.MANAGER]
-    if not any(state.found for state in managers):
+    managers = [
+        state for state in states(cluster_home, cluster) if state.process.kind is core.Kind.MANAGER
+    ]
+    if not any(state.running for state in managers):
         names = " ".join(state.process.name for state in managers)
         raise OperationError(
-            f"no manager of cluster '{of.name}' is running; start the managers with: skep local "
-            f"start {names}",
+            f"no manager of cluster '{cluster_home.name}' is running; start the managers with: "
+            f"skep local start {names}",
             ErrorKind.UNREACHABLE,
         )
 
 
-def last_words(of: home.Home, process: core.LocalProcess) -> str:
+def last_log_line(cluster_home: home.Home, process: core.LocalProcess) -> str:
     """Return the last line of a process's log, or "" if there is none."""
     try:
-        with open(of.log(process), "rb") as log:
+        with open(cluster_home.log_path(process), "rb") as log:
             log.seek(0, os.SEEK_END)
             log.seek(max(0, log.tell() - LOG_TAIL_BYTES))
             lines = log.read().decode(errors="replace").strip().splitlines()
@@ -69,14 +73,14 @@ def last_words(of: home.Home, process: core.LocalProcess) -> str:
     return lines[-1].strip() if lines else ""
 
 
-def check_alive(of: home.Home, cluster: core.LocalCluster) -> None:
+def check_alive(cluster_home: home.Home, cluster: core.LocalCluster) -> None:
     """Raise OperationError, quoting its last log line, if any process is not running."""
-    for state in states(of, cluster):
-        if state.found is None:
-            last_line = last_words(of, state.process)
+    for state in states(cluster_home, cluster):
+        if state.running is None:
+            last_line = last_log_line(cluster_home, state.process)
             raise OperationError(
                 f"{state.process.name} has exited{f': {last_line}' if last_line else ''}; see "
-                f"{of.log(state.process)}"
+                f"{cluster_home.log_path(state.process)}"
             )
 
 
@@ -89,6 +93,6 @@ def find(name: str) -> tuple[home.Home, core.LocalCluster]:
 def choose(cluster: core.LocalCluster, names: list[str]) -> tuple[core.LocalProcess, ...]:
     """Return the named processes. Raise OperationError if a name is unknown."""
     try:
-        return core.named(cluster, names)
+        return core.select_processes(cluster, names)
     except Rejected as error:
         raise OperationError(str(error), ErrorKind.INVALID) from None

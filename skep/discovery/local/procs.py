@@ -24,7 +24,7 @@ EXEC_DEADLINE_S = 1.0
 SLOW_S = 2.0
 
 
-class Found(NamedTuple):
+class ProcessInfo(NamedTuple):
     """A running process."""
 
     pid: int
@@ -36,7 +36,7 @@ class Found(NamedTuple):
 
 
 def start_detached(
-    arguments: tuple[str, ...], *, log: Path, folder: Path, environ: Mapping[str, str]
+    arguments: tuple[str, ...], *, log: Path, cwd: Path, environ: Mapping[str, str]
 ) -> int:
     """Start a process that outlives this one and its terminal, and return its PID."""
     log.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
@@ -46,7 +46,7 @@ def start_detached(
             stdin=subprocess.DEVNULL,
             stdout=output,
             stderr=subprocess.STDOUT,
-            cwd=folder,
+            cwd=cwd,
             env=dict(environ),
             start_new_session=True,
         )
@@ -56,7 +56,7 @@ def start_detached(
     return child.pid
 
 
-def run_together(
+def run_parallel(
     commands: Sequence[tuple[str, ...]],
     *,
     timeout_s: float,
@@ -94,9 +94,9 @@ def run_together(
         return list(threads.map(run, range(len(commands))))
 
 
-def last_word(done: subprocess.CompletedProcess[str]) -> str:
+def last_error_line(result: subprocess.CompletedProcess[str]) -> str:
     """Return the last line that a failed command wrote to stderr."""
-    return (done.stderr.strip().splitlines() or ["no error output"])[-1]
+    return (result.stderr.strip().splitlines() or ["no error output"])[-1]
 
 
 def _await_command_line(pid: int) -> None:
@@ -122,13 +122,13 @@ def _command_line(pid: int) -> bytes:
         return b""
 
 
-def look_up(pid: int) -> Found | None:
+def look_up(pid: int) -> ProcessInfo | None:
     """Return the process with this PID, or None if it is not running."""
     process = _look_up_any(pid)
     return None if process is None or process.state in "ZX" else process
 
 
-def _look_up_any(pid: int) -> Found | None:
+def _look_up_any(pid: int) -> ProcessInfo | None:
     try:
         text = (PROC / str(pid) / "stat").read_text()
     except OSError:
@@ -136,21 +136,21 @@ def _look_up_any(pid: int) -> Found | None:
     # The command name is in parentheses and may itself contain parentheses.
     fields = text.rpartition(")")[2].split()
     state, start_ticks, rss_pages = fields[0], int(fields[19]), int(fields[21])
-    return Found(pid, start_ticks, state, rss_pages * os.sysconf("SC_PAGE_SIZE"))
+    return ProcessInfo(pid, start_ticks, state, rss_pages * os.sysconf("SC_PAGE_SIZE"))
 
 
-def age_s(found: Found) -> float:
+def age_s(process: ProcessInfo) -> float:
     """Return the number of seconds since the process started."""
-    return time.clock_gettime(time.CLOCK_BOOTTIME) - found.start_ticks / os.sysconf("SC_CLK_TCK")
+    return time.clock_gettime(time.CLOCK_BOOTTIME) - process.start_ticks / os.sysconf("SC_CLK_TCK")
 
 
-def send(found: Found, number: signal.Signals) -> bool:
+def send_signal(process: ProcessInfo, number: signal.Signals) -> bool:
     """Send a signal to a process, guarding against PID reuse. Return False if it has exited.
 
     Raises:
         PermissionError: The caller is not allowed to signal the process.
     """
-    fd = _open_pid(found)
+    fd = _open_pid(process)
     if fd is None:
         return False
     try:
@@ -165,11 +165,11 @@ def send(found: Found, number: signal.Signals) -> bool:
         os.close(fd)
 
 
-def wait_gone(all_found: list[Found], timeout_s: float) -> list[Found]:
+def wait_for_exit(processes: list[ProcessInfo], timeout_s: float) -> list[ProcessInfo]:
     """Wait up to `timeout_s` for processes to exit, and return any that are still running."""
     deadline = time.monotonic() + timeout_s
     remaining = []
-    for process in all_found:
+    for process in processes:
         # A process appears dead once its main thread exits, but other threads may still hold its
         # ports.
         fd = _open_pid(process, _look_up_any)
@@ -185,24 +185,26 @@ def wait_gone(all_found: list[Found], timeout_s: float) -> list[Found]:
     return remaining
 
 
-def end(all_found: list[Found], grace_s: float) -> list[Found]:
+def terminate(processes: list[ProcessInfo], grace_s: float) -> list[ProcessInfo]:
     """Send SIGTERM, then SIGKILL after `grace_s`. Return the processes that were killed."""
-    for process in all_found:
-        send(process, signal.SIGTERM)
-    remaining = wait_gone(all_found, grace_s)
+    for process in processes:
+        send_signal(process, signal.SIGTERM)
+    remaining = wait_for_exit(processes, grace_s)
     for process in remaining:
-        send(process, signal.SIGKILL)
-    wait_gone(remaining, grace_s)
+        send_signal(process, signal.SIGKILL)
+    wait_for_exit(remaining, grace_s)
     return remaining
 
 
-def _open_pid(found: Found, look: Callable[[int], Found | None] = look_up) -> int | None:
-    fd = open_process(found.pid)
+def _open_pid(
+    process: ProcessInfo, lookup: Callable[[int], ProcessInfo | None] = look_up
+) -> int | None:
+    fd = open_process(process.pid)
     if fd is None:
         return None
     # The pid may have been reused before the descriptor was opened.
-    current = look(found.pid)
-    if current is None or current.start_ticks != found.start_ticks:
+    current = lookup(process.pid)
+    if current is None or current.start_ticks != process.start_ticks:
         os.close(fd)
         return None
     return fd

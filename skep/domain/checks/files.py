@@ -12,7 +12,7 @@ from skep.domain.options.values import name_problem
 from skep.domain.rows.people import STACKS_PATTERN
 from skep.domain.spec.imagename import DOCKER_HUB
 from skep.domain.spec.storage import CONFIG_LIMIT_BYTES, SECRET_LIMIT_BYTES, ConfigSpec, SecretSpec
-from skep.errors import Rejected, refuse
+from skep.errors import Rejected, invalid_field
 
 NAME_LIMIT = 64
 
@@ -23,7 +23,7 @@ _REGISTRY_LIMIT = 255
 _USERNAME_LIMIT = 256
 # The longest passwords are the keys and tokens of cloud registries, at a few KiB.
 _PASSWORD_LIMIT = 16 * 1024
-_SHOWN = 80
+_MAX_QUOTED_LENGTH = 80
 
 
 def check_config(spec: ConfigSpec, field: str = "spec") -> None:
@@ -38,22 +38,22 @@ def check_secret(spec: SecretSpec, field: str = "spec") -> None:
 
 def _check_file(spec: ConfigSpec | SecretSpec, kind: str, limit: int, field: str) -> None:
     if not spec.name:
-        raise refuse(f"{field}.name", "a name is required")
+        raise invalid_field(f"{field}.name", "a name is required")
     if len(spec.name) > NAME_LIMIT:
-        raise refuse(
+        raise invalid_field(
             f"{field}.name", f"'{spec.name[:NAME_LIMIT]}...' is longer than {NAME_LIMIT} characters"
         )
     if not NAME.fullmatch(spec.name):
-        raise refuse(
+        raise invalid_field(
             f"{field}.name",
             f"invalid {kind} name {spec.name!r}: must consist of letters and digits, optionally "
             "separated by '-', '_' or '.'",
         )
     if not spec.data:
-        raise refuse(f"{field}.data", f"{kind} {spec.name!r} is empty")
+        raise invalid_field(f"{field}.data", f"{kind} {spec.name!r} is empty")
     size = len(spec.data)
     if size > limit:
-        raise refuse(
+        raise invalid_field(
             f"{field}.data",
             f"{kind} {spec.name!r} is too large: {size} bytes, the limit is {limit} "
             f"({limit // 1024} KiB)",
@@ -68,11 +68,13 @@ def _check_template(spec: ConfigSpec | SecretSpec, kind: str, field: str) -> Non
     try:
         check_file(spec.data.decode(), field)
     except UnicodeDecodeError:
-        raise refuse(field, f"{kind} {spec.name!r} is a template and must be UTF-8 text") from None
+        raise invalid_field(
+            field, f"{kind} {spec.name!r} is a template and must be UTF-8 text"
+        ) from None
     except Rejected:
         if isinstance(spec, ConfigSpec):
             raise
-        raise refuse(
+        raise invalid_field(
             field, f"{kind} {spec.name!r} contains an unsupported template expression"
         ) from None
 
@@ -80,7 +82,7 @@ def _check_template(spec: ConfigSpec | SecretSpec, kind: str, field: str) -> Non
 def check_stack_name(name: str, field: str) -> None:
     """Raise Rejected if `name` is not a valid stack name."""
     if problem := name_problem("stack", name):
-        raise refuse(field, problem)
+        raise invalid_field(field, problem)
 
 
 def registry_name(text: str) -> str:
@@ -99,16 +101,16 @@ def check_registry(request: SetRegistryRequest) -> None:
     stacks, separator, address = registry_name(request.name).rpartition("@")
     is_address = len(address) <= _REGISTRY_LIMIT and _REGISTRY.fullmatch(address)
     if not is_address or (separator and not STACKS_PATTERN.fullmatch(stacks)):
-        raise refuse(
+        raise invalid_field(
             "name",
-            f"invalid registry address {request.name[:_SHOWN]!r}: expected an address such as "
-            "registry.example.com:5000, or shop*@registry.example.com:5000 to limit it to some "
-            "stacks",
+            f"invalid registry address {request.name[:_MAX_QUOTED_LENGTH]!r}: expected an address "
+            "such as registry.example.com:5000, or shop*@registry.example.com:5000 to limit it to "
+            "some stacks",
         )
     username = request.username
     if not username or len(username) > _USERNAME_LIMIT or not username.isprintable():
-        raise refuse("username", f"must be 1 to {_USERNAME_LIMIT} printable characters")
+        raise invalid_field("username", f"must be 1 to {_USERNAME_LIMIT} printable characters")
     if not request.password:
-        raise refuse("password", "required")
+        raise invalid_field("password", "required")
     if len(request.password) > _PASSWORD_LIMIT:
-        raise refuse("password", f"must be at most {_PASSWORD_LIMIT} characters")
+        raise invalid_field("password", f"must be at most {_PASSWORD_LIMIT} characters")

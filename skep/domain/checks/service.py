@@ -14,8 +14,8 @@ from skep.domain.checks.hooks import check_hooks
 from skep.domain.checks.order import check_order
 from skep.domain.messages.control import ENVIRONMENT_LIMIT_BYTES, LABEL_LIMIT, SPEC_LIMIT_BYTES
 from skep.domain.options.dockerdefaults import REMEMBERED
-from skep.domain.options.option import check, said
-from skep.domain.options.service import ONLY_CONTAINERS, PLAIN, SERVICE
+from skep.domain.options.option import check, iter_non_default
+from skep.domain.options.service import CONTAINER_ONLY, DEFAULT_SPEC, SERVICE
 from skep.domain.options.templates import check_templates
 from skep.domain.options.values import name_problem
 from skep.domain.ports import find_reservation
@@ -38,7 +38,7 @@ from skep.domain.spec.service import (
     TaskSpec,
 )
 from skep.domain.spec.storage import Mount, MountKind
-from skep.errors import refuse
+from skep.errors import invalid_field
 
 LABEL_KEY = re.compile(r"[!-~]{1,200}", re.ASCII)
 REQUEST_ID_LIMIT = 128
@@ -65,20 +65,20 @@ def check_stack(spec: StackSpec, field: str = "spec") -> None:
         where = f"{field}.services[{index}]"
         check_service(service, where)
         if service.name in names:
-            raise refuse(f"{where}.name", f"duplicate service name {service.name!r}")
+            raise invalid_field(f"{where}.name", f"duplicate service name {service.name!r}")
         names.add(service.name)
         check_shared_ports(service, published, where)
     check_order(spec.dependencies, names, f"{field}.dependencies")
     for index, name in enumerate(spec.replicas_kept):
         if name not in names:
             where = f"{field}.replicas_kept[{index}]"
-            raise refuse(where, f"service {name!r} not found in this stack")
+            raise invalid_field(where, f"service {name!r} not found in this stack")
     networks: set[str] = set()
     for index, network in enumerate(spec.networks):
         where = f"{field}.networks[{index}]"
         check_network(network, where)
         if network.name in networks:
-            raise refuse(f"{where}.name", f"duplicate network name {network.name!r}")
+            raise invalid_field(f"{where}.name", f"duplicate network name {network.name!r}")
         networks.add(network.name)
     check_allowances(spec.preview_allow, f"{field}.preview_allow")
 
@@ -86,12 +86,12 @@ def check_stack(spec: StackSpec, field: str = "spec") -> None:
 def check_allowances(allowances: tuple[str, ...], field: str) -> None:
     """Validate the allowances for a preview. Raise Rejected if one is invalid."""
     if len(allowances) > ALLOWANCES_LIMIT:
-        raise refuse(
+        raise invalid_field(
             field, f"too many allowances: {len(allowances)}, the limit is {ALLOWANCES_LIMIT}"
         )
     for index, allowance in enumerate(allowances):
         if problem := allowance_problem(allowance):
-            raise refuse(f"{field}[{index}]", problem)
+            raise invalid_field(f"{field}[{index}]", problem)
 
 
 def check_service(spec: ServiceSpec, field: str = "spec") -> None:
@@ -102,11 +102,11 @@ def check_service(spec: ServiceSpec, field: str = "spec") -> None:
     _check_name("service", spec.name, f"{field}.name")
     check_labels(spec.labels, f"{field}.labels")
     _check_engine(spec.task, f"{field}.task")
-    check(spec, SERVICE, field, PLAIN)
+    check(spec, SERVICE, field, DEFAULT_SPEC)
     # An unknown path could prevent Docker clients from listing any services.
     for path in spec.written_defaults:
         if path not in REMEMBERED:
-            raise refuse(
+            raise invalid_field(
                 f"{field}.written_defaults", f"{path[:80]!r} is not a known default; remove it"
             )
     check_mode(spec, field)
@@ -116,7 +116,7 @@ def check_service(spec: ServiceSpec, field: str = "spec") -> None:
         limit, reserved = getattr(spec.task.limits, name), getattr(spec.task.reservations, name)
         if limit is not None and reserved is not None and reserved > limit:
             where = f"{field}.task.reservations.{name}"
-            raise refuse(where, f"{reserved} exceeds the limit of {limit}")
+            raise invalid_field(where, f"{reserved} exceeds the limit of {limit}")
     _check_networks(spec.task.networks, f"{field}.task.networks")
     if spec.task.engine != PROCESS:
         check_container(spec, field)
@@ -126,28 +126,32 @@ def check_service(spec: ServiceSpec, field: str = "spec") -> None:
             check_network_mode(spec, field)
     size = len(encode(spec))
     if size > SPEC_LIMIT_BYTES:
-        raise refuse(field, f"spec is too large: {size} bytes, the limit is {SPEC_LIMIT_BYTES}")
+        raise invalid_field(
+            field, f"spec is too large: {size} bytes, the limit is {SPEC_LIMIT_BYTES}"
+        )
 
 
 def _check_engine(task: TaskSpec, field: str) -> None:
     """Reject an unknown engine, and container-only settings with the process engine."""
     if task.engine not in ENGINES:
-        raise refuse(
+        raise invalid_field(
             f"{field}.engine",
             f"unknown engine {task.engine!r}: must be one of {', '.join(ENGINES)}",
         )
     if task.engine == PROCESS:
         container_options = (
-            candidate for candidate in SERVICE if candidate.field.startswith(ONLY_CONTAINERS)
+            candidate for candidate in SERVICE if candidate.field.startswith(CONTAINER_ONLY)
         )
-        for option, value in said(replace(PLAIN, task=task), container_options, PLAIN):
+        for option, value in iter_non_default(
+            replace(DEFAULT_SPEC, task=task), container_options, DEFAULT_SPEC
+        ):
             if option.field == "task.run.container.network_mode" and value == "host":
                 continue
             if option.field == "task.run.mounts":
                 _check_volumes(value, f"{field}.run.mounts")
                 continue
             where = f"{field}.{option.field.removeprefix('task.')}"
-            raise refuse(where, "requires a container; use the 'docker' engine")
+            raise invalid_field(where, "requires a container; use the 'docker' engine")
 
 
 def _check_volumes(mounts: tuple[Mount, ...], field: str) -> None:
@@ -155,7 +159,7 @@ def _check_volumes(mounts: tuple[Mount, ...], field: str) -> None:
     for index, mount in enumerate(mounts):
         is_volume = mount.kind is MountKind.VOLUME and bool(mount.source)
         if not is_volume or mount.subpath:
-            raise refuse(
+            raise invalid_field(
                 f"{field}[{index}]",
                 "requires a container, because the 'process' engine supports only named volumes "
                 "without a subpath; use the 'docker' engine",
@@ -166,13 +170,13 @@ def check_network(spec: NetworkSpec, field: str = "spec") -> None:
     """Validate a network spec. Raise Rejected if it is invalid."""
     _check_name("network", spec.name, f"{field}.name")
     if spec.name == INGRESS_NETWORK:
-        raise refuse(
+        raise invalid_field(
             f"{field}.name",
             f"{INGRESS_NETWORK!r} is reserved for the built-in network for published ports; "
             "choose another name",
         )
     if spec.driver != DRIVER:
-        raise refuse(
+        raise invalid_field(
             f"{field}.driver",
             f"unsupported network driver {spec.driver!r}: must be {DRIVER}",
         )
@@ -181,7 +185,7 @@ def check_network(spec: NetworkSpec, field: str = "spec") -> None:
     if spec.subnet:
         _check_subnet(spec.subnet, spec.gateway, field)
     elif spec.gateway:
-        raise refuse(
+        raise invalid_field(
             f"{field}.gateway", f"gateway {spec.gateway} requires a subnet that contains it"
         )
 
@@ -194,7 +198,7 @@ def check_address_pools(pools: tuple[str, ...], subnet_prefix: int) -> None:
     for index, pool in enumerate(pools or DEFAULT_ADDRESS_POOLS):
         net = _check_range(pool, f"address_pools[{index}]")
         if not net.prefixlen <= subnet_prefix <= NARROWEST_PREFIX:
-            raise refuse(
+            raise invalid_field(
                 "subnet_prefix",
                 f"cannot allocate /{subnet_prefix} subnets from pool {pool}: the prefix length "
                 f"must be between {net.prefixlen} and {NARROWEST_PREFIX}",
@@ -214,9 +218,9 @@ def _check_subnet(subnet: str, gateway: str, field: str) -> None:
     try:
         address = ipaddress.IPv4Address(gateway)
     except ValueError:
-        raise refuse(where, f"{gateway!r} is not an IPv4 address") from None
+        raise invalid_field(where, f"{gateway!r} is not an IPv4 address") from None
     if address not in net or address in (net.network_address, net.broadcast_address):
-        raise refuse(
+        raise invalid_field(
             where, f"{gateway} is not a host address in {subnet}; use one such as {net[1]}"
         )
 
@@ -225,17 +229,19 @@ def _check_range(subnet: str, where: str) -> ipaddress.IPv4Network:
     try:
         net = ipaddress.IPv4Network(subnet, strict=False)
     except ValueError:
-        raise refuse(where, f"{subnet!r} is not an IPv4 network such as 10.1.2.0/24") from None
+        raise invalid_field(
+            where, f"{subnet!r} is not an IPv4 network such as 10.1.2.0/24"
+        ) from None
     if not WIDEST_PREFIX <= net.prefixlen <= NARROWEST_PREFIX:
-        raise refuse(
+        raise invalid_field(
             where,
             f"invalid prefix length /{net.prefixlen} in {subnet}: must be between "
             f"/{WIDEST_PREFIX} and /{NARROWEST_PREFIX}",
         )
     if subnet != str(net):
-        raise refuse(where, f"{subnet!r} is not in canonical form; use {net}")
+        raise invalid_field(where, f"{subnet!r} is not in canonical form; use {net}")
     if net.is_loopback or net.is_multicast or net.is_reserved or net[0].packed[0] == 0:
-        raise refuse(
+        raise invalid_field(
             where,
             f"{subnet} is a reserved address range; use one such as 10.1.2.0/24 or 192.168.7.0/24",
         )
@@ -244,7 +250,7 @@ def _check_range(subnet: str, where: str) -> ipaddress.IPv4Network:
 
 def _check_name(kind: str, name: str, field: str) -> None:
     if problem := name_problem(kind, name) if name else "a name is required":
-        raise refuse(field, problem)
+        raise invalid_field(field, problem)
 
 
 _BREAKS = str.maketrans("", "", "\n\t")
@@ -253,78 +259,82 @@ _BREAKS = str.maketrans("", "", "\n\t")
 def check_labels(labels: Pairs, field: str) -> None:
     """Validate labels. Raise Rejected if one is invalid or there are too many."""
     if len(labels) > LABEL_LIMIT:
-        raise refuse(field, f"too many labels: {len(labels)}, the limit is {LABEL_LIMIT}")
+        raise invalid_field(field, f"too many labels: {len(labels)}, the limit is {LABEL_LIMIT}")
     for key, value in labels:
         if not LABEL_KEY.fullmatch(key):
-            raise refuse(field, f"{key[:80]!r} is not a valid label name")
+            raise invalid_field(field, f"{key[:80]!r} is not a valid label name")
         if not value.translate(_BREAKS).isprintable():
-            raise refuse(field, f"{key}: value contains non-printable characters")
+            raise invalid_field(field, f"{key}: value contains non-printable characters")
 
 
 def _check_networks(uses: tuple[NetworkUse, ...], field: str) -> None:
     if len(uses) > NETWORKS_LIMIT:
-        raise refuse(field, f"too many networks: {len(uses)}, the limit is {NETWORKS_LIMIT}")
+        raise invalid_field(field, f"too many networks: {len(uses)}, the limit is {NETWORKS_LIMIT}")
     seen: set[str] = set()
     for index, use in enumerate(uses):
         where = f"{field}[{index}]"
         _check_name("network", use.network, f"{where}.network")
         if use.network == INGRESS_NETWORK:
-            raise refuse(
+            raise invalid_field(
                 f"{where}.network",
                 f"cannot attach to the built-in {INGRESS_NETWORK!r} network; a service joins it "
                 "automatically when it publishes a port in ingress mode",
             )
         if use.network in seen:
-            raise refuse(f"{where}.network", f"duplicate network {use.network!r}")
+            raise invalid_field(f"{where}.network", f"duplicate network {use.network!r}")
         seen.add(use.network)
         if len(use.aliases) > ALIASES_LIMIT:
             count = len(use.aliases)
-            raise refuse(
+            raise invalid_field(
                 f"{where}.aliases", f"too many aliases: {count}, the limit is {ALIASES_LIMIT}"
             )
 
 
-def _check_words(run: RunSpec, field: str, engine: str) -> None:
+def _check_command(run: RunSpec, field: str, engine: str) -> None:
     if engine == PROCESS and not run.command and not run.args:
         reason = (
             f"image {run.image!r} requires a container engine" if run.image else "nothing to run"
         )
-        raise refuse(f"{field}.command", f"{reason}; the 'process' engine requires a command")
+        raise invalid_field(
+            f"{field}.command", f"{reason}; the 'process' engine requires a command"
+        )
     # As in Docker, a single empty string clears the image's entrypoint.
     if (*run.command, *run.args)[:1] == ("",) and (engine == PROCESS or run.command != ("",)):
-        raise refuse(f"{field}.command", "executable name must not be empty")
+        raise invalid_field(f"{field}.command", "executable name must not be empty")
     for index, arg in enumerate((*run.command, *run.args)):
         if "\0" in arg:
-            raise refuse(f"{field}.command[{index}]", "must not contain a NUL character")
+            raise invalid_field(f"{field}.command[{index}]", "must not contain a NUL character")
 
 
 def _check_run(run: RunSpec, field: str, engine: str, labels: Pairs) -> None:
-    _check_words(run, field, engine)
+    _check_command(run, field, engine)
     size = sum(len(f"{key}={value}".encode()) + 1 for key, value in run.env)
     if size > ENVIRONMENT_LIMIT_BYTES:
         limit = ENVIRONMENT_LIMIT_BYTES
-        raise refuse(
+        raise invalid_field(
             f"{field}.env", f"environment is too large: {size} bytes, the limit is {limit}"
         )
     check_hooks(run, field, engine)
     check_templates(run, field, labels)
     # A container without a stop signal uses the image's.
     if not run.stop_signal and engine == PROCESS:
-        raise refuse(f"{field}.stop_signal", "unknown signal ''; use a signal such as SIGTERM")
+        raise invalid_field(
+            f"{field}.stop_signal", "unknown signal ''; use a signal such as SIGTERM"
+        )
     if run.health is not None and not run.health.test and engine == PROCESS:
-        raise refuse(f"{field}.health.test", "must start with NONE, CMD or CMD-SHELL")
+        raise invalid_field(f"{field}.health.test", "must start with NONE, CMD or CMD-SHELL")
 
 
 def check_request_id(request: Struct) -> None:
     """Raise Rejected if a mutating request has no valid request ID."""
     request_id = getattr(request, "request_id", "")
     if not request_id:
-        raise refuse(
+        raise invalid_field(
             "request_id",
             "required: generate a random ID for each operation and reuse it on retries",
         )
     if len(request_id) > REQUEST_ID_LIMIT:
-        raise refuse("request_id", f"must be at most {REQUEST_ID_LIMIT} characters")
+        raise invalid_field("request_id", f"must be at most {REQUEST_ID_LIMIT} characters")
 
 
 # Port conflicts within a service or stack. TCP and UDP ports with the same number do not conflict.
@@ -334,46 +344,46 @@ def check_ports(spec: ServiceSpec, field: str) -> None:
     for index, port in enumerate(spec.ports):
         if port.published is None:
             continue
-        _check_own(port, f"{field}.ports[{index}].published")
+        _check_not_reserved(port, f"{field}.ports[{index}].published")
         addresses = published.setdefault((port.published, port.protocol), set())
         if addresses and (not port.host_ip or "" in addresses or port.host_ip in addresses):
             message = f"port {port.published}/{port.protocol.value} is published twice"
-            raise refuse(f"{field}.ports[{index}].published", message)
+            raise invalid_field(f"{field}.ports[{index}].published", message)
         addresses.add(port.host_ip)
     seen: set[ExposedPort] = set()
     for index, exposed in enumerate(spec.exposed):
         if exposed in seen:
             message = f"port {exposed.target}/{exposed.protocol.value} is exposed twice"
-            raise refuse(f"{field}.exposed[{index}].target", message)
+            raise invalid_field(f"{field}.exposed[{index}].target", message)
         seen.add(exposed)
     # As in Swarm. Ingress ports are already load balanced.
     is_published = any(port.mode is PortMode.INGRESS for port in spec.ports)
     if spec.endpoint_mode is EndpointMode.DNSRR and is_published:
-        raise refuse(
+        raise invalid_field(
             f"{field}.endpoint_mode",
             "'dnsrr' cannot be used with ports published in ingress mode; use 'vip', or publish "
             "them in 'host' mode",
         )
 
 
-def _check_own(port: Port, field: str) -> None:
+def _check_not_reserved(port: Port, field: str) -> None:
     """Reject a port that is reserved for Skep, even on nodes that do not use it yet."""
     reservation = find_reservation(port.published or 0, port.protocol)
     if reservation is not None and not reservation.is_optional:
-        raise refuse(field, f"Skep reserves {reservation.description}; publish another port")
+        raise invalid_field(field, f"Skep reserves {reservation.description}; publish another port")
 
 
-def overlap(port: Port, other: Port) -> bool:
+def ports_overlap(port: Port, other: Port) -> bool:
     """Return whether two ports of one service with the same number conflict."""
     return not (port.host_ip and other.host_ip) or port.host_ip == other.host_ip
 
 
-def collide(port: Port, other: Port) -> bool:
+def ports_collide(port: Port, other: Port) -> bool:
     """Return whether two ports with the same number conflict when different services publish them.
 
     Both may use `host` mode, because the scheduler then places their tasks on different nodes.
     """
-    return overlap(port, other) and PortMode.INGRESS in (port.mode, other.mode)
+    return ports_overlap(port, other) and PortMode.INGRESS in (port.mode, other.mode)
 
 
 def check_shared_ports(
@@ -391,8 +401,8 @@ def check_shared_ports(
     ]
     for key, port in fixed:
         for name, other in published.get(key, ()):
-            if name != service.name and collide(port, other):
-                raise refuse(
+            if name != service.name and ports_collide(port, other):
+                raise invalid_field(
                     f"{where}.ports", f"port {key[0]}/{key[1]} is already published by {name!r}"
                 )
     for key, port in fixed:

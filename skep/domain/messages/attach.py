@@ -8,6 +8,8 @@ from __future__ import annotations
 
 from pathlib import PurePosixPath
 
+import msgspec
+
 from skep.domain.base import NodeId, Pairs, ServiceId, Struct, TaskId
 from skep.domain.messages.history import Subject
 from skep.domain.rows.objects import Attachment
@@ -19,7 +21,7 @@ ROUTER_FILE = "certificates.yml"
 ROUTER_PLUGIN = "skep/headertimeout"
 
 
-def router_folder(attach: str) -> str:
+def router_directory(attach: str) -> str:
     """Return the directory that a node's ingress router reads its configuration from.
 
     It is next to netproxy's `attach` socket ("unix:/path"). The result is "" if there is no socket.
@@ -118,7 +120,7 @@ class FactsRequest(Struct, frozen=True, kw_only=True):
 class FactsResponse(Struct, frozen=True, kw_only=True):
     """Network attributes for the node's description, by name. See docs/data-plane.md."""
 
-    notes: Pairs = ()
+    attributes: Pairs = msgspec.field(default=(), name="notes")
 
 
 class TrafficRequest(Struct, frozen=True, kw_only=True):

@@ -6,7 +6,9 @@ import base64
 import binascii
 import hashlib
 
-from skep.domain.base import Struct, shielded
+import msgspec
+
+from skep.domain.base import Struct, redacted_repr
 from skep.errors import Rejected
 
 KEY_BYTES = 32
@@ -43,7 +45,7 @@ def fingerprint(key: str) -> str:
 class GetUnlockKeyRequest(Struct, frozen=True, kw_only=True):
     """Requests the unlock key."""
 
-    is_stale: bool = False
+    allow_stale: bool = msgspec.field(default=False, name="is_stale")
 
 
 class UnlockKeyView(Struct, frozen=True, kw_only=True):
@@ -53,7 +55,7 @@ class UnlockKeyView(Struct, frozen=True, kw_only=True):
 
     def __repr__(self) -> str:
         """Return the representation with the key redacted."""
-        return shielded(self, "unlock_key")
+        return redacted_repr(self, "unlock_key")
 
 
 class SetAutolockRequest(Struct, frozen=True, kw_only=True):
@@ -61,7 +63,7 @@ class SetAutolockRequest(Struct, frozen=True, kw_only=True):
 
     request_id: str
     is_on: bool
-    is_rotated: bool = False
+    rotate: bool = msgspec.field(default=False, name="is_rotated")
     """Replace the unlock key."""
 
 

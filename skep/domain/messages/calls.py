@@ -9,7 +9,9 @@ from __future__ import annotations
 from collections import deque
 from typing import TypeVar
 
-from skep.domain.base import Pairs, Struct
+import msgspec
+
+from skep.domain.base import Pairs, Struct, wire_name
 
 CONTROL = "skep.v1.Control/"
 METHOD = f"{CONTROL}Calls"
@@ -47,7 +49,8 @@ class CallFailure(Struct, frozen=True, kw_only=True):
     details: Pairs = ()
 
 
-class CallAnswer(Struct, frozen=True, kw_only=True):
+@wire_name("CallAnswer")
+class CallResponse(Struct, frozen=True, kw_only=True):
     """The response to the call with this `id`: either `data` or `failure`."""
 
     id: int
@@ -55,10 +58,11 @@ class CallAnswer(Struct, frozen=True, kw_only=True):
     failure: CallFailure | None = None
 
 
-class AnswerBatch(Struct, frozen=True, kw_only=True):
+@wire_name("AnswerBatch")
+class ResponseBatch(Struct, frozen=True, kw_only=True):
     """Responses that are sent in one frame, in any order."""
 
-    answers: tuple[CallAnswer, ...] = ()
+    responses: tuple[CallResponse, ...] = msgspec.field(default=(), name="answers")
 
 
 def full_name(method: str) -> str:
@@ -66,17 +70,17 @@ def full_name(method: str) -> str:
     return method if "/" in method else CONTROL + method
 
 
-M = TypeVar("M", Call, CallAnswer)
+M = TypeVar("M", Call, CallResponse)
 
 
-def take_frame(waiting: deque[M]) -> tuple[M, ...]:
+def take_frame(queue: deque[M]) -> tuple[M, ...]:
     """Remove and return as many queued messages as fit into one frame.
 
     A message that is larger than a frame is returned by itself.
     """
     batch: list[M] = []
     size = 0
-    while waiting and (not batch or size + len(waiting[0].data) <= FRAME_BYTES):
-        size += len(waiting[0].data)
-        batch.append(waiting.popleft())
+    while queue and (not batch or size + len(queue[0].data) <= FRAME_BYTES):
+        size += len(queue[0].data)
+        batch.append(queue.popleft())
     return tuple(batch)

@@ -12,6 +12,8 @@ from __future__ import annotations
 import enum
 from collections.abc import Collection
 
+import msgspec
+
 from skep.domain.base import NodeId, Pairs, ServiceId, Struct
 from skep.domain.messages.endpoints import Diagnosis
 from skep.domain.messages.files import SecretView
@@ -34,13 +36,13 @@ class GetRequest(Struct, frozen=True, kw_only=True):
     """Requests one object by ID, unique ID prefix or name."""
 
     ref: str
-    is_stale: bool = False
+    allow_stale: bool = msgspec.field(default=False, name="is_stale")
 
 
 class GetClusterRequest(Struct, frozen=True, kw_only=True):
     """Requests the cluster object and the current leader."""
 
-    is_stale: bool = False
+    allow_stale: bool = msgspec.field(default=False, name="is_stale")
 
 
 class UpdateClusterRequest(Struct, frozen=True, kw_only=True):
@@ -66,7 +68,7 @@ class GetClusterResponse(Struct, frozen=True, kw_only=True):
 class ListNodesRequest(Struct, frozen=True, kw_only=True):
     """Requests all nodes."""
 
-    is_stale: bool = False
+    allow_stale: bool = msgspec.field(default=False, name="is_stale")
 
 
 class ListNodesResponse(Struct, frozen=True, kw_only=True):
@@ -142,7 +144,7 @@ class RemoveNodeRequest(Struct, frozen=True, kw_only=True):
 
     request_id: str
     ref: str
-    is_forced: bool = False
+    force: bool = msgspec.field(default=False, name="is_forced")
     """Remove the node whatever its state."""
 
 
@@ -211,7 +213,7 @@ class ListRevisionsRequest(Struct, frozen=True, kw_only=True):
     """Requests the retained revisions of a service."""
 
     service: str
-    is_stale: bool = False
+    allow_stale: bool = msgspec.field(default=False, name="is_stale")
 
 
 class ListRevisionsResponse(Struct, frozen=True, kw_only=True):
@@ -225,7 +227,7 @@ class ListServicesRequest(Struct, frozen=True, kw_only=True):
     """Requests all services, or only the services of `stack`."""
 
     stack: str | None = None
-    is_stale: bool = False
+    allow_stale: bool = msgspec.field(default=False, name="is_stale")
     include_stacks: bool = False
     """Also return the view of that stack, or of all stacks. Skep 0.2.0 ignores this."""
 
@@ -344,9 +346,9 @@ class ListTasksRequest(Struct, frozen=True, kw_only=True):
     service: str | None = None
     node: str | None = None
     stack: str | None = None
-    is_all: bool = False
+    all: bool = msgspec.field(default=False, name="is_all")
     """Include tasks that have terminated."""
-    is_stale: bool = False
+    allow_stale: bool = msgspec.field(default=False, name="is_stale")
     page_size: int = 0
     """Maximum number of tasks to return. Without paging, more than 30,000 tasks may not fit into a
     message.
@@ -391,7 +393,7 @@ class ListNetworksRequest(Struct, frozen=True, kw_only=True):
     """Requests all networks, or only the networks of `stack`."""
 
     stack: str | None = None
-    is_stale: bool = False
+    allow_stale: bool = msgspec.field(default=False, name="is_stale")
 
 
 class ListNetworksResponse(Struct, frozen=True, kw_only=True):
@@ -415,7 +417,7 @@ class DiagnoseNetworkResponse(Struct, frozen=True, kw_only=True):
     """The version on the manager that was called."""
     diagnoses: tuple[Diagnosis, ...] = ()
     """Sorted by node name."""
-    silent: Pairs = ()
+    unresponsive: Pairs = msgspec.field(default=(), name="silent")
     """Nodes whose netproxy did not respond, each with the reason."""
     differences: tuple[str, ...] = ()
     """Differences between the state on the nodes and on the managers."""
@@ -426,10 +428,10 @@ class DeployStackRequest(Struct, frozen=True, kw_only=True):
 
     request_id: str
     spec: StackSpec
-    is_prune: bool = False
+    prune: bool = msgspec.field(default=False, name="is_prune")
     """Remove services that are no longer in the spec."""
     resolve_image: ResolveImage = ResolveImage.ALWAYS
-    is_kept: bool = False
+    keep_on_failure: bool = msgspec.field(default=False, name="is_kept")
     """Do not roll back on failure. By default, a failure rolls all services back to the last
     complete revision.
     """
@@ -452,7 +454,7 @@ class ListStackRevisionsRequest(Struct, frozen=True, kw_only=True):
     """Requests the retained revisions of a stack."""
 
     stack: str
-    is_stale: bool = False
+    allow_stale: bool = msgspec.field(default=False, name="is_stale")
     rollback_to: int = 0
     """A revision for which to return `downgrades`; 0 for none."""
 
@@ -501,7 +503,7 @@ class DeployStackResponse(Struct, frozen=True, kw_only=True):
 class ListStacksRequest(Struct, frozen=True, kw_only=True):
     """Requests all stacks."""
 
-    is_stale: bool = False
+    allow_stale: bool = msgspec.field(default=False, name="is_stale")
 
 
 class ListStacksResponse(Struct, frozen=True, kw_only=True):

@@ -8,6 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
+import msgspec
+
 from skep.domain.base import (
     ClusterId,
     NetworkId,
@@ -17,9 +19,10 @@ from skep.domain.base import (
     Struct,
     TaskId,
     lookup,
-    shielded,
+    redacted_repr,
+    wire_name,
 )
-from skep.domain.rows.nodes import WIREGUARD_KEY_NOTE, Node
+from skep.domain.rows.nodes import WIREGUARD_KEY_ATTRIBUTE, Node
 from skep.domain.rows.objects import Attachment, Network, Service, Task, Vip
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.spec.routing import routing_of
@@ -47,7 +50,8 @@ class Endpoint(Struct, frozen=True, kw_only=True):
     """The container's hostname, if the service sets one."""
 
 
-class NetworkPlace(Struct, frozen=True, kw_only=True):
+@wire_name("NetworkPlace")
+class NetworkAttachment(Struct, frozen=True, kw_only=True):
     """A service's attachment to a network, with its aliases on that network."""
 
     network_id: NetworkId
@@ -64,7 +68,7 @@ class ServiceEndpoints(Struct, frozen=True, kw_only=True):
     """The healthy tasks, sorted by task ID."""
     endpoint_mode: EndpointMode = EndpointMode.VIP
     exposed: tuple[ExposedPort, ...] = ()
-    networks: tuple[NetworkPlace, ...] = ()
+    networks: tuple[NetworkAttachment, ...] = ()
     vips: tuple[Vip, ...] = ()
     others: tuple[Endpoint, ...] = ()
     """Live tasks on the service's networks that are starting or draining. They receive no new
@@ -76,7 +80,7 @@ class ServiceEndpoints(Struct, frozen=True, kw_only=True):
     """The task ports that Traefik connects to."""
     stack: str = ""
     """Name of the service's stack, if any."""
-    created_ns: int = 0
+    created_at_ns: int = msgspec.field(default=0, name="created_ns")
     """The service's creation time. Set only if it has Traefik labels."""
     claims: tuple[Claim, ...] = ()
     """The service's route claims, if it has Traefik labels."""
@@ -116,7 +120,8 @@ class NodeEntry(Struct, frozen=True, kw_only=True):
     """Ports that an operator has reassigned from other processes to services."""
 
 
-class NetworkQuestion(Struct, frozen=True, kw_only=True):
+@wire_name("NetworkQuestion")
+class NetworkQuery(Struct, frozen=True, kw_only=True):
     """Requests a node's view of the network, or how `name` resolves for the task `task_id`.
 
     The response is a `Diagnosis`.
@@ -142,7 +147,8 @@ class Probe(Struct, frozen=True, kw_only=True):
     error: str = ""
 
 
-class NameAnswer(Struct, frozen=True, kw_only=True):
+@wire_name("NameAnswer")
+class NameResolution(Struct, frozen=True, kw_only=True):
     """The result of resolving a name for one task."""
 
     name: str
@@ -152,7 +158,7 @@ class NameAnswer(Struct, frozen=True, kw_only=True):
     service: str = ""
     addresses: tuple[str, ...] = ()
     probes: tuple[Probe, ...] = ()
-    why: str = ""
+    reason: str = msgspec.field(default="", name="why")
     sharing: tuple[str, ...] = ()
     """Other services that have the same name. `addresses` includes their addresses."""
 
@@ -171,8 +177,8 @@ class Diagnosis(Struct, frozen=True, kw_only=True):
     """Differences between the applied state and the state of the kernel or the netproxy's
     workers.
     """
-    facts: tuple[str, ...] = ()
-    answer: NameAnswer | None = None
+    details: tuple[str, ...] = msgspec.field(default=(), name="facts")
+    answer: NameResolution | None = None
 
 
 class RouterCertificate(Struct, frozen=True, kw_only=True):
@@ -183,7 +189,7 @@ class RouterCertificate(Struct, frozen=True, kw_only=True):
 
     def __repr__(self) -> str:
         """Return the representation with the key redacted, so that it is safe to log."""
-        return shielded(self, "key")
+        return redacted_repr(self, "key")
 
 
 class RouterFiles(Struct, frozen=True, kw_only=True):
@@ -223,7 +229,7 @@ class EndpointUpdate(Struct, frozen=True, kw_only=True):
     removed_nodes: tuple[NodeId, ...] = ()
     networks: tuple[NetworkEntry, ...] = ()
     removed_networks: tuple[NetworkId, ...] = ()
-    question: NetworkQuestion | None = None
+    question: NetworkQuery | None = None
     managers: tuple[str, ...] = ()
     """Control addresses of all managers."""
     router: RouterFiles | None = None
@@ -274,7 +280,7 @@ def is_serving(task: Task) -> bool:
         and task.status.state is TaskState.RUNNING
         and task.status.is_healthy
         and task.node_id is not None
-        and task.lost_ns is None
+        and task.lost_at_ns is None
     )
 
 
@@ -286,7 +292,7 @@ def is_placed(task: Task) -> bool:
 def project_service(
     service: Service,
     tasks: Iterable[Task],
-    networks: Iterable[NetworkPlace],
+    networks: Iterable[NetworkAttachment],
     hostname: Callable[[Task], str] = lambda task: "",
     stack: str = "",
 ) -> ServiceEndpoints | None:
@@ -325,7 +331,7 @@ def project_service(
         router_labels=routing.labels,
         routed=routing.ports,
         stack=stack,
-        created_ns=service.created_ns if routing.labels else 0,
+        created_at_ns=service.created_at_ns if routing.labels else 0,
         claims=service.claims,
     )
 
@@ -369,7 +375,7 @@ def project_node(node: Node) -> NodeEntry | None:
         name=node.name,
         address=description.ip_address,
         ingress_address=node.ingress_address,
-        wireguard_key=lookup(description.notes, WIREGUARD_KEY_NOTE) or "",
+        wireguard_key=lookup(description.attributes, WIREGUARD_KEY_ATTRIBUTE) or "",
         service_ports=service_ports(node),
     )
 

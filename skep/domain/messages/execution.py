@@ -8,7 +8,9 @@ from __future__ import annotations
 
 import enum
 
-from skep.domain.base import ClusterId, NodeId, Pairs, Struct, TaskId
+import msgspec
+
+from skep.domain.base import ClusterId, NodeId, Pairs, Struct, TaskId, wire_name
 from skep.domain.messages.images import PushInput, PushJob, PushOutput, PushRequest
 from skep.domain.messages.logs import LogStream
 
@@ -167,7 +169,7 @@ class UsageReport(Struct, frozen=True, kw_only=True):
     """The node's wall time."""
     time_ns: int
     """The node's monotonic time."""
-    processors: int
+    cpus: int = msgspec.field(name="processors")
     """Number of CPUs on the node."""
 
 
@@ -229,7 +231,8 @@ class ExecHeader(Struct, frozen=True, kw_only=True):
     stream_id: str
 
 
-class ExecAnswer(Struct, frozen=True, kw_only=True):
+@wire_name("ExecAnswer")
+class ExecWorkerMessage(Struct, frozen=True, kw_only=True):
     """A frame from the worker. Exactly one field is set."""
 
     header: ExecHeader | None = None

@@ -6,7 +6,9 @@ are write-only: the views have no field for them.
 
 from __future__ import annotations
 
-from skep.domain.base import Pairs, Struct, shielded
+import msgspec
+
+from skep.domain.base import Pairs, Struct, redacted_repr
 from skep.domain.rows.objects import Config, Volume
 from skep.domain.spec.storage import ConfigSpec, SecretSpec
 
@@ -37,7 +39,7 @@ class ListConfigsRequest(Struct, frozen=True, kw_only=True):
     """Requests all configs, or only the configs of `stack`."""
 
     stack: str | None = None
-    is_stale: bool = False
+    allow_stale: bool = msgspec.field(default=False, name="is_stale")
 
 
 class ListConfigsResponse(Struct, frozen=True, kw_only=True):
@@ -62,8 +64,8 @@ class SecretView(Struct, frozen=True, kw_only=True):
     id: str
     name: str
     version: int = 0
-    created_ns: int = 0
-    updated_ns: int = 0
+    created_at_ns: int = msgspec.field(default=0, name="created_ns")
+    updated_at_ns: int = msgspec.field(default=0, name="updated_ns")
     labels: Pairs = ()
     stack: str = ""
     services: tuple[str, ...] = ()
@@ -74,7 +76,7 @@ class ListSecretsRequest(Struct, frozen=True, kw_only=True):
     """Requests all secrets, or only the secrets of `stack`."""
 
     stack: str | None = None
-    is_stale: bool = False
+    allow_stale: bool = msgspec.field(default=False, name="is_stale")
 
 
 class ListSecretsResponse(Struct, frozen=True, kw_only=True):
@@ -94,7 +96,7 @@ class SetRegistryRequest(Struct, frozen=True, kw_only=True):
 
     def __repr__(self) -> str:
         """Return the representation with the password redacted, so that it is safe to log."""
-        return shielded(self, "password")
+        return redacted_repr(self, "password")
 
 
 class RegistryView(Struct, frozen=True, kw_only=True):
@@ -104,14 +106,14 @@ class RegistryView(Struct, frozen=True, kw_only=True):
     name: str
     username: str
     version: int = 0
-    created_ns: int = 0
-    updated_ns: int = 0
+    created_at_ns: int = msgspec.field(default=0, name="created_ns")
+    updated_at_ns: int = msgspec.field(default=0, name="updated_ns")
 
 
 class ListRegistriesRequest(Struct, frozen=True, kw_only=True):
     """Requests all registries."""
 
-    is_stale: bool = False
+    allow_stale: bool = msgspec.field(default=False, name="is_stale")
 
 
 class ListRegistriesResponse(Struct, frozen=True, kw_only=True):
@@ -154,7 +156,7 @@ class RenewVolumeRequest(Struct, frozen=True, kw_only=True):
 class ListVolumesRequest(Struct, frozen=True, kw_only=True):
     """Requests all volumes, and the bind mounts that are waiting for a restore."""
 
-    is_stale: bool = False
+    allow_stale: bool = msgspec.field(default=False, name="is_stale")
     bind_mounts: bool = False
     """Also list the locations of all other bind mounts; see `Volume.is_bind`."""
 

@@ -85,7 +85,7 @@ def read_datagram(data: bytes) -> HeartbeatDatagram | None:
         return None
 
 
-def is_genuine(key: bytes, data: bytes) -> bool:
+def is_authentic(key: bytes, data: bytes) -> bool:
     """Return whether a datagram was signed with this key."""
     return hmac.compare_digest(data[-_MAC_BYTES:], _mac(key, data[:-_MAC_BYTES]))
 

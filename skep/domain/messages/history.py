@@ -5,11 +5,13 @@ from __future__ import annotations
 import enum
 from collections.abc import Mapping
 
-from skep.domain.base import Struct
+import msgspec
+
+from skep.domain.base import Struct, wire_name
 
 STEP_S = 5
 """Nodes take samples at multiples of this interval."""
-REPORT_READINGS_LIMIT = 10_000
+REPORT_SAMPLES_LIMIT = 10_000
 """Maximum number of samples across all batches of one report. Managers drop the rest."""
 LATENCY_BOUNDS_S = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0)
 """Upper bounds of the response latency buckets. Slower responses go into an overflow bucket."""
@@ -39,7 +41,8 @@ by latency bucket.
 """
 
 
-class Reading(Struct, frozen=True, kw_only=True):
+@wire_name("Reading")
+class Sample(Struct, frozen=True, kw_only=True):
     """The usage or traffic of one object since the previous sample."""
 
     subject: Subject
@@ -49,11 +52,12 @@ class Reading(Struct, frozen=True, kw_only=True):
     """A task's slot, a port or a host."""
 
 
-class Moment(Struct, frozen=True, kw_only=True):
+@wire_name("Moment")
+class SampleBatch(Struct, frozen=True, kw_only=True):
     """The samples that one node took at `at_s`, in whole seconds of wall time."""
 
     at_s: int
-    readings: tuple[Reading, ...] = ()
+    samples: tuple[Sample, ...] = msgspec.field(default=(), name="readings")
 
 
 class HistoryReport(Struct, frozen=True, kw_only=True):
@@ -61,7 +65,7 @@ class HistoryReport(Struct, frozen=True, kw_only=True):
 
     now_s: int
     """The node's wall time, which managers use to correct for clock skew."""
-    moments: tuple[Moment, ...] = ()
+    batches: tuple[SampleBatch, ...] = msgspec.field(default=(), name="moments")
 
 
 class HistoryReportResponse(Struct, frozen=True, kw_only=True):
@@ -128,10 +132,11 @@ class GetHistoryRequest(Struct, frozen=True, kw_only=True):
     """Interval between points: a multiple of 5 within the last hour, and of 900 within the last 14
     days.
     """
-    is_stale: bool = False
+    allow_stale: bool = msgspec.field(default=False, name="is_stale")
 
 
-class Curve(Struct, frozen=True, kw_only=True):
+@wire_name("Curve")
+class Series(Struct, frozen=True, kw_only=True):
     """The time series of one measure of one object."""
 
     name: str
@@ -141,7 +146,8 @@ class Curve(Struct, frozen=True, kw_only=True):
     """Points without samples are NaN."""
 
 
-class Mark(Struct, frozen=True, kw_only=True):
+@wire_name("Mark")
+class Annotation(Struct, frozen=True, kw_only=True):
     """An event that may explain a change in a time series."""
 
     at_s: int
@@ -159,5 +165,5 @@ class GetHistoryResponse(Struct, frozen=True, kw_only=True):
 
     first_s: int
     step_s: int
-    curves: tuple[Curve, ...] = ()
-    marks: tuple[Mark, ...] = ()
+    series: tuple[Series, ...] = msgspec.field(default=(), name="curves")
+    annotations: tuple[Annotation, ...] = msgspec.field(default=(), name="marks")

@@ -6,6 +6,8 @@ request has a number that its response repeats. Blob parts get no response.
 
 from __future__ import annotations
 
+import msgspec
+
 from skep.domain.base import Struct
 from skep.domain.rows.images import Blob, Image
 
@@ -153,7 +155,7 @@ class ImageReport(Struct, frozen=True, kw_only=True):
 
     digest: str = ""
     problem: str = ""
-    needs_room: bool = False
+    needs_space: bool = msgspec.field(default=False, name="needs_room")
     """The node is short of disk space. The cluster may delete an image that no service uses."""
 
 
@@ -210,7 +212,7 @@ class BlobData(Struct, frozen=True, kw_only=True):
 class ListImagesRequest(Struct, frozen=True, kw_only=True):
     """Requests the images in the built-in registry."""
 
-    is_stale: bool = False
+    allow_stale: bool = msgspec.field(default=False, name="is_stale")
 
 
 class ListImagesResponse(Struct, frozen=True, kw_only=True):

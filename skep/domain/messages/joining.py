@@ -7,7 +7,9 @@ from __future__ import annotations
 import base64
 import re
 
-from skep.domain.base import ClusterId, NodeId, Struct, shielded
+import msgspec
+
+from skep.domain.base import ClusterId, NodeId, Struct, redacted_repr
 from skep.domain.identity import IssuedIdentity
 from skep.domain.messages.session import MachineClaim
 from skep.domain.rows.nodes import Availability, NodeRole
@@ -39,7 +41,7 @@ class JoinToken(Struct, frozen=True, kw_only=True):
 
     def __repr__(self) -> str:
         """Return the representation with the secret redacted."""
-        return shielded(self, "secret")
+        return redacted_repr(self, "secret")
 
     @property
     def text(self) -> str:
@@ -129,7 +131,7 @@ class LeaveRequest(Struct, frozen=True, kw_only=True):
     would be rejected or would interrupt a running job.
     """
 
-    is_forced: bool = False
+    force: bool = msgspec.field(default=False, name="is_forced")
     """Leave even if volume data would be lost with the node."""
     machine: MachineClaim | None = None
     """The calling machine. Both calls are rejected if it is a duplicate of the node."""
@@ -143,7 +145,7 @@ class GetJoinTokenRequest(Struct, frozen=True, kw_only=True):
     """Requests the join token for `role`. An expired token is replaced automatically."""
 
     role: NodeRole
-    is_rotated: bool = False
+    rotate: bool = msgspec.field(default=False, name="is_rotated")
     """Replace the token and invalidate the previous one."""
     life_s: int | None = None
     """Lifetime of a new token in seconds, or 0 for unlimited. Defaults to the previous token's
@@ -156,14 +158,14 @@ class GetJoinTokenResponse(Struct, frozen=True, kw_only=True):
 
     token: str
     managers: tuple[str, ...]
-    expires_ns: int | None = None
+    expires_at_ns: int | None = msgspec.field(default=None, name="expires_ns")
     """Wall time at which the token expires. If absent, it is valid as long as the root
     certificate.
     """
 
     def __repr__(self) -> str:
         """Return the representation with the token redacted."""
-        return shielded(self, "token")
+        return redacted_repr(self, "token")
 
 
 class SetNodeRoleRequest(Struct, frozen=True, kw_only=True):
@@ -182,7 +184,7 @@ class RotateRootRequest(Struct, frozen=True, kw_only=True):
 
     count: int = 0
     """The rotation counter that Docker clients send. Repeating the previous value has no effect."""
-    is_forced: bool = False
+    force: bool = msgspec.field(default=False, name="is_forced")
     """Instead of starting a rotation, finish the current one without the nodes that are down. Those
     nodes must join again.
     """
@@ -194,7 +196,7 @@ class AuthorityView(Struct, frozen=True, kw_only=True):
     serial: int
     root: str
     """SHA-256 of the root certificate, in hexadecimal."""
-    expires_ns: int
+    expires_at_ns: int = msgspec.field(name="expires_ns")
     is_rotating: bool = False
     nodes: int = 0
     waiting: tuple[str, ...] = ()

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import enum
 
+import msgspec
+
 from skep.domain.base import Pairs, Struct, TaskId
 
 
@@ -27,7 +29,7 @@ class LogsRequest(Struct, frozen=True, kw_only=True):
     """
     since_ns: int | None = None
     """Wall time of the oldest line to return."""
-    is_follow: bool = False
+    follow: bool = msgspec.field(default=False, name="is_follow")
     """Keep streaming new lines, including those of tasks and services that are created later."""
     positions: Pairs = ()
     """The position of the last received event, by task ID. These tasks resume from there,

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import enum
 
-from skep.domain.base import ClusterId, NodeId, Struct
+import msgspec
+
+from skep.domain.base import ClusterId, NodeId, Struct, wire_name
 
 
 class ManagerRole(enum.Enum):
@@ -20,10 +22,11 @@ class ManagerElection(Struct, frozen=True, kw_only=True):
 
     term: int
     at_ns: int
-    why: str
+    reason: str = msgspec.field(name="why")
 
 
-class ManagerFigures(Struct, frozen=True, kw_only=True):
+@wire_name("ManagerFigures")
+class ManagerMetrics(Struct, frozen=True, kw_only=True):
     """Raft and disk metrics that a manager reports about itself."""
 
     term: int
@@ -59,11 +62,12 @@ class ManagerView(Struct, frozen=True, kw_only=True):
     is_reachable: bool = False
     lag: int | None = None
     """Number of log entries by which it is behind the leader, if known."""
-    figures: ManagerFigures | None = None
+    metrics: ManagerMetrics | None = msgspec.field(default=None, name="figures")
     """Absent if the manager is unreachable."""
 
 
-class FiguresRequest(Struct, frozen=True, kw_only=True):
+@wire_name("FiguresRequest")
+class ManagerMetricsRequest(Struct, frozen=True, kw_only=True):
     """Requests another manager's metrics."""
 
 
@@ -170,5 +174,5 @@ class BackupPart(Struct, frozen=True, kw_only=True):
     """
 
     head: BackupHead | None = None
-    piece: bytes = b""
+    chunk: bytes = msgspec.field(default=b"", name="piece")
     is_last: bool = False

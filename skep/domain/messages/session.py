@@ -8,7 +8,18 @@ from __future__ import annotations
 
 import enum
 
-from skep.domain.base import ClusterId, NodeId, SessionId, Struct, TaskId, VolumeId, shielded
+import msgspec
+
+from skep.domain.base import (
+    ClusterId,
+    NodeId,
+    SessionId,
+    Struct,
+    TaskId,
+    VolumeId,
+    redacted_repr,
+    wire_name,
+)
 from skep.domain.messages.execution import ExecStreamRequest
 from skep.domain.messages.logs import LogLine
 from skep.domain.rows.nodes import Machine, NodeDescription, NodeRole, RemovedVolume
@@ -90,7 +101,7 @@ class ImageRequest(Struct, frozen=True, kw_only=True):
 
     request_id: str
     image: str
-    login: RegistryLogin | None = None
+    login: RegistryCredentials | None = None
 
 
 class ImageResponse(Struct, frozen=True, kw_only=True):
@@ -141,7 +152,7 @@ class RegisterResponse(Struct, frozen=True, kw_only=True):
 
     def __repr__(self) -> str:
         """Return the representation with the key redacted, so that it is safe to log."""
-        return shielded(self, "heartbeat_key")
+        return redacted_repr(self, "heartbeat_key")
 
 
 class AssignmentKind(enum.Enum):
@@ -183,10 +194,11 @@ class FileDependency(Struct, frozen=True, kw_only=True):
 
     def __repr__(self) -> str:
         """Return the representation with the data redacted, so that it is safe to log."""
-        return shielded(self, "data")
+        return redacted_repr(self, "data")
 
 
-class RegistryLogin(Struct, frozen=True, kw_only=True):
+@wire_name("RegistryLogin")
+class RegistryCredentials(Struct, frozen=True, kw_only=True):
     """Credentials for the registry of a task's image. Workers keep them in memory only."""
 
     server: str
@@ -196,7 +208,7 @@ class RegistryLogin(Struct, frozen=True, kw_only=True):
 
     def __repr__(self) -> str:
         """Return the representation with the password redacted, so that it is safe to log."""
-        return shielded(self, "password")
+        return redacted_repr(self, "password")
 
 
 class AssignmentSet(Struct, frozen=True, kw_only=True):
@@ -215,7 +227,7 @@ class AssignmentSet(Struct, frozen=True, kw_only=True):
     """Configs and secrets that are new to the worker."""
     files_removed: tuple[str, ...] = ()
     """IDs of the configs and secrets that no task uses anymore."""
-    logins: tuple[RegistryLogin, ...] = ()
+    logins: tuple[RegistryCredentials, ...] = ()
     has_logins: bool = False
     """Whether `logins` replaces all earlier registry credentials."""
 
@@ -232,7 +244,8 @@ class Drained(Struct, frozen=True, kw_only=True):
     task_ids: tuple[TaskId, ...]
 
 
-class LogWanted(Struct, frozen=True, kw_only=True):
+@wire_name("LogWanted")
+class TaskLogRequest(Struct, frozen=True, kw_only=True):
     """One task whose logs are requested."""
 
     task_id: TaskId
@@ -250,10 +263,10 @@ class LogStreamRequest(Struct, frozen=True, kw_only=True):
     """
 
     stream_id: str
-    tasks: tuple[LogWanted, ...]
+    tasks: tuple[TaskLogRequest, ...]
     tail: int | None = None
     since_ns: int | None = None
-    is_follow: bool = False
+    follow: bool = msgspec.field(default=False, name="is_follow")
 
 
 class LogsCancelled(Struct, frozen=True, kw_only=True):
@@ -339,7 +352,8 @@ class LogMessage(Struct, frozen=True, kw_only=True):
     page: LogPage | None = None
 
 
-class LogAnswer(Struct, frozen=True, kw_only=True):
+@wire_name("LogAnswer")
+class PublishLogsResponse(Struct, frozen=True, kw_only=True):
     """Never sent. The leader closes the stream when it has all logs or the reader has
     disconnected.
     """

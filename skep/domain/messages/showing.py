@@ -6,6 +6,8 @@ dominate its startup time.
 
 from __future__ import annotations
 
+import msgspec
+
 from skep.domain.base import Struct
 
 
@@ -18,10 +20,10 @@ class ShowRequest(Struct, frozen=True, kw_only=True):
     """The objects to show. Defaults to all objects of the kind."""
     filters: tuple[str, ...] = ()
     """Filters such as "name=web"."""
-    is_all: bool = False
-    is_whole: bool = False
+    all: bool = msgspec.field(default=False, name="is_all")
+    no_trunc: bool = msgspec.field(default=False, name="is_whole")
     """Do not truncate values."""
-    is_stale: bool = False
+    allow_stale: bool = msgspec.field(default=False, name="is_stale")
     has_certificates: bool = False
     """Include the certificate status of nodes."""
 

@@ -25,13 +25,11 @@ _DEFAULT_CAPABILITIES = """
 AUDIT_WRITE CHOWN DAC_OVERRIDE FOWNER FSETID KILL MKNOD NET_BIND_SERVICE NET_RAW SETFCAP SETGID
 SETPCAP SETUID SYS_CHROOT IPC_LOCK
 """
-_HARMLESS_CAPABILITIES = frozenset(_DEFAULT_CAPABILITIES.split())
-_HARMLESS_SECURITY = frozenset({"no-new-privileges", "no-new-privileges:true"})
+_SAFE_CAPABILITIES = frozenset(_DEFAULT_CAPABILITIES.split())
+_SAFE_SECURITY_OPTIONS = frozenset({"no-new-privileges", "no-new-privileges:true"})
 # Other drivers open files or connections on the node, or write to its journal.
-_HARMLESS_LOG_DRIVERS = frozenset({"json-file", "local", "none"})
-_HARMLESS_LOG_OPTIONS = frozenset(
-    ["max-size", "max-file", "compress", "mode", "tag", "labels", "env"]
-)
+_SAFE_LOG_DRIVERS = frozenset({"json-file", "local", "none"})
+_SAFE_LOG_OPTIONS = frozenset(["max-size", "max-file", "compress", "mode", "tag", "labels", "env"])
 _GPU_DRIVERS = frozenset({"", "nvidia"})
 # These limits let a process gain real-time priority without any capability.
 _PRIORITY_LIMITS = frozenset({"nice", "rtprio"})
@@ -65,7 +63,7 @@ COMMON_USERS = frozenset({"nobody", "65534"})
 _PROCESS_TARGETS = ("/srv/", "/mnt/", "/data/")
 
 
-def run_by_node(task: TaskSpec) -> str:
+def find_unsafe_process_user(task: TaskSpec) -> str:
     """Describe a process task that would run as a privileged user of the node, or return ""."""
     if task.engine == PROCESS and task.run.user not in COMMON_USERS:
         return "a process without a container as a user other than 'nobody'"
@@ -82,7 +80,7 @@ def find_unsafe_process_target(target: str) -> str:
     return f"a process volume outside /srv, /mnt and /data (at {target[:80]!r})"
 
 
-def mounted_of_node(mount: Mount, *, is_expanded: bool = False) -> str:
+def find_unsafe_mount(mount: Mount, *, is_expanded: bool = False) -> str:
     """Describe the node access that a mount grants, or return "".
 
     If `is_expanded` is set, templates have already been expanded and braces are ordinary
@@ -123,8 +121,8 @@ def check_expanded_run(declared: RunSpec, expanded: RunSpec) -> None:
 def check_expanded_mounts(declared: Iterable[Mount], expanded: Iterable[Mount]) -> None:
     """Raise Rejected if template expansion turned a safe mount into an admin-only one."""
     for before, after in zip(declared, expanded, strict=True):
-        if not mounted_of_node(before) and (
-            description := mounted_of_node(after, is_expanded=True)
+        if not find_unsafe_mount(before) and (
+            description := find_unsafe_mount(after, is_expanded=True)
         ):
             raise Rejected(
                 f"the templates of the mount at {after.target[:80]} expand to {description}, "
@@ -133,29 +131,29 @@ def check_expanded_mounts(declared: Iterable[Mount], expanded: Iterable[Mount]) 
             )
 
 
-def host_namespace(mode: str) -> str:
+def find_host_namespace(mode: str) -> str:
     """Describe a mode that shares a host namespace, or return ""."""
     return "a host namespace" if mode == "host" else ""
 
 
-def added_capability(name: str) -> str:
+def find_unsafe_capability(name: str) -> str:
     """Describe a capability beyond Docker's defaults, or return ""."""
-    is_safe = name.upper().removeprefix("CAP_") in _HARMLESS_CAPABILITIES
+    is_safe = name.upper().removeprefix("CAP_") in _SAFE_CAPABILITIES
     return "" if is_safe else f"the capability {name}"
 
 
-def security_option(option: str) -> str:
+def find_unsafe_security_option(option: str) -> str:
     """Describe a security option that weakens confinement, or return ""."""
-    is_safe = option.replace("=", ":") in _HARMLESS_SECURITY
+    is_safe = option.replace("=", ":") in _SAFE_SECURITY_OPTIONS
     return "" if is_safe else f"the security option {option!r}"
 
 
-def raised_priority(limit: Ulimit) -> str:
+def find_unsafe_ulimit(limit: Ulimit) -> str:
     """Describe a ulimit that lets processes raise their scheduling priority, or return ""."""
     return f"the ulimit {limit.name!r}" if limit.name in _PRIORITY_LIMITS else ""
 
 
-def requested_device(request: DeviceRequest) -> str:
+def find_unsafe_device_request(request: DeviceRequest) -> str:
     """Describe a request for devices other than GPUs, or return "".
 
     GPUs are shared by all tasks that request them. Other drivers and CDI names can refer to any
@@ -165,42 +163,42 @@ def requested_device(request: DeviceRequest) -> str:
     return "host devices" if request.driver not in _GPU_DRIVERS or is_named else ""
 
 
-def spared_memory(score: int) -> str:
+def find_unsafe_oom_score(score: int) -> str:
     """Describe an OOM score that gets other tasks killed first, or return ""."""
     return "a negative OOM score adjustment" if score < 0 else ""
 
 
-def more_cpu(shares: int) -> str:
+def find_unsafe_cpu_shares(shares: int) -> str:
     """Describe CPU shares above the default, or return ""."""
     return f"more than {_CPU_SHARES} CPU shares" if shares > _CPU_SHARES else ""
 
 
-def slow_to_stop(time_ns: int) -> str:
+def find_unsafe_stop_timeout(time_ns: int) -> str:
     """Describe a stop timeout that could block a node drain for too long, or return ""."""
     return "a stop timeout of more than a day" if time_ns > _STOP_NS else ""
 
 
-def more_disk(weight: int) -> str:
+def find_unsafe_block_weight(weight: int) -> str:
     """Describe a block I/O weight above the default, or return ""."""
     return f"a block I/O weight above {_BLOCK_WEIGHT}" if weight > _BLOCK_WEIGHT else ""
 
 
-def more_of_disk(limit: BlockLimit) -> str:
+def find_unsafe_block_limit(limit: BlockLimit) -> str:
     """Describe a per-device block I/O weight above the default, or return ""."""
-    return more_disk(limit.rate) if limit.kind == "weight_device" else ""
+    return find_unsafe_block_weight(limit.rate) if limit.kind == "weight_device" else ""
 
 
 def log_driver(name: str) -> str:
     """Describe a log driver that would open files or connections as root, or return ""."""
-    return "" if name in _HARMLESS_LOG_DRIVERS else f"the log driver {name!r}"
+    return "" if name in _SAFE_LOG_DRIVERS else f"the log driver {name!r}"
 
 
-def log_option(option: tuple[str, str]) -> str:
+def find_unsafe_log_option(option: tuple[str, str]) -> str:
     """Describe a log option that names a path or address or uses engine memory, or return ""."""
-    return "" if option[0] in _HARMLESS_LOG_OPTIONS else f"the log option {option[0]!r}"
+    return "" if option[0] in _SAFE_LOG_OPTIONS else f"the log option {option[0]!r}"
 
 
-def router_label(label: tuple[str, str]) -> str:
+def find_unsafe_router_label(label: tuple[str, str]) -> str:
     """Describe a Traefik label that does more than route to the service's tasks, or return ""."""
     name, value = label
     root, *path = name.lower().split(".")

@@ -145,5 +145,5 @@ def _value_on(key: str, node: Node) -> str:
         return branch_of(key, node)
     if key.lower().startswith(ENGINE_LABELS):
         attribute = ENGINE_LABELS + key[len(ENGINE_LABELS) :]
-        return lookup(node.description.notes, attribute) or ""
+        return lookup(node.description.attributes, attribute) or ""
     return _NODE_VALUES[key.lower()](node)

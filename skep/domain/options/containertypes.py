@@ -13,7 +13,7 @@ from typing import Any
 
 from skep.domain.options import dockervalues, values
 from skep.domain.options.option import Option, Shape, Type, items
-from skep.domain.options.privileges import privileges, words_of
+from skep.domain.options.privileges import from_privileges, to_privileges
 from skep.domain.options.types import (
     INT64_MAX,
     LIST,
@@ -47,13 +47,13 @@ ALL_DEVICES = -1
 _CDI = "cdi"
 
 
-def _matched(pattern: str, advice: str) -> Type:
+def _matching(pattern: str, message: str) -> Type:
     """Return a string type that must match a pattern."""
     regex = re.compile(pattern)
-    return Type(problem=lambda text: "" if regex.fullmatch(text) else f"{text!r} {advice}")
+    return Type(problem=lambda text: "" if regex.fullmatch(text) else f"{text!r} {message}")
 
 
-def _not_hostname(text: str) -> str:
+def _hostname_problem(text: str) -> str:
     is_name = re.fullmatch(r"[A-Za-z0-9](?:[A-Za-z0-9_.-]*[A-Za-z0-9])?", text)
     # Templates are expanded on the node.
     if "{{" in text or (is_name and len(text) <= _HOSTNAME_LIMIT):
@@ -64,14 +64,14 @@ def _not_hostname(text: str) -> str:
     )
 
 
-HOSTNAME = Type(problem=_not_hostname)
-NAME = _matched(r"[A-Za-z0-9][A-Za-z0-9_./-]{0,127}", "is not a valid name")
-PATH = _matched(r"[^\0]*", "must not contain a NUL character")
-MAC_ADDRESS = _matched(
+HOSTNAME = Type(problem=_hostname_problem)
+NAME = _matching(r"[A-Za-z0-9][A-Za-z0-9_./-]{0,127}", "is not a valid name")
+PATH = _matching(r"[^\0]*", "must not contain a NUL character")
+MAC_ADDRESS = _matching(
     r"[0-9a-fA-F]{2}(?::[0-9a-fA-F]{2}){5}",
     "is not a valid MAC address, such as 02:42:ac:11:65:43",
 )
-CPUSET = _matched(
+CPUSET = _matching(
     r"[0-9]{1,5}(?:-[0-9]{1,5})?(?:,[0-9]{1,5}(?:-[0-9]{1,5})?){0,511}",
     "is not a valid CPU list, such as '0-2,5'",
 )
@@ -82,7 +82,7 @@ CPUSET = _matched(
 _SHARED = re.compile(r"(service|container):")
 
 
-def namespace(*known: str) -> Type:
+def namespace(*modes: str) -> Type:
     """Return the type of a namespace mode that accepts the given values."""
 
     def problem(value: str) -> str:
@@ -93,8 +93,8 @@ def namespace(*known: str) -> Type:
             )
         return (
             ""
-            if value in known
-            else f"invalid value '{value[:40]}': must be {' or '.join(map(repr, known))}"
+            if value in modes
+            else f"invalid value '{value[:40]}': must be {' or '.join(map(repr, modes))}"
         )
 
     return Type(problem=problem)
@@ -151,7 +151,7 @@ OOM_SCORE = replace(
 SWAPPINESS = Type(metavar="N", parse=_swappiness, problem=between(0, 100))
 
 
-def microseconds(least: int, most: int = INT64_MAX) -> Type:
+def microseconds(minimum: int, maximum: int = INT64_MAX) -> Type:
     """Return a type for microseconds, written as a number or as a duration with a unit."""
 
     def parse(text: str) -> int | None:
@@ -159,13 +159,13 @@ def microseconds(least: int, most: int = INT64_MAX) -> Type:
             return values.integer(text, 0, INT64_MAX) or None
         return values.duration_ns(text) // 1000 or None
 
-    return Type(parse=parse, problem=between(least, most))
+    return Type(parse=parse, problem=between(minimum, maximum))
 
 
 # Lists.
 
 
-def _not_address(text: str) -> str:
+def _address_problem(text: str) -> str:
     try:
         ipaddress.ip_address(text)
     except ValueError:
@@ -173,15 +173,15 @@ def _not_address(text: str) -> str:
     return ""
 
 
-def _not_capability(text: str) -> str:
+def _capability_problem(text: str) -> str:
     if text.upper().removeprefix("CAP_") in _CAPABILITIES.split():
         return ""
     return f"unknown capability {text!r}; use a name such as NET_ADMIN, or ALL"
 
 
-def _not_host(line: str) -> str:
+def _host_problem(line: str) -> str:
     name, colon, address = line.partition(":")
-    is_valid_address = "{{" in line or address == _HOST_GATEWAY or not _not_address(address)
+    is_valid_address = "{{" in line or address == _HOST_GATEWAY or not _address_problem(address)
     if name and colon and is_valid_address and line.isprintable():
         return ""
     return f"invalid host entry {line!r}: must be NAME:ADDRESS, such as 'db:10.1.2.3'"
@@ -207,7 +207,7 @@ def _hosts_from_docker(value: Any) -> tuple[str, ...]:
     return tuple(entries)
 
 
-ADDRESSES = texts(_not_address, shape=Shape.ONE_OR_MORE)
+ADDRESSES = texts(_address_problem, shape=Shape.ONE_OR_MORE)
 DNS_WORDS = texts(
     lambda text: (
         ""
@@ -216,13 +216,13 @@ DNS_WORDS = texts(
     ),
     shape=Shape.ONE_OR_MORE,
 )
-CAPABILITIES = texts(_not_capability)
+CAPABILITIES = texts(_capability_problem)
 WORDS = texts(
     lambda text: "" if text and "\0" not in text else "must not be empty or contain a NUL character"
 )
-SECURITY = replace(WORDS, to_docker=privileges, from_docker=words_of)
+SECURITY = replace(WORDS, to_docker=to_privileges, from_docker=from_privileges)
 DEVICE_RULES = texts(
-    _matched(
+    _matching(
         r"[acb] (?:[0-9]+|\*):(?:[0-9]+|\*) [rwm]{1,3}",
         "is not a valid device cgroup rule, such as 'c 188:* rmw'",
     ).problem
@@ -230,7 +230,7 @@ DEVICE_RULES = texts(
 HOSTS = Type(
     shape=Shape.LIST,
     write=list,
-    problem=_not_host,
+    problem=_host_problem,
     to_docker=_hosts_to_docker,
     from_docker=_hosts_from_docker,
 )
@@ -252,7 +252,7 @@ def _ulimit(text: str) -> Ulimit:
         ) from None
 
 
-def _bad_ulimit(limit: Ulimit) -> str:
+def _ulimit_problem(limit: Ulimit) -> str:
     if limit.name not in _ULIMITS.split():
         return f"unknown ulimit {limit.name[:80]!r}; valid names are {', '.join(_ULIMITS.split())}"
     if limit.hard >= 0 and not 0 <= limit.soft <= limit.hard:
@@ -260,7 +260,7 @@ def _bad_ulimit(limit: Ulimit) -> str:
     return ""
 
 
-def _written_ulimits(limits: tuple[Ulimit, ...]) -> dict[str, Any]:
+def _write_ulimits(limits: tuple[Ulimit, ...]) -> dict[str, Any]:
     return {
         limit.name: limit.soft
         if limit.soft == limit.hard
@@ -272,11 +272,11 @@ def _written_ulimits(limits: tuple[Ulimit, ...]) -> dict[str, Any]:
 # -1 means unlimited.
 ULIMIT_SIZE = number(-1, INT64_MAX)
 _ULIMIT = (
-    Option("name", TEXT, "name", "Name").for_all(),
-    Option("soft", ULIMIT_SIZE, "soft", "Soft").for_all(),
-    Option("hard", ULIMIT_SIZE, "hard", "Hard").for_all(),
+    Option("name", TEXT, "name", "Name").allow_deployers(),
+    Option("soft", ULIMIT_SIZE, "soft", "Soft").allow_deployers(),
+    Option("hard", ULIMIT_SIZE, "hard", "Hard").allow_deployers(),
 )
-ULIMITS = items(Ulimit, _ULIMIT, parse=_ulimit, problem=_bad_ulimit, write=_written_ulimits)
+ULIMITS = items(Ulimit, _ULIMIT, parse=_ulimit, problem=_ulimit_problem, write=_write_ulimits)
 
 
 def _device(text: str) -> Device:
@@ -301,30 +301,36 @@ def _device(text: str) -> Device:
     return Device(source=source, target=target, permissions=rest[1] if len(rest) > 1 else "rwm")
 
 
-def _written_device(of: Device) -> Any:
+def _write_device(device: Device) -> Any:
     """Return the short form if possible, because Docker Compose's long form requires a target."""
-    is_path = of.source.startswith("/")
-    if ":" in f"{of.source}{of.target}" or (not is_path and of != Device(source=of.source)):
-        fields = {"source": of.source, "target": of.target, "permissions": of.permissions}
+    is_path = device.source.startswith("/")
+    if ":" in f"{device.source}{device.target}" or (
+        not is_path and device != Device(source=device.source)
+    ):
+        fields = {
+            "source": device.source,
+            "target": device.target,
+            "permissions": device.permissions,
+        }
         return {key: text for key, text in fields.items() if text}
-    if of == Device(source=of.source):
-        return of.source
-    return f"{of.source}:{of.target or of.source}:{of.permissions}"
+    if device == Device(source=device.source):
+        return device.source
+    return f"{device.source}:{device.target or device.source}:{device.permissions}"
 
 
 DEVICES = items(
     Device,
     (
-        Option("source", _matched(r"/.*|.*=.*", "must start with /"), "source"),
-        Option("target", _matched(r"/.*", "must start with /"), "target"),
+        Option("source", _matching(r"/.*|.*=.*", "must start with /"), "source"),
+        Option("target", _matching(r"/.*", "must start with /"), "target"),
         Option(
             "permissions",
-            _matched(r"(?!.*(.).*\1)[rwm]{1,3}", "must be a combination of r, w and m"),
+            _matching(r"(?!.*(.).*\1)[rwm]{1,3}", "must be a combination of r, w and m"),
             "permissions",
         ),
     ),
     parse=_device,
-    write=lambda devices: [_written_device(device) for device in devices],
+    write=lambda devices: [_write_device(device) for device in devices],
 )
 
 
@@ -332,7 +338,7 @@ def _count(text: str) -> int:
     return ALL_DEVICES if text == "all" else values.integer(text, ALL_DEVICES, 2**31 - 1)
 
 
-def _bad_gpus(request: DeviceRequest) -> str:
+def _gpus_problem(request: DeviceRequest) -> str:
     if request.count is not None and request.device_ids:
         return "count and device_ids are mutually exclusive"
     if request.driver == _CDI and not request.device_ids:
@@ -345,15 +351,15 @@ def _bad_gpus(request: DeviceRequest) -> str:
     return ""
 
 
-def _bad_request(request: DeviceRequest) -> str:
+def _device_request_problem(request: DeviceRequest) -> str:
     if not request.capabilities:
         return "capabilities are required, such as gpu"
-    return _bad_gpus(request)
+    return _gpus_problem(request)
 
 
 _REQUEST = (
-    Option("capabilities", LIST, "capabilities").for_all(),
-    Option("driver", TEXT, "driver").for_all(),
+    Option("capabilities", LIST, "capabilities").allow_deployers(),
+    Option("driver", TEXT, "driver").allow_deployers(),
     Option(
         "count",
         Type(
@@ -362,22 +368,22 @@ _REQUEST = (
             problem=between(ALL_DEVICES, INT64_MAX),
         ),
         "count",
-    ).for_all(),
-    Option("device_ids", LIST, "device_ids").for_all(),
+    ).allow_deployers(),
+    Option("device_ids", LIST, "device_ids").allow_deployers(),
     Option("options", PAIRS, "options"),
 )
-REQUESTS = items(DeviceRequest, _REQUEST, problem=_bad_request)
+REQUESTS = items(DeviceRequest, _REQUEST, problem=_device_request_problem)
 # The key `gpus` implies the capability "gpu".
-GPUS = items(DeviceRequest, _REQUEST, problem=_bad_gpus)
+GPUS = items(DeviceRequest, _REQUEST, problem=_gpus_problem)
 
 
-def _bad_block_limit(limit: BlockLimit) -> str:
+def _block_limit_problem(limit: BlockLimit) -> str:
     if limit.kind not in (*BLOCK_RATES, BLOCK_WEIGHT):
         return f"unknown block device limit {limit.kind!r}"
     return between(*((10, 1000) if limit.kind == BLOCK_WEIGHT else (1, INT64_MAX)))(limit.rate)
 
 
-def _written_block_limits(limits: tuple[BlockLimit, ...]) -> dict[str, Any]:
+def _write_block_limits(limits: tuple[BlockLimit, ...]) -> dict[str, Any]:
     by_kind: dict[str, list[dict[str, Any]]] = {}
     for limit in limits:
         name = "weight" if limit.kind == BLOCK_WEIGHT else "rate"
@@ -388,12 +394,12 @@ def _written_block_limits(limits: tuple[BlockLimit, ...]) -> dict[str, Any]:
 BLOCK_LIMITS = items(
     BlockLimit,
     (
-        Option("path", _matched(r"/.*", "must start with /"), "path").for_all(),
+        Option("path", _matching(r"/.*", "must start with /"), "path").allow_deployers(),
         # In stack files the kind is the enclosing key, so these two options have no key of their
         # own.
-        Option("kind", TEXT).for_all(),
-        Option("rate", ULIMIT_SIZE).for_all(),
+        Option("kind", TEXT).allow_deployers(),
+        Option("rate", ULIMIT_SIZE).allow_deployers(),
     ),
-    problem=_bad_block_limit,
-    write=_written_block_limits,
+    problem=_block_limit_problem,
+    write=_write_block_limits,
 )

@@ -22,7 +22,7 @@ from skep.domain.options.option import (
     value_at,
     with_value,
 )
-from skep.domain.options.privileges import privileges, words_of
+from skep.domain.options.privileges import from_privileges, to_privileges
 from skep.domain.options.service import HEALTH, SERVICE
 from skep.domain.options.types import amount, number
 from skep.domain.spec.imagename import with_digest
@@ -58,7 +58,7 @@ _MODES = {
     ServiceMode.GLOBAL_JOB: ("GlobalJob", ()),
 }
 # Fields that are meaningful only together.
-_TOGETHER = (
+_COUPLED_FIELDS = (
     ("mode", "replicas", "max_concurrent"),
     ("task.run.image", "task.run.image_digest"),
 )
@@ -84,7 +84,7 @@ _ADDED = {
     "ContainerSpec.OomScoreAdj": 46,
     "ImageOptions.Subpath": 48,
 }
-NEWEST_API = 51
+LATEST_API = 51
 # Advice for unsupported keys, by the last component of Docker's name.
 _ADVICE = {
     "pluginspec": "install the plugin on the nodes",
@@ -113,13 +113,13 @@ def service_to_docker(spec: ServiceSpec) -> dict[str, Any]:
     return body
 
 
-def service_shown(spec: ServiceSpec, *, has_defaults: bool = False) -> dict[str, Any]:
+def service_to_swarm_view(spec: ServiceSpec, *, insert_defaults: bool = False) -> dict[str, Any]:
     """Convert a spec to Docker's format as Swarm would return it.
 
     Defaults are omitted unless the client set them explicitly or requests `insert_defaults`.
     """
-    written = (*spec.written_defaults, *(INSERTED if has_defaults else ()))
-    return without_defaults(_all_to_docker(spec), _USUAL, written)
+    written = (*spec.written_defaults, *(INSERTED if insert_defaults else ()))
+    return without_defaults(_all_to_docker(spec), _DEFAULTS, written)
 
 
 def _all_to_docker(spec: ServiceSpec) -> dict[str, Any]:
@@ -131,14 +131,14 @@ def _all_to_docker(spec: ServiceSpec) -> dict[str, Any]:
     if run.container.network_mode:
         task["Networks"] = [{"Target": run.container.network_mode}]
     if run.health is not None:
-        _leave_out(task["ContainerSpec"]["Healthcheck"], run.health)
+        _omit_unset_timings(task["ContainerSpec"]["Healthcheck"], run.health)
     name, options = _MODES[spec.mode]
     if spec.mode is ServiceMode.REPLICATED_JOB and spec.max_concurrent is None:
         spec = replace(spec, max_concurrent=spec.replicas)
     return {"Name": spec.name, "Mode": {name: to_docker(spec, options)}, **body}
 
 
-def _leave_out(found: dict[str, Any], check: HealthCheck) -> None:
+def _omit_unset_timings(body: dict[str, Any], check: HealthCheck) -> None:
     """Remove health check timings that the client omitted and that still have their defaults.
 
     A zero start period is also removed, as in Docker.
@@ -146,17 +146,17 @@ def _leave_out(found: dict[str, Any], check: HealthCheck) -> None:
     default_check = HealthCheck()
     for name, docker in _TIMINGS.items():
         if name in check.unset and value_at(check, name) == value_at(default_check, name):
-            del found[docker]
+            del body[docker]
     if not check.start_period_ns:
-        del found["StartPeriod"]
+        del body["StartPeriod"]
 
 
 def service_from_docker(
     data: Any,
-    present: ServiceSpec | None = None,
+    current: ServiceSpec | None = None,
     *,
     network_name: Callable[[str], str] = same,
-    api: int = NEWEST_API,
+    api: int = LATEST_API,
 ) -> ServiceSpec:
     """Convert a Docker service spec to a Skep spec.
 
@@ -174,18 +174,18 @@ def service_from_docker(
     Raises:
         BadValue: A value is invalid or unsupported. The error includes Docker's path to it.
     """
-    data = _usual(data)
+    data = _normalize(data)
     spec = _read(data)
-    _refuse_lost(data, _all_to_docker(spec))
+    _reject_dropped(data, _all_to_docker(spec))
     uses = (replace(use, network=network_name(use.network)) for use in spec.task.networks)
-    spec = _with_mode(with_value(spec, "task.networks", tuple(uses)))
-    if present is not None:
-        spec = _updated(spec, present, api, has_count=_has_count(data))
+    spec = _extract_network_mode(with_value(spec, "task.networks", tuple(uses)))
+    if current is not None:
+        spec = _apply_update(spec, current, api, has_count=_has_count(data))
     spec = replace(spec, written_defaults=())
-    return replace(spec, written_defaults=written_defaults(data, service_shown(spec)))
+    return replace(spec, written_defaults=written_defaults(data, service_to_swarm_view(spec)))
 
 
-def _usual(data: Any) -> dict[str, Any]:
+def _normalize(data: Any) -> dict[str, Any]:
     """Return a client's spec without unknown top-level keys.
 
     Older clients send networks next to the task template. Like Swarm, use them if the template has
@@ -216,7 +216,7 @@ def _read(data: Any) -> ServiceSpec:
     return spec
 
 
-def _with_mode(spec: ServiceSpec) -> ServiceSpec:
+def _extract_network_mode(spec: ServiceSpec) -> ServiceSpec:
     """Convert a host network such as "host" to the container's network mode, dropping aliases."""
     networks = tuple(use for use in spec.task.networks if use.network not in NETWORK_MODES)
     if len(networks) == len(spec.task.networks):
@@ -260,19 +260,19 @@ def _has_count(data: Any) -> bool:
 # Unsupported settings.
 
 
-def _refuse_lost(sent: Mapping[str, Any], kept: Mapping[str, Any], path: str = "") -> None:
+def _reject_dropped(sent: Mapping[str, Any], converted: Mapping[str, Any], path: str = "") -> None:
     """Raise BadValue for the first value in `sent` that did not survive the conversion."""
     for name, value in sent.items():
         where = f"{path}{name}"
         if is_empty(value) or name.lower() in _IGNORED:
             continue
-        actual = kept[name] if name in kept else find(kept, name)
+        actual = converted[name] if name in converted else find(converted, name)
         if isinstance(value, Mapping) and isinstance(actual, Mapping):
-            _refuse_lost(value, actual, f"{where}.")
+            _reject_dropped(value, actual, f"{where}.")
         elif isinstance(value, list) and isinstance(actual, list):
             for index, (item, converted_item) in enumerate(zip(value, actual, strict=False)):
                 if isinstance(item, Mapping) and isinstance(converted_item, Mapping):
-                    _refuse_lost(item, converted_item, f"{where}[{index}].")
+                    _reject_dropped(item, converted_item, f"{where}[{index}].")
         elif actual is None:
             advice = _ADVICE.get(name.lower(), "remove it")
             raise BadField(where, f"not supported; {advice}")
@@ -285,32 +285,34 @@ def _refuse_lost(sent: Mapping[str, Any], kept: Mapping[str, Any], path: str = "
 # Updates.
 
 
-def _updated(new: ServiceSpec, present: ServiceSpec, api: int, *, has_count: bool) -> ServiceSpec:
+def _apply_update(
+    new: ServiceSpec, current: ServiceSpec, api: int, *, has_count: bool
+) -> ServiceSpec:
     """Apply the client's changes, relative to the spec that it would have read, to `current`."""
-    base = _with_mode(_read(_known_to(api, service_to_docker(present))))
+    base = _extract_network_mode(_read(_filter_for_api(api, service_to_docker(current))))
     if not has_count and new.mode is base.mode:
         new = replace(new, replicas=base.replicas, max_concurrent=base.max_concurrent)
-    spec: ServiceSpec = _merged(new, base, present)
-    for fields in _TOGETHER:
+    spec: ServiceSpec = _merge(new, base, current)
+    for fields in _COUPLED_FIELDS:
         if any(value_at(new, field) != value_at(base, field) for field in fields):
             for field in fields:
                 spec = with_value(spec, field, value_at(new, field))
     if value_at(new, _SECURITY) != value_at(base, _SECURITY):
-        preserved = [word for word in value_at(present, _SECURITY) if not _is_known_to(api, word)]
+        preserved = [word for word in value_at(current, _SECURITY) if not _is_known_to(api, word)]
         spec = with_value(spec, _SECURITY, (*preserved, *value_at(new, _SECURITY)))
     if spec.task.engine == PROCESS and not spec.task.run.stop_signal:
         spec = with_value(spec, "task.run.stop_signal", RunSpec().stop_signal)
     return spec
 
 
-def _known_to(api: int, value: Any, parent: str = "") -> Any:
+def _filter_for_api(api: int, value: Any, parent: str = "") -> Any:
     """Return the part of a Docker spec that clients of this API version understand."""
     if isinstance(value, list):
-        return [_known_to(api, item, parent) for item in value]
+        return [_filter_for_api(api, item, parent) for item in value]
     if not isinstance(value, dict):
         return value
     return {
-        name: _known_to(api, item, name)
+        name: _filter_for_api(api, item, name)
         for name, item in value.items()
         if _ADDED.get(f"{parent}.{name}", 0) <= api
     }
@@ -318,35 +320,35 @@ def _known_to(api: int, value: Any, parent: str = "") -> Any:
 
 def _is_known_to(api: int, word: str) -> bool:
     """Return whether clients of this API version understand a security option."""
-    return words_of(_known_to(api, privileges((word,)), "Privileges")) != ()
+    return from_privileges(_filter_for_api(api, to_privileges((word,)), "Privileges")) != ()
 
 
-def _merged(new: Any, read: Any, present: Any) -> Any:
+def _merge(new: Any, base: Any, current: Any) -> Any:
     """Three-way merge: return `new`, using `current` wherever `new` equals `base`."""
-    if new == read:
-        return present
-    if isinstance(new, Struct) and isinstance(read, Struct) and isinstance(present, Struct):
+    if new == base:
+        return current
+    if isinstance(new, Struct) and isinstance(base, Struct) and isinstance(current, Struct):
         changes = {
-            name: _merged(getattr(new, name), getattr(read, name), getattr(present, name))
+            name: _merge(getattr(new, name), getattr(base, name), getattr(current, name))
             for name in new.__struct_fields__
         }
         return replace(new, **changes)
-    if isinstance(new, tuple) and len(read) == len(present):
-        candidates = list(zip(read, present, strict=True))
-        return tuple(_taken(candidates, item) for item in new)
+    if isinstance(new, tuple) and len(base) == len(current):
+        candidates = list(zip(base, current, strict=True))
+        return tuple(_pop_current(candidates, item) for item in new)
     return new
 
 
-def _taken(left: list[tuple[Any, Any]], item: Any) -> Any:
+def _pop_current(candidates: list[tuple[Any, Any]], item: Any) -> Any:
     """Remove and return the current form of an unchanged list item, or return `item` if it is
     new.
     """
-    for index, (base, current) in enumerate(left):
+    for index, (base, current) in enumerate(candidates):
         if base == item:
-            del left[index]
+            del candidates[index]
             return current
     return item
 
 
 # The Docker form of a spec with all defaults, used to detect default values.
-_USUAL = _all_to_docker(_read({}))
+_DEFAULTS = _all_to_docker(_read({}))

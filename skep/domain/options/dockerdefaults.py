@@ -47,13 +47,13 @@ _OBJECTS = (
 
 
 def without_defaults(
-    spec: Mapping[str, Any], usual: Mapping[str, Any], written: tuple[str, ...]
+    spec: Mapping[str, Any], defaults: Mapping[str, Any], written: tuple[str, ...]
 ) -> dict[str, Any]:
     """Return a Docker service spec without the values that equal `defaults`.
 
     Paths in `written` are included even if they have their default value.
     """
-    result = _differences(spec, usual)
+    result = _differences(spec, defaults)
     for path in _OBJECTS:
         put(result, path, {})
     for path in (*_ALWAYS, *written):
@@ -73,10 +73,10 @@ def written_defaults(sent: Any, shown: Mapping[str, Any]) -> tuple[str, ...]:
     )
 
 
-def _differences(spec: Mapping[str, Any], usual: Mapping[str, Any]) -> dict[str, Any]:
+def _differences(spec: Mapping[str, Any], defaults: Mapping[str, Any]) -> dict[str, Any]:
     result = {}
     for name, value in spec.items():
-        default = usual.get(name)
+        default = defaults.get(name)
         if isinstance(value, Mapping) and isinstance(default, Mapping):
             value = _differences(value, default)
             if value:

@@ -37,7 +37,7 @@ def within(path: str) -> Iterator[None]:
 def text(value: Any) -> str:
     """Decode a string."""
     if not isinstance(value, str):
-        raise _wrong(value, "a string")
+        raise _type_error(value, "a string")
     try:
         value.encode()
     except UnicodeEncodeError:
@@ -47,17 +47,17 @@ def text(value: Any) -> str:
     return value
 
 
-def truth(value: Any) -> bool:
+def boolean(value: Any) -> bool:
     """Decode a boolean."""
     if not isinstance(value, bool):
-        raise _wrong(value, "a boolean")
+        raise _type_error(value, "a boolean")
     return value
 
 
 def number(value: Any) -> int:
     """Decode a 64-bit integer."""
     if isinstance(value, bool) or not isinstance(value, int) or value not in _INT64:
-        raise _wrong(value, "an integer")
+        raise _type_error(value, "an integer")
     return value
 
 
@@ -66,7 +66,7 @@ def ratio(value: Any) -> float:
     if isinstance(value, float):
         return value
     if isinstance(value, bool) or not isinstance(value, int):
-        raise _wrong(value, "a number")
+        raise _type_error(value, "a number")
     return number(value)
 
 
@@ -83,14 +83,14 @@ def texts_by_name(value: Any) -> Pairs:
 def array(value: Any) -> list[Any]:
     """Decode a list."""
     if not isinstance(value, list | tuple):
-        raise _wrong(value, "a list")
+        raise _type_error(value, "a list")
     return list(value)
 
 
 def record(value: Any) -> Mapping[str, Any]:
     """Decode an object."""
     if not isinstance(value, Mapping):
-        raise _wrong(value, "an object")
+        raise _type_error(value, "an object")
     return value
 
 
@@ -101,5 +101,5 @@ def is_empty(value: Any) -> bool:
     return not value
 
 
-def _wrong(value: Any, wanted: str) -> BadValue:
-    return BadValue(f"{str(value)[:40]!r} is not {wanted}")
+def _type_error(value: Any, expected: str) -> BadValue:
+    return BadValue(f"{str(value)[:40]!r} is not {expected}")

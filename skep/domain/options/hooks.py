@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from skep.domain.options.option import Option, Type, items
-from skep.domain.options.types import COMMAND, ENVIRONMENT, FOLDER, TEXT, TRUTH
+from skep.domain.options.types import BOOLEAN, COMMAND, DIRECTORY, ENVIRONMENT, TEXT
 from skep.domain.spec.hooks import Hook
 
 _COMMAND = replace(
@@ -14,16 +14,16 @@ _COMMAND = replace(
 )
 # Hooks have the same restrictions for deployers as the service itself.
 _OPTIONS = (
-    Option("command", _COMMAND, "command").for_all(),
-    Option("user", TEXT, "user").for_all(),
-    Option("working_dir", FOLDER, "working_dir").for_all(),
-    Option("env", ENVIRONMENT, "environment").for_all(),
-    Option("is_privileged", TRUTH, "privileged"),
+    Option("command", _COMMAND, "command").allow_deployers(),
+    Option("user", TEXT, "user").allow_deployers(),
+    Option("working_dir", DIRECTORY, "working_dir").allow_deployers(),
+    Option("env", ENVIRONMENT, "environment").allow_deployers(),
+    Option("is_privileged", BOOLEAN, "privileged"),
 )
 _ONLY_BEFORE = Type(problem=lambda _: "is only supported in 'pre_start' hooks; remove it")
 
 
-def _without_program(hook: Hook) -> str:
+def _command_problem(hook: Hook) -> str:
     return "" if hook.command and hook.command[0] else "'command' is required"
 
 
@@ -31,10 +31,10 @@ HOOKS: Type = items(
     Hook,
     (
         *_OPTIONS,
-        Option("image", _ONLY_BEFORE).for_all(),
-        Option("is_per_replica", _ONLY_BEFORE).for_all(),
+        Option("image", _ONLY_BEFORE).allow_deployers(),
+        Option("is_per_replica", _ONLY_BEFORE).allow_deployers(),
     ),
-    problem=_without_program,
+    problem=_command_problem,
     unsupported={
         "image": "this hook runs inside the task; remove the key",
         "per_replica": "this hook always runs in every task; remove the key",
@@ -46,8 +46,8 @@ STEPS: Type = items(
     Hook,
     (
         *_OPTIONS,
-        Option("image", TEXT, "image").for_all(),
-        Option("is_per_replica", TRUTH, "per_replica").for_all(),
+        Option("image", TEXT, "image").allow_deployers(),
+        Option("is_per_replica", BOOLEAN, "per_replica").allow_deployers(),
     ),
 )
 """Hooks that run before the task's main process."""

@@ -14,12 +14,12 @@ from skep.domain.options.option import (
     Option,
     Shape,
     Type,
+    format_key_values,
     items,
-    parts_text,
-    said,
+    iter_non_default,
     to_docker,
 )
-from skep.domain.options.types import PAIRS, TEXT, TRUTH, choice, size, texts, unless_empty
+from skep.domain.options.types import BOOLEAN, PAIRS, TEXT, choice, size, texts, unless_empty
 from skep.domain.spec.imagename import parse_image
 from skep.domain.spec.service import NetworkUse
 from skep.domain.spec.storage import SHARED, FileReference, Mount, MountKind
@@ -56,11 +56,11 @@ _DRIVER_OPTIONS = replace(
 NETWORKS: Type = items(
     NetworkUse,
     (
-        Option("network", TEXT, docker="Target").by("name").for_all(),
-        Option("aliases", _ALIASES, "aliases", "Aliases").by("alias").for_all(),
+        Option("network", TEXT, docker="Target").with_flag("name").allow_deployers(),
+        Option("aliases", _ALIASES, "aliases", "Aliases").with_flag("alias").allow_deployers(),
         Option("driver_options", _DRIVER_OPTIONS, "driver_opts", "DriverOpts")
-        .by("driver-opt")
-        .for_all(),
+        .with_flag("driver-opt")
+        .allow_deployers(),
     ),
     parse=_network,
     unsupported=dict.fromkeys(
@@ -75,7 +75,7 @@ NETWORKS: Type = items(
 # Mounts.
 
 
-def _bad_target(target: str) -> str:
+def _target_problem(target: str) -> str:
     if not target.startswith("/"):
         return f"{target[:80]!r} must start with /"
     if "\0" in target or len(target) > PATH_LIMIT:
@@ -85,13 +85,13 @@ def _bad_target(target: str) -> str:
     return ""
 
 
-def _bad_subpath(path: str) -> str:
+def _subpath_problem(path: str) -> str:
     if path.startswith("/") or ".." in path.split("/"):
         return f"{path!r} must be a relative path without '..'"
     return ""
 
 
-def _bad_mode(mode: int) -> str:
+def _mode_problem(mode: int) -> str:
     return (
         "" if 0 <= mode <= MODE_LIMIT else f"invalid mode {mode:o}: must be at most {MODE_LIMIT:o}"
     )
@@ -100,11 +100,11 @@ def _bad_mode(mode: int) -> str:
 _MODE = Type(
     parse=values.file_mode,
     write=lambda mode: f"{mode:04o}",
-    problem=_bad_mode,
+    problem=_mode_problem,
     from_docker=dockervalues.number,
 )
 # In Docker, 0 means the default mode for a tmpfs mount, but not for a config or secret.
-_MEMORY_MODE = replace(_MODE, from_docker=lambda value: dockervalues.number(value) or None)
+_TMPFS_MODE = replace(_MODE, from_docker=lambda value: dockervalues.number(value) or None)
 _LINUX_OPTIONS = replace(
     PAIRS,
     to_docker=lambda value: [[text for text in pair if text] for pair in value],
@@ -128,7 +128,7 @@ _PROPAGATION = Type(
         "" if word in PROPAGATIONS else f"{word!r} is not one of {', '.join(PROPAGATIONS)}"
     ),
 )
-_OF_KIND = {
+_KIND_BY_OPTIONS = {
     "BindOptions": MountKind.BIND,
     "VolumeOptions": MountKind.VOLUME,
     "TmpfsOptions": MountKind.TMPFS,
@@ -136,7 +136,7 @@ _OF_KIND = {
 }
 
 
-def _not_image(name: str) -> str:
+def _image_problem(name: str) -> str:
     try:
         parse_image(name)
     except Rejected as error:
@@ -144,10 +144,10 @@ def _not_image(name: str) -> str:
     return ""
 
 
-def _bad_mount(mount: Mount) -> str:
+def _mount_problem(mount: Mount) -> str:
     kind, source = mount.kind, mount.source
-    for option, _ in said(mount, MOUNTS.options):
-        required_kind = _OF_KIND.get(option.docker.partition(".")[0], kind)
+    for option, _ in iter_non_default(mount, MOUNTS.options):
+        required_kind = _KIND_BY_OPTIONS.get(option.docker.partition(".")[0], kind)
         # For tmpfs, `driver_options` holds mount(8) options, which have a separate row.
         has_options = kind in (MountKind.VOLUME, MountKind.TMPFS)
         if required_kind is not kind and not (has_options and option.field == "driver_options"):
@@ -164,7 +164,7 @@ def _bad_mount(mount: Mount) -> str:
         )
         return "" if is_path else f"{source[:80]!r} must be an absolute path on the node"
     if kind is MountKind.IMAGE:
-        return _not_image(source)
+        return _image_problem(source)
     if mount.driver == SHARED and not source:
         return "a shared volume requires a name"
     if mount.subpath and not source:
@@ -178,7 +178,7 @@ def _bad_mount(mount: Mount) -> str:
 def _mounts_to_docker(mounts: tuple[Mount, ...]) -> list[dict[str, Any]]:
     bodies = []
     for mount in mounts:
-        body = to_docker(mount, MOUNTS.options, shows_all=False)
+        body = to_docker(mount, MOUNTS.options, include_defaults=False)
         if mount.driver_options:
             del body["VolumeOptions" if mount.kind is MountKind.TMPFS else "TmpfsOptions"]
         config = body.get("VolumeOptions", {}).get("DriverConfig")
@@ -188,15 +188,15 @@ def _mounts_to_docker(mounts: tuple[Mount, ...]) -> list[dict[str, Any]]:
     return bodies
 
 
-_OTHER_KINDS = {
+_UNSUPPORTED_KINDS = {
     "npipe": "it is only available on Windows",
     "cluster": "it requires Swarm's CSI plugins; use a volume with a driver",
 }
 
 
 def _kind(text: str) -> MountKind:
-    if text in _OTHER_KINDS:
-        raise values.BadValue(f"mount type '{text}' is not supported: {_OTHER_KINDS[text]}")
+    if text in _UNSUPPORTED_KINDS:
+        raise values.BadValue(f"mount type '{text}' is not supported: {_UNSUPPORTED_KINDS[text]}")
     kind: MountKind = choice(*MountKind).parse(text)
     return kind
 
@@ -206,43 +206,55 @@ _KIND = replace(choice(*MountKind), shape=Shape.TEXT, parse=_kind, from_docker=u
 MOUNTS: Type = items(
     Mount,
     (
-        Option("kind", _KIND, "type", "Type").by("type").for_all(),
-        Option("source", TEXT, "source", "Source").by("source", short="src").for_all(),
-        Option("target", Type(problem=_bad_target), "target", "Target")
-        .by("target", short="destination dst")
-        .for_all(),
-        Option("is_read_only", TRUTH, "read_only", "ReadOnly").by("readonly", short="ro").for_all(),
-        Option("is_movable", TRUTH, "x-movable").by("movable").for_all(),
+        Option("kind", _KIND, "type", "Type").with_flag("type").allow_deployers(),
+        Option("source", TEXT, "source", "Source")
+        .with_flag("source", short="src")
+        .allow_deployers(),
+        Option("target", Type(problem=_target_problem), "target", "Target")
+        .with_flag("target", short="destination dst")
+        .allow_deployers(),
+        Option("is_read_only", BOOLEAN, "read_only", "ReadOnly")
+        .with_flag("readonly", short="ro")
+        .allow_deployers(),
+        Option("is_movable", BOOLEAN, "x-movable").with_flag("movable").allow_deployers(),
         Option("propagation", _PROPAGATION, "bind.propagation", "BindOptions.Propagation")
-        .by("bind-propagation")
-        .for_all(),
-        Option("creates_host_path", TRUTH, "bind.create_host_path", "BindOptions.CreateMountpoint")
-        .by("bind-create-src")
-        .for_all(),
-        Option("is_no_copy", TRUTH, "volume.nocopy", "VolumeOptions.NoCopy")
-        .by("volume-nocopy")
-        .for_all(),
-        Option("subpath", Type(problem=_bad_subpath), "volume.subpath", "VolumeOptions.Subpath")
-        .by("volume-subpath")
-        .for_all(),
+        .with_flag("bind-propagation")
+        .allow_deployers(),
+        Option(
+            "creates_host_path", BOOLEAN, "bind.create_host_path", "BindOptions.CreateMountpoint"
+        )
+        .with_flag("bind-create-src")
+        .allow_deployers(),
+        Option("is_no_copy", BOOLEAN, "volume.nocopy", "VolumeOptions.NoCopy")
+        .with_flag("volume-nocopy")
+        .allow_deployers(),
+        Option("subpath", Type(problem=_subpath_problem), "volume.subpath", "VolumeOptions.Subpath")
+        .with_flag("volume-subpath")
+        .allow_deployers(),
         Option("driver", TEXT, docker="VolumeOptions.DriverConfig.Name")
-        .by("volume-driver")
-        .for_all(),
+        .with_flag("volume-driver")
+        .allow_deployers(),
         Option("driver_options", PAIRS, docker="VolumeOptions.DriverConfig.Options")
-        .by("volume-opt", short="tmpfs-opt")
-        .for_all(),
-        Option("driver_options", _LINUX_OPTIONS, docker="TmpfsOptions.Options").for_all(),
-        Option("labels", PAIRS, docker="VolumeOptions.Labels").by("volume-label").for_all(),
+        .with_flag("volume-opt", short="tmpfs-opt")
+        .allow_deployers(),
+        Option("driver_options", _LINUX_OPTIONS, docker="TmpfsOptions.Options").allow_deployers(),
+        Option("labels", PAIRS, docker="VolumeOptions.Labels")
+        .with_flag("volume-label")
+        .allow_deployers(),
         Option("size_bytes", size(), "tmpfs.size", "TmpfsOptions.SizeBytes")
-        .by("tmpfs-size")
-        .for_all(),
-        Option("mode", _MEMORY_MODE, "tmpfs.mode", "TmpfsOptions.Mode").by("tmpfs-mode").for_all(),
-        Option("image_subpath", Type(problem=_bad_subpath), "image.subpath", "ImageOptions.Subpath")
-        .by("image-subpath")
-        .for_all(),
+        .with_flag("tmpfs-size")
+        .allow_deployers(),
+        Option("mode", _TMPFS_MODE, "tmpfs.mode", "TmpfsOptions.Mode")
+        .with_flag("tmpfs-mode")
+        .allow_deployers(),
+        Option(
+            "image_subpath", Type(problem=_subpath_problem), "image.subpath", "ImageOptions.Subpath"
+        )
+        .with_flag("image-subpath")
+        .allow_deployers(),
     ),
     usual={"kind": MountKind.VOLUME},
-    problem=_bad_mount,
+    problem=_mount_problem,
     to_docker=_mounts_to_docker,
     unsupported={"bind.recursive": "submounts are always included", "volume.labels": ""},
     ignored={
@@ -252,16 +264,16 @@ MOUNTS: Type = items(
 )
 
 
-def mount_text(mount: Mount) -> str:
+def format_mount(mount: Mount) -> str:
     """Format a mount as a `--mount` value."""
-    text = parts_text(mount, MOUNTS.options)
+    text = format_key_values(mount, MOUNTS.options)
     return text.replace("volume-opt=", "tmpfs-opt=") if mount.kind is MountKind.TMPFS else text
 
 
 # Configs and secrets.
 
 
-def _bad_path(path: str) -> str:
+def _path_problem(path: str) -> str:
     if "\0" in path or ".." in path.split("/") or path.endswith("/"):
         return f"{path[:80]!r} is not a valid file path"
     return ""
@@ -277,12 +289,16 @@ _ID = Type(
 
 def _files(kind: str) -> Type:
     options = (
-        Option("name", TEXT, "source", f"{kind}Name").by("source", short="src").for_all(),
-        Option("id", TEXT, docker=f"{kind}ID").for_all(),
-        Option("target", Type(problem=_bad_path), "target", "File.Name").by("target").for_all(),
-        Option("uid", _ID, "uid", "File.UID").by("uid").for_all(),
-        Option("gid", _ID, "gid", "File.GID").by("gid").for_all(),
-        Option("mode", _MODE, "mode", "File.Mode").by("mode").for_all(),
+        Option("name", TEXT, "source", f"{kind}Name")
+        .with_flag("source", short="src")
+        .allow_deployers(),
+        Option("id", TEXT, docker=f"{kind}ID").allow_deployers(),
+        Option("target", Type(problem=_path_problem), "target", "File.Name")
+        .with_flag("target")
+        .allow_deployers(),
+        Option("uid", _ID, "uid", "File.UID").with_flag("uid").allow_deployers(),
+        Option("gid", _ID, "gid", "File.GID").with_flag("gid").allow_deployers(),
+        Option("mode", _MODE, "mode", "File.Mode").with_flag("mode").allow_deployers(),
     )
 
     def all_to_docker(uses: tuple[FileReference, ...]) -> list[dict[str, Any]]:

@@ -11,7 +11,7 @@ import re
 
 from skep.domain.base import Pairs
 
-_OF_NODE = "a volume backed by a host directory or disk"
+_HOST_BACKED_VOLUME = "a volume backed by a host directory or disk"
 
 _COMMON = """
 defaults ro rw exec noexec nosuid nodev sync async dirsync atime noatime diratime nodiratime
@@ -75,11 +75,11 @@ def find_unsafe_volume_options(options: Pairs, *, is_expanded: bool) -> str:
             return "a volume whose options depend on templates"
         device = _TEMPLATE.sub("x", device)
     if by_name.keys() - {"type", "o", "device"} or kind not in _OPTIONS_BY_TYPE:
-        return _OF_NODE
+        return _HOST_BACKED_VOLUME
     for word in filter(None, flags.split(",")):
         name, _, value = word.partition("=")
         if name not in _OPTIONS_BY_TYPE[kind]:
-            return f"the mount option {name[:40]!r}, as for {_OF_NODE}"
+            return f"the mount option {name[:40]!r}, as for {_HOST_BACKED_VOLUME}"
         if not (_CREDENTIAL if name in _CREDENTIALS else _VALUE).fullmatch(value):
             return f"special characters in the mount option {name!r}"
     return "" if _DEVICE.fullmatch(device) else "special characters in a volume's device"

@@ -19,7 +19,7 @@ import msgspec
 from skep.domain.base import S, Struct, pairs, replace
 from skep.domain.options import dockervalues
 from skep.domain.options.values import BadValue
-from skep.errors import refuse
+from skep.errors import invalid_field
 
 
 def same(value: Any) -> Any:
@@ -27,7 +27,7 @@ def same(value: Any) -> Any:
     return value
 
 
-def _fine(_: Any) -> str:
+def _no_problem(_: Any) -> str:
     return ""
 
 
@@ -54,7 +54,7 @@ class Type:
     write: Callable[[Any], Any] = same
     """Converts a value to its stack file form."""
     choices: Mapping[str, Any] = field(default_factory=dict)
-    problem: Callable[[Any], str] = _fine
+    problem: Callable[[Any], str] = _no_problem
     """Describes what is wrong with a value, or with one item of a list. Returns "" if it is
     valid.
     """
@@ -115,11 +115,11 @@ class Option(NamedTuple):
     may use it. If None, the whole option is admin-only.
     """
 
-    def by(self, *flag: str, **more: str) -> Option:
+    def with_flag(self, *flag: str, **more: str) -> Option:
         """Return a copy with a CLI flag."""
         return self._replace(flag=Flag(*flag, **more))
 
-    def for_all(self, *, unless: Callable[[Any], str] = _fine) -> Option:
+    def allow_deployers(self, *, unless: Callable[[Any], str] = _no_problem) -> Option:
         """Return a copy that deployers may use, except with values that `unless` describes as
         unsafe.
         """
@@ -144,26 +144,28 @@ def within(
 # Paths.
 
 
-def value_at(of: Any, path: str) -> Any:
+def value_at(struct: Any, path: str) -> Any:
     """Return the value at a path, or None if a struct along the path is None."""
     if not path:
-        return of
+        return struct
     try:
         # Fast path: every service change reads about 200 values.
-        return _getter(path)(of)
+        return _getter(path)(struct)
     except AttributeError:
         for name in path.split("."):
-            of = None if of is None else getattr(of, name)
-        return of
+            struct = None if struct is None else getattr(struct, name)
+        return struct
 
 
 _getter = functools.cache(operator.attrgetter)
 
 
-def with_value(of: S, path: str, value: Any) -> S:
+def with_value(struct: S, path: str, value: Any) -> S:
     """Return a copy of the struct with a new value at a path."""
     name, _, rest = path.partition(".")
-    return replace(of, **{name: with_value(getattr(of, name), rest, value) if rest else value})
+    return replace(
+        struct, **{name: with_value(getattr(struct, name), rest, value) if rest else value}
+    )
 
 
 def put(into: dict[str, Any], path: str, value: Any) -> None:
@@ -184,15 +186,15 @@ def defaults(kind: type[Struct]) -> Mapping[str, Any]:
     return {info.name: info.default for info in fields if info.default is not msgspec.NODEFAULT}
 
 
-def said(
-    of: Struct, options: Iterable[Option], plain: Struct | None = None
+def iter_non_default(
+    struct: Struct, options: Iterable[Option], plain: Struct | None = None
 ) -> Iterator[tuple[Option, Any]]:
     """Yield each option, with its value, that differs from the default, or from `plain` if
     given.
     """
-    field_defaults = defaults(type(of))
+    field_defaults = defaults(type(struct))
     for option in options:
-        value = value_at(of, option.field)
+        value = value_at(struct, option.field)
         default = (
             value_at(plain, option.field)
             if plain
@@ -202,28 +204,32 @@ def said(
             yield option, value
 
 
-def written(of: Struct, options: Iterable[Option], plain: Struct | None = None) -> dict[str, Any]:
+def to_stack_file(
+    struct: Struct, options: Iterable[Option], plain: Struct | None = None
+) -> dict[str, Any]:
     """Convert a struct to its stack file form."""
     result: dict[str, Any] = {}
-    for option, value in said(of, options, plain):
+    for option, value in iter_non_default(struct, options, plain):
         if option.key:
             put(result, option.key, option.type.write(value))
     return result
 
 
-def check(of: Struct, options: Iterable[Option], field: str, plain: Struct | None = None) -> None:
+def check(
+    struct: Struct, options: Iterable[Option], field: str, plain: Struct | None = None
+) -> None:
     """Validate the option values of a struct. Raise Rejected with the path of an invalid value."""
     if plain is not None:
         # A typical spec sets only a few of its 200 options.
-        paths = set(_list_differences(of, plain))
+        paths = set(_list_differences(struct, plain))
         options = [option for option in options if option.field in paths]
-    for option, value in said(of, options, plain):
+    for option, value in iter_non_default(struct, options, plain):
         where = f"{field}.{option.field}"
         for suffix, item in _items(option, value):
             if option.type.options:
                 check(item, option.type.options, f"{where}{suffix}")
             if problem := option.type.problem(item):
-                raise refuse(f"{where}{suffix}", problem)
+                raise invalid_field(f"{where}{suffix}", problem)
 
 
 def _list_differences(struct: Struct, plain: Struct | None) -> Iterator[str]:
@@ -246,8 +252,8 @@ def _items(option: Option, value: Any) -> Iterator[tuple[str, Any]]:
         yield f".{item[0][:80]}" if is_pair else f"[{index}]", item
 
 
-def reserved(
-    of: Struct, options: Iterable[Option], plain: Struct | None = None
+def iter_admin_only(
+    struct: Struct, options: Iterable[Option], plain: Struct | None = None
 ) -> Iterator[tuple[str, str]]:
     """Yield the path and a description of each value that only admins may set.
 
@@ -256,43 +262,47 @@ def reserved(
     rows: defaultdict[str, list[Option]] = defaultdict(list)
     for option in options:
         rows[option.field].append(option)
-    for name, value in _changed(of, plain):
+    for name, value in _iter_changed(struct, plain):
         for option in rows[name] or [Option(name, Type())]:
             if option.reserved is None:
                 yield name, f"the option {option.key or option.field!r}"
                 continue
-            if option.reserved is _fine and _has_only_open_fields(option.type):
+            if option.reserved is _no_problem and _has_only_open_fields(option.type):
                 continue  # A port range can have thousands of items.
             for suffix, item in _items(option, value):
                 if isinstance(item, Struct):
-                    for path, description in reserved(item, option.type.options):
+                    for path, description in iter_admin_only(item, option.type.options):
                         yield f"{name}{suffix}.{path}", description
                 if description := option.reserved(item):
                     yield f"{name}{suffix}", description
 
 
-def _has_only_open_fields(of: Type) -> bool:
+def _has_only_open_fields(option_type: Type) -> bool:
     """Return whether this is a list of structs whose fields deployers may all set to any value."""
     return (
-        of.kind is not None
-        and {option.field for option in of.options} == set(of.kind.__struct_fields__)
-        and all(option.reserved is _fine and option.type.kind is None for option in of.options)
+        option_type.kind is not None
+        and {option.field for option in option_type.options}
+        == set(option_type.kind.__struct_fields__)
+        and all(
+            option.reserved is _no_problem and option.type.kind is None
+            for option in option_type.options
+        )
     )
 
 
-def _changed(of: Struct, plain: Struct | None) -> Iterator[tuple[str, Any]]:
+def _iter_changed(struct: Struct, plain: Struct | None) -> Iterator[tuple[str, Any]]:
     """Yield the path and value of each field that differs from the default, or from `plain`."""
-    field_defaults = defaults(type(of))
-    for name in of.__struct_fields__:
+    field_defaults = defaults(type(struct))
+    for name in struct.__struct_fields__:
         value, default = (
-            getattr(of, name),
+            getattr(struct, name),
             getattr(plain, name, field_defaults.get(name, msgspec.UNSET)),
         )
         if value == default:
             continue
         if isinstance(value, Struct):
             inner = default if isinstance(default, Struct) else None
-            yield from ((f"{name}.{path}", item) for path, item in _changed(value, inner))
+            yield from ((f"{name}.{path}", item) for path, item in _iter_changed(value, inner))
         elif value is not None:
             yield name, value
 
@@ -300,15 +310,17 @@ def _changed(of: Struct, plain: Struct | None) -> Iterator[tuple[str, Any]]:
 # The Docker API.
 
 
-def to_docker(of: Struct, options: Iterable[Option], *, shows_all: bool = True) -> dict[str, Any]:
+def to_docker(
+    struct: Struct, options: Iterable[Option], *, include_defaults: bool = True
+) -> dict[str, Any]:
     """Convert a struct to Docker's format, with default values only if `include_defaults` is
     set.
     """
     body: dict[str, Any] = {}
     chosen = (
-        ((candidate, value_at(of, candidate.field)) for candidate in options)
-        if shows_all
-        else said(of, options)
+        ((candidate, value_at(struct, candidate.field)) for candidate in options)
+        if include_defaults
+        else iter_non_default(struct, options)
     )
     for option, value in chosen:
         if option.docker:
@@ -355,37 +367,39 @@ def items(kind: type[Struct], options: tuple[Option, ...], **changes: Any) -> Ty
         structs = []
         for index, each in enumerate(dockervalues.array(data)):
             with dockervalues.within(f"[{index}]"):
-                structs.append(made(list_type, from_docker(each, options)))
+                structs.append(build_struct(list_type, from_docker(each, options)))
         return tuple(structs)
 
     converters: dict[str, Any] = {
-        "write": lambda value: [written(item, options) for item in value],
-        "to_docker": lambda value: [to_docker(item, options, shows_all=False) for item in value],
+        "write": lambda value: [to_stack_file(item, options) for item in value],
+        "to_docker": lambda value: [
+            to_docker(item, options, include_defaults=False) for item in value
+        ],
         "from_docker": from_data,
     }
     list_type = Type(shape=Shape.ITEMS, kind=kind, options=options, **converters | changes)
     return list_type
 
 
-def made(of: Type, found: Mapping[str, Any]) -> Struct:
+def build_struct(list_type: Type, fields: Mapping[str, Any]) -> Struct:
     """Build a list item from field values. Raise BadValue if one is missing or invalid."""
-    assert of.kind is not None
-    values = {**of.usual, **found}
-    for option in of.options:
-        if values.get(option.field, "") == "" and option.field not in defaults(of.kind):
+    assert list_type.kind is not None
+    values = {**list_type.usual, **fields}
+    for option in list_type.options:
+        if values.get(option.field, "") == "" and option.field not in defaults(list_type.kind):
             name = option.flag.name if option.flag else option.key or option.docker
             raise BadValue(f"'{name}' is required")
-    struct = of.kind(**values)
-    if problem := of.problem(struct):
+    struct = list_type.kind(**values)
+    if problem := list_type.problem(struct):
         raise BadValue(problem)
     return struct
 
 
-def read_parts(of: Type, text: str) -> Any:
+def parse_key_values(list_type: Type, text: str) -> Any:
     """Parse a struct from text such as "type=bind,source=/srv,target=/data", or raise BadValue."""
     rows = {
         name: candidate
-        for candidate in of.options
+        for candidate in list_type.options
         if candidate.flag
         for name in (candidate.flag.name, *candidate.flag.short.split())
     }
@@ -408,13 +422,13 @@ def read_parts(of: Type, text: str) -> Any:
         else:
             is_bare_flag = option.type.shape is Shape.TRUTH and not sign
             fields[option.field] = True if is_bare_flag else option.type.parse(value)
-    return made(of, fields)
+    return build_struct(list_type, fields)
 
 
-def parts_text(of: Struct, options: Iterable[Option]) -> str:
+def format_key_values(struct: Struct, options: Iterable[Option]) -> str:
     """Format a struct as text that `parse_key_values` accepts."""
     parts = []
-    for option, value in said(of, options):
+    for option, value in iter_non_default(struct, options):
         if option.flag is None:
             continue
         name = option.flag.name

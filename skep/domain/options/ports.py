@@ -12,13 +12,13 @@ from skep.domain.options.option import (
     Option,
     Shape,
     Type,
+    format_key_values,
     items,
-    parts_text,
-    said,
+    iter_non_default,
     to_docker,
-    written,
+    to_stack_file,
 )
-from skep.domain.options.types import TEXT, TRUTH, choice, unless_empty, word
+from skep.domain.options.types import BOOLEAN, TEXT, choice, unless_empty, word
 from skep.domain.spec.service import Balance, ExposedPort, Port, PortMode, Protocol, ProxyProtocol
 
 # Each published port is a listener on every node. Some applications need a small range, but
@@ -39,7 +39,7 @@ def protocol(text: str) -> Protocol:
     raise values.BadValue(f"invalid protocol '{text[:40]}': must be 'tcp' or 'udp'")
 
 
-def short_ports(text: str) -> list[Port]:
+def parse_short_ports(text: str) -> list[Port]:
     """Parse the short port syntax. Raise BadValue if it is invalid.
 
     Examples: "80", "8080:80", "8080:80/tcp", "8000-8009:80-89", "8000-8009:80",
@@ -77,7 +77,7 @@ def short_ports(text: str) -> list[Port]:
     ]
 
 
-def exposed_ports(text: str) -> list[ExposedPort]:
+def parse_exposed_ports(text: str) -> list[ExposedPort]:
     """Parse "80", "53/udp" or "8000-8009". Raise BadValue if the text is invalid."""
     numbers, _, protocol_text = text.partition("/")
     transport = protocol(protocol_text or "tcp")
@@ -99,15 +99,15 @@ def _is_proxied(port: Port) -> bool:
     return port.proxy_protocol is not ProxyProtocol.NONE or port.accepts_proxy_protocol
 
 
-def _bad_port(port: Port) -> str:
+def _port_problem(port: Port) -> str:
     if _is_proxied(port) and port.protocol is not Protocol.TCP:
         return "the PROXY protocol requires TCP; remove it, or publish the port as tcp"
     return ""
 
 
-def _written_port(port: Port) -> dict[str, Any]:
+def _write_port(port: Port) -> dict[str, Any]:
     """Return the long syntax. `x-proxy-protocol` is just a version if headers are only sent."""
-    fields = written(port, PORTS.options)
+    fields = to_stack_file(port, PORTS.options)
     fields |= {"protocol": word(port.protocol), "mode": word(port.mode)}
     header = fields.get("x-proxy-protocol", {})
     if header.keys() == {"send"}:
@@ -115,7 +115,7 @@ def _written_port(port: Port) -> dict[str, Any]:
     return {key: fields[key] for key in ("target", "published", *fields) if key in fields}
 
 
-def _bad_host_ip(text: str) -> str:
+def _host_ip_problem(text: str) -> str:
     """Require the canonical form of an address, so that ports can be compared by it."""
     try:
         is_address = values.host_ip(text) == text
@@ -124,7 +124,7 @@ def _bad_host_ip(text: str) -> str:
     return "" if is_address else f"{text[:60]!r} is not a valid host IP address"
 
 
-_HOST_ADDRESS = Type(parse=values.host_ip, problem=_bad_host_ip)
+_HOST_ADDRESS = Type(parse=values.host_ip, problem=_host_ip_problem)
 _NUMBER = Type(
     parse=values.port,
     problem=lambda value: (
@@ -140,57 +140,63 @@ _BALANCES = {each.value: each for each in Balance}
 PORTS: Type = items(
     Port,
     (
-        Option("published", _NUMBER, "published", "PublishedPort").by("published").for_all(),
-        Option("target", _NUMBER, "target", "TargetPort").by("target").for_all(),
-        Option("mode", choice(*PortMode), "mode", "PublishMode").by("mode").for_all(),
-        Option("protocol", _PROTOCOL, "protocol", "Protocol").by("protocol").for_all(),
-        Option("name", TEXT, "name", "Name").for_all(),
-        Option("host_ip", Type(parse=values.host_ip, problem=_bad_host_ip), "host_ip")
-        .by("host-ip")
-        .for_all(),
-        Option("app_protocol", TEXT, "app_protocol").by("app-protocol").for_all(),
+        Option("published", _NUMBER, "published", "PublishedPort")
+        .with_flag("published")
+        .allow_deployers(),
+        Option("target", _NUMBER, "target", "TargetPort").with_flag("target").allow_deployers(),
+        Option("mode", choice(*PortMode), "mode", "PublishMode")
+        .with_flag("mode")
+        .allow_deployers(),
+        Option("protocol", _PROTOCOL, "protocol", "Protocol")
+        .with_flag("protocol")
+        .allow_deployers(),
+        Option("name", TEXT, "name", "Name").allow_deployers(),
+        Option("host_ip", Type(parse=values.host_ip, problem=_host_ip_problem), "host_ip")
+        .with_flag("host-ip")
+        .allow_deployers(),
+        Option("app_protocol", TEXT, "app_protocol").with_flag("app-protocol").allow_deployers(),
         Option(
             "balance",
             Type(shape=Shape.CHOICE, choices=_BALANCES, write=lambda value: value.value),
             "x-balance",
-        ).for_all(),
+        ).allow_deployers(),
         Option("proxy_protocol", choice(*ProxyProtocol), "x-proxy-protocol.send")
-        .by("proxy-protocol")
-        .for_all(),
-        Option("accepts_proxy_protocol", TRUTH, "x-proxy-protocol.accept")
-        .by("accept-proxy-protocol")
-        .for_all(),
+        .with_flag("proxy-protocol")
+        .allow_deployers(),
+        Option("accepts_proxy_protocol", BOOLEAN, "x-proxy-protocol.accept")
+        .with_flag("accept-proxy-protocol")
+        .allow_deployers(),
     ),
-    parse=short_ports,
-    problem=_bad_port,
-    write=lambda ports: list(map(_written_port, ports)),
-    to_docker=lambda ports: [_shown(port) for port in ports],
+    parse=parse_short_ports,
+    problem=_port_problem,
+    write=lambda ports: list(map(_write_port, ports)),
+    to_docker=lambda ports: [_port_to_docker(port) for port in ports],
 )
 EXPOSED = items(
     ExposedPort,
     (
-        Option("target", _NUMBER, "target").for_all(),
-        Option("protocol", _PROTOCOL, "protocol").for_all(),
+        Option("target", _NUMBER, "target").allow_deployers(),
+        Option("protocol", _PROTOCOL, "protocol").allow_deployers(),
     ),
-    parse=exposed_ports,
-    write=lambda ports: [exposed_text(port).removesuffix("/tcp") for port in ports],
+    parse=parse_exposed_ports,
+    write=lambda ports: [format_exposed_port(port).removesuffix("/tcp") for port in ports],
 )
 
 
-def _shown(port: Port) -> dict[str, Any]:
+def _port_to_docker(port: Port) -> dict[str, Any]:
     """Convert a port to Docker's format, omitting an unset name or number."""
     return {name: value for name, value in to_docker(port, PORTS.options).items() if value}
 
 
-def port_text(port: Port) -> str:
+def format_port(port: Port) -> str:
     """Format a port as a `--publish` value, using the short syntax if possible."""
-    parts = {option.field for option, _ in said(port, PORTS.options) if option.flag}
+    parts = {option.field for option, _ in iter_non_default(port, PORTS.options) if option.flag}
     if parts <= {"target", "published", "protocol"}:
         published = "" if port.published is None else f"{port.published}:"
         return f"{published}{port.target}/{port.protocol.value}"
-    return parts_text(port, PORTS.options)
+    return format_key_values(port, PORTS.options)
 
 
-def exposed_text(port: ExposedPort) -> str:
+def format_exposed_port(port: ExposedPort) -> str:
     """Format an exposed port as an `--expose` value."""
     return f"{port.target}/{port.protocol.value}"

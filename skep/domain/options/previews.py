@@ -11,8 +11,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from skep.domain.options.option import said
-from skep.domain.options.service import PLAIN, SERVICE, for_admins
+from skep.domain.options.option import iter_non_default
+from skep.domain.options.service import DEFAULT_SPEC, SERVICE, iter_admin_only_settings
 from skep.domain.spec.service import ServiceSpec
 
 
@@ -103,9 +103,9 @@ _OPT_IN_OPTIONS = tuple(
 
 def find_restricted_options(spec: ServiceSpec) -> Iterator[tuple[str, str]]:
     """Yield the key and a description of each option that requires the allowance "option:KEY"."""
-    for option, _ in said(spec, _OPT_IN_OPTIONS, PLAIN):
+    for option, _ in iter_non_default(spec, _OPT_IN_OPTIONS, DEFAULT_SPEC):
         yield option.key, f"the option {option.key!r}"
-    for path, description in for_admins(spec):
+    for path, description in iter_admin_only_settings(spec):
         if path.endswith(".is_privileged"):
             yield "privileged", "the option 'privileged'"
         elif not path.startswith(_WITH_OWN_ALLOWANCES):

@@ -18,7 +18,7 @@ from skep.domain.options.values import BadValue
 _LABEL = re.compile(r"(user|role|type|level):(.+)", re.DOTALL)
 
 
-def privileges(words: Iterable[str]) -> dict[str, Any]:
+def to_privileges(options: Iterable[str]) -> dict[str, Any]:
     """Convert security options to Docker's Privileges object, omitting any that it cannot
     express.
     """
@@ -28,7 +28,7 @@ def privileges(words: Iterable[str]) -> dict[str, Any]:
         "Seccomp": {"Mode": "default"},
         "AppArmor": {"Mode": "default"},
     }
-    for path, value in filter(None, map(_privilege, words)):
+    for path, value in filter(None, map(_privilege, options)):
         if path.startswith("SELinuxContext."):
             result["SELinuxContext"] = result["SELinuxContext"] or {}
         put(result, path, value)
@@ -56,15 +56,15 @@ def _privilege(word: str) -> tuple[str, Any] | None:
     return None
 
 
-def words_of(value: Any) -> tuple[str, ...]:
+def from_privileges(value: Any) -> tuple[str, ...]:
     """Convert Docker's Privileges object to security options. Raise BadValue if it is invalid."""
     options = []
     for name in ("SELinuxContext", "Seccomp", "AppArmor"):
         with dockervalues.within(name):
             dockervalues.record(find(value, name) or {})
-    if dockervalues.truth(find(value, "NoNewPrivileges") or False):
+    if dockervalues.boolean(find(value, "NoNewPrivileges") or False):
         options.append("no-new-privileges=true")
-    if dockervalues.truth(find(value, "SELinuxContext.Disable") or False):
+    if dockervalues.boolean(find(value, "SELinuxContext.Disable") or False):
         options.append("label=disable")
     for name in ("user", "role", "type", "level"):
         if label := dockervalues.text(find(value, f"SELinuxContext.{name}") or ""):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 
 from skep.domain.options import values
-from skep.domain.options.option import Option, Type, items, parts_text, written
+from skep.domain.options.option import Option, Type, format_key_values, items, to_stack_file
 from skep.domain.options.types import choice
 from skep.domain.spec.service import HttpRoute, RouteTls
 
@@ -15,32 +15,32 @@ _HOST = re.compile(r"(?!-)[a-z0-9-]{1,63}(?<!-)(\.(?!-)[a-z0-9-]{1,63}(?<!-))*")
 _PATH = re.compile(r"/[A-Za-z0-9/._~!$&'()*+,;=:@%-]*")
 
 
-def _bad_host(text: str) -> str:
+def _host_problem(text: str) -> str:
     if _HOST.fullmatch(text) and len(text) <= HOST_LIMIT:
         return ""
     return f"{text[:80]!r} is not a valid host name, such as shop.example.org"
 
 
-def _bad_path(text: str) -> str:
+def _path_problem(text: str) -> str:
     return "" if _PATH.fullmatch(text) else f"{text[:80]!r} is not a valid path, such as /api"
 
 
 def _host(text: str) -> str:
     text = text.strip().lower().rstrip(".")
-    if problem := _bad_host(text):
+    if problem := _host_problem(text):
         raise values.BadValue(problem)
     return text
 
 
-def _short(text: str) -> list[HttpRoute]:
+def _parse_short_route(text: str) -> list[HttpRoute]:
     """Parse a host name with an optional path, such as "shop.example.org/api"."""
     host, _, path = text.strip().partition("/")
     return [HttpRoute(host=_host(host), path=f"/{path}" if path else "")]
 
 
-def _written(routes: tuple[HttpRoute, ...]) -> object:
+def _write_routes(routes: tuple[HttpRoute, ...]) -> object:
     """Return a map for a single route, or a list for several."""
-    maps = [written(route, ROUTES.options) for route in routes]
+    maps = [to_stack_file(route, ROUTES.options) for route in routes]
     return maps[0] if len(maps) == 1 else maps
 
 
@@ -53,18 +53,20 @@ _PORT = Type(
 ROUTES: Type = items(
     HttpRoute,
     (
-        Option("host", Type(parse=_host, problem=_bad_host), "host").by("host").for_all(),
-        Option("path", Type(problem=_bad_path), "path").by("path").for_all(),
-        Option("port", _PORT, "port").by("port").for_all(),
-        Option("tls", choice(*RouteTls), "tls").by("tls").for_all(),
+        Option("host", Type(parse=_host, problem=_host_problem), "host")
+        .with_flag("host")
+        .allow_deployers(),
+        Option("path", Type(problem=_path_problem), "path").with_flag("path").allow_deployers(),
+        Option("port", _PORT, "port").with_flag("port").allow_deployers(),
+        Option("tls", choice(*RouteTls), "tls").with_flag("tls").allow_deployers(),
     ),
-    parse=_short,
-    write=_written,
+    parse=_parse_short_route,
+    write=_write_routes,
 )
 
 
-def route_text(route: HttpRoute) -> str:
+def format_route(route: HttpRoute) -> str:
     """Format a route as an `--http` value, using the short syntax if possible."""
     if route == HttpRoute(host=route.host, path=route.path):
         return route.host + route.path
-    return parts_text(route, ROUTES.options)
+    return format_key_values(route, ROUTES.options)

@@ -21,7 +21,7 @@ _PLATFORM_PART = re.compile(r"[A-Za-z0-9_.-]{0,32}", re.ASCII)
 _SPREAD = re.compile(r"spread=(\S.*)")
 
 
-def _refused_by(check: Callable[[str], object]) -> Callable[[str], str]:
+def _problem_from(check: Callable[[str], object]) -> Callable[[str], str]:
     """Convert a validator that raises Rejected into a `problem` function."""
 
     def problem(text: str) -> str:
@@ -34,8 +34,8 @@ def _refused_by(check: Callable[[str], object]) -> Callable[[str], str]:
     return problem
 
 
-CRON = Type(problem=_refused_by(check_schedule))
-ZONE = Type(problem=_refused_by(check_zone))
+CRON = Type(problem=_problem_from(check_schedule))
+ZONE = Type(problem=_problem_from(check_zone))
 
 
 def _shell_test(line: str) -> tuple[str, str]:
@@ -46,11 +46,11 @@ def _shell_test(line: str) -> tuple[str, str]:
     return "CMD-SHELL", line
 
 
-def _written_test(test: tuple[str, ...]) -> str | list[str]:
+def _write_test(test: tuple[str, ...]) -> str | list[str]:
     return test[1] if test[0] == "CMD-SHELL" else list(test)
 
 
-def _bad_test(test: tuple[str, ...]) -> str:
+def _test_problem(test: tuple[str, ...]) -> str:
     match test:
         case ("NONE", *_) | ("CMD", _, *_) | ("CMD-SHELL", _):
             return ""
@@ -64,8 +64,8 @@ def _bad_test(test: tuple[str, ...]) -> str:
 TEST = Type(
     metavar="LINE",
     parse=_shell_test,
-    write=_written_test,
-    problem=_bad_test,
+    write=_write_test,
+    problem=_test_problem,
     to_docker=lambda test: list(test or ()),
     from_docker=dockervalues.texts,
 )
@@ -93,7 +93,7 @@ LOG_SIZE = Type(
 )
 
 
-def _silence(value: int) -> str:
+def _disconnect_problem(value: int) -> str:
     if value < 5 * SECOND_NS:
         return "must be at least 5s, because the leader contacts workers every 2s"
     return duration().problem(value)
@@ -103,7 +103,7 @@ ON_DISCONNECT = Type(
     metavar="keep|stop-after=DURATION",
     parse=values.on_disconnect,
     write=values.on_disconnect_text,
-    problem=_silence,
+    problem=_disconnect_problem,
 )
 
 
@@ -112,7 +112,7 @@ ON_DISCONNECT = Type(
 CONSTRAINTS = replace(
     LIST,
     parse=str.strip,
-    problem=lambda text: _refused_by(parse_constraint)(text).removeprefix("constraint "),
+    problem=lambda text: _problem_from(parse_constraint)(text).removeprefix("constraint "),
 )
 
 
@@ -125,7 +125,7 @@ def _preference(text: str) -> str:
     return match[1]
 
 
-def _bad_preference(text: str) -> str:
+def _preference_problem(text: str) -> str:
     if PREFERENCE.fullmatch(text):
         return ""
     return f"invalid node label {text!r}: must be node.labels.NAME"
@@ -150,29 +150,29 @@ PREFERENCES = Type(
     shape=Shape.LIST,
     parse=_preference,
     write=lambda value: [{"spread": each} for each in value],
-    problem=_bad_preference,
+    problem=_preference_problem,
     to_docker=lambda value: [{"Spread": {"SpreadDescriptor": each}} for each in value],
     from_docker=_preferences_from_docker,
 )
 
 
-def _bad_platform(platform: Platform) -> str:
+def _platform_problem(platform: Platform) -> str:
     for part in (platform.os, platform.arch):
         if not _PLATFORM_PART.fullmatch(part):
             return f"invalid platform {part!r}: must be OS/ARCH, such as linux/amd64"
     return ""
 
 
-def _written_platforms(platforms: tuple[Platform, ...]) -> Any:
+def _write_platforms(platforms: tuple[Platform, ...]) -> Any:
     return "/".join(part for part in (platforms[0].os, platforms[0].arch) if part)
 
 
 PLATFORMS = items(
     Platform,
     (
-        Option("os", TEXT, docker="OS").for_all(),
-        Option("arch", TEXT, docker="Architecture").for_all(),
+        Option("os", TEXT, docker="OS").allow_deployers(),
+        Option("arch", TEXT, docker="Architecture").allow_deployers(),
     ),
-    write=_written_platforms,
-    problem=_bad_platform,
+    write=_write_platforms,
+    problem=_platform_problem,
 )

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from skep.errors import refuse
+from skep.errors import invalid_field
 
 # All limits are in characters.
 SPEC_LIMIT = 1024 * 1024
@@ -26,7 +26,7 @@ class TemplateBudget:
         """Charge for a template in `field`. Raise Rejected once the limit is exceeded."""
         self._spent += characters
         if self._spent > self._limit:
-            raise refuse(
+            raise invalid_field(
                 field,
                 f"the templates of a task expand to more than {self._limit} characters, counting "
                 f"{TOKEN_COST} for each token; use fewer templates or shorter values",

@@ -13,7 +13,7 @@ from typing import NamedTuple
 # Deeper than any useful template; limits the recursion.
 DEPTH_LIMIT = 16
 
-_BEGIN = re.compile(r"\{\{(?P<trim>-\s)?")
+_START = re.compile(r"\{\{(?P<trim>-\s)?")
 _END = re.compile(r"\s*(?:(?<=\s)(?P<trim>-))?\}\}")
 _TOKEN = re.compile(
     r"\s*(?:\"(?P<text>[^\"\\]*)\"|`(?P<raw>[^`]*)`|(?P<field>(?:\.[A-Za-z_][A-Za-z0-9_]*)+)"
@@ -110,7 +110,7 @@ class _Parser:
         returned.
         """
         result: list[Part] = []
-        while opening := _BEGIN.search(self._text, self._position):
+        while opening := _START.search(self._text, self._position):
             result.append(self._plain(opening.start(), trims=opening["trim"] is not None))
             tokens = self._tokens(opening)
             word = tokens[0].text if tokens and tokens[0].kind == "word" else ""
@@ -129,9 +129,9 @@ class _Parser:
         text = text.lstrip() if self._trims_next else text
         return text.rstrip() if trims else text
 
-    def _tokens(self, begin: re.Match[str]) -> tuple[_Token, ...]:
+    def _tokens(self, opening: re.Match[str]) -> tuple[_Token, ...]:
         """Tokenize the action that starts at the given opening braces."""
-        start, position = begin.start(), begin.end()
+        start, position = opening.start(), opening.end()
         tokens: list[_Token] = []
         while (end := _END.match(self._text, position)) is None:
             token = _TOKEN.match(self._text, position)

@@ -116,7 +116,7 @@ def expand(
     if "{{" not in text:
         return text
     budget = budget or TemplateBudget(SPEC_LIMIT)
-    return _Scope(values, field, budget).joined(_parse(text, field, budget))
+    return _Scope(values, field, budget).render(_parse(text, field, budget))
 
 
 def expand_name(text: str, values: TemplateValues) -> str:
@@ -124,14 +124,14 @@ def expand_name(text: str, values: TemplateValues) -> str:
 
     Raises Rejected like `expand`.
     """
-    return _Scope(values, "name", TemplateBudget(NAME_LIMIT)).joined(_parse_name(text))
+    return _Scope(values, "name", TemplateBudget(NAME_LIMIT)).render(_parse_name(text))
 
 
 def _parse_name(text: str) -> tuple[Part, ...]:
     return (_parse_cached if len(text) <= _CACHED_LENGTH else _parse)(text, "name")
 
 
-def may_become(text: str, result: str, *, is_prefix: bool = False) -> bool:
+def may_expand_to(text: str, result: str, *, is_prefix: bool = False) -> bool:
     """Return whether the text could expand to `result` for some template values.
 
     With `is_prefix`, return whether the expansion could start with `result`.
@@ -142,30 +142,34 @@ def may_become(text: str, result: str, *, is_prefix: bool = False) -> bool:
         parts = _parse_name(text)
     except Rejected:
         return True
-    return len(result) in _ends(parts, result, {0}, is_prefix=is_prefix)
+    return len(result) in _end_positions(parts, result, {0}, is_prefix=is_prefix)
 
 
-def _ends(parts: Iterable[Part], result: str, places: set[int], *, is_prefix: bool) -> set[int]:
+def _end_positions(
+    parts: Iterable[Part], result: str, positions: set[int], *, is_prefix: bool
+) -> set[int]:
     """Return the positions in `result` where the parts can end if they start at `positions`.
 
     This tracks a set of positions because a regular expression could backtrack exponentially.
     """
     for part in parts:
         if isinstance(part, Branch):
-            places = _ends(part.then, result, places, is_prefix=is_prefix) | _ends(
-                part.otherwise, result, places, is_prefix=is_prefix
-            )
+            positions = _end_positions(
+                part.then, result, positions, is_prefix=is_prefix
+            ) | _end_positions(part.otherwise, result, positions, is_prefix=is_prefix)
         elif not isinstance(part, str):
             min_length = int(isinstance(part, Field) and part.path in _NEVER_EMPTY)
-            places = set(range(min(places) + min_length, len(result) + 1)) if places else places
+            positions = (
+                set(range(min(positions) + min_length, len(result) + 1)) if positions else positions
+            )
         else:
             after = {
-                position + len(part) for position in places if result.startswith(part, position)
+                position + len(part) for position in positions if result.startswith(part, position)
             }
-            if is_prefix and any(part.startswith(result[position:]) for position in places):
+            if is_prefix and any(part.startswith(result[position:]) for position in positions):
                 after.add(len(result))
-            places = after
-    return places
+            positions = after
+    return positions
 
 
 def expand_file(
@@ -176,7 +180,7 @@ def expand_file(
     These may also call `env`, `config` and `secret`, which `look_up` resolves. All files of a task
     share one `budget`.
     """
-    return _Scope(values, field, budget, look_up).joined(_parse(text, field, budget, _IN_FILES))
+    return _Scope(values, field, budget, look_up).render(_parse(text, field, budget, _IN_FILES))
 
 
 def check_file(text: str, field: str) -> None:
@@ -239,13 +243,13 @@ class _Scope(NamedTuple):
     budget: TemplateBudget
     look_up: Lookup | None = None
 
-    def joined(self, parts: Iterable[Part]) -> str:
+    def render(self, parts: Iterable[Part]) -> str:
         """Evaluate the parts and concatenate the results."""
         chunks: list[str] = []
         for part in parts:
             if isinstance(part, Branch):
                 chosen = part.then if self._is_true(part.condition) else part.otherwise
-                chunks.append(self.joined(chosen))
+                chunks.append(self.render(chosen))
             else:
                 chunks.append(self._text(part))
         return "".join(chunks)
@@ -291,16 +295,16 @@ class _Scope(NamedTuple):
         return address
 
 
-def with_texts(run: RunSpec, change: Change, fields: Iterable[str] = TEMPLATED) -> RunSpec:
+def map_strings(run: RunSpec, change: Change, fields: Iterable[str] = TEMPLATED) -> RunSpec:
     """Return the spec with `change` applied to every string in the given fields."""
     for field in fields:
         value = value_at(run, field)
         if value:
-            run = with_value(run, field, _changed(value, change, field))
+            run = with_value(run, field, _map_value(value, change, field))
     return run
 
 
-def _changed(value: Any, change: Change, field: str) -> Any:
+def _map_value(value: Any, change: Change, field: str) -> Any:
     """Apply `change` to every string in a value. Map keys are left unchanged."""
     if isinstance(value, str):
         return change(value, field)
@@ -308,19 +312,19 @@ def _changed(value: Any, change: Change, field: str) -> Any:
         # As in Swarm, volume labels and driver options may also contain templates.
         names = ("source", "target", "labels", "driver_options")
         return replace(
-            value, **{name: _changed(getattr(value, name), change, field) for name in names}
+            value, **{name: _map_value(getattr(value, name), change, field) for name in names}
         )
     if isinstance(value, Hook):
         return replace(
             value,
-            command=_changed(value.command, change, f"{field}.command"),
-            env=_changed(value.env, change, f"{field}.env"),
-            working_dir=_changed(value.working_dir, change, f"{field}.working_dir"),
+            command=_map_value(value.command, change, f"{field}.command"),
+            env=_map_value(value.env, change, f"{field}.env"),
+            working_dir=_map_value(value.working_dir, change, f"{field}.working_dir"),
         )
     return tuple(
         (item[0], change(item[1], f"{field}.{item[0]}"))
         if isinstance(item, tuple)
-        else _changed(item, change, f"{field}[{index}]")
+        else _map_value(item, change, f"{field}[{index}]")
         for index, item in enumerate(value)
     )
 
@@ -332,10 +336,10 @@ def expand_run(run: RunSpec, values: TemplateValues, field: str = "spec.task.run
         Rejected: A template is unsupported, or the total output exceeds the budget.
     """
     budget = TemplateBudget(SPEC_LIMIT)
-    return with_texts(run, lambda text, path: expand(text, values, f"{field}.{path}", budget))
+    return map_strings(run, lambda text, path: expand(text, values, f"{field}.{path}", budget))
 
 
-def wanted_vips(run: RunSpec, field: str = "spec.task.run") -> tuple[str, ...]:
+def referenced_vips(run: RunSpec, field: str = "spec.task.run") -> tuple[str, ...]:
     """Return the distinct service names whose virtual IPs `expand_run` needs.
 
     Raises:
@@ -350,7 +354,7 @@ def wanted_vips(run: RunSpec, field: str = "spec.task.run") -> tuple[str, ...]:
                 names[str(call.arguments[0])] = None
         return text
 
-    with_texts(run, collect)
+    map_strings(run, collect)
     return tuple(names)
 
 
@@ -364,13 +368,13 @@ def check_templates(run: RunSpec, field: str = "spec.task.run", labels: Pairs = 
 
 def _names_in(run: RunSpec) -> tuple[str, ...]:
     try:
-        return wanted_vips(run)
+        return referenced_vips(run)
     except Rejected:
         # The expansion reports this error with its location.
         return ()
 
 
-def set_hostname(spec: ServiceSpec, task: Task, node: Node | None, stack: str) -> str:
+def task_hostname(spec: ServiceSpec, task: Task, node: Node | None, stack: str) -> str:
     """Return the hostname of a task's container on a node, with templates expanded.
 
     The result is "" if the service sets no hostname or the expansion is not a valid hostname.

@@ -13,11 +13,11 @@ from skep.domain.options.option import Shape, Type
 
 INT64_MAX = 2**63 - 1
 # Short enough for future times to fit into 63 bits.
-LONGEST_NS = 10 * 365 * 24 * 3600 * SECOND_NS
+MAX_DURATION_NS = 10 * 365 * 24 * 3600 * SECOND_NS
 COUNT_LIMIT = 2**31 - 1
 
 
-def _truth(text: str) -> bool:
+def _parse_boolean(text: str) -> bool:
     booleans = {"true": True, "1": True, "false": False, "0": False}
     if text.lower() not in booleans:
         raise values.BadValue(f"invalid boolean '{text}': must be true or false")
@@ -25,7 +25,7 @@ def _truth(text: str) -> bool:
 
 
 TEXT = Type()
-TRUTH = Type(shape=Shape.TRUTH, parse=_truth, from_docker=dockervalues.truth)
+BOOLEAN = Type(shape=Shape.TRUTH, parse=_parse_boolean, from_docker=dockervalues.boolean)
 LIST = Type(shape=Shape.LIST, write=list, to_docker=list, from_docker=dockervalues.texts)
 
 
@@ -34,7 +34,7 @@ def texts(problem: Callable[[str], str], *, shape: Shape = Shape.LIST) -> Type:
     return replace(LIST, shape=shape, problem=problem)
 
 
-def _has_nul(pair: tuple[str, str]) -> str:
+def _pair_problem(pair: tuple[str, str]) -> str:
     if pair[0] and "\0" not in pair[0] + pair[1]:
         return ""
     return f"{pair[0]!r}: a name is required, and NUL characters are not allowed"
@@ -43,75 +43,77 @@ def _has_nul(pair: tuple[str, str]) -> str:
 PAIRS = Type(
     shape=Shape.MAP,
     write=dict,
-    problem=_has_nul,
+    problem=_pair_problem,
     to_docker=dict,
     from_docker=dockervalues.texts_by_name,
 )
 
 
-def between(least: int, most: int) -> Callable[[int], str]:
+def between(minimum: int, maximum: int) -> Callable[[int], str]:
     """Return a validator for a number between two inclusive bounds."""
 
     def problem(value: int) -> str:
-        return "" if least <= value <= most else f"{value} is not between {least} and {most}"
+        return (
+            "" if minimum <= value <= maximum else f"{value} is not between {minimum} and {maximum}"
+        )
 
     return problem
 
 
-def number(least: int, most: int = COUNT_LIMIT) -> Type:
+def number(minimum: int, maximum: int = COUNT_LIMIT) -> Type:
     """Return the type of an integer between two inclusive bounds."""
     return Type(
         metavar="N",
-        parse=lambda text: values.integer(text, least, most),
-        problem=between(least, most),
+        parse=lambda text: values.integer(text, minimum, maximum),
+        problem=between(minimum, maximum),
         from_docker=dockervalues.number,
     )
 
 
-def amount(least: int = 1, most: int = COUNT_LIMIT) -> Type:
+def amount(minimum: int = 1, maximum: int = COUNT_LIMIT) -> Type:
     """Return the type of an integer for which 0 means "not set", as in Docker."""
     return Type(
         metavar="N",
-        parse=lambda text: values.integer(text, 0, most) or None,
-        problem=between(least, most),
+        parse=lambda text: values.integer(text, 0, maximum) or None,
+        problem=between(minimum, maximum),
         to_docker=lambda value: value or 0,
         from_docker=lambda value: dockervalues.number(value) or None,
     )
 
 
-def size(least: int = 1) -> Type:
+def size(minimum: int = 1) -> Type:
     """Return the type of a size in bytes.
 
     As in Docker, 0 selects the engine's default. If `minimum` is -1, then -1 means unlimited.
     """
 
     def parse(text: str) -> int | None:
-        return -1 if text.strip() == "-1" and least < 0 else values.size_bytes(text) or None
+        return -1 if text.strip() == "-1" and minimum < 0 else values.size_bytes(text) or None
 
     return Type(
         metavar="SIZE",
         parse=parse,
         write=lambda value: value if value < 0 else values.size_text(value),
-        problem=between(least, INT64_MAX),
+        problem=between(minimum, INT64_MAX),
         to_docker=lambda value: value or 0,
         from_docker=lambda value: dockervalues.number(value) or None,
     )
 
 
-def duration(least_ns: int = 0, *, has_usual: bool = False) -> Type:
+def duration(minimum_ns: int = 0, *, zero_is_default: bool = False) -> Type:
     """Return the type of a duration. With `zero_is_default`, 0 selects the default, as in
     Docker.
     """
 
     def parse(text: str) -> int | None:
         value_ns = values.duration_ns(text)
-        return None if has_usual and not value_ns else value_ns
+        return None if zero_is_default and not value_ns else value_ns
 
     def problem(value: int) -> str:
-        if value > LONGEST_NS:
+        if value > MAX_DURATION_NS:
             return "must not be longer than ten years"
-        too_short = f"must be at least {values.duration_text(least_ns)}"
-        return too_short if value < least_ns else ""
+        too_short = f"must be at least {values.duration_text(minimum_ns)}"
+        return too_short if value < minimum_ns else ""
 
     return Type(
         metavar="DURATION",
@@ -119,7 +121,7 @@ def duration(least_ns: int = 0, *, has_usual: bool = False) -> Type:
         write=values.duration_text,
         problem=problem,
         to_docker=lambda value: value or 0,
-        from_docker=lambda value: dockervalues.number(value) or (None if has_usual else 0),
+        from_docker=lambda value: dockervalues.number(value) or (None if zero_is_default else 0),
     )
 
 
@@ -129,7 +131,7 @@ def cpus() -> Type:
         metavar="CPUS",
         parse=lambda text: values.cpu_nano(text) or None,
         write=values.cpu_text,
-        problem=_least("0.001", 10**6),
+        problem=_at_least("0.001", 10**6),
         to_docker=lambda value: value or 0,
         from_docker=lambda value: dockervalues.number(value) or None,
     )
@@ -137,13 +139,13 @@ def cpus() -> Type:
 
 def memory() -> Type:
     """Return the type of an amount of memory, where 0 means "not set"."""
-    return replace(size(), problem=_least("4M", 4 * 2**20))
+    return replace(size(), problem=_at_least("4M", 4 * 2**20))
 
 
-def _least(shown: str, least: int) -> Callable[[int], str]:
+def _at_least(shown: str, minimum: int) -> Callable[[int], str]:
     """Return a validator for one of Swarm's minimum resource amounts."""
     message = f"must be at least {shown}"
-    return lambda value: "" if value >= least else message
+    return lambda value: "" if value >= minimum else message
 
 
 def word(member: enum.Enum) -> str:
@@ -156,11 +158,11 @@ def unless_empty(parse: Callable[[str], Any]) -> Callable[[Any], Any]:
     return lambda value: parse(value) if dockervalues.text(value) else None
 
 
-def choice(*known: enum.Enum) -> Type:
+def choice(*allowed: enum.Enum) -> Type:
     """Return the type of a choice among enum members, using Docker's names."""
-    choices = {word(member): member for member in known}
+    choices = {word(member): member for member in allowed}
     # The Docker API also accepts members that are equivalent to one of the choices.
-    members = {word(member): member for member in type(known[0])}
+    members = {word(member): member for member in type(allowed[0])}
 
     def parse(text: str) -> Any:
         if text not in choices:
@@ -183,14 +185,14 @@ def choice(*known: enum.Enum) -> Type:
 
 COMMAND = Type(
     metavar="WORDS",
-    parse=values.words_with_templates,
+    parse=values.split_templated_command,
     write=list,
     to_docker=list,
     from_docker=dockervalues.texts,
 )
 
 
-def _bad_signal(name: str) -> str:
+def _signal_problem(name: str) -> str:
     # A container without a stop signal uses the image's.
     if not name:
         return ""
@@ -201,9 +203,9 @@ def _bad_signal(name: str) -> str:
     return ""
 
 
-SIGNAL = Type(metavar="SIGNAL", parse=values.signal_name, problem=_bad_signal)
+SIGNAL = Type(metavar="SIGNAL", parse=values.signal_name, problem=_signal_problem)
 # An absolute path, in a container or on the node. The router template also expands to one.
-FOLDER = Type(
+DIRECTORY = Type(
     problem=lambda text: (
         "" if text.startswith(("/", "{{.Node.Router}}")) else f"{text!r} must start with /"
     )
@@ -228,7 +230,7 @@ def _environment(value: Any) -> Pairs:
     return pairs((name, value) for name, _, value in entries)
 
 
-def _bad_variable(pair: tuple[str, str]) -> str:
+def _variable_problem(pair: tuple[str, str]) -> str:
     name, value = pair
     if not name or "=" in name or "\0" in name:
         return f"invalid environment variable name {name!r}"
@@ -237,7 +239,7 @@ def _bad_variable(pair: tuple[str, str]) -> str:
 
 ENVIRONMENT = replace(
     PAIRS,
-    problem=_bad_variable,
+    problem=_variable_problem,
     to_docker=lambda value: [f"{name}={text}" for name, text in value],
     from_docker=_environment,
 )

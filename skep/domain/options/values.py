@@ -264,7 +264,7 @@ def signal_name(text: str) -> str:
         ) from None
 
 
-def words(text: str) -> tuple[str, ...]:
+def split_command(text: str) -> tuple[str, ...]:
     """Split a command line as Docker's tools do, honoring quotes and backslashes only.
 
     In multi-line text, a "#" at the start of a word starts a comment.
@@ -300,9 +300,9 @@ def _word(text: str, position: int) -> tuple[str, int]:
     return "".join(parts), position
 
 
-def words_with_templates(text: str) -> tuple[str, ...]:
+def split_templated_command(text: str) -> tuple[str, ...]:
     """Split a command line that may contain templates. Reject a template that a space splits."""
-    args = words(text)
+    args = split_command(text)
     for word in args:
         if word.count("{{") != word.count("}}"):
             raise BadValue(

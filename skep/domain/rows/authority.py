@@ -7,7 +7,9 @@ from __future__ import annotations
 
 import re
 
-from skep.domain.base import Struct, shielded
+import msgspec
+
+from skep.domain.base import Struct, redacted_repr
 from skep.domain.identity import Role
 from skep.domain.rows.objects import Object
 
@@ -27,7 +29,7 @@ class JoinKey(Struct, frozen=True, kw_only=True):
 
     def __repr__(self) -> str:
         """Return the representation with the secret redacted, so that it is safe to log."""
-        return shielded(self, "secret")
+        return redacted_repr(self, "secret")
 
 
 class Authority(Object, frozen=True, kw_only=True):
@@ -59,7 +61,7 @@ class Authority(Object, frozen=True, kw_only=True):
         return self.manager_join if role is Role.MANAGER else self.worker_join
 
     @property
-    def shown(self) -> bytes:
+    def served_chain(self) -> bytes:
         """The certificates that managers present in addition to their own.
 
         A joining node finds the root and its token's certificate among them.
@@ -75,7 +77,7 @@ class Authority(Object, frozen=True, kw_only=True):
 
     def __repr__(self) -> str:
         """Return the representation with the key redacted."""
-        return shielded(self, "key")
+        return redacted_repr(self, "key")
 
 
 class Certificate(Object, frozen=True, kw_only=True):
@@ -83,7 +85,7 @@ class Certificate(Object, frozen=True, kw_only=True):
 
     key: str
     """SHA-256 of the public key."""
-    expires_ns: int
+    expires_at_ns: int = msgspec.field(name="expires_ns")
     authority_serial: int
     """`Authority.serial` at the time of issue."""
 
@@ -91,7 +93,7 @@ class Certificate(Object, frozen=True, kw_only=True):
 class Revocation(Object, frozen=True, kw_only=True):
     """A revoked identity. Its ID is the `identity_id` of that identity."""
 
-    expires_ns: int
+    expires_at_ns: int = msgspec.field(name="expires_ns")
     """Wall time at which all of its certificates have expired and the row can be deleted."""
     reason: str
     key: str = ""

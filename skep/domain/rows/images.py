@@ -9,20 +9,22 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Iterator
 
+import msgspec
+
 from skep.domain.base import NodeId, Pairs, Struct, lookup, replace
 from skep.domain.digest import is_digest
 from skep.domain.rows.objects import Object
 from skep.domain.spec.imagename import (
-    OWN_SERVER,
+    BUILTIN_REGISTRY,
     ImageName,
-    own_image,
+    parse_builtin_image,
     parse_image,
     registry_of,
 )
 from skep.domain.spec.service import ServiceSpec
 from skep.domain.spec.storage import MountKind
 
-PORT_NOTE = "images.port"
+PORT_ATTRIBUTE = "images.port"
 """The node attribute with the port on which it serves images. Absent if the node stores none."""
 
 BLOB_LIMIT_BYTES = 1 << 50
@@ -61,7 +63,7 @@ class Image(Object, frozen=True, kw_only=True):
     blobs: tuple[Blob, ...] = ()
     """All blobs of the image, starting with the manifest."""
     copies: tuple[ImageCopy, ...] = ()
-    pushed_ns: int = 0
+    pushed_at_ns: int = msgspec.field(default=0, name="pushed_ns")
     """Wall time of the most recent push."""
     owner: str = ""
     """The deployer whose quota the image counts against."""
@@ -74,22 +76,24 @@ class Image(Object, frozen=True, kw_only=True):
     @property
     def reference(self) -> str:
         """The reference to use in services, such as "skep.internal/shop/web:1@sha256:..."."""
-        name = ImageName(server=OWN_SERVER, repository=self.name, tag=self.tag, digest=self.digest)
+        name = ImageName(
+            server=BUILTIN_REGISTRY, repository=self.name, tag=self.tag, digest=self.digest
+        )
         return name.text
 
 
-def image_port(notes: Pairs) -> int | None:
+def image_port(attributes: Pairs) -> int | None:
     """Return the port in a node's `PORT_ATTRIBUTE`, or None if it is absent or invalid."""
-    text = lookup(notes, PORT_NOTE) or ""
+    text = lookup(attributes, PORT_ATTRIBUTE) or ""
     return int(text) if re.fullmatch("[1-9][0-9]{0,4}", text) and int(text) <= 65535 else None
 
 
-def own_images(spec: ServiceSpec) -> Iterator[ImageName]:
+def builtin_images(spec: ServiceSpec) -> Iterator[ImageName]:
     """Yield the built-in registry's images that a service runs, mounts or uses in pre-start
     steps.
     """
     for text, digest in named_images(spec):
-        if (name := own_image(text, digest)) is not None:
+        if (name := parse_builtin_image(text, digest)) is not None:
             yield name
 
 
@@ -99,7 +103,7 @@ def image_users(specs: Iterable[ServiceSpec]) -> dict[str, tuple[str, ...]]:
     """
     users: dict[str, tuple[str, ...]] = {}
     for spec in specs:
-        for id_ in {image_id(name.repository, name.digest) for name in own_images(spec)}:
+        for id_ in {image_id(name.repository, name.digest) for name in builtin_images(spec)}:
             users[id_] = (*users.get(id_, ()), spec.name)
     return users
 
@@ -107,7 +111,7 @@ def image_users(specs: Iterable[ServiceSpec]) -> dict[str, tuple[str, ...]]:
 def pulled_images(spec: ServiceSpec) -> Iterator[ImageName]:
     """Yield the images from external registries that a service uses, if their digests are known."""
     for text, digest in named_images(spec):
-        if (digest or "@" in text) and registry_of(text) not in ("", OWN_SERVER):
+        if (digest or "@" in text) and registry_of(text) not in ("", BUILTIN_REGISTRY):
             name = parse_image(text)
             yield name if name.digest else replace(name, digest=digest)
 

@@ -4,22 +4,24 @@ from __future__ import annotations
 
 import enum
 
+import msgspec
+
 from skep.domain import wire_text
 from skep.domain.address import is_plain_ip
 from skep.domain.base import SECOND_NS, NodeId, Pairs, Struct, VolumeId, lookup
 from skep.domain.rows.objects import Object
 from skep.domain.spec.service import PROCESS
 
-RELEASE_NOTE = "skep"
+RELEASE_ATTRIBUTE = "skep"
 """The release of Skep that the node's agent runs."""
 
-ENCRYPTION_NOTE = "network.encryption"
+ENCRYPTION_ATTRIBUTE = "network.encryption"
 """The node's encryption method, or `NO_ENCRYPTION` followed by a colon and the reason."""
 
-WIREGUARD_KEY_NOTE = "network.wireguard-key"
+WIREGUARD_KEY_ATTRIBUTE = "network.wireguard-key"
 """The node's public WireGuard key, in base64. Absent if the node cannot encrypt."""
 
-SUBNETS_NOTE = "network.subnets"
+SUBNETS_ATTRIBUTE = "network.subnets"
 """How many subnets per network the node's netproxy supports. Absent if it supports only one."""
 
 SUBNETS_LIMIT = 8
@@ -27,22 +29,22 @@ SUBNETS_LIMIT = 8
 
 NO_ENCRYPTION = "none"
 
-ENGINE_NOTE = "docker.id"
+ENGINE_ATTRIBUTE = "docker.id"
 """The ID of the node's Docker engine. Cloned machines may share it."""
 
-ENGINE_DATA_NOTE = "docker.data"
+ENGINE_DATA_ATTRIBUTE = "docker.data"
 """The engine's host name and data root, which distinguish engines with the same ID. Agents of Skep
 0.2.0 do not report it.
 """
 
-BOOT_NOTE = "boot"
+BOOT_ATTRIBUTE = "boot"
 """The kernel's random boot ID, which is unique across machines."""
 
 
-def can_encrypt(notes: Pairs) -> bool:
+def can_encrypt(attributes: Pairs) -> bool:
     """Return whether a node's attributes report that it supports encryption."""
-    value = lookup(notes, ENCRYPTION_NOTE)
-    return value is not None and wire_text.split_note(value)[0] != NO_ENCRYPTION
+    value = lookup(attributes, ENCRYPTION_ATTRIBUTE)
+    return value is not None and wire_text.split_attribute(value)[0] != NO_ENCRYPTION
 
 
 class NodeRole(enum.Enum):
@@ -82,7 +84,7 @@ class NodeDescription(Struct, frozen=True, kw_only=True):
     cpu_nano: int = 0
     memory_bytes: int = 0
     engines: tuple[str, ...] = ()
-    notes: Pairs = ()
+    attributes: Pairs = msgspec.field(default=(), name="notes")
     """Additional properties of the node, by name."""
     plane: str = ""
     """The data plane of the node's netproxy, or "" if it has none."""
@@ -214,7 +216,7 @@ class Node(Object, frozen=True, kw_only=True):
     @property
     def current_machine(self) -> Machine:
         """The machine that currently is the node, even if its agent reports no fingerprint."""
-        boot_id = lookup(self.description.notes, BOOT_NOTE) or ""
+        boot_id = lookup(self.description.attributes, BOOT_ATTRIBUTE) or ""
         return self.machine or Machine(address=self.description.address, boot_id=boot_id)
 
     def is_duplicate_address(self, address: str) -> bool:
@@ -223,13 +225,13 @@ class Node(Object, frozen=True, kw_only=True):
         return is_recorded and address != self.current_machine.address
 
 
-def have_one_engine(one: Node, other: Node) -> bool:
+def share_engine(one: Node, other: Node) -> bool:
     """Return whether two nodes use the same Docker engine, as the nodes of a local cluster do."""
-    attributes = one.description.notes, other.description.notes
-    data_roots = {lookup(reported, ENGINE_DATA_NOTE) for reported in attributes} - {None}
+    attributes = one.description.attributes, other.description.attributes
+    data_roots = {lookup(reported, ENGINE_DATA_ATTRIBUTE) for reported in attributes} - {None}
     return len(data_roots) <= 1 and all(
         (value := lookup(attributes[0], name)) is not None and value == lookup(attributes[1], name)
-        for name in (ENGINE_NOTE, BOOT_NOTE)
+        for name in (ENGINE_ATTRIBUTE, BOOT_ATTRIBUTE)
     )
 
 

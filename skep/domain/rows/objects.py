@@ -10,6 +10,8 @@ from __future__ import annotations
 
 import enum
 
+import msgspec
+
 from skep.domain.base import (
     ConfigId,
     NetworkId,
@@ -23,7 +25,8 @@ from skep.domain.base import (
     Struct,
     TaskId,
     VolumeId,
-    shielded,
+    redacted_repr,
+    wire_name,
 )
 from skep.domain.rows.problems import Cause
 from skep.domain.rows.states import TERMINAL, WANTED, DesiredState, TaskState
@@ -50,8 +53,8 @@ class Object(Struct, frozen=True, kw_only=True):
     id: str
     namespace: str = NAMESPACE
     version: int = 0
-    created_ns: int = 0
-    updated_ns: int = 0
+    created_at_ns: int = msgspec.field(default=0, name="created_ns")
+    updated_at_ns: int = msgspec.field(default=0, name="updated_ns")
 
 
 class ProcessUse(enum.Enum):
@@ -165,10 +168,10 @@ class Service(Object, frozen=True, kw_only=True):
         """Whether the service runs an earlier spec because its last update failed."""
         update = self.update
         is_over = update is not None and update.state is UpdateState.ROLLBACK_COMPLETED
-        return is_over and self.asked_revision != self.revision
+        return is_over and self.requested_revision != self.revision
 
     @property
-    def asked_revision(self) -> int:
+    def requested_revision(self) -> int:
         """The last revision that a user requested, ignoring any created by an automatic
         rollback.
         """
@@ -183,7 +186,7 @@ class Service(Object, frozen=True, kw_only=True):
         return update.revision if update is not None and is_auto_rollback else self.revision
 
     @property
-    def newest_run(self) -> Run | None:
+    def latest_run(self) -> Run | None:
         """The run that determines a job's status: the latest run of its current spec.
 
         For a scheduled job, this is the latest run of any spec. It is None if there is no such run
@@ -195,7 +198,7 @@ class Service(Object, frozen=True, kw_only=True):
         return next(matching, None)
 
     @property
-    def shown_ports(self) -> tuple[Port, ...]:
+    def effective_ports(self) -> tuple[Port, ...]:
         """The ports with their allocated published numbers, or the spec's ports before
         allocation.
         """
@@ -246,7 +249,7 @@ class TaskStatus(Struct, frozen=True, kw_only=True):
     """The engine's container ID, as raw bytes rather than hex."""
     memory_kills: int = 0
     """Number of the task's processes that were OOM-killed while the task kept running."""
-    memory_killed_ns: int = 0
+    memory_killed_at_ns: int = msgspec.field(default=0, name="memory_killed_ns")
     """Time of the last such kill, or 0 if it was long ago."""
     volumes: Pairs = ()
     """The anonymous volumes that its container mounts, including those that the image declares, as
@@ -274,17 +277,17 @@ class Task(Object, frozen=True, kw_only=True):
     """Number of replacements after failures, within one slot and task revision."""
     start_at_ns: int | None = None
     """The earliest wall time at which a replacement may start, given the restart delay."""
-    healthy_ns: int | None = None
+    healthy_at_ns: int | None = msgspec.field(default=None, name="healthy_ns")
     """When the leader recorded that the task became healthy."""
-    ended_ns: int | None = None
+    finished_at_ns: int | None = msgspec.field(default=None, name="ended_ns")
     """When the leader recorded that the task reached a terminal state."""
-    sick_ns: int | None = None
+    unhealthy_at_ns: int | None = msgspec.field(default=None, name="sick_ns")
     """When the leader recorded that the task stopped being healthy."""
     attachments: tuple[Attachment, ...] = ()
     """The task's addresses on its networks, set by the allocator. They include the ingress network
     if the service publishes ports there.
     """
-    lost_ns: int | None = None
+    lost_at_ns: int | None = msgspec.field(default=None, name="lost_ns")
     """When managers declared the task's node lost. The task's state is unknown until its worker
     reports it again, which clears this field.
     """
@@ -342,7 +345,7 @@ class Task(Object, frozen=True, kw_only=True):
         return self.desired_state in WANTED
 
     @property
-    def is_at_work(self) -> bool:
+    def is_active_job_task(self) -> bool:
         """Whether this is a job task that may be running, so that stopping it would lose work."""
         return (
             self.run > 0
@@ -404,7 +407,8 @@ class Secret(Object, frozen=True, kw_only=True):
     owner: str = ""
 
 
-class VolumePlace(Struct, frozen=True, kw_only=True):
+@wire_name("VolumePlace")
+class VolumeLocation(Struct, frozen=True, kw_only=True):
     """A node that holds a volume, with the slot it was created for and its engine, if known."""
 
     service_name: str
@@ -418,7 +422,8 @@ class VolumePlace(Struct, frozen=True, kw_only=True):
     """The slot has only read the volume on this node, so this copy may be empty."""
 
 
-class LostPlace(Struct, frozen=True, kw_only=True):
+@wire_name("LostPlace")
+class LostVolume(Struct, frozen=True, kw_only=True):
     """A service slot whose volume was lost with a removed node or in a cluster restore.
 
     The slot's task waits until an operator restores the files or accepts an empty volume. A shared
@@ -447,7 +452,7 @@ class Volume(Object, frozen=True, kw_only=True):
 
     id: VolumeId
     name: str
-    places: tuple[VolumePlace, ...] = ()
+    locations: tuple[VolumeLocation, ...] = msgspec.field(default=(), name="places")
     """For a node-local volume, the nodes that hold it, oldest first. They determine where future
     tasks run.
     """
@@ -459,10 +464,10 @@ class Volume(Object, frozen=True, kw_only=True):
     """
     driver_options: Pairs = ()
     labels: Pairs = ()
-    lost: tuple[LostPlace, ...] = ()
+    lost: tuple[LostVolume, ...] = ()
     """The slots that have lost their copy."""
     owner: str = ""
-    former_places: tuple[VolumePlace, ...] = ()
+    former_locations: tuple[VolumeLocation, ...] = msgspec.field(default=(), name="former_places")
     """Nodes that slots have moved away from, and that still have files."""
     is_expired: bool = False
     """The volume belonged to a preview, and is removed with its files once it is unused."""
@@ -485,7 +490,7 @@ class Volume(Object, frozen=True, kw_only=True):
         return self.name.startswith("/")
 
     @property
-    def is_of_its_stack(self) -> bool:
+    def is_stack_owned(self) -> bool:
         """Whether the volume was created for its stack and is deleted with the stack's volumes.
 
         A volume that is not named after the stack may have existed before it.
@@ -507,7 +512,7 @@ class Registry(Object, frozen=True, kw_only=True):
 
     def __repr__(self) -> str:
         """Return the representation with the password redacted, so that it is safe to log."""
-        return shielded(self, "password")
+        return redacted_repr(self, "password")
 
 
 class UnlockKey(Object, frozen=True, kw_only=True):
@@ -523,10 +528,10 @@ class UnlockKey(Object, frozen=True, kw_only=True):
 
     def __repr__(self) -> str:
         """Return the representation with the key redacted."""
-        return shielded(self, "key")
+        return redacted_repr(self, "key")
 
 
-class Request(Object, frozen=True, kw_only=True):
+class IdempotencyRecord(Object, frozen=True, kw_only=True):
     """The stored response to a mutation, so that a retry returns the same result.
 
     Its ID is the client's request ID.
@@ -546,7 +551,7 @@ class Request(Object, frozen=True, kw_only=True):
 
     def __repr__(self) -> str:
         """Return the representation with the response redacted, as it may contain an unlock key."""
-        return shielded(self, "answer")
+        return redacted_repr(self, "answer")
 
 
 def default_hostname(task_id: TaskId) -> str:

@@ -6,7 +6,9 @@ import enum
 import re
 from fnmatch import fnmatchcase
 
-from skep.domain.base import ClusterId, Struct
+import msgspec
+
+from skep.domain.base import ClusterId, Struct, wire_name
 from skep.domain.identity import Identity, IssuedIdentity, Role
 from skep.domain.rows.objects import Object
 
@@ -29,7 +31,7 @@ class UserRole(enum.Enum):
     ADMIN = "admin"
 
     @property
-    def certified(self) -> Role:
+    def certificate_role(self) -> Role:
         """The corresponding role in certificates."""
         return Role(self.value)
 
@@ -70,7 +72,7 @@ class User(Object, frozen=True, kw_only=True):
     """Serial numbers of the accepted certificates. If empty, any certificate with the user's name
     is accepted.
     """
-    expires_ns: int = 0
+    expires_at_ns: int = msgspec.field(default=0, name="expires_ns")
     """Wall time at which the latest certificate expires."""
     quota: Quota = Quota()
     """Does not apply to admins."""
@@ -83,7 +85,7 @@ class User(Object, frozen=True, kw_only=True):
     "80,443,1024-65535". Empty allows none.
     """
 
-    def pushes(self, image: str) -> bool:
+    def can_push(self, image: str) -> bool:
         """Return whether the user's image patterns allow this name. The stack is not checked."""
         return not self.images or any(fnmatchcase(image, pattern) for pattern in self.images)
 
@@ -165,21 +167,21 @@ class UserCertificate(Struct, frozen=True, kw_only=True):
 
     user: User
     cluster_id: str
-    begins_ns: int
+    starts_at_ns: int = msgspec.field(name="begins_ns")
     certificate: bytes
     roots: bytes
 
-    def issued(self) -> IssuedIdentity:
+    def to_issued_identity(self) -> IssuedIdentity:
         """Convert the certificate to the form that identity directories store."""
         identity = Identity(
             cluster_id=ClusterId(self.cluster_id),
-            role=self.user.role.certified,
+            role=self.user.role.certificate_role,
             name=self.user.id,
         )
         return IssuedIdentity(
             uri=identity.uri,
-            begins_ns=self.begins_ns,
-            expires_ns=self.user.expires_ns,
+            starts_at_ns=self.starts_at_ns,
+            expires_at_ns=self.user.expires_at_ns,
             certificate=self.certificate,
             roots=self.roots,
         )
@@ -188,7 +190,7 @@ class UserCertificate(Struct, frozen=True, kw_only=True):
 class ListUsersRequest(Struct, frozen=True, kw_only=True):
     """Requests all users."""
 
-    is_stale: bool = False
+    allow_stale: bool = msgspec.field(default=False, name="is_stale")
 
 
 class ListUsersResponse(Struct, frozen=True, kw_only=True):
@@ -199,26 +201,28 @@ class ListUsersResponse(Struct, frozen=True, kw_only=True):
     usages: tuple[Usage, ...] = ()
 
 
-class GetRightsRequest(Struct, frozen=True, kw_only=True):
+@wire_name("GetRightsRequest")
+class GetPermissionsRequest(Struct, frozen=True, kw_only=True):
     """Requests the caller's permissions on a service or a stack. The stack does not have to
     exist.
     """
 
     service: str = ""
     stack: str = ""
-    is_stale: bool = False
+    allow_stale: bool = msgspec.field(default=False, name="is_stale")
 
 
-class Rights(Struct, frozen=True, kw_only=True):
+@wire_name("Rights")
+class Permissions(Struct, frozen=True, kw_only=True):
     """The caller's permissions on a service or a stack."""
 
-    can_read_output: bool = False
+    can_read_logs: bool = msgspec.field(default=False, name="can_read_output")
     """Whether the caller may read the logs of its tasks."""
     refusal: str = ""
     """Why the caller may not change it, or "" if changes are allowed."""
     revisions: tuple[int, ...] = ()
     """For a service, the revisions whose spec the caller may restore."""
-    program_revisions: tuple[int, ...] = ()
+    exec_revisions: tuple[int, ...] = msgspec.field(default=(), name="program_revisions")
     """For a service, the task revisions in whose tasks the caller may run commands."""
 
 
@@ -229,7 +233,7 @@ class ListAuditRequest(Struct, frozen=True, kw_only=True):
     """Return only entries after this version."""
     limit: int = 0
     """Return only this many of the most recent entries, or all if 0."""
-    is_stale: bool = False
+    allow_stale: bool = msgspec.field(default=False, name="is_stale")
 
 
 class ListAuditResponse(Struct, frozen=True, kw_only=True):
@@ -249,24 +253,28 @@ class AuditReportResponse(Struct, frozen=True, kw_only=True):
     """Acknowledges that the entries of an `AuditReport` are stored."""
 
 
-class CreatePageLinkRequest(Struct, frozen=True, kw_only=True):
+@wire_name("CreatePageLinkRequest")
+class CreateLoginLinkRequest(Struct, frozen=True, kw_only=True):
     """Requests a link that logs a browser in to the web UI as the caller."""
 
 
-class PageLink(Struct, frozen=True, kw_only=True):
+@wire_name("PageLink")
+class LoginLink(Struct, frozen=True, kw_only=True):
     """The token of a login link, which can be used once within `life_s` seconds."""
 
     token: str
     life_s: int
 
 
-class UsePageLinkRequest(Struct, frozen=True, kw_only=True):
+@wire_name("UsePageLinkRequest")
+class UseLoginLinkRequest(Struct, frozen=True, kw_only=True):
     """Redeems a login link."""
 
     token: str
 
 
-class PageLogin(Struct, frozen=True, kw_only=True):
+@wire_name("PageLogin")
+class WebLogin(Struct, frozen=True, kw_only=True):
     """The creator of a login link: its identity, and its certificate's serial, key hash and
     expiry.
     """
@@ -274,4 +282,4 @@ class PageLogin(Struct, frozen=True, kw_only=True):
     uri: str
     serial: str = ""
     key: str = ""
-    expires_ns: int = 0
+    expires_at_ns: int = msgspec.field(default=0, name="expires_ns")

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import re
 
+import msgspec
+
 from skep.domain.address import is_plain_ip
 from skep.domain.base import SECOND_NS, NodeId, Pairs, Struct, lookup, replace
 from skep.domain.rows.objects import Object
@@ -13,13 +15,13 @@ REPLACE_AFTER_NS = 15 * 60 * SECOND_NS
 # Two replicas plus an arbiter that stores only metadata, which prevents split-brain.
 COPIES = 3
 
-REPORT_NOTE = "storage.pool"
+REPORT_ATTRIBUTE = "storage.pool"
 """A storage node's `StorageReport` about its replica, as text."""
 
-PROGRAM_NOTE = "storage.program"
+PROGRAM_ATTRIBUTE = "storage.program"
 """The storage software on a node. Absent if it is not installed."""
 
-UNCONFINED_NOTE = "storage.unconfined"
+UNCONFINED_ATTRIBUTE = "storage.unconfined"
 """Why other nodes could take this one over through GlusterFS, and what to do. Absent if it is
 confined, and on nodes of release 0.2.0."""
 
@@ -91,7 +93,7 @@ class EnableStorageRequest(Struct, frozen=True, kw_only=True):
 class GetStorageRequest(Struct, frozen=True, kw_only=True):
     """Requests the state of the cluster's shared storage."""
 
-    is_stale: bool = False
+    allow_stale: bool = msgspec.field(default=False, name="is_stale")
 
 
 class StorageView(Struct, frozen=True, kw_only=True):
@@ -137,15 +139,15 @@ class StorageDirective(Struct, frozen=True, kw_only=True):
 _REPORT = re.compile(r"applied (\d{1,18}), checked (\d{1,18})(?:, behind: ([\d ]{1,18}))?")
 
 
-def report_text(report: StorageReport) -> str:
+def format_report(report: StorageReport) -> str:
     """Format a report as a node attribute."""
     behind = f", behind: {' '.join(map(str, report.behind))}" if report.behind else ""
     return f"applied {report.applied}, checked {report.checked}{behind}"
 
 
-def report_of(notes: Pairs) -> StorageReport:
+def parse_report(attributes: Pairs) -> StorageReport:
     """Return the report in a node's attributes, or an empty report if there is none."""
-    match = _REPORT.fullmatch(lookup(notes, REPORT_NOTE) or "")
+    match = _REPORT.fullmatch(lookup(attributes, REPORT_ATTRIBUTE) or "")
     if match is None:
         return StorageReport()
     applied, checked, behind = match.groups()

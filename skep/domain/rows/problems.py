@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import enum
 
+import msgspec
+
 from skep.domain.base import Pairs, Struct
 from skep.domain.wire_text import parse_port_error
 
@@ -69,14 +71,14 @@ class Cause(Struct, frozen=True, kw_only=True):
     """The reason why a task is waiting or has failed."""
 
     code: ProblemCode = ProblemCode.OTHER
-    facts: Pairs = ()
+    details: Pairs = msgspec.field(default=(), name="facts")
 
 
 def port_cause(error: str) -> Cause:
     """Return the cause of a netproxy's error about ports."""
     ports, is_held = parse_port_error(error)
     code = ProblemCode.PORT_HELD if is_held else ProblemCode.PORT
-    return Cause(code=code, facts=(("ports", ",".join(ports)),) if ports else ())
+    return Cause(code=code, details=(("ports", ",".join(ports)),) if ports else ())
 
 
 class Problem(Struct, frozen=True, kw_only=True):

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import msgspec
+
 from skep.domain.base import StackId
 from skep.domain.rows.objects import Object
 from skep.domain.rows.updates import PartialRollback, StackUpdate
@@ -23,7 +25,7 @@ class Stack(Object, frozen=True, kw_only=True):
     """The last revision that all services ran, or 0 if there is none."""
     is_removing: bool = False
     """The stack is marked for removal because some of its services must stop before others."""
-    expires_ns: int | None = None
+    expires_at_ns: int | None = msgspec.field(default=None, name="expires_ns")
     """For a preview, the wall time at which it is removed along with its volumes."""
     preview: PreviewSpec | None = None
     """For a preview, the settings of its last deploy. Absent if it was deployed by Skep 0.2.0."""
@@ -32,7 +34,7 @@ class Stack(Object, frozen=True, kw_only=True):
 
     def find_preview_conflict(self, preview: PreviewSpec | None) -> str:
         """Return why `preview` may not be deployed over this stack, or "" if it may."""
-        if self.expires_ns is None:
+        if self.expires_at_ns is None:
             return f"stack {self.name!r} already exists and is not a preview"
         if self.preview and preview and self.preview.stack != preview.stack:
             return f"stack {self.name!r} is a preview of stack {self.preview.stack!r}"

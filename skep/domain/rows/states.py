@@ -116,15 +116,17 @@ def desired_order(state: DesiredState) -> int:
     return _DESIRED_ORDER[state]
 
 
-LEGAL_MOVES = _table()
+LEGAL_TRANSITIONS = _table()
 """The components that may make each (old, new) transition."""
 
 
-class IllegalMove(AssertionError):
+class IllegalTransition(AssertionError):
     """A task made an invalid state transition, which indicates a bug."""
 
 
-def check_move(task_id: str, old: TaskState, new: TaskState, writer: Writer) -> None:
+def check_transition(task_id: str, old: TaskState, new: TaskState, writer: Writer) -> None:
     """Raise IllegalTransition unless `writer` may move a task from `old` to `new`."""
-    if writer not in LEGAL_MOVES.get((old, new), ()):
-        raise IllegalMove(f"task={task_id} from={old.value} to={new.value} writer={writer.value}")
+    if writer not in LEGAL_TRANSITIONS.get((old, new), ()):
+        raise IllegalTransition(
+            f"task={task_id} from={old.value} to={new.value} writer={writer.value}"
+        )

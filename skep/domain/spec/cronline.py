@@ -58,7 +58,7 @@ def parse_cron(text: str) -> str:
     if len(text) > LINE_LIMIT:
         raise Rejected(f"must be at most {LINE_LIMIT} characters")
     words = text.split()
-    _refuse_prefix(words[0] if words else "")
+    _check_prefix(words[0] if words else "")
     if len(words) == 1:
         words = SHORTHANDS.get(words[0].lower(), words[0]).split()
     if len(words) != len(FIELDS):
@@ -70,7 +70,7 @@ def parse_cron(text: str) -> str:
     return " ".join(words)
 
 
-def _refuse_prefix(word: str) -> None:
+def _check_prefix(word: str) -> None:
     if word.startswith("@") and word.lower() not in SHORTHANDS:
         hint = "; use */5 * * * * for every 5 minutes" if word.lower() == "@every" else ""
         raise Rejected(f"{word} is not supported{hint}")

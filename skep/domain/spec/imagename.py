@@ -18,7 +18,7 @@ DOCKER_HUB = "docker.io"
 _OLD_DOCKER_HUB = "index.docker.io"
 _OFFICIAL = "library/"
 DEFAULT_TAG = "latest"
-OWN_SERVER = "skep.internal"
+BUILTIN_REGISTRY = "skep.internal"
 """The host name of the built-in registry. No such server exists, as the domain is reserved for
 private use.
 """
@@ -76,13 +76,15 @@ def parse_image(text: str) -> ImageName:
     """
     rest, has_digest, digest = text.partition("@")
     if has_digest and not _DIGEST.fullmatch(digest):
-        raise _refusal(text, f"invalid digest {digest!r}: must be sha256:<64 hexadecimal digits>")
+        raise _invalid_reference(
+            text, f"invalid digest {digest!r}: must be sha256:<64 hexadecimal digits>"
+        )
     server, repository = _split(rest)
     repository, has_tag, tag = repository.partition(":")
     if has_tag and not _TAG.fullmatch(tag):
-        raise _refusal(text, f"invalid tag {tag!r}")
+        raise _invalid_reference(text, f"invalid tag {tag!r}")
     if not _SERVER.fullmatch(server):
-        raise _refusal(text, f"invalid registry address {server!r}")
+        raise _invalid_reference(text, f"invalid registry address {server!r}")
     if server == DOCKER_HUB and repository and "/" not in repository:
         repository = _OFFICIAL + repository
     if not _REPOSITORY.fullmatch(repository):
@@ -90,9 +92,9 @@ def parse_image(text: str) -> ImageName:
             "the repository must consist of lowercase letters and digits, separated by '.', '_' "
             "or '-'"
         )
-        raise _refusal(text, reason)
+        raise _invalid_reference(text, reason)
     if len(server) + 1 + len(repository) > NAME_LIMIT:
-        raise _refusal(text, f"must be at most {NAME_LIMIT} characters")
+        raise _invalid_reference(text, f"must be at most {NAME_LIMIT} characters")
     if not tag and not digest:
         tag = DEFAULT_TAG
     return ImageName(server=server, repository=repository, tag=tag, digest=digest)
@@ -106,12 +108,12 @@ def registry_of(text: str) -> str:
         return ""
 
 
-def own_image(text: str, digest: str = "") -> ImageName | None:
+def parse_builtin_image(text: str, digest: str = "") -> ImageName | None:
     """Parse a reference to an image in the built-in registry. Return None for any other text.
 
     `digest` is used if the reference has none.
     """
-    if not text.startswith(f"{OWN_SERVER}/"):
+    if not text.startswith(f"{BUILTIN_REGISTRY}/"):
         return None
     try:
         name = parse_image(text)
@@ -120,7 +122,7 @@ def own_image(text: str, digest: str = "") -> ImageName | None:
     return name if name.digest or not digest else replace(name, digest=digest)
 
 
-def login_for(names: Iterable[str], server: str, stack: str) -> str | None:
+def select_credentials(names: Iterable[str], server: str, stack: str) -> str | None:
     """Return which of the named credentials a stack uses for a registry, or None.
 
     "ghcr.io" applies to all stacks, and "shop*@ghcr.io" to matching stacks. An exact match of the
@@ -158,5 +160,5 @@ def _split(name: str) -> tuple[str, str]:
     return (DOCKER_HUB if first == _OLD_DOCKER_HUB else first), rest
 
 
-def _refusal(text: str, why: str) -> Rejected:
-    return Rejected(f"{text!r} is not a valid image name: {why}")
+def _invalid_reference(text: str, reason: str) -> Rejected:
+    return Rejected(f"{text!r} is not a valid image name: {reason}")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from skep.domain.spec.jobs import Overlap
 from skep.domain.spec.service import ServiceMode, ServiceSpec, UpdatePolicy
-from skep.errors import refuse
+from skep.errors import invalid_field
 
 REPLICAS_LIMIT = 10_000
 NO_REPLICAS = "not supported in a global mode, which runs one task on each eligible node; remove it"
@@ -27,16 +27,16 @@ def scaling_error(spec: ServiceSpec) -> str:
 def check_mode(spec: ServiceSpec, field: str) -> None:
     """Raise Rejected if a service has settings that its mode does not allow."""
     if not spec.mode.is_counted and spec.replicas != 1:
-        raise refuse(f"{field}.replicas", NO_REPLICAS)
+        raise invalid_field(f"{field}.replicas", NO_REPLICAS)
     if spec.max_concurrent is not None and spec.mode is not ServiceMode.REPLICATED_JOB:
-        raise refuse(f"{field}.max_concurrent", NO_JOB)
+        raise invalid_field(f"{field}.max_concurrent", NO_JOB)
     if spec.schedule is not None and not spec.mode.is_job:
-        raise refuse(f"{field}.schedule", NO_JOB)
+        raise invalid_field(f"{field}.schedule", NO_JOB)
     if spec.schedule is not None and not spec.schedule.cron:
-        raise refuse(f"{field}.schedule.cron", "a schedule must have five fields, not 0")
+        raise invalid_field(f"{field}.schedule.cron", "a schedule must have five fields, not 0")
     is_overlapping = spec.schedule is not None and spec.schedule.overlap is Overlap.ALLOW
     if is_overlapping and spec.task.is_exclusive:
-        raise refuse(f"{field}.schedule.overlap", ONE_RUN_AT_A_TIME)
+        raise invalid_field(f"{field}.schedule.overlap", ONE_RUN_AT_A_TIME)
     for name in ("update", "rollback") if spec.mode.is_job else ():
         if getattr(spec, name) != UpdatePolicy():
-            raise refuse(f"{field}.{name}", NO_UPDATES)
+            raise invalid_field(f"{field}.{name}", NO_UPDATES)

@@ -28,7 +28,7 @@ class Dependency(Struct, frozen=True, kw_only=True):
     """Restart the tasks of `service` after the tasks of `on` are replaced."""
 
 
-def optional(order: Sequence[Dependency]) -> frozenset[str]:
+def optional_dependencies(order: Sequence[Dependency]) -> frozenset[str]:
     """Return the services that other services depend on only optionally."""
     required = {dependency.on for dependency in order if dependency.is_required}
     return frozenset(dependency.on for dependency in order) - required

@@ -24,7 +24,7 @@ _HTTPS_NAMES = frozenset(("websecure", "https", "web-secure", "web-secured", "se
 TO_HTTPS = "skep-to-https"
 DEFAULT_PORT = 80
 # The routing of a service is computed on every task change.
-_REMEMBERED = 4096
+_CACHE_SIZE = 4096
 
 LABEL_PREFIX = "traefik."
 _ROUTERS, _SERVICES = ("http", "routers"), ("http", "services")
@@ -69,9 +69,9 @@ def routing_of(spec: ServiceSpec) -> Routing:
     return _routing(spec.name, labels, spec.routes, default_port(spec))
 
 
-@functools.lru_cache(_REMEMBERED)
+@functools.lru_cache(_CACHE_SIZE)
 def _routing(name: str, labels: Pairs, routes: tuple[HttpRoute, ...], port: int) -> Routing:
-    reader = _Reader(name, port)
+    reader = _RoutingBuilder(name, port)
     reader.read(labels)
     for number, route in enumerate(routes):
         reader.add(number, route)
@@ -111,7 +111,7 @@ class _Router:
         return tuple(names) or ((HTTPS,) if self.has_tls else (HTTP, HTTPS))
 
 
-class _Reader:
+class _RoutingBuilder:
     """Builds a `Routing` from a service's labels and routes."""
 
     def __init__(self, service_name: str, port: int) -> None:

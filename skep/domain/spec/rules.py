@@ -34,7 +34,7 @@ _DEPTH_LIMIT, _ALTERNATIVES_LIMIT = 50, 1000
 # The same applies to rules that produce more than this many conditions per token, including
 # intermediate results. This keeps the work linear in the length of the rule.
 _CONDITIONS_PER_TOKEN = 32
-_REMEMBERED = 4096
+_CACHE_SIZE = 4096
 
 
 class Claim(Struct, frozen=True, kw_only=True):
@@ -46,11 +46,11 @@ class Claim(Struct, frozen=True, kw_only=True):
     """When the service first claimed these requests."""
 
 
-@functools.lru_cache(_REMEMBERED)
+@functools.lru_cache(_CACHE_SIZE)
 def alternatives(rule: str) -> tuple[Requests, ...]:
     """Return the alternatives that a rule matches. An unparsable rule is a single condition."""
     try:
-        return tuple(_Reader(rule).whole())
+        return tuple(_RuleParser(rule).parse())
     except ValueError:
         return ({" ".join(rule.split()): rule},)
 
@@ -60,18 +60,18 @@ def key_of(requests: Requests) -> str:
     return " && ".join(sorted(filter(None, requests)))
 
 
-def rule_of(found: Iterable[Requests]) -> str:
+def rule_of(options: Iterable[Requests]) -> str:
     """Return a rule that matches these requests."""
-    return " || ".join(" && ".join(requests.values()) for requests in found)
+    return " || ".join(" && ".join(requests.values()) for requests in options)
 
 
-def shown(key: str) -> str:
+def format_requests(key: str) -> str:
     """Format a request key for display, such as "shop.example.org/api"."""
     plain = _PLAIN.fullmatch(key)
     return f"{plain[1]}{plain[2] or ''}" if plain else key or "all hosts"
 
 
-class _Reader:
+class _RuleParser:
     """A recursive descent parser for one rule. All methods raise ValueError on invalid input."""
 
     def __init__(self, rule: str) -> None:
@@ -89,33 +89,33 @@ class _Reader:
         values = sum(token[0].count(",") for token in self._tokens)
         self._conditions_left = _CONDITIONS_PER_TOKEN * (len(self._tokens) + values)
 
-    def whole(self) -> list[Requests]:
-        result = self._any()
+    def parse(self) -> list[Requests]:
+        result = self._parse_or()
         if self._tokens:
             raise ValueError(self._tokens[-1][0])
         return result
 
-    def _any(self) -> list[Requests]:
-        result = self._all()
-        while self._takes("||"):
-            result += self._all()
+    def _parse_or(self) -> list[Requests]:
+        result = self._parse_and()
+        while self._accept("||"):
+            result += self._parse_and()
         return result
 
-    def _all(self) -> list[Requests]:
-        result = self._one()
-        while self._takes("&&"):
-            result = self._both(result, self._one())
+    def _parse_and(self) -> list[Requests]:
+        result = self._parse_term()
+        while self._accept("&&"):
+            result = self._conjoin(result, self._parse_term())
         return result
 
-    def _one(self) -> list[Requests]:
-        if self._takes("!"):
+    def _parse_term(self) -> list[Requests]:
+        if self._accept("!"):
             result: list[Requests] = [{}]
-            for requests in self._one():
-                result = self._both(result, [_opposite(*item) for item in requests.items()])
+            for requests in self._parse_term():
+                result = self._conjoin(result, [_negate(*item) for item in requests.items()])
             return result
-        if self._takes("("):
-            result = self._any()
-            if not self._takes(")"):
+        if self._accept("("):
+            result = self._parse_or()
+            if not self._accept(")"):
                 raise ValueError("missing closing parenthesis")
             return result
         if not self._tokens or not (name := self._tokens[-1]["name"]):
@@ -128,14 +128,14 @@ class _Reader:
             return [{text: text}]
         return [_condition(canonical, value) for value in values]
 
-    def _both(self, some: list[Requests], others: list[Requests]) -> list[Requests]:
-        self._conditions_left -= len(others) * sum(map(len, some))
-        self._conditions_left -= len(some) * sum(map(len, others))
-        if len(some) * len(others) > _ALTERNATIVES_LIMIT or self._conditions_left < 0:
+    def _conjoin(self, left: list[Requests], right: list[Requests]) -> list[Requests]:
+        self._conditions_left -= len(right) * sum(map(len, left))
+        self._conditions_left -= len(left) * sum(map(len, right))
+        if len(left) * len(right) > _ALTERNATIVES_LIMIT or self._conditions_left < 0:
             raise ValueError("too many alternatives")
-        return [first | second for first in some for second in others]
+        return [first | second for first in left for second in right]
 
-    def _takes(self, sign: str) -> bool:
+    def _accept(self, sign: str) -> bool:
         is_next = bool(self._tokens) and self._tokens[-1]["sign"] == sign
         if is_next:
             self._tokens.pop()
@@ -151,5 +151,5 @@ def _condition(name: str, value: str) -> Requests:
     return {f"{name}(`{plain}`)" if plain else "": f"{name}({value})"}
 
 
-def _opposite(key: str, text: str) -> Requests:
+def _negate(key: str, text: str) -> Requests:
     return {key[1:]: text[1:]} if key.startswith("!") else {f"!{key}": f"!{text}"}

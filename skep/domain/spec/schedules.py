@@ -32,7 +32,7 @@ REFERENCE = datetime(2000, 1, 1)
 
 ZONE = re.compile(r"[A-Za-z0-9_+-]+(/[A-Za-z0-9_+-]+){0,2}")
 # These files are in the zoneinfo directory, but are machine-specific or count leap seconds.
-NO_ZONES = re.compile(r"localtime|posixrules|Factory|(posix|right)/.*")
+INVALID_ZONES = re.compile(r"localtime|posixrules|Factory|(posix|right)/.*")
 
 
 def check_schedule(cron: str) -> None:
@@ -47,7 +47,7 @@ def check_schedule(cron: str) -> None:
 
 def check_zone(name: str) -> None:
     """Raise Rejected if `name` is not in the time zone database."""
-    if NO_ZONES.fullmatch(name):
+    if INVALID_ZONES.fullmatch(name):
         raise Rejected(f"time zone {name} is machine-specific; use a name such as Europe/Berlin")
     try:
         if ZONE.fullmatch(name):
@@ -74,10 +74,10 @@ def next_run(cron: str, zone: str, after: datetime) -> datetime | None:
     minute, hour = line.split()[:2]
     if minute.startswith("*") or hour.startswith("*"):
         return _next_by_clock(line, tz, after)
-    for wall in CronSim(line, _shown(after, tz)):
-        while not _passes(wall, tz):
+    for wall in CronSim(line, _local_time(after, tz)):
+        while not _occurrences(wall, tz):
             wall += MINUTE
-        if (run := _passes(wall, tz)[0]) > after:
+        if (run := _occurrences(wall, tz)[0]) > after:
             return run
     return None
 
@@ -90,8 +90,8 @@ def _next_by_clock(line: str, zone: ZoneInfo, after: datetime) -> datetime | Non
     # If clocks are about to go back, local times that have already passed occur again.
     repeated = max(now - soon, timedelta())
     earliest: datetime | None = None
-    for wall in CronSim(line, _shown(after, zone) - repeated):
-        runs = _passes(wall, zone)
+    for wall in CronSim(line, _local_time(after, zone) - repeated):
+        runs = _occurrences(wall, zone)
         if earliest is not None and runs and runs[0] >= earliest:
             break
         for run in runs:
@@ -102,12 +102,12 @@ def _next_by_clock(line: str, zone: ZoneInfo, after: datetime) -> datetime | Non
     return earliest
 
 
-def _shown(instant: datetime, zone: ZoneInfo) -> datetime:
+def _local_time(instant: datetime, zone: ZoneInfo) -> datetime:
     """Return the naive local time of an instant in a zone."""
     return instant.astimezone(zone).replace(tzinfo=None, fold=0)
 
 
-def _passes(wall: datetime, zone: ZoneInfo) -> list[datetime]:
+def _occurrences(wall: datetime, zone: ZoneInfo) -> list[datetime]:
     """Return the instants of a local time: one, none if it is skipped, or two if repeated."""
     candidates = {wall.replace(tzinfo=zone, fold=fold).astimezone(UTC) for fold in (0, 1)}
-    return sorted(instant for instant in candidates if _shown(instant, zone) == wall)
+    return sorted(instant for instant in candidates if _local_time(instant, zone) == wall)

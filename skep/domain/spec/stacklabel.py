@@ -9,6 +9,6 @@ from skep.domain.base import Pairs, lookup
 STACK_LABEL = "com.docker.stack.namespace"
 
 
-def labelled_stack(labels: Pairs) -> str:
+def labeled_stack(labels: Pairs) -> str:
     """Return the stack name in the labels, or "" if there is none."""
     return lookup(labels, STACK_LABEL) or ""

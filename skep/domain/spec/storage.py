@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import enum
 
-from skep.domain.base import Pairs, Struct, shielded
+from skep.domain.base import Pairs, Struct, redacted_repr
 
 SHARED = "shared"
 """The driver of volumes whose files are the same on all nodes."""
@@ -104,4 +104,4 @@ class SecretSpec(Struct, frozen=True, kw_only=True):
 
     def __repr__(self) -> str:
         """Return the representation with the data redacted, so that it is safe to log."""
-        return shielded(self, "data")
+        return redacted_repr(self, "data")

@@ -32,10 +32,10 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 # Every process on a machine picks up a renewed certificate or a new root within this time.
-LOOK_PERIOD_S = 5.0
+POLL_INTERVAL_S = 5.0
 
 
-class IdentityNote(Struct, frozen=True, kw_only=True):
+class IdentityMetadata(Struct, frozen=True, kw_only=True):
     """The content of identity.json. Times are Unix timestamps in nanoseconds."""
 
     identity: Identity
@@ -44,7 +44,7 @@ class IdentityNote(Struct, frozen=True, kw_only=True):
     authority_serial: int = 1
 
 
-class Presented(NamedTuple):
+class TlsMaterial(NamedTuple):
     """The private key, certificate chain and trusted roots for a TLS connection, all in PEM."""
 
     key: bytes
@@ -58,7 +58,9 @@ class Credentials:
     `version` increases with every reload. `tls_material` is safe to read from any thread.
     """
 
-    def __init__(self, folder: Path, open_key: Callable[[bytes], bytes] | None = None) -> None:
+    def __init__(
+        self, directory: Path, decrypt_key: Callable[[bytes], bytes] | None = None
+    ) -> None:
         """Load the identity from a directory.
 
         Args:
@@ -70,25 +72,25 @@ class Credentials:
             Rejected: The directory does not contain an identity.
             Locked: The key is encrypted and cannot be decrypted right now.
         """
-        self.folder = folder
+        self.directory = directory
         self.version = 0
-        self._open_key = open_key or self._requested_key
-        self._beside = b""
-        self._seen: tuple[object, ...] = ()
-        self.note: IdentityNote
-        self.present: Presented
+        self._decrypt_key = decrypt_key or self._request_key_if_encrypted
+        self._extra_chain = b""
+        self._file_stamps: tuple[object, ...] = ()
+        self.metadata: IdentityMetadata
+        self.tls_material: TlsMaterial
         self.refresh()
 
     @property
     def identity(self) -> Identity:
         """The identity that the certificate was issued to."""
-        return self.note.identity
+        return self.metadata.identity
 
-    def show_beside(self, certificates: bytes) -> None:
+    def set_extra_chain(self, certificates: bytes) -> None:
         """Append these PEM certificates to the chain that is presented to peers."""
-        if certificates != self._beside:
-            self._beside = certificates
-            self._seen = ()
+        if certificates != self._extra_chain:
+            self._extra_chain = certificates
+            self._file_stamps = ()
             self.refresh()
 
     def refresh(self) -> bool:
@@ -98,43 +100,43 @@ class Credentials:
             Rejected: A file is missing or unreadable.
         """
         stamps = tuple(
-            _stamp(self.folder / name) for name in ("cert.pem", "ca.pem", "identity.json")
+            _stamp(self.directory / name) for name in ("cert.pem", "ca.pem", "identity.json")
         )
-        if stamps == self._seen:
+        if stamps == self._file_stamps:
             return False
-        self.note = read_note(self.folder)
-        key = self._open_key(_read(self.folder / "key.pem"))
-        chain = _read(self.folder / "cert.pem") + self._beside
-        self.present = Presented(key, chain, _read(self.folder / "ca.pem"))
+        self.metadata = read_identity_metadata(self.directory)
+        key = self._decrypt_key(_read(self.directory / "key.pem"))
+        chain = _read(self.directory / "cert.pem") + self._extra_chain
+        self.tls_material = TlsMaterial(key, chain, _read(self.directory / "ca.pem"))
         self.version += 1
-        self._seen = stamps
+        self._file_stamps = stamps
         return True
 
-    def _requested_key(self, pem: bytes) -> bytes:
+    def _request_key_if_encrypted(self, pem: bytes) -> bytes:
         if not is_encrypted_key(pem):
             return pem
         # Imported lazily because few processes need it.
         from skep.identity.adapters.privatekey import request_key
 
-        return request_key(self.folder)
+        return request_key(self.directory)
 
-    async def follow(self, env: Env, root_dropped: Callable[[], None] = lambda: None) -> None:
+    async def watch(self, env: Env, on_root_removed: Callable[[], None] = lambda: None) -> None:
         """Reload the files periodically until canceled.
 
         `on_root_removed` is called when a root is no longer trusted. Connections to peers that only
         that root had signed are still open at that point.
         """
         while True:
-            await env.clock.sleep(env.until_tick(LOOK_PERIOD_S))
-            roots = self.present.roots
+            await env.clock.sleep(env.until_tick(POLL_INTERVAL_S))
+            roots = self.tls_material.roots
             try:
                 self.refresh()
             except Rejected as error:
                 # Keep using the loaded credentials. The directory may become readable again.
-                log.warning("identity=%s reload failed why=%s", self.folder, error)
+                log.warning("identity=%s reload failed why=%s", self.directory, error)
             # A new root is appended after the old one.
-            if roots not in self.present.roots:
-                root_dropped()
+            if roots not in self.tls_material.roots:
+                on_root_removed()
 
     def for_renewal(self) -> FixedCredentials:
         """Return the credentials that a node uses to renew an expired certificate.
@@ -142,8 +144,8 @@ class Credentials:
         Raises:
             Rejected: The renewal certificate is missing or invalid.
         """
-        chain = _read(self.folder / "renewal.pem")
-        return FixedCredentials(self.present._replace(chain=chain))
+        chain = _read(self.directory / "renewal.pem")
+        return FixedCredentials(self.tls_material._replace(chain=chain))
 
 
 class FixedCredentials:
@@ -151,47 +153,47 @@ class FixedCredentials:
 
     version = 1
 
-    def __init__(self, present: Presented) -> None:
+    def __init__(self, tls_material: TlsMaterial) -> None:
         """Parse the certificate. Raise Rejected if it does not contain an identity."""
-        self.present = present
-        caller = read_caller(present.chain)
+        self.tls_material = tls_material
+        caller = read_caller(tls_material.chain)
         self.identity = caller.identity
-        self.note = IdentityNote(
-            identity=caller.identity, begins_ns=0, expires_ns=caller.expires_ns
+        self.metadata = IdentityMetadata(
+            identity=caller.identity, begins_ns=0, expires_ns=caller.expires_at_ns
         )
 
 
-def read_note(folder: Path) -> IdentityNote:
+def read_identity_metadata(directory: Path) -> IdentityMetadata:
     """Read identity.json from a directory. Raise Rejected if it is missing or invalid."""
     try:
-        return msgspec.json.decode(_read(folder / "identity.json"), type=IdentityNote)
+        return msgspec.json.decode(_read(directory / "identity.json"), type=IdentityMetadata)
     except msgspec.DecodeError as error:
-        raise Rejected(f"{folder}/identity.json: {error}") from None
+        raise Rejected(f"{directory}/identity.json: {error}") from None
 
 
-def write_identity(folder: Path, issued: IssuedIdentity, key: bytes | None = None) -> None:
+def write_identity(directory: Path, issued: IssuedIdentity, key: bytes | None = None) -> None:
     """Write an identity to its directory. Omit `key` on renewal to keep the existing key.
 
     Raises:
         Rejected: The identity's name is invalid. Nothing is written.
         OSError: A file cannot be written.
     """
-    metadata = IdentityNote(
+    metadata = IdentityMetadata(
         identity=issued.identity,
-        begins_ns=issued.begins_ns,
-        expires_ns=issued.expires_ns,
+        begins_ns=issued.starts_at_ns,
+        expires_ns=issued.expires_at_ns,
         authority_serial=issued.authority_serial,
     )
-    folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+    directory.mkdir(mode=0o700, parents=True, exist_ok=True)
     if key is not None:
-        replace_file(folder / "key.pem", key)
+        replace_file(directory / "key.pem", key)
     # Write the roots first, because the new certificate may be signed by a new root.
-    replace_file(folder / "ca.pem", issued.roots)
+    replace_file(directory / "ca.pem", issued.roots)
     if issued.renewal:
-        replace_file(folder / "renewal.pem", issued.renewal)
-    replace_file(folder / "cert.pem", issued.certificate)
+        replace_file(directory / "renewal.pem", issued.renewal)
+    replace_file(directory / "cert.pem", issued.certificate)
     replace_file(
-        folder / "identity.json", msgspec.json.format(msgspec.json.encode(metadata)) + b"\n"
+        directory / "identity.json", msgspec.json.format(msgspec.json.encode(metadata)) + b"\n"
     )
 
 

@@ -33,12 +33,12 @@ def is_encrypted_key(pem: bytes) -> bool:
     return _ENCRYPTED in pem
 
 
-def readable_key(pem: bytes, secret: bytes) -> bytes:
+def decrypt_private_key(pem: bytes, secret: bytes) -> bytes:
     """Return a private key as unencrypted PEM. Raise PrivateKeyUnreadable if decryption fails."""
-    return _encoded(pem, secret, is_encrypted=False) if _ENCRYPTED in pem else pem
+    return _reencode(pem, secret, encrypt=False) if _ENCRYPTED in pem else pem
 
 
-def protect_private_key(path: Path, secret: bytes, *, is_encrypted: bool) -> None:
+def protect_private_key(path: Path, secret: bytes, *, encrypt: bool) -> None:
     """Atomically encrypt or decrypt a key file, unless it is already in the desired state.
 
     Raises:
@@ -46,11 +46,11 @@ def protect_private_key(path: Path, secret: bytes, *, is_encrypted: bool) -> Non
         OSError: The file cannot be read or written.
     """
     pem = path.read_bytes()
-    if (_ENCRYPTED in pem) != is_encrypted:
-        diskwork.replace(path, _encoded(pem, secret, is_encrypted=is_encrypted))
+    if (_ENCRYPTED in pem) != encrypt:
+        diskwork.replace(path, _reencode(pem, secret, encrypt=encrypt))
 
 
-def _encoded(pem: bytes, secret: bytes, *, is_encrypted: bool) -> bytes:
+def _reencode(pem: bytes, secret: bytes, *, encrypt: bool) -> bytes:
     # Imported lazily: only managers have encrypted keys, but the CLI loads this module too.
     from cryptography.hazmat.primitives import serialization
 
@@ -64,7 +64,7 @@ def _encoded(pem: bytes, secret: bytes, *, is_encrypted: bool) -> bytes:
         serialization.Encoding.PEM,
         serialization.PrivateFormat.PKCS8,
         serialization.BestAvailableEncryption(password)
-        if is_encrypted
+        if encrypt
         else serialization.NoEncryption(),
     )
 
@@ -77,17 +77,17 @@ def _encoded(pem: bytes, secret: bytes, *, is_encrypted: bool) -> bytes:
 
 KEY_SOCKET = "key.sock"
 # The manager responds immediately unless the machine is overloaded.
-DEADLINE_S = 5.0
+KEY_REQUEST_TIMEOUT_S = 5.0
 
 
-async def serve_key(folder: Path, key: Callable[[], bytes]) -> None:
+async def serve_key(directory: Path, key: Callable[[], bytes]) -> None:
     """Serve the private key on the Unix socket in `directory` until canceled."""
 
     def send(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         writer.write(key())
         writer.close()
 
-    path = folder / KEY_SOCKET
+    path = directory / KEY_SOCKET
     try:
         server = await asyncio.start_unix_server(send, sock=bind(path), **KEEP_PATH)
     except OSError as error:
@@ -99,7 +99,7 @@ async def serve_key(folder: Path, key: Callable[[], bytes]) -> None:
         path.unlink(missing_ok=True)
 
 
-def request_key(folder: Path) -> bytes:
+def request_key(directory: Path) -> bytes:
     """Request the unencrypted private key from the manager that owns this identity directory.
 
     Raises:
@@ -107,16 +107,16 @@ def request_key(folder: Path) -> bytes:
     """
     key = b""
     try:
-        with short_path(folder / KEY_SOCKET) as path, socket.socket(socket.AF_UNIX) as channel:
-            channel.settimeout(DEADLINE_S)
+        with short_path(directory / KEY_SOCKET) as path, socket.socket(socket.AF_UNIX) as channel:
+            channel.settimeout(KEY_REQUEST_TIMEOUT_S)
             channel.connect(path)
             with channel.makefile("rb") as response:
                 key = response.read()
     except OSError as error:
-        log.debug("socket=%s no response why=%s", folder / KEY_SOCKET, error)
+        log.debug("socket=%s no response why=%s", directory / KEY_SOCKET, error)
     if not key:
         raise Locked(
-            f"the manager on this machine is locked or not running, and {folder}/key.pem is "
+            f"the manager on this machine is locked or not running, and {directory}/key.pem is "
             "encrypted; to unlock it, run: skep unlock"
         )
     return key

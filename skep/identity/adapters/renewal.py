@@ -18,20 +18,20 @@ log = logging.getLogger(__name__)
 
 # A certificate is renewed at a random point between these fractions of its lifetime. This spreads
 # out nodes that joined together, and leaves a node that cannot reach a manager 20% of the lifetime.
-EARLIEST, LATEST = 0.5, 0.8
+MIN_RENEWAL_FRACTION, MAX_RENEWAL_FRACTION = 0.5, 0.8
 
-LOOK_PERIOD_S = 1.0
+POLL_INTERVAL_S = 1.0
 # There are normally weeks left for retries. Once the certificate has expired, the node is unusable,
 # so it retries faster.
-LONGEST_PAUSE_S = 60.0
-LONGEST_PAUSE_EXPIRED_S = 3.0
+MAX_BACKOFF_S = 60.0
+MAX_BACKOFF_EXPIRED_S = 3.0
 
 
-async def keep_renewed(
+async def run_renewal_loop(
     env: Env,
     credentials: Credentials,
     renew: Callable[[], Awaitable[IssuedIdentity]],
-    wanted_serial: Callable[[], int],
+    desired_serial: Callable[[], int],
 ) -> None:
     """Renew the certificate when it is due, and immediately when the CA's serial number increases.
 
@@ -41,28 +41,31 @@ async def keep_renewed(
         CallError: The managers report that the node has been removed.
     """
     rng = env.fork_rng("identity")
-    fraction, delay_s = rng.uniform(EARLIEST, LATEST), LOOK_PERIOD_S
+    fraction, delay_s = rng.uniform(MIN_RENEWAL_FRACTION, MAX_RENEWAL_FRACTION), POLL_INTERVAL_S
     while True:
-        metadata = credentials.note
-        if metadata.authority_serial < wanted_serial() or is_due(
+        metadata = credentials.metadata
+        if metadata.authority_serial < desired_serial() or is_due(
             metadata.begins_ns, metadata.expires_ns, fraction, env.wall()
         ):
             try:
-                write_identity(credentials.folder, await renew())
+                write_identity(credentials.directory, await renew())
                 credentials.refresh()
-                fraction, delay_s = rng.uniform(EARLIEST, LATEST), LOOK_PERIOD_S
+                fraction, delay_s = (
+                    rng.uniform(MIN_RENEWAL_FRACTION, MAX_RENEWAL_FRACTION),
+                    POLL_INTERVAL_S,
+                )
                 log.info("identity=%s renewed", credentials.identity.uri)
             except (CallError, Rejected, OSError) as error:
                 if isinstance(error, CallError) and REMOVED in error.details:
                     raise
                 log.warning("identity=%s renewal failed why=%s", credentials.identity.uri, error)
                 is_expired = metadata.expires_ns <= env.wall()
-                limit_s = LONGEST_PAUSE_EXPIRED_S if is_expired else LONGEST_PAUSE_S
+                limit_s = MAX_BACKOFF_EXPIRED_S if is_expired else MAX_BACKOFF_S
                 delay_s = next_delay(delay_s, limit_s)
-        await env.clock.sleep(env.until_tick(delay_s) if delay_s == LOOK_PERIOD_S else delay_s)
+        await env.clock.sleep(env.until_tick(delay_s) if delay_s == POLL_INTERVAL_S else delay_s)
 
 
-def is_due(begins_ns: int, expires_ns: int, share: float, wall_ns: int) -> bool:
+def is_due(begins_ns: int, expires_ns: int, fraction: float, wall_ns: int) -> bool:
     """Return whether the given fraction of a certificate's lifetime has elapsed."""
     issued_ns = begins_ns + BACKDATING_S * SECOND_NS
-    return wall_ns >= issued_ns + share * (expires_ns - issued_ns)
+    return wall_ns >= issued_ns + fraction * (expires_ns - issued_ns)

@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 from skep.errors import ErrorKind, OperationError
 
-_FOLDER = "/etc/skep"
+_CONFIG_DIR = "/etc/skep"
 _HEAD = """\
 #cloud-config
 # Anyone with this token can join the cluster, and any process on this machine can read it from the
@@ -23,14 +23,14 @@ _HEAD = """\
 _UNIT = f"""\
 [Unit]
 Description=Join a Skep cluster
-ConditionPathExists={_FOLDER}/join-token
+ConditionPathExists={_CONFIG_DIR}/join-token
 Wants=network-online.target
 After=network-online.target
 StartLimitIntervalSec=0
 
 [Service]
 Type=oneshot
-ExecStart=/bin/sh {_FOLDER}/join
+ExecStart=/bin/sh {_CONFIG_DIR}/join
 TimeoutStartSec=1800
 Restart=on-failure
 RestartSec=10
@@ -65,14 +65,14 @@ exit 1
 """
 
 
-class Source(NamedTuple):
+class PackageSource(NamedTuple):
     """The URL of a package and its hex SHA-256 digest, which may be empty."""
 
     url: str
     digest: str
 
 
-def parse_source(text: str) -> Source:
+def parse_source(text: str) -> PackageSource:
     """Parse a source of the form URL#sha256=DIGEST. Raise OperationError if it is invalid."""
     url, _, fragment = text.partition("#")
     parts = urllib.parse.urlsplit(url)
@@ -93,21 +93,23 @@ def parse_source(text: str) -> Source:
             "append #sha256=DIGEST with the digest printed by sha256sum",
             ErrorKind.INVALID,
         )
-    return Source(url, digest)
+    return PackageSource(url, digest)
 
 
-def user_data(role: str, token: str, managers: tuple[str, ...], source: Source | None) -> str:
+def user_data(
+    role: str, token: str, managers: tuple[str, ...], source: PackageSource | None
+) -> str:
     """Return user data that installs Skep from `source`, if given, and joins the cluster."""
     script = "set -e\n"
     if source is not None:
         check = _CHECK.format(digest=source.digest) if source.digest else ""
         script += _INSTALL.format(url=shlex.quote(source.url), check=check)
-    script += _JOIN.format(managers=shlex.join(managers), folder=_FOLDER)
+    script += _JOIN.format(managers=shlex.join(managers), folder=_CONFIG_DIR)
     return (
         _HEAD.format(role=role)
         + "write_files:\n"
-        + _file(f"{_FOLDER}/join-token", f"{token}\n")
-        + _file(f"{_FOLDER}/join", script)
+        + _file(f"{_CONFIG_DIR}/join-token", f"{token}\n")
+        + _file(f"{_CONFIG_DIR}/join", script)
         + _file("/etc/systemd/system/skep-join.service", _UNIT, "0644")
         + "runcmd:\n"
         + "  - [systemctl, daemon-reload]\n"

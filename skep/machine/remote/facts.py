@@ -8,13 +8,13 @@ from typing import NamedTuple
 from skep.machine.packages import PackageFile
 
 # Certificates are backdated by an hour and are valid for at least an hour.
-CLOCK_LIMIT_S = 1800
+MAX_CLOCK_SKEW_S = 1800
 # Required by the package. apt reports any other missing requirements.
-OLDEST_PYTHON = (3, 11)
+MIN_PYTHON = (3, 11)
 
 # Runs as the login user. The arguments are the manager addresses as HOST/PORT, and the machine must
 # be able to reach one of them.
-LOOK = r"""
+PROBE_SCRIPT = r"""
 PATH=$PATH:/usr/sbin:/sbin
 root=${SKEP_ROOT:-}
 say() { printf 'skep:%s=%s\n' "$1" "$2"; }
@@ -55,13 +55,13 @@ class Facts(NamedTuple):
     """Installed version of Skep."""
     manager: str
     """The first manager that the machine can reach."""
-    clock_s: int
+    clock_skew_s: int
     """Seconds by which the machine's clock is ahead of the local clock."""
     has_systemd: bool
     is_node: bool
 
 
-def read(text: str, began_s: float, ended_s: float) -> Facts | None:
+def read(text: str, started_at_s: float, finished_at_s: float) -> Facts | None:
     """Parse the output of `PROBE_SCRIPT`, or return None if it is incomplete.
 
     The two timestamps are the local times at which the script started and finished.
@@ -81,7 +81,7 @@ def read(text: str, began_s: float, ended_s: float) -> Facts | None:
         docker=_version(docker) or ("(unknown version)" if docker else ""),
         release=release[1] if release else "",
         manager=values.get("manager", ""),
-        clock_s=int(min(0, clock_s + 1 - began_s) or max(0, clock_s - ended_s)),
+        clock_skew_s=int(min(0, clock_s + 1 - started_at_s) or max(0, clock_s - finished_at_s)),
         has_systemd="systemd" in values,
         is_node="node" in values,
     )
@@ -92,69 +92,70 @@ def _version(text: str) -> str:
     return match[0] if match else ""
 
 
-def describe(of: Facts) -> str:
+def describe(facts: Facts) -> str:
     """Return a one-line summary of the machine."""
     parts = [
-        of.system,
-        of.arch or of.machine,
-        f"Python {of.python}" if of.python else "no Python",
-        f"Docker {of.docker}" if of.docker else "no Docker",
-        f"Skep {of.release}" if of.release else "Skep not installed",
+        facts.system,
+        facts.arch or facts.machine,
+        f"Python {facts.python}" if facts.python else "no Python",
+        f"Docker {facts.docker}" if facts.docker else "no Docker",
+        f"Skep {facts.release}" if facts.release else "Skep not installed",
     ]
-    if of.clock_s:
-        parts.append(_clock(of.clock_s))
+    if facts.clock_skew_s:
+        parts.append(_describe_skew(facts.clock_skew_s))
     return ", ".join(parts)
 
 
-def _clock(ahead_s: int) -> str:
+def _describe_skew(ahead_s: int) -> str:
     return (
         f"its clock is {abs(ahead_s)} s {'ahead of' if ahead_s > 0 else 'behind'} the local clock"
     )
 
 
-def needs(of: Facts, package: PackageFile | None) -> bool:
+def needs_install(facts: Facts, package: PackageFile | None) -> bool:
     """Return whether the package should be installed. Existing nodes use `skep upgrade`."""
-    return package is not None and package.release != of.release and not of.is_node
+    return package is not None and package.release != facts.release and not facts.is_node
 
 
-def problems(of: Facts, package: PackageFile | None, managers: tuple[str, ...]) -> list[str]:
+def problems(facts: Facts, package: PackageFile | None, managers: tuple[str, ...]) -> list[str]:
     """Return the problems that prevent the machine from joining, with their remedies."""
     reasons = []
-    if not of.has_systemd:
+    if not facts.has_systemd:
         reasons.append("systemd is not running, but it is required to start Skep's daemons")
-    if package is None and not of.release:
+    if package is None and not facts.release:
         reasons.append(
             "Skep is not installed; specify a package with --package skep_VERSION_ARCH.deb"
         )
-    elif package is not None and needs(of, package):
-        reasons += _misfits(of, package)
-    if abs(of.clock_s) > CLOCK_LIMIT_S:
+    elif package is not None and needs_install(facts, package):
+        reasons += _package_problems(facts, package)
+    if abs(facts.clock_skew_s) > MAX_CLOCK_SKEW_S:
         reasons.append(
-            f"{_clock(of.clock_s)}, so certificates may appear invalid; set the clock, for "
-            "example with 'timedatectl set-ntp true'"
+            f"{_describe_skew(facts.clock_skew_s)}, so certificates may appear invalid; set the "
+            "clock, for example with 'timedatectl set-ntp true'"
         )
-    if not of.manager:
+    if not facts.manager:
         reasons.append(
             f"cannot reach a manager at {' or '.join(managers)}; check the network and firewalls"
         )
     return reasons
 
 
-def _misfits(of: Facts, package: PackageFile) -> list[str]:
-    if not of.arch:
+def _package_problems(facts: Facts, package: PackageFile) -> list[str]:
+    if not facts.arch:
         return [
-            f"{of.system} does not support Debian packages; install Skep manually, then try again"
+            f"{facts.system} does not support Debian packages; install Skep manually, then try "
+            "again"
         ]
     reasons = []
-    if of.arch != package.arch:
+    if facts.arch != package.arch:
         reasons.append(
-            f"the machine is {of.arch}, but the package is for {package.arch}; use a matching "
+            f"the machine is {facts.arch}, but the package is for {package.arch}; use a matching "
             "package"
         )
-    if of.python and tuple(map(int, of.python.split(".")[:2])) < OLDEST_PYTHON:
-        minimum = ".".join(map(str, OLDEST_PYTHON))
+    if facts.python and tuple(map(int, facts.python.split(".")[:2])) < MIN_PYTHON:
+        minimum = ".".join(map(str, MIN_PYTHON))
         reasons.append(
-            f"Python {of.python} is installed, but Skep requires {minimum} or later, as in Debian "
-            "12"
+            f"Python {facts.python} is installed, but Skep requires {minimum} or later, as in "
+            "Debian 12"
         )
     return reasons

@@ -11,7 +11,7 @@ from skep.machine.packages import PackageFile
 from skep.machine.remote import facts
 from skep.machine.remote.facts import Facts
 
-LOOK_DEADLINE_S = 60.0
+PROBE_DEADLINE_S = 60.0
 # Allows for a slow connection, and for a machine that is still installing its own updates.
 INSTALL_DEADLINE_S = 1200.0
 # Longer than the deadline of `skep join` itself.
@@ -45,7 +45,7 @@ install || { run apt-get -q update && install; } || {
 """
 # Reads the token from stdin and takes the manager's address as an argument.
 JOIN = 'exec skep join - "$@"'
-OWN = 'cat "${SKEP_ROOT:-}/etc/skep/agent.json"'
+READ_AGENT_CONFIG = 'cat "${SKEP_ROOT:-}/etc/skep/agent.json"'
 
 
 class Host(Protocol):
@@ -53,14 +53,14 @@ class Host(Protocol):
 
     name: str
 
-    async def look(self, script: str, *words: str, within_s: float) -> str:
+    async def run_as_user(self, script: str, *args: str, timeout_s: float) -> str:
         """Run a shell script as the login user and return its output.
 
         Raises:
             OperationError: The script failed or timed out.
         """
 
-    async def run(self, script: str, *words: str, data: bytes = b"", within_s: float) -> str:
+    async def run(self, script: str, *args: str, data: bytes = b"", timeout_s: float) -> str:
         """Run a shell script as root, with `data` on stdin, and return its output.
 
         Raises:
@@ -68,15 +68,15 @@ class Host(Protocol):
         """
 
 
-async def look(host: Host, managers: tuple[str, ...]) -> Facts:
+async def gather_facts(host: Host, managers: tuple[str, ...]) -> Facts:
     """Gather facts about a machine. `managers` holds addresses such as "10.0.0.1:7410".
 
     Raises:
         OperationError: The probe script failed, or its output is incomplete.
     """
     started_at_s = time.time()
-    addresses = {_place(address): address for address in managers}
-    text = await host.look(facts.LOOK, *addresses, within_s=LOOK_DEADLINE_S)
+    addresses = {_to_bash_address(address): address for address in managers}
+    text = await host.run_as_user(facts.PROBE_SCRIPT, *addresses, timeout_s=PROBE_DEADLINE_S)
     host_facts = facts.read(text, started_at_s, time.time())
     if host_facts is None:
         raise OperationError(
@@ -85,33 +85,35 @@ async def look(host: Host, managers: tuple[str, ...]) -> Facts:
     return host_facts._replace(manager=addresses.get(host_facts.manager, ""))
 
 
-def _place(address: str) -> str:
+def _to_bash_address(address: str) -> str:
     """Convert an address to the HOST/PORT form that bash's /dev/tcp uses."""
     name, _, port = address.rpartition(":")
     return f"{name.strip('[]')}/{port}"
 
 
-async def own_id(host: Host) -> tuple[str, str]:
+async def read_node_identity(host: Host) -> tuple[str, str]:
     """Return the node name and ID of a machine that has joined a cluster."""
-    config = json.loads(await host.run(OWN, within_s=LOOK_DEADLINE_S))
+    config = json.loads(await host.run(READ_AGENT_CONFIG, timeout_s=PROBE_DEADLINE_S))
     return str(config["name"]), str(config["node_id"])
 
 
 async def install(host: Host, package: PackageFile) -> None:
     """Upload and install a package. Raise OperationError on failure."""
     size = str(len(package.data))
-    await host.run(INSTALL, size, data=package.data, within_s=INSTALL_DEADLINE_S)
+    await host.run(INSTALL, size, data=package.data, timeout_s=INSTALL_DEADLINE_S)
 
 
 async def join(host: Host, token: str, manager: str, name: str | None) -> None:
     """Join the machine to the cluster, if needed, and wait until it is ready for tasks."""
     args = (manager, *(("--name", name) if name else ()))
-    await host.run(JOIN, *args, data=f"{token}\n".encode(), within_s=JOIN_DEADLINE_S)
+    await host.run(JOIN, *args, data=f"{token}\n".encode(), timeout_s=JOIN_DEADLINE_S)
 
 
-def check(host: Host, found: Facts, package: PackageFile | None, managers: tuple[str, ...]) -> None:
+def check(
+    host: Host, host_facts: Facts, package: PackageFile | None, managers: tuple[str, ...]
+) -> None:
     """Raise an OperationError that lists every problem that prevents the machine from joining."""
-    problems = facts.problems(found, package, managers)
+    problems = facts.problems(host_facts, package, managers)
     if problems:
         first, *others = (f"{host.name}: {problem}" for problem in problems)
         raise OperationError(first, ErrorKind.REFUSED, others=tuple(others))

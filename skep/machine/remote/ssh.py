@@ -29,7 +29,7 @@ KEEPALIVE_S = 15.0
 SUDO_DEADLINE_S = 60.0
 LINES_SHOWN = 3
 # The same limit as in ssh(1).
-PASSWORD_TRIES = 3
+PASSWORD_ATTEMPTS = 3
 
 
 class Address(NamedTuple):
@@ -81,13 +81,13 @@ class _Client(asyncssh.SSHClient):
 
     def __init__(self, accepted: HostKey | None) -> None:
         self.accepted = accepted
-        self.shown: HostKey | None = None
+        self.presented: HostKey | None = None
 
     def validate_host_public_key(
         self, host: str, addr: str, port: int, key: asyncssh.SSHKey
     ) -> bool:
         """Record an unknown host key, and return whether the user has accepted it."""
-        self.shown = HostKey(host, port, key)
+        self.presented = HostKey(host, port, key)
         return self.accepted is not None and key == self.accepted.key
 
 
@@ -96,7 +96,7 @@ class _Client(asyncssh.SSHClient):
 
 @asynccontextmanager
 async def log_in(
-    to: Address, accept: Callable[[str], bool], ask: Callable[[str], str | None]
+    address: Address, confirm: Callable[[str], bool], prompt: Callable[[str], str | None]
 ) -> AsyncIterator[Host]:
     """Log in to a machine and yield the connected host.
 
@@ -108,44 +108,48 @@ async def log_in(
     Raises:
         OperationError: The connection, host key verification or authentication failed.
     """
-    arguments = _arguments(to)
+    arguments = _arguments(address)
     accepted: HostKey | None = None
     attempts = 0
     while True:
         client = _Client(accepted)
         try:
-            connection = await _connect(to, arguments, client)
+            connection = await _connect(address, arguments, client)
             break
         except asyncssh.HostKeyNotVerifiable as error:
-            if client.shown is not None and accepted is None:
-                _check_new(arguments, client.shown)
+            if client.presented is not None and accepted is None:
+                _check_key_unchanged(arguments, client.presented)
             if "server_host_key_algs" not in arguments:
                 # Request the key type that ssh displays and users publish, rather than a
                 # certificate.
                 arguments["server_host_key_algs"] = "^ssh-ed25519"
                 continue
-            if client.shown is None or accepted is not None:
+            if client.presented is None or accepted is not None:
                 raise OperationError(
-                    f"{to.host}: {error.reason}; connect once with 'ssh' first", ErrorKind.REFUSED
+                    f"{address.host}: {error.reason}; connect once with 'ssh' first",
+                    ErrorKind.REFUSED,
                 ) from None
-            accepted = client.shown
-            if not accept(
-                f"the {_kind(accepted.key)} key fingerprint of {to.host} is {_print(accepted)}"
+            accepted = client.presented
+            if not confirm(
+                f"the {_key_type(accepted.key)} key fingerprint of {address.host} is "
+                f"{_fingerprint(accepted)}"
             ):
                 raise OperationError(
-                    f"{to.host}: host key not accepted", ErrorKind.REFUSED
+                    f"{address.host}: host key not accepted", ErrorKind.REFUSED
                 ) from None
         except asyncssh.PermissionDenied:
             # Typing can take longer than the connection timeout, so reconnect afterward.
-            password = None if attempts == PASSWORD_TRIES else ask(f"Password for {to}: ")
+            password = (
+                None if attempts == PASSWORD_ATTEMPTS else prompt(f"Password for {address}: ")
+            )
             if password is None:
                 method = "every password" if attempts else "every key"
                 no_terminal = (
                     "" if attempts else ", and there is no terminal to prompt for a password"
                 )
                 raise OperationError(
-                    f"{to.host} rejected {method} for "
-                    f"{to.user or 'the current user'}{no_terminal}; specify a key with "
+                    f"{address.host} rejected {method} for "
+                    f"{address.user or 'the current user'}{no_terminal}; specify a key with "
                     "--identity-file, or add a passphrase-protected key to your agent: ssh-add "
                     "FILE",
                     ErrorKind.REFUSED,
@@ -154,14 +158,14 @@ async def log_in(
             arguments["password"] = password
     async with connection:
         if accepted is not None:
-            _remember(arguments, accepted)
-        yield Host(to.host, connection, ask)
+            _add_known_host(arguments, accepted)
+        yield Host(address.host, connection, prompt)
 
 
-def _arguments(to: Address) -> dict[str, Any]:
-    overrides = {"username": to.user, "port": to.port, "client_keys": to.key}
+def _arguments(address: Address) -> dict[str, Any]:
+    overrides = {"username": address.user, "port": address.port, "client_keys": address.key}
     return {
-        "host": to.host,
+        "host": address.host,
         # Skip passphrase-protected keys, which may be available from the agent.
         "ignore_encrypted": True,
         "connect_timeout": CONNECT_DEADLINE_S,
@@ -171,7 +175,7 @@ def _arguments(to: Address) -> dict[str, Any]:
 
 
 async def _connect(
-    to: Address, arguments: dict[str, Any], client: _Client
+    address: Address, arguments: dict[str, Any], client: _Client
 ) -> asyncssh.SSHClientConnection:
     """Open a connection.
 
@@ -182,23 +186,25 @@ async def _connect(
     except (asyncssh.HostKeyNotVerifiable, asyncssh.PermissionDenied):
         raise
     except (asyncssh.KeyImportError, asyncssh.ConfigParseError) as error:
-        raise OperationError(f"{to.key or '~/.ssh/config'}: {error}", ErrorKind.INVALID) from None
+        raise OperationError(
+            f"{address.key or '~/.ssh/config'}: {error}", ErrorKind.INVALID
+        ) from None
     except (asyncssh.Error, OSError, TimeoutError) as error:
         reason = getattr(error, "strerror", None) or str(error) or "no response"
         raise OperationError(
-            f"cannot connect to {to.host} over SSH: {reason}", ErrorKind.UNREACHABLE
+            f"cannot connect to {address.host} over SSH: {reason}", ErrorKind.UNREACHABLE
         ) from None
 
 
 # ------------------------------------------------------------------------------------ host keys
 
 
-def _kind(key: asyncssh.SSHKey) -> str:
+def _key_type(key: asyncssh.SSHKey) -> str:
     return key.algorithm.decode().removeprefix("ssh-").split("-")[0].upper()
 
 
-def _print(of: HostKey) -> str:
-    return str(of.key.get_fingerprint())
+def _fingerprint(host_key: HostKey) -> str:
+    return str(host_key.key.get_fingerprint())
 
 
 def _known_hosts(arguments: dict[str, Any]) -> list[str]:
@@ -209,34 +215,34 @@ def _known_hosts(arguments: dict[str, Any]) -> list[str]:
     return [str(Path.home() / ".ssh/known_hosts")]
 
 
-def _check_new(arguments: dict[str, Any], shown: HostKey) -> None:
+def _check_key_unchanged(arguments: dict[str, Any], host_key: HostKey) -> None:
     """Raise OperationError if known_hosts has a different key for this machine."""
     files = [name for name in _known_hosts(arguments) if os.access(name, os.R_OK)]
-    port = None if shown.port == asyncssh.DEFAULT_PORT else shown.port
+    port = None if host_key.port == asyncssh.DEFAULT_PORT else host_key.port
     # Match by name only, because an address can be reused for another machine.
-    if files and asyncssh.match_known_hosts(files, shown.host, "", port)[0]:
+    if files and asyncssh.match_known_hosts(files, host_key.host, "", port)[0]:
         raise OperationError(
-            f"the host key of {shown.host} does not match the one in {files[0]}; this may be an "
+            f"the host key of {host_key.host} does not match the one in {files[0]}; this may be an "
             "attack. If the machine was reinstalled, remove the old key: ssh-keygen -R "
-            f"'{_name(shown)}'",
+            f"'{_known_hosts_name(host_key)}'",
             ErrorKind.REFUSED,
         )
 
 
-def _name(shown: HostKey) -> str:
-    if shown.port == asyncssh.DEFAULT_PORT:
-        return shown.host
-    return f"[{shown.host}]:{shown.port}"
+def _known_hosts_name(host_key: HostKey) -> str:
+    if host_key.port == asyncssh.DEFAULT_PORT:
+        return host_key.host
+    return f"[{host_key.host}]:{host_key.port}"
 
 
-def _remember(arguments: dict[str, Any], shown: HostKey) -> None:
+def _add_known_host(arguments: dict[str, Any], host_key: HostKey) -> None:
     path = Path(_known_hosts(arguments)[0]).expanduser()
     path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
     content = path.read_bytes() if path.exists() else b""
     separator = "" if content.endswith(b"\n") or not content else "\n"
-    key = shown.key.export_public_key("openssh").decode().split()
+    key = host_key.key.export_public_key("openssh").decode().split()
     with path.open("a") as file:
-        file.write(f"{separator}{_name(shown)} {key[0]} {key[1]}\n")
+        file.write(f"{separator}{_known_hosts_name(host_key)} {key[0]} {key[1]}\n")
 
 
 # ------------------------------------------------------------------------------------- commands
@@ -249,11 +255,11 @@ class Host:
         self,
         name: str,
         connection: asyncssh.SSHClientConnection,
-        ask: Callable[[str], str | None],
+        prompt: Callable[[str], str | None],
     ) -> None:
         self.name = name
         self._connection = connection
-        self._ask = ask
+        self._prompt = prompt
         # Prefixes for the command line and the input of commands that run as root.
         self._sudo: tuple[str, ...] = ()
         self._password = b""
@@ -276,9 +282,9 @@ class Host:
         hint = "log in as root, or allow this user to run all commands with sudo"
         if "password" not in stderr:
             raise OperationError(
-                f"{self.name}: {_last(stderr) or 'no sudo'}; {hint}", ErrorKind.REFUSED
+                f"{self.name}: {_last_lines(stderr) or 'no sudo'}; {hint}", ErrorKind.REFUSED
             )
-        password = self._ask(f"Password for sudo on {self.name}: ")
+        password = self._prompt(f"Password for sudo on {self.name}: ")
         if password is None:
             raise OperationError(
                 f"{self.name}: sudo requires a password, but there is no terminal to prompt for "
@@ -291,50 +297,54 @@ class Host:
         self._password = f"{password}\n".encode()
         code, _, stderr = await self._run((*self._sudo, *noop), self._password, SUDO_DEADLINE_S)
         if code:
-            raise OperationError(f"{self.name}: {_last(stderr)}; {hint}", ErrorKind.REFUSED)
+            raise OperationError(f"{self.name}: {_last_lines(stderr)}; {hint}", ErrorKind.REFUSED)
 
-    async def look(self, script: str, *words: str, within_s: float) -> str:
+    async def run_as_user(self, script: str, *args: str, timeout_s: float) -> str:
         """Run a shell script as the login user and return its output.
 
         Raises:
             OperationError: The script failed or timed out, or the connection was lost.
         """
-        return await self._script((), script, words, b"", within_s)
+        return await self._run_script((), script, args, b"", timeout_s)
 
-    async def run(self, script: str, *words: str, data: bytes = b"", within_s: float) -> str:
+    async def run(self, script: str, *args: str, data: bytes = b"", timeout_s: float) -> str:
         """Run a shell script as root, with `data` on stdin, and return its output.
 
         Raises:
             OperationError: The script failed or timed out, or the connection was lost.
         """
-        return await self._script(self._sudo, script, words, self._password + data, within_s)
+        return await self._run_script(self._sudo, script, args, self._password + data, timeout_s)
 
-    async def _script(
+    async def _run_script(
         self,
-        before: tuple[str, ...],
+        prefix: tuple[str, ...],
         script: str,
-        words: tuple[str, ...],
+        args: tuple[str, ...],
         data: bytes,
-        within_s: float,
+        timeout_s: float,
     ) -> str:
-        command = (*before, "sh", "-c", script, "skep", *words)
-        code, stdout, stderr = await self._run(command, data, within_s)
+        command = (*prefix, "sh", "-c", script, "skep", *args)
+        code, stdout, stderr = await self._run(command, data, timeout_s)
         if code:
-            reason = _last(stderr, LINES_SHOWN) or _last(stdout, LINES_SHOWN) or f"exit code {code}"
+            reason = (
+                _last_lines(stderr, LINES_SHOWN)
+                or _last_lines(stdout, LINES_SHOWN)
+                or f"exit code {code}"
+            )
             raise OperationError(f"{self.name}: {reason}")
         return stdout
 
     async def _run(
-        self, command: tuple[str, ...], data: bytes, within_s: float
+        self, command: tuple[str, ...], data: bytes, timeout_s: float
     ) -> tuple[int, str, str]:
         source = {"input": data} if data else {"stdin": asyncssh.DEVNULL}
         try:
             result = await self._connection.run(
-                shlex.join(command), encoding=None, timeout=within_s, **source
+                shlex.join(command), encoding=None, timeout=timeout_s, **source
             )
         except asyncssh.TimeoutError:
             raise OperationError(
-                f"command on {self.name} timed out after {within_s:g} s; check the machine, then "
+                f"command on {self.name} timed out after {timeout_s:g} s; check the machine, then "
                 "try again",
                 ErrorKind.TIMED_OUT,
             ) from None
@@ -350,7 +360,7 @@ class Host:
         return -1 if result.returncode is None else result.returncode, stdout, stderr
 
 
-def _last(text: str, count: int = 1) -> str:
+def _last_lines(text: str, count: int = 1) -> str:
     """Return the last `count` non-empty lines, joined by spaces."""
     lines = [line.strip() for line in text.splitlines() if line.strip()]
     return " ".join(lines[-count:]).removeprefix("skep: error: ")

@@ -6,7 +6,7 @@ import math
 from collections import defaultdict
 from collections.abc import Iterable
 
-from skep.domain.messages.history import VIRTUAL_IP_SERIES, Curve
+from skep.domain.messages.history import VIRTUAL_IP_SERIES, Series
 from skep.domain.rows.nodes import Node
 from skep.ui.core.viewmodels import ShownNodeFigures, ShownServiceFigures
 
@@ -22,9 +22,9 @@ class Usage:
 
     def __init__(
         self,
-        nodes: Iterable[Curve] = (),
-        services: Iterable[Curve] = (),
-        ports: Iterable[Curve] = (),
+        nodes: Iterable[Series] = (),
+        services: Iterable[Series] = (),
+        ports: Iterable[Series] = (),
     ) -> None:
         self._nodes: defaultdict[str, dict[str, float]] = defaultdict(dict)
         self._services: defaultdict[str, dict[str, float]] = defaultdict(dict)
@@ -64,7 +64,7 @@ class Usage:
         )
 
 
-def _add_latest(totals: dict[str, float], series: Curve) -> None:
+def _add_latest(totals: dict[str, float], series: Series) -> None:
     """Add the latest sample of a series, if it has one, to the total for its measure."""
     latest = next((point for point in reversed(series.points) if math.isfinite(point)), None)
     if latest is not None:

@@ -27,7 +27,7 @@ from skep.domain.rows.objects import Service, Task
 from skep.domain.rows.problems import Phase
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.states import FAILURES
-from skep.explain.changes import AnyRow, Sight
+from skep.explain.changes import AnyRow, ClusterSnapshot
 from skep.ui.core import viewmodels
 from skep.ui.core.metrics import Usage
 from skep.ui.core.viewmodels import Shown, ShownCluster, ShownEvent
@@ -86,7 +86,7 @@ class Picture:
     """The documents that the web UI displays for one cluster."""
 
     def __init__(self) -> None:
-        self._sight = Sight()
+        self._sight = ClusterSnapshot()
         self._read_at = 0
         self._rows: dict[str, AnyRow] = {}
         self._tasks: dict[str, dict[str, Task]] = {}
@@ -110,16 +110,16 @@ class Picture:
     def read(self, version: int, rows: Iterable[AnyRow]) -> None:
         """Replace all objects with a snapshot that is at least as recent as `version`."""
         rows_by_id = {row.id: row for row in rows}
-        self._sight.read(rows_by_id.values())
+        self._sight.reset(rows_by_id.values())
         self._read_at = version
         for row in [row for row in self._rows.values() if row.id not in rows_by_id]:
             self._remove(row)
-        for row in sorted(rows_by_id.values(), key=lambda row: (row.created_ns, row.id)):
+        for row in sorted(rows_by_id.values(), key=lambda row: (row.created_at_ns, row.id)):
             self._write(row)
 
     def take(self, event: WatchEvent) -> None:
         """Apply a watch event. An event older than the snapshot is only added to the timeline."""
-        change = self._sight.take(event, has_steps=False)
+        change = self._sight.apply(event, include_steps=False)
         if change is not None and change.kind != "resync":
             version, number = self._numbers
             self._numbers = (change.version, number + 1 if version == change.version else 0)
@@ -295,7 +295,7 @@ class Picture:
 
     def _compose_task(self, task: Task, now_ns: int) -> None:
         if task.status.state in FAILURES and task.node_id is not None:
-            until = (task.ended_ns or task.updated_ns) + FAILED_SHOWN_NS
+            until = (task.finished_at_ns or task.updated_at_ns) + FAILED_SHOWN_NS
             if until > now_ns:
                 self._replace_failed(task)
                 self._failed[task.id] = until

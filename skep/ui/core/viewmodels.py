@@ -201,7 +201,7 @@ class ShownEvent(Shown, frozen=True, kw_only=True, tag="event"):
 def has_process(task: Task) -> bool:
     """Return whether a task is running on a reachable node and is not being stopped."""
     is_started = not task.is_terminal and task.status.state not in STARTING
-    return is_started and task.lost_ns is None and task.is_wanted
+    return is_started and task.lost_at_ns is None and task.is_wanted
 
 
 def is_serving(task: Task) -> bool:
@@ -216,7 +216,7 @@ def look_of(task: Task) -> str:
         return "failed"
     if task.is_terminal:
         return "done"
-    if task.lost_ns is not None:
+    if task.lost_at_ns is not None:
         return "lost"
     if not task.is_wanted:
         return "stopping"
@@ -228,7 +228,9 @@ def look_of(task: Task) -> str:
 
 def of_task(task: Task) -> ShownTask:
     """Build the document for a task."""
-    status_ns = task.ended_ns or task.healthy_ns or task.status.since_ns or task.created_ns
+    status_ns = (
+        task.finished_at_ns or task.healthy_at_ns or task.status.since_ns or task.created_at_ns
+    )
     return ShownTask(
         id=task.id,
         name=task.name,
@@ -238,7 +240,7 @@ def of_task(task: Task) -> ShownTask:
         revision=task.revision,
         since=seconds(status_ns),
         error=task.status.error,
-        is_at_work=task.is_at_work,
+        is_at_work=task.is_active_job_task,
     )
 
 
@@ -274,7 +276,7 @@ def of_node(node: Node, manager: ManagerView | None) -> ShownNode:
 def of_service(view: ServiceView, tasks: list[Task], stack: str, colour: int) -> ShownService:
     """Build the document for a service from its status and its non-terminal tasks."""
     service = view.service
-    look, words = state.of_service(view)
+    look, words = state.status_line(view)
     ports = tuple(
         ShownPort(
             target=port.target,
@@ -282,7 +284,7 @@ def of_service(view: ServiceView, tasks: list[Task], stack: str, colour: int) ->
             protocol=port.protocol.value,
             is_host=port.mode is PortMode.HOST,
         )
-        for port in service.shown_ports
+        for port in service.effective_ports
     )
     return ShownService(
         id=service.id,
@@ -334,8 +336,8 @@ def of_stack(row: Stack, view: StackView | None) -> ShownStack:
         revision=row.revision,
         verdict="" if view is None else view.verdict.value,
         services=len(row.spec.services if view is None else view.services),
-        updated=seconds(row.updated_ns),
-        expires=seconds(row.expires_ns or 0),
+        updated=seconds(row.updated_at_ns),
+        expires=seconds(row.expires_at_ns or 0),
     )
 
 
@@ -357,7 +359,7 @@ def of_other(row: AnyRow, stack: str) -> Shown | None:
             name=row.name,
             is_secret=isinstance(row, SecretView),
             stack=row.stack,
-            created=seconds(row.created_ns),
+            created=seconds(row.created_at_ns),
         )
     return None
 

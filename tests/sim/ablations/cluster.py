@@ -12,16 +12,16 @@ from typing import Any
 import pytest
 
 from skep.domain.base import SECOND_NS, NodeId, ServiceId, encode, replace
-from skep.domain.rows.objects import Request, Service
+from skep.domain.rows.objects import IdempotencyRecord, Service
 from skep.domain.rows.states import DesiredState
 from skep.domain.spec.service import ServiceSpec
 from skep.domain.updates import Obstacle
 from skep.errors import Rejected
 from skep.manager.allocator.core import index
 from skep.manager.control import service as control
-from skep.manager.control.core.idempotency import once
+from skep.manager.control.core.idempotency import run_once
 from skep.manager.dispatcher.core import liveness
-from skep.manager.dispatcher.core.drain import DrainWatch
+from skep.manager.dispatcher.core.drain import DrainTracker
 from skep.manager.dispatcher.core.liveness import GRACE_S, Liveness
 from skep.manager.orchestrator.actor import Orchestrator, ServiceReconciler
 from skep.manager.orchestrator.core import eviction, progress, reconcile, rollout, snapshot
@@ -29,16 +29,16 @@ from skep.manager.orchestrator.core.plan import Plan
 from skep.manager.orchestrator.core.slots import Slot
 from skep.manager.orchestrator.core.snapshot import Snapshot
 from skep.manager.scheduler import actor as scheduler
-from skep.manager.scheduler.core.filters import Demand
+from skep.manager.scheduler.core.filters import TaskRequirements
 from skep.manager.scheduler.core.usage import Usage
-from skep.manager.scheduler.core.volumes import VolumePlaces
+from skep.manager.scheduler.core.volumes import VolumeLocations
 from skep.manager.services import revisions
 from skep.manager.store.core.transaction import Transaction
 from skep.worker.agent import state_store
 from skep.worker.agent.state_store import StateStore
 from skep.worker.core import start_blockers, stopping
 from skep.worker.core.agent import AgentCore
-from skep.worker.core.health import Health
+from skep.worker.core.health import HealthTracker
 from skep.worker.core.state import Change
 from skep.worker.session.standby import StandbyConnections
 from tests.sim.ablations import (
@@ -66,15 +66,15 @@ def found_by(name: str) -> int | None:
 
 def _request_dedupe(patch: pytest.MonkeyPatch) -> None:
     def always(tx: Transaction, method: str, request: Any, kind: Any, run: Any) -> Any:
-        if tx.get(Request, request.request_id) is not None:
-            tx.remove(Request, request.request_id)
-        return once(tx, method, request, kind, run)
+        if tx.get(IdempotencyRecord, request.request_id) is not None:
+            tx.remove(IdempotencyRecord, request.request_id)
+        return run_once(tx, method, request, kind, run)
 
-    patch.setattr(control, "once", always)
+    patch.setattr(control, "run_once", always)
 
 
 def _drain_hold(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(DrainWatch, "applied_everywhere", lambda *_: True)
+    patch.setattr(DrainTracker, "applied_everywhere", lambda *_: True)
     # Its short wait would hide most of what the netproxies lack.
     patch.setattr(stopping, "DRAIN_WINDOW_S", 0.0)
     networks.awaited_answers(patch)
@@ -127,7 +127,7 @@ def _records_set_aside(patch: pytest.MonkeyPatch) -> None:
     def refuse(self: DiskView, path: str, why: str) -> None:
         raise Rejected(f"{path} can't be read: {why}")
 
-    patch.setattr(DiskView, "set_aside", refuse)
+    patch.setattr(DiskView, "quarantine_file", refuse)
 
 
 def _start_first(patch: pytest.MonkeyPatch) -> None:
@@ -139,12 +139,14 @@ def _start_first(patch: pytest.MonkeyPatch) -> None:
 
 
 def _default_order(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(revisions, "obstacle", lambda *_: Obstacle("what Swarm's defaults are for"))
+    patch.setattr(revisions, "find_obstacle", lambda *_: Obstacle("what Swarm's defaults are for"))
 
 
 def _order_without_room(patch: pytest.MonkeyPatch) -> None:
-    decided = revisions._decided
-    patch.setattr(revisions, "_decided", lambda *of: replace(decided(*of), may_stop_first=False))
+    decided = revisions._with_resolved_policy
+    patch.setattr(
+        revisions, "_with_resolved_policy", lambda *of: replace(decided(*of), may_stop_first=False)
+    )
 
 
 def _single_holders(patch: pytest.MonkeyPatch) -> None:
@@ -180,7 +182,7 @@ def _one_for_all(patch: pytest.MonkeyPatch) -> None:
 
 def _any_failure(patch: pytest.MonkeyPatch) -> None:
     """A global service's release must start on each node."""
-    patch.setattr(rollout, "_excused", lambda _: set())
+    patch.setattr(rollout, "_excused_slots", lambda _: set())
 
 
 def _preparation_before_stop(patch: pytest.MonkeyPatch) -> None:
@@ -188,11 +190,11 @@ def _preparation_before_stop(patch: pytest.MonkeyPatch) -> None:
 
 
 def _kept_places(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(scheduler, "place_instead", lambda placement, *_: placement)
+    patch.setattr(scheduler, "place_as_replacement", lambda placement, *_: placement)
 
 
 def _no_standby(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(StandbyConnections, "keep", lambda self, addresses: None)
+    patch.setattr(StandbyConnections, "maintain", lambda self, addresses: None)
 
 
 def _parts_of_a_crowd(patch: pytest.MonkeyPatch) -> None:
@@ -206,15 +208,15 @@ def _no_steadiness(patch: pytest.MonkeyPatch) -> None:
 
 
 def _first_test(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Health, "delay_s", lambda self, _now: self.check.interval_ns / SECOND_NS)
+    patch.setattr(HealthTracker, "delay_s", lambda self, _now: self.check.interval_ns / SECOND_NS)
 
 
 def _soft_moves(patch: pytest.MonkeyPatch) -> None:
     def at_once(snapshot: Snapshot, slot: Slot, why: str, plan: Plan, moving: int) -> int:
-        eviction.replace_at_once(snapshot, slot, why, plan)
+        eviction.replace_immediately(snapshot, slot, why, plan)
         return 0
 
-    patch.setattr(reconcile, "move", at_once)
+    patch.setattr(reconcile, "move_slot", at_once)
 
 
 def _restored_revisions(patch: pytest.MonkeyPatch) -> None:
@@ -230,7 +232,7 @@ def _held_addresses(patch: pytest.MonkeyPatch) -> None:
 
 
 def _kept_tasks(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(reconcile, "replace_lost", eviction.replace_at_once)
+    patch.setattr(reconcile, "replace_lost", eviction.replace_immediately)
 
 
 def _one_of_a_slot(patch: pytest.MonkeyPatch) -> None:
@@ -242,16 +244,18 @@ def _stopped_alone(patch: pytest.MonkeyPatch) -> None:
 
 
 def _certain_end(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(liveness, "ended_after_s", lambda of: 0.0 if of.is_exclusive else None)
+    patch.setattr(liveness, "fencing_delay_s", lambda of: 0.0 if of.is_exclusive else None)
 
 
 def _pinned_tasks(patch: pytest.MonkeyPatch) -> None:
-    pinned: Callable[[VolumePlaces, Demand], Demand] = VolumePlaces.pinned
+    pinned: Callable[[VolumeLocations, TaskRequirements], TaskRequirements] = (
+        VolumeLocations.restrict
+    )
 
-    def anywhere(self: VolumePlaces, demand: Demand) -> Demand:
+    def anywhere(self: VolumeLocations, demand: TaskRequirements) -> TaskRequirements:
         return demand if demand.task.pinned_node_id is not None else pinned(self, demand)
 
-    patch.setattr(VolumePlaces, "pinned", anywhere)
+    patch.setattr(VolumeLocations, "restrict", anywhere)
 
 
 def _seen_nodes(patch: pytest.MonkeyPatch) -> None:

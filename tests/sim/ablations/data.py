@@ -61,13 +61,13 @@ def _discard_anonymous_volumes(patch: pytest.MonkeyPatch) -> None:
 
 
 def _start_before_recording(patch: pytest.MonkeyPatch) -> None:
-    obstacle = start_blockers.obstacle
+    obstacle = start_blockers.start_blocker
 
     def ignore_volumes(*args: Any, **kwargs: Any) -> str:
         reason = obstacle(*args, **kwargs)
         return "" if "anonymous volumes" in reason else reason
 
-    patch.setattr(agent, "obstacle", ignore_volumes)
+    patch.setattr(agent, "start_blocker", ignore_volumes)
 
 
 def _skip_adoption(patch: pytest.MonkeyPatch) -> None:
@@ -76,7 +76,7 @@ def _skip_adoption(patch: pytest.MonkeyPatch) -> None:
 
 
 def _move_bind_mounts(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(placement, "_decides_placement", lambda at, *_: at.kind is not StorageKind.BIND)
+    patch.setattr(placement, "_affects_placement", lambda at, *_: at.kind is not StorageKind.BIND)
 
 
 def _spread_readers(patch: pytest.MonkeyPatch) -> None:
@@ -104,7 +104,7 @@ def _ignore_unfinished_renames(patch: pytest.MonkeyPatch) -> None:
 
 
 def _continue_on_shared_volumes(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(losses, "_LOST_AS_A_WHOLE", ())
+    patch.setattr(losses, "_LOST_ENTIRELY", ())
 
 
 DATA = {

@@ -21,11 +21,11 @@ from tests.sim.database.raft_scenarios import only
 
 
 def sync_before_send(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(codec, "is_promise", lambda _: False)
+    patch.setattr(codec, "requires_durability", lambda _: False)
 
 
 def commit_clamp(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(guard, "own_entries_counted", lambda _log, *, proposed, **_: proposed)
+    patch.setattr(guard, "durable_commit_index", lambda _log, *, proposed, **_: proposed)
 
 
 def present_entries(patch: pytest.MonkeyPatch) -> None:
@@ -49,8 +49,8 @@ def failed_syncs(patch: pytest.MonkeyPatch) -> None:
         self._file.truncate(size)
         await self._file.sync()
 
-    begin_anew = Journal._begin
-    patch.setattr(Journal, "_begin", begin)
+    begin_anew = Journal._start_segment
+    patch.setattr(Journal, "_start_segment", begin)
 
 
 def covered_segments(patch: pytest.MonkeyPatch) -> None:
@@ -76,7 +76,7 @@ def errors_of_the_disk(patch: pytest.MonkeyPatch) -> None:
         try:
             await write_batch(self)
         except OSError:
-            self._written(self.sequence, self.log.last_index)
+            self._mark_durable(self.sequence, self.log.last_index)
 
     patch.setattr(Journal, "_write_batch", write_what_fits)
 
@@ -87,16 +87,16 @@ def one_change_at_a_time(patch: pytest.MonkeyPatch) -> None:
 
 def removal_of_the_lost(patch: pytest.MonkeyPatch) -> None:
     """A manager that goes on alone doesn't record the others as removed."""
-    alone = members.alone
+    alone = members.with_sole_voter
 
     def with_all(now: Members, me: int) -> Members:
         return msgspec.structs.replace(alone(now, me), removed=())
 
-    patch.setattr(members, "alone", with_all)
+    patch.setattr(members, "with_sole_voter", with_all)
 
 
 def known_journals(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(members, "why_refused", lambda *_: "")
+    patch.setattr(members, "rejection_reason", lambda *_: "")
 
 
 def terms_on_answers(patch: pytest.MonkeyPatch) -> None:
@@ -126,17 +126,17 @@ def covered_snapshots(patch: pytest.MonkeyPatch) -> None:
 
 def pre_vote(patch: pytest.MonkeyPatch) -> None:
     """A node without contact to a leader becomes a candidate at once."""
-    patch.setattr(Elections, "may_stand", lambda self: self._engine.election_is_due)
+    patch.setattr(Elections, "may_campaign", lambda self: self._engine.election_is_due)
 
 
 def leader_stickiness(patch: pytest.MonkeyPatch) -> None:
     """A node promises its vote though it is in contact with a leader."""
-    promise = guard.may_promise_vote
+    promise = guard.may_grant_pre_vote
 
     def always_silent(*args: Any, **options: Any) -> bool:
         return promise(*args, **{**options, "leader_seen_s_ago": 1e9})
 
-    patch.setattr(guard, "may_promise_vote", always_silent)
+    patch.setattr(guard, "may_grant_pre_vote", always_silent)
 
 
 def read_index(patch: pytest.MonkeyPatch) -> None:

@@ -18,7 +18,7 @@ def _forget_duplicates(patch: pytest.MonkeyPatch) -> None:
 
 
 def _trust_copied_state(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Lineage, "_is_at_home", lambda _: True)
+    patch.setattr(Lineage, "_matches_saved_identity", lambda _: True)
 
 
 def _ignore_fingerprints(patch: pytest.MonkeyPatch) -> None:

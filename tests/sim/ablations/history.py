@@ -16,7 +16,7 @@ def _no_copies(patch: pytest.MonkeyPatch) -> None:
 
 def _no_repeats(patch: pytest.MonkeyPatch) -> None:
     """A node forgets the readings that no manager has received."""
-    patch.setattr(recorder, "MOMENTS_KEPT", recorder.MOMENTS_AT_ONCE)
+    patch.setattr(recorder, "MAX_BUFFERED_BATCHES", recorder.MIN_BATCHES_PER_REPORT)
 
 
 HISTORY = {

@@ -14,11 +14,11 @@ from tests.sim.ablations.ablation import Ablation
 def _fence(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Authorizer, "_revocation", lambda *_: None)
     patch.setattr(nodes, "is_revoked", lambda *_: False)
-    patch.setattr(authorizer, "why_unknown", lambda *_, **__: "")
+    patch.setattr(authorizer, "authentication_error", lambda *_, **__: "")
 
 
 def _known_callers(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(authorizer, "why_unknown", lambda *_, **__: "")
+    patch.setattr(authorizer, "authentication_error", lambda *_, **__: "")
 
 
 def _trusted_roots(patch: pytest.MonkeyPatch) -> None:

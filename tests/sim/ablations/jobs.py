@@ -19,24 +19,24 @@ def _one_run_each(patch: pytest.MonkeyPatch) -> None:
     """A job that is due again because a clock was set back runs again."""
     patch.setattr(
         schedule,
-        "_after",
+        "_next_time_after",
         lambda schedule, _, after_ns: next_run_ns(schedule.cron, schedule.zone, after_ns),
     )
 
 
 def _held_up(patch: pytest.MonkeyPatch) -> None:
     """A planned time is skipped while an earlier run is active, even if it only waits."""
-    patch.setattr(schedule, "is_under_way", lambda *_: True)
+    patch.setattr(schedule, "is_making_progress", lambda *_: True)
 
 
 def _old_spec(patch: pytest.MonkeyPatch) -> None:
     """A run is tried again and again with the spec that it began with."""
-    patch.setattr(jobs, "with_newest_spec", lambda service, *_: service)
+    patch.setattr(jobs, "replace_outdated_runs", lambda service, *_: service)
 
 
 def _moved(patch: pytest.MonkeyPatch) -> None:
     """A job's tasks leave a drained node like those of services."""
-    patch.setattr(jobs._RunReconciler, "_may_end_there", lambda *_: False)
+    patch.setattr(jobs._RunReconciler, "_may_finish_in_place", lambda *_: False)
 
 
 def _half_way(patch: pytest.MonkeyPatch) -> None:
@@ -52,7 +52,7 @@ def _reported(patch: pytest.MonkeyPatch) -> None:
         return any(map(is_at_work, tasks)) or all(task.is_terminal for task in tasks)
 
     def is_at_work(task: Task) -> bool:
-        return task.is_at_work and not task.is_terminal
+        return task.is_active_job_task and not task.is_terminal
 
     patch.setattr(concurrency, "is_running", is_running)
     patch.setattr(runs, "is_running", is_running)
@@ -60,12 +60,12 @@ def _reported(patch: pytest.MonkeyPatch) -> None:
 
 def _beside(patch: pytest.MonkeyPatch) -> None:
     """A run begins when the one before it was ended, not when its tasks have stopped."""
-    patch.setattr(concurrency, "_obstacle", lambda _, __, before: "it runs" if before else "")
+    patch.setattr(concurrency, "_wait_reason", lambda _, __, before: "it runs" if before else "")
 
 
 def _lost(patch: pytest.MonkeyPatch) -> None:
     """Tasks of lost nodes count as ended at once."""
-    patch.setattr(liveness, "ended_after_s", lambda of: 0.0 if of.is_exclusive else None)
+    patch.setattr(liveness, "fencing_delay_s", lambda of: 0.0 if of.is_exclusive else None)
 
 
 JOBS = {

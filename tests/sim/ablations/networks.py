@@ -11,15 +11,15 @@ from skep.domain.rows.objects import Task
 from skep.manager.allocator.core import networks as allocator
 from skep.manager.endpoints.core.feed import EndpointFeed
 from skep.netproxy.core.snapshot import ClusterSnapshot
-from skep.netproxy.endpoint_watcher.actor import FollowActor
+from skep.netproxy.endpoint_watcher.actor import EndpointWatcher
 from skep.netproxy.endpoint_watcher.core.endpoints import PlaneApplied
 from skep.netproxy.kernel.core import subnets
 from skep.netproxy.network import node as network
-from skep.netproxy.network.core.dead_nodes import Losses, Step
-from skep.netproxy.network.dead_nodes import LossWatch
+from skep.netproxy.network.core.dead_nodes import DeadNodeTracker, Step
+from skep.netproxy.network.dead_nodes import DeadNodeProber
 from skep.netproxy.network.saved import load_attachments
 from skep.worker.core import stopping
-from skep.worker.core.events import Moment
+from skep.worker.core.events import EventTime
 from skep.worker.core.final_status import NEVER_STARTED
 from skep.worker.core.task import TaskMachine
 from skep.worker.engine.network import TaskNetwork
@@ -38,18 +38,18 @@ def awaited_answers(patch: pytest.MonkeyPatch) -> None:
 
     async def at_once(self: TaskNetwork, task: Task) -> None: ...
 
-    patch.setattr(TaskNetwork, "answered", at_once)
+    patch.setattr(TaskNetwork, "wait_until_idle", at_once)
 
 
 def in_force_first(patch: pytest.MonkeyPatch) -> None:
     """A version is acknowledged while it is still being applied."""
-    apply = FollowActor._apply
+    apply = EndpointWatcher._apply
 
-    async def early(self: FollowActor, snapshot: ClusterSnapshot) -> PlaneApplied:
+    async def early(self: EndpointWatcher, snapshot: ClusterSnapshot) -> PlaneApplied:
         self.env.spawn("late", apply(self, snapshot))
         return PlaneApplied(self.env.now(), snapshot.version)
 
-    patch.setattr(FollowActor, "_apply", early)
+    patch.setattr(EndpointWatcher, "_apply", early)
 
 
 def whole_on_a_gap(patch: pytest.MonkeyPatch) -> None:
@@ -92,25 +92,25 @@ def attached_again(patch: pytest.MonkeyPatch) -> None:
 
 def undone_preparations(patch: pytest.MonkeyPatch) -> None:
     """A task that never started is forgotten at once, with all that was prepared for it."""
-    begin_stop: Callable[[TaskMachine, Moment], None] = TaskMachine._begin_stop
+    begin_stop: Callable[[TaskMachine, EventTime], None] = TaskMachine._start_stopping
 
-    def at_once(self: TaskMachine, at: Moment) -> None:
+    def at_once(self: TaskMachine, at: EventTime) -> None:
         if self.status.state.value == "ready" and not self._calls.busy:
             self._finish(at, NEVER_STARTED)
         else:
             begin_stop(self, at)
 
-    patch.setattr(TaskMachine, "_begin_stop", at_once)
+    patch.setattr(TaskMachine, "_start_stopping", at_once)
 
 
 def growth(patch: pytest.MonkeyPatch) -> None:
     """A network has the addresses that it began with."""
-    patch.setattr(allocator, "widened", lambda view, row, cursor: ("so it was made", cursor))
+    patch.setattr(allocator, "expand_network", lambda view, row, cursor: ("so it was made", cursor))
 
 
 def ways_to_subnets(patch: pytest.MonkeyPatch) -> None:
     """Running tasks don't learn of their networks' further subnets."""
-    patch.setattr(subnets, "have_grown", lambda *_: False)
+    patch.setattr(subnets, "has_new_subnets", lambda *_: False)
 
 
 def silent_machines(patch: pytest.MonkeyPatch) -> None:
@@ -124,22 +124,22 @@ def reachable_others(patch: pytest.MonkeyPatch) -> None:
 
 
 def _judge(patch: pytest.MonkeyPatch, **known: bool) -> None:
-    tried = Losses.tried
+    tried = DeadNodeTracker.record_probe
 
-    def judged(self: Losses, now: float, node_id: NodeId, **found: bool) -> Step:
+    def judged(self: DeadNodeTracker, now: float, node_id: NodeId, **found: bool) -> Step:
         return tried(self, now, node_id, **{**found, **known})
 
-    patch.setattr(Losses, "tried", judged)
+    patch.setattr(DeadNodeTracker, "record_probe", judged)
 
 
 def resets(patch: pytest.MonkeyPatch) -> None:
     """Connections to an unreachable machine stay open."""
-    patch.setattr(LossWatch, "_reset", _nothing)
+    patch.setattr(DeadNodeProber, "_reset", _nothing)
 
 
 def both_ends(patch: pytest.MonkeyPatch) -> None:
     """A machine that is back keeps its ends of the connections that others have reset."""
-    patch.setattr(LossWatch, "_finish", _nothing)
+    patch.setattr(DeadNodeProber, "_finish", _nothing)
 
 
-async def _nothing(self: LossWatch, _: object, **__: object) -> None: ...
+async def _nothing(self: DeadNodeProber, _: object, **__: object) -> None: ...

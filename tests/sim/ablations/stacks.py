@@ -11,7 +11,7 @@ from tests.sim.ablations.ablation import Ablation
 
 def _open(patch: pytest.MonkeyPatch) -> None:
     """Services don't wait for others."""
-    patch.setattr(dependencies.Progress, "obstacle", lambda *_: "")
+    patch.setattr(dependencies.DependencyChecker, "wait_reason", lambda *_: "")
 
 
 def _mixed(patch: pytest.MonkeyPatch) -> None:
@@ -31,7 +31,7 @@ def _downgrading(patch: pytest.MonkeyPatch) -> None:
 
 def _trusting_reports(patch: pytest.MonkeyPatch) -> None:
     """Only tasks that were reported healthy count as started."""
-    patch.setattr(downgrades, "may_have_started", lambda task: task.healthy_ns is not None)
+    patch.setattr(downgrades, "may_have_started", lambda task: task.healthy_at_ns is not None)
 
 
 STACKS = {

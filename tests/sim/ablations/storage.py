@@ -13,12 +13,12 @@ from skep.domain.rows.objects import Config
 from skep.domain.spec.service import TaskSpec
 from skep.manager.control.core import nodes
 from skep.manager.dispatcher.core import assignments
-from skep.manager.dispatcher.core.assignments import Needs
+from skep.manager.dispatcher.core.assignments import TaskDependencies
 from skep.manager.dispatcher.core.dependencies import Dependencies
 from skep.manager.raft.core.encryption import NONCE_BYTES, TAG_BYTES, Cipher
 from skep.manager.resources.core import checks, files, volumes
 from skep.manager.scheduler.core import filters
-from skep.manager.scheduler.core.volumes import VolumePlaces
+from skep.manager.scheduler.core.volumes import VolumeLocations
 from skep.manager.stacks.core import removal
 from skep.manager.storage.core import pool
 from skep.manager.store.core.transaction import Transaction
@@ -40,7 +40,7 @@ def new_objects(patch: pytest.MonkeyPatch) -> None:
                 return changed
         return None
 
-    patch.setattr(files, "_same", overwritten)
+    patch.setattr(files, "_reuse_identical", overwritten)
 
 
 def very_objects(patch: pytest.MonkeyPatch) -> None:
@@ -52,22 +52,22 @@ def very_objects(patch: pytest.MonkeyPatch) -> None:
         same = [row for row in rows if given and row.stack and row.family in given.name]
         if given is None or not same:
             return given
-        return replace(given, data=max(same, key=lambda row: row.created_ns).spec.data)
+        return replace(given, data=max(same, key=lambda row: row.created_at_ns).spec.data)
 
     patch.setattr(Dependencies, "file", newest)
 
 
 def needed_alone(patch: pytest.MonkeyPatch) -> None:
     """A node gets what tasks of any node use."""
-    needs_of: Callable[[TaskSpec, str], Needs] = assignments.needs_of
+    needs_of: Callable[[TaskSpec, str], TaskDependencies] = assignments.task_dependencies
     seen: dict[tuple[str, FileKind], None] = {}
 
-    def all_seen(spec: TaskSpec, stack: str) -> Needs:
+    def all_seen(spec: TaskSpec, stack: str) -> TaskDependencies:
         needs = needs_of(spec, stack)
         seen.update(dict.fromkeys(needs.files))
-        return Needs(tuple(seen), needs.servers, needs.stack)
+        return TaskDependencies(tuple(seen), needs.servers, needs.stack)
 
-    patch.setattr(assignments, "needs_of", all_seen)
+    patch.setattr(assignments, "task_dependencies", all_seen)
 
 
 def taken_back(patch: pytest.MonkeyPatch) -> None:
@@ -102,18 +102,18 @@ def encrypted(patch: pytest.MonkeyPatch) -> None:
 
 def pinned(patch: pytest.MonkeyPatch) -> None:
     """A slot goes to any node, wherever its volume is."""
-    patch.setattr(VolumePlaces, "pinned", lambda self, demand: demand)
+    patch.setattr(VolumeLocations, "restrict", lambda self, demand: demand)
 
 
 def shared(patch: pytest.MonkeyPatch) -> None:
     """Only a slot's own past counts, not other services that have the volume."""
-    patch.setattr(VolumePlaces, "_places_to_follow", lambda *_: [])
-    patch.setattr(VolumePlaces, "_group_pin", lambda *_: None)
+    patch.setattr(VolumeLocations, "_places_to_follow", lambda *_: [])
+    patch.setattr(VolumeLocations, "_group_pin", lambda *_: None)
 
 
 def lost_content(patch: pytest.MonkeyPatch) -> None:
     """A slot whose volume has gone with its node begins with an empty one."""
-    patch.setattr(VolumePlaces, "_lost_place", lambda *_: None)
+    patch.setattr(VolumeLocations, "_lost_place", lambda *_: None)
 
 
 def removed_first(patch: pytest.MonkeyPatch) -> None:
@@ -123,18 +123,18 @@ def removed_first(patch: pytest.MonkeyPatch) -> None:
 
 def removed_in_use(patch: pytest.MonkeyPatch) -> None:
     """A removed volume's files are deleted while its last task runs."""
-    patch.setattr(VolumeRemovals, "_user_of", lambda *_: "")
+    patch.setattr(VolumeRemovals, "_in_use_reason", lambda *_: "")
 
 
 def removed_by_mistake(patch: pytest.MonkeyPatch) -> None:
     """A node is removed although it has the only content of volumes."""
-    patch.setattr(nodes, "check_content", lambda *_, **__: None)
+    patch.setattr(nodes, "check_data_loss", lambda *_, **__: None)
 
 
 def kept_in_use(patch: pytest.MonkeyPatch) -> None:
     """Configs, secrets and volumes are removed although they are in use."""
     for module in (files, volumes):
-        patch.setattr(module, "why_needed", lambda *_: "")
+        patch.setattr(module, "find_removal_blocker", lambda *_: "")
 
 
 def kept_for_tasks(patch: pytest.MonkeyPatch) -> None:
@@ -149,4 +149,4 @@ def whole_stacks(patch: pytest.MonkeyPatch) -> None:
 
 def whole_copies(patch: pytest.MonkeyPatch) -> None:
     """A lost node that stores is replaced, whatever the other copies lack."""
-    patch.setattr(pool, "_are_whole", lambda *_: True)
+    patch.setattr(pool, "_are_in_sync", lambda *_: True)

@@ -13,7 +13,7 @@ from skep.domain.base import NodeId, TaskId
 from skep.domain.options.constraints import are_met
 from skep.domain.rows.nodes import Availability, Node, NodeState
 from skep.domain.rows.objects import Object, Service, Task
-from skep.domain.rows.states import LEGAL_MOVES, DesiredState, TaskState, desired_order, order
+from skep.domain.rows.states import LEGAL_TRANSITIONS, DesiredState, TaskState, desired_order, order
 from skep.manager.dispatcher.core.liveness import GRACE_S
 from skep.manager.store.core.command import Change
 from skep.manager.store.core.tables import Tables
@@ -35,7 +35,7 @@ SAMPLING_S = 0.5
 
 def _closure() -> frozenset[tuple[TaskState, TaskState]]:
     """Every pair of states that legal changes connect: a stored status may skip states."""
-    ways = set(LEGAL_MOVES) | {(state, state) for state in TaskState}
+    ways = set(LEGAL_TRANSITIONS) | {(state, state) for state in TaskState}
     for middle in TaskState:
         ways |= {
             (old, new)
@@ -180,7 +180,7 @@ class ClusterChecker:
                 self._fail(f"{story}: the counter was {old.status.counter}")
         elif order(new.status.state) > order(TaskState.ASSIGNED):
             self._fail(f"{story}: created like this")
-        if new.lost_ns is not None:
+        if new.lost_at_ns is not None:
             self._lost.add(new.id)
         if new.node_id is not None and new.id not in self._placed:
             self._placed[new.id] = new.node_id
@@ -247,8 +247,8 @@ class ClusterChecker:
         ]
         if len(wanted) < 2:
             return
-        wanted.sort(key=lambda other: (other.created_ns, other.version))
-        may_serve = wanted[0].healthy_ns is not None or wanted[0].id in self._lost
+        wanted.sort(key=lambda other: (other.created_at_ns, other.version))
+        may_serve = wanted[0].healthy_at_ns is not None or wanted[0].id in self._lost
         if len(wanted) > 2 or not may_serve:
             ids = ", ".join(f"{t.id}:{t.desired_state.value}" for t in wanted)
             self._fail(f"slot {task.name} has {len(wanted)} wanted tasks: {ids}")

@@ -13,7 +13,7 @@ from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Network, Service, Task
 from skep.domain.spec.service import EndpointMode, PortMode
 from skep.manager.store.core.tables import View
-from skep.netproxy.dns.core.zones import Names, NetworkChange
+from skep.netproxy.dns.core.zones import NetworkChange, ZoneStore
 from skep.netproxy.network.core.names import network_of
 from tests.sim.cluster.plane import Kernel
 
@@ -123,7 +123,7 @@ def why_not_connected(view: View, node: Node, kernel: Kernel, running: set[TaskI
 
 def _unreachable(view: View, node: Node, kernel: Kernel, running: set[TaskId]) -> Iterator[str]:
     """Every running task must resolve each service on its networks to a healthy task."""
-    names = Names()
+    names = ZoneStore()
     for zone in kernel.zones.values():
         change = NetworkChange(
             network_id=zone.network_id, name=zone.name, changed=tuple(zone.records.values())

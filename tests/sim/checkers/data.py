@@ -15,12 +15,12 @@ from dataclasses import dataclass, field
 import msgspec
 
 from skep.domain.base import ServiceId, TaskId, lookup
-from skep.domain.filesystems import MOUNTS_NOTE
+from skep.domain.filesystems import MOUNTS_ATTRIBUTE
 from skep.domain.messages.control import RemoveResponse, WatchAction
 from skep.domain.messages.files import VolumeView
 from skep.domain.messages.session import Assignment
 from skep.domain.rows.nodes import Node, NodeState
-from skep.domain.rows.objects import Request, Service, Task, Volume
+from skep.domain.rows.objects import IdempotencyRecord, Service, Task, Volume
 from skep.domain.spec.service import Fencing, ServiceMode, ServiceSpec, UpdateOrder
 from skep.domain.spec.storage import MountKind
 from skep.manager.store.core.command import Change
@@ -108,7 +108,7 @@ class DataChecker:
                     self.note_lost(row.id)
                 case Volume() if is_gone and (row.is_expired or row.is_from_preview):
                     self._give_up(row.name)
-                case Request() if not is_gone:
+                case IdempotencyRecord() if not is_gone:
                     self._follow_request(row)
 
     def _follow_service(self, service: Service, tables: Tables) -> None:
@@ -122,14 +122,14 @@ class DataChecker:
         opts_out = spec.fencing is Fencing.KEEP or spec.update.order is UpdateOrder.START_FIRST
         # Managers cannot know that a path is on a network file system before a node says so.
         is_unknown = any(mount.kind is MountKind.BIND for mount in mounts) and not any(
-            lookup(node.description.notes, MOUNTS_NOTE) for node in tables.all(Node)
+            lookup(node.description.attributes, MOUNTS_ATTRIBUTE) for node in tables.all(Node)
         )
         if opts_out or is_unknown or not _is_single(spec) or not self.expects_fencing:
             history.unfenced_at = min(history.unfenced_at, self._now)
         name = self._original_name(service.name)
         self._movable.update((name, mount.target) for mount in mounts if mount.is_movable)
 
-    def _follow_request(self, request: Request) -> None:
+    def _follow_request(self, request: IdempotencyRecord) -> None:
         """Removing a volume, or accepting an empty one, is the only way to give data up."""
         method = request.method.rpartition("/")[2]
         if method == "RemoveVolume":

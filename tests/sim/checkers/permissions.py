@@ -19,10 +19,10 @@ from skep.domain.rows.images import Image
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import (
     Config,
+    IdempotencyRecord,
     Network,
     Object,
     Registry,
-    Request,
     Revision,
     Secret,
     Service,
@@ -297,11 +297,11 @@ def _is_bookkeeping(old: Object | None, new: Object | None, user: Identity) -> b
     """Whether any user's call may have this write as a side effect."""
     row = new or old
     if isinstance(old, Node) and isinstance(new, Node):
-        stamps = {"version": old.version, "updated_ns": old.updated_ns}
+        stamps = {"version": old.version, "updated_at_ns": old.updated_at_ns}
         return replace(new, removed_volumes=old.removed_volumes, **stamps) == old
     if isinstance(old, User) and isinstance(new, User):
         limits = ("role", "stacks", "quota", "images", "ports")
         return old.id == user.name and all(getattr(old, n) == getattr(new, n) for n in limits)
     if isinstance(row, Certificate):
         return row.id == identity_id(user.role, user.name)
-    return isinstance(row, Request | AuditEntry)
+    return isinstance(row, IdempotencyRecord | AuditEntry)

@@ -25,7 +25,7 @@ from skep.domain.volumes import is_node_local
 from skep.manager.dispatcher.core.liveness import PERIOD_S
 from skep.manager.store.core.command import Change
 from skep.manager.store.core.tables import KINDS, Tables
-from skep.worker.core.session import LONGEST_BACKOFF_S, MISSED_LIMIT, REGISTER_DEADLINE_S
+from skep.worker.core.session import MAX_BACKOFF_S, MISSED_LIMIT, REGISTER_DEADLINE_S
 from skep.worker.engine.dependencies import Dependencies
 from tests.sim.checkers.traffic import SETTLED_S
 from tests.sim.cluster.operator_storage import SECRECY, used_files
@@ -35,7 +35,7 @@ from tests.sim.cluster.operator_storage import SECRECY, used_files
 # stream may just have broken unnoticed; it then looks for the leader, at worst after the longest
 # pause
 # and with one failed attempt.
-HELD_S = (MISSED_LIMIT + 1) * PERIOD_S + LONGEST_BACKOFF_S + REGISTER_DEADLINE_S + SETTLED_S
+HELD_S = (MISSED_LIMIT + 1) * PERIOD_S + MAX_BACKOFF_S + REGISTER_DEADLINE_S + SETTLED_S
 
 Slot = tuple[str, int]
 """A service's name and a number."""
@@ -121,7 +121,7 @@ class StorageChecker:
             for slot in [slot for slot, home in homes.items() if home == node_id]:
                 del homes[slot]
         for volume in tables.all(Volume):
-            if any(place.node_id == node_id for place in volume.places):
+            if any(place.node_id == node_id for place in volume.locations):
                 self._fail(f"volume {volume.name} is said to be on {node_id}, which is removed")
 
     def _check_unused(self, row: Config | Secret | Volume, tables: Tables) -> None:

@@ -16,13 +16,13 @@ from skep.domain.base import NodeId, ServiceId, TaskId, replace
 from skep.domain.messages.control import RemoveResponse, WatchAction
 from skep.domain.options.constraints import are_met
 from skep.domain.rows.nodes import Availability, Node, NodeState
-from skep.domain.rows.objects import Object, Request, Revision, Service, Task, revision_id
+from skep.domain.rows.objects import IdempotencyRecord, Object, Revision, Service, Task, revision_id
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.rows.updates import UpdateState, UpdateStatus
 from skep.domain.spec.service import FailureAction, ServiceMode, ServiceSpec, UpdateOrder
 from skep.domain.storage import forbids_overlap, has_writable_storage, storage_of
-from skep.manager.orchestrator.core.progress import TAKES_PLACE_NS
+from skep.manager.orchestrator.core.progress import REPLACE_IN_PLACE_NS
 from skep.manager.store.core.command import Change
 from skep.manager.store.core.tables import Tables
 from tests.sim.cluster.operator_services import has_host_port
@@ -68,12 +68,12 @@ class UpdateChecker:
     _has_person: bool = False
     _floors: dict[ServiceId, _Floor] = field(default_factory=dict)
     _right_slots: dict[ServiceId, frozenset[int]] = field(default_factory=dict)
-    _moments: dict[tuple[str, bool], int] = field(default_factory=dict)
+    _batches: dict[tuple[str, bool], int] = field(default_factory=dict)
     _now: int = 0
 
     def applied(self, changes: Sequence[Change], tables: Tables) -> None:
         """Check one command."""
-        requests = [change.row for change in changes if isinstance(change.row, Request)]
+        requests = [change.row for change in changes if isinstance(change.row, IdempotencyRecord)]
         self._has_person = any(_called(request) in PERSONS for request in requests)
         # The update of a whole stack changes several services for one request.
         self._has_person |= any(isinstance(change.row, Stack) for change in changes)
@@ -101,7 +101,7 @@ class UpdateChecker:
 
     def was_unwanted_before(self, other: TaskId, task: TaskId) -> bool:
         """Whether one task was no longer wanted when another one was decided on."""
-        ended, begun = self._moments.get((other, False)), self._moments.get((task, True))
+        ended, begun = self._batches.get((other, False)), self._batches.get((task, True))
         return ended is not None and begun is not None and ended < begun
 
     # ------------------------------------------------------------------------------ the mirror
@@ -112,9 +112,9 @@ class UpdateChecker:
             case Task():
                 tasks = self._tasks.setdefault(row.service_id, {})
                 if row.desired_state is DesiredState.RUNNING:
-                    self._moments.setdefault((row.id, True), self._now)
+                    self._batches.setdefault((row.id, True), self._now)
                 elif not row.is_wanted:
-                    self._moments.setdefault((row.id, False), self._now)
+                    self._batches.setdefault((row.id, False), self._now)
                 tasks[row.id] = row
                 if is_gone:
                     del tasks[row.id]
@@ -148,7 +148,7 @@ class UpdateChecker:
             self.fail(f"{new.name} has lost its update status")
             return
         story = f"{new.name} {before.state.value if before else 'none'} to {after.state.value}"
-        if after.started_ns > new.updated_ns:
+        if after.started_at_ns > new.updated_at_ns:
             self.fail(f"{story}: begun in the future")
         if before is not None and self._is_step(old, new, before, after):
             if after.state is not before.state:
@@ -158,7 +158,7 @@ class UpdateChecker:
             self.fail(f"{story}: there was no request for that")
         elif after.state not in BEGINNINGS and (before is None or after.state is not before.state):
             self.fail(f"{story}: that is no beginning")
-        is_new = before is None or after.started_ns != before.started_ns
+        is_new = before is None or after.started_at_ns != before.started_at_ns
         if is_new:
             self._right_slots[new.id] = self._right_before(new, after)
         if is_new and after.state is UpdateState.ROLLBACK_STARTED:
@@ -172,7 +172,7 @@ class UpdateChecker:
         found = set()
         for slot, tasks in self._slots(new).items():
             wanted = [task for task in tasks if task.is_wanted]
-            last = max(wanted, key=lambda task: task.created_ns, default=None)
+            last = max(wanted, key=lambda task: task.created_at_ns, default=None)
             if last is not None and last.revision == new.task_revision:
                 found.add(slot)
         return frozenset(found)
@@ -187,7 +187,7 @@ class UpdateChecker:
         is_same = (
             new.spec == old.spec
             and new.revision == old.revision
-            and after.started_ns == before.started_ns
+            and after.started_at_ns == before.started_at_ns
             and after.policy == before.policy
             and (after.revision, after.base_revision) == (before.revision, before.base_revision)
         )
@@ -227,7 +227,7 @@ class UpdateChecker:
                 for task in tables.tasks_of_service(new.id)
                 if task.slot == slot and task.desired_state is not DesiredState.REMOVE
             ]
-            if any(task.created_ns < new.updated_ns for task in left):
+            if any(task.created_at_ns < new.updated_at_ns for task in left):
                 self.fail(f"{story}: slot {slot} has failed no more")
 
     def _check_proof(self, new: Service, status: UpdateStatus, story: str) -> None:
@@ -240,7 +240,7 @@ class UpdateChecker:
             and task.revision == new.task_revision
             and task.slot not in status.failed_slots
         ]
-        early = [task.name for task in serving if _is_watched(new, status, task, new.updated_ns)]
+        early = [task.name for task in serving if _is_watched(new, status, task, new.updated_at_ns)]
         if early or not serving:
             self.fail(f"{story}: proven too early, by {early or 'nothing'}")
 
@@ -265,7 +265,9 @@ class UpdateChecker:
         for slot, tasks in self._slots(new).items():
             was_placed = any(task.node_id is not None for task in tasks)
             has_served = any(
-                task.healthy_ns is not None for task in tasks if task.revision == new.task_revision
+                task.healthy_at_ns is not None
+                for task in tasks
+                if task.revision == new.task_revision
             )
             if was_placed and not has_served and slot not in self._right_slots[new.id]:
                 lost.append(slot)
@@ -278,7 +280,7 @@ class UpdateChecker:
     def _lacks_place(self, service: Service, slot: int) -> bool:
         """Whether a slot's newest task has no node, and its previous one takes no new tasks, has no
         room or can't start it, or another slot has the ports there."""
-        tasks = sorted(self._slots(service)[slot], key=lambda task: task.created_ns)
+        tasks = sorted(self._slots(service)[slot], key=lambda task: task.created_at_ns)
         if tasks[-1].pinned_node_id is not None:
             has_room = tasks[-1].node_id is not None or not tasks[-1].status.error
             own = (task for task in tasks if task.revision == service.task_revision)
@@ -306,7 +308,7 @@ class UpdateChecker:
     def _has_lost_node(self, service: Service, tasks: Sequence[Task]) -> bool:
         """Whether a slot was updated, and its node takes no tasks any more."""
         placed = [task for task in tasks if task.node_id is not None]
-        last = max(placed, key=lambda task: task.created_ns, default=None)
+        last = max(placed, key=lambda task: task.created_at_ns, default=None)
         return (
             last is not None
             and last.revision == service.task_revision
@@ -316,7 +318,7 @@ class UpdateChecker:
     def _waits_for_node(self, task: Task) -> bool:
         """Whether the only suitable node for a task is lost, or takes it only later."""
         node = self._nodes.get(task.pinned_node_id or NodeId(""))
-        if node is None or node.state is NodeState.DOWN or task.lost_ns is not None:
+        if node is None or node.state is NodeState.DOWN or task.lost_at_ns is not None:
             return True
         return task.node_id is None and node.availability is not Availability.ACTIVE
 
@@ -383,7 +385,7 @@ class UpdateChecker:
         if is_restarted or (ready and self._moves_stop_first(service, node, old)):
             floor.is_armed = False
             return
-        self._check_stopped(service, old, tables, new.updated_ns)
+        self._check_stopped(service, old, tables, new.updated_at_ns)
 
     def _is_held(self, service: Service, node: Node, old: Task) -> bool:
         """Whether a task on a drained node has data there, so that no other node can run it."""
@@ -414,9 +416,9 @@ class UpdateChecker:
         if node.availability is Availability.DRAIN:
             revisions.add(service.task_revision)
         return any(
-            task.created_ns > old.created_ns
+            task.created_at_ns > old.created_at_ns
             and task.revision in revisions
-            and max(task.created_ns, node.updated_ns) + due_ns <= new.updated_ns
+            and max(task.created_at_ns, node.updated_at_ns) + due_ns <= new.updated_at_ns
             for task in self._of_slot(old)
         )
 
@@ -472,7 +474,8 @@ class UpdateChecker:
     def _lacks_room(self, status: UpdateStatus, old: Task) -> bool:
         """Whether a slot has no room for both tasks, and the spec leaves the order open."""
         return status.may_stop_first and any(
-            task.is_wanted and task.start_at_ns == TAKES_PLACE_NS for task in self._of_slot(old)
+            task.is_wanted and task.start_at_ns == REPLACE_IN_PLACE_NS
+            for task in self._of_slot(old)
         )
 
     def _is_late(self, service: Service, old: Task) -> bool:
@@ -496,7 +499,7 @@ class UpdateChecker:
         silent = [tasks for tasks in slots.values() if not any(map(is_serving, tasks))]
         serving = len(slots) - len(silent)
         status, least = service.update, self._count(service)
-        rules = (least, status and (status.state, status.policy, status.started_ns))
+        rules = (least, status and (status.state, status.policy, status.started_at_ns))
         # If there are too many slots, serving ones may be removed: the spread decides.
         are_all_there = serving >= max(least, len(slots))
         floor.is_armed = are_all_there or (floor.is_armed and rules == floor.rules)
@@ -511,7 +514,7 @@ class UpdateChecker:
             self.fail(f"{service.name} has {serving} slots that serve, and was to keep {least}")
 
 
-def _called(request: Request) -> str:
+def _called(request: IdempotencyRecord) -> str:
     """The call of a request."""
     return request.method.rpartition("/")[2]
 
@@ -520,7 +523,7 @@ def is_serving(task: Task) -> bool:
     """Whether a task is wanted, runs, and is healthy, as far as its node is in contact."""
     return (
         task.desired_state is DesiredState.RUNNING
-        and task.lost_ns is None
+        and task.lost_at_ns is None
         and task.status.state is TaskState.RUNNING
         and task.status.is_healthy
     )
@@ -539,7 +542,7 @@ def _is_changing(service: Service, status: UpdateStatus, tasks: list[Task]) -> b
     return any(
         task.is_wanted
         and task.revision == service.task_revision
-        and task.created_ns >= status.started_ns
+        and task.created_at_ns >= status.started_at_ns
         for task in tasks
     ) and any(task.node_id is not None for task in tasks)
 
@@ -559,4 +562,4 @@ def _is_watched(service: Service, status: UpdateStatus, task: Task, now_ns: int)
     health = service.spec.task.run.health
     if health is not None and health.has_test:
         return False
-    return task.healthy_ns is not None and now_ns < task.healthy_ns + status.policy.monitor_ns
+    return task.healthy_at_ns is not None and now_ns < task.healthy_at_ns + status.policy.monitor_ns

@@ -25,12 +25,12 @@ from skep.domain.spec.service import ENGINES
 from skep.errors import Retryable
 from skep.manager.leader.bootstrap import ManagerConfig
 from skep.manager.raft.core.model import DiskFailed, Settings
-from skep.manager.reconciler.index import Followed
+from skep.manager.reconciler.index import LiveIndex
 from skep.manager.server.node import ManagerNode
 from skep.manager.store.core.command import Change
 from skep.manager.store.core.transaction import Transaction
 from skep.manager.store.store import OutcomeUnknown
-from skep.manager.timeseries.core.retention import HistoryDisk
+from skep.manager.timeseries.core.retention import TimeSeriesStorage
 from skep.runtime.env import Env
 from skep.worker.core.task import TaskMachine
 from tests.sim.checkers.cluster import ClusterChecker
@@ -84,7 +84,7 @@ class SimCluster:
         self.connections = OpenConnections(world)
         self.has_storage = has_storage
         self.keeps_storage = False
-        self.history_disks: Mapping[str, HistoryDisk] = {}
+        self.history_disks: Mapping[str, TimeSeriesStorage] = {}
         # The tasks of jobs that people stop. None: managers may have other reasons as well.
         self.stopped_by_hand: set[TaskId] | None = None
         self.starts: Counter[str] = Counter()
@@ -109,7 +109,7 @@ class SimCluster:
             process.tolerated = TOLERATED
             # Managers encrypt what they write, and workers keep secrets in memory.
             process.disk.on_write = partial(self.checker.storage.written, process.name)
-        Followed.passes_per_check = PASSES_PER_CHECK
+        LiveIndex.passes_per_check = PASSES_PER_CHECK
         self._rounds = 0
         self._looked_at = 0.0
         self._acknowledged: list[int] = []
@@ -127,7 +127,7 @@ class SimCluster:
 
     def leader(self) -> ManagerNode | None:
         """The newest leader among the running managers."""
-        leading = [node for node in self.up_managers() if node.leader.is_here]
+        leading = [node for node in self.up_managers() if node.leader.is_leader]
         return max(leading, key=lambda node: node.leader.term, default=None)
 
     def up_managers(self) -> list[ManagerNode]:
@@ -172,7 +172,7 @@ class SimCluster:
             history=self.history_disks.get(env.node),
             on_fatal=first_of(died),
         )
-        node.components.keeps_storage = self.keeps_storage
+        node.components.manages_storage = self.keeps_storage
         self._watch(env.node, node)
         await node.start()
         self.managers[env.node] = node
@@ -228,7 +228,7 @@ class SimCluster:
 
     def _check_leaders(self) -> None:
         for node in self.up_managers():
-            if node.leader.is_here:
+            if node.leader.is_leader:
                 self.checker.leads(node.config.node_id, node.leader.term)
 
     def _check_machines(self, now: float, acknowledged: list[int]) -> None:
@@ -293,10 +293,10 @@ class SimCluster:
                 if old.name != new.name:
                     continue
                 machine = core.task(old.id) if core is not None else None
-                is_handover = machine is not None and not machine.is_unwanted
+                is_handover = machine is not None and not machine.should_stop
                 if core is not None and (newer := core.task(new.id)) is not None:
                     # The whole slot is being removed while the newer task starts.
-                    is_handover |= newer.is_unwanted
+                    is_handover |= newer.should_stop
                 is_handover &= (old.revision, old.run) != (new.revision, new.run)
                 if running.spec.task.is_exclusive or (other is worker and not is_handover):
                     self.world.problem(
@@ -309,7 +309,7 @@ class SimCluster:
         core = worker.view.core if worker.view is not None else None
         machine = core.task(assignment.task.id) if core is not None else None
         # An exclusive task is stopped by its own worker if that has no leader.
-        is_unwanted = machine is not None and machine.is_unwanted and not machine.stop_reason
+        is_unwanted = machine is not None and machine.should_stop and not machine.stop_reason
         self.checker.signalled(NodeId(worker.name), assignment.task.id, is_unwanted=is_unwanted)
         by_hand, task = self.stopped_by_hand, assignment.task
         if is_unwanted and task.run and by_hand is not None and task.id not in by_hand:

@@ -42,7 +42,7 @@ class MachineConnections:
         self._machine = machine
         self._ended: set[Half] = set()
 
-    async def answers(self, node: LostNode, deadline_s: float) -> bool:
+    async def is_reachable(self, node: LostNode, deadline_s: float) -> bool:
         if not self._all.reaches(self._machine, node.node.node_id):
             await asyncio.sleep(deadline_s)
         return self._all.reaches(self._machine, node.node.node_id)

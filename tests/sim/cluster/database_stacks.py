@@ -109,7 +109,7 @@ class Databases:
         self.specs = {kind: change(spec) for kind, spec in self.specs.items()}
         for kind, spec in self.specs.items():
             stack = StackSpec(name=name_stack(kind), services=(spec,))
-            await self.client.stacks.deploy(stack, is_prune=prune, resolve_image=ResolveImage.NEVER)
+            await self.client.stacks.deploy(stack, prune=prune, resolve_image=ResolveImage.NEVER)
 
     async def for_each(self, act: Callable[[str], Awaitable[object]]) -> None:
         """Call `act` with the name of each service."""

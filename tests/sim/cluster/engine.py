@@ -69,7 +69,7 @@ class _Process:
     """The machine's state of one task. `given` are its configs and secrets, by id."""
 
     assignment: Assignment
-    given: Mapping[str, bytes]
+    allocate: Mapping[str, bytes]
     state: ExistingState = ExistingState.PREPARED
     started: Started | None = None
     exit: Exit | None = None
@@ -180,7 +180,7 @@ class EngineHost:
         if self.rng.random() < self.behavior.prepare_error:
             raise self._error("can't be prepared")
         self.world.trace.note("engine", f"{self.machine} prepares {assignment.task.id}")
-        self._tasks.setdefault(assignment.task.id, _Process(assignment, given)).given = given
+        self._tasks.setdefault(assignment.task.id, _Process(assignment, given)).allocate = given
         self.volumes.create_container(assignment)
 
     def start(self, task_id: TaskId) -> None:
@@ -201,10 +201,10 @@ class EngineHost:
         if self.rng.random() < self.behavior.start_error:
             raise self._error("can't be started")
         self.volumes.start_container(task_id)
-        self.on_start(task.assignment, task.given)
+        self.on_start(task.assignment, task.allocate)
         self._next_pid += 1
         task.state = ExistingState.RUNNING
-        task.started = Started(pid=self._next_pid, started_ns=self._wall_ns())
+        task.started = Started(pid=self._next_pid, started_at_ns=self._wall_ns())
         self.world.trace.note("engine", f"{self.machine} starts {task_id}")
         self._doom(task_id)
         if bad is not None:
@@ -220,7 +220,9 @@ class EngineHost:
             raise Rejected(f"task {task_id} is not prepared")
         if run.name in task.hooks:
             return
-        if task.state is not (ExistingState.PREPARED if run.is_before else ExistingState.RUNNING):
+        if task.state is not (
+            ExistingState.PREPARED if run.is_pre_start else ExistingState.RUNNING
+        ):
             raise Retryable("the task's main process has exited")
         self._kill_hooks(task)
         task.hooks[run.name] = None
@@ -310,7 +312,7 @@ class EngineHost:
             return
         task.state = ExistingState.ENDED
         self._kill_hooks(task)
-        task.exit = Exit(exit_code=exit_code, ended_ns=self._wall_ns(), reason=reason)
+        task.exit = Exit(exit_code=exit_code, finished_at_ns=self._wall_ns(), reason=reason)
         self.world.trace.note("engine", f"{self.machine} {task_id} ended {exit_code}")
         ended, task.ended = task.ended, []
         for waiter in ended:

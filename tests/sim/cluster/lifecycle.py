@@ -15,7 +15,7 @@ from skep.manager.raft.offline import bootstrap
 from skep.manager.resources.core.losses import restore_database
 from skep.manager.scheduler.core import storage as placement
 from skep.manager.store.core.command import Database
-from skep.manager.store.core.snapshot import Loader, pieces
+from skep.manager.store.core.snapshot import Loader, snapshot_chunks
 from skep.manager.store.core.tables import Tables
 from tests.sim.checkers.cluster import ClusterChecker
 from tests.sim.cluster.cluster import MANAGERS, SimCluster
@@ -36,7 +36,7 @@ def previous_release(cluster: SimCluster) -> Generator[None]:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(stacks, "with_default_fencing", lambda spec, _: spec)
         patch.setattr(placement, "may_retain_anonymous_volumes", lambda _: False)
-        patch.setattr(placement, "_decides_placement", lambda at, *_: not at.name.startswith("/"))
+        patch.setattr(placement, "_affects_placement", lambda at, *_: not at.name.startswith("/"))
         patch.setattr(orchestrator, "may_have_unrecorded_storage", lambda *_: False)
         yield
         _check_is_of_previous_release(cluster)
@@ -95,7 +95,7 @@ async def restore(cluster: SimCluster, backup: Database, survivor: Worker) -> No
     for process in managers:
         main, process.main = process.main, None
         env = process.boot()
-        planting = bootstrap(env.disk, env.rng, database.version, pieces(database))
+        planting = bootstrap(env.disk, env.rng, database.version, snapshot_chunks(database))
         await env.spawn("restore", planting)
         process.crash()
         process.main = main

@@ -8,24 +8,24 @@ from random import Random
 
 from skep.domain.base import ClusterId, NodeId
 from skep.domain.messages.attach import AttachRequest
-from skep.domain.messages.endpoints import Diagnosis, NetworkQuestion, RouterFiles
+from skep.domain.messages.endpoints import Diagnosis, NetworkQuery, RouterFiles
 from skep.domain.messages.session import Assignment, NodeDirective
 from skep.domain.rows.nodes import (
-    BOOT_NOTE,
+    BOOT_ATTRIBUTE,
+    SUBNETS_ATTRIBUTE,
     SUBNETS_LIMIT,
-    SUBNETS_NOTE,
     NodeDescription,
     RemovedVolume,
 )
 from skep.domain.spec.service import PROCESS
 from skep.netproxy.core.snapshot import ClusterSnapshot
-from skep.netproxy.endpoint_watcher.actor import FollowActor, Identity, Progress, make_mailbox
+from skep.netproxy.endpoint_watcher.actor import EndpointWatcher, Identity, Progress, make_mailbox
 from skep.netproxy.network.calls import worker_calls
 from skep.netproxy.network.node import NodeNetwork
 from skep.runtime.env import Env
 from skep.runtime.supervisor import Child, Supervisor
 from skep.worker.adapters.removals import VolumeRemovals
-from skep.worker.agent.actor import AgentConfig, AgentView, Equipment
+from skep.worker.agent.actor import AgentConfig, AgentRuntime, AgentView
 from skep.worker.agent.agent import Agent
 from skep.worker.engine.dependencies import Dependencies
 from skep.worker.engine.network import KERNEL, TaskNetwork
@@ -64,10 +64,10 @@ class Watched:
     def route(self, files: RouterFiles) -> None:
         self.network.route(files)
 
-    def lose(self, node_ids: Collection[NodeId] | None) -> None:
-        self.network.lose(node_ids)
+    def set_lost_nodes(self, node_ids: Collection[NodeId] | None) -> None:
+        self.network.set_lost_nodes(node_ids)
 
-    async def diagnose(self, question: NetworkQuestion) -> Diagnosis:
+    async def diagnose(self, question: NetworkQuery) -> Diagnosis:
         return await self.network.diagnose(question)
 
 
@@ -136,7 +136,7 @@ class Worker:
 
     async def _agent(self, env: Env) -> None:
         died: asyncio.Future[BaseException] = asyncio.Future()
-        boot = ((BOOT_NOTE, self.boot_id),) if self.boot_id else ()
+        boot = ((BOOT_ATTRIBUTE, self.boot_id),) if self.boot_id else ()
         config = AgentConfig(
             name=self.name,
             node_id=self.node_id,
@@ -148,7 +148,7 @@ class Worker:
                 memory_bytes=8 * GIB,
                 engines=self.engines,
                 plane=KERNEL,
-                notes=((SUBNETS_NOTE, str(SUBNETS_LIMIT)), *boot, *self.volumes.notes),
+                attributes=((SUBNETS_ATTRIBUTE, str(SUBNETS_LIMIT)), *boot, *self.volumes.notes),
             ),
             managers=self.managers,
             fingerprint=self.fingerprint,
@@ -169,13 +169,13 @@ class Worker:
         )
 
         def directed(directive: NodeDirective) -> None:
-            removals.directed(directive)
+            removals.apply_directive(directive)
             self.directed(directive)
 
         agent = Agent(
             env,
             config,
-            Equipment(engines, dependencies, self.resolver, network, directed=directed),
+            AgentRuntime(engines, dependencies, self.resolver, network, on_directive=directed),
             first_of(died),
             on_step=lambda core: core.check_invariants(),
         )
@@ -201,12 +201,12 @@ class Worker:
         identity = Identity(*own, self.managers, env.ids.new_id(), self.address)
         mailbox = make_mailbox()
         follower = Child(
-            "follow", mailbox, lambda: FollowActor(env, mailbox, identity, network, progress)
+            "follow", mailbox, lambda: EndpointWatcher(env, mailbox, identity, network, progress)
         )
         supervisor = Supervisor(env, "netproxy", (follower,), first_of(died))
         supervisor.start()
         env.spawn("audit", node.audit())
-        env.spawn("losses", node.losses.run())
+        env.spawn("losses", node.dead_nodes.run())
         await env.transport.listen(ATTACH, worker_calls(node, own[1], plane))
         raise await died
 

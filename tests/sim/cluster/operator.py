@@ -361,7 +361,7 @@ class Operator:
         request = DeployStackRequest(
             request_id=caller.ids.new_id(),
             spec=StackSpec(name=STACK, services=services, networks=(STACK_NETWORK,)),
-            is_prune=True,
+            prune=True,
         )
         response = await self._insist(caller, "DeployStack", request, DeployStackResponse)
         self.networks.wanted[STACK_NETWORK.name] = STACK_NETWORK
@@ -431,7 +431,7 @@ class Operator:
         self._serial += 1
         spec = draw_spec(self._rng, f"{prefix}{self._serial}", 8000 + self._serial)
         spec = with_hooks(spec, self._serial) if self.has_hooks else spec
-        return self.storage.put_in(self.networks.put_on(spec))
+        return self.storage.interpolate_tree(self.networks.put_on(spec))
 
     def _has_all(self, spec: ServiceSpec) -> bool:
         """Whether all objects that a spec names, perhaps an earlier one, still exist."""

@@ -118,7 +118,7 @@ class DataOperator:
 
     async def _deploy(self, file: _StackFile) -> None:
         spec = file.to_spec()
-        await self._client.stacks.deploy(spec, is_prune=True, resolve_image=ResolveImage.NEVER)
+        await self._client.stacks.deploy(spec, prune=True, resolve_image=ResolveImage.NEVER)
 
     async def _release(self, file: _StackFile) -> None:
         bad = self._rng.choice(BAD_RELEASES)
@@ -180,7 +180,7 @@ class DataOperator:
         await self._accept_losses()
         down = [node for node in await self._client.nodes.list() if node.state is NodeState.DOWN]
         if down:
-            await self._client.nodes.remove(self._rng.choice(down).id, is_forced=True)
+            await self._client.nodes.remove(self._rng.choice(down).id, force=True)
 
     async def _accept_losses(self) -> None:
         for view in await self._client.volumes.list():

@@ -96,7 +96,7 @@ class FakePlane:
         kernel.before, kernel.plan = kernel.plan, plan
         for task_id, links in kernel.links.items():
             attachments = kernel.attached[task_id].attachments
-            if subnets.have_grown(links, attachments, snapshot.networks):
+            if subnets.has_new_subnets(links, attachments, snapshot.networks):
                 kernel.links[task_id] = subnets.task_links(attachments, snapshot.networks)
         await self._take_time()
         is_wrong = self._rng.random() < self._temper.error

@@ -10,11 +10,11 @@ import hashlib
 from dataclasses import dataclass, field
 
 from skep.domain.base import Pairs, TaskId, pairs
-from skep.domain.filesystems import MOUNTS_NOTE, describe_mounts
+from skep.domain.filesystems import MOUNTS_ATTRIBUTE, describe_mounts
 from skep.domain.messages.session import Assignment
 from skep.domain.spec.service import DOCKER
 from skep.domain.spec.storage import SHARED, Mount, MountKind
-from skep.domain.volumes import STORAGE_NOTE
+from skep.domain.volumes import STORAGE_ATTRIBUTE
 from skep.worker.engine.docker.core.anonymous import anonymous_targets, name_volumes, with_volumes
 
 NETWORK_MOUNT = "/mnt/nfs"
@@ -73,8 +73,8 @@ class MachineVolumes:
         """Make `driver: shared` usable, and mount NFS at `NETWORK_MOUNT`. Without `network_mount`,
         that path is an ordinary directory of this machine."""
         self._has_network_mount = network_mount
-        mounts = ((MOUNTS_NOTE, describe_mounts(_MOUNT_TABLE)),) if network_mount else ()
-        self.notes = (*mounts, (STORAGE_NOTE + SHARED, "ready"))
+        mounts = ((MOUNTS_ATTRIBUTE, describe_mounts(_MOUNT_TABLE)),) if network_mount else ()
+        self.notes = (*mounts, (STORAGE_ATTRIBUTE + SHARED, "ready"))
 
     def create_container(self, assignment: Assignment) -> None:
         """Name a task's anonymous volumes as the Docker engine does. Idempotent."""

@@ -9,7 +9,7 @@ from dataclasses import replace
 from skep.manager.raft.core.members import Member
 from skep.manager.raft.core.model import Settings
 from skep.manager.raft.node import RaftNode
-from skep.manager.raft.offline import Survivor
+from skep.manager.raft.offline import OfflineNode
 from skep.manager.raft.storage.keystore import KeyStore
 from skep.runtime.env import Env
 from tests.sim.database.members import Machines, Seat
@@ -105,7 +105,7 @@ async def two_new_members(world: World) -> None:
     If both became voters before either change is committed, these three would be a majority of
     five, and the two other founders still one of three.
     """
-    calm = Quiet(world, 3, replace(SMALL, dial_patience_s=0.05))
+    calm = Quiet(world, 3, replace(SMALL, dial_delay_s=0.05))
     await calm.begin()
     leader, seats = calm.leader, calm.machines.seats[3:5]
     joining = [calm.machines.begin_joining(seat) for seat in seats]
@@ -207,10 +207,10 @@ async def go_on_alone(calm: Quiet, seat: Seat) -> None:
         nonlocal is_done
         state = ListState(seat.name, calm.machines.cluster.ledger)
         keys = KeyStore(env.disk, env.rng)
-        disk = Survivor(env, CLUSTER, seat.raft_id, seat.founding, state, keys)
+        disk = OfflineNode(env, CLUSTER, seat.raft_id, seat.initial_members, state, keys)
         await disk.open()
         assert len(disk.members.voters()) == 3
-        await disk.go_on_alone()
+        await disk.force_new_cluster()
         disk.close()
         is_done = True
 

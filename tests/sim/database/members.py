@@ -40,7 +40,7 @@ NOTICED_S = 2.0
 class Seat(Member):
     """A machine and its present manager, whose raft id is 0 if there is none."""
 
-    founding: Members = NO_MEMBERS
+    initial_members: Members = NO_MEMBERS
     end: str = ""
     """Why the cluster has refused this manager for good."""
 
@@ -61,7 +61,7 @@ class Machines:
             seat.raft_id = self.new_id()
         founding = founded_by({seat.raft_id: f"{seat.name}:7000" for seat in self.founders})
         for seat in self.founders:
-            seat.founding = founding
+            seat.initial_members = founding
         self.cluster.members = list(self.seats)
 
     def _seat(self, name: str) -> Seat:
@@ -110,7 +110,7 @@ class Machines:
         """Make the machine's configuration that of a manager that joins, and never founds a
         cluster."""
         joining_manager = member(seat.raft_id, f"{seat.name}:7000", is_voter=False)
-        seat.founding = Members((joining_manager,))
+        seat.initial_members = Members((joining_manager,))
         return joining_manager
 
     async def _live(self, env: Env, seat: Seat) -> None:
@@ -123,7 +123,7 @@ class Machines:
             env,
             env.transport,
             seat.raft_id,
-            seat.founding,
+            seat.initial_members,
             seat.state,
             cluster=CLUSTER,
             listen=f"{seat.name}:7000",

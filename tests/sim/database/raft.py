@@ -17,7 +17,7 @@ from skep.manager.raft.core.model import DiskFailed, Leadership, Settings, State
 from skep.manager.raft.core.records import JournalCorrupt
 from skep.manager.raft.core.snapshot import SnapshotCorrupt
 from skep.manager.raft.node import RaftNode
-from skep.manager.raft.storage.keystore import KeysDamaged
+from skep.manager.raft.storage.keystore import KeyFileCorrupt
 from skep.runtime.env import Env
 from tests.sim.environment.nemesis import Fault, Nemesis
 from tests.sim.environment.world import SimNode, Violation, World
@@ -94,7 +94,7 @@ class ListState:
         for start in range(0, max(len(entries), 1), 7):
             yield msgspec.msgpack.encode((index, dict(entries[start : start + 7])))
 
-    def loading(self) -> LoadingList:
+    def start_loading(self) -> LoadingList:
         self._ledger.on_snapshot(self._name)
         return LoadingList(self)
 
@@ -112,8 +112,8 @@ class LoadingList:
     index: int = 0
     entries: dict[int, bytes] = field(default_factory=dict)
 
-    def add(self, piece: bytes) -> None:
-        self.index, entries = msgspec.msgpack.decode(piece, type=tuple[int, dict[int, bytes]])
+    def add(self, chunk: bytes) -> None:
+        self.index, entries = msgspec.msgpack.decode(chunk, type=tuple[int, dict[int, bytes]])
         self.entries |= entries
 
     def finish(self, index: int) -> None:
@@ -361,7 +361,7 @@ async def bad_bits(world: World, *, settings: Settings = SMALL) -> None:
     cluster.are_clients_busy = False
     await asyncio.sleep(2.0)
     victim = rng.choice(cluster.members)
-    victim.process.tolerated += (JournalCorrupt, KeysDamaged, SnapshotCorrupt)
+    victim.process.tolerated += (JournalCorrupt, KeyFileCorrupt, SnapshotCorrupt)
     victim.process.crash(is_power_lost=rng.random() < 0.5)
     victim.process.disk.flip(rng, "raft/")
     cluster.are_clients_busy = True

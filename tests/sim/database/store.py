@@ -24,7 +24,7 @@ from skep.manager.control import watch
 from skep.manager.control.service import Control
 from skep.manager.control.watch import Watches
 from skep.manager.leader.client import LeaderClient
-from skep.manager.raft.core.model import Loading, Settings, StateMachine
+from skep.manager.raft.core.model import Settings, SnapshotLoader, StateMachine
 from skep.manager.raft.node import RaftNode
 from skep.manager.store.core.command import Change
 from skep.manager.store.core.tables import KINDS
@@ -61,7 +61,7 @@ class CommitLog:
         self._commits: dict[int, list[Node]] = {}
         self._highest = 0
 
-    def committed(self, changes: list[Change]) -> None:
+    def on_commit(self, changes: list[Change]) -> None:
         """Add a commit that a manager has applied. Raises Violation if another one applied it
         otherwise."""
         rows = [change.row for change in changes if isinstance(change.row, Node)]
@@ -127,9 +127,9 @@ class _Watched:
         self._ledger.on_snapshot(self._name)
         return self._store.snapshot()
 
-    def loading(self) -> Loading:
+    def start_loading(self) -> SnapshotLoader:
         self._ledger.on_snapshot(self._name)
-        return self._store.loading()
+        return self._store.start_loading()
 
 
 class _Leader(LeaderClient):
@@ -172,7 +172,7 @@ class StoreCluster:
     def _program(self, env: Env, member: Member) -> tuple[StateMachine, Begin]:
         store = Store(env)
         store.window = ChangeWindow(WINDOW_CHANGES)
-        store.subscribe(self.log.committed)
+        store.subscribe(self.log.on_commit)
         names = {other.raft_id: other.name for other in self.raft.members}
 
         async def begin(raft: RaftNode) -> None:

@@ -10,11 +10,11 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from random import Random
 
-from skep.runtime.env import Answer, DatagramSocket
+from skep.runtime.env import DatagramSocket, SendReply
 from tests.sim.environment.loop import Owner, SimulatedLoop
 from tests.sim.environment.network import SimNetwork
 
-Receive = Callable[[bytes, Answer], None]
+Receive = Callable[[bytes, SendReply], None]
 
 
 @dataclass
@@ -28,7 +28,7 @@ class DatagramNetwork:
     repeated: float = 0.1
     sockets: dict[str, _Socket] = field(default_factory=dict)
 
-    def carry(self, source: _Socket, target: _Socket, data: bytes, answer: Answer) -> None:
+    def carry(self, source: _Socket, target: _Socket, data: bytes, answer: SendReply) -> None:
         """Carry a datagram to a socket, or lose it."""
         copies = 0 if self.rng.random() < self.loss else 1 + (self.rng.random() < self.repeated)
         for _ in range(copies):

@@ -57,28 +57,28 @@ class _Content:
     durable: bytearray = field(default_factory=bytearray)
     pending: list[_Write] = field(default_factory=list)
     visible: bytearray = field(default_factory=bytearray)
-    settled: int = 0
+    wait_for_creation: int = 0
     padding: bytes = b""
     durable_padding: bytes = b""
 
     @property
     def written(self) -> int:
         """How many writes this file has had, durable or not."""
-        return self.settled + len(self.pending)
+        return self.wait_for_creation + len(self.pending)
 
     def settle(self, upto: int) -> None:
         """Make all writes before number `upto` durable."""
-        count = max(0, upto - self.settled)
+        count = max(0, upto - self.wait_for_creation)
         for write in self.pending[:count]:
             _apply(self.durable, write)
             if write.data is None:
                 self.durable_padding = self.padding
         del self.pending[:count]
-        self.settled += count
+        self.wait_for_creation += count
 
-    def lose(self, upto: int) -> None:
+    def set_lost_nodes(self, upto: int) -> None:
         """A failed sync: the kernel drops these pages, though readers still see them."""
-        for write in self.pending[: max(0, upto - self.settled)]:
+        for write in self.pending[: max(0, upto - self.wait_for_creation)]:
             write.is_lost = True
 
 
@@ -161,7 +161,7 @@ class SimDisk:
     def _tear(self, path: str, content: _Content) -> None:
         pending = len(content.pending)
         kept = self._rng.randint(0, pending)
-        content.settle(content.settled + kept)
+        content.settle(content.wait_for_creation + kept)
         torn = b""
         if content.pending and content.pending[0].data:
             data = content.pending[0].data
@@ -192,7 +192,7 @@ class SimDisk:
         for name in [n for n in self._files if n == path or n.startswith(f"{path}/")]:
             self._removed[name] = bytes(self._files.pop(name).durable)
 
-    def set_aside(self, path: str, why: str) -> None:
+    def quarantine_file(self, path: str, why: str) -> None:
         """Move a file that can't be read out of the way."""
         self._trace.note("disk", f"{self.name} set aside {path}: {why}")
         assert path in self._damaged, f"{self.name}: {path} can't be read, and had no fault: {why}"
@@ -205,7 +205,7 @@ class SimDisk:
 
         def finish() -> None:
             if self._fails(path):
-                content.lose(upto)
+                content.set_lost_nodes(upto)
                 raise OSError(errno.EIO, f"simulated failure to sync {path}")
             content.settle(upto)
             self._trace.note("disk", f"{self.name} synced {path} up to {upto}")
@@ -293,7 +293,7 @@ class DiskView:
         self._owner = owner
 
     @property
-    def folder(self) -> str:
+    def directory(self) -> str:
         return f"/{self._disk.name}"
 
     def open(self, path: str) -> SimFile:
@@ -325,9 +325,9 @@ class DiskView:
         self._must_live()
         self._disk.remove(path)
 
-    def set_aside(self, path: str, why: str) -> None:
+    def quarantine_file(self, path: str, reason: str) -> None:
         self._must_live()
-        self._disk.set_aside(path, why)
+        self._disk.quarantine_file(path, reason)
 
     async def discard(self, path: str) -> None:
         self._must_live()
@@ -391,9 +391,9 @@ class SimFile:
         self._must_be_open()
         await self._disk.sync(self._path, self._content)
 
-    async def write(self, parts: Iterable[bytes], *, is_alone: bool = False) -> None:
+    async def write(self, parts: Iterable[bytes], *, low_latency: bool = False) -> None:
         self.append(b"".join(parts))
-        if is_alone:
+        if low_latency:
             self._content.padding = self._content.durable_padding = PADDING
         await self.sync()
 

@@ -17,7 +17,7 @@ from skep.domain.identity import (
 )
 from skep.domain.rows.authority import Authority, JoinKey
 from skep.domain.rows.people import FIRST_ADMIN
-from skep.identity.adapters.credentials import IdentityNote
+from skep.identity.adapters.credentials import IdentityMetadata
 from skep.identity.certificates import BACKDATING_S
 from skep.runtime.env import Ids
 
@@ -39,7 +39,7 @@ class SimIdentity:
             role = Role.ADMIN
         name = FIRST_ADMIN if role is Role.ADMIN else machine
         self.identity = Identity(cluster_id=CLUSTER, role=role, name=name)
-        self.note = IdentityNote(identity=self.identity, begins_ns=0, expires_ns=FAR_NS)
+        self.note = IdentityMetadata(identity=self.identity, begins_ns=0, expires_ns=FAR_NS)
         # Admins are root on a manager's machine: they needn't renew anything.
         self.key = "" if role is Role.ADMIN else machine
         self.renewals = 0
@@ -50,10 +50,10 @@ class SimIdentity:
 
     def take(self, issued: IssuedIdentity) -> None:
         """Replace the identity, as `write_identity` does in a folder."""
-        self.note = IdentityNote(
+        self.note = IdentityMetadata(
             identity=issued.identity,
-            begins_ns=issued.begins_ns,
-            expires_ns=issued.expires_ns,
+            begins_ns=issued.starts_at_ns,
+            expires_ns=issued.expires_at_ns,
             authority_serial=issued.authority_serial,
         )
         self.renewals += 1
@@ -70,7 +70,7 @@ class SimIdentity:
         return Caller(
             identity=identity,
             serial=str(self.renewals),
-            expires_ns=expires_ns,
+            expires_at_ns=expires_ns,
             key=self.key,
             address=self.machine,
         )
@@ -103,8 +103,8 @@ class FakeAuthorities:
     def issue(of: Authority, _public: bytes, identity: Identity, wall_ns: int) -> IssuedIdentity:
         return IssuedIdentity(
             uri=identity.uri,
-            begins_ns=wall_ns - BACKDATING_S * SECOND_NS,
-            expires_ns=wall_ns + of.node_life_s * SECOND_NS,
+            starts_at_ns=wall_ns - BACKDATING_S * SECOND_NS,
+            expires_at_ns=wall_ns + of.node_life_s * SECOND_NS,
             certificate=b"certificate",
             renewal=b"renewal",
             roots=of.roots,

@@ -261,8 +261,8 @@ class SimNetwork:
         end = connection.server
         goodbye = Goodbye()
         try:
-            if service.recognize is not None:
-                await service.recognize()
+            if service.authenticate is not None:
+                await service.authenticate()
             if service.authorize is not None:
                 service.authorize(method)
             if is_call:

@@ -44,7 +44,7 @@ _MUTATIONS = tuple(
 _ADMIN = Caller(
     identity=Identity(cluster_id=CLUSTER, role=Role.ADMIN, name=FIRST_ADMIN),
     serial="0",
-    expires_ns=FAR_NS,
+    expires_at_ns=FAR_NS,
 )
 
 
@@ -132,8 +132,8 @@ class HostileDeployer:
         request = DeployStackRequest(
             request_id=self._env.ids.new_id(),
             spec=spec,
-            is_prune=rng.random() < 0.7,
-            is_kept=rng.random() < 0.05,
+            prune=rng.random() < 0.7,
+            keep_on_failure=rng.random() < 0.05,
             is_rollback=is_rollback,
         )
         production, _, number = name.partition("-pr-")

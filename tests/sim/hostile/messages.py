@@ -58,7 +58,7 @@ class MessageSource:
         return kind(**given)
 
     def _draw_value(self, annotation: Any, name: str, depth: int) -> Any:
-        rng, kind = self._rng, codec.bare(annotation)
+        rng, kind = self._rng, codec.unwrap_type(annotation)
         if kind is str and rng.random() < self._malformed_rate:
             return rng.choice(MALFORMED_TEXTS)
         if kind in (str, int) and name in self._sources:

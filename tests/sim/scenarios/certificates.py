@@ -126,9 +126,7 @@ class _Scene:
         left = [w for w in self._cluster.workers if NodeId(w.name) not in self._removed]
         worker = rng.choice(left)
         self._world.trace.fault("remove", worker.name)
-        request = RemoveNodeRequest(
-            request_id=f"remove-{worker.name}", ref=worker.name, is_forced=True
-        )
+        request = RemoveNodeRequest(request_id=f"remove-{worker.name}", ref=worker.name, force=True)
         while True:
             try:
                 await caller.call("RemoveNode", request, RemoveResponse)
@@ -234,7 +232,7 @@ def _begin_renewals(
                 own.take(await renew())
         stand_in: Any = own
         try:
-            await renewal.keep_renewed(env, stand_in, renew, serial)
+            await renewal.run_renewal_loop(env, stand_in, renew, serial)
         except CallError as error:
             world.trace.note("identity", f"{machine} gives up: {error.message}")
             await asyncio.Event().wait()

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from skep.domain.rows.nodes import Node, NodeState
 from skep.netproxy.network.core.dead_nodes import PERIOD_S
-from skep.netproxy.network.dead_nodes import ANSWER_S
+from skep.netproxy.network.dead_nodes import PROBE_TIMEOUT_S
 from tests.sim.cluster.cluster import SimCluster, errors_are_problems
 from tests.sim.environment.world import Violation, World
 from tests.sim.scenarios.returning_nodes import strike
@@ -17,7 +17,7 @@ from tests.sim.scenarios.updates import started
 
 LOST_WITHIN_S = 12.0
 # A machine is tried this often; then its silence has to be noticed.
-NOTICED_WITHIN_S = PERIOD_S + ANSWER_S + 1.0
+NOTICED_WITHIN_S = PERIOD_S + PROBE_TIMEOUT_S + 1.0
 
 
 async def lost_machine(world: World) -> None:

@@ -30,11 +30,11 @@ from skep.domain.rows.pool import (
 from skep.errors import Retryable
 from skep.manager.storage.core.pool import candidates
 from skep.runtime.env import Env
-from skep.worker.adapters.description import StorageWatch
-from skep.worker.adapters.pool import PoolKeeper
+from skep.worker.adapters.description import StorageMonitor
+from skep.worker.adapters.pool import PoolReconciler
 from skep.worker.agent.agent import Agent
-from skep.worker.engine.adapters.work import Work
-from skep.worker.storage.adapters.gluster import Outcome
+from skep.worker.engine.adapters.work import BackgroundWork
+from skep.worker.storage.adapters.gluster import ReconcileResult
 from tests.sim.cluster.cluster import SimCluster, errors_are_problems
 from tests.sim.cluster.machine import Worker
 from tests.sim.environment.world import Violation, World
@@ -142,31 +142,33 @@ class Store:
         """See `Gluster.save`."""
         self._saved = wanted
 
-    def keep(self, wanted: StorageDirective) -> Outcome:
+    def keep(self, wanted: StorageDirective) -> ReconcileResult:
         """See `Gluster.keep`."""
         bricks = tuple(str(brick.node_id) for brick in wanted.bricks)
         if self._name not in bricks:
-            return Outcome(None)
+            return ReconcileResult(None)
         if wanted.coordinator_id == self._name and (wanted.serial, bricks) != self._done:
             if bricks != self._copies.places:
                 self._copies.change(self._name, bricks)
             self._done, self._applied = (wanted.serial, bricks), wanted.serial
         if wanted.applied != wanted.serial:
-            return Outcome(StorageReport(applied=self._applied))
+            return ReconcileResult(StorageReport(applied=self._applied))
         missed = self._copies.missed.get(self._name, set())
         behind = tuple(place for place, each in enumerate(bricks) if each in missed)
-        return Outcome(StorageReport(applied=self._applied, checked=wanted.round, behind=behind))
+        return ReconcileResult(
+            StorageReport(applied=self._applied, checked=wanted.round, behind=behind)
+        )
 
 
 async def copies(world: World) -> None:
     """See the module."""
 
-    async def at_once(_: Work, work: Any, *args: Any) -> Any:
+    async def at_once(_: BackgroundWork, work: Any, *args: Any) -> Any:
         return work(*args)
 
     with errors_are_problems(world), pytest.MonkeyPatch.context() as patch:
         # There are no threads in a simulated world.
-        patch.setattr(Work, "in_thread", at_once)
+        patch.setattr(BackgroundWork, "in_thread", at_once)
         await _play(world)
 
 
@@ -218,14 +220,14 @@ def _equip(worker: Worker, store: Store) -> None:
     """Let the worker's agents keep its part of the storage."""
 
     def equip(env: Env, agent: Agent, description: NodeDescription) -> None:
-        keeper = PoolKeeper(env, store, agent.fail_sharing)  # type: ignore[arg-type]
-        worker.directed = keeper.directed
+        keeper = PoolReconciler(env, store, agent.fail_shared_volume_tasks)  # type: ignore[arg-type]
+        worker.directed = keeper.apply_directive
 
         def describe(notes: Pairs) -> None:
-            agent.describe(replace(description, notes=notes))
+            agent.update_description(replace(description, attributes=notes))
 
         env.spawn("pool", keeper.run())
-        env.spawn("notes", StorageWatch(env, lambda: "", keeper).follow((), describe))
+        env.spawn("notes", StorageMonitor(env, lambda: "", keeper).watch((), describe))
 
     worker.equip = equip
 

@@ -52,7 +52,7 @@ async def crowds(world: World) -> None:
         errors_are_problems(world),
         mock.patch.object(Usage, "take", take),
         mock.patch.object(scheduler.Scheduler, "_place", slow),
-        mock.patch.object(scheduler, "LOOKED_AT_LIMIT", LOOKED_AT_LIMIT),
+        mock.patch.object(scheduler, "TASKS_PER_PASS", LOOKED_AT_LIMIT),
     ):
         await _changing_nodes(world, SimCluster(world, is_calm=True))
 

@@ -77,7 +77,9 @@ class SmallDisk:
     def equip(self, env: Env, agent: Agent, description: NodeDescription) -> None:
         def describe(condition: DiskCondition) -> None:
             problem, warning = condition.problem, condition.warning
-            agent.describe(replace(description, disk_problem=problem, disk_warning=warning))
+            agent.update_description(
+                replace(description, disk_problem=problem, disk_warning=warning)
+            )
 
         leftovers = Leftovers(self.data_paths, {PROCESS: self}, lambda: agent.view.core)
         Reclaimer(env, leftovers, self.measure, DEFAULT_DISK_PERCENT).start(describe)

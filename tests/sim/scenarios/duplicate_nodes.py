@@ -15,7 +15,7 @@ from skep.domain.base import SECOND_NS, NodeId
 from skep.domain.messages.session import Assignment
 from skep.domain.rows.nodes import Node, NodeState
 from skep.domain.spec.service import Placement, RestartPolicy, RunSpec, ServiceSpec, TaskSpec
-from skep.manager.endpoints.service import SIGN_OF_LIFE_S
+from skep.manager.endpoints.service import KEEPALIVE_S
 from tests.sim.cluster.cluster import TOLERATED, SimCluster, errors_are_problems, make_nemesis
 from tests.sim.cluster.machine import Worker
 from tests.sim.cluster.volumes import MachineVolumes
@@ -152,7 +152,7 @@ async def locked_out(world: World) -> None:
             world.after(5.0, strike(world, copy.agent, "cut"))
         await stage.until("both copies are recorded", lambda node: len(node.duplicates) == 2)
 
-        await asyncio.sleep(SIGN_OF_LIFE_S + 1.0)
+        await asyncio.sleep(KEEPALIVE_S + 1.0)
         version = copies[0].progress.applied_version
         power_off(original)
         await stage.change_leader()

@@ -62,7 +62,7 @@ async def _stack(cluster: SimCluster, client: Cluster) -> None:
     await client.stacks.deploy(stack, configs=(page,), secrets=(key,))
     await all_run(cluster)
     new = ConfigSpec(name="page", data=b"new")
-    await client.configs.create(new, stack=STACK, is_versioned=True)
+    await client.configs.create(new, stack=STACK, versioned=True)
     await start_again(cluster, client, "app")
 
 
@@ -122,7 +122,7 @@ async def lost_volumes(world: World) -> None:
         with suppress(Refused):
             await client.nodes.remove(worker.name)
             raise Violation("a node with the only content of a volume was removed by mistake")
-        await client.nodes.remove(worker.name, is_forced=True)
+        await client.nodes.remove(worker.name, force=True)
         await asyncio.sleep(WAITS_S)
         if cluster.starts["database.1"] > 1:
             raise Violation("a database started with an empty volume, which nobody had accepted")

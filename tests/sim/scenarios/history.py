@@ -13,16 +13,16 @@ from pathlib import Path
 
 from skep.client import connect
 from skep.domain.base import SECOND_NS
-from skep.domain.messages.history import MEASURES, STEP_S, HistoryOf, Mark, Reading, Subject
+from skep.domain.messages.history import MEASURES, STEP_S, Annotation, HistoryOf, Sample, Subject
 from skep.domain.rows.nodes import NodeDescription
 from skep.manager.timeseries.adapters.database import Database
 from skep.manager.timeseries.core.minutes import Minute
-from skep.manager.timeseries.core.retention import Question, Table
+from skep.manager.timeseries.core.retention import RangeQuery, Table
 from skep.manager.timeseries.service import LAG_S, PERIOD_S
 from skep.runtime.env import Env
-from skep.worker.adapters.recorder import MOMENTS_AT_ONCE, Recorder
+from skep.worker.adapters.recorder import MIN_BATCHES_PER_REPORT, Recorder
 from skep.worker.agent.agent import Agent
-from skep.worker.images.managers import ManagerCalls
+from skep.worker.images.managers import ManagerClient
 from tests.sim.cluster.cluster import MANAGERS, SimCluster, errors_are_problems
 from tests.sim.environment.world import Violation, World
 from tests.sim.scenarios.returning_nodes import strike
@@ -30,28 +30,28 @@ from tests.sim.scenarios.updates import started
 
 CUT_S, CALM_S = 45.0, 15.0
 # The points that a killed leader may take with it: those since the others have last asked.
-LOST_POINTS = int(PERIOD_S) // STEP_S + MOMENTS_AT_ONCE
-USE = Reading(subject=Subject.NODE, values=(1.0,) * len(MEASURES[Subject.NODE]))
+LOST_POINTS = int(PERIOD_S) // STEP_S + MIN_BATCHES_PER_REPORT
+USE = Sample(subject=Subject.NODE, values=(1.0,) * len(MEASURES[Subject.NODE]))
 
 
 class MemoryDisk:
-    """The real database, in memory and without its thread; see `HistoryDisk`."""
+    """The real database, in memory and without its thread; see `TimeSeriesStorage`."""
 
     def __init__(self) -> None:
         self.database = Database(Path(":memory:"))
 
     async def open(self) -> None: ...
 
-    async def write(self, minutes: Sequence[Minute], marks: Sequence[Mark]) -> None:
+    async def write(self, minutes: Sequence[Minute], marks: Sequence[Annotation]) -> None:
         self.database.write(minutes, marks)
 
-    async def sum_up(self, now_s: int) -> None:
-        self.database.sum_up(now_s)
+    async def downsample(self, now_s: int) -> None:
+        self.database.downsample(now_s)
 
-    async def read(self, question: Question, recent: Sequence[Minute]) -> Table:
-        return self.database.read(question, recent)
+    async def read(self, query: RangeQuery, recent: Sequence[Minute]) -> Table:
+        return self.database.read(query, recent)
 
-    async def marks(self, since_s: int) -> tuple[Mark, ...]:
+    async def marks(self, since_s: int) -> tuple[Annotation, ...]:
         return self.database.marks(since_s)
 
     async def close(self) -> None: ...
@@ -73,10 +73,10 @@ async def history(world: World) -> None:
 
 
 def _record(managers: Sequence[str], env: Env, _: Agent, __: NodeDescription) -> None:
-    async def read() -> tuple[Reading, ...]:
+    async def read() -> tuple[Sample, ...]:
         return (USE,)
 
-    env.spawn("history", Recorder(env, ManagerCalls(env, lambda: (*managers,)), read).run())
+    env.spawn("history", Recorder(env, ManagerClient(env, lambda: (*managers,)), read).run())
 
 
 async def _play(cluster: SimCluster) -> None:
@@ -94,15 +94,15 @@ async def _play(cluster: SimCluster) -> None:
     revive()
     await env.clock.sleep(CALM_S)
     span_s = (env.wall() // SECOND_NS - began_s) // STEP_S * STEP_S
-    await env.clock.sleep(PERIOD_S + MOMENTS_AT_ONCE * STEP_S)
+    await env.clock.sleep(PERIOD_S + MIN_BATCHES_PER_REPORT * STEP_S)
     for address in cluster.control_addresses:
         client = connect([address], env=env)
         since_s = env.wall() // SECOND_NS - LAG_S - began_s
         found = await client.history.get(
-            HistoryOf.NODES, since_s=since_s, step_s=STEP_S, is_stale=True
+            HistoryOf.NODES, since_s=since_s, step_s=STEP_S, allow_stale=True
         )
         await client.close()
-        curves = {each.name: each.points for each in found.curves if each.measure == "cpu"}
+        curves = {each.name: each.points for each in found.series if each.measure == "cpu"}
         for worker in cluster.workers:
             first = math.ceil((began_s - found.first_s) / STEP_S)
             points = curves.get(worker.name, ())[first : first + span_s // STEP_S]

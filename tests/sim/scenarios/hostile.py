@@ -140,13 +140,13 @@ async def _interfere(cluster: SimCluster, client: Cluster, rng: Random, until: f
         action, lasts_s = next(actions), rng.uniform(1.0, 4.0)
         with contextlib.suppress(ClientError):
             if action == "remove user":
-                await client.people.remove(USER.id)
+                await client.users.remove(USER.id)
                 await wait_for_gates(are_closed=False, within_s=lasts_s)
                 await _write_user(cluster)
             elif action == "limit user":
-                await client.people.set_quota(USER.id, Quota(tasks=1), ports_removed="80,8080")
+                await client.users.set_quota(USER.id, Quota(tasks=1), ports_removed="80,8080")
                 await wait_for_gates(are_closed=False, within_s=lasts_s)
-                await client.people.set_quota(USER.id, Quota(), ports_added="80,8080")
+                await client.users.set_quota(USER.id, Quota(), ports_added="80,8080")
             elif (leader := cluster.leader()) is not None:
                 process = world.nodes[leader.config.node_id]
                 world.trace.fault("kill", process.name)

@@ -135,7 +135,7 @@ async def _remove_node(databases: Databases) -> None:
     async def insist() -> None:
         while True:
             with contextlib.suppress(Refused):
-                await databases.client.nodes.remove(databases.home.name, is_forced=True)
+                await databases.client.nodes.remove(databases.home.name, force=True)
                 return
             await asyncio.sleep(1.0)
 

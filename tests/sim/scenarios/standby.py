@@ -9,7 +9,7 @@ from skep.domain.rows.authority import NODE_LIFE_S
 from skep.manager.dispatcher.core import liveness
 from skep.runtime.env import Stream
 from skep.worker.session.actor import METHOD
-from skep.worker.session.standby import DEADLINE_S, FIRST_AFTER_S
+from skep.worker.session.standby import DEADLINE_S, INITIAL_DELAY_RANGE_S
 from tests.sim.cluster.cluster import SimCluster, errors_are_problems
 from tests.sim.environment import network
 from tests.sim.environment.identities import new_authority
@@ -35,12 +35,14 @@ async def standby(world: World) -> None:
     with (
         errors_are_problems(world),
         mock.patch.object(network._SimChannel, "open", noted),
-        mock.patch.object(liveness, "FEW_WORKERS", 0),
-        mock.patch.object(liveness, "RETURN_OF_EACH_S", liveness.RETURN_LIMIT_S),
+        mock.patch.object(liveness, "RECONNECT_SPREAD_THRESHOLD", 0),
+        mock.patch.object(
+            liveness, "RECONNECT_SPREAD_PER_WORKER_S", liveness.MAX_RECONNECT_SPREAD_S
+        ),
     ):
         cluster = SimCluster(world, authority=new_authority(NODE_LIFE_S))
         await started(cluster)
-        await asyncio.sleep(max(FIRST_AFTER_S) + DEADLINE_S)
+        await asyncio.sleep(max(INITIAL_DELAY_RANGE_S) + DEADLINE_S)
         killed_at = world.now()
         await _change_leader(world, cluster)
     if late := sum(at >= killed_at for at in used.values()):

@@ -112,7 +112,7 @@ async def _interfere(
                 update = UpdateServiceRequest(request_id=request_id, ref=spec.name, spec=spec)
                 await insist(caller, "UpdateService", update)
                 break
-            if task.is_at_work and rng.random() < STOPPED_EACH_LOOK:
+            if task.is_active_job_task and rng.random() < STOPPED_EACH_LOOK:
                 by_hand.add(task.id)
                 stop = RestartTaskRequest(request_id=request_id, ref=task.id)
                 with suppress(Refused, NotFound):
@@ -153,8 +153,8 @@ def _are_done(cluster: SimCluster) -> bool:
     return bool(services) and all(
         service.job is not None
         and not service.job.active
-        and service.newest_run is not None
-        and service.newest_run.completed == service.newest_run.wanted
+        and service.latest_run is not None
+        and service.latest_run.completed == service.latest_run.wanted
         for service in services
     )
 

@@ -14,9 +14,9 @@ from skep.domain.base import NodeId, Struct, TaskId, replace
 from skep.domain.messages import endpoints, session
 from skep.domain.messages.logs import LogLine, LogStream
 from skep.domain.rows.nodes import (
-    ENCRYPTION_NOTE,
+    ENCRYPTION_ATTRIBUTE,
+    SUBNETS_ATTRIBUTE,
     SUBNETS_LIMIT,
-    SUBNETS_NOTE,
     NodeDescription,
     NodeRole,
 )
@@ -159,7 +159,10 @@ class Agent:
             memory_bytes=8 << 30,
             engines=ENGINES,
             plane="relay",
-            notes=((ENCRYPTION_NOTE, "wireguard"), (SUBNETS_NOTE, str(SUBNETS_LIMIT))),
+            attributes=(
+                (ENCRYPTION_ATTRIBUTE, "wireguard"),
+                (SUBNETS_ATTRIBUTE, str(SUBNETS_LIMIT)),
+            ),
         )
         self.changed = asyncio.Event()
         self._agents = agents
@@ -315,7 +318,7 @@ class Agent:
             await stream.receive()
 
     def _read_log(
-        self, wanted: session.LogWanted, request: session.LogStreamRequest
+        self, wanted: session.TaskLogRequest, request: session.LogStreamRequest
     ) -> session.LogPage:
         texts = self._agents.output.get(wanted.task_id, ())
         first = 0 if request.tail is None else max(len(texts) - request.tail, 0)

@@ -21,7 +21,7 @@ from skep.domain.rows.stacks import Stack
 from skep.domain.rows.states import TaskState
 from skep.identity import authority
 from skep.manager.leader.bootstrap import ManagerConfig
-from skep.manager.raft.core.members import Member, in_order
+from skep.manager.raft.core.members import Member, sorted_members
 from skep.manager.raft.core.model import RemovedFromCluster, Settings
 from skep.manager.server.node import ManagerNode
 from skep.manager.store.core.tables import Tables
@@ -96,7 +96,7 @@ class InProcessCluster:
     async def _boot(self, count: int) -> None:
         world = self._world = World(SEED)
         addresses = self._addresses = ADDRESSES[:count]
-        members = in_order(
+        members = sorted_members(
             Member(n, f"127.32.0.{n}:4001", True, f"m{n}-id", f"m{n}", address)
             for n, address in enumerate(addresses, start=1)
         )
@@ -223,8 +223,8 @@ class InProcessCluster:
         """Make all further calls as an existing user, instead of as the first administrator."""
         user = self.tables.get(User, name)
         assert user is not None, f"no such user: {name}"
-        identity = Identity(cluster_id=CLUSTER, role=user.role.certified, name=name)
-        caller = Caller(identity=identity, serial=user.serials[-1], expires_ns=FAR_NS)
+        identity = Identity(cluster_id=CLUSTER, role=user.role.certificate_role, name=name)
+        caller = Caller(identity=identity, serial=user.serials[-1], expires_at_ns=FAR_NS)
         credentials = self._world.network.identity("client")
         credentials.caller = lambda method, wall_ns: caller  # type: ignore[method-assign]
 
@@ -270,7 +270,7 @@ class InProcessCluster:
     def tasks(self, service: str) -> list[Task]:
         """Return the tasks of a service, ordered by slot and then by age."""
         tasks = self.tables.tasks_of_service(self.service(service).id)
-        return sorted(tasks, key=lambda task: (task.slot, task.created_ns))
+        return sorted(tasks, key=lambda task: (task.slot, task.created_at_ns))
 
     def task(self, name: str) -> Task:
         """Return the latest task of a slot, such as "web.1"."""
@@ -319,7 +319,7 @@ class InProcessCluster:
         assert supervisor is not None
         for child in supervisor._children:
             if child.name in self._frozen:
-                work = supervisor._keep_up(child)
+                work = supervisor._supervise(child)
                 supervisor._tasks[child.name] = supervisor._env.spawn(child.name, work)
         self._frozen.clear()
         self.agents.is_frozen = False
@@ -344,4 +344,6 @@ class InProcessCluster:
 
 @functools.cache
 def _authority() -> Authority:
-    return authority.found(CLUSTER, time.time_ns(), RandomIds(random.Random("authority")))
+    return authority.create_authority(
+        CLUSTER, time.time_ns(), RandomIds(random.Random("authority"))
+    )

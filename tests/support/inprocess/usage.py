@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from skep.domain.messages.history import Curve, GetHistoryRequest, GetHistoryResponse, HistoryOf
+from skep.domain.messages.history import GetHistoryRequest, GetHistoryResponse, HistoryOf, Series
 
 MEASURES = ("cpu", "memory", "received", "sent", "read", "written")
 
@@ -12,8 +12,8 @@ def constant_usage(request: GetHistoryRequest, value: float, *services: str) -> 
     points = (value,) * (request.since_s // request.step_s)
     measures = MEASURES if request.of is HistoryOf.SERVICES else ()
     curves = tuple(
-        Curve(name=name, measure=measure, points=points)
+        Series(name=name, measure=measure, points=points)
         for name in services
         for measure in measures
     )
-    return GetHistoryResponse(first_s=0, step_s=request.step_s, curves=curves)
+    return GetHistoryResponse(first_s=0, step_s=request.step_s, series=curves)

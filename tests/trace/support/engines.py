@@ -22,13 +22,13 @@ from skep.worker.core.events import (
     CallDue,
     CallFailed,
     CallSucceeded,
-    Moment,
+    EventTime,
     ScheduleCall,
     StartCall,
     TaskEffect,
 )
 from skep.worker.core.hooks import KEYS, hooks_at
-from skep.worker.core.start_blockers import obstacle
+from skep.worker.core.start_blockers import start_blocker
 from skep.worker.core.task import TaskMachine
 from skep.worker.engine.protocol import Exit, Started
 from tests.trace.support import programs
@@ -89,13 +89,13 @@ class Engines:
             is_news = self._assign()
             is_news |= self._report()
 
-    def lose(self, node: str) -> None:
+    def set_lost_nodes(self, node: str) -> None:
         """A machine dies with its tasks, and the leader has noticed."""
         for task_id, running in tuple(self.tasks.items()):
             if running.machine.assignment.task.node_id == node:
                 running.program = None
                 del self.tasks[task_id]
-        self.stage.lose(node)
+        self.stage.set_lost_nodes(node)
 
     def execute(self, service: str, words: tuple[str, ...]) -> None:
         """Run a program in the tasks of a service."""
@@ -116,30 +116,30 @@ class Engines:
                 continue
             running = self.tasks.get(task.id)
             if running is None and not task.is_terminal:
-                self._take_up(task)
+                self._add_task(task)
                 is_news = True
             elif running is not None and running.machine.desired is not task.desired_state:
                 machine = running.machine
-                self._carry_out(running, machine.want(self._at(), task.desired_state))
+                self._apply_plan(running, machine.set_desired(self._at(), task.desired_state))
                 if task.desired_state in (DesiredState.SHUTDOWN, DesiredState.REMOVE):
-                    self._carry_out(running, machine.drain(self._at()))
+                    self._apply_plan(running, machine.drain(self._at()))
                 is_news = True
         return is_news
 
-    def _take_up(self, task: Task) -> None:
+    def _add_task(self, task: Task) -> None:
         row = self.stage.store.tables.get(Revision, revision_id(task.service_id, task.revision))
         assert row is not None, task
         assignment = Assignment(task=task, spec=row.spec)
         mounts = row.spec.task.run.mounts
         shared = {each.target: self.shared.setdefault(each.source, set()) for each in mounts}
-        machine = TaskMachine(assignment, task.status, partial(self._obstacle, task.node_id))
+        machine = TaskMachine(assignment, task.status, partial(self._blocker, task.node_id))
         running = self.tasks[task.id] = _Running(machine, Files(shared))
-        self._carry_out(running, machine.begin(self._at(), None))
+        self._apply_plan(running, machine.start(self._at(), None))
 
-    def _obstacle(self, node: NodeId | None, new: TaskMachine) -> str:
+    def _blocker(self, node: NodeId | None, new: TaskMachine) -> str:
         machines = (each.machine for each in self.tasks.values())
         here = [each for each in machines if each.assignment.task.node_id == node]
-        return obstacle(new, here, (), is_led=True)
+        return start_blocker(new, here, (), has_leader=True)
 
     def _report(self) -> bool:
         is_news = False
@@ -154,25 +154,25 @@ class Engines:
 
     # ------------------------------------------------------------------------------- the engine
 
-    def _at(self) -> Moment:
-        return Moment(self.stage.clock.now(), self.stage.clock.wall())
+    def _at(self) -> EventTime:
+        return EventTime(self.stage.clock.now(), self.stage.clock.wall())
 
-    def _carry_out(self, running: _Running, effects: list[TaskEffect]) -> None:
+    def _apply_plan(self, running: _Running, effects: list[TaskEffect]) -> None:
         for effect in effects:
             match effect:
                 case ScheduleCall(call, task_id, due):
-                    come_due = partial(self._came_due, running, CallDue(task_id, call, due))
+                    come_due = partial(self._handle_due, running, CallDue(task_id, call, due))
                     self.stage.clock.call_at(due, come_due)
                 case StartCall(call):
                     self._call(running, effect)
 
-    def _came_due(self, running: _Running, due: CallDue) -> None:
+    def _handle_due(self, running: _Running, due: CallDue) -> None:
         if running.machine.assignment.task.id in self.tasks:
-            self._carry_out(running, running.machine.step(self._at(), due))
+            self._apply_plan(running, running.machine.step(self._at(), due))
 
     def _done(self, running: _Running, call: Call, result: Started | Exit | str | None) -> None:
         done = CallSucceeded(running.machine.assignment.task.id, call, result)
-        self._carry_out(running, running.machine.step(self._at(), done))
+        self._apply_plan(running, running.machine.step(self._at(), done))
 
     def _call(self, running: _Running, effect: StartCall) -> None:
         run, at = running.machine.assignment.spec.task.run, self._at()
@@ -183,7 +183,7 @@ class Engines:
             case Call.START:
                 self._say(running, "starts")
                 running.program = programs.run(words_of(run), running.files)
-                self._done(running, Call.START, Started(pid=PID, started_ns=at.wall_ns))
+                self._done(running, Call.START, Started(pid=PID, started_at_ns=at.wall_ns))
                 self._go_on(running, running.program)
             case Call.WAIT:
                 pass
@@ -227,7 +227,7 @@ class Engines:
                 why = f"{KEYS[call]} failed: exit code {ended.value}"
                 task_id = running.machine.assignment.task.id
                 failed = CallFailed(task_id, call, why, is_retryable=False)
-                self._carry_out(running, running.machine.step(self._at(), failed))
+                self._apply_plan(running, running.machine.step(self._at(), failed))
 
         go_on()
 
@@ -257,7 +257,7 @@ class Engines:
             return
         running.program = None
         self._say(running, f"ends {exit_code}")
-        end = Exit(exit_code=exit_code, ended_ns=self._at().wall_ns)
+        end = Exit(exit_code=exit_code, finished_at_ns=self._at().wall_ns)
         self._done(running, Call.WAIT, end)
         if running.is_stopping:
             self._done(running, Call.STOP, None)

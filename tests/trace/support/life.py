@@ -23,7 +23,7 @@ from skep.domain.spec.service import (
     ServiceSpec,
 )
 from skep.errors import CallError
-from skep.manager.dispatcher.core.liveness import mark_ended
+from skep.manager.dispatcher.core.liveness import mark_fenced_tasks
 from skep.manager.resources.core.status import service_view
 from tests.trace.support.stage import Stage
 
@@ -149,15 +149,15 @@ class Life:
     def register(self, node: str) -> None:
         self.stage.register(node, memory_bytes=4 * GIB)
 
-    def lose(self, node: str, is_dead: bool) -> None:
+    def set_lost_nodes(self, node: str, is_dead: bool) -> None:
         if NodeId(node) in self.stage.workers:
-            (self.stage.lose if is_dead else self.stage.mark_down)(node)
+            (self.stage.set_lost_nodes if is_dead else self.stage.mark_down)(node)
 
     def mark_ended(self, node: str) -> None:
         """A lost node has been silent for so long that it has stopped its exclusive tasks."""
         row: Node | None = self.stage.store.tables.get(Node, node)
         if row is not None and row.state is NodeState.DOWN:
-            self.stage.store.commit(lambda tx: mark_ended(tx, row.id, 2 * LONG_S, 100))
+            self.stage.store.commit(lambda tx: mark_fenced_tasks(tx, row.id, 2 * LONG_S, 100))
 
     def work(self) -> None:
         self.stage.work()
@@ -261,7 +261,7 @@ class Life:
 
     def _check_converged(self, service: Service) -> None:
         tables = self.stage.store.tables
-        tasks = sorted(tables.tasks_of_service(service.id), key=lambda task: task.created_ns)
+        tasks = sorted(tables.tasks_of_service(service.id), key=lambda task: task.created_at_ns)
         # After a rollback, an older task of the slot may be the one that runs.
         newest = list({task.slot: task for task in tasks}.values())
         wanted = {task.slot: task for task in tasks if task.is_wanted}

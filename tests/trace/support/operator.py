@@ -26,7 +26,7 @@ from skep.domain.rows.stacks import Stack
 from skep.domain.rows.updates import StackUpdate
 from skep.errors import CallError
 from skep.manager.control.core import stacks
-from skep.manager.dispatcher.core.liveness import mark_ended
+from skep.manager.dispatcher.core.liveness import mark_fenced_tasks
 from skep.manager.resources.core.find import find
 from skep.manager.resources.core.status import service_view
 from skep.manager.stacks.core import stack_updates
@@ -154,7 +154,7 @@ class Operator:
         try:
             found = read_files(self.files, names, environ, warnings.append)
         except StackFileError as error:
-            self.said = "\n".join((*warnings, str(error), *error.others))
+            self.said = "\n".join((*warnings, str(error), *error.additional_errors))
             return Exit.USAGE
         self.said = "".join(f"{line}\n" for line in warnings)
         options = StackDeployOptions(
@@ -176,7 +176,7 @@ class Operator:
             with redirect_stderr(output):
                 at_once(command(Cluster(cast("Caller", caller))))
         except Failure as failure:
-            output.write("\n".join((str(failure), *failure.after())))
+            output.write("\n".join((str(failure), *failure.detail_lines())))
             return failure.code
         except Interrupted:
             return Exit.INTERRUPTED
@@ -217,7 +217,7 @@ class Operator:
 
     def mark_ended(self, node: str) -> None:
         """A lost node has been silent for so long that its exclusive tasks have ended."""
-        self.stage.store.commit(lambda tx: mark_ended(tx, NodeId(node), 3600.0, 100))
+        self.stage.store.commit(lambda tx: mark_fenced_tasks(tx, NodeId(node), 3600.0, 100))
 
     # ---------------------------------------------------------------------------- what happened
 

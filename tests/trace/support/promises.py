@@ -7,7 +7,14 @@ from collections.abc import Collection, Sequence
 from skep.domain.base import ServiceId, TaskId
 from skep.domain.rows.nodes import Node, NodeState
 from skep.domain.rows.objects import Service, Task
-from skep.domain.rows.states import LEGAL_MOVES, TERMINAL, DesiredState, TaskState, Writer, order
+from skep.domain.rows.states import (
+    LEGAL_TRANSITIONS,
+    TERMINAL,
+    DesiredState,
+    TaskState,
+    Writer,
+    order,
+)
 from skep.domain.spec.service import PortMode
 from skep.manager.orchestrator.core.snapshot import STOP_MARGIN_NS
 from skep.manager.store.core.command import Change
@@ -26,7 +33,7 @@ def check_move(old: Task, new: Task, writer: Writer) -> None:
         assert before not in TERMINAL, (before, after)
         assert order(after) > order(before), (before, after)
     else:
-        assert writer in LEGAL_MOVES.get((before, after), ()), (before, after, writer)
+        assert writer in LEGAL_TRANSITIONS.get((before, after), ()), (before, after, writer)
 
 
 def check(store: InstantStore, lost: Collection[TaskId]) -> None:
@@ -49,8 +56,8 @@ def check(store: InstantStore, lost: Collection[TaskId]) -> None:
         # One wanted task, or two during a hand-over if the older one has served or was lost.
         assert len(tasks) <= 2, f"slot {slot} is wanted {len(tasks)} times: {tasks}"
         if len(tasks) == 2:
-            older = min(tasks, key=lambda task: (task.created_ns, task.version))
-            may_serve = older.healthy_ns is not None or older.id in lost
+            older = min(tasks, key=lambda task: (task.created_at_ns, task.version))
+            may_serve = older.healthy_at_ns is not None or older.id in lost
             assert may_serve, f"slot {slot} keeps what never served: {tasks}"
     _check_ports(store)
     _check_reservations(store)
@@ -68,7 +75,7 @@ def check_starts(store: InstantStore, changes: Sequence[Change]) -> None:
             continue
         _check_alone(store, new)
         for other in tables.tasks_of_service(new.service_id):
-            since_ns = max(new.created_ns, other.updated_ns)
+            since_ns = max(new.created_at_ns, other.updated_at_ns)
             if store.database.wall_ns - since_ns >= STOP_MARGIN_NS:
                 continue
             node = tables.get(Node, other.node_id or "")

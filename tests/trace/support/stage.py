@@ -30,7 +30,7 @@ from skep.domain.messages.control import (
 from skep.domain.messages.planning import PlanStackRequest, PlanStackResponse
 from skep.domain.messages.session import TaskReport
 from skep.domain.rows.nodes import (
-    SUBNETS_NOTE,
+    SUBNETS_ATTRIBUTE,
     Availability,
     Node,
     NodeDescription,
@@ -47,12 +47,12 @@ from skep.manager.control.core import nodes, services, stacks
 from skep.manager.control.core.planning import plan_stack
 from skep.manager.dispatcher.core.statuses import store_reports
 from skep.manager.orchestrator.actor import Orchestrator, Reaper
-from skep.manager.reconciler.index import Followed
+from skep.manager.reconciler.index import LiveIndex
 from skep.manager.reconciler.loop import Reconciler, key_queue
 from skep.manager.resources.core import networks
 from skep.manager.scheduler.actor import Scheduler
 from skep.manager.stacks.core import stack_updates
-from skep.manager.stacks.preview_reaper import Expiry
+from skep.manager.stacks.preview_reaper import PreviewReaper
 from skep.manager.stacks.updater import StackUpdater
 from skep.manager.store.core.command import Change
 from skep.manager.store.core.transaction import Transaction
@@ -85,7 +85,7 @@ ACTORS: dict[str, tuple[Callable[..., Reconciler], Writer]] = {
     "scheduler": (Scheduler, Writer.SCHEDULER),
     "reaper": (Reaper, Writer.ORCHESTRATOR),
     "stacks": (StackUpdater, Writer.ORCHESTRATOR),
-    "previews": (partial(Expiry, delete_files=_delete_files), Writer.ORCHESTRATOR),
+    "previews": (partial(PreviewReaper, delete_files=_delete_files), Writer.ORCHESTRATOR),
 }
 
 
@@ -122,7 +122,7 @@ class Stage:
     """A cluster that a test controls step by step."""
 
     def __init__(self, seed: int = 0) -> None:
-        Followed.passes_per_check = 1
+        LiveIndex.passes_per_check = 1
         rng = Random(seed)
         self.clock = InstantClock()
         self.store = InstantStore(self.clock)
@@ -306,7 +306,7 @@ class Stage:
         labels: Pairs = (),
         cpu_nano: int = 8 * SECOND_NS,
         memory_bytes: int = 8 << 30,
-        notes: Pairs = ((SUBNETS_NOTE, "8"),),
+        notes: Pairs = ((SUBNETS_ATTRIBUTE, "8"),),
     ) -> None:
         """A worker registers, for the first time or again."""
         description = NodeDescription(
@@ -315,7 +315,7 @@ class Stage:
             cpu_nano=cpu_nano,
             memory_bytes=memory_bytes,
             engines=ENGINES,
-            notes=notes,
+            attributes=notes,
         )
         node_id = NodeId(name)
 
@@ -347,7 +347,7 @@ class Stage:
             self._say(f"{name} is down")
             self.store.commit(lambda tx: tx.update(replace(node, state=NodeState.DOWN)))
 
-    def lose(self, name: str) -> None:
+    def set_lost_nodes(self, name: str) -> None:
         """A machine dies with all of its tasks, and the leader has noticed. When it returns, its
         worker reports that."""
         worker = self.workers[NodeId(name)]
@@ -386,7 +386,7 @@ class Stage:
                 if state is not None:
                     self.report(task, state, "" if state not in _BAD_ENDS else "exit 1")
                     is_news = True
-                elif self.status(task).counter > task.status.counter or task.lost_ns is not None:
+                elif self.status(task).counter > task.status.counter or task.lost_at_ns is not None:
                     is_news |= self.send(
                         task.node_id, TaskReport(task_id=task.id, status=self.status(task))
                     )
@@ -451,7 +451,7 @@ class Stage:
     def tasks(self, name: str = "web") -> list[Task]:
         """A service's tasks by slot, oldest first."""
         rows = [task for task in self.store.tables.all(Task) if task.service_name == name]
-        return sorted(rows, key=lambda task: (task.slot, task.created_ns))
+        return sorted(rows, key=lambda task: (task.slot, task.created_at_ns))
 
     def network(self, name: str) -> Network | None:
         return cast("Network | None", self.store.tables.named(Network, name))
@@ -490,7 +490,7 @@ class Stage:
             if isinstance(row, Service) and row.job is not None:
                 self._tell_runs(row.name, row.job, old.job if isinstance(old, Service) else None)
         tasks = [change.row for change in changes if isinstance(change.row, Task)]
-        self._lost |= {task.id for task in tasks if task.lost_ns is not None}
+        self._lost |= {task.id for task in tasks if task.lost_at_ns is not None}
         check(self.store, self._lost)
         check_starts(self.store, changes)
 

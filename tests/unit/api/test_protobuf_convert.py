@@ -16,14 +16,22 @@ from skep.domain.messages.control import CreateServiceRequest, GetRequest
 from skep.domain.messages.joining import JoinToken
 from skep.domain.messages.session import AssignmentSet
 from skep.domain.rows.nodes import Node
-from skep.domain.rows.objects import Registry, Request, Secret, Service, Task, TaskUser, UnlockKey
+from skep.domain.rows.objects import (
+    IdempotencyRecord,
+    Registry,
+    Secret,
+    Service,
+    Task,
+    TaskUser,
+    UnlockKey,
+)
 from skep.domain.rows.pool import StorageReport
 from skep.domain.spec.service import Port, RunSpec, ServiceSpec, TaskSpec
 from skep.errors import Rejected
 from tests.support.domain import all_structs, any_of, least
 
 # Rows that never leave the database, and what travels as text.
-UNSENT = {Request, JoinToken, UnlockKey, Secret, Registry, StorageReport, TaskUser}
+UNSENT = {IdempotencyRecord, JoinToken, UnlockKey, Secret, Registry, StorageReport, TaskUser}
 SENT = [kind for kind in all_structs() if kind not in UNSENT]
 
 # Fewer than elsewhere: most kinds are drawn as parts of others as well.
@@ -52,7 +60,7 @@ def test_every_object_survives_protobuf(kind: type[Struct], data: st.DataObject)
 
 
 def test_every_object_has_its_message() -> None:
-    assert {kind for kind in descriptors.described() if issubclass(kind, Struct)} == set(SENT)
+    assert {kind for kind in descriptors.api_types() if issubclass(kind, Struct)} == set(SENT)
 
 
 @pytest.mark.parametrize("kind", SENT, ids=lambda kind: kind.__name__)

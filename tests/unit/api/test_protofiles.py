@@ -36,15 +36,15 @@ service Rows {
 
 
 def test_the_files_describe_the_present_types() -> None:
-    found = {path.name: path.read_text() for path in protofiles.FOLDER.iterdir()}
-    assert found == protofiles.texts(), "run `make api`"
+    found = {path.name: path.read_text() for path in protofiles.PROTO_DIR.iterdir()}
+    assert found == protofiles.render_files(), "run `make api`"
 
 
 @pytest.mark.process
 def test_protoc_reads_in_the_files_what_servers_know(tmp_path: Path) -> None:
-    root, to = protofiles.FOLDER.parents[1], tmp_path / "set"
+    root, to = protofiles.PROTO_DIR.parents[1], tmp_path / "set"
     protoc = (sys.executable, "-m", "grpc_tools.protoc", f"-I{root}", f"--descriptor_set_out={to}")
-    subprocess.run((*protoc, *protofiles.FOLDER.iterdir()), check=True, timeout=60.0)
+    subprocess.run((*protoc, *protofiles.PROTO_DIR.iterdir()), check=True, timeout=60.0)
     known = descriptors.pool().FindFileByName("skep/v1/skep.proto").serialized_pb
     assert _described(FileDescriptorSet.FromString(to.read_bytes()).file) == _described(
         [FileDescriptorProto.FromString(known)]
@@ -85,7 +85,7 @@ def _described(files: Iterable[FileDescriptorProto]) -> dict[str, Any]:
     ],
 )
 def test_changes_that_no_client_notices(old: str, new: str) -> None:
-    assert protofiles.moved(BEFORE, BEFORE.replace(old, new)) == []
+    assert protofiles.find_breaking_changes(BEFORE, BEFORE.replace(old, new)) == []
 
 
 @pytest.mark.parametrize(
@@ -112,28 +112,28 @@ def test_changes_that_no_client_notices(old: str, new: str) -> None:
     ],
 )
 def test_changes_that_break_clients_are_found(old: str, new: str, says: str) -> None:
-    (found,) = protofiles.moved(BEFORE, BEFORE.replace(old, new))
+    (found,) = protofiles.find_breaking_changes(BEFORE, BEFORE.replace(old, new))
     assert found.startswith(says)
 
 
 def test_a_renamed_type_keeps_its_numbers() -> None:
     renamed = BEFORE.replace("message Row", "message Line").replace("stream Row", "stream Line")
-    assert protofiles.moved(BEFORE, renamed) == []
-    (found,) = protofiles.moved(BEFORE, renamed.replace("string id", "string key"))
+    assert protofiles.find_breaking_changes(BEFORE, renamed) == []
+    (found,) = protofiles.find_breaking_changes(BEFORE, renamed.replace("string id", "string key"))
     assert found == "Row: number 1 would change from string id to string key"
 
 
 def test_numbers_of_removed_fields_belong_to_present_types() -> None:
-    assert set(descriptors.REMOVED) <= {get_wire_name(kind) for kind in descriptors.described()}
+    assert set(descriptors.REMOVED) <= {get_wire_name(kind) for kind in descriptors.api_types()}
 
 
 def test_nothing_is_written_that_breaks_clients(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(protofiles, "FOLDER", tmp_path)
+    monkeypatch.setattr(protofiles, "PROTO_DIR", tmp_path)
     protofiles.main()
     file = tmp_path / "objects.proto"
-    assert file.read_text() == protofiles.texts()[file.name]
+    assert file.read_text() == protofiles.render_files()[file.name]
     older = file.read_text().replace("string id = 1", "string key = 1", 1)
     file.write_text(older)
     with pytest.raises(SystemExit, match="Add new fields at the end of their type"):
@@ -144,11 +144,11 @@ def test_nothing_is_written_that_breaks_clients(
 def test_comments_and_files_are_of_what_there_is() -> None:
     assert {name.partition("/")[0] for name in protofiles.COMMENTS} <= set(SERVICES)
     assert {f"skep.v1.{name}" for name in protofiles.COMMENTS if "/" in name} <= set(METHODS)
-    modules = {kind.__module__ for kind in descriptors.described()}
+    modules = {kind.__module__ for kind in descriptors.api_types()}
     assert {name for _, names in protofiles.FILES.values() for name in names} <= modules
 
 
 def test_field_docstrings_become_comments() -> None:
-    text = protofiles.texts()["objects.proto"]
+    text = protofiles.render_files()["objects.proto"]
     assert "  // Reported by the node.\n  NodeDescription description =" in text
     assert "`x-on-disconnect: keep`.\n  FENCING_KEEP =" in text

@@ -11,7 +11,7 @@ import pytest
 from skep.api import budgets, codec, descriptors, protobuf_convert, protofiles
 from skep.domain.base import Struct, get_wire_name, wire_name
 from skep.errors import Rejected
-from skep.listing.objects import plain
+from skep.listing.objects import to_json_value
 
 
 @wire_name("OldColor")
@@ -32,12 +32,12 @@ MESSAGE = Message(text="abc", count=2)
 @pytest.fixture
 def described(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """Replace the API's types with those of this module."""
-    monkeypatch.setattr(descriptors, "described", lambda: (Message, Color))
+    monkeypatch.setattr(descriptors, "api_types", lambda: (Message, Color))
     monkeypatch.setattr(descriptors, "SERVICES", {})
     monkeypatch.setattr(descriptors, "pool", descriptors.pool.__wrapped__)
     yield
     descriptors.message_type.cache_clear()
-    protobuf_convert._parts.cache_clear()
+    protobuf_convert._field_converters.cache_clear()
 
 
 def test_wire_name_is_not_inherited() -> None:
@@ -60,15 +60,15 @@ def test_protobuf_uses_wire_names() -> None:
 
 
 def test_proto_files_use_wire_names() -> None:
-    definition = protofiles._definition(Message)
+    definition = protofiles._render_type(Message)
     assert "message OldMessage {\n  string old_text = 1;" in definition
     assert "OldColor old_color = 3;" in definition
-    assert "OLD_COLOR_RED = 1;" in protofiles._definition(Color)
+    assert "OLD_COLOR_RED = 1;" in protofiles._render_type(Color)
 
 
 def test_msgpack_and_json_use_wire_names() -> None:
     assert msgspec.msgpack.decode(codec.encode(MESSAGE)) == {"old_text": "abc", "old_count": 2}
-    assert plain(MESSAGE) == {"old_text": "abc", "old_count": 2, "old_color": "red"}
+    assert to_json_value(MESSAGE) == {"old_text": "abc", "old_count": 2, "old_color": "red"}
 
 
 def test_errors_use_wire_names() -> None:

@@ -11,7 +11,7 @@ from collections.abc import Mapping
 import pytest
 
 from skep.build import archive
-from skep.build.archive import BrokenArchive, SavedImage
+from skep.build.archive import IncompleteArchiveError, SavedImage
 from skep.domain.rows.images import Blob
 
 BASE, CHANGE = b"base" * 1000, b"change"
@@ -86,15 +86,15 @@ def test_a_layer_that_an_image_has_twice_is_a_link() -> None:
 def test_an_archive_without_a_layer_is_no_image() -> None:
     # Some engines write one, and report success.
     files = {name: data for name, data in NEWER.items() if data != CHANGE}
-    with pytest.raises(BrokenArchive, match="is missing blobs/sha256/"):
+    with pytest.raises(IncompleteArchiveError, match="is missing blobs/sha256/"):
         archive.read(saved(files), {digest(BASE)})
-    with pytest.raises(BrokenArchive):
+    with pytest.raises(IncompleteArchiveError):
         archive.read(io.BytesIO(b""), ())
 
 
 def test_a_manifest_is_written_as_docker_does() -> None:
     config, layer = (Blob(digest=f"sha256:{digit * 64}", size_bytes=7) for digit in "12")
-    assert archive.manifest(config, [layer]).decode() == (
+    assert archive.build_manifest(config, [layer]).decode() == (
         '{\n   "schemaVersion": 2,\n'
         '   "mediaType": "application/vnd.docker.distribution.manifest.v2+json",\n'
         '   "config": {\n'

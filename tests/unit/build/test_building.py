@@ -10,15 +10,15 @@ from typing import Any
 
 import pytest
 
-from skep.build.building import build_all, check_folders, local_name
+from skep.build.building import build_all, local_name, validate_contexts
 from skep.build.engine import Engine
 from skep.build.reporting import Reporter
 from skep.errors import OperationError
-from skep.stackfile import ImageBuild, Reading, StackText, read
+from skep.stackfile import ImageBuild, ReadOptions, StackText, read
 
 
 def builds(text: str, folder: Path) -> tuple[ImageBuild, ...]:
-    reading = Reading({"TOKEN": "honey"}, name="shop", folder=str(folder), can_build=True)
+    reading = ReadOptions({"TOKEN": "honey"}, name="shop", directory=str(folder), can_build=True)
     return read([StackText("a.yml", text)], reading).builds
 
 
@@ -123,8 +123,8 @@ def test_a_failed_build_has_its_output_and_its_code(
 def test_a_folder_without_a_dockerfile_is_reported_before_anything(tmp_path: Path) -> None:
     text = "services: {a: {build: gone}, b: {build: .}, c: {build: 'https://example.com/x.git'}}"
     with pytest.raises(OperationError) as caught:
-        check_folders(builds(text, tmp_path))
+        validate_contexts(builds(text, tmp_path))
     assert str(caught.value) == f"a.yml:1:23: build context directory {tmp_path}/gone not found"
     assert "Dockerfile not found in" in caught.value.others[0]
     (tmp_path / "Containerfile").touch()
-    check_folders(builds("services: {b: {build: .}}", tmp_path))
+    validate_contexts(builds("services: {b: {build: .}}", tmp_path))

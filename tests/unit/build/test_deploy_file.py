@@ -14,7 +14,7 @@ from unittest.mock import AsyncMock
 import pytest
 
 from skep.build import pipeline
-from skep.build.push import Sent
+from skep.build.push import PushResult
 from skep.client import BuildFailed, InvalidArgument, NotFound, Refused
 from skep.client.images import Images
 from skep.client.objects import Nodes
@@ -41,7 +41,7 @@ class Project:
         self.directory = directory
         self.deploy = AsyncMock(return_value=SimpleNamespace(preview_notes=()))
         self.get = AsyncMock(side_effect=NotFound("no such stack"))
-        self.send = AsyncMock(return_value=Sent(IMAGE, 1, 1))
+        self.send = AsyncMock(return_value=PushResult(IMAGE, 1, 1))
         self.list_images = AsyncMock(return_value=())
 
     def deploy_file(self, **arguments: Any) -> str:
@@ -69,7 +69,7 @@ def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Project:
     (tmp_path / "podman").chmod(0o755)
     project = Project(tmp_path)
     monkeypatch.setenv("PATH", str(tmp_path))
-    monkeypatch.setattr(pipeline, "send", project.send)
+    monkeypatch.setattr(pipeline, "push_image", project.send)
     monkeypatch.setattr(Images, "push", push)
     monkeypatch.setattr(Images, "list", project.list_images)
     monkeypatch.setattr(Nodes, "list", AsyncMock(return_value=()))
@@ -113,7 +113,7 @@ def test_rejected_push_raises_the_error_of_the_cluster(project: Project) -> None
 def test_without_build_the_last_pushed_image_is_used(project: Project) -> None:
     with pytest.raises(InvalidArgument, match="--build-only"):
         project.deploy_file(build=False)
-    stored = SimpleNamespace(name="shop/web", tag="latest", reference=IMAGE, pushed_ns=0)
+    stored = SimpleNamespace(name="shop/web", tag="latest", reference=IMAGE, pushed_at_ns=0)
     project.list_images.return_value = (stored,)
     assert project.deploy_file(build=False) == IMAGE
     assert project.builds() == []

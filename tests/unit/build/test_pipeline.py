@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from skep.build.engine import Engine
-from skep.build.pipeline import KEPT, for_nodes, outdated
+from skep.build.pipeline import RETAINED_IMAGES, outdated_tags, select_platform
 from skep.build.reporting import Reporter
 from skep.errors import OperationError
 from skep.stackfile import ImageBuild
@@ -14,7 +14,7 @@ WEB = ImageBuild("shop_web", "web", {"context": "."}, "shop/web", "a.yml:1:1")
 
 
 def platform(engine: str, *nodes: str, build: ImageBuild = WEB) -> str:
-    return for_nodes(build, Engine("docker", (), {}, engine), set(nodes), Reporter()).platform
+    return select_platform(build, Engine("docker", (), {}, engine), set(nodes), Reporter()).platform
 
 
 def test_an_image_is_built_for_the_nodes() -> None:
@@ -33,5 +33,5 @@ def test_an_image_is_built_for_the_nodes() -> None:
 def test_the_newest_images_of_a_service_stay() -> None:
     rows = [f"built-2026-{day:02} sha256:{day % 7}" for day in range(1, 9)]
     others = ["latest sha256:1", "1.2 sha256:9", ""]
-    assert outdated([*rows, *others]) == [f"built-2026-{day:02}" for day in (3, 2, 1)]
-    assert len(rows) - 3 == KEPT
+    assert outdated_tags([*rows, *others]) == [f"built-2026-{day:02}" for day in (3, 2, 1)]
+    assert len(rows) - 3 == RETAINED_IMAGES

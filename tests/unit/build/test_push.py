@@ -19,7 +19,7 @@ import pytest
 from skep import client
 from skep.build import push as sending
 from skep.build.engine import CommandError, LocalImage
-from skep.build.push import SMALL_BYTES, Sent, send
+from skep.build.push import SMALL_BYTES, PushResult, push_image
 from skep.client.images import NoSpace, PushedImage
 from skep.domain.rows.images import Blob
 from tests.unit.build.test_archive import index, saved
@@ -136,11 +136,11 @@ async def _check(answer: aiohttp.ClientResponse) -> None:
         raise CommandError((await answer.json())["errors"][0]["message"], 1)
 
 
-def sent(cluster: FakeCluster, engine: FakeEngine) -> Sent:
+def sent(cluster: FakeCluster, engine: FakeEngine) -> PushResult:
     one: Any = cluster
     other: Any = engine
     image = LocalImage("shop-web", "linux", "amd64", tuple(map(digest, CONTENT)), 1)
-    return asyncio.run(send(one, other, image, "shop/web:1", lambda _: None))
+    return asyncio.run(push_image(one, other, image, "shop/web:1", lambda _: None))
 
 
 @pytest.fixture(autouse=True)

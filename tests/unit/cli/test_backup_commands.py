@@ -42,7 +42,7 @@ def list_commands(*history: Revision) -> list[ExecSpec]:
     view: Any = SimpleNamespace(services=("db",))
 
     async def back_up() -> None:
-        async with volume._prepared(cluster, view):
+        async with volume._backup_hooks(cluster, view):
             pass
 
     asyncio.run(back_up())

@@ -99,7 +99,7 @@ UPDATE = UpdateStatus(
     revision=4,
     base_revision=3,
     policy=UpdatePolicy(),
-    started_ns=1,
+    started_at_ns=1,
     failed_slots=(2,),
 )
 ROLLED_BACK = replace(
@@ -252,7 +252,7 @@ def test_a_healthy_service_is_never_red() -> None:
     looks = {}
     for name, update in (("automatic", ROLLED_BACK), ("by-hand", BACK_BY_HAND)):
         state = replace_state(views=(view(name, 1, 1, revision=5, update=update),))
-        looks[name] = render(state, is_coloured=True)[3][:5]
+        looks[name] = render(state, use_color=True)[3][:5]
     assert looks == {"automatic": "\x1b[33m", "by-hand": "\x1b[32m"}
 
 
@@ -266,7 +266,7 @@ def test_names_can_not_break_out_of_their_line() -> None:
 
 
 def test_colours_are_laid_round_whole_lines() -> None:
-    shown = render(STATE, 78, 18, is_coloured=True)
+    shown = render(STATE, 78, 18, use_color=True)
     plain_lines = [re.sub(r"\x1b\[[0-9]*m", "", line) for line in shown]
     assert plain_lines == render(STATE, 78, 18)
     assert shown[3].startswith("\x1b[33mweb")
@@ -293,7 +293,7 @@ def test_widths() -> None:
      (7200, "2 h"), (172800, "2 days")],
 )  # fmt: skip
 def test_spans(seconds: float, words: str) -> None:
-    assert text.span(int(seconds * 1e9)) == words
+    assert text.format_duration(int(seconds * 1e9)) == words
 
 
 # ------------------------------------------------------------------------- the commands
@@ -312,7 +312,7 @@ def test_elsewhere_than_on_a_terminal_it_is_shown_once(shell: Shell) -> None:
 
 
 def test_up_stays_with_the_board_and_says_that_the_cluster_goes_on(shell: Shell) -> None:
-    plan = core.plan_cluster("lab", core.Wanted(1, 1), 32, shell.cluster.env.ids)
+    plan = core.plan_cluster("lab", core.ClusterOptions(1, 1), 32, shell.cluster.env.ids)
     up._watch(Home("lab"), plan)
     out, err = shell.capsys.readouterr()
     assert out.startswith("skep: lab   leader m1")
@@ -323,15 +323,15 @@ def test_up_stays_with_the_board_and_says_that_the_cluster_goes_on(shell: Shell)
 def test_up_names_its_cluster_where_commands_would_mean_another(
     shell: Shell, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    assert not up._is_meant(Home("default"))
+    assert not up._is_current(Home("default"))
     monkeypatch.delenv("SKEP_ADDRESS")
-    assert up._is_meant(Home("default"))
-    assert not up._is_meant(Home("lab"))
+    assert up._is_current(Home("default"))
+    assert not up._is_current(Home("lab"))
     shell.skep("context create prod --managers-address h:1")
     shell.skep("context use prod")
-    assert not up._is_meant(Home("default"))
+    assert not up._is_current(Home("default"))
     (shell.folder / "config.json").write_text("{")
-    assert not up._is_meant(Home("default"))
+    assert not up._is_current(Home("default"))
 
 
 def test_the_cluster_that_was_started_last_is_in_use(
@@ -345,18 +345,18 @@ def test_the_cluster_that_was_started_last_is_in_use(
 
     shell.skep("context create prod --managers-address h:1")
     shell.skep("context use prod")
-    up._use(Home("lab"))
+    up._make_current(Home("lab"))
     assert "to switch back, run: skep context use prod" in shell.capsys.readouterr().err
-    assert up._is_meant(Home("lab"))
+    assert up._is_current(Home("lab"))
     assert in_use() == "context lab"
     assert shell.skep("node ls") == 2
     assert "cluster 'lab' not found" in shell.err
-    up._use(Home("default"))
+    up._make_current(Home("default"))
     assert in_use() == "local cluster default"
     # Another cluster has the name.
-    up._use(Home("prod"))
+    up._make_current(Home("prod"))
     assert in_use() == "local cluster default"
-    up._use(Home("lab"))
+    up._make_current(Home("lab"))
     assert [row["name"] for row in shell.rows("context ls")] == ["default", "lab", "prod"]
     assert shell.skep("down --name lab") == 0
     assert [row["name"] for row in shell.rows("context ls")] == ["default", "prod"]
@@ -427,7 +427,7 @@ def show(
 
     async def go() -> None:
         async with client.connect(ADDRESSES, env=cluster.env, deadline_s=5) as sdk:
-            board = asyncio.create_task(top.live(sdk, "lab", "press q to quit"))
+            board = asyncio.create_task(top.run_live(sdk, "lab", "press q to quit"))
             for act in acts:
                 if isinstance(act, str):
                     await asyncio.wait_for(sight_of(terminal, act), 60)
@@ -505,7 +505,7 @@ def test_managers_that_do_not_answer_are_told_of_and_asked_again(
 
     async def go() -> None:
         async with client.connect(ADDRESSES, env=cluster.env, deadline_s=5) as sdk:
-            board = asyncio.create_task(top.live(sdk, "lab", ""))
+            board = asyncio.create_task(top.run_live(sdk, "lab", ""))
             await asyncio.wait_for(sight_of(terminal, "no manager at"), 60)
             cluster.transport.down = set()
             await asyncio.wait_for(sight_of(terminal, "3 of 3 nodes ready"), 60)
@@ -521,7 +521,7 @@ def test_changes_are_shown_as_they_come(cluster: InProcessCluster, terminal: Ter
 
     async def go() -> None:
         async with client.connect(ADDRESSES, env=cluster.env, deadline_s=5) as sdk:
-            board = asyncio.create_task(top.live(sdk, "lab", ""))
+            board = asyncio.create_task(top.run_live(sdk, "lab", ""))
             await cluster.transport.stream(0)
             cluster.agents.script("web", Hold())
             await sdk.services.run("web", command=["serve"])
@@ -549,7 +549,7 @@ def test_another_size_is_followed_at_once(
 
     async def go() -> None:
         async with client.connect(ADDRESSES, env=cluster.env, deadline_s=5) as sdk:
-            board = asyncio.create_task(top.live(sdk, "lab", ""))
+            board = asyncio.create_task(top.run_live(sdk, "lab", ""))
             await asyncio.wait_for(sight_of(terminal, "3 of 3 nodes ready"), 60)
             termios.tcsetwinsize(terminal.slave, (10, 30))
             signal.raise_signal(signal.SIGWINCH)
@@ -572,7 +572,7 @@ def test_many_changes_are_drawn_four_times_a_second(
             drawn += 1
 
         async with client.connect(ADDRESSES, env=cluster.env, deadline_s=5) as sdk:
-            look = top._Look(sdk, "lab", "")
+            look = top._DashboardModel(sdk, "lab", "")
             painting = asyncio.create_task(look.paint(draw))
             for _ in range(1000):
                 await asyncio.sleep(0.01)

@@ -300,7 +300,7 @@ def test_names_from_before_are_offered_where_no_manager_answers(
     assert names(shell, "services") == ["shop_clock", "shop_web"]
     assert names(shell, "scale") == []
     # What hangs is given up.
-    monkeypatch.setattr(completion, "_ask", lambda *_: threading.Event().wait())
+    monkeypatch.setattr(completion, "_query_names", lambda *_: threading.Event().wait())
     assert names(shell, "services") == ["shop_clock", "shop_web"]
 
 

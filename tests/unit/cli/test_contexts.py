@@ -10,7 +10,15 @@ import pytest
 
 from skep.cli.context import contextfile
 from skep.cli.options import ClusterOptions
-from skep.discovery.contexts import Config, Context, Given, Target, addresses, choose, read
+from skep.discovery.contexts import (
+    Config,
+    Context,
+    Selectors,
+    Target,
+    choose,
+    parse_addresses,
+    read,
+)
 from skep.errors import ErrorKind, OperationError
 from skep.explain.text import json_file
 from tests.support.inprocess import ADDRESSES
@@ -21,7 +29,7 @@ PROD = Context(managers=("10.0.0.1:7410", "10.0.0.2:7410"))
 LAB = Context(managers=("10.9.0.1:7410",))
 CONFIG = Config(current="prod", contexts={"prod": PROD, "lab": LAB})
 
-FULL = Given(
+FULL = Selectors(
     managers_address="1.1.1.1:1",
     context="lab",
     env_address="2.2.2.2:2",
@@ -29,59 +37,63 @@ FULL = Given(
 )
 
 
-def without(*names: str) -> Given:
-    return Given(
-        **{name: getattr(FULL, name) for name in Given.__struct_fields__ if name not in names}
+def without(*names: str) -> Selectors:
+    return Selectors(
+        **{name: getattr(FULL, name) for name in Selectors.__struct_fields__ if name not in names}
     )
 
 
 @pytest.mark.parametrize(
     ("given", "target"),
     [
-        (FULL, Target(managers=("1.1.1.1:1",), why="--managers-address")),
+        (FULL, Target(managers=("1.1.1.1:1",), source="--managers-address")),
         (
             without("managers_address"),
-            Target(managers=LAB.managers, context="lab", why="--context"),
+            Target(managers=LAB.managers, context="lab", source="--context"),
         ),
         (
-            Given(cluster="tools", env_address="2.2.2.2:2", env_context="lab"),
-            Target(cluster="tools", why="--cluster"),
+            Selectors(cluster="tools", env_address="2.2.2.2:2", env_context="lab"),
+            Target(cluster="tools", source="--cluster"),
         ),
         (
             without("managers_address", "context"),
-            Target(managers=("2.2.2.2:2",), why="$SKEP_ADDRESS"),
+            Target(managers=("2.2.2.2:2",), source="$SKEP_ADDRESS"),
         ),
         (
-            Given(env_context="lab"),
-            Target(managers=LAB.managers, context="lab", why="$SKEP_CONTEXT"),
+            Selectors(env_context="lab"),
+            Target(managers=LAB.managers, context="lab", source="$SKEP_CONTEXT"),
         ),
-        (Given(), Target(managers=PROD.managers, context="prod", why="the current context")),
-        (Given(context="default"), Target(why="--context")),
+        (Selectors(), Target(managers=PROD.managers, context="prod", source="the current context")),
+        (Selectors(context="default"), Target(source="--context")),
     ],
 )
 def test_options_go_before_the_environment_and_that_before_the_file(
-    given: Given, target: Target
+    given: Selectors, target: Target
 ) -> None:
     assert choose(given, lambda: CONFIG) == target
 
 
 def test_without_anything_it_is_the_local_cluster() -> None:
-    assert choose(Given(), Config).cluster == "default"
+    assert choose(Selectors(), Config).cluster == "default"
 
 
 def test_the_file_is_not_read_where_it_does_not_matter() -> None:
     def broken() -> Config:
         raise OperationError("broken")
 
-    for given in (Given(managers_address="a:1"), Given(cluster="x"), Given(env_address="a:1")):
+    for given in (
+        Selectors(managers_address="a:1"),
+        Selectors(cluster="x"),
+        Selectors(env_address="a:1"),
+    ):
         choose(given, broken)
     with pytest.raises(OperationError, match="broken"):
-        choose(Given(), broken)
+        choose(Selectors(), broken)
 
 
 def test_two_clusters_at_once_are_refused() -> None:
     with pytest.raises(OperationError, match="cannot be used together"):
-        choose(Given(context="lab", cluster="tools"), lambda: CONFIG)
+        choose(Selectors(context="lab", cluster="tools"), lambda: CONFIG)
 
 
 def test_the_file_survives_the_way_to_the_disk() -> None:
@@ -110,10 +122,10 @@ def test_a_broken_file_is_one_clear_error(data: bytes, says: str) -> None:
 
 
 def test_addresses() -> None:
-    assert addresses("a:1, b:2,") == ("a:1", "b:2")
+    assert parse_addresses("a:1, b:2,") == ("a:1", "b:2")
     for wrong in ("a", "a:", ":1", "a:x", "a:\u0661", ","):
         with pytest.raises(OperationError) as error:
-            addresses(wrong)
+            parse_addresses(wrong)
         assert error.value.kind is ErrorKind.INVALID
 
 
@@ -127,7 +139,9 @@ def test_addresses() -> None:
     ],
 )
 def test_the_next_command_is_about_the_same_cluster(line: str, suffix: str) -> None:
-    assert contextfile.suffix(parse_as(ClusterOptions, ["node", "ls", *line.split()])) == suffix
+    assert (
+        contextfile.cluster_flags(parse_as(ClusterOptions, ["node", "ls", *line.split()])) == suffix
+    )
 
 
 # ------------------------------------------------------------------------ the commands

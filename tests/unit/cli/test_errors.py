@@ -175,7 +175,7 @@ def test_a_cluster_that_is_not_there_is_told_with_those_that_are(
 ) -> None:
     monkeypatch.delenv("SKEP_ADDRESS")
     for name in ("lab", "demo"):
-        with local.opened(home.Home(name), core.Wanted(1, 0)):
+        with local.open_cluster(home.Home(name), core.ClusterOptions(1, 0)):
             pass
     assert shell.skep("node ls --cluster nope") == 2
     assert "use --cluster demo or --cluster lab; start one with 'skep up'" in shell.err
@@ -185,9 +185,9 @@ def test_dockers_tools_get_the_identity_that_commands_use(
     shell: Shell, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.delenv("SKEP_ADDRESS")
-    monkeypatch.setattr(context, "_answers", lambda at: True)
+    monkeypatch.setattr(context, "_is_listening", lambda at: True)
     of = home.Home("lab")
-    with local.opened(of, core.Wanted(1, 0)) as plan:
+    with local.open_cluster(of, core.ClusterOptions(1, 0)) as plan:
         managers = ",".join(plan.control_addresses())
     assert shell.skep(f"context docker-host --managers-address {managers}") == 0
     assert shell.err.endswith(f"DOCKER_CERT_PATH={of.identity}\n")
@@ -197,7 +197,7 @@ def test_a_local_cluster_without_managers_is_told_at_once(
     shell: Shell, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.delenv("SKEP_ADDRESS")
-    with local.opened(home.Home("default"), core.Wanted(2, 0)):
+    with local.open_cluster(home.Home("default"), core.ClusterOptions(2, 0)):
         pass
     assert shell.skep("node ls") == 4
     assert shell.err.endswith("is running; start the managers with: skep local start m1 m2\n")

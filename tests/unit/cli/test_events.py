@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 import pytest
 
-from skep.cli.commands.events import line
+from skep.cli.commands.events import format_change
 from skep.domain.base import NodeId, ServiceId, StackId, TaskId, replace
 from skep.domain.messages.control import (
     GetClusterResponse,
@@ -21,7 +21,7 @@ from skep.domain.rows.stacks import Stack
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.rows.updates import UpdateState, UpdateStatus
 from skep.domain.spec.service import Port, RunSpec, ServiceSpec, StackSpec, TaskSpec, UpdatePolicy
-from skep.explain.changes import Change, Sight, fits
+from skep.explain.changes import Change, ClusterSnapshot, matches
 from tests.support.inprocess.shell import Shell
 from tests.support.inprocess.transport import ClientStream
 
@@ -56,17 +56,17 @@ def event(
     version: int, row: Node | Service | Task | Stack, action: WatchAction = UPDATE
 ) -> WatchEvent:
     at_ns = version * 10**9
-    stamped = row if action is REMOVE else replace(row, version=version, updated_ns=at_ns)
+    stamped = row if action is REMOVE else replace(row, version=version, updated_at_ns=at_ns)
     return WatchEvent(version=version, action=action, **{FIELDS[type(row)]: stamped})  # type: ignore[arg-type]
 
 
-def output(sight: Sight, events: Sequence[WatchEvent]) -> list[str]:
-    changes = [sight.take(each) for each in events]
+def output(sight: ClusterSnapshot, events: Sequence[WatchEvent]) -> list[str]:
+    changes = [sight.apply(each) for each in events]
     return [f"{each.subject}: {each.what}" for each in changes if each is not None]
 
 
-def sight() -> Sight:
-    return Sight([W1, SHOP, WEB, TASK])
+def sight() -> ClusterSnapshot:
+    return ClusterSnapshot([W1, SHOP, WEB, TASK])
 
 
 def status(**fields: object) -> Task:
@@ -76,7 +76,7 @@ def status(**fields: object) -> Task:
 FAILED = status(state=TaskState.FAILED, error="task: non-zero exit (1)", exit_code=1)
 PENDING = replace(status(state=TaskState.PENDING), node_id=None)
 UPDATING = UpdateStatus(
-    state=UpdateState.UPDATING, revision=4, base_revision=3, policy=UpdatePolicy(), started_ns=1
+    state=UpdateState.UPDATING, revision=4, base_revision=3, policy=UpdatePolicy(), started_at_ns=1
 )
 PAUSED = replace(UPDATING, state=UpdateState.PAUSED, reason="1 of 3 slots failed")
 GOING_BACK = replace(
@@ -103,7 +103,7 @@ GOING_BACK = replace(
         ),
         (status(is_healthy=False), "task shop_web.2 (abcdefghijkl) on w1: unhealthy"),
         (
-            status(memory_kills=2, memory_killed_ns=1),
+            status(memory_kills=2, memory_killed_at_ns=1),
             "task shop_web.2 (abcdefghijkl) on w1: the kernel OOM-killed 2 processes",
         ),
         (
@@ -111,11 +111,11 @@ GOING_BACK = replace(
             "task shop_web.2 (abcdefghijkl) on w1: stop requested",
         ),
         (
-            replace(TASK, lost_ns=7),
+            replace(TASK, lost_at_ns=7),
             "task shop_web.2 (abcdefghijkl) on w1: node lost",
         ),
-        (replace(TASK, healthy_ns=7), None),
-        (replace(FAILED, status=TASK.status, healthy_ns=7), None),
+        (replace(TASK, healthy_at_ns=7), None),
+        (replace(FAILED, status=TASK.status, healthy_at_ns=7), None),
         (
             replace(WEB, revision=4, spec=replace(SPEC, replicas=5)),
             "service shop_web: revision 4, scaled 1 -> 5",
@@ -166,7 +166,7 @@ GOING_BACK = replace(
             "node w1: availability active -> drain; label disk=ssd",
         ),
         (replace(SHOP, revision=2), "stack shop: revision 2, 0 services"),
-        (replace(SHOP, updated_ns=9), None),
+        (replace(SHOP, updated_at_ns=9), None),
     ],
 )
 def test_a_change_is_told(row: Node | Service | Task | Stack, words: str | None) -> None:
@@ -178,7 +178,7 @@ def test_a_change_is_told(row: Node | Service | Task | Stack, words: str | None)
     [
         (FAILED, True),
         (status(is_healthy=False), True),
-        (replace(TASK, lost_ns=7), True),
+        (replace(TASK, lost_at_ns=7), True),
         (replace(TASK, desired_state=DesiredState.SHUTDOWN), False),
         (replace(W1, state=NodeState.DOWN), True),
         (replace(W1, availability=Availability.DRAIN), False),
@@ -195,11 +195,11 @@ def test_a_change_is_told(row: Node | Service | Task | Stack, words: str | None)
 )
 def test_what_has_gone_wrong_is_marked(row: Node | Service | Task, is_bad: bool) -> None:
     seen = sight()
-    change = seen.take(event(9, row))
+    change = seen.apply(event(9, row))
     assert change is not None
     assert change.is_bad is is_bad
     # What goes wrong is one event, not each change after it.
-    last = seen.take(event(10, row, REMOVE))
+    last = seen.apply(event(10, row, REMOVE))
     assert last is not None
     assert not last.is_bad
 
@@ -251,7 +251,7 @@ def test_slots_that_failed_on_the_way_back_are_told() -> None:
 
 def test_the_stream_tells_the_old_state_and_the_reading_only_where_it_is_older() -> None:
     newer = replace(TASK, version=9)
-    seen = Sight([W1, replace(newer, status=FAILED.status)])
+    seen = ClusterSnapshot([W1, replace(newer, status=FAILED.status)])
     events = [event(7, PENDING, CREATE), event(8, TASK), event(9, FAILED), event(10, FAILED)]
     assert output(seen, events) == [
         "task shop_web.2 (abcdefghijkl): pending",
@@ -261,7 +261,7 @@ def test_the_stream_tells_the_old_state_and_the_reading_only_where_it_is_older()
 
 
 def test_what_is_known_does_not_go_back_with_an_old_change() -> None:
-    seen = Sight([W1, replace(FAILED, version=9)])
+    seen = ClusterSnapshot([W1, replace(FAILED, version=9)])
     output(seen, [event(8, TASK)])
     assert [task.status.state for task in seen.all(Task)] == [TaskState.FAILED]
     output(seen, [event(7, TASK, REMOVE)])
@@ -270,8 +270,8 @@ def test_what_is_known_does_not_go_back_with_an_old_change() -> None:
 
 def test_a_removal_has_the_time_of_what_came_before_it() -> None:
     seen = sight()
-    seen.take(event(8, W1, CREATE))
-    removal = seen.take(event(9, FAILED, REMOVE))
+    seen.apply(event(8, W1, CREATE))
+    removal = seen.apply(event(9, FAILED, REMOVE))
     assert removal is not None
     assert (removal.time, removal.what) == (8.0, "pruned")
     assert seen.all(Task) == []
@@ -303,8 +303,8 @@ def test_without_its_steps_a_task_is_new_and_then_runs() -> None:
         event(15, gone, REMOVE),
         event(16, replace(W1, availability=Availability.DRAIN)),
     ]
-    seen = Sight([W1, SHOP, WEB])
-    changes = [seen.take(each, has_steps=False) for each in events]
+    seen = ClusterSnapshot([W1, SHOP, WEB])
+    changes = [seen.apply(each, include_steps=False) for each in events]
     assert [change.what for change in changes if change] == [
         "new; waiting to start",
         "pending: no suitable node",
@@ -317,10 +317,10 @@ def test_without_its_steps_a_task_is_new_and_then_runs() -> None:
 
 
 def test_a_resync_is_told_and_passes_every_filter() -> None:
-    lost = sight().take(WatchEvent(version=90, is_resync=True))
+    lost = sight().apply(WatchEvent(version=90, is_resync=True))
     assert lost is not None
     assert "up to version 90" in lost.what
-    assert fits(lost, {"service": ["other"]})
+    assert matches(lost, {"service": ["other"]})
 
 
 @pytest.mark.parametrize(
@@ -336,14 +336,14 @@ def test_a_resync_is_told_and_passes_every_filter() -> None:
     ],
 )
 def test_filters(filters: dict[str, list[str]], is_shown: bool) -> None:
-    change = sight().take(event(9, FAILED))
+    change = sight().apply(event(9, FAILED))
     assert change is not None
-    assert fits(change, filters) is is_shown
+    assert matches(change, filters) is is_shown
 
 
 def test_what_a_program_wrote_can_not_move_the_cursor() -> None:
     change = Change(version=1, time=0.0, kind="task", id="x", name="a.1", what="bad\x1b[2J\n!")
-    assert line(change).endswith("task a.1 (x): bad [2J !")
+    assert format_change(change).endswith("task a.1 (x): bad [2J !")
 
 
 # ------------------------------------------------------------------------- the commands

@@ -135,7 +135,7 @@ def test_other_words_for_the_same(line: str, same: str) -> None:
 def test_options_that_are_missing_are_missing() -> None:
     """Users of Docker read of these that they aren't supported yet."""
     known = {of.prog.removeprefix("skep "): of for of in commands(command_line.build())}
-    for command, names in typos.NOT_YET.items():
+    for command, names in typos.UNSUPPORTED_OPTIONS.items():
         options = {name for action in known[command]._actions for name in action.option_strings}
         assert not names & options, command
 

@@ -137,6 +137,6 @@ def test_the_router_gets_none_of_skep_s_own_ports(shell: Shell) -> None:
 def test_a_router_in_containers_needs_no_traefik_on_this_machine(
     shell: Shell, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(commands, "_program", lambda: pytest.fail("looked for the program"))
+    monkeypatch.setattr(commands, "_find_traefik", lambda: pytest.fail("looked for the program"))
     shell.skep("ingress enable --engine docker -d")
     assert shell.out == "ingress\n"

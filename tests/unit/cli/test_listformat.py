@@ -9,7 +9,7 @@ import pytest
 from skep.domain.base import replace
 from skep.domain.messages.control import ListNetworksResponse
 from skep.domain.messages.joining import AuthorityView
-from skep.domain.rows.nodes import RELEASE_NOTE
+from skep.domain.rows.nodes import RELEASE_ATTRIBUTE
 from tests.support.inprocess import M1
 from tests.support.inprocess.shell import STACK, Shell
 
@@ -48,7 +48,9 @@ def test_nodes_have_docker_s_fields(shell: Shell) -> None:
         "GetAuthority", AuthorityView, lambda view: replace(view, is_rotating=True, waiting=("w1",))
     )
     worker = cluster.node("w2")
-    cluster.put(worker, description=replace(worker.description, notes=((RELEASE_NOTE, "1.1"),)))
+    cluster.put(
+        worker, description=replace(worker.description, attributes=((RELEASE_ATTRIBUTE, "1.1"),))
+    )
     line = "{{.Hostname}}:{{.Self}}:{{.TLSStatus}}:{{.EngineVersion}}"
     assert shell.skep("node ls", "--format", line) == 0, shell.err
     assert shell.out.splitlines() == [
@@ -91,7 +93,7 @@ def test_only_admins_know_whose_certificate_is_outdated(
 def test_when_a_network_was_created(shop: Shell, created_ns: int, expected: str) -> None:
     def backdate(response: ListNetworksResponse) -> ListNetworksResponse:
         views = (
-            replace(view, network=replace(view.network, created_ns=created_ns))
+            replace(view, network=replace(view.network, created_at_ns=created_ns))
             for view in response.networks
         )
         return replace(response, networks=tuple(views))

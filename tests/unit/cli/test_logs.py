@@ -10,9 +10,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from skep.cli.commands.logs import read_since, read_tail
+from skep.cli.commands.logs import parse_since, parse_tail
 from skep.cli.errors import Failure
-from skep.cli.views.loglines import Looks, Merge, rfc3339, safe
+from skep.cli.views.loglines import LogFormatter, LogMerger, escape_unprintable, rfc3339
 from skep.client import Cluster
 from skep.domain.base import SECOND_NS, TaskId, replace
 from skep.domain.messages.logs import LogEvent, LogLine, LogStream
@@ -54,7 +54,7 @@ def test_lines_of_all_nodes_come_in_the_order_of_their_times(
             longest = max(longest, count)
             pages.append(event(f"t{number}", *lines))
     pages.sort(key=lambda page: page.lines[0].time_ns)
-    merge = Merge()
+    merge = LogMerger()
     found = []
     for page in pages:
         found += list(merge.add(page))
@@ -67,51 +67,51 @@ def test_lines_of_all_nodes_come_in_the_order_of_their_times(
 
 
 def test_lines_look_as_dockers_and_line_up() -> None:
-    looks = Looks()
-    looks.entitle("abcdefghijklmnop", "web.10", "w1")
+    looks = LogFormatter()
+    looks.set_prefix("abcdefghijklmnop", "web.10", "w1")
     one = event("t", (5, "hello"))
     [line] = one.lines
-    assert looks.line(one, line, is_safe=False, is_coloured=False) == (
+    assert looks.line(one, line, escape=False, use_color=False) == (
         b"web.1.t@w1                | hello\n"
     )
-    whole = Looks(is_timed=True, is_whole=True)
+    whole = LogFormatter(timestamps=True, no_trunc=True)
     named = event("abcdefghijklmnop", (1_700_000_000_000_000_005, "x"))
-    assert whole.line(named, named.lines[0], is_safe=False, is_coloured=False) == (
+    assert whole.line(named, named.lines[0], escape=False, use_color=False) == (
         b"2023-11-14T22:13:20.000000005Z web.1.abcdefghijklmnop@w1    | x\n"
     )
-    coloured = looks.line(one, line, is_safe=True, is_coloured=True)
+    coloured = looks.line(one, line, escape=True, use_color=True)
     assert coloured.startswith(b"\x1b[")
     assert coloured.endswith(b"\x1b[0m    | hello\n")
-    assert Looks(is_raw=True).line(one, line, is_safe=False, is_coloured=True) == b"hello\n"
+    assert LogFormatter(raw=True).line(one, line, escape=False, use_color=True) == b"hello\n"
 
 
 @given(st.binary(max_size=200))
 def test_nothing_that_a_task_writes_moves_the_cursor(text: bytes) -> None:
-    shown = safe(text).decode()
+    shown = escape_unprintable(text).decode()
     assert all(char.isprintable() or char == "\t" for char in shown)
 
 
 def test_what_is_printable_is_left_alone() -> None:
-    assert safe("grüße\t日本\r".encode()) == "grüße\t日本".encode()
-    assert safe(b"\x1b[31m\xff\x00") == b"\\x1b[31m\\xff\\x00"
+    assert escape_unprintable("grüße\t日本\r".encode()) == "grüße\t日本".encode()
+    assert escape_unprintable(b"\x1b[31m\xff\x00") == b"\\x1b[31m\\xff\\x00"
 
 
 def test_times_and_tails_are_read() -> None:
-    assert read_tail("all") is None
-    assert read_tail("0") == 0
-    assert read_since(None, NOW_NS) is None
-    assert read_since("10s", NOW_NS) == NOW_NS - 10 * SECOND_NS
-    assert read_since("1h30m", NOW_NS) == NOW_NS - 5400 * SECOND_NS
-    assert read_since("2023-11-14T22:13:20Z", NOW_NS) == NOW_NS
-    assert read_since("2023-11-14T23:13:20+01:00", NOW_NS) == NOW_NS
-    assert read_since("1700000000", 5) == NOW_NS
+    assert parse_tail("all") is None
+    assert parse_tail("0") == 0
+    assert parse_since(None, NOW_NS) is None
+    assert parse_since("10s", NOW_NS) == NOW_NS - 10 * SECOND_NS
+    assert parse_since("1h30m", NOW_NS) == NOW_NS - 5400 * SECOND_NS
+    assert parse_since("2023-11-14T22:13:20Z", NOW_NS) == NOW_NS
+    assert parse_since("2023-11-14T23:13:20+01:00", NOW_NS) == NOW_NS
+    assert parse_since("1700000000", 5) == NOW_NS
     assert rfc3339(NOW_NS + 1) == "2023-11-14T22:13:20.000000001Z"
     for text in ("", "yesterday", "10x", "2023-13-01", "-5s"):
         with pytest.raises(Failure, match="--since"):
-            read_since(text, NOW_NS)
+            parse_since(text, NOW_NS)
     for text in ("", "many", "-1", "1.5", "1" * 12):
         with pytest.raises(Failure, match="--tail"):
-            read_tail(text)
+            parse_tail(text)
 
 
 class Reader:
@@ -149,7 +149,7 @@ def test_stdout_to_stdout_and_stderr_to_stderr(shell: Shell, reader: Reader) -> 
     # No terminal: bytes go through as they are.
     assert (shell.out, shell.err) == ("good\n", "bad \x1b\n")
     assert reader.asked == {
-        "services": 1, "tasks": 0, "tail": None, "since_ns": None, "is_follow": False,
+        "services": 1, "tasks": 0, "tail": None, "since_ns": None, "follow": False,
         "has_replaced": False,
     }  # fmt: skip
 
@@ -174,7 +174,7 @@ def test_a_task_can_be_named_and_options_are_passed_on(shell: Shell, reader: Rea
     line = f"service logs -f -n 3 --since 2023-11-14T22:13:20Z shop_web {task.id}"
     assert shell.skep(line) == 0
     assert reader.asked == {
-        "services": 1, "tasks": 1, "tail": 3, "since_ns": NOW_NS, "is_follow": True,
+        "services": 1, "tasks": 1, "tail": 3, "since_ns": NOW_NS, "follow": True,
         "has_replaced": False,
     }  # fmt: skip
 
@@ -196,7 +196,7 @@ def test_a_stack_is_read_as_a_whole_or_by_its_services(shell: Shell, reader: Rea
     tasks = [cluster.task("shop_web.2"), cluster.task("shop_clock.1")]
     reader.events = [event(task.id, (1, "a"), name=task.name, node="w1") for task in tasks]
     assert shell.skep("stack logs shop -f --tail 2 --since 10s -t") == 0
-    assert (reader.asked["is_follow"], reader.asked["tail"]) == (True, 2)
+    assert (reader.asked["follow"], reader.asked["tail"]) == (True, 2)
     assert {line.split()[1].rpartition(".")[0] for line in shell.out.splitlines()} == {
         "shop_web.2",
         "shop_clock.1",

@@ -14,7 +14,7 @@ from skep.domain.messages.managers import (
     ListManagersRequest,
     ListManagersResponse,
     ManagerElection,
-    ManagerFigures,
+    ManagerMetrics,
     ManagerRole,
     ManagersChanged,
     ManagerView,
@@ -23,7 +23,7 @@ from skep.errors import Rejected
 from skep.runtime.env import RandomIds
 from tests.support.inprocess.shell import Shell, columns
 
-FIGURES = ManagerFigures(
+FIGURES = ManagerMetrics(
     term=7,
     last_index=120,
     commit_index=120,
@@ -36,7 +36,7 @@ FIGURES = ManagerFigures(
     sync_p99_ns=4_000_000,
     sync_max_ns=9_000_000,
     election=ManagerElection(
-        term=7, at_ns=1_000_000_000, why="the previous leader transferred leadership"
+        term=7, at_ns=1_000_000_000, reason="the previous leader transferred leadership"
     ),
 )
 
@@ -51,7 +51,7 @@ def manager(number: int, role: ManagerRole = ManagerRole.VOTER) -> ManagerView:
         raft_address=f"127.32.0.{number}:4001",
         is_reachable=True,
         lag=0,
-        figures=FIGURES,
+        metrics=FIGURES,
     )
 
 
@@ -59,7 +59,7 @@ LEADER = manager(1, ManagerRole.LEADER)
 
 
 def unreachable(of: ManagerView) -> ManagerView:
-    return replace(of, is_reachable=False, figures=None, lag=None)
+    return replace(of, is_reachable=False, metrics=None, lag=None)
 
 
 @pytest.fixture
@@ -69,11 +69,11 @@ def shell(shell: Shell) -> Shell:
     return shell
 
 
-def set_figures(shell: Shell, figures: ManagerFigures, *names: str) -> None:
+def set_figures(shell: Shell, figures: ManagerMetrics, *names: str) -> None:
     """Replace the disk and election statistics that these managers report."""
 
     def change(response: ListManagersResponse) -> ListManagersResponse:
-        views = (replace(v, figures=figures) if v.name in names else v for v in response.managers)
+        views = (replace(v, metrics=figures) if v.name in names else v for v in response.managers)
         return replace(response, managers=tuple(views))
 
     shell.cluster.transport.edit("ListManagers", ListManagersResponse, change)
@@ -84,7 +84,7 @@ def test_status_says_who_leads_and_how_each_manager_is(shell: Shell) -> None:
     assert shell.skep("cluster transfer-leader m1") == 0
     shell.cluster.kill_node("m3")
     response = shell.cluster.call("ListManagers", ListManagersRequest(), ListManagersResponse)
-    figures = response.managers[0].figures
+    figures = response.managers[0].metrics
     assert figures is not None
     election = figures.election
     set_figures(shell, replace(FIGURES, election=election), "m1")
@@ -206,16 +206,16 @@ def test_the_context_in_use_follows_its_managers(
 
 def test_a_local_manager_joins_with_the_first_name_and_address_that_are_free() -> None:
     ids = RandomIds(random.Random("ids"))
-    founded = core.plan_cluster("demo", core.Wanted(3, 1), 64, ids)
+    founded = core.plan_cluster("demo", core.ClusterOptions(3, 1), 64, ids)
     larger = core.with_manager(founded, None, ids)
     new = larger.nodes[-1]
     assert (new.name, larger.host(new), new.joins) == ("m4", "127.64.0.5", True)
-    again = core.with_manager(core.without(larger, larger.nodes[1]), None, ids).nodes[-1]
+    again = core.with_manager(core.without_node(larger, larger.nodes[1]), None, ids).nodes[-1]
     assert (again.name, again.number) == ("m2", 2)
-    process = core.named(larger, ("m4",))[0]
+    process = core.select_processes(larger, ("m4",))[0]
     config = core.config_of(larger, process, "/n/m4")
     assert (config["joins"], config["peers"]) == (True, {})
-    founder = core.config_of(larger, core.named(larger, ("m1",))[0], "/n/m1")
+    founder = core.config_of(larger, core.select_processes(larger, ("m1",))[0], "/n/m1")
     assert [peer["name"] for peer in founder["peers"].values()] == ["m2", "m3"]
     assert "joins" not in founder
 
@@ -226,4 +226,4 @@ def test_a_local_manager_joins_with_the_first_name_and_address_that_are_free() -
 def test_names_that_a_local_manager_can_not_have(name: str, says: str) -> None:
     ids = RandomIds(random.Random("ids"))
     with pytest.raises(Rejected, match=says):
-        core.with_manager(core.plan_cluster("demo", core.Wanted(1, 1), 64, ids), name, ids)
+        core.with_manager(core.plan_cluster("demo", core.ClusterOptions(1, 1), 64, ids), name, ids)

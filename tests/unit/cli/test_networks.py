@@ -12,11 +12,11 @@ import pytest
 from skep.cli.commands import network as commands
 from skep.domain.base import NodeId, TaskId, replace
 from skep.domain.messages import control as c
-from skep.domain.messages.endpoints import Diagnosis, NameAnswer, Probe
+from skep.domain.messages.endpoints import Diagnosis, NameResolution, Probe
 from skep.domain.rows.objects import Network, Task
-from skep.explain.changes import Sight
-from skep.explain.stackerrors import placed
-from skep.stackfile import Reading, StackText, read
+from skep.explain.changes import ClusterSnapshot
+from skep.explain.stackerrors import with_file_location
+from skep.stackfile import ReadOptions, StackText, read
 from tests.support.inprocess.shell import Shell, columns
 
 MS = 1_000_000
@@ -309,7 +309,7 @@ def test_ports_say_what_they_carry(shell: Shell) -> None:
 
 def test_a_node_says_what_its_plane_is(shell: Shell) -> None:
     row = shell.cluster.node("w1")
-    output = replace(row.description, plane="kernel", notes=(("network.vip", "bpf"),))
+    output = replace(row.description, plane="kernel", attributes=(("network.vip", "bpf"),))
     shell.cluster.put(row, description=output, ingress_address="10.0.0.3")
     lines = out(shell, "node inspect --pretty w1 w2").splitlines()
     assert "Data plane:              kernel: networks are isolated from each other" in lines
@@ -343,7 +343,7 @@ def test_events_tell_of_networks(shell: Shell) -> None:
     row = shell.cluster.network("front")
     new = replace(row, vni=None, subnet="", version=20)
     grown = replace(row, more_subnets=("10.0.16.0/20",))
-    sight = Sight()
+    sight = ClusterSnapshot()
     events = [
         (c.WatchAction.CREATE, new),
         (c.WatchAction.UPDATE, replace(row, version=21)),
@@ -353,7 +353,7 @@ def test_events_tell_of_networks(shell: Shell) -> None:
         (c.WatchAction.REMOVE, replace(grown, version=24, is_removing=True)),
     ]
     output = [
-        sight.take(c.WatchEvent(version=each.version, action=action, network=each))
+        sight.apply(c.WatchEvent(version=each.version, action=action, network=each))
         for action, each in events
     ]
     assert [change and (change.subject, change.what) for change in output] == [
@@ -389,14 +389,14 @@ def test_removing_a_stack_removes_its_networks(shell: Shell) -> None:
     ],
 )
 def test_what_a_manager_says_of_networks_names_the_file(says: str, output: str) -> None:
-    stack = read([StackText("shop.yml", SHOP)], Reading({}, name="shop"))
-    assert placed(says, stack) == output
+    stack = read([StackText("shop.yml", SHOP)], ReadOptions({}, name="shop"))
+    assert with_file_location(says, stack) == output
 
 
 def test_the_default_network_stands_nowhere_in_a_file() -> None:
     text = "services: {a: {command: x}}"
-    stack = read([StackText("shop.yml", text)], Reading({}, name="shop"))
-    assert placed("spec.networks[0].name: no", stack) == "network 'shop_default': no"
+    stack = read([StackText("shop.yml", text)], ReadOptions({}, name="shop"))
+    assert with_file_location("spec.networks[0].name: no", stack) == "network 'shop_default': no"
 
 
 # ------------------------------------------------------------------------------- doctor
@@ -454,7 +454,7 @@ def test_the_doctor_tells_what_differs(shell: Shell) -> None:
                 ),
                 said("w2"),
             ),
-            silent=(("w3", "no answer in 2 s"),),
+            unresponsive=(("w3", "no answer in 2 s"),),
             differences=("w2: its address is 10.0.0.3 here and 10.0.0.4 there",),
         ),
     )
@@ -502,7 +502,7 @@ def test_the_doctor_waits_a_little_for_a_node_that_is_behind(shell: Shell) -> No
 
 
 def test_the_doctor_does_not_wait_for_good(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(commands, "DOCTOR_PATIENCE_S", 0.05)
+    monkeypatch.setattr(commands, "DOCTOR_TIMEOUT_S", 0.05)
     diagnoses = (said("w1", 39), said("w2"))
     diagnose(shell, c.DiagnoseNetworkResponse(version=41, diagnoses=diagnoses))
     assert shell.skep("network doctor") == 1
@@ -516,7 +516,7 @@ def node_of(shell: Shell, name: str) -> str:
     return str(task(shell, name).node_id).removesuffix("-id")
 
 
-def answered(shell: Shell, answer: NameAnswer, asker: str = "shop_db.1") -> None:
+def answered(shell: Shell, answer: NameResolution, asker: str = "shop_db.1") -> None:
     diagnose(
         shell,
         c.DiagnoseNetworkResponse(
@@ -540,7 +540,7 @@ def test_why_tells_what_a_name_leads_to(shell: Shell) -> None:
     deploy(shell)
     answered(
         shell,
-        NameAnswer(
+        NameResolution(
             name="web",
             kind="vip",
             network="shop_back",
@@ -570,8 +570,13 @@ def test_why_tells_what_a_name_leads_to(shell: Shell) -> None:
 
 def test_why_names_all_services_that_share_a_name(shell: Shell) -> None:
     deploy(shell)
-    shared = NameAnswer(
-        name="db", kind="vip", network="public", service="blog_db", sharing=("shop_db",), why="so"
+    shared = NameResolution(
+        name="db",
+        kind="vip",
+        network="public",
+        service="blog_db",
+        sharing=("shop_db",),
+        reason="so",
     )
     answered(shell, shared, "shop_web.1")
     lines = out(shell, "network why db --from shop_web.1").splitlines()
@@ -582,8 +587,12 @@ def test_why_names_all_services_that_share_a_name(shell: Shell) -> None:
 
 def test_why_tells_of_a_name_with_nobody_behind_it(shell: Shell) -> None:
     deploy(shell)
-    nobody = NameAnswer(
-        name="web", kind="tasks", network="shop_back", service="shop_web", why="no task is healthy"
+    nobody = NameResolution(
+        name="web",
+        kind="tasks",
+        network="shop_back",
+        service="shop_web",
+        reason="no task is healthy",
     )
     answered(shell, nobody)
     lines = out(shell, "network why web --from shop_db.1").splitlines()
@@ -591,17 +600,17 @@ def test_why_tells_of_a_name_with_nobody_behind_it(shell: Shell) -> None:
     assert lines[1:3] == ["  addresses  none", "  reason     no task is healthy"]
     assert lines[-1] == "  -> no tasks are ready to serve: skep service why shop_web"
     failing = (probe(shell, "shop_web.1", "10.0.1.5:80", error="timed out"),)
-    answered(shell, replace(nobody, kind="vip", why="", probes=failing))
+    answered(shell, replace(nobody, kind="vip", reason="", probes=failing))
     assert "no response from 1 endpoint" in out(shell, "network why web --from shop_db.1")
     untried = (probe(shell, "shop_web.1", "10.0.1.5"),)
-    answered(shell, replace(nobody, kind="vip", why="", probes=untried))
+    answered(shell, replace(nobody, kind="vip", reason="", probes=untried))
     lines = out(shell, "network why web --from shop_db.1").splitlines()
     assert lines[2].endswith("10.0.1.5  not probed: the service declares no port")
     assert lines[-1].endswith("skep service update shop_web --expose-add PORT")
 
 
 def advice(shell: Shell, name: str, asker: str = "shop_db.1") -> str:
-    answered(shell, NameAnswer(name=name, kind="unknown", why="no such name"), asker)
+    answered(shell, NameResolution(name=name, kind="unknown", reason="no such name"), asker)
     where = f"{asker} on {node_of(shell, asker)}"
     lines = out(shell, f"network why {name} --from {asker}").splitlines()
     assert lines[0] == f"{name}, for {where} (kernel plane): name not found: no such name"
@@ -650,7 +659,8 @@ def test_why_needs_a_task_that_lives_and_an_answer(shell: Shell) -> None:
     assert shell.skep("network why web --from shop_web") == 1
     assert "specify one of its tasks, such as shop_web." in shell.err
     diagnose(
-        shell, c.DiagnoseNetworkResponse(version=41, silent=(("w3", "it follows no manager"),))
+        shell,
+        c.DiagnoseNetworkResponse(version=41, unresponsive=(("w3", "it follows no manager"),)),
     )
     assert shell.skep("network why web --from shop_db.1") == 1
     assert (

@@ -23,7 +23,7 @@ class Machine:
 
     def __init__(self, folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setenv("SKEP_HOME", str(folder))
-        wanted = core.Wanted(1, 2)
+        wanted = core.ClusterOptions(1, 2)
         self.cluster = core.plan_cluster("demo", wanted, 64, RandomIds(random.Random("x")))
         home.Home("demo").save(self.cluster)
         self.running: set[str] = set()
@@ -33,7 +33,7 @@ class Machine:
         monkeypatch.setattr(local, "clean_nodes", self._clean)
 
     def _states(self, _: home.Home, cluster: core.LocalCluster) -> list[processes.State]:
-        found = procs.Found(1, 1, "S", 1)
+        found = procs.ProcessInfo(1, 1, "S", 1)
         return [
             processes.State(process, found if process.name in self.running else None)
             for process in core.processes(cluster)

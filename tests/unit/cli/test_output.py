@@ -65,8 +65,8 @@ def test_lines_are_rewritten_on_a_terminal(monkeypatch: pytest.MonkeyPatch) -> N
 def test_what_was_said_gives_way_to_the_last_word(monkeypatch: pytest.MonkeyPatch) -> None:
     screen = terminal(monkeypatch)
     progress = Progress()
-    progress.say("a")
-    progress.say("b")
+    progress.update("a")
+    progress.update("b")
     progress.done("c")
     assert screen.rows == ["c", ""]
     progress.done()
@@ -109,7 +109,7 @@ def test_a_dumb_terminal_gets_plain_lines(monkeypatch: pytest.MonkeyPatch) -> No
 
 def test_quiet_is_quiet(monkeypatch: pytest.MonkeyPatch) -> None:
     screen = terminal(monkeypatch)
-    progress = Progress(is_quiet=True)
+    progress = Progress(quiet=True)
     progress.lines(["a"])
     progress.keep()
     progress.done("well")

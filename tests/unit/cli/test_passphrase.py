@@ -67,7 +67,7 @@ def test_two_that_differ_are_refused() -> None:
 def test_a_file_is_taken_without_the_end_of_its_line(tmp_path: Path) -> None:
     file = tmp_path / "passphrase"
     file.write_text("correct horse\n")
-    assert passphrase.new(str(file)) == passphrase.known(str(file)) == "correct horse"
+    assert passphrase.read_new(str(file)) == passphrase.read_existing(str(file)) == "correct horse"
     file.write_text("\n")
     with pytest.raises(Failure, match="empty"):
-        passphrase.new(str(file))
+        passphrase.read_new(str(file))

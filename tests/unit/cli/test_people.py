@@ -11,7 +11,7 @@ from skep.discovery import context_store, contexts
 from skep.domain.base import replace
 from skep.domain.identity import Role
 from skep.domain.rows.people import AuditEntry
-from skep.identity.adapters.credentials import Credentials, read_note
+from skep.identity.adapters.credentials import Credentials, read_identity_metadata
 from skep.identity.certificates import DAY_S
 from skep.manager.authorization.core import audit
 from tests.support.identities import Identities
@@ -54,7 +54,7 @@ def test_a_user_gets_a_file_and_a_context_of_it(
     assert desk.skep("user create bob --role viewer") == 0
     assert desk.skep("context import bob.skep anna") == 5
     assert "choose another name: skep context import FILE NAME" in desk.err
-    assert read_note(folder).identity == identity
+    assert read_identity_metadata(folder).identity == identity
     # It goes on to another machine, and away.
     assert desk.skep("context export anna --file again.skep") == 0
     assert (desk.folder / "again.skep").read_text() == (desk.folder / "new.skep").read_text()
@@ -140,7 +140,7 @@ def known_as(desk: Shell, monkeypatch: pytest.MonkeyPatch, days: float) -> Path:
     folder = Identities(desk.folder / "made").make(Role.VIEWER, "vera", life_s=days * DAY_S)
     monkeypatch.delenv("SKEP_ADDRESS")
     context = contexts.Context(managers=("127.32.0.1:4000",), identity=str(folder))
-    context_store.change(lambda _: contexts.Config(current="lab", contexts={"lab": context}))
+    context_store.update(lambda _: contexts.Config(current="lab", contexts={"lab": context}))
     return folder
 
 
@@ -192,7 +192,7 @@ def test_the_log_is_shown_and_narrowed(desk: Shell) -> None:
     ]
     entries[1] = replace(entries[1], refusal="it is Anna's", count=3)
     ids = iter("abc")
-    desk.cluster.write(lambda tx: audit.add(tx, entries, lambda: next(ids)))
+    desk.cluster.write(lambda tx: audit.write_entries(tx, entries, lambda: next(ids)))
     assert [row["call"] for row in desk.rows("audit")] == [
         "DeployStack",
         "RemoveStack",

@@ -7,12 +7,12 @@ from pathlib import Path
 import pytest
 
 from skep.build.building import hide_git
-from skep.cli.commands.stack import sources_of
+from skep.cli.commands.stack import stack_sources
 from skep.cli.errors import Failure
 from skep.cli.files.stacks import read_stack
 from skep.cli.parser.stack import StackChangeOptions
 from skep.domain.spec.service import DOCKER
-from skep.stackfile import ReadStack
+from skep.stackfile import ParsedStack
 
 CANARY = "canary-7f3a"
 
@@ -35,10 +35,10 @@ def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return project
 
 
-def read(web: str = "", top: str = "", *env: str, preview: str = "pr-1") -> ReadStack:
+def read(web: str = "", top: str = "", *env: str, preview: str = "pr-1") -> ParsedStack:
     Path("compose.yaml").write_text(f"services:\n  web: {{image: app, {web}}}\n{top}")
     options = StackChangeOptions(name="shop", preview=preview, preview_env=env)
-    return read_stack(sources_of(options), DOCKER)
+    return read_stack(stack_sources(options), DOCKER)
 
 
 @pytest.mark.parametrize("path", ["../private", "link", "up/private", ".git/config", "indirect"])

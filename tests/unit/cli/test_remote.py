@@ -168,7 +168,7 @@ def test_a_clock_is_wrong_only_beyond_the_time_that_asking_took(clock_s: int, ah
     text += "skep:machine=x86_64\nskep:python=\nskep:release=skep 0.9\n"
     found = facts.read(text, 100.0, 102.5)
     assert found is not None
-    assert (found.clock_s, found.release) == (ahead_s, "0.9")
+    assert (found.clock_skew_s, found.release) == (ahead_s, "0.9")
 
 
 def test_user_data_joins_by_the_first_manager_that_takes_it(

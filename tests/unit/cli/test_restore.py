@@ -15,15 +15,15 @@ from skep.client.backupfile import BackupWriter
 from skep.domain.base import ClusterId, ConfigId, NodeId, VolumeId
 from skep.domain.identity import Role
 from skep.domain.messages.managers import BackupHead, BackupPart
-from skep.domain.rows.objects import Cluster, Config, Volume, VolumePlace
+from skep.domain.rows.objects import Cluster, Config, Volume, VolumeLocation
 from skep.domain.spec.storage import ConfigSpec
-from skep.manager.main import ConfigFile, founding
+from skep.manager.main import ConfigFile, initial_members
 from skep.manager.raft.context import Context, Tasks
 from skep.manager.raft.core.model import Settings, Stats
 from skep.manager.raft.storage.journal import Journal
 from skep.manager.raft.storage.keystore import KeyStore
 from skep.manager.store.core.command import Database
-from skep.manager.store.core.snapshot import pieces
+from skep.manager.store.core.snapshot import snapshot_chunks
 from skep.rpc.transport import GrpcTransport
 from skep.runtime.disk import RealDisk
 from skep.runtime.env import real_env
@@ -40,14 +40,14 @@ def backup(shell: Shell) -> Path:
     database.version = 9
     database.tables.put(Cluster(id=ClusterId(OLD_ID), name="old", block=32))
     database.tables.put(Config(id=ConfigId("c"), name="motd", spec=ConfigSpec(name="motd")))
-    place = VolumePlace(service_name="db", slot=1, node_id=NodeId("n1"))
-    database.tables.put(Volume(id=VolumeId("v"), name="data", places=(place,)))
+    place = VolumeLocation(service_name="db", slot=1, node_id=NodeId("n1"))
+    database.tables.put(Volume(id=VolumeId("v"), name="data", locations=(place,)))
     database.tables.put(node(id=NodeId("n1"), name="w1"))
     head = BackupHead(cluster_id=ClusterId(OLD_ID), version=9, wall_ns=1, release="0")
     writer = BackupWriter()
     parts = [
         BackupPart(head=head),
-        *(BackupPart(piece=piece) for piece in pieces(database)),
+        *(BackupPart(chunk=piece) for piece in snapshot_chunks(database)),
         BackupPart(is_last=True),
     ]
     path = shell.folder / "old.skep"
@@ -106,7 +106,7 @@ def start_once(path: Path) -> None:
             env = real_env(of.name, GrpcTransport(), disk)
             tasks = Tasks(env, lambda error: None)
             context = Context(
-                env, of.cluster_id, of.raft_id, founding(of), Settings(), Stats(), tasks
+                env, of.cluster_id, of.raft_id, initial_members(of), Settings(), Stats(), tasks
             )
             with closing(Journal(context, KeyStore(disk, env.rng))) as journal:
                 await journal.open()

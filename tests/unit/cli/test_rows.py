@@ -16,7 +16,7 @@ from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.spec.service import Port, PortMode, RunSpec, ServiceSpec, TaskSpec
 from skep.explain import text
 from skep.listing import fields, tasks
-from skep.listing.objects import plain
+from skep.listing.objects import to_json_value
 from skep.listing.services import ports_text
 
 
@@ -44,14 +44,14 @@ def task(slot: int, born: int, **status: object) -> Task:
         service_name="web",
         revision=1,
         slot=slot,
-        created_ns=born,
+        created_at_ns=born,
         node_id=NodeId("n1"),
         status=TaskStatus(**status),  # type: ignore[arg-type]
     )
 
 
 def rows(of: list[Task], *nodes: Node) -> list[dict[str, Any]]:
-    found = tasks.in_order(of)
+    found = tasks.sort_tasks(of)
     return fields.rows(found, tasks.fields(found, nodes))
 
 
@@ -113,7 +113,7 @@ def test_ports() -> None:
 
 
 def test_whole_objects_show_their_defaults_too() -> None:
-    found = plain(ServiceSpec(name="a", task=TaskSpec(run=RunSpec(command=("x",)))))
+    found = to_json_value(ServiceSpec(name="a", task=TaskSpec(run=RunSpec(command=("x",)))))
     assert found["replicas"] == 1
     assert found["task"]["restart"]["condition"] == "any"
     assert found["task"]["run"]["command"] == ["x"]
@@ -121,7 +121,7 @@ def test_whole_objects_show_their_defaults_too() -> None:
 
 def test_named_strings_are_maps() -> None:
     run = RunSpec(command=("a", "b"), env=(("A", "1"), ("B", "")))
-    found = plain(ServiceSpec(name="a", labels=(("x", "y"),), task=TaskSpec(run=run)))
+    found = to_json_value(ServiceSpec(name="a", labels=(("x", "y"),), task=TaskSpec(run=run)))
     assert found["labels"] == {"x": "y"}
     assert found["task"]["run"]["env"] == {"A": "1", "B": ""}
     assert found["task"]["run"]["command"] == ["a", "b"]
@@ -129,10 +129,10 @@ def test_named_strings_are_maps() -> None:
         id=NodeId("n"),
         name="w1",
         role=NodeRole.WORKER,
-        description=NodeDescription(hostname="w1", notes=(("cpu", "not limited"),)),
+        description=NodeDescription(hostname="w1", attributes=(("cpu", "not limited"),)),
     )
-    assert plain(node)["description"]["notes"] == {"cpu": "not limited"}
-    assert plain(node)["labels"] == {}
+    assert to_json_value(node)["description"]["notes"] == {"cpu": "not limited"}
+    assert to_json_value(node)["labels"] == {}
 
 
 def test_a_table_without_rows_is_its_head() -> None:
@@ -142,8 +142,8 @@ def test_a_table_without_rows_is_its_head() -> None:
 
 def test_errors_are_shortened_by_the_columns_that_they_take() -> None:
     of = [task(1, 0, error="誤" * 50)]
-    shown = {field.title: field.value for field in tasks.fields(of, (), is_whole=False)}
-    assert text.width(shown["ERROR"](of[0])) <= tasks.ERROR_SHOWN
+    shown = {field.title: field.value for field in tasks.fields(of, (), no_trunc=False)}
+    assert text.width(shown["ERROR"](of[0])) <= tasks.ERROR_WIDTH
 
 
 def test_a_table_fits_the_terminal() -> None:
@@ -151,18 +151,18 @@ def test_a_table_fits_the_terminal() -> None:
         ["ID", "NAME", "IMAGE", "PORTS", "STATUS"],
         ["1" * 12, "a" * 20, "i" * 9, "", "why " * 40],
     ]
-    titles, cells = table.on_terminal(rows, 80, {})
+    titles, cells = table.fit_to_terminal(rows, 80, {})
     assert titles == ["NAME", "IMAGE", "STATUS"]
     assert len(output.table(titles, [cells]).splitlines()[1]) == 80
     assert (cells[:2], cells[2][-1]) == (rows[1][1:3], "…")
-    assert table.on_terminal(rows, 0, {}) == table.on_terminal(rows, 300, {}) == rows
+    assert table.fit_to_terminal(rows, 0, {}) == table.fit_to_terminal(rows, 300, {}) == rows
     # Narrower than what must be there.
-    assert table.on_terminal(rows, 10, {})[1][2] == "why why why…"
+    assert table.fit_to_terminal(rows, 10, {})[1][2] == "why why why…"
 
 
 def test_states_have_colours_on_a_terminal() -> None:
     rows = [["NAME", "STATUS"], ["a", "Failed"], ["b", "Ready"], ["c", ""]]
-    found = table.on_terminal(rows, 80, {1: ["bad", "good", ""]})
+    found = table.fit_to_terminal(rows, 80, {1: ["bad", "good", ""]})
     assert found[1] == ["a", "\x1b[31mFailed\x1b[0m"]
     assert found[2] == ["b", "\x1b[32mReady \x1b[0m"]
     plain = output.table(rows[0], rows[1:])

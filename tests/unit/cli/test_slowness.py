@@ -5,39 +5,39 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from skep.domain.base import replace
-from skep.domain.messages.history import Curve, GetHistoryResponse, Mark
+from skep.domain.messages.history import Annotation, GetHistoryResponse, Series
 from skep.explain.advice import Action
-from skep.explain.services import Finding, with_context
-from skep.explain.slowness import Past, findings
+from skep.explain.services import Finding, render_findings
+from skep.explain.slowness import ServiceMetrics, findings
 from tests.unit.manager.build import node
 
 FIRST_S, STEP_S = 1000, 10
 
 
 def answer(
-    *curves: tuple[str, str, Sequence[float]], marks: Sequence[Mark] = ()
+    *curves: tuple[str, str, Sequence[float]], marks: Sequence[Annotation] = ()
 ) -> GetHistoryResponse:
     return GetHistoryResponse(
         first_s=FIRST_S,
         step_s=STEP_S,
-        curves=tuple(
-            Curve(name=name, measure=measure, points=tuple(points))
+        series=tuple(
+            Series(name=name, measure=measure, points=tuple(points))
             for name, measure, points in curves
         ),
-        marks=tuple(marks),
+        annotations=tuple(marks),
     )
 
 
-def release(step: int, revision: int, what: str = "release") -> Mark:
+def release(step: int, revision: int, what: str = "release") -> Annotation:
     at_s = FIRST_S + step * STEP_S + 3
-    return Mark(at_s=at_s, what=what, text=f"revision {revision}", service="web")
+    return Annotation(at_s=at_s, what=what, text=f"revision {revision}", service="web")
 
 
 def test_the_release_with_which_answers_became_slow_is_named() -> None:
     slow = ("shop.example.org", "p99", [0.04] * 10 + [0.9] * 10)
     service = answer(marks=[release(0, 6), release(9, 7)])
-    [found] = findings("web", Past(service=service, hosts=answer(slow)), {})
-    assert with_context([found], "")[0] == Finding(
+    [found] = findings("web", ServiceMetrics(service=service, hosts=answer(slow)), {})
+    assert render_findings([found], "")[0] == Finding(
         about="shop.example.org",
         what="p99 latency rose from 40 ms to 900 ms with revision 7",
         advice="to roll back: skep service rollback web",
@@ -46,18 +46,18 @@ def test_the_release_with_which_answers_became_slow_is_named() -> None:
     # A peak, a change that nobody notices, and one without a release are none.
     for points in ([0.04] * 10 + [0.9] * 3 + [0.04] * 7, [0.01] * 10 + [0.03] * 10):
         quick = answer(("shop.example.org", "p99", points))
-        assert not findings("web", Past(service=service, hosts=quick), {})
-    assert not findings("web", Past(service=answer(), hosts=answer(slow)), {})
+        assert not findings("web", ServiceMetrics(service=service, hosts=quick), {})
+    assert not findings("web", ServiceMetrics(service=answer(), hosts=answer(slow)), {})
 
 
 def test_too_little_is_known_right_after_a_release() -> None:
     curve = ("web", "cpu", [0.1] * 18 + [3.0] * 2)
-    assert not findings("web", Past(service=answer(curve, marks=[release(17, 2)])), {})
+    assert not findings("web", ServiceMetrics(service=answer(curve, marks=[release(17, 2)])), {})
 
 
 def test_a_release_that_needs_more_processors() -> None:
     curve = ("web", "cpu", [0.2] * 10 + [1.9] * 10)
-    [found] = findings("web", Past(service=answer(curve, marks=[release(9, 2)])), {})
+    [found] = findings("web", ServiceMetrics(service=answer(curve, marks=[release(9, 2)])), {})
     assert found.what == "CPU usage rose from 0.20 to 1.90 CPUs with revision 2"
 
 
@@ -73,7 +73,7 @@ def test_limits_greedy_replicas_and_busy_nodes() -> None:
     four = replace(here, description=replace(here.description, cpu_nano=4_000_000_000))
     nodes = answer(("n1", "cpu", [3.9] * 5), ("n2", "cpu", [1.0] * 5))
     places = {"web.1": four, "web.2": four, "web.3": node("n2")}
-    held, greedy, busy = findings("web", Past(tasks=tasks, nodes=nodes), places)
+    held, greedy, busy = findings("web", ServiceMetrics(tasks=tasks, nodes=nodes), places)
     assert (held.about, held.what) == (
         "web.3",
         "throttled by the CPU limit up to 60% of the time",

@@ -11,9 +11,9 @@ from skep.cli.parser.service import ExecOptions
 from skep.cli.parser.service_options import ServiceCreateOptions, ServiceUpdateOptions
 from skep.cli.spec import flags as service_flags
 from skep.domain.base import replace
-from skep.domain.options.items import CONFIGS, mount_text
-from skep.domain.options.option import parts_text, with_value
-from skep.domain.options.ports import exposed_text, port_text
+from skep.domain.options.items import CONFIGS, format_mount
+from skep.domain.options.option import format_key_values, with_value
+from skep.domain.options.ports import format_exposed_port, format_port
 from skep.domain.spec.container import ContainerSpec, Ulimit
 from skep.domain.spec.service import (
     EndpointMode,
@@ -47,17 +47,17 @@ PLAIN = ServiceSpec(name="web", task=TaskSpec(run=RunSpec(args=("serve", "-v")))
 
 def create(*words: str) -> ServiceSpec:
     options = ["service", "create", "--name", "web", *words, "--", "serve", "-v"]
-    return service_flags.created(parse_as(ServiceCreateOptions, options))
+    return service_flags.build_spec(parse_as(ServiceCreateOptions, options))
 
 
 def update(spec: ServiceSpec, *words: str) -> ServiceSpec:
     options = parse_as(ServiceUpdateOptions, ["service", "update", "web", *words])
-    return service_flags.edited(options)(spec)
+    return service_flags.build_edit(options)(spec)
 
 
 def missing(spec: ServiceSpec, flags: str) -> str:
     options = parse_as(ServiceUpdateOptions, ["service", "update", "web", *flags.split()])
-    return "\n".join(service_flags.missing(options, spec))
+    return "\n".join(service_flags.missing_item_warnings(options, spec))
 
 
 FULL_FLAGS = (
@@ -211,15 +211,15 @@ def test_ports_that_say_who_the_client_is() -> None:
     assert port == Port(
         target=8080, published=80, proxy_protocol=ProxyProtocol.V2, accepts_proxy_protocol=True
     )
-    assert create("--publish", port_text(port)).ports == (port,)
+    assert create("--publish", format_port(port)).ports == (port,)
     (port,) = create("--publish", "53:53/udp").ports
-    assert port_text(port) == "53:53/udp"
+    assert format_port(port) == "53:53/udp"
 
 
 def test_what_is_spoken_on_a_port_is_kept_and_shown() -> None:
     spec = create("--publish", "target=80,app-protocol=http")
     assert spec.ports == (Port(target=80, app_protocol="http"),)
-    assert port_text(spec.ports[0]) == "target=80,app-protocol=http"
+    assert format_port(spec.ports[0]) == "target=80,app-protocol=http"
     port = load(service("ports: [{target: 80, app_protocol: http}]"))
     assert port.only.ports == spec.ports
     assert port.warnings == ()
@@ -229,7 +229,7 @@ def test_what_is_spoken_on_a_port_is_kept_and_shown() -> None:
 
 def test_ports_for_other_services() -> None:
     found = create("--expose", "9000-9001", "--expose", "53/udp", "--expose", "9000")
-    texts = [exposed_text(port) for port in found.exposed]
+    texts = [format_exposed_port(port) for port in found.exposed]
     assert texts == ["9000/tcp", "9001/tcp", "53/udp"]
     changed = update(found, "--expose-rm", "9000", "--expose-add", "1", "--expose-add", "53/udp")
     assert [port.target for port in changed.exposed] == [9001, 53, 1]
@@ -413,7 +413,7 @@ def test_bad_options_are_named(flags: str, says: str) -> None:
 
 def containers(*words: str) -> ServiceSpec:
     options = parse_as(ServiceCreateOptions, ["service", "create", "--name", "x", *words])
-    return service_flags.created(options, "docker")
+    return service_flags.build_spec(options, "docker")
 
 
 def contained(*words: str) -> RunSpec:
@@ -608,7 +608,7 @@ def test_an_update_changes_what_containers_have(before: str, flags: str, after: 
     ids=lambda mount: mount.kind.value,
 )
 def test_a_mount_s_text_means_that_mount(mount: Mount) -> None:
-    assert contained("--mount", mount_text(mount), "web:1").mounts == (mount,)
+    assert contained("--mount", format_mount(mount), "web:1").mounts == (mount,)
 
 
 def test_a_file_s_text_means_that_file() -> None:
@@ -616,7 +616,7 @@ def test_a_file_s_text_means_that_file() -> None:
         FileReference(name="a", target="/etc/a"),
         FileReference(name="b", target="x", uid="5", gid="6", mode=0o400),
     )
-    texts = [parts_text(use, CONFIGS.options) for use in uses]
+    texts = [format_key_values(use, CONFIGS.options) for use in uses]
     assert contained("--config", texts[0], "--config", texts[1], "web:1").configs == uses
 
 
@@ -664,10 +664,10 @@ def test_a_container_has_its_image_s_way_to_end_and_to_be_tested() -> None:
     ],
 )
 def test_what_managers_refuse_is_told_by_the_option(says: str, output: str) -> None:
-    assert service_flags.by_option(says, is_new=False) == output
-    assert service_flags.by_option(says, is_new=True) == output.replace("t-add", "t").replace(
-        "sysctl-add", "sysctl"
-    ).replace("publish-add", "publish")
+    assert service_flags.replace_field_with_flag(says, is_new=False) == output
+    assert service_flags.replace_field_with_flag(says, is_new=True) == output.replace(
+        "t-add", "t"
+    ).replace("sysctl-add", "sysctl").replace("publish-add", "publish")
 
 
 def test_a_service_on_each_node_has_no_number_of_replicas() -> None:

@@ -7,7 +7,7 @@ import pytest
 from skep.cli.errors import Exit, as_failure
 from skep.cli.views.board import State, render
 from skep.cli.views.convergence import progress_line
-from skep.client.convergence import Waiting, outcome_of
+from skep.client.convergence import ServiceWaiter, outcome_of
 from skep.domain.base import SECOND_NS, replace
 from skep.domain.messages.control import ServiceView, WatchAction, WatchEvent
 from skep.domain.rows.objects import Service, Task, TaskStatus
@@ -15,8 +15,8 @@ from skep.domain.rows.problems import Cause, Phase, Problem, ProblemCode
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.rows.updates import UpdateState, UpdateStatus
 from skep.domain.spec.service import RestartCondition, RestartPolicy, UpdatePolicy
-from skep.explain.changes import Sight
-from skep.explain.services import Scene, explain
+from skep.explain.changes import ClusterSnapshot
+from skep.explain.services import DiagnosisInput, explain
 from skep.listing.services import FIELDS
 from skep.manager.resources.core.status import service_view, with_phase
 from skep.ui.core.viewmodels import of_service
@@ -44,12 +44,12 @@ OF_TASKS = {
 # What the service has although all its tasks run.
 OF_SERVICES = {
     ProblemCode.NO_ADDRESS: Problem(
-        cause=Cause(code=ProblemCode.NO_ADDRESS, facts=(("network", "back"),))
+        cause=Cause(code=ProblemCode.NO_ADDRESS, details=(("network", "back"),))
     ),
     ProblemCode.PORT: problem("n1: port 80: Permission denied"),
     ProblemCode.PORT_HELD: problem("n1: port 80: Address already in use"),
     ProblemCode.PROCESSES_KILLED: Problem(
-        cause=Cause(code=ProblemCode.PROCESSES_KILLED, facts=(("processes", "2"),)),
+        cause=Cause(code=ProblemCode.PROCESSES_KILLED, details=(("processes", "2"),)),
         slots=("web.1",),
     ),
 }
@@ -61,7 +61,7 @@ def failing(code: ProblemCode, text: str, slot: int = 2) -> Task:
     cause = cause_of(text, is_started=code is not ProblemCode.NOT_STARTED)
     assert (cause or Cause()).code is code
     status = TaskStatus(state=state, error=text, cause=cause)
-    return task("failing", slot=slot, status=status, created_ns=2, node_id=N1.id)
+    return task("failing", slot=slot, status=status, created_at_ns=2, node_id=N1.id)
 
 
 def viewed(of: Service, *tasks: Task) -> ServiceView:
@@ -89,18 +89,23 @@ def test_every_kind_of_problem_is_here() -> None:
 @pytest.mark.parametrize(("code", "text"), OF_TASKS.items())
 def test_the_problem_of_a_task_is_the_same_everywhere(code: ProblemCode, text: str) -> None:
     of = service(spec=service_spec(replicas=2), ports=())
-    before = task("failing", slot=2, status=UP, created_ns=2, node_id=N1.id)
+    before = task("failing", slot=2, status=UP, created_at_ns=2, node_id=N1.id)
     tasks = task("well", slot=1, status=UP, node_id=N1.id), failing(code, text)
     view = viewed(of, *tasks)
     assert [(each.cause.code, each.slots) for each in view.problems] == [(code, ("web.2",))]
     assert said(view, *tasks) == f"Converging: web.2: {text}"
     assert f"web.2: {text}" in progress_line(view)
-    late = Waiting(None, 0.0)
-    assert not late.is_over((view,), 0.0)
-    assert f"web.2: {text}" in str(late.timed_out(9.0))
-    assert text in explain(Scene(view=view, tasks=tasks, nodes=(N1,), now_ns=NOW)).findings[0].what
+    late = ServiceWaiter(None, 0.0)
+    assert not late.is_done((view,), 0.0)
+    assert f"web.2: {text}" in str(late.timeout_error(9.0))
+    assert (
+        text
+        in explain(DiagnosisInput(view=view, tasks=tasks, nodes=(N1,), now_ns=NOW)).findings[0].what
+    )
     row = replace(tasks[1], version=9)
-    event = Sight([of, before]).take(WatchEvent(version=9, action=WatchAction.UPDATE, task=row))
+    event = ClusterSnapshot([of, before]).apply(
+        WatchEvent(version=9, action=WatchAction.UPDATE, task=row)
+    )
     assert event is not None
     assert text in event.what
     assert event.is_bad is (code is not ProblemCode.NO_NODE)
@@ -110,18 +115,18 @@ def test_a_restart_loop_is_the_same_everywhere_while_a_task_runs() -> None:
     of = service(spec=service_spec(replicas=1), ports=())
     text = "task: non-zero exit (3)"
     ended = replace(failing(ProblemCode.OTHER, text), desired_state=DesiredState.SHUTDOWN)
-    new = task("new", slot=2, status=UP, created_ns=3, node_id=N1.id)
-    new = replace(new, attempt=7, steady_after_ns=8 * SECOND_NS, healthy_ns=NOW)
+    new = task("new", slot=2, status=UP, created_at_ns=3, node_id=N1.id)
+    new = replace(new, attempt=7, steady_after_ns=8 * SECOND_NS, healthy_at_ns=NOW)
     tasks = ended, new
     view = viewed(of, *tasks)
     assert (view.running, view.problems[0].restarts) == (1, 7)
     says = f"web.2: {text}, restarted 7 times"
     assert said(view, *tasks) == f"Converging: {says}"
     assert says in progress_line(view)
-    late = Waiting(None, 0.0)
-    assert not late.is_over((view,), 0.0)
-    assert says in str(late.timed_out(9.0))
-    [finding] = explain(Scene(view=view, tasks=tasks, nodes=(N1,), now_ns=NOW)).findings
+    late = ServiceWaiter(None, 0.0)
+    assert not late.is_done((view,), 0.0)
+    assert says in str(late.timeout_error(9.0))
+    [finding] = explain(DiagnosisInput(view=view, tasks=tasks, nodes=(N1,), now_ns=NOW)).findings
     assert "restarted 7 times; task new on n1 has been running for 0.0 s" in finding.what
     assert text in finding.what
 
@@ -135,7 +140,7 @@ def test_the_problem_of_a_service_is_the_same_everywhere(code: ProblemCode, foun
     status, _, text = said(view, *tasks).partition(": ")
     assert (status, view.problems[0].cause.code) == ("Converging", code)
     assert text in progress_line(view)
-    findings = explain(Scene(view=view, tasks=tasks, nodes=(N1,), now_ns=NOW)).findings
+    findings = explain(DiagnosisInput(view=view, tasks=tasks, nodes=(N1,), now_ns=NOW)).findings
     # A port's finding is about its node, which the others name in the text.
     assert text.endswith(findings[0].what)
 
@@ -165,7 +170,7 @@ def updated(state: UpdateState, revision: int = 1) -> Service:
         revision=1,
         base_revision=1,
         policy=UpdatePolicy(),
-        started_ns=1,
+        started_at_ns=1,
         reason="why",
         message="because",
     )

@@ -16,18 +16,18 @@ from skep.domain.messages.control import CreateServiceRequest, WatchAction, Watc
 from skep.domain.messages.files import SecretView
 from skep.domain.rows.objects import (
     Config,
-    LostPlace,
+    LostVolume,
     Registry,
     Secret,
     Service,
     Volume,
-    VolumePlace,
+    VolumeLocation,
 )
 from skep.domain.spec.service import DOCKER, RunSpec, ServiceMode, ServiceSpec, StackSpec, TaskSpec
 from skep.domain.spec.storage import ConfigSpec, FileReference, Mount, MountKind, SecretSpec
-from skep.explain.changes import Sight
-from skep.explain.stackerrors import placed
-from skep.stackfile import ReadStack
+from skep.explain.changes import ClusterSnapshot
+from skep.explain.stackerrors import with_file_location
+from skep.stackfile import ParsedStack
 from tests.support.inprocess.shell import Shell, columns
 
 # One whose tasks may have files and volumes.
@@ -277,8 +277,8 @@ def add_volume(shell: Shell, name: str, *places: tuple[str, int, str]) -> None:
     row = Volume(
         id=VolumeId(f"{name}-id"),
         name=name,
-        places=tuple(
-            VolumePlace(service_name=service, slot=slot, node_id=NodeId(node))
+        locations=tuple(
+            VolumeLocation(service_name=service, slot=slot, node_id=NodeId(node))
             for service, slot, node in places
         ),
     )
@@ -333,7 +333,7 @@ def test_a_volume_is_not_listed_under_the_former_name_of_its_service(shell: Shel
 
 def test_a_forced_node_removal_names_the_volumes_that_are_lost(shell: Shell) -> None:
     for name, node in (("data", "w1"), ("other", "w2")):
-        lost = (LostPlace(service_name="db", slot=1, node_name=node),)
+        lost = (LostVolume(service_name="db", slot=1, node_name=node),)
         shell.cluster.put(Volume(id=VolumeId(name), name=name, lost=lost))
     shell.cluster.kill_node("w1")
     assert shell.skep("node rm --force w1") == 0
@@ -384,12 +384,12 @@ def test_a_deploy_warns_of_a_volume_with_the_data_of_another_stack(shell: Shell)
 # ------------------------------------------------------------------------------------ stacks
 
 
-def stack_of(conf: bytes, key: bytes = b"k") -> ReadStack:
+def stack_of(conf: bytes, key: bytes = b"k") -> ParsedStack:
     """As a stack file with these contents is read."""
     spec = StackSpec(
         name="shop", services=(using("shop_web", ("shop_conf", "extra"), ("shop_key",)),)
     )
-    return ReadStack(
+    return ParsedStack(
         spec,
         {("service", "shop_web"): "shop.yml:2:3"},
         (ConfigSpec(name="shop_conf", data=conf),),
@@ -397,7 +397,7 @@ def stack_of(conf: bytes, key: bytes = b"k") -> ReadStack:
     )
 
 
-def deploy(shell: Shell, monkeypatch: pytest.MonkeyPatch, stack: ReadStack) -> int:
+def deploy(shell: Shell, monkeypatch: pytest.MonkeyPatch, stack: ParsedStack) -> int:
     monkeypatch.setattr(stack_commands, "stack_reader", lambda *_: lambda *_: stack)
     return shell.skep("stack deploy -c shop.yml")
 
@@ -438,7 +438,7 @@ def test_a_stacks_files_are_written_first_and_named_in_its_services(
 
 def test_a_managers_word_on_a_file_has_the_place_in_the_stack_file() -> None:
     message = "spec.services[0].task.run.secrets[0].name: secret 'x' not found; create it"
-    output = placed(message, stack_of(b"1"))
+    output = with_file_location(message, stack_of(b"1"))
     assert output == "shop.yml:2:3: service 'shop_web': secret 'x' not found; create it"
 
 
@@ -460,14 +460,14 @@ def test_volumes_are_created_and_shared_ones_removed_after_a_question(shell: She
 def test_events_tell_of_configs_and_secrets() -> None:
     spec = ConfigSpec(name="conf")
     config = Config(id=ConfigId("c1"), name="conf", spec=spec, stack="shop", version=1)
-    secret = SecretView(id="s1", name="key", version=2, updated_ns=10**9)
+    secret = SecretView(id="s1", name="key", version=2, updated_at_ns=10**9)
     relabelled = replace(config, spec=replace(spec, labels=pairs({"a": "b"})), version=3)
-    sight = Sight()
+    sight = ClusterSnapshot()
     changes = [
-        sight.take(WatchEvent(version=1, action=WatchAction.CREATE, config=config)),
-        sight.take(WatchEvent(version=2, action=WatchAction.CREATE, secret=secret)),
-        sight.take(WatchEvent(version=3, action=WatchAction.UPDATE, config=relabelled)),
-        sight.take(WatchEvent(version=4, action=WatchAction.REMOVE, secret=secret)),
+        sight.apply(WatchEvent(version=1, action=WatchAction.CREATE, config=config)),
+        sight.apply(WatchEvent(version=2, action=WatchAction.CREATE, secret=secret)),
+        sight.apply(WatchEvent(version=3, action=WatchAction.UPDATE, config=relabelled)),
+        sight.apply(WatchEvent(version=4, action=WatchAction.REMOVE, secret=secret)),
     ]
     assert [f"{each.subject}: {each.what}" for each in changes if each] == [
         "config conf: created",

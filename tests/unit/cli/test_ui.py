@@ -9,7 +9,7 @@ from typing import Any, cast
 
 import pytest
 
-from skep.cli.commands.ui import HOST, _Links, _OwnDoor
+from skep.cli.commands.ui import HOST, _Links, _LocalAuthenticator
 from skep.domain.rows.people import UserRole
 from skep.ui.users import User
 
@@ -18,14 +18,14 @@ ANNA = User(name="anna", role=UserRole.ADMIN)
 NOBODY = 65534
 
 
-def logged_in(door: _OwnDoor, token: str, server: socket.socket) -> str | None:
+def logged_in(door: _LocalAuthenticator, token: str, server: socket.socket) -> str | None:
     with socket.create_connection(server.getsockname()) as client:
         return asyncio.run(door.log_in(token, client.getsockname()[1]))
 
 
 def test_the_browser_s_link_is_good_once_and_the_printed_one_as_long_as_the_page() -> None:
     with socket.create_server((HOST, 0)) as server:
-        door = _OwnDoor(LINKS, server.getsockname()[1], ANNA, cast(Any, None))
+        door = _LocalAuthenticator(LINKS, server.getsockname()[1], ANNA, cast(Any, None))
         key = logged_in(door, "browser", server)
         assert key is not None
         assert door.user_of(key, HOST) == ANNA
@@ -38,7 +38,7 @@ def test_the_browser_s_link_is_good_once_and_the_printed_one_as_long_as_the_page
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can act as another user")
 def test_another_user_of_the_machine_can_t_use_the_link_in_the_browser_s_arguments() -> None:
     with socket.create_server((HOST, 0)) as server:
-        door = _OwnDoor(LINKS, server.getsockname()[1], ANNA, cast(Any, None))
+        door = _LocalAuthenticator(LINKS, server.getsockname()[1], ANNA, cast(Any, None))
         os.seteuid(NOBODY)
         try:
             client = socket.create_connection(server.getsockname())

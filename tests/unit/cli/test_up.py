@@ -9,10 +9,10 @@ import socket
 import msgspec
 import pytest
 
-from skep.cli.commands.up import metrics_lines, places_of
+from skep.cli.commands.up import metrics_lines, published_addresses
 from skep.discovery.local import core
 from skep.discovery.local.core import NODE_LIMIT, Ports
-from skep.discovery.local.home import accepts, is_listening
+from skep.discovery.local.home import accepts_connections, is_listening
 from skep.domain.spec.service import Port, Protocol
 from skep.runtime.env import RandomIds
 
@@ -31,7 +31,7 @@ HOSTS = ["127.32.0.4", "127.32.0.5"]
 def test_where_a_published_port_takes_connections(
     port: Port, places: list[tuple[str, int]]
 ) -> None:
-    assert places_of(port, HOSTS) == places
+    assert published_addresses(port, HOSTS) == places
 
 
 def test_nothing_accepts_connections_by_a_protocol_that_is_missing(
@@ -41,7 +41,7 @@ def test_nothing_accepts_connections_by_a_protocol_that_is_missing(
         raise OSError(errno.EAFNOSUPPORT, "Address family not supported by protocol")
 
     monkeypatch.setattr(socket, "socket", missing)
-    assert not accepts("::1", 80)
+    assert not accepts_connections("::1", 80)
 
 
 # None of those that local clusters choose from.
@@ -61,7 +61,7 @@ def test_metrics_are_shown_as_they_are_served() -> None:
         (core.Plane.RELAY, "http://127.64.0.1:"),
         (core.Plane.KERNEL, "https://172.30.64.1:"),
     ):
-        wanted = core.Wanted(1, 0, plane=plane)
+        wanted = core.ClusterOptions(1, 0, plane=plane)
         plan = core.plan_cluster("demo", wanted, 64, RandomIds(random.Random("x")))
         (line, *_) = metrics_lines(plan)
         assert line.split()[-1].startswith(begin)

@@ -424,16 +424,16 @@ def test_differences_are_coloured_on_a_terminal_alone(
     monkeypatch.setenv("TERM", "xterm")
     monkeypatch.delenv("NO_COLOR", raising=False)
     monkeypatch.setattr(sys, "stdout", io.StringIO())
-    assert history.coloured("- a: 1") == "- a: 1"
+    assert history.colorize("- a: 1") == "- a: 1"
     monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
-    assert history.coloured("- a: 1") == "\x1b[31m- a: 1\x1b[0m"
-    assert history.coloured("+ a: 1") == "\x1b[32m+ a: 1\x1b[0m"
-    assert history.coloured("no difference") == "no difference"
+    assert history.colorize("- a: 1") == "\x1b[31m- a: 1\x1b[0m"
+    assert history.colorize("+ a: 1") == "\x1b[32m+ a: 1\x1b[0m"
+    assert history.colorize("no difference") == "no difference"
     monkeypatch.setenv("NO_COLOR", "1")
-    assert history.coloured("- a: 1") == "- a: 1"
+    assert history.colorize("- a: 1") == "- a: 1"
     monkeypatch.delenv("NO_COLOR")
     monkeypatch.setenv("TERM", "dumb")
-    assert history.coloured("- a: 1") == "- a: 1"
+    assert history.colorize("- a: 1") == "- a: 1"
 
 
 def test_a_service_without_a_past_has_nothing_to_compare(release: Release) -> None:
@@ -492,7 +492,7 @@ def test_single_fields_of_a_service_are_shown(release: Release) -> None:
     assert shown("{{ .Spec.Name }}={{.Spec.Mode.Replicated.Replicas}}\\t!") == "web=3\t!\n"
     assert shown("{{.Spec.TaskTemplate.ContainerSpec.Args}}") == '["serve"]\n'
     assert shown("{{.service.spec.task.run.image}}") == "v1\n"
-    updated_at = time.gmtime(release.row.updated_ns // 10**9)
+    updated_at = time.gmtime(release.row.updated_at_ns // 10**9)
     assert shown("{{.UpdatedAt}}").startswith(time.strftime("%Y-%m-%dT%H:%M:%S.", updated_at))
     shell.skep("service update web --image v2 -d")
     assert shown("{{.UpdateStatus.State}}") == "updating\n"

@@ -20,14 +20,14 @@ from skep.cli.commands.upgrade import Target, quorum_problem, targets, upgrade_n
 from skep.cli.errors import Failure
 from skep.client import Refused
 from skep.domain.base import NodeId
-from skep.domain.messages.managers import ManagerFigures, ManagerRole, ManagerView
-from skep.domain.rows.nodes import RELEASE_NOTE, Node, NodeDescription, NodeRole, NodeState
+from skep.domain.messages.managers import ManagerMetrics, ManagerRole, ManagerView
+from skep.domain.rows.nodes import RELEASE_ATTRIBUTE, Node, NodeDescription, NodeRole, NodeState
 from skep.errors import OperationError
 from skep.machine.packages import PackageFile, read_package
 
 
 def node(name: str, release: str = "1", state: NodeState = NodeState.READY) -> Node:
-    description = NodeDescription(hostname=name, notes=((RELEASE_NOTE, release),))
+    description = NodeDescription(hostname=name, attributes=((RELEASE_ATTRIBUTE, release),))
     return Node(
         id=NodeId(name), name=name, role=NodeRole.WORKER, description=description, state=state
     )
@@ -36,7 +36,7 @@ def node(name: str, release: str = "1", state: NodeState = NodeState.READY) -> N
 def manager(
     name: str, role: ManagerRole = ManagerRole.VOTER, release: str = "1", *, is_there: bool = True
 ) -> ManagerView:
-    figures = ManagerFigures(
+    figures = ManagerMetrics(
         term=1,
         last_index=1,
         commit_index=1,
@@ -57,7 +57,7 @@ def manager(
         control_address="",
         raft_address="",
         is_reachable=is_there,
-        figures=figures if is_there else None,
+        metrics=figures if is_there else None,
     )
 
 
@@ -80,7 +80,7 @@ def test_a_node_is_done_with_both_programs(
     agent: str, of_manager: str, state: NodeState, is_done: bool
 ) -> None:
     (found,) = targets([node("m1", agent, state)], [manager("m1", release=of_manager)])
-    assert found.has("2") is is_done
+    assert found.runs_release("2") is is_done
 
 
 @pytest.mark.parametrize(
@@ -119,7 +119,7 @@ class RestartedManager:
 def test_a_manager_that_needs_the_unlock_key_is_named(
     key: str, is_told: bool, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(session, "LOOK_PERIOD_S", 0.0)
+    monkeypatch.setattr(session, "POLL_INTERVAL_S", 0.0)
     packages = {"": PackageFile("2", "", b"")}
     advice = "run 'skep unlock' on that node"
 

@@ -26,9 +26,9 @@ from skep.domain.spec.order import Condition, Dependency
 from skep.domain.spec.service import RunSpec, ServiceSpec, StackSpec, TaskSpec
 from skep.domain.stackstatus import desired_revision, evaluate
 from skep.explain.advice import Action
-from skep.explain.changes import Sight
-from skep.explain.services import Story
-from skep.explain.stack_diagnosis import explain, lines_of_stack
+from skep.explain.changes import ClusterSnapshot
+from skep.explain.services import Diagnosis
+from skep.explain.stack_diagnosis import explain, stack_lines
 from skep.explain.stacks import status_line, waiting_reasons
 from tests.support.inprocess import Exit
 from tests.support.inprocess.shell import Shell
@@ -69,7 +69,7 @@ def whole(
 
 
 def updating(state: UpdateState, **more: Any) -> StackUpdate:
-    at = {"started_ns": NOW - 60 * S, "base_revision": 3, **more}
+    at = {"started_at_ns": NOW - 60 * S, "base_revision": 3, **more}
     return StackUpdate(state=state, revision=4, **at)
 
 
@@ -159,7 +159,7 @@ def test_a_service_that_went_back_is_not_as_asked_unless_the_stack_did_too() -> 
         revision=2,
         base_revision=1,
         policy=WEB.service.spec.update,
-        started_ns=1,
+        started_at_ns=1,
     )
     back = view("shop_web", Phase.ROLLED_BACK, revision=3, update=update)
     found = whole(back, DB)
@@ -172,23 +172,23 @@ def test_a_service_that_went_back_is_not_as_asked_unless_the_stack_did_too() -> 
     assert desired_revision(found.stack, back) == 2
 
 
-def story(name: str, *, is_well: bool = True) -> Story:
-    return Story(service=name, is_well=is_well, summary=f"{name}: its story")
+def story(name: str, *, is_well: bool = True) -> Diagnosis:
+    return Diagnosis(service=name, is_healthy=is_well, summary=f"{name}: its story")
 
 
 def test_an_explanation_names_the_cause_and_who_waits() -> None:
     web = view("shop_web", Phase.STARTING)
     stories = [story("shop_web", is_well=False), story("shop_db", is_well=False), story("shop_x")]
     found = explain(whole(web, BROKEN_DB, WORKER, depends=(WAITS,)), stories, NOW)
-    assert lines_of_stack(found) == [
+    assert stack_lines(found) == [
         "shop: revision 4, 1 of 3 services converged; blocked by shop_db",
         "  shop_web  waiting for shop_db to be healthy",
         "shop_db: its story",
     ]
-    assert not found.is_well
+    assert not found.is_healthy
     well = explain(whole(WEB, DB), [story("shop_web"), story("shop_db")], NOW)
-    assert well.is_well
-    assert lines_of_stack(well) == ["shop: revision 4, 2 of 2 services converged"]
+    assert well.is_healthy
+    assert stack_lines(well) == ["shop: revision 4, 2 of 2 services converged"]
 
 
 @pytest.mark.parametrize(
@@ -249,8 +249,8 @@ def test_an_explanation_names_the_cause_and_who_waits() -> None:
 )
 def test_an_update_is_explained_with_what_to_do(update: StackUpdate, shown: list[str]) -> None:
     found = explain(whole(WEB, update=update), [story("shop_web")], NOW)
-    assert lines_of_stack(found)[1:] == shown
-    assert found.is_well == (not shown)
+    assert stack_lines(found)[1:] == shown
+    assert found.is_healthy == (not shown)
 
 
 def test_advice_acts_on_this_cluster() -> None:
@@ -263,11 +263,11 @@ def test_advice_acts_on_this_cluster() -> None:
 
 def test_events_report_a_stack_s_update() -> None:
     row = whole(WEB).stack
-    sight = Sight([replace(row, version=1)])
+    sight = ClusterSnapshot([replace(row, version=1)])
 
     def event(version: int, update: StackUpdate) -> tuple[str, bool] | None:
         new = replace(row, version=version, update=update)
-        change = sight.take(WatchEvent(version=version, action=WatchAction.UPDATE, stack=new))
+        change = sight.apply(WatchEvent(version=version, action=WatchAction.UPDATE, stack=new))
         return None if change is None else (change.what, change.is_bad)
 
     begun = updating(UpdateState.UPDATING)
@@ -377,8 +377,8 @@ def test_a_service_is_explained_by_the_client(shell: Shell) -> None:
 
     async def go() -> None:
         async with client.connect(["m"], identity="", deadline_s=1) as cluster:
-            assert (await cluster.services.why("shop_web")).is_well
-            assert (await cluster.stacks.why("shop")).is_well
+            assert (await cluster.services.why("shop_web")).is_healthy
+            assert (await cluster.stacks.why("shop")).is_healthy
             with pytest.raises(client.NotFound):
                 await cluster.services.why("t")
 

@@ -32,8 +32,8 @@ from skep.domain.spec.service import (
 )
 from skep.domain.wire_text import PORT_IN_USE, PORT_KEPT
 from skep.explain.advice import as_advice
-from skep.explain.services import Scene, explain, lines
-from skep.explain.slots import verdict
+from skep.explain.services import DiagnosisInput, explain, lines
+from skep.explain.slots import diagnose_slot
 from skep.manager.resources.core.status import with_phase
 from tests.support.inprocess.shell import Shell
 from tests.support.problems import cause_of, problem
@@ -43,7 +43,7 @@ NOW = 1000 * S
 
 
 def node(name: str, **fields: object) -> Node:
-    at = {"updated_ns": NOW - 300 * S, "state": NodeState.READY, **fields}
+    at = {"updated_at_ns": NOW - 300 * S, "state": NodeState.READY, **fields}
     return Node(
         id=NodeId(f"{name}-id"),
         name=name,
@@ -64,7 +64,7 @@ def task(slot: int = 1, age_s: int = 100, **fields: Any) -> Task:
     status = {"state": TaskState.RUNNING, "since_ns": born, **fields.pop("status", {})}
     if why := status.get("error") or status.get("message"):
         status["cause"] = cause_of(why, is_started=status["state"] is not TaskState.REJECTED)
-    row = {"revision": 4, "node_id": W1.id, "created_ns": born, "updated_ns": born, **fields}
+    row = {"revision": 4, "node_id": W1.id, "created_at_ns": born, "updated_at_ns": born, **fields}
     return Task(
         id=TaskId(f"task{slot}-{age_s:03}-xyz"),
         service_id=WEB.id,
@@ -112,9 +112,9 @@ def answer(
         problems=tuple(map(problem, problems)),
     )
     view = with_phase(view)
-    scene = Scene(view=view, tasks=tasks, nodes=nodes, revisions=revisions, now_ns=NOW)
+    scene = DiagnosisInput(view=view, tasks=tasks, nodes=nodes, revisions=revisions, now_ns=NOW)
     story = explain(scene)
-    assert story.is_well == all("% full" in finding.what for finding in story.findings)
+    assert story.is_healthy == all("% full" in finding.what for finding in story.findings)
     found = [story.summary]
     for each in story.findings:
         found.append(f"{each.about}: {each.what}" + (f" -> {each.advice}" if each.advice else ""))
@@ -131,8 +131,8 @@ def test_all_is_well_in_one_line() -> None:
         revision=4,
         base_revision=3,
         policy=UpdatePolicy(),
-        started_ns=NOW - 200 * S,
-        ended_ns=NOW - 180 * S,
+        started_at_ns=NOW - 200 * S,
+        finished_at_ns=NOW - 180 * S,
     )
     assert answer([task()], replace(WEB, update=done)) == [
         "web: 1 of 1 running, revision 4, updated 3 min ago; converged"
@@ -202,7 +202,7 @@ FORCE = f"to run it again: skep service restart web; {LOGS}"
         ),
         pytest.param(
             [
-                task(age_s=90, desired_state=DesiredState.SHUTDOWN, updated_ns=NOW - 5 * S),
+                task(age_s=90, desired_state=DesiredState.SHUTDOWN, updated_at_ns=NOW - 5 * S),
                 task(
                     age_s=5,
                     node_id=W2.id,
@@ -299,7 +299,7 @@ EVERYWHERE = replace(WEB, spec=replace(SPEC, mode=ServiceMode.GLOBAL))
 
 
 def test_slots_of_a_global_service_are_called_by_their_nodes_and_wait_for_them() -> None:
-    lost = replace(task(1), pinned_node_id=W1.id, lost_ns=NOW)
+    lost = replace(task(1), pinned_node_id=W1.id, lost_at_ns=NOW)
     full = replace(pending("no suitable node (insufficient resources on 1 node)"), slot=2)
     nodes = (replace(W1, state=NodeState.DOWN), W2)
     _, *found = answer([lost, replace(full, pinned_node_id=W2.id)], EVERYWHERE, nodes=nodes)
@@ -313,7 +313,7 @@ def test_slots_of_a_global_service_are_called_by_their_nodes_and_wait_for_them()
 def test_why_a_global_service_is_on_no_node() -> None:
     why = "no suitable node (scheduling constraints not satisfied on 2 nodes)"
     view = ServiceView(service=EVERYWHERE, is_converged=True, problems=(problem(why),))
-    story = explain(Scene(view=view, tasks=(), nodes=(W1, W2), now_ns=NOW))
+    story = explain(DiagnosisInput(view=view, tasks=(), nodes=(W1, W2), now_ns=NOW))
     assert story.summary == "web: no eligible nodes, revision 4; converged, with warnings"
     assert [(each.about, each.what) for each in story.findings] == [("service", why)]
 
@@ -347,7 +347,7 @@ def test_why_nothing_follows(
     service = replace(WEB, spec=replace(SPEC, task=replace(SPEC.task, restart=policy)))
     last = task(
         desired_state=DesiredState.SHUTDOWN,
-        ended_ns=NOW - 9 * S,
+        finished_at_ns=NOW - 9 * S,
         status={"state": state, "exit_code": exit_code},
     )
     assert answer([last], service)[1] == f"web.1: {says} -> {FORCE}"
@@ -357,10 +357,10 @@ def test_a_slot_in_which_an_older_task_serves_is_well() -> None:
     # A start-first update to revision 5 that was rolled back.
     service = replace(WEB, revision=6)
     nodes = {W1.id: W1, W2.id: W2}
-    assert verdict([task(age_s=90), failed(20, revision=5)], service, nodes, NOW) is None
+    assert diagnose_slot([task(age_s=90), failed(20, revision=5)], service, nodes, NOW) is None
     # Its successor on another node is not there yet.
     moving = task(age_s=3, node_id=W2.id, status={"state": TaskState.STARTING})
-    assert verdict([task(age_s=90), moving], WEB, nodes, NOW) is None
+    assert diagnose_slot([task(age_s=90), moving], WEB, nodes, NOW) is None
     # What the managers say of it is told all the same.
     assert answer([task(age_s=90), moving], problems=("web.1: is being moved",))[1:] == [
         "service: web.1: is being moved"
@@ -369,7 +369,7 @@ def test_a_slot_in_which_an_older_task_serves_is_well() -> None:
 
 def test_a_task_that_no_longer_suits_its_node_waits_for_another_node() -> None:
     reason = "no suitable node (scheduling constraints not satisfied on 1 node)"
-    found = verdict([task(age_s=200), pending(reason)], WEB, {W1.id: W1}, NOW)
+    found = diagnose_slot([task(age_s=200), pending(reason)], WEB, {W1.id: W1}, NOW)
     assert found is not None
     assert found[0] == (
         f"task task1-200-xy on w1 is still running; its replacement is pending for 100 s: {reason}"
@@ -381,7 +381,7 @@ def test_a_replacement_without_room_beside_the_old_task() -> None:
     for order, is_advised in ((UpdateOrder.START_FIRST, True), (UpdateOrder.STOP_FIRST, False)):
         spec = replace(SPEC, update=UpdatePolicy(order=order))
         service = replace(WEB, spec=spec)
-        found = verdict([task(age_s=200), pending(reason)], service, {W1.id: W1}, NOW)
+        found = diagnose_slot([task(age_s=200), pending(reason)], service, {W1.id: W1}, NOW)
         assert found is not None
         advice = as_advice(found[1]).render()
         assert ("skep service update web --update-order stop-first" in advice) is is_advised
@@ -390,10 +390,10 @@ def test_a_replacement_without_room_beside_the_old_task() -> None:
 def test_a_lost_task_of_another_release_is_not_kept() -> None:
     """It is replaced even if its node returns."""
     reason = "no suitable node (1 node not available for new tasks)"
-    lost = task(age_s=200, lost_ns=NOW - 150 * S)
+    lost = task(age_s=200, lost_at_ns=NOW - 150 * S)
     for revision, is_kept in ((WEB.revision, True), (WEB.revision - 1, False)):
         history = [replace(lost, revision=revision), pending(reason)]
-        found = verdict(history, WEB, {W1.id: W1}, NOW)
+        found = diagnose_slot(history, WEB, {W1.id: W1}, NOW)
         assert found is not None
         assert ("is kept if its node" in found[0]) is is_kept
 
@@ -486,7 +486,7 @@ def test_constraints_that_no_node_meets_are_named() -> None:
     spec = replace(SPEC, task=replace(SPEC.task, placement=Placement(constraints=constraints)))
     reason = "no suitable node (scheduling constraints not satisfied on 1 node)"
     service, nodes = replace(WEB, spec=spec), {W1.id: replace(W1, description=run)}
-    found = verdict([pending(reason)], service, nodes, NOW)
+    found = diagnose_slot([pending(reason)], service, nodes, NOW)
     assert found is not None
     assert (
         as_advice(found[1])
@@ -508,8 +508,8 @@ def test_a_health_check_that_has_not_succeeded_yet() -> None:
 def test_a_task_that_is_to_go_says_nothing_of_its_slot() -> None:
     gone = task(age_s=3, desired_state=DesiredState.REMOVE, status={"state": TaskState.FAILED})
     view = ServiceView(service=WEB, running=1, desired=1, is_converged=True)
-    story = explain(Scene(view=view, tasks=[task(), gone], nodes=[W1], now_ns=NOW))
-    assert story.is_well
+    story = explain(DiagnosisInput(view=view, tasks=[task(), gone], nodes=[W1], now_ns=NOW))
+    assert story.is_healthy
 
 
 def test_slots_of_which_the_same_is_to_be_said_are_one() -> None:
@@ -535,7 +535,7 @@ def test_a_spec_that_never_ran_can_be_undone() -> None:
     service = replace(WEB, previous_revision=3)
     (_, finding) = answer([failed(9, desired_state=DesiredState.RUNNING)], service)
     assert finding.endswith("; to roll back to revision 3: skep service rollback web")
-    ran = failed(9, desired_state=DesiredState.RUNNING, healthy_ns=NOW - 8 * S)
+    ran = failed(9, desired_state=DesiredState.RUNNING, healthy_at_ns=NOW - 8 * S)
     assert "rollback" not in answer([ran], service)[1]
 
 
@@ -547,7 +547,7 @@ UPDATING = UpdateStatus(
     revision=4,
     base_revision=3,
     policy=POLICY,
-    started_ns=NOW - 30 * S,
+    started_at_ns=NOW - 30 * S,
 )
 
 
@@ -617,7 +617,7 @@ def test_a_rollback_is_not_what_was_asked_for() -> None:
     given_up = replace(
         UPDATING,
         state=UpdateState.ROLLBACK_COMPLETED,
-        ended_ns=NOW - S,
+        finished_at_ns=NOW - S,
         reason="failure of task web.1: exit 1",
     )
     service = replace(WEB, revision=5, update=given_up)
@@ -636,7 +636,7 @@ def test_a_rollback_by_hand_is_what_was_asked_for() -> None:
         UPDATING,
         state=UpdateState.ROLLBACK_COMPLETED,
         base_revision=1,
-        ended_ns=NOW - 180 * S,
+        finished_at_ns=NOW - 180 * S,
         is_requested=True,
     )
     assert answer([task()], replace(WEB, revision=5, update=done)) == [
@@ -826,7 +826,7 @@ def test_nodes_are_told_of_where_they_matter() -> None:
 def test_a_service_that_is_well_again() -> None:
     view = ServiceView(service=WEB, running=1, desired=1, is_converged=True)
     tasks = [failed(90), failed(9), task(age_s=5)]
-    story = explain(Scene(view=view, tasks=tasks, nodes=(W1,), revisions=(), now_ns=NOW))
+    story = explain(DiagnosisInput(view=view, tasks=tasks, nodes=(W1,), revisions=(), now_ns=NOW))
     assert story.summary == (
         "web: 1 of 1 running, revision 4; converged; web.1 failed 8 s ago: exit code 3"
     )
@@ -852,7 +852,7 @@ def test_a_service_that_is_well_again() -> None:
 def test_a_task_that_went_on_without_some_of_its_processes(
     kills: int, limits: Resources, says: str
 ) -> None:
-    status = {"memory_kills": kills, "memory_killed_ns": NOW - 70 * S}
+    status = {"memory_kills": kills, "memory_killed_at_ns": NOW - 70 * S}
     limited = replace(WEB, spec=replace(SPEC, task=replace(SPEC.task, limits=limits)))
     summary, *found = answer([task(status=status)], limited)
     assert summary == "web: 1 of 1 running, revision 4; converged, with warnings"
@@ -861,7 +861,7 @@ def test_a_task_that_went_on_without_some_of_its_processes(
 
 def test_a_node_whose_engine_does_not_answer() -> None:
     why = "cannot start containers on this node: the Docker engine does not answer"
-    hung = replace(W1.description, engines=(), notes=((SPEC.task.engine, why),))
+    hung = replace(W1.description, engines=(), attributes=((SPEC.task.engine, why),))
     nodes = (replace(W1, description=hung), W2)
     stopping = task(desired_state=DesiredState.SHUTDOWN)
     ready = {"state": TaskState.READY}
@@ -919,7 +919,7 @@ def test_a_task_on_a_lost_or_drained_node() -> None:
 
 
 def test_a_task_that_waits_for_one_that_is_lost() -> None:
-    lost = task(node_id=DOWN.id, lost_ns=NOW - 20 * S)
+    lost = task(node_id=DOWN.id, lost_at_ns=NOW - 20 * S)
     nowhere = {"state": TaskState.PENDING, "error": "no suitable node (...)"}
     assert answer([lost, task(age_s=5, node_id=None, status=nowhere)], nodes=(W1, DOWN))[1] == (
         "web.1: pending for 5 s: no suitable node (...); task task1-100-xy on w2 is kept if its "
@@ -969,7 +969,11 @@ def test_the_command(shell: Shell) -> None:
 
 def test_commands_in_an_advice_are_about_the_same_cluster() -> None:
     view = ServiceView(service=WEB, running=0, desired=1)
-    story = explain(Scene(view=view, tasks=[failed(9)], nodes=[W1], now_ns=NOW, at=" --context a"))
+    story = explain(
+        DiagnosisInput(
+            view=view, tasks=[failed(9)], nodes=[W1], now_ns=NOW, cli_flags=" --context a"
+        )
+    )
     assert story.findings[0].advice == (
         "to run it again: skep service restart web --context a; check the logs: skep service logs "
         "web --context a"
@@ -978,7 +982,7 @@ def test_commands_in_an_advice_are_about_the_same_cluster() -> None:
 
 def test_advice_stands_below_what_it_is_about() -> None:
     view = ServiceView(service=WEB, running=0, desired=1)
-    story = explain(Scene(view=view, tasks=[failed(9)], nodes=[W1], now_ns=NOW))
+    story = explain(DiagnosisInput(view=view, tasks=[failed(9)], nodes=[W1], now_ns=NOW))
     assert lines(story)[1:] == [
         "  web.1  failed 8 s ago: exit code 3; not restarting because of the restart policy",
         f"         -> {FORCE}",

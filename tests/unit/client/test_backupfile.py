@@ -7,15 +7,15 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from skep.client import backupfile
-from skep.client.backupfile import BackupDamaged, BackupWriter, WrongPassphrase, read_backup
+from skep.client.backupfile import BackupCorrupt, BackupWriter, WrongPassphrase, read_backup
 from skep.domain.base import ClusterId, replace
 from skep.domain.messages.managers import BackupHead, BackupPart
 
 HEAD = BackupHead(cluster_id=ClusterId("c1"), version=7, wall_ns=5, release="0.1.0")
 PARTS = (
     BackupPart(head=HEAD),
-    BackupPart(piece=b"first rows"),
-    BackupPart(piece=b"second rows"),
+    BackupPart(chunk=b"first rows"),
+    BackupPart(chunk=b"second rows"),
     BackupPart(is_last=True),
 )
 
@@ -28,7 +28,7 @@ def _cheap_keys(monkeypatch: pytest.MonkeyPatch) -> None:
 def written(passphrase: str = "") -> bytes:
     writer = BackupWriter(passphrase=passphrase, salt=b"salt" if passphrase else b"")
     data = b"".join(map(writer.add, PARTS))
-    assert writer.is_whole
+    assert writer.is_complete
     return data
 
 
@@ -50,7 +50,7 @@ def test_a_wrong_passphrase_is_told_from_damage() -> None:
     data = written("a word")
     with pytest.raises(WrongPassphrase):
         parts(data, "another")
-    with pytest.raises(BackupDamaged):
+    with pytest.raises(BackupCorrupt):
         parts(data[:-1], "a word")
 
 
@@ -58,7 +58,7 @@ def test_a_wrong_passphrase_is_told_from_damage() -> None:
 def test_wherever_it_was_cut_off_a_file_is_refused(passphrase: str) -> None:
     data = written(passphrase)
     for size in range(len(data)):
-        with pytest.raises(BackupDamaged):
+        with pytest.raises(BackupCorrupt):
             parts(data[:size], passphrase)
 
 
@@ -67,12 +67,12 @@ def test_a_flipped_bit_is_noticed_wherever_it_is(data: st.DataObject) -> None:
     whole = bytearray(written())
     place = data.draw(st.integers(0, len(whole) - 1))
     whole[place] ^= 1 << data.draw(st.integers(0, 7))
-    with pytest.raises(BackupDamaged):
+    with pytest.raises(BackupCorrupt):
         parts(bytes(whole))
 
 
 def test_nothing_may_follow_the_end() -> None:
-    with pytest.raises(BackupDamaged, match="after the last block"):
+    with pytest.raises(BackupCorrupt, match="after the last block"):
         parts(written() + b"x")
 
 
@@ -88,7 +88,7 @@ def test_a_sealed_block_can_t_be_put_behind_another_head() -> None:
 
 
 def _with_new_digests(head: bytes, of: bytes) -> bytes:
-    blocks = backupfile._Blocks(io.BytesIO(of[8:]).read)
+    blocks = backupfile._BlockReader(io.BytesIO(of[8:]).read)
     result, digest = head, head[-16:]
     blocks.next()
     for _ in PARTS[1:]:
@@ -100,7 +100,7 @@ def _with_new_digests(head: bytes, of: bytes) -> bytes:
 
 
 def test_another_file_is_no_backup() -> None:
-    with pytest.raises(BackupDamaged, match="not a backup"):
+    with pytest.raises(BackupCorrupt, match="not a backup"):
         parts(b"services:\n  web:\n    image: web\n")
 
 
@@ -108,5 +108,5 @@ def test_a_newer_format_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(backupfile, "FORMAT", 2)
     newer = written()
     monkeypatch.setattr(backupfile, "FORMAT", 1)
-    with pytest.raises(BackupDamaged, match="format 2"):
+    with pytest.raises(BackupCorrupt, match="format 2"):
         parts(newer)

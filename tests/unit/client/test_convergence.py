@@ -21,7 +21,7 @@ from skep.client import (
     convergence,
 )
 from skep.client import cluster as waits
-from skep.client.convergence import LeftoverWait, Outcome, outcome_of, patience_s
+from skep.client.convergence import Outcome, StallDetector, default_timeout_s, outcome_of
 from skep.domain.base import ServiceId, replace
 from skep.domain.messages.control import ServiceView, UpdateServiceRequest
 from skep.domain.rows.nodes import Availability
@@ -368,7 +368,7 @@ def test_what_an_update_leaves_is_not_waited_for_as_long_as_an_update_may_take(
     async def script(sdk: Cluster) -> None:
         cluster.freeze()
         service = await sdk.services.update("web", V2)
-        leftovers = LeftoverWait(60.0, sdk.clock)
+        leftovers = StallDetector(60.0, sdk.clock)
 
         def progress(views: tuple[ServiceView, ...]) -> None:
             world.progress(views)
@@ -389,7 +389,7 @@ def test_a_port_of_another_program_is_not_waited_for_as_long_as_an_update_may_ta
     world.agents.script("web", Hold())
 
     async def script(sdk: Cluster) -> None:
-        leftovers = LeftoverWait(60.0, sdk.clock)
+        leftovers = StallDetector(60.0, sdk.clock)
         with pytest.raises(NotConverged, match=f"after 60 s: web .*{PORT_KEPT}"):
             await sdk.wait_converged(["web"], timeout_s=4000, progress=leftovers.check)
 
@@ -443,15 +443,15 @@ def test_of_several_ends_the_gravest_counts_and_all_are_told(world: World) -> No
 def test_an_update_gets_the_time_that_its_policy_may_take(
     replicas: int, policy: UpdatePolicy, expected_s: float
 ) -> None:
-    assert patience_s(replace(SPEC, replicas=replicas, update=policy)) == expected_s
+    assert default_timeout_s(replace(SPEC, replicas=replicas, update=policy)) == expected_s
 
 
 def test_a_start_period_is_added_and_another_policy_counts_alone() -> None:
     health = HealthCheck(test=("CMD", "x"), start_period_ns=100 * S)
     spec = replace(SPEC, task=replace(SPEC.task, run=replace(SPEC.task.run, health=health)))
     # And the 30 s that a test may take. With a health check, a failed update is rolled back.
-    assert patience_s(spec) == 2 * (2 * 50 + 430 + 2 * 5)
-    assert patience_s(spec, UpdatePolicy(monitor_ns=0)) == 2 * 50 + 430
+    assert default_timeout_s(spec) == 2 * (2 * 50 + 430 + 2 * 5)
+    assert default_timeout_s(spec, UpdatePolicy(monitor_ns=0)) == 2 * 50 + 430
 
 
 # ---------------------------------------------------------------------------- drained nodes
@@ -510,7 +510,7 @@ def test_slots_that_failed_and_run_again_are_believed_after_the_monitor() -> Non
         revision=2,
         base_revision=1,
         policy=UpdatePolicy(monitor_ns=7 * S),
-        started_ns=1,
+        started_at_ns=1,
         failed_slots=(1,),
     )
     service = Service(

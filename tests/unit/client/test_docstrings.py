@@ -65,7 +65,7 @@ def test_public_function_is_documented(name: str) -> None:
     function = FUNCTIONS[name]
     signature = inspect.signature(function)
     parameters = [parameter for parameter in signature.parameters if parameter != "self"]
-    assert len(entries(function, "Args")) == len(parameters)
+    assert entries(function, "Args") == parameters
 
     has_result = bool(section(function, "Returns") or section(function, "Yields"))
     assert has_result == (signature.return_annotation != "None")

@@ -9,7 +9,7 @@ import pytest
 
 from skep.api import codec
 from skep.client import Cluster, NotFound, Unavailable, connect
-from skep.client.cluster import last_lines
+from skep.client.cluster import tail_task_logs
 from skep.domain.base import TaskId
 from skep.domain.messages.logs import LogEvent, LogLine, LogsRequest, LogStream
 from skep.errors import CallError, Code, StreamBroken
@@ -42,7 +42,7 @@ def asked(stream: ClientStream) -> LogsRequest:
 
 
 async def collect(sdk: Cluster, into: list[str], *, is_follow: bool) -> None:
-    async for each in sdk.logs(["web"], tail=5, is_follow=is_follow):
+    async for each in sdk.logs(["web"], tail=5, follow=is_follow):
         into += [line.text.decode() for line in each.lines]
 
 
@@ -52,7 +52,7 @@ def test_a_broken_stream_is_taken_up_where_it_ended(cluster: InProcessCluster) -
         seen: list[str] = []
         reading = asyncio.ensure_future(collect(sdk, seen, is_follow=True))
         first = await cluster.transport.stream(0)
-        assert asked(first) == LogsRequest(services=("web",), tail=5, is_follow=True)
+        assert asked(first) == LogsRequest(services=("web",), tail=5, follow=True)
         gone = CallError(Code.UNAVAILABLE, "leadership has changed")
         say(first, event("", "0", "t2"), event("a", "1"), event("b", "2"), gone)
         second = await cluster.transport.stream(1)
@@ -117,16 +117,16 @@ def test_a_follower_whose_stream_lived_long_is_given_all_the_time_again(
 def test_the_last_lines_of_a_task_or_why_there_are_none(cluster: InProcessCluster) -> None:
 
     async def script(sdk: Cluster) -> None:
-        reading = asyncio.ensure_future(last_lines(sdk, TaskId("t1"), 2))
+        reading = asyncio.ensure_future(tail_task_logs(sdk, TaskId("t1"), 2))
         stream = await cluster.transport.stream(0)
         assert asked(stream) == LogsRequest(tasks=("t1",), tail=2)
         say(stream, event("a"), event("b"), event("c"), None)
         lines, problem = await reading
         assert ([line.text for line in lines], problem) == ([b"b", b"c"], "")
-        reading = asyncio.ensure_future(last_lines(sdk, TaskId("t1"), 2))
+        reading = asyncio.ensure_future(tail_task_logs(sdk, TaskId("t1"), 2))
         say(await cluster.transport.stream(1), CallError(Code.NOT_FOUND, "no such task"))
         assert await reading == ([], "no such task")
-        reading = asyncio.ensure_future(last_lines(sdk, TaskId("t1"), 2))
+        reading = asyncio.ensure_future(tail_task_logs(sdk, TaskId("t1"), 2))
         stream = await cluster.transport.stream(2)
         say(stream, LogEvent(problem="node w1 does not answer"), None)
         assert await reading == ([], "node w1 does not answer")

@@ -34,7 +34,7 @@ from skep.client import (
 )
 from skep.client import cluster as async_client
 from skep.client.adapters import thread
-from skep.client.adapters.thread import ROOM, LoopThread
+from skep.client.adapters.thread import PREFETCH_LIMIT, LoopThread
 from skep.domain.base import ServiceId, replace
 from skep.domain.messages.control import ServiceView, WatchAction, WatchEvent
 from skep.domain.rows.objects import Service
@@ -62,7 +62,7 @@ PAIRS = [
     (membership.Membership, sync.Membership),
     (images.Images, sync.Images),
     (history.History, sync.History),
-    (people.People, sync.People),
+    (people.Users, sync.Users),
     (execution.Execution, sync.Execution),
 ]
 
@@ -175,7 +175,7 @@ def test_both_clients_have_the_same_parts(cluster: InProcessCluster) -> None:
 
 def test_a_difference_between_the_clients_is_seen() -> None:
     class There:
-        async def same(self, ref: str) -> int:
+        async def unchanged(self, ref: str) -> int:
             return 1
 
         async def new(self) -> None: ...
@@ -185,7 +185,7 @@ def test_a_difference_between_the_clients_is_seen() -> None:
             return 1
 
     class Here:
-        same = sync.blocking(There.same)
+        unchanged = sync.blocking(There.unchanged)
 
         def other(self, ref: str) -> str:
             """Other."""
@@ -327,22 +327,22 @@ def test_a_slow_reader_slows_its_source(loop: LoopThread) -> None:
 
     async def source() -> AsyncIterator[int]:
         try:
-            for number in range(10 * ROOM):
+            for number in range(10 * PREFETCH_LIMIT):
                 made.append(number)
                 yield number
         finally:
             closed.set()
 
     async def turn() -> None:
-        for _ in range(20 * ROOM):
+        for _ in range(20 * PREFETCH_LIMIT):
             await asyncio.sleep(0)
 
     reader = loop.iterate(source())
     assert made == []
     assert next(reader) == 0
     loop.run(turn())
-    assert len(made) <= ROOM + 2
-    assert list(reader) == list(range(1, 10 * ROOM))
+    assert len(made) <= PREFETCH_LIMIT + 2
+    assert list(reader) == list(range(1, 10 * PREFETCH_LIMIT))
     assert closed.is_set()
 
     closed.clear()
@@ -423,7 +423,7 @@ def test_ctrl_c_interrupts_a_wait_and_cancels_it(
         elif way == "iterate":
             next(loop.iterate(source()))
         else:
-            loop.run_calling(lambda ask: gauge.hang(), print)
+            loop.run_with_callback(lambda ask: gauge.hang(), print)
     join()
     assert gauge.cancelled.wait(LIMIT_S)
 
@@ -520,7 +520,7 @@ def test_only_grpcs_empty_wakeups_are_kept_quiet() -> None:
 
     fault = {"message": "fault", "exception": ValueError()}
     for context in ({"exception": BlockingIOError()}, fault):
-        thread._report(typing.cast(asyncio.AbstractEventLoop, Loop()), context)
+        thread._handle_loop_error(typing.cast(asyncio.AbstractEventLoop, Loop()), context)
     assert output == [fault]
 
 

@@ -131,7 +131,7 @@ def test_a_purge_takes_only_skep_s_runtime_out_of_docker_s_configuration(
         file.write_text(json.dumps(others, indent=2) + "\n")
         file.chmod(0o600)
     before = file.read_text() if others else None
-    assert setup.configure(file, setup.FOLDER / setup.PROGRAM)
+    assert setup.configure(file, setup.INSTALL_DIR / setup.PROGRAM)
     script = (PACKAGE / "debian/postrm").read_text()
     function = re.search(r"^remove_runtime\(\) \{$.*?^\}$", script, re.MULTILINE | re.DOTALL)
     assert function is not None

@@ -15,7 +15,7 @@ from skep.runtime.env import RandomIds
 
 def plan(managers: int = 3, workers: int = 3, block: int = 64) -> core.LocalCluster:
     return core.plan_cluster(
-        "demo", core.Wanted(managers, workers), block, RandomIds(random.Random("x"))
+        "demo", core.ClusterOptions(managers, workers), block, RandomIds(random.Random("x"))
     )
 
 
@@ -140,7 +140,7 @@ def test_configurations() -> None:
 
 
 def test_in_the_kernel_s_plane_nodes_are_machines_of_their_own() -> None:
-    wanted = core.Wanted(1, 1, core.Plane.KERNEL)
+    wanted = core.ClusterOptions(1, 1, core.Plane.KERNEL)
     cluster = core.plan_cluster("demo", wanted, 64, RandomIds(random.Random("x")))
     node = cluster.workers()[0]
     assert cluster.host(node) == "172.30.64.2"
@@ -151,7 +151,7 @@ def test_in_the_kernel_s_plane_nodes_are_machines_of_their_own() -> None:
 
 def test_with_a_docker_engine_agents_run_containers_too() -> None:
     docker = "unix:///run/docker.sock"
-    wanted = core.Wanted(1, 1, core.Plane.KERNEL, engine="docker", docker=docker)
+    wanted = core.ClusterOptions(1, 1, core.Plane.KERNEL, engine="docker", docker=docker)
     cluster = core.plan_cluster("demo", wanted, 64, RandomIds(random.Random("x")))
     manager, agent, _ = (core.config_of(cluster, p, "/n/x") for p in core.processes(cluster))
     assert manager["default_engine"] == "docker"
@@ -169,15 +169,19 @@ def test_every_process_is_told_from_all_others_by_its_command_line() -> None:
         lines[process.name] = core.arguments_of(process, config, path)
     for name, line in lines.items():
         running = ("/usr/bin/python3", *line)
-        assert [other for other in lines if core.is_ours(running, lines[other])] == [name]
-    assert not core.is_ours(("vim", lines["m1"][-1]), lines["m1"])
+        assert [other for other in lines if core.matches_arguments(running, lines[other])] == [name]
+    assert not core.matches_arguments(("vim", lines["m1"][-1]), lines["m1"])
 
 
 def test_names_of_processes() -> None:
     cluster = plan()
-    assert [p.name for p in core.named(cluster, ["w2", "m1"])] == ["m1", "w2.agent", "w2.netproxy"]
-    assert [p.name for p in core.named(cluster, ["w1.netproxy"])] == ["w1.netproxy"]
+    assert [p.name for p in core.select_processes(cluster, ["w2", "m1"])] == [
+        "m1",
+        "w2.agent",
+        "w2.netproxy",
+    ]
+    assert [p.name for p in core.select_processes(cluster, ["w1.netproxy"])] == ["w1.netproxy"]
     with pytest.raises(
         Rejected, match="process 'w9' not found in cluster 'demo'; available processes: m1, m2"
     ):
-        core.named(cluster, ["w9"])
+        core.select_processes(cluster, ["w9"])

@@ -10,12 +10,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from skep.domain.base import ServiceId, pairs, replace
-from skep.domain.claims import Claimant, claimant, claims_after, conflicts, settled
+from skep.domain.claims import Claimant, claims_after, find_conflicts, resolve_claims, to_claimant
 from skep.domain.rows.objects import Service
 from skep.domain.spec.routing import routing_of
-from skep.domain.spec.rules import Claim, alternatives, key_of, rule_of, shown
+from skep.domain.spec.rules import Claim, alternatives, format_requests, key_of, rule_of
 from skep.domain.spec.service import HttpRoute, RouteTls, RunSpec, ServiceSpec, TaskSpec
-from skep.domain.spec.stacklabel import STACK_LABEL, labelled_stack
+from skep.domain.spec.stacklabel import STACK_LABEL, labeled_stack
 
 R, S, M = (f"traefik.http.{kind}" for kind in ("routers", "services", "middlewares"))
 SHOP = HttpRoute(host="shop.org")
@@ -29,15 +29,15 @@ def spec(name: str, *routes: HttpRoute, **labels: str) -> ServiceSpec:
 
 
 def service(of: ServiceSpec, created_ns: int) -> Service:
-    return Service(id=ServiceId(of.name), name=of.name, spec=of, created_ns=created_ns)
+    return Service(id=ServiceId(of.name), name=of.name, spec=of, created_at_ns=created_ns)
 
 
 def won(*specs: ServiceSpec) -> set[tuple[str, str, str]]:
     """The conflicts of services that were created in this order: requests, winner and loser."""
-    rows = [claimant(service(each, place)) for place, each in enumerate(specs)]
-    found = conflicts(rows)
-    assert {*found} == {*conflicts(rows[::-1])}, "it depends on the order"
-    return {(shown(each.requests), each.winner, each.loser) for each in found}
+    rows = [to_claimant(service(each, place)) for place, each in enumerate(specs)]
+    found = find_conflicts(rows)
+    assert {*found} == {*find_conflicts(rows[::-1])}, "it depends on the order"
+    return {(format_requests(each.requests), each.winner, each.loser) for each in found}
 
 
 @pytest.mark.parametrize(
@@ -102,7 +102,7 @@ def test_a_host_is_claimed_from_when_a_service_asks_for_it() -> None:
         return replace(before, spec=of, claims=claims_after(before, of, now_ns))
 
     def winner(*rows: Service) -> str:
-        (found,) = conflicts(map(claimant, rows))
+        (found,) = find_conflicts(map(to_claimant, rows))
         return found.winner
 
     old = changed(old, spec("old", SHOP), 3)
@@ -115,16 +115,16 @@ def test_a_host_is_claimed_from_when_a_service_asks_for_it() -> None:
     # Whoever gives it up and takes it again is the last one.
     young = changed(changed(young, spec("young"), 6), spec("young", SHOP), 7)
     assert winner(old, young) == "old"
-    assert conflicts([claimant(replace(old, is_removing=True)), claimant(young)]) == []
+    assert find_conflicts([to_claimant(replace(old, is_removing=True)), to_claimant(young)]) == []
 
 
 def of_traefik(*specs: ServiceSpec) -> dict[str, dict[str, str]]:
     """What the router reads of services that were created in this order."""
     rows = [
-        Claimant(ServiceId(f"id{n}"), s.name, labelled_stack(s.labels), routing_of(s).labels, n)
+        Claimant(ServiceId(f"id{n}"), s.name, labeled_stack(s.labels), routing_of(s).labels, n)
         for n, s in enumerate(specs)
     ]
-    return {name: dict(labels) for name, labels in settled(rows).items()}
+    return {name: dict(labels) for name, labels in resolve_claims(rows).items()}
 
 
 def test_the_router_only_gets_what_a_service_keeps() -> None:

@@ -94,7 +94,7 @@ def test_a_task_that_is_sick_or_nowhere_does_not_serve() -> None:
 def test_a_node_is_where_its_netproxy_takes_connections() -> None:
     assert project_node(NODE) == NodeEntry(node_id=NODE.id, name="n1")
     notes = pairs({"network.encryption": "wireguard", "network.wireguard-key": "abc="})
-    noting = replace(NODE, description=replace(NODE.description, notes=notes))
+    noting = replace(NODE, description=replace(NODE.description, attributes=notes))
     projected = project_node(noting)
     assert projected is not None
     assert projected.wireguard_key == "abc="

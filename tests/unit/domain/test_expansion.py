@@ -6,8 +6,8 @@ import pytest
 
 from skep.domain.base import ServiceId, replace
 from skep.domain.checks.service import check_service
-from skep.domain.claims import Claimant, conflicts
-from skep.domain.options.templates import check_file, set_hostname
+from skep.domain.claims import Claimant, find_conflicts
+from skep.domain.options.templates import check_file, task_hostname
 from skep.domain.spec.container import ContainerSpec
 from skep.domain.spec.routing import routing_of
 from skep.domain.spec.rules import alternatives
@@ -34,7 +34,7 @@ def test_templates_without_output_count_too() -> None:
 
 def test_managers_do_not_expand_a_huge_hostname() -> None:
     service = replace(spec("web", container=ContainerSpec(hostname=LABEL)), labels=LABELS)
-    assert set_hostname(service, task("t1"), node(), "shop") == ""
+    assert task_hostname(service, task("t1"), node(), "shop") == ""
 
 
 def test_a_rule_that_multiplies_is_compared_as_a_whole() -> None:
@@ -50,4 +50,4 @@ def test_numbers_with_thousands_of_digits_are_ignored() -> None:
     port = ("traefik.http.services.s.loadbalancer.server.port", "1" * 5_000)
     assert routing_of(replace(spec("web"), labels=(rule, port))).ports == ()
     labels = (("traefik.http.routers.r.priority", "1" * 5_000), rule)
-    assert len(conflicts(Claimant(ServiceId(name), name, name, labels) for name in "ab")) == 1
+    assert len(find_conflicts(Claimant(ServiceId(name), name, name, labels) for name in "ab")) == 1

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from skep.domain.base import replace
-from skep.domain.filesystems import MOUNTS_NOTE, Filesystem, describe_mounts, filesystem_of
+from skep.domain.filesystems import MOUNTS_ATTRIBUTE, Filesystem, describe_mounts, filesystem_of
 from tests.unit.manager.build import node
 
 
@@ -38,8 +38,8 @@ TABLE = mountinfo(
     ],
 )
 def test_the_innermost_mount_decides(path: str, expected: Filesystem) -> None:
-    notes = ((MOUNTS_NOTE, describe_mounts(TABLE)),)
-    reporting = replace(node("n1"), description=replace(node("n1").description, notes=notes))
+    notes = ((MOUNTS_ATTRIBUTE, describe_mounts(TABLE)),)
+    reporting = replace(node("n1"), description=replace(node("n1").description, attributes=notes))
     assert filesystem_of(reporting, path) is expected
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from skep.domain.base import NodeId, replace
-from skep.domain.options.templates import set_hostname
+from skep.domain.options.templates import task_hostname
 from skep.domain.rows.objects import default_hostname
 from skep.domain.spec.container import ContainerSpec
 from skep.domain.spec.service import ServiceSpec
@@ -31,12 +31,12 @@ def calling(hostname: str) -> ServiceSpec:
 )
 def test_templates_are_replaced_as_on_the_node(hostname: str, expected: str) -> None:
     placed = task(slot=3, node_id=NodeId("n1"))
-    assert set_hostname(calling(hostname), placed, node(), "shop") == expected
+    assert task_hostname(calling(hostname), placed, node(), "shop") == expected
 
 
 def test_hostname_without_templates_needs_no_node() -> None:
-    assert set_hostname(calling("db"), task(), None, "") == "db"
-    assert set_hostname(calling("{{.Task.Slot}}"), task(), None, "") == ""
+    assert task_hostname(calling("db"), task(), None, "") == "db"
+    assert task_hostname(calling("{{.Task.Slot}}"), task(), None, "") == ""
 
 
 def test_default_is_as_long_as_dockers() -> None:

@@ -22,4 +22,4 @@ def test_a_service_shows_the_ports_of_its_spec_until_it_has_others(
 ) -> None:
     spec = ServiceSpec(name="web", task=TaskSpec(run=RunSpec()), ports=(ASKED,))
     service = Service(id=ServiceId("s"), name="web", spec=spec, ports=given)
-    assert service.shown_ports == (shown,)
+    assert service.effective_ports == (shown,)

@@ -16,7 +16,7 @@ from skep.domain.spec.service import (
     ServiceSpec,
     TaskSpec,
 )
-from skep.stackfile import Reading, StackText, decode, read
+from skep.stackfile import ReadOptions, StackText, decode, read
 from tests.support.shared import shared
 
 R, S = "traefik.http.routers", "traefik.http.services"
@@ -178,10 +178,10 @@ REAL = {
 @pytest.mark.parametrize("name", REAL)
 def test_labels_of_real_stack_files(name: str) -> None:
     names = ("DOMAIN", "USERNAME", "EMAIL", "ADMIN_USER", "ADMIN_PASSWORD", "HASHED_PASSWORD")
-    reading = Reading(
+    reading = ReadOptions(
         dict.fromkeys(names, "x.org"),
         name="s",
-        folder="/srv",
+        directory="/srv",
         open=lambda path: b"A=1\n",
         default_engine="docker",
         for_deploy=False,

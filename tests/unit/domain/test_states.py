@@ -7,13 +7,13 @@ import itertools
 import pytest
 
 from skep.domain.rows.states import (
-    LEGAL_MOVES,
+    LEGAL_TRANSITIONS,
     TERMINAL,
     DesiredState,
-    IllegalMove,
+    IllegalTransition,
     TaskState,
     Writer,
-    check_move,
+    check_transition,
     desired_order,
     order,
 )
@@ -55,7 +55,7 @@ def test_the_table_is_what_the_drawing_says() -> None:
     drawn = {tuple(line.split()) for line in LEGAL.strip().splitlines()}
     table = {
         (old.value, new.value, writer.value)
-        for (old, new), writers in LEGAL_MOVES.items()
+        for (old, new), writers in LEGAL_TRANSITIONS.items()
         for writer in writers
     }
     assert table == drawn
@@ -65,26 +65,26 @@ def test_the_table_is_what_the_drawing_says() -> None:
 def test_every_move_is_legal_or_refused_with_its_story(writer: Writer) -> None:
     for old, new in itertools.product(TaskState, TaskState):
         if f"{old.value:10} {new.value:10} {writer.value}\n" in LEGAL:
-            check_move("t1", old, new, writer)
+            check_transition("t1", old, new, writer)
         else:
-            with pytest.raises(IllegalMove) as caught:
-                check_move("t1", old, new, writer)
+            with pytest.raises(IllegalTransition) as caught:
+                check_transition("t1", old, new, writer)
             story = f"task=t1 from={old.value} to={new.value} writer={writer.value}"
             assert str(caught.value) == story
 
 
 def test_legal_moves_only_go_forward_and_nothing_leaves_a_terminal_state() -> None:
-    assert all(order(old) < order(new) for old, new in LEGAL_MOVES)
-    assert not any(old in TERMINAL for old, _ in LEGAL_MOVES)
+    assert all(order(old) < order(new) for old, new in LEGAL_TRANSITIONS)
+    assert not any(old in TERMINAL for old, _ in LEGAL_TRANSITIONS)
 
 
 def test_every_task_can_end_and_every_state_can_be_reached() -> None:
     reached = {TaskState.NEW}
     for _ in TaskState:
-        reached |= {new for old, new in LEGAL_MOVES if old in reached}
+        reached |= {new for old, new in LEGAL_TRANSITIONS if old in reached}
     assert reached == set(TaskState)
     for state in set(TaskState) - TERMINAL:
-        assert (state, TaskState.SHUTDOWN) in LEGAL_MOVES
+        assert (state, TaskState.SHUTDOWN) in LEGAL_TRANSITIONS
 
 
 def test_what_is_wanted_of_a_task_is_ordered_from_starting_to_gone() -> None:

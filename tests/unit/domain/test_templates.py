@@ -11,7 +11,7 @@ from skep.domain.options.templates import (
     check_templates,
     expand,
     expand_run,
-    wanted_vips,
+    referenced_vips,
 )
 from skep.domain.spec.service import HealthCheck, RunSpec
 from skep.domain.spec.storage import Mount, MountKind
@@ -29,8 +29,8 @@ VALUES = TemplateValues(
 
 
 def test_the_names_that_a_spec_asks_for_are_found_each_once() -> None:
-    assert wanted_vips(RUN) == ("web", "db", "api", "cache")
-    assert wanted_vips(RunSpec(args=("{{.Task.ID}}", "vip"))) == ()
+    assert referenced_vips(RUN) == ("web", "db", "api", "cache")
+    assert referenced_vips(RunSpec(args=("{{.Task.ID}}", "vip"))) == ()
 
 
 def test_addresses_stand_for_names() -> None:

@@ -22,7 +22,7 @@ from skep.domain.spec.service import (
     TaskSpec,
 )
 from skep.domain.spec.storage import Mount, MountKind
-from skep.domain.updates import obstacle
+from skep.domain.updates import find_obstacle
 
 HEALTH = HealthCheck(test=("CMD", "probe"))
 
@@ -49,7 +49,7 @@ def running(revision: int = 1, **status: Any) -> Task:
         service_name="web",
         revision=revision,
         slot=1,
-        healthy_ns=revision,
+        healthy_at_ns=revision,
         status=TaskStatus(**{"state": TaskState.RUNNING, **status}),
     )
 
@@ -83,7 +83,7 @@ def contained(**changes: Any) -> ServiceSpec:
     ],
 )
 def test_what_only_one_task_can_have_is_given_up_first(spec: ServiceSpec, what: str) -> None:
-    found = obstacle(spec, (), ())
+    found = find_obstacle(spec, (), ())
     assert found is not None
     assert what in found.what
 
@@ -102,13 +102,16 @@ def test_what_only_one_task_can_have_is_given_up_first(spec: ServiceSpec, what: 
     ],
 )
 def test_other_services_can_run_twice_for_a_moment(spec: ServiceSpec) -> None:
-    assert obstacle(spec, (), ()) is None
+    assert find_obstacle(spec, (), ()) is None
 
 
 def test_the_health_check_of_an_image_is_known_from_its_tasks() -> None:
     spec = web(health=None)
-    assert obstacle(spec, [running(has_image_check=True)], ()) is None
-    found, unknown = obstacle(spec, [running(has_image_check=False)], ()), obstacle(spec, (), ())
+    assert find_obstacle(spec, [running(has_image_check=True)], ()) is None
+    found, unknown = (
+        find_obstacle(spec, [running(has_image_check=False)], ()),
+        find_obstacle(spec, (), ()),
+    )
     assert (found and found.remedy) == "add 'healthcheck'"
     assert (unknown and unknown.remedy) == "add 'healthcheck' unless its image has one"
 
@@ -116,24 +119,24 @@ def test_the_health_check_of_an_image_is_known_from_its_tasks() -> None:
 def test_processes_that_write_to_files_of_their_node() -> None:
     spec = web(engine=PROCESS)
     old = running(written_file="/var/lib/db/main")
-    found = obstacle(spec, [old, running(2)], ())
+    found = find_obstacle(spec, [old, running(2)], ())
     assert found is not None
     assert found.what == "host files that it writes to, such as /var/lib/db/main"
     # The successor of an ended task has yet to open them.
     ended = running(written_file="/var/lib/db/main", state=TaskState.FAILED)
-    assert obstacle(spec, [ended], ()) is not None
-    assert obstacle(spec, [ended, running(2)], ()) is None
-    assert obstacle(web(), [old], ()) is None
+    assert find_obstacle(spec, [ended], ()) is not None
+    assert find_obstacle(spec, [ended, running(2)], ()) is None
+    assert find_obstacle(web(), [old], ()) is None
     # Nobody has looked at tasks without a health check.
-    assert obstacle(spec, (), (), [web(engine=PROCESS, health=None)]) is not None
+    assert find_obstacle(spec, (), (), [web(engine=PROCESS, health=None)]) is not None
 
 
 def test_processes_share_the_ports_of_a_node_in_the_relay_plane() -> None:
     everywhere = web(engine=PROCESS, args=("serve", "80"))
     own = web(engine=PROCESS, args=("serve", "{{.Task.Address}}:80"))
-    assert obstacle(everywhere, (), [node("kernel")]) is None
-    assert obstacle(everywhere, (), [node("relay")]) is not None
-    assert obstacle(own, (), [node("relay")]) is None
+    assert find_obstacle(everywhere, (), [node("kernel")]) is None
+    assert find_obstacle(everywhere, (), [node("relay")]) is not None
+    assert find_obstacle(own, (), [node("relay")]) is None
     # It is the old task that has the port.
-    assert obstacle(own, (), [node("relay")], [own, everywhere]) is not None
-    assert obstacle(everywhere, (), [node("relay")], [own]) is None
+    assert find_obstacle(own, (), [node("relay")], [own, everywhere]) is not None
+    assert find_obstacle(everywhere, (), [node("relay")], [own]) is None

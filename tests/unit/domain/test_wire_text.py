@@ -35,7 +35,7 @@ def test_task_errors() -> None:
     ],
 )
 def test_port_errors(error: str, code: ProblemCode, ports: str) -> None:
-    assert port_cause(error) == Cause(code=code, facts=(("ports", ports),))
+    assert port_cause(error) == Cause(code=code, details=(("ports", ports),))
 
 
 def test_subjects() -> None:
@@ -44,8 +44,8 @@ def test_subjects() -> None:
 
 
 def test_node_descriptions() -> None:
-    assert wire_text.split_note("none: no module: x") == ("none", "no module: x")
-    assert wire_text.split_note("ready") == ("ready", "")
+    assert wire_text.split_attribute("none: no module: x") == ("none", "no module: x")
+    assert wire_text.split_attribute("ready") == ("ready", "")
     assert wire_text.without_advice("/var is full; free some space") == "/var is full"
 
 

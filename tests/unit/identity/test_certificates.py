@@ -39,13 +39,13 @@ def names(certificate: bytes) -> tuple[list[str], list[str]]:
 
 @pytest.mark.parametrize("role", list(Role))
 def test_a_certificate_says_whose_it_is_and_managers_alone_have_their_host(role: Role) -> None:
-    found = authority.found(CLUSTER, NOW_NS, IDS)
+    found = authority.create_authority(CLUSTER, NOW_NS, IDS)
     issued = authority.issue(found, PUBLIC, identity(role), NOW_NS)
     uris, hosts = names(issued.certificate)
     assert uris == [f"spiffe://c1/{role.value}/x"]
     assert hosts == ([manager_host(CLUSTER)] if role is Role.MANAGER else [])
     caller = certificates.read_caller(issued.certificate)
-    assert (caller.identity, caller.expires_ns) == (issued.identity, issued.expires_ns)
+    assert (caller.identity, caller.expires_at_ns) == (issued.identity, issued.expires_at_ns)
     # Only nodes serve, and only they have something to renew with.
     assert bool(issued.renewal) is role.is_node
     parsed = x509.load_pem_x509_certificate(issued.certificate)
@@ -58,28 +58,28 @@ def test_a_certificate_says_whose_it_is_and_managers_alone_have_their_host(role:
 def test_certificates_never_outlive_their_root() -> None:
     root = certificates.new_root(CLUSTER, NOW_NS, life_s=10 * DAY_S)
     signed = certificates.sign(root, PUBLIC, identity(Role.ADMIN), Lifetime(NOW_NS, 90 * DAY_S))
-    left_s = (certificates.read_caller(signed).expires_ns - NOW_NS) / SECOND_NS
+    left_s = (certificates.read_caller(signed).expires_at_ns - NOW_NS) / SECOND_NS
     assert 10 * DAY_S - 2 <= left_s <= 10 * DAY_S
 
 
 @pytest.mark.parametrize("role", list(Role))
 def test_a_clock_that_is_behind_refuses_no_certificate(role: Role) -> None:
     """Neither that of the machine that checks, nor that of others than a leader who is ahead."""
-    found = authority.found(CLUSTER, NOW_NS, IDS)
+    found = authority.create_authority(CLUSTER, NOW_NS, IDS)
     found = authority.with_new_root(found, NOW_NS, IDS)
     issued = authority.issue(found, PUBLIC, identity(role), NOW_NS)
     shown = issued.roots + issued.certificate + issued.renewal + found.worker_join.certificate
     for each in x509.load_pem_x509_certificates(shown):
         assert each.not_valid_before_utc.timestamp() == 0
     # Renewal counts from the time of issue.
-    assert issued.begins_ns == NOW_NS - certificates.BACKDATING_S * SECOND_NS
+    assert issued.starts_at_ns == NOW_NS - certificates.BACKDATING_S * SECOND_NS
 
 
 def test_nodes_have_ninety_days_and_people_a_year() -> None:
-    found = authority.found(CLUSTER, NOW_NS, IDS)
+    found = authority.create_authority(CLUSTER, NOW_NS, IDS)
     for role, days in ((Role.WORKER, 90), (Role.DEPLOYER, 365)):
         issued = authority.issue(found, PUBLIC, identity(role), NOW_NS)
-        assert round((issued.expires_ns - NOW_NS) / SECOND_NS / DAY_S) == days
+        assert round((issued.expires_at_ns - NOW_NS) / SECOND_NS / DAY_S) == days
 
 
 def public_pem(key: ec.EllipticCurvePrivateKey | ed25519.Ed25519PrivateKey) -> bytes:
@@ -99,7 +99,7 @@ def public_pem(key: ec.EllipticCurvePrivateKey | ed25519.Ed25519PrivateKey) -> b
     ],
 )
 def test_only_public_keys_of_the_curve_are_signed(key: bytes) -> None:
-    found = authority.found(CLUSTER, NOW_NS, IDS)
+    found = authority.create_authority(CLUSTER, NOW_NS, IDS)
     with pytest.raises(Rejected, match=r"public key"):
         authority.issue(found, key, identity(Role.ADMIN), NOW_NS)
 
@@ -114,25 +114,27 @@ def test_a_token_s_secret_stands_for_its_key() -> None:
 
 
 def test_a_node_that_joins_finds_the_root_and_its_token_s_certificate() -> None:
-    found, other = (authority.found(CLUSTER, NOW_NS, IDS) for _ in range(2))
-    shown = x509.load_pem_x509_certificates(found.shown)
+    found, other = (authority.create_authority(CLUSTER, NOW_NS, IDS) for _ in range(2))
+    shown = x509.load_pem_x509_certificates(found.served_chain)
     chain = tuple(each.public_bytes(serialization.Encoding.DER) for each in shown)
     pin = certificates.digest(found.certificate)
     key = certificates.key_from_secret(found.worker_join.secret)
     public = certificates.public_key(key)
-    root, own = certificates.find(chain, root=pin, public=public)
+    root, own = certificates.find_join_certificates(chain, root=pin, public=public)
     assert root == found.certificate
     assert certificates.read_caller(own).identity.name == found.worker_join.id
     with pytest.raises(Rejected, match="a different cluster"):
-        certificates.find(chain, root=certificates.digest(other.certificate), public=public)
+        certificates.find_join_certificates(
+            chain, root=certificates.digest(other.certificate), public=public
+        )
     with pytest.raises(Rejected, match="no longer accepts this token"):
-        certificates.find(chain, root=pin, public=PUBLIC)
+        certificates.find_join_certificates(chain, root=pin, public=PUBLIC)
     with pytest.raises(Rejected, match="not a Skep manager"):
-        certificates.find((b"nonsense",), root=pin, public=public)
+        certificates.find_join_certificates((b"nonsense",), root=pin, public=public)
 
 
 def test_a_new_token_leaves_the_other_role_s_alone() -> None:
-    found = authority.found(CLUSTER, NOW_NS, IDS)
+    found = authority.create_authority(CLUSTER, NOW_NS, IDS)
     newer = authority.with_new_join_key(found, Role.WORKER, Lifetime(NOW_NS, 0), IDS)
     assert newer.worker_join.id != found.worker_join.id
     assert newer.manager_join == found.manager_join
@@ -142,7 +144,7 @@ def test_a_new_token_leaves_the_other_role_s_alone() -> None:
 
 
 def test_keys_are_in_no_log() -> None:
-    found = authority.found(CLUSTER, NOW_NS, IDS)
+    found = authority.create_authority(CLUSTER, NOW_NS, IDS)
     # The first line of a key in PEM is the algorithm, as in every certificate; the secret follows.
     assert found.key.decode().splitlines()[2][:20] not in repr(found)
     assert repr(found.worker_join.secret) not in repr(found)

@@ -43,7 +43,7 @@ def test_a_file_is_private_whatever_was_put_in_its_way(
 
 def test_an_identity_without_a_valid_name_replaces_nothing(tmp_path: Path) -> None:
     uri = "spiffe://c1/worker/w1"
-    issued = IssuedIdentity(uri=uri, begins_ns=1, expires_ns=2, certificate=b"c", roots=b"r")
+    issued = IssuedIdentity(uri=uri, starts_at_ns=1, expires_at_ns=2, certificate=b"c", roots=b"r")
     write_identity(tmp_path, issued, b"key")
     before = {path.name: path.read_bytes() for path in tmp_path.iterdir()}
     with pytest.raises(Rejected):
@@ -53,16 +53,16 @@ def test_an_identity_without_a_valid_name_replaces_nothing(tmp_path: Path) -> No
 
 def test_a_process_learns_that_a_root_is_no_longer_trusted(tmp_path: Path) -> None:
     credentials = Identities(tmp_path).credentials(Role.WORKER, "w1")
-    old = credentials.present.roots
+    old = credentials.tls_material.roots
     # By the time of each look at the folder.
     coming, seen = [old + b"newer", b"newer", b"newer"], list[bytes]()
 
     async def sleep(_: float) -> None:
         if not coming:
             raise asyncio.CancelledError
-        (credentials.folder / "ca.pem").write_bytes(coming.pop(0))
+        (credentials.directory / "ca.pem").write_bytes(coming.pop(0))
 
     env: Any = SimpleNamespace(until_tick=float, clock=SimpleNamespace(sleep=sleep))
     with pytest.raises(asyncio.CancelledError):
-        asyncio.run(credentials.follow(env, lambda: seen.append(credentials.present.roots)))
+        asyncio.run(credentials.watch(env, lambda: seen.append(credentials.tls_material.roots)))
     assert seen == [b"newer"]

@@ -7,7 +7,7 @@ import pytest
 from skep.domain.base import SECOND_NS
 from skep.domain.messages.joining import JoinToken, parse_token
 from skep.errors import Rejected
-from skep.identity.adapters.renewal import EARLIEST, LATEST, is_due
+from skep.identity.adapters.renewal import MAX_RENEWAL_FRACTION, MIN_RENEWAL_FRACTION, is_due
 from skep.identity.certificates import BACKDATING_S, DAY_S
 
 
@@ -30,9 +30,9 @@ def test_a_certificate_is_renewed_between_half_and_four_fifths_of_its_life() -> 
     issued_ns = BACKDATING_S * SECOND_NS
     expires_ns = issued_ns + 90 * DAY_S * SECOND_NS
     for share, day, is_time in (
-        (EARLIEST, 44, False),
-        (EARLIEST, 46, True),
-        (LATEST, 71, False),
-        (LATEST, 73, True),
+        (MIN_RENEWAL_FRACTION, 44, False),
+        (MIN_RENEWAL_FRACTION, 46, True),
+        (MAX_RENEWAL_FRACTION, 71, False),
+        (MAX_RENEWAL_FRACTION, 73, True),
     ):
         assert is_due(0, expires_ns, share, issued_ns + day * DAY_S * SECOND_NS) is is_time

@@ -9,8 +9,8 @@ import pytest
 
 from skep.identity.adapters.privatekey import (
     PrivateKeyUnreadable,
+    decrypt_private_key,
     protect_private_key,
-    readable_key,
 )
 
 SECRET = bytes(range(32))
@@ -22,12 +22,12 @@ def test_it_is_encrypted_and_readable_again_and_stays_the_same_key(tmp_path: Pat
     subprocess.run(["openssl", "genpkey", *curve, "-out", str(path)], check=True)
     plain = path.read_bytes()
     for _ in range(2):
-        protect_private_key(path, SECRET, is_encrypted=True)
+        protect_private_key(path, SECRET, encrypt=True)
         assert b"ENCRYPTED" in path.read_bytes()
         assert path.stat().st_mode & 0o777 == 0o600
-        assert readable_key(path.read_bytes(), SECRET) == plain
+        assert decrypt_private_key(path.read_bytes(), SECRET) == plain
     with pytest.raises(PrivateKeyUnreadable, match=r"cannot read the manager's private key"):
-        readable_key(path.read_bytes(), bytes(32))
+        decrypt_private_key(path.read_bytes(), bytes(32))
     for _ in range(2):
-        protect_private_key(path, SECRET, is_encrypted=False)
-        assert path.read_bytes() == readable_key(path.read_bytes(), SECRET) == plain
+        protect_private_key(path, SECRET, encrypt=False)
+        assert path.read_bytes() == decrypt_private_key(path.read_bytes(), SECRET) == plain

@@ -15,7 +15,7 @@ from skep.domain.identity import Caller, Role, manager_host
 from skep.errors import Rejected
 from skep.identity import certificates
 from skep.identity.adapters.credentials import Credentials, write_identity
-from skep.identity.adapters.tls import Contexts, open_identity, peer_of
+from skep.identity.adapters.tls import TlsContexts, identify_peer, open_identity
 from skep.identity.certificates import KeyPair
 from tests.support.identities import Identities
 
@@ -28,7 +28,7 @@ class Served:
     def __init__(self, port: int) -> None:
         self.port = port
 
-    async def ask(self, contexts: Contexts, host: str | None) -> tuple[str, Caller]:
+    async def ask(self, contexts: TlsContexts, host: str | None) -> tuple[str, Caller]:
         """What it says, and who it is to us."""
         context = contexts.client()
         context.check_hostname = host is not None
@@ -40,15 +40,15 @@ class Served:
             output = (await reader.read()).decode()
             if not output:
                 raise ConnectionResetError("refused")
-            return output, peer_of(shown)
+            return output, identify_peer(shown)
         finally:
             writer.close()
 
 
 @asynccontextmanager
-async def served(contexts: Contexts) -> AsyncIterator[Served]:
+async def served(contexts: TlsContexts) -> AsyncIterator[Served]:
     async def greet(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        caller = peer_of(writer.get_extra_info("ssl_object").getpeercert(True))
+        caller = identify_peer(writer.get_extra_info("ssl_object").getpeercert(True))
         writer.write(caller.identity.uri.encode())
         writer.close()
 
@@ -66,16 +66,16 @@ def test_both_sides_know_each_other(tmp_path: Path) -> None:
     manager, worker = pair(made)
 
     async def test() -> None:
-        async with asyncio.timeout(LIMIT_S), served(Contexts(manager)) as there:
-            output, peer = await there.ask(Contexts(worker), manager_host(made.cluster_id))
+        async with asyncio.timeout(LIMIT_S), served(TlsContexts(manager)) as there:
+            output, peer = await there.ask(TlsContexts(worker), manager_host(made.cluster_id))
             assert output == "spiffe://c1/worker/w1"
             assert peer.identity == manager.identity
             # The same number as in what gRPC shows.
-            shown = certificates.read_caller((manager.folder / "cert.pem").read_bytes())
-            assert (peer.serial, peer.expires_ns) == (shown.serial, shown.expires_ns)
-        async with asyncio.timeout(LIMIT_S), served(Contexts(worker)) as there:
+            shown = certificates.read_caller((manager.directory / "cert.pem").read_bytes())
+            assert (peer.serial, peer.expires_at_ns) == (shown.serial, shown.expires_at_ns)
+        async with asyncio.timeout(LIMIT_S), served(TlsContexts(worker)) as there:
             with pytest.raises(ssl.SSLCertVerificationError):
-                await there.ask(Contexts(manager), manager_host(made.cluster_id))
+                await there.ask(TlsContexts(manager), manager_host(made.cluster_id))
 
     asyncio.run(test())
 
@@ -84,13 +84,13 @@ def test_a_stranger_is_not_let_in(tmp_path: Path) -> None:
     made, others = Identities(tmp_path / "a"), Identities(tmp_path / "b")
     manager, _ = pair(made)
     stranger = others.credentials(Role.MANAGER, "m1")
-    (stranger.folder / "ca.pem").write_bytes(made.authority.roots)
+    (stranger.directory / "ca.pem").write_bytes(made.authority.roots)
     assert stranger.refresh()
 
     async def test() -> None:
-        async with asyncio.timeout(LIMIT_S), served(Contexts(manager)) as there:
+        async with asyncio.timeout(LIMIT_S), served(TlsContexts(manager)) as there:
             with pytest.raises(OSError):
-                await there.ask(Contexts(stranger), None)
+                await there.ask(TlsContexts(stranger), None)
 
     asyncio.run(test())
 
@@ -102,18 +102,18 @@ def test_a_listener_goes_on_with_renewed_certificates_and_other_roots(tmp_path: 
     host = manager_host(made.cluster_id)
 
     async def test() -> None:
-        contexts = Contexts(manager)
+        contexts = TlsContexts(manager)
         async with asyncio.timeout(LIMIT_S), served(contexts) as there:
-            _, before = await there.ask(Contexts(worker), host)
+            _, before = await there.ask(TlsContexts(worker), host)
             folder = newer.make(Role.MANAGER, "m1")
             for name in ("key.pem", "cert.pem", "ca.pem"):
-                (manager.folder / name).write_bytes((folder / name).read_bytes())
+                (manager.directory / name).write_bytes((folder / name).read_bytes())
             assert manager.refresh()
-            _, after = await there.ask(Contexts(late), host)
+            _, after = await there.ask(TlsContexts(late), host)
             assert after.serial != before.serial
             # The root that is gone is trusted no more, on either side.
             with pytest.raises(OSError):
-                await there.ask(Contexts(worker), host)
+                await there.ask(TlsContexts(worker), host)
 
     asyncio.run(test())
 
@@ -127,8 +127,8 @@ def test_a_cross_signed_root_is_known_to_who_knows_the_older_one(tmp_path: Path)
     manager, worker = newer.credentials(Role.MANAGER, "m1"), made.credentials(Role.WORKER, "w1")
 
     async def test() -> None:
-        async with asyncio.timeout(LIMIT_S), served(Contexts(manager)) as there:
-            output, _ = await there.ask(Contexts(worker), manager_host(made.cluster_id))
+        async with asyncio.timeout(LIMIT_S), served(TlsContexts(manager)) as there:
+            output, _ = await there.ask(TlsContexts(worker), manager_host(made.cluster_id))
             assert output == "spiffe://c1/worker/w1"
 
     asyncio.run(test())
@@ -149,15 +149,15 @@ def test_a_folder_is_private_and_says_what_is_wrong_with_it(tmp_path: Path) -> N
 def test_a_renewal_keeps_the_key(tmp_path: Path) -> None:
     made = Identities(tmp_path)
     of = made.credentials(Role.WORKER, "w1")
-    version, key = of.version, of.present.key
+    version, key = of.version, of.tls_material.key
     issued = made.issue(Role.WORKER, "w1", certificates.public_key(key))
-    write_identity(of.folder, issued)
+    write_identity(of.directory, issued)
     assert of.refresh()
-    assert (of.version, of.present.key) == (version + 1, key)
+    assert (of.version, of.tls_material.key) == (version + 1, key)
     assert not of.refresh()
-    of.show_beside(made.authority.shown)
-    assert of.present.chain.endswith(made.authority.shown)
-    assert of.for_renewal().present.chain == issued.renewal
+    of.set_extra_chain(made.authority.served_chain)
+    assert of.tls_material.chain.endswith(made.authority.served_chain)
+    assert of.for_renewal().tls_material.chain == issued.renewal
 
 
 @pytest.mark.parametrize("name", ["key.pem", "cert.pem", "ca.pem", "identity.json"])

@@ -30,8 +30,8 @@ def test_podman_is_taken_where_there_is_no_docker(
     monkeypatch.setattr(dockerhost, "PODMAN", f"unix://{tmp_path}/podman")
     for name in there:
         (tmp_path / name).touch()
-    assert dockerhost.chosen(None) == f"unix://{tmp_path}/{found}"
-    assert dockerhost.chosen("unix:///own.sock") == "unix:///own.sock"
+    assert dockerhost.select_host(None) == f"unix://{tmp_path}/{found}"
+    assert dockerhost.select_host("unix:///own.sock") == "unix:///own.sock"
 
 
 @pytest.mark.parametrize(
@@ -50,9 +50,9 @@ def test_what_an_engine_lacks_is_said(
     said: str,
 ) -> None:
     answers = {"/version": version, "/info": info}
-    monkeypatch.setattr(dockerhost, "_ask", lambda _, path: answers[path])
+    monkeypatch.setattr(dockerhost, "_get_json", lambda _, path: answers[path])
     warnings: list[str] = []
-    dockerhost.look("unix:///run/engine.sock", warnings.append, is_kernel=True)
+    dockerhost.check_engine("unix:///run/engine.sock", warnings.append, is_kernel=True)
     output = "".join(warnings)
     assert said in output
     assert bool(output) is bool(said)
@@ -60,6 +60,8 @@ def test_what_an_engine_lacks_is_said(
 
 def test_a_users_own_podman_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     answers = {"/version": PODMAN, "/info": {"Rootless": True}}
-    monkeypatch.setattr(dockerhost, "_ask", lambda _, path: answers[path])
+    monkeypatch.setattr(dockerhost, "_get_json", lambda _, path: answers[path])
     with pytest.raises(OperationError, match="use rootful Podman"):
-        dockerhost.look("unix:///run/user/1000/podman/podman.sock", pytest.fail, is_kernel=True)
+        dockerhost.check_engine(
+            "unix:///run/user/1000/podman/podman.sock", pytest.fail, is_kernel=True
+        )

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from skep.machine import pools
-from skep.machine.pools import free_pools, name_servers, routed
+from skep.machine.pools import free_pools, name_servers, parse_routes
 
 # A machine at 10.1.2.3/24 behind 10.1.2.1, on which an earlier cluster has left a device.
 ROUTES = """\
@@ -20,7 +20,7 @@ eth0 0002010A 00000000 0001 0 0 0 00FFFFFF 0 0 0
 
 
 def test_routes_and_routers_are_in_use() -> None:
-    assert [str(each) for each in routed(ROUTES)] == ["10.1.2.1/32", "10.1.2.0/24"]
+    assert [str(each) for each in parse_routes(ROUTES)] == ["10.1.2.1/32", "10.1.2.0/24"]
 
 
 def test_a_joining_machine_notices_that_it_uses_addresses_of_the_cluster(
@@ -30,10 +30,10 @@ def test_a_joining_machine_notices_that_it_uses_addresses_of_the_cluster(
     routes.write_text(ROUTES)
     monkeypatch.setattr(pools, "_ROUTES", routes)
     monkeypatch.setattr(pools, "_RESOLVERS", (resolver, tmp_path / "none"))
-    assert pools.overlaps() == []
+    assert pools.find_overlaps() == []
     resolver.write_text("nameserver 10.255.255.53\n")
     expected = (IPv4Network("10.255.0.0/16"), IPv4Network("10.255.255.53/32"))
-    assert pools.overlaps() == [expected]
+    assert pools.find_overlaps() == [expected]
 
 
 def test_name_servers_are_in_use() -> None:

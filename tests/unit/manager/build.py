@@ -7,7 +7,7 @@ from typing import Any
 from skep.domain.base import NodeId, ServiceId, TaskId, pairs, replace
 from skep.domain.rows.nodes import Node, NodeDescription, NodeRole, NodeState
 from skep.domain.rows.objects import Service, Task, TaskStatus
-from skep.domain.rows.pool import PROGRAM_NOTE, REPORT_NOTE, StorageReport, report_text
+from skep.domain.rows.pool import PROGRAM_ATTRIBUTE, REPORT_ATTRIBUTE, StorageReport, format_report
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.spec.service import RunSpec, ServiceSpec, TaskSpec
 
@@ -57,9 +57,9 @@ def node(name: str = "n1", **changes: Any) -> Node:
 
 def storing(name: str, report: StorageReport | None = None, **changes: Any) -> Node:
     """A node with the storage's program."""
-    notes = {PROGRAM_NOTE: "glusterd"}
+    notes = {PROGRAM_ATTRIBUTE: "glusterd"}
     if report is not None:
-        notes[REPORT_NOTE] = report_text(report)
+        notes[REPORT_ATTRIBUTE] = format_report(report)
     of = node(name, **changes)
-    description = replace(of.description, address=f"10.0.0.{name[1:]}", notes=pairs(notes))
+    description = replace(of.description, address=f"10.0.0.{name[1:]}", attributes=pairs(notes))
     return replace(of, description=description)

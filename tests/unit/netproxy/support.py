@@ -27,7 +27,7 @@ from skep.domain.messages.endpoints import (
     EndpointUpdate,
     NetproxyApplied,
     NetproxyMessage,
-    NetworkQuestion,
+    NetworkQuery,
     NodeEntry,
     RouterFiles,
     ServiceEndpoints,
@@ -36,7 +36,7 @@ from skep.domain.spec.service import Balance, Port
 from skep.errors import CallError, Code, StreamBroken
 from skep.identity.adapters.credentials import Credentials
 from skep.netproxy.core.snapshot import ClusterSnapshot
-from skep.netproxy.endpoint_watcher.actor import FollowActor, Identity, Progress, make_mailbox
+from skep.netproxy.endpoint_watcher.actor import EndpointWatcher, Identity, Progress, make_mailbox
 from skep.netproxy.endpoint_watcher.core.selector import KEEPALIVE_S
 from skep.netproxy.relay.adapters.plane import RelayPlane
 from skep.netproxy.relay.adapters.pool import Relay, RelayConfig
@@ -113,9 +113,9 @@ def run(loop_name: str, work: Coroutine[Any, Any, Any]) -> None:
         assert not errors, errors
 
 
-async def eventually(condition: Callable[[], object], within_s: float = DEADLINE_S) -> None:
+async def eventually(condition: Callable[[], object], timeout_s: float = DEADLINE_S) -> None:
     """Poll until `condition` holds."""
-    deadline = asyncio.get_running_loop().time() + within_s
+    deadline = asyncio.get_running_loop().time() + timeout_s
     while not condition():
         assert asyncio.get_running_loop().time() < deadline, "timed out waiting for the condition"
         await asyncio.sleep(0.002)
@@ -154,7 +154,7 @@ class MemoryStream:
             self._outbox.put_nowait(None)
 
 
-class Conversation:
+class WatchSession:
     """The manager's end of one stream. It records a netproxy's messages and sends updates."""
 
     def __init__(self, stream: MemoryStream) -> None:
@@ -162,14 +162,14 @@ class Conversation:
         self.hello = self.version = 0
         self.node_id = ""
         self.applied: list[NetproxyApplied] = []
-        self.is_over = False
+        self.is_closed = False
 
     async def send(self, *updates: EndpointUpdate) -> None:
         for update in updates:
             self.version = update.version
             await self.stream.send(codec.encode(update))
 
-    async def acknowledged(self, version: int) -> None:
+    async def wait_for_ack(self, version: int) -> None:
         await eventually(lambda: any(a.version >= version for a in self.applied))
 
 
@@ -177,12 +177,12 @@ class FakeManager:
     """A fake manager that records the messages of all netproxies."""
 
     def __init__(self) -> None:
-        self.conversations: list[Conversation] = []
+        self.conversations: list[WatchSession] = []
         self.is_up = True
-        self.greeting: Callable[[Conversation], Awaitable[None]] | None = None
+        self.greeting: Callable[[WatchSession], Awaitable[None]] | None = None
 
     async def serve(self, stream: MemoryStream) -> None:
-        conversation = Conversation(stream)
+        conversation = WatchSession(stream)
         while (frame := await stream.receive()) is not None:
             message = codec.decode(NetproxyMessage, frame)
             if message.follow is not None:
@@ -193,7 +193,7 @@ class FakeManager:
                     await self.greeting(conversation)
             if message.applied is not None:
                 conversation.applied.append(message.applied)
-        conversation.is_over = True
+        conversation.is_closed = True
 
     async def keep_alive(self) -> None:
         """Send keepalives, as a real manager does.
@@ -204,17 +204,17 @@ class FakeManager:
         while True:
             await asyncio.sleep(KEEPALIVE_S)
             for conversation in self.conversations:
-                if not conversation.is_over:
+                if not conversation.is_closed:
                     await conversation.send(
                         EndpointUpdate(
                             from_version=conversation.version, version=conversation.version
                         )
                     )
 
-    async def follower(self, node_id: str, number: int = 0) -> Conversation:
+    async def wait_for_watcher(self, node_id: str, number: int = 0) -> WatchSession:
         """Wait for the `number`-th stream of a node and return it."""
 
-        def sessions() -> list[Conversation]:
+        def sessions() -> list[WatchSession]:
             return [c for c in self.conversations if c.node_id == node_id]
 
         await eventually(lambda: len(sessions()) > number)
@@ -265,7 +265,7 @@ class MemoryChannel:
 class MemoryDisk:
     """In-memory files that outlive the netproxy that wrote them."""
 
-    folder = "memory"
+    directory = "memory"
 
     def __init__(self) -> None:
         self.files: dict[str, bytes] = {}
@@ -282,7 +282,7 @@ class MemoryDisk:
     async def write(self, path: str, parts: Iterable[bytes]) -> None:
         raise NotImplementedError
 
-    def set_aside(self, path: str, why: str) -> None:
+    def quarantine_file(self, path: str, reason: str) -> None:
         self.files[f".unreadable/{path}"] = self.files.pop(path)
 
     async def discard(self, path: str) -> None:
@@ -379,7 +379,7 @@ class Netproxy:
                 Child(
                     "follow",
                     mailbox,
-                    lambda: FollowActor(env, mailbox, identity, self, self.progress),
+                    lambda: EndpointWatcher(env, mailbox, identity, self, self.progress),
                 ),
             ),
             self.escalated.append,
@@ -388,18 +388,18 @@ class Netproxy:
     async def apply(self, snapshot: ClusterSnapshot) -> tuple[str, ...]:
         return await self.plane.apply(snapshot)
 
-    def lose(self, node_ids: Collection[NodeId] | None) -> None:
+    def set_lost_nodes(self, node_ids: Collection[NodeId] | None) -> None:
         """Do nothing, because no node in this cluster is ever unreachable."""
 
     def route(self, files: RouterFiles) -> None:
         """Do nothing, because this cluster has no router."""
 
-    async def diagnose(self, question: NetworkQuestion) -> Diagnosis:
+    async def diagnose(self, question: NetworkQuery) -> Diagnosis:
         return Diagnosis(
             question_id=question.id,
             node_id=self.node_id,
             plane="relay",
-            facts=(f"asked {question.id}",),
+            details=(f"asked {question.id}",),
         )
 
     @property
@@ -432,13 +432,13 @@ class FakeTask:
         self.name = task_id
         self.peers: list[str] = []
         self._server: asyncio.Server | None = None
-        self._behaviour: Callable[..., Awaitable[None]] = self.send_name_then_echo
+        self._behavior: Callable[..., Awaitable[None]] = self.send_name_then_echo
         self._writers: set[asyncio.StreamWriter] = set()
 
     async def start(
-        self, behaviour: Callable[..., Awaitable[None]] | None = None, backlog: int = 1024
+        self, behavior: Callable[..., Awaitable[None]] | None = None, backlog: int = 1024
     ) -> FakeTask:
-        self._behaviour = behaviour or self._behaviour
+        self._behavior = behavior or self._behavior
         self._server = await asyncio.start_server(
             self._serve, self.endpoint.address, TARGET, backlog=backlog, limit=65536
         )
@@ -458,7 +458,7 @@ class FakeTask:
         self._writers.add(writer)
         try:
             with contextlib.suppress(ConnectionError):
-                await self._behaviour(reader, writer)
+                await self._behavior(reader, writer)
         finally:
             writer.close()
             with contextlib.suppress(ConnectionError):
@@ -474,7 +474,7 @@ class FakeTask:
             await writer.drain()
 
 
-def of_web(totals: Totals) -> Counts:
+def web_counts(totals: Totals) -> Counts:
     """Return the counters for the published port of the "web" service."""
     return totals.services.get(("web", "ingress")) or Counts("web", "ingress")
 
@@ -493,7 +493,7 @@ def service(
     )
 
 
-def complete(
+def full_snapshot(
     version: int,
     *services: ServiceEndpoints,
     nodes: tuple[Netproxy, ...] = (),
@@ -524,9 +524,9 @@ async def cluster(*names: str) -> AsyncIterator[tuple[FakeManager, list[Netproxy
 async def publish(manager: FakeManager, nodes: list[Netproxy], update: EndpointUpdate) -> None:
     """Send an update to all nodes and wait until each has applied it."""
     for node in nodes:
-        conversation = await manager.follower(node.node_id)
+        conversation = await manager.wait_for_watcher(node.node_id)
         await conversation.send(update)
-        await conversation.acknowledged(update.version)
+        await conversation.wait_for_ack(update.version)
 
 
 # ------------------------------------------------------------------------------------ the clients

@@ -33,14 +33,14 @@ class Node:
 
     def __init__(self, machine: Lab | None, directory: Path, node_id: str) -> None:
         self._machine = machine
-        self._folder = directory
+        self._directory = directory
         self.state = directory / "netproxy"
         self.node_id = node_id
         self.socket = directory / "attach.sock"
         self.identity = Identities(directory / "identities").make(Role.WORKER, node_id)
         self.address = machine.address("n1") if machine else "127.0.0.1"
 
-    def arguments(self, *more: str, **changed: str) -> list[str]:
+    def arguments(self, *extra_args: str, **overrides: str) -> list[str]:
         values = {
             "node-id": self.node_id,
             "cluster-id": "c1",
@@ -51,14 +51,14 @@ class Node:
             "state-dir": str(self.state),
             "identity": str(self.identity),
             "plane": "kernel" if self._machine else "relay",
-            **{name.replace("_", "-"): value for name, value in changed.items()},
+            **{name.replace("_", "-"): value for name, value in overrides.items()},
         }
         flags = [word for name, value in values.items() for word in (f"--{name}", value)]
-        flags += more
+        flags += extra_args
         return [sys.executable, "-P", "-m", "skep.netproxy.main", *flags]
 
-    def clean(self, *more: str, **changed: str) -> subprocess.CompletedProcess[str]:
-        command = self.arguments("--clean", *more, **changed)
+    def clean(self, *extra_args: str, **overrides: str) -> subprocess.CompletedProcess[str]:
+        command = self.arguments("--clean", *extra_args, **overrides)
         enter = ("nsenter", f"--net={self._machine.path('n1')}", "--") if self._machine else ()
         process = Fork((*enter, *command), os.environ)
         output, errors = process.communicate(60)
@@ -68,10 +68,10 @@ class Node:
         """Start a netproxy and wait until it accepts calls from its worker."""
         assert self._machine is not None
         process = self._machine.start(self._machine.path("n1"), *self.arguments())
-        asyncio.run(asyncio.wait_for(self._is_up(process), START_S))
+        asyncio.run(asyncio.wait_for(self._wait_until_up(process), START_S))
         return process
 
-    async def _is_up(self, process: subprocess.Popen[str]) -> None:
+    async def _wait_until_up(self, process: subprocess.Popen[str]) -> None:
         request = AttachRequest(
             task_id=TaskId(TASK), service_id=ServiceId("s"), service_name="web", hostname="web.1"
         )

@@ -17,7 +17,7 @@ def test_successor_tracks_its_changes(steps: list[dict[str, str | None]]) -> Non
     history = [current]
     for changes in steps:
         before, previous = current, dict(plain)
-        current = current.after(changes)
+        current = current.with_changes(changes)
         for key, value in changes.items():
             if value is None:
                 plain.pop(key, None)

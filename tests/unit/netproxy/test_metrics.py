@@ -21,7 +21,7 @@ class _Relay:
 
     def __init__(self, *counts: Count) -> None:
         self.totals = Totals()
-        self.totals.reported(0, Report(connections=0, buffered_bytes=0, counts=counts))
+        self.totals.add_report(0, Report(connections=0, buffered_bytes=0, counts=counts))
 
 
 class _Supervisor:
@@ -29,7 +29,7 @@ class _Supervisor:
     restarts: dict[str, int] = {}  # noqa: RUF012 - never changed
 
 
-def shown(relay: _Relay, stats: Stats | None = None) -> dict[str, float]:
+def scrape(relay: _Relay, stats: Stats | None = None) -> dict[str, float]:
     """Return the sample values, keyed by metric name and labels."""
     registry = CollectorRegistry()
     supervisor = cast(Supervisor, _Supervisor())
@@ -55,7 +55,7 @@ RELAYED = Count(
 
 
 def test_relay_metrics_are_exported() -> None:
-    samples = shown(_Relay(RELAYED))
+    samples = scrape(_Relay(RELAYED))
     assert samples['connections_total{service="web",way="ingress"}'] == 3
     assert samples['connections_active{service="web",way="ingress"}'] == 1
     assert samples['bytes_total{service="web",side="task",way="ingress"}'] == 20
@@ -68,7 +68,7 @@ def test_kernel_and_relay_counts_of_a_port_are_summed() -> None:
         PortStats("web", "81/udp", 7, 70, 7000),
         PortStats("api", "90/tcp", 1, 10, 1000),
     )
-    samples = shown(_Relay(RELAYED), Stats(ports=ports, strays=4))
+    samples = scrape(_Relay(RELAYED), Stats(ports=ports, strays=4))
     assert samples['connections_total{service="web",way="ingress"}'] == 3 + 5 + 7
     assert samples['connections_total{service="api",way="ingress"}'] == 1
     assert samples['port_packets_total{port="80/tcp",service="web"}'] == 50
@@ -78,7 +78,7 @@ def test_kernel_and_relay_counts_of_a_port_are_summed() -> None:
 
 def test_vip_metrics_are_exported() -> None:
     stats = Stats(vips={"web": VipStats(9, 2, 6)}, traffic={"web": TrafficStats(8, 0.5, 100, 200)})
-    samples = shown(_Relay(), stats)
+    samples = scrape(_Relay(), stats)
     assert samples['connections_total{service="web",way="vip"}'] == 9
     assert samples['errors_total{kind="no_endpoints",service="web",way="vip"}'] == 2
     assert samples['vip_flows_total{service="web"}'] == 6

@@ -26,7 +26,13 @@ from skep.netproxy.core.addressing import Addressing, KernelAddressing, RelayAdd
 from skep.netproxy.core.snapshot import ClusterSnapshot
 from skep.netproxy.router.adapters import server as module
 from skep.netproxy.router.adapters.server import RouterServer
-from skep.netproxy.router.core.services import OwnPorts, Target, certificates_file, listing, targets
+from skep.netproxy.router.core.services import (
+    LocalPorts,
+    Target,
+    build_listing,
+    certificates_file,
+    targets,
+)
 from skep.runtime.unixsocket import short_path
 from tests.unit.netproxy.support import fresh_host
 
@@ -44,19 +50,19 @@ def service(name: str, labels: dict[str, str], *ports: int) -> ServiceEndpoints:
     )
 
 
-def listed(*routed: Target, tokens: tuple[str, ...] = ()) -> dict[str, Any]:
+def list_services(*routed: Target, tokens: tuple[str, ...] = ()) -> dict[str, Any]:
     """Return the labels of the services that Traefik reads, keyed by name and address."""
-    result = listing(routed, OwnPorts(RESPONDER, CLOSED), tokens)
+    result = build_listing(routed, LocalPorts(RESPONDER, CLOSED), tokens)
     return {
         f"{entry['Spec']['Name']} {entry['Endpoint']['VirtualIPs'][0]['Addr']}": entry["Spec"][
             "Labels"
         ]
-        for entry in json.loads(result.answers["/services"])
+        for entry in json.loads(result.responses["/services"])
     }
 
 
-def own(*routed: Target, tokens: tuple[str, ...] = ()) -> Any:
-    return listed(*routed, tokens=tokens)["skep 127.0.0.1/32"]
+def skep_labels(*routed: Target, tokens: tuple[str, ...] = ()) -> Any:
+    return list_services(*routed, tokens=tokens)["skep 127.0.0.1/32"]
 
 
 def snapshot(*tasks: str, version: int = 1) -> ClusterSnapshot:
@@ -99,32 +105,32 @@ def test_router_connects_to_tasks_on_all_nodes(
 
 def test_each_task_is_listed_and_another_is_tried_if_one_refuses() -> None:
     web = service("web", LABELS, 80)
-    one_task = listed(Target(web, ("10.255.0.1",)))
+    one_task = list_services(Target(web, ("10.255.0.1",)))
     assert one_task["web 10.255.0.1/32"] == {
         f"{ROUTER}-web.rule": "x",
         f"{ROUTER}-web.entrypoints": "web",
         f"{SERVICE}-web{BALANCED}": "80",
         "traefik.swarm.lbswarm": "true",
     }
-    two_tasks = listed(Target(web, ("10.255.0.1", "10.255.0.2")))
+    two_tasks = list_services(Target(web, ("10.255.0.1", "10.255.0.2")))
     assert two_tasks["web 10.255.0.1/32"] == two_tasks["web 10.255.0.2/32"]
     assert two_tasks["web 10.255.0.1/32"][f"{ROUTER}-web.middlewares"] == "skep-retry"
     auth = service("web", {**LABELS, f"{ROUTER}.middlewares": "auth"}, 80)
-    with_auth = listed(Target(auth, ("10.255.0.1", "10.255.0.2")))
+    with_auth = list_services(Target(auth, ("10.255.0.1", "10.255.0.2")))
     assert with_auth["web 10.255.0.1/32"][f"{ROUTER}-web.middlewares"] == "auth,skep-retry"
 
 
 def test_service_without_tasks_is_still_listed() -> None:
-    services = listed(Target(service("web", LABELS, 80)))
+    services = list_services(Target(service("web", LABELS, 80)))
     assert services["web 127.0.0.1/32"][f"{SERVICE}-web{BALANCED}"] == str(CLOSED)
 
 
 def test_two_services_never_share_requests() -> None:
     """This holds both for the same host and for identical router and service names in labels."""
-    shop = replace(service("shop", LABELS, 80), created_ns=1)
-    same = replace(service("again", LABELS, 80), created_ns=2)
-    blog = replace(service("blog", {**LABELS, f"{ROUTER}.rule": "Host(`b`)"}, 80), created_ns=3)
-    services = listed(
+    shop = replace(service("shop", LABELS, 80), created_at_ns=1)
+    same = replace(service("again", LABELS, 80), created_at_ns=2)
+    blog = replace(service("blog", {**LABELS, f"{ROUTER}.rule": "Host(`b`)"}, 80), created_at_ns=3)
+    services = list_services(
         *(Target(entry, (f"10.0.0.{n}",)) for n, entry in enumerate((shop, same, blog)))
     )
     assert f"{ROUTER}-shop.rule" in services["shop 10.0.0.0/32"]
@@ -136,7 +142,7 @@ def test_two_services_never_share_requests() -> None:
 
 def test_middlewares_without_a_route_are_listed_for_other_services() -> None:
     """They get a separate entry, because Traefik ignores any entry with an invalid label."""
-    labels = listed(Target(service("proxy", {REDIRECT.format("secure"): "https"})))
+    labels = list_services(Target(service("proxy", {REDIRECT.format("secure"): "https"})))
     assert labels["proxy 127.0.0.1/32"][REDIRECT.format("secure-proxy")] == "https"
     assert not any("secure" in label for label in labels["skep 127.0.0.1/32"])
 
@@ -144,12 +150,12 @@ def test_middlewares_without_a_route_are_listed_for_other_services() -> None:
 def test_services_cannot_override_built_in_middlewares() -> None:
     names = [REDIRECT.format(name) for name in ("https-redirect", "skep-to-https")]
     labels = {**LABELS, **dict.fromkeys(names, "http")}
-    built_in = own(Target(service("web", labels, 80), ("127.33.0.5",)))
+    built_in = skep_labels(Target(service("web", labels, 80), ("127.33.0.5",)))
     assert [built_in[name] for name in names] == ["https", "https"]
 
 
 def test_acme_challenges_are_routed_to_the_responder() -> None:
-    labels = own(tokens=("b", "a"))
+    labels = skep_labels(tokens=("b", "a"))
     path = "/.well-known/acme-challenge"
     assert labels["traefik.http.routers.skep.rule"] == f"Path(`{path}/a`) || Path(`{path}/b`)"
     assert labels["traefik.http.services.skep.loadbalancer.server.port"] == "4711"
@@ -162,7 +168,7 @@ def test_traefik_config_file_is_never_empty() -> None:
     assert config["tls"]["certificates"] == [{"certFile": "chain", "keyFile": "key"}]
 
 
-async def ask(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, path: str) -> str:
+async def http_get(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, path: str) -> str:
     """Send a GET request and return the response body, leaving the connection open."""
     writer.write(f"GET {path} HTTP/1.1\r\nHost: x\r\n\r\n".encode())
     head = (await reader.readuntil(b"\r\n\r\n")).decode()
@@ -181,7 +187,7 @@ async def serving(directory: Path) -> AsyncIterator[tuple[RouterServer, str]]:
         server.close()
 
 
-async def asker(directory: Path) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+async def connect_as_router(directory: Path) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
     with short_path(directory / ROUTER_SOCKET) as path:
         return await asyncio.open_unix_connection(path)
 
@@ -192,24 +198,26 @@ def test_router_reads_from_a_dedicated_directory(tmp_path: Path) -> None:
             assert "certificates" not in (directory / ROUTER_FILE).read_text()
             await server.update(snapshot("here"))
             certificate = RouterCertificate(chain="chain", key="key")
-            server.take(RouterFiles(certificates=(certificate,), challenges=(("token", "answer"),)))
+            server.set_files(
+                RouterFiles(certificates=(certificate,), challenges=(("token", "answer"),))
+            )
             tls = json.loads((directory / ROUTER_FILE).read_text())["tls"]
             assert tls["certificates"] == [{"certFile": "chain", "keyFile": "key"}]
             assert "PRIVATE KEY" in tls["stores"]["default"]["defaultCertificate"]["keyFile"]
             # The router may be restarting.
-            server.take(RouterFiles(is_here=False))
+            server.set_files(RouterFiles(is_here=False))
             assert json.loads((directory / ROUTER_FILE).read_text())["tls"] == tls
             assert (directory / ROUTER_FILE).stat().st_mode & 0o777 == 0o600
-            connection = await asker(directory)
-            assert await ask(*connection, "/_ping") == "OK"
-            services = json.loads(await ask(*connection, "/v1.44/services"))
+            connection = await connect_as_router(directory)
+            assert await http_get(*connection, "/_ping") == "OK"
+            services = json.loads(await http_get(*connection, "/v1.44/services"))
             assert services[0]["Endpoint"]["VirtualIPs"][0]["Addr"] == "127.32.16.0/32"
             connection[1].close()
             label = "traefik.http.services.skep.loadbalancer.server.port"
             port = int(services[1]["Spec"]["Labels"][label])
             connection = await asyncio.open_connection("127.0.0.1", port)
-            assert await ask(*connection, "/.well-known/acme-challenge/token") == "answer"
-            assert await ask(*connection, "/.well-known/acme-challenge/other") == "not found"
+            assert await http_get(*connection, "/.well-known/acme-challenge/token") == "answer"
+            assert await http_get(*connection, "/.well-known/acme-challenge/other") == "not found"
             connection[1].close()
 
     # The directory's path exceeds the length limit for socket paths.
@@ -232,10 +240,10 @@ def test_change_is_applied_once_the_router_confirms_it(tmp_path: Path) -> None:
         async with serving(tmp_path) as (server, host):
             await server.update(snapshot("here", "here"))  # no router to wait for yet
             async with await asyncio.start_server(ping, host, PING_PORT):
-                router = await asker(tmp_path)
-                assert "127.32.16.1/32" in await ask(*router, "/services")
+                router = await connect_as_router(tmp_path)
+                assert "127.32.16.1/32" in await http_get(*router, "/services")
                 # The next response is delayed until the next change.
-                waiting = asyncio.create_task(ask(*router, "/services"))
+                waiting = asyncio.create_task(http_get(*router, "/services"))
                 updating = asyncio.create_task(server.update(snapshot("here", version=2)))
                 listed = await waiting
                 assert "127.32.16.1/32" not in listed
@@ -252,24 +260,24 @@ def test_repeated_listing_gets_a_new_applied_path() -> None:
     first_target, second_target = (
         Target(service("web", LABELS, 80), (f"10.255.0.{n}",)) for n in (1, 2)
     )
-    ports = OwnPorts(RESPONDER, CLOSED)
-    first = listing([first_target], ports)
-    assert listing([first_target], ports, before=first) is first
-    second = listing([second_target], ports, before=first)
-    assert listing([first_target], ports, before=second).applied_path != first.applied_path
+    ports = LocalPorts(RESPONDER, CLOSED)
+    first = build_listing([first_target], ports)
+    assert build_listing([first_target], ports, before=first) is first
+    second = build_listing([second_target], ports, before=first)
+    assert build_listing([first_target], ports, before=second).applied_path != first.applied_path
 
 
 def test_hung_router_is_waited_for_only_once(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(module, "APPLIED_S", 0.01)
+    monkeypatch.setattr(module, "APPLY_TIMEOUT_S", 0.01)
 
     async def scenario() -> None:
         async with serving(tmp_path) as (server, _):
-            router = await asker(tmp_path)
-            await ask(*router, "/services")
+            router = await connect_as_router(tmp_path)
+            await http_get(*router, "/services")
             await server.update(snapshot("here"))
-            monkeypatch.setattr(module, "APPLIED_S", 3600.0)
+            monkeypatch.setattr(module, "APPLY_TIMEOUT_S", 3600.0)
             await server.update(snapshot("here", "here", version=2))
             router[1].close()
 

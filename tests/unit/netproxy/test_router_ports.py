@@ -23,7 +23,7 @@ def no_other_router(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(workercalls, "PING_PORT", PING_PORT)
 
 
-def booted(disk: MemoryDisk) -> Env:
+def new_env(disk: MemoryDisk) -> Env:
     return make_env(MemoryTransport({}), disk)
 
 
@@ -34,20 +34,20 @@ def test_ports_are_left_to_host_processes(process_host: str, is_wildcard: bool) 
         node_host = fresh_host()
         host = "" if is_wildcard else node_host
         disk, service_ports = MemoryDisk(), [HTTP]
-        ports = RouterPorts(booted(disk), host, lambda: service_ports[1:])
-        assert await ports.problem((HTTP, HTTPS)) == ""
+        ports = RouterPorts(new_env(disk), host, lambda: service_ports[1:])
+        assert await ports.check((HTTP, HTTPS)) == ""
         is_dual = process_host == "::"
         family = socket.AF_INET6 if is_dual else socket.AF_INET
         address = (process_host or node_host, HTTP)
         with socket.create_server(address, family=family, dualstack_ipv6=is_dual):
-            assert await ports.problem((HTTP, HTTPS)) == f"port {HTTP}: {PORT_IN_USE}"
+            assert await ports.check((HTTP, HTTPS)) == f"port {HTTP}: {PORT_IN_USE}"
         # The host process restarts. After a boot, the router may start first.
-        for router_ports in (ports, RouterPorts(booted(disk), host, lambda: service_ports[1:])):
-            assert await router_ports.problem((HTTP, HTTPS)) == f"port {HTTP}: {PORT_KEPT}"
+        for router_ports in (ports, RouterPorts(new_env(disk), host, lambda: service_ports[1:])):
+            assert await router_ports.check((HTTP, HTTPS)) == f"port {HTTP}: {PORT_KEPT}"
         service_ports.append(HTTP)
-        assert await router_ports.problem((HTTP, HTTPS)) == ""
+        assert await router_ports.check((HTTP, HTTPS)) == ""
         del service_ports[1:]
-        assert await router_ports.problem((HTTP, HTTPS)) == ""
+        assert await router_ports.check((HTTP, HTTPS)) == ""
 
     asyncio.run(scenario())
 
@@ -55,10 +55,10 @@ def test_ports_are_left_to_host_processes(process_host: str, is_wildcard: bool) 
 def test_running_router_does_not_count_as_a_host_process() -> None:
     async def scenario() -> None:
         host = fresh_host()
-        ports = RouterPorts(booted(MemoryDisk()), host, tuple)
+        ports = RouterPorts(new_env(MemoryDisk()), host, tuple)
         with socket.create_server((host, HTTP)):
             with socket.create_server((host, PING_PORT)):
-                assert await ports.problem((HTTP,)) == ""
-            assert await ports.problem((HTTP,)) == f"port {HTTP}: {PORT_IN_USE}"
+                assert await ports.check((HTTP,)) == ""
+            assert await ports.check((HTTP,)) == f"port {HTTP}: {PORT_IN_USE}"
 
     asyncio.run(scenario())

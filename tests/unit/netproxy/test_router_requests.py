@@ -7,17 +7,17 @@ from collections.abc import Mapping
 from skep.domain.base import ServiceId
 from skep.domain.messages.endpoints import ServiceEndpoints
 from skep.domain.messages.history import LATENCY_BOUNDS_S, MEASURES, Subject
-from skep.netproxy.router.core.requests import requests
+from skep.netproxy.router.core.requests import parse_request_counts
 
 ROUTERS = "traefik.http.routers."
 
 
-def counted(router: str, code: int, count: int) -> str:
+def counter_line(router: str, code: int, count: int) -> str:
     labels = f'code="{code}",method="GET",protocol="http",router="{router}@swarm",service="s@swarm"'
     return f"traefik_router_requests_total{{{labels}}} {count}\n"
 
 
-def timed(router: str, times: Mapping[float, int]) -> str:
+def histogram_lines(router: str, times: Mapping[float, int]) -> str:
     """Return cumulative histogram buckets for these request durations."""
     lines = []
     for bound in (*LATENCY_BOUNDS_S, float("inf")):
@@ -40,10 +40,12 @@ def test_requests_count_for_the_host_of_their_router() -> None:
         ),
     )
     text = "# HELP traefik_router_requests_total How many HTTP requests are processed\n"
-    text += counted("shop-s1", 200, 7) + counted("shop-s1", 502, 2)
-    text += counted("shop-tls-s1", 200, 1)
-    text += counted("others", 200, 9) + timed("shop-s1", {0.003: 3, 0.007: 2, 60.0: 4})
-    [count] = requests(text, [shop])
+    text += counter_line("shop-s1", 200, 7) + counter_line("shop-s1", 502, 2)
+    text += counter_line("shop-tls-s1", 200, 1)
+    text += counter_line("others", 200, 9) + histogram_lines(
+        "shop-s1", {0.003: 3, 0.007: 2, 60.0: 4}
+    )
+    [count] = parse_request_counts(text, [shop])
     assert (count.subject, count.service) == (Subject.HOST, "shop_web")
     assert count.name == "shop.example.org"
     values = dict(zip(MEASURES[Subject.HOST], count.values, strict=True))

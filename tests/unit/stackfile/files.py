@@ -10,7 +10,7 @@ import pytest
 from hypothesis import settings
 
 from skep.domain.spec.service import ServiceSpec, StackSpec
-from skep.stackfile import Reading, ReadStack, StackFileError, StackText, read
+from skep.stackfile import ParsedStack, ReadOptions, StackFileError, StackText, read
 
 # Fewer than elsewhere: each of them is a whole file that is written or read several times.
 whole_files = settings(max_examples=settings().max_examples // 3)
@@ -45,7 +45,7 @@ class Loaded:
 
     spec: StackSpec
     warnings: tuple[str, ...]
-    read: ReadStack
+    read: ParsedStack
 
     @property
     def only(self) -> ServiceSpec:
@@ -65,8 +65,8 @@ def texts(*files: str) -> list[StackText]:
 def load(*files: str, **environ: str) -> Loaded:
     """The stack that the files describe together."""
     warnings: list[str] = []
-    reading = Reading(
-        environ, name="shop", folder="/srv", warn=warnings.append, open=BESIDE.__getitem__
+    reading = ReadOptions(
+        environ, name="shop", directory="/srv", warn=warnings.append, open=BESIDE.__getitem__
     )
     found = read(texts(*files), reading)
     return Loaded(found.spec, tuple(warnings), found)
@@ -76,7 +76,7 @@ def refused(*files: str, **environ: str) -> list[str]:
     """All that is wrong with the files."""
     with pytest.raises(StackFileError) as caught:
         load(*files, **environ)
-    lines = [str(caught.value), *caught.value.others]
+    lines = [str(caught.value), *caught.value.additional_errors]
     assert not any("\n" in line for line in lines)
     return lines
 

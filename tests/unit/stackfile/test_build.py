@@ -6,8 +6,8 @@ import pytest
 
 from skep.stackfile import (
     ImageBuild,
-    Reading,
-    ReadStack,
+    ParsedStack,
+    ReadOptions,
     StackFileError,
     build_values,
     read,
@@ -19,11 +19,11 @@ from tests.unit.stackfile.files import BESIDE, texts
 ENVIRON = {"RELEASE": "7", "TOKEN": "honey"}
 
 
-def load(*files: str, name: str = "shop", engine: str = "process") -> ReadStack:
-    reading = Reading(
+def load(*files: str, name: str = "shop", engine: str = "process") -> ParsedStack:
+    reading = ReadOptions(
         ENVIRON,
         name=name,
-        folder="/srv",
+        directory="/srv",
         open=BESIDE.__getitem__,
         default_engine=engine,
         can_build=True,
@@ -39,7 +39,7 @@ def build_of(*files: str) -> ImageBuild:
 def refusal(text: str, name: str = "shop") -> str:
     with pytest.raises(StackFileError) as caught:
         load(text, name=name)
-    assert not caught.value.others
+    assert not caught.value.additional_errors
     return str(caught.value)
 
 
@@ -50,7 +50,7 @@ def test_a_folder_is_enough() -> None:
     assert service.task.run.image == "skep.internal/shop/web:latest"
     assert build.options == {"context": "/srv/app"}
     assert (build.service, build.key, build.repository) == ("shop_web", "web", "shop/web")
-    assert build.place == "a.yml:1:25"
+    assert build.location == "a.yml:1:25"
 
 
 def test_the_name_in_the_file_gives_the_tag_and_nodes_look_for_it_nowhere_else() -> None:
@@ -151,4 +151,4 @@ def test_a_mistake_is_reported_at_its_place(lines: str, expected: str) -> None:
 
 def test_elsewhere_an_image_is_needed() -> None:
     with pytest.raises(StackFileError, match="images are built locally by 'skep deploy'"):
-        read(texts("services: {web: {build: .}}"), Reading({}, name="shop", folder="/srv"))
+        read(texts("services: {web: {build: .}}"), ReadOptions({}, name="shop", directory="/srv"))

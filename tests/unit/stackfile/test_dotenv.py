@@ -55,7 +55,7 @@ def test_a_name_alone_has_the_value_of_the_environment() -> None:
 def test_odd_lines_may_be_left_out() -> None:
     lines: list[str] = []
     text = "A=1\nit is odd\nB=${\nC='open\nD=4\n"
-    found = read_dotenv(text, file=".env", environ={}, warn=lines.append, skips_odd_lines=True)
+    found = read_dotenv(text, file=".env", environ={}, warn=lines.append, skip_invalid_lines=True)
     assert found == {"A": "1", "D": "4"}
     assert [line.partition(" ")[0] for line in lines] == [".env:2:4:", ".env:3:3:", ".env:4:3:"]
     assert all(line.endswith("; skipping this line") for line in lines)

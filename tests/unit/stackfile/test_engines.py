@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from skep.stackfile import Reading, StackFileError, read, stack_values
+from skep.stackfile import ReadOptions, StackFileError, read, stack_values
 from tests.unit.stackfile.files import load, texts
 
 IMAGE_WITH_COMMAND = "services: {a: {image: busybox, command: id}, b: {command: id}}"
@@ -27,7 +27,7 @@ def test_an_image_means_a_container_unless_the_file_names_an_engine() -> None:
 def test_images_are_refused_once_where_no_node_runs_containers() -> None:
     text = IMAGE_WITH_COMMAND.replace("b: {", "b: {image: busybox, ")
     with pytest.raises(StackFileError) as caught:
-        read(texts(text), Reading({}, name="shop", has_containers=False))
+        read(texts(text), ReadOptions({}, name="shop", has_containers=False))
     assert str(caught.value).startswith("a.yml:1:23: this image requires a container engine")
     assert "set 'x-engine: process'" in str(caught.value)
-    assert caught.value.others == ()
+    assert caught.value.additional_errors == ()

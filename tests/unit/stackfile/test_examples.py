@@ -11,7 +11,7 @@ import pytest
 from skep.domain.options.items import CONFIGS, MOUNTS
 from skep.domain.options.ports import PORTS
 from skep.domain.spec.service import DOCKER, ENGINES, PROCESS
-from skep.stackfile import Reading, StackText, keys, read
+from skep.stackfile import ReadOptions, StackText, keys, read
 
 ROOT = Path(__file__).parents[3]
 EXAMPLES = [
@@ -25,7 +25,7 @@ EXAMPLES = [
 def test_an_example_is_read_without_a_warning(names: tuple[str, ...]) -> None:
     warnings: list[str] = []
     files = [StackText(name, (ROOT / "examples" / name).read_text("utf-8")) for name in names]
-    read(files, Reading({}, folder="/examples", warn=warnings.append))
+    read(files, ReadOptions({}, directory="/examples", warn=warnings.append))
     assert warnings == []
 
 
@@ -34,7 +34,7 @@ def test_the_first_steps_have_a_stack_for_every_cluster(engine: str) -> None:
     (text,) = re.findall(
         r"^    name: shop\n(?:    .*\n)+", (ROOT / "docs/first-steps.md").read_text(), re.M
     )
-    reading = Reading({}, default_engine=engine, has_containers=engine == DOCKER)
+    reading = ReadOptions({}, default_engine=engine, has_containers=engine == DOCKER)
     found = read([StackText("shop.yaml", textwrap.dedent(text))], reading)
     assert [service.task.engine for service in found.spec.services] == [PROCESS]
 
@@ -57,7 +57,9 @@ def test_every_key_is_in_the_documentation() -> None:
     inner = {"healthcheck", "resources", "limits", "reservations", "restart_policy", "logging"}
     sections = [each for each in vars(keys).values() if isinstance(each, keys.Section)]
     sections += keys.SECTIONS.values()
-    sections += [keys.of_items(of.kind.__name__, of) for of in (PORTS, MOUNTS, CONFIGS) if of.kind]
+    sections += [
+        keys.item_section(of.kind.__name__, of) for of in (PORTS, MOUNTS, CONFIGS) if of.kind
+    ]
     for section in sections:
         if section.name not in inner:
             assert section.supported <= named, section.name

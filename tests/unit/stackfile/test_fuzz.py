@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from skep.errors import Rejected
 from skep.stackfile import (
-    Reading,
+    ReadOptions,
     StackFileError,
     StackText,
     decode,
@@ -21,11 +21,11 @@ from skep.stackfile import (
     read,
     stack_values,
 )
-from skep.stackfile.interpolate import BadVariable, interpolate
+from skep.stackfile.interpolate import InterpolationError, interpolate
 from tests.unit.stackfile.files import refused, whole_files
 
 SECTIONS = [value for value in vars(keys).values() if isinstance(value, keys.Section)]
-KNOWN = sorted({key for section in SECTIONS for key in section.known()})
+KNOWN = sorted({key for section in SECTIONS for key in section.known_keys()})
 WORDS = [
     *KNOWN, "8080:80", "1m30s", "100M", "0.5", "any", "tcp", "CMD", "NONE", "true", "null", "",
     "${A}", "${B:-x}", "$", "{{.Task.Slot}}", "a == b", "A=1", "65536", "-1", "1-9:1-9", "<<",
@@ -84,7 +84,7 @@ def outcome(attempt: Callable[[], T]) -> T | StackFileError:
 def check(*files: str) -> None:
     texts = [StackText(f"f{number}", text) for number, text in enumerate(files)]
     warnings: list[str] = []
-    reading = Reading({"A": "1"}, name="s", warn=warnings.append)
+    reading = ReadOptions({"A": "1"}, name="s", warn=warnings.append)
     for found in (
         outcome(lambda: read(texts, reading)),
         outcome(lambda: raw_values(texts, reading)),
@@ -93,7 +93,7 @@ def check(*files: str) -> None:
             assert min(found.line, found.column) >= 1
             assert f"{found.file}:{found.line}:{found.column}" in str(found)
             assert found.file in [text.file for text in texts]
-            assert len(found.others) <= 10
+            assert len(found.additional_errors) <= 10
         elif not isinstance(found, dict):
             hash(found.spec)
     check_shown(texts)
@@ -105,7 +105,7 @@ def check(*files: str) -> None:
 
 def check_shown(texts: list[StackText]) -> None:
     """Whatever can be shown is a stack file that can be shown itself."""
-    reading = Reading({"A": "1"}, name="s", for_deploy=False)
+    reading = ReadOptions({"A": "1"}, name="s", for_deploy=False)
     found = outcome(lambda: read(texts, reading))
     if not isinstance(found, StackFileError):
         values = stack_values(found.spec, found.origins, found.undefined)
@@ -145,7 +145,7 @@ def test_any_variables(text: str) -> None:
     position = None
     try:
         found = interpolate(text, {"A": "1", "E": ""})
-    except BadVariable as error:
+    except InterpolationError as error:
         position = error.position
     else:
         assert all(text[at] == "$" for at in found.unset.values())
@@ -194,7 +194,7 @@ BOMB = "\n".join(
 def test_what_could_take_for_ever_is_over_soon(files: tuple[str, ...], expected: str) -> None:
     texts = [StackText(f"f{number}", text) for number, text in enumerate(files)]
     with pytest.raises(Rejected) as caught:
-        read(texts, Reading({"A": ""}, name="s"))
+        read(texts, ReadOptions({"A": ""}, name="s"))
     assert expected in str(caught.value)
 
 

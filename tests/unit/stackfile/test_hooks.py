@@ -57,7 +57,7 @@ def test_all_keys_are_read() -> None:
 
 def test_what_is_written_reads_as_the_same() -> None:
     stack = load(container(*ALL.splitlines())).spec
-    again = to_yaml(stack_values(stack), shows_all=True)
+    again = to_yaml(stack_values(stack), allow_unicode=True)
     assert load(again).spec == stack
 
 
@@ -133,7 +133,7 @@ def test_the_jobs_are_written_back_as_steps() -> None:
         ["warm"],
         ["check", "now"],
     ]
-    assert load(to_yaml(values, shows_all=True)).spec == stack
+    assert load(to_yaml(values, allow_unicode=True)).spec == stack
 
 
 def test_a_service_with_the_name_of_a_step() -> None:

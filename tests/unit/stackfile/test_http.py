@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from skep.domain.options.routes import route_text
+from skep.domain.options.routes import format_route
 from skep.domain.spec.service import HttpRoute, RouteTls
 from tests.unit.stackfile.files import load, refused
 
@@ -56,7 +56,7 @@ def test_wrong_routes(text: str, problem: str) -> None:
     ],
 )
 def test_the_text_of_a_route(route: HttpRoute, text: str) -> None:
-    assert route_text(route) == text
+    assert format_route(route) == text
 
 
 RULE = "traefik.http.routers.a.rule"

@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import pytest
 
-from skep.stackfile.interpolate import DEPTH_LIMIT, BadVariable, interpolate
+from skep.stackfile.interpolate import DEPTH_LIMIT, InterpolationError, interpolate
 
 ENVIRON = {"A": "a", "EMPTY": "", "MSG": "say"}
 
@@ -60,7 +60,7 @@ def test_variables(text: str, expected: str, unset: tuple[str, ...]) -> None:
     ],
 )
 def test_what_is_refused(text: str, part: str) -> None:
-    with pytest.raises(BadVariable) as caught:
+    with pytest.raises(InterpolationError) as caught:
         interpolate(text, ENVIRON)
     assert part in str(caught.value)
 
@@ -75,7 +75,7 @@ def test_what_is_refused(text: str, part: str) -> None:
     ],
 )
 def test_what_is_refused_is_known_by_its_dollar_sign(text: str, position: int) -> None:
-    with pytest.raises(BadVariable) as caught:
+    with pytest.raises(InterpolationError) as caught:
         interpolate(text, ENVIRON)
     assert caught.value.position == position
 

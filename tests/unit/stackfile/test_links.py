@@ -8,10 +8,10 @@ from collections.abc import Mapping
 import pytest
 
 from skep.domain.spec.service import DOCKER
-from skep.stackfile import Reading, ReadStack, StackFileError, StackText, raw_values, read
+from skep.stackfile import ParsedStack, ReadOptions, StackFileError, StackText, raw_values, read
 
 
-def reading(files: Mapping[str, str], **environ: str) -> Reading:
+def reading(files: Mapping[str, str], **environ: str) -> ReadOptions:
     """For a stack file in /srv, with others beside it."""
 
     def opened(path: str) -> bytes:
@@ -20,22 +20,22 @@ def reading(files: Mapping[str, str], **environ: str) -> Reading:
             raise FileNotFoundError(errno.ENOENT, "No such file or directory", path)
         return files[name].encode()
 
-    return Reading(environ, name="shop", folder="/srv", open=opened, default_engine=DOCKER)
+    return ReadOptions(environ, name="shop", directory="/srv", open=opened, default_engine=DOCKER)
 
 
-def load(files: Mapping[str, str], *names: str, **environ: str) -> ReadStack:
+def load(files: Mapping[str, str], *names: str, **environ: str) -> ParsedStack:
     texts = [StackText(f"shop/{name}", files[name]) for name in names or ("a.yml",)]
     return read(texts, reading(files, **environ))
 
 
-def images(found: ReadStack) -> dict[str, str]:
+def images(found: ParsedStack) -> dict[str, str]:
     return {at.name.removeprefix("shop_"): at.task.run.image for at in found.spec.services}
 
 
 def refused(files: Mapping[str, str]) -> list[str]:
     with pytest.raises(StackFileError) as caught:
         load(files)
-    return [str(caught.value), *caught.value.others]
+    return [str(caught.value), *caught.value.additional_errors]
 
 
 INCLUDED = {
@@ -52,7 +52,7 @@ def test_an_included_file_has_its_own_folder_and_variables() -> None:
     (run,) = (at.task.run for at in found.spec.services if at.name == "shop_b")
     assert dict(run.env) == {"E": "1"}
     assert [at.source for at in run.mounts] == ["/srv/sub/x"]
-    assert found.places["service", "shop_b"] == "shop/sub/b.yml:2:12"
+    assert found.locations["service", "shop_b"] == "shop/sub/b.yml:2:12"
 
 
 def test_variables_of_the_including_file_come_first() -> None:

@@ -6,7 +6,7 @@ import pytest
 
 from skep.domain.spec.service import Balance, NetworkSpec, NetworkUse, Port, PortMode
 from skep.stackfile import (
-    Reading,
+    ReadOptions,
     StackFileError,
     StackText,
     raw_values,
@@ -34,8 +34,8 @@ def test_services_of_all_files_are_there_in_their_order() -> None:
 
 def test_the_last_name_counts() -> None:
     files = texts("name: one\nversion: '2'\n" + service(), "name: two", "version: '3'")
-    assert read(files, Reading({})).spec.name == "two"
-    assert read(files, Reading({}, name="three")).spec.name == "three"
+    assert read(files, ReadOptions({})).spec.name == "two"
+    assert read(files, ReadOptions({}, name="three")).spec.name == "three"
 
 
 def test_lists_are_appended() -> None:
@@ -195,7 +195,7 @@ def test_forms_that_do_not_fit_are_refused_with_both_places() -> None:
 def test_extension_fields_are_replaced_whole_but_a_service_is_none() -> None:
     first = "x-a: {b: 1}\n" + service("environment: {x-v: 1, W: 1}", "x-e: {a: 1}", name="x-s")
     second = "x-a: {c: 2}\n" + service("x-e: {b: 2}", name="x-s", command="environment: [x-v=2]")
-    values = raw_values(texts(first, second), Reading({}, name="shop"))
+    values = raw_values(texts(first, second), ReadOptions({}, name="shop"))
     assert values["x-a"] == {"c": 2}
     assert values["services"]["x-s"] == {
         "command": "x",
@@ -260,8 +260,8 @@ def test_no_more_files_than_anybody_keeps_apart() -> None:
     with pytest.raises(
         StackFileError, match=r"^32\.yml:1:1: too many files: a stack can have at most 32"
     ):
-        read(files, Reading({}, name="shop"))
-    assert read(files[:32], Reading({}, name="shop")).spec.services
+        read(files, ReadOptions({}, name="shop"))
+    assert read(files[:32], ReadOptions({}, name="shop")).spec.services
 
 
 def test_files_that_are_too_much_together_are_refused() -> None:
@@ -288,9 +288,9 @@ def test_all_that_is_wrong_is_told_ten_at_a_time() -> None:
 
 def test_a_name_that_can_not_be_is_told_once() -> None:
     with pytest.raises(StackFileError) as caught:
-        read(texts(service("user: [a]")), Reading({}, fallback_name="a b"))
+        read(texts(service("user: [a]")), ReadOptions({}, fallback_name="a b"))
     assert str(caught.value).startswith("a.yml:1:1: 'a b' is not a valid stack name; use up to")
-    assert caught.value.others == ("a.yml:4:11: user must be a string, got a list",)
+    assert caught.value.additional_errors == ("a.yml:4:11: user must be a string, got a list",)
 
 
 def test_a_mistake_that_an_alias_repeats_is_told_once() -> None:

@@ -13,7 +13,7 @@ from skep.domain.spec.service import (
     Protocol,
     ProxyProtocol,
 )
-from skep.stackfile import Reading, read, stack_values
+from skep.stackfile import ReadOptions, read, stack_values
 from tests.unit.stackfile.files import load, refused, service, texts
 
 
@@ -221,8 +221,8 @@ def test_what_is_wrong_with_a_network_is_told_once() -> None:
 
 def test_places_of_networks_are_known_for_what_a_manager_says() -> None:
     text = f"networks: {{back: {{name: b}}}}\n{service('networks: [back, default]')}"
-    found = read(texts(text), Reading({}, name="shop"))
-    assert found.places["network", "b"] == "a.yml:1:12"
+    found = read(texts(text), ReadOptions({}, name="shop"))
+    assert found.locations["network", "b"] == "a.yml:1:12"
 
 
 # ----------------------------------------------------------------------- modes and ports
@@ -276,7 +276,7 @@ def test_who_is_told_who_the_client_is(says: str, sends: ProxyProtocol, accepts:
 
 def test_options_for_the_driver_are_kept_and_refused_by_the_driver_that_has_none() -> None:
     text = "networks: {back: }\n" + service("networks: {back: {driver_opts: {mtu: 1400}}}")
-    reading = Reading({}, name="shop", for_deploy=False)
+    reading = ReadOptions({}, name="shop", for_deploy=False)
     found = read(texts(text), reading)
     (use,) = found.spec.services[0].task.networks
     assert use.driver_options == (("mtu", "1400"),)

@@ -32,7 +32,7 @@ def order(found: Loaded) -> list[str]:
 
 def job_of(found: Loaded) -> ServiceSpec:
     """The service that others wait for; the file that is written of the stack means the same."""
-    assert load(to_yaml(stack_values(found.spec), shows_all=False)).spec == found.spec
+    assert load(to_yaml(stack_values(found.spec), allow_unicode=False)).spec == found.spec
     return next(at for at in found.spec.services if at.name == "shop_job")
 
 
@@ -92,7 +92,9 @@ def test_what_is_refused(line: str, problem: str) -> None:
 
 
 def test_a_circle_is_named_whole() -> None:
-    text = file("depends_on: [b]", b="depends_on: [c, d]", c="depends_on: [app]", d="")
+    text = file(
+        "depends_on: [b]", b="depends_on: [c, d]", client_namespace="depends_on: [app]", d=""
+    )
     [found] = refused(text)
     first, *others = found.partition("circular dependency: ")[2].partition(";")[0].split(" -> ")
     assert others[-1] == first

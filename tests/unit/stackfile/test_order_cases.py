@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from skep.stackfile import Reading, StackFileError, StackText, read
+from skep.stackfile import ReadOptions, StackFileError, StackText, read
 from tests.support.shared import shared
 
 PATH = shared("reference") / "order-cases.jsonl"
@@ -31,11 +31,13 @@ def problems(case: dict[str, Any], **environ: str) -> list[str]:
     texts = {f"/srv/{name}": text for name, text in case["files"].items()}
     names = re.findall(r"-f (\S+)", case["commands"][0]) or ["compose.yaml"]
     files = [StackText(name, case["files"][name]) for name in names]
-    reading = Reading(environ, name="s", folder="/srv", open=lambda path: texts[path].encode())
+    reading = ReadOptions(
+        environ, name="s", directory="/srv", open=lambda path: texts[path].encode()
+    )
     try:
         read(files, reading)
     except StackFileError as error:
-        return [str(error), *error.others]
+        return [str(error), *error.additional_errors]
     return []
 
 

@@ -9,8 +9,8 @@ import pytest
 from skep.build.building import local_name
 from skep.domain.spec.service import HttpRoute
 from skep.domain.spec.storage import MountKind
-from skep.stackfile import Reading, StackFileError, StackText, read, read_preview, stack_values
-from skep.stackfile.preview import name_problem, preview
+from skep.stackfile import ReadOptions, StackFileError, StackText, read, read_preview, stack_values
+from skep.stackfile.preview import isolate_preview, name_problem
 
 FILE = """\
 name: shop
@@ -42,7 +42,7 @@ configs:
 secrets:
   password: {external: true}
 """
-READING = Reading(environ={}, default_engine="docker")
+READING = ReadOptions(environ={}, default_engine="docker")
 PROXIED = """\
 name: shop
 services:
@@ -89,7 +89,7 @@ def test_a_preview_shares_nothing_but_what_is_external() -> None:
         "shop-pr-1_page-v2",
         "/index.html",
     )
-    assert found.places["volume", "shop-pr-1_shop-media"].startswith("a.yml:22:")
+    assert found.locations["volume", "shop-pr-1_shop-media"].startswith("a.yml:22:")
 
 
 def test_it_is_the_same_stack_otherwise() -> None:
@@ -97,7 +97,7 @@ def test_it_is_the_same_stack_otherwise() -> None:
     files = [StackText("a.yml", plain)]
     whole = read(files, dataclasses.replace(READING, name="shop-x")).spec
     assert read_preview(files, READING, "x").spec == whole
-    assert preview(whole, "x") == whole
+    assert isolate_preview(whole, "x") == whole
 
 
 def test_hosts_in_labels_for_traefik_get_its_name() -> None:
@@ -122,7 +122,7 @@ services:
     secrets: [tls]
 secrets: {tls: {content: x, labels: {skep.ingress.host: shop.org, team: a}}}
 """
-    reading = dataclasses.replace(READING, name="shop", folder="/src", can_build=True)
+    reading = dataclasses.replace(READING, name="shop", directory="/src", can_build=True)
     stack = read_preview([StackText("a.yml", text)], reading, "x")
     (build,) = stack.builds
     assert (build.repository, local_name(build, "shop-x")) == ("shop-x/web", "shop-x-web")

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from skep.stackfile import Reading, StackFileError, StackText, decode, errors, read
+from skep.stackfile import ReadOptions, StackFileError, StackText, decode, errors, read
 from tests.support.shared import shared
 
 STACKS = shared("stacks")
@@ -39,13 +39,13 @@ def lines_of(*paths: Path) -> dict[str, list[str]]:
 def problems(*paths: Path, engine: str = "process") -> list[str]:
     files = [StackText(path.name, decode(path.read_bytes(), file=path.name)) for path in paths]
     # Whatever stands beside a file: what it says is not of interest here.
-    reading = Reading(
-        VARIABLES, name="s", folder="/srv", open=lambda path: b"A=1\n", default_engine=engine
+    reading = ReadOptions(
+        VARIABLES, name="s", directory="/srv", open=lambda path: b"A=1\n", default_engine=engine
     )
     try:
         read(files, reading)
     except StackFileError as error:
-        return [str(error), *error.others]
+        return [str(error), *error.additional_errors]
     return []
 
 
@@ -81,7 +81,7 @@ LEFT = re.compile(r"driver 'bridge'|'network_mode'|network '(elk|app-net)' is no
 
 @pytest.mark.parametrize("path", FILES, ids=lambda path: path.name)
 def test_networks_and_protocols_of_a_real_file(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(errors, "SHOWN_LIMIT", errors.KEPT_LIMIT)
+    monkeypatch.setattr(errors, "MAX_REPORTED_ERRORS", errors.MAX_STORED_ERRORS)
     for line in problems(path):
         assert LEFT.search(line) or not re.search(r"network|udp|endpoint_mode|expose", line), line
 
@@ -104,7 +104,7 @@ LEAST_WHOLE = 62
 
 @pytest.mark.parametrize("path", FILES, ids=lambda path: path.name)
 def test_containers_of_a_real_file(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(errors, "SHOWN_LIMIT", errors.KEPT_LIMIT)
+    monkeypatch.setattr(errors, "MAX_REPORTED_ERRORS", errors.MAX_STORED_ERRORS)
     lines = lines_of(path)
     for line in problems(path, engine="docker"):
         check(line, lines)

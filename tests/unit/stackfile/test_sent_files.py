@@ -6,7 +6,7 @@ import stat
 
 from skep.domain.spec.service import DOCKER
 from skep.domain.spec.storage import FileReference, MountKind
-from skep.stackfile import Reading, ReadStack, StackText, read, stack_values
+from skep.stackfile import ParsedStack, ReadOptions, StackText, read, stack_values
 
 FILES = {
     "/srv/nginx.conf": (0o644, b"listen 80;"),
@@ -18,14 +18,14 @@ FILES = {
 }
 
 
-def load(*volumes: str, warnings: list[str] | None = None) -> ReadStack:
+def load(*volumes: str, warnings: list[str] | None = None) -> ParsedStack:
     """A service with these mounts."""
     listed = "\n".join(f"      - {volume}" for volume in volumes)
     text = f"services:\n  web:\n    image: nginx\n    volumes:\n{listed}\n"
-    reading = Reading(
+    reading = ReadOptions(
         {},
         name="shop",
-        folder="/srv",
+        directory="/srv",
         default_engine=DOCKER,
         open=lambda path: FILES[path][1],
         mode=lambda path: stat.S_IFREG | FILES[path][0] if path in FILES else stat.S_IFDIR,

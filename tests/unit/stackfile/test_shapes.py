@@ -95,7 +95,7 @@ BOTH = {
     "networks": "a",
     "healthcheck.test": "{a: b}",
 }
-PORT_KEYS = keys.of_items("ports", PORTS).supported
+PORT_KEYS = keys.item_section("ports", PORTS).supported
 # Words that YAML 1.1 takes for truths and numbers of other bases, and what is empty.
 ODD = ("yes", "True", "0o17", "0x1F", "1_000", "22:22", "1e2", "-1", ".inf", "''", "' '")
 

@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from skep.stackfile import Reading, StackFileError, StackText, read, stack_values
+from skep.stackfile import ReadOptions, StackFileError, StackText, read, stack_values
 from tests.unit.stackfile.files import BESIDE, container, refused, texts
 
 
@@ -19,7 +19,9 @@ class Shown(NamedTuple):
 
 
 def shown(*files: StackText) -> Shown:
-    reading = Reading({}, name="shop", folder="/srv", open=BESIDE.__getitem__, for_deploy=False)
+    reading = ReadOptions(
+        {}, name="shop", directory="/srv", open=BESIDE.__getitem__, for_deploy=False
+    )
     found = read(files, reading)
     return Shown(stack_values(found.spec, found.origins, found.undefined), found.deploy_errors)
 
@@ -150,4 +152,4 @@ def test_files_that_cant_be_read_are_not_shown() -> None:
         shown(*texts(container("prts: []", "networks: [back]")))
     assert "unknown key 'prts'" in str(caught.value)
     # What only a deployment would refuse is no error here.
-    assert caught.value.others == ()
+    assert caught.value.additional_errors == ()

@@ -26,7 +26,7 @@ from skep.domain.spec.service import (
     StackSpec,
     TaskSpec,
 )
-from skep.stackfile import Reading, StackFileError, StackText, decode
+from skep.stackfile import ReadOptions, StackFileError, StackText, decode
 
 S = 1_000_000_000
 
@@ -100,7 +100,7 @@ networks:
 
 def parse(text: str, environ: dict[str, str], name: str = "shop", folder: str = "") -> StackSpec:
     files = [StackText("s.yml", textwrap.dedent(text))]
-    return stackfile.read(files, Reading(environ, name=name, folder=folder)).spec
+    return stackfile.read(files, ReadOptions(environ, name=name, directory=folder)).spec
 
 
 def read(text: str, **environ: str) -> StackSpec:
@@ -246,7 +246,7 @@ def test_health_checks(health: str, expected: HealthCheck) -> None:
 def test_an_unset_variable_is_told() -> None:
     load: list[str] = []
     files = [StackText("f", "services: {a: {command: 'x $NO'}}")]
-    stackfile.read(files, Reading({}, name="s", warn=load.append))
+    stackfile.read(files, ReadOptions({}, name="s", warn=load.append))
     assert load == ["f:1:28: variable 'NO' is not set; defaulting to an empty string"]
 
 

@@ -241,7 +241,7 @@ def test_configs_and_secrets_and_what_is_made_of_them() -> None:
         SecretSpec(name="shop_file", data=b"listen 80;\n"),
         SecretSpec(name="shop_key", data=b"k"),
     )
-    places = {key: place for key, place in found.read.places.items() if key[0] != "service"}
+    places = {key: place for key, place in found.read.locations.items() if key[0] != "service"}
     assert places == {
         ("config", "greeting"): "a.yml:9:3",
         ("config", "shop_site"): "a.yml:8:3",

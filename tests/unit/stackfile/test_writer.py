@@ -15,7 +15,7 @@ from skep.domain.spec import service as spec
 from skep.domain.spec.jobs import Overlap, Schedule
 from skep.domain.spec.service import StackSpec
 from skep.explain.yamltext import to_yaml
-from skep.stackfile import Reading, StackText, raw_values, read, stack_values
+from skep.stackfile import ReadOptions, StackText, raw_values, read, stack_values
 from skep.stackfile.nodes import compose
 from skep.stackfile.writer import tree_values
 from tests.unit.stackfile.files import load, service, texts, whole_files
@@ -213,13 +213,13 @@ def network(draw: st.DrawFn, name: str) -> spec.NetworkSpec:
 
 
 def again(text: str) -> StackSpec:
-    return read([StackText("again.yml", text)], Reading({}, folder="/elsewhere")).spec
+    return read([StackText("again.yml", text)], ReadOptions({}, directory="/elsewhere")).spec
 
 
 def written(values: Any) -> list[str]:
     return [
-        to_yaml(values, shows_all=False),
-        to_yaml(values, shows_all=True),
+        to_yaml(values, allow_unicode=False),
+        to_yaml(values, allow_unicode=True),
         json.dumps(values, ensure_ascii=False).replace("\x7f", "\\u007f"),
     ]
 
@@ -227,7 +227,7 @@ def written(values: Any) -> list[str]:
 def test_signs_that_end_lines_in_unicode_are_read_as_they_were_written() -> None:
     text = "a\x85b\u2028\u2029ü"
     for shows_all in (False, True):
-        assert yaml.safe_load(to_yaml([text], shows_all=shows_all)) == [text]
+        assert yaml.safe_load(to_yaml([text], allow_unicode=shows_all)) == [text]
 
 
 @whole_files
@@ -296,7 +296,7 @@ def test_networks_are_written_by_their_keys() -> None:
     assert services["b"]["networks"] == {"front": {"aliases": ["bee"]}}
     assert services["c"]["networks"] == {"shop_default": None}
     for text in written(values):
-        assert read([StackText("again.yml", text)], Reading({})).spec == found
+        assert read([StackText("again.yml", text)], ReadOptions({})).spec == found
 
 
 def test_the_default_network_is_written_only_where_something_is_said_of_it() -> None:
@@ -311,7 +311,7 @@ def test_without_variables_put_in_the_files_still_mean_the_same() -> None:
         FULL,
         service("user: ${U:-me}", "ports: ['82:82']", command="command: x $$y ${A}", name="web"),
     )
-    reading = Reading({"A": "a"}, name="shop", folder="/srv")
+    reading = ReadOptions({"A": "a"}, name="shop", directory="/srv")
     values = raw_values(texts(*files), reading)
     assert values["services"]["web"]["user"] == "${U:-me}"
     for text in written(values):

@@ -13,7 +13,7 @@ from skep.domain.spec import service as spec
 from skep.domain.spec.service import ServiceSpec, StackSpec
 from skep.domain.spec.storage import MountKind
 from skep.explain.yamltext import to_yaml
-from skep.stackfile import Reading, ReadStack, StackText, read, stack_values
+from skep.stackfile import ParsedStack, ReadOptions, StackText, read, stack_values
 from tests.unit.stackfile.files import BESIDE, load, whole_files
 from tests.unit.stackfile.files import container as a_container
 from tests.unit.stackfile.test_storage import FILES, TOP
@@ -202,9 +202,9 @@ def services(draw: st.DrawFn) -> ServiceSpec:
     )
 
 
-def again(values: Any) -> ReadStack:
-    reading = Reading({"KEY": "k"}, folder="/elsewhere", open=BESIDE.__getitem__)
-    return read([StackText("again.yml", to_yaml(values, shows_all=False))], reading)
+def again(values: Any) -> ParsedStack:
+    reading = ReadOptions({"KEY": "k"}, directory="/elsewhere", open=BESIDE.__getitem__)
+    return read([StackText("again.yml", to_yaml(values, allow_unicode=False))], reading)
 
 
 @whole_files

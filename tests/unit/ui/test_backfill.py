@@ -38,7 +38,7 @@ def test_steps_show_replaced_task_and_then_its_replacement(
         assert documents[old.id].look == "running"  # type: ignore[attr-defined]
         assert new.id not in documents
         assert [old.id in step.gone for step in later] == [True, False]
-        times = [row.updated_ns / SECOND_NS for row in (stopping, new)]
+        times = [row.updated_at_ns / SECOND_NS for row in (stopping, new)]
         assert [step.time for step in later] == pytest.approx(times, abs=0.01)
         assert new.id in {document.id for document in later[-1].put}
 

@@ -12,7 +12,7 @@ from skep import client
 from skep.client import Cluster
 from skep.domain.base import SECOND_NS, pairs, replace
 from skep.domain.rows.nodes import Availability
-from skep.domain.rows.people import Rights, UserRole
+from skep.domain.rows.people import Permissions, UserRole
 from skep.domain.spec.service import RunSpec, ServiceMode, ServiceSpec, TaskSpec
 from skep.manager.identity.permissions import PERMISSIONS
 from skep.ui import reads
@@ -201,7 +201,7 @@ def test_minimum_roles_match_api_permissions() -> None:
     assert PLANNERS.keys() - service_actions == LEAST_ROLES.keys() == calls.keys()
     for name, call in calls.items():
         allowed = PERMISSIONS[f"skep.v1.{call}"]
-        minimum = next(role for role in UserRole if role.certified in allowed)
+        minimum = next(role for role in UserRole if role.certificate_role in allowed)
         assert LEAST_ROLES[name] is minimum, name
 
 
@@ -213,12 +213,12 @@ def test_available_actions_follow_manager_permissions(cluster: InProcessCluster)
         assert details.may == tuple(all_actions.split())
         assert [revision.can_return for revision in details.revisions] == [False, True]
         assert all(task.has_terminal for task in details.tasks if task.look == "running")
-        cluster.transport.respond("GetRights", Rights(can_read_output=True, revisions=(1,)))
+        cluster.transport.respond("GetRights", Permissions(can_read_logs=True, revisions=(1,)))
         details = await reads.service(sdk, {"ref": "web"})
         assert details.may == tuple(all_actions.replace(" edit", "").split())
         assert not any(task.has_terminal for task in details.tasks)
         cluster.transport.respond(
-            "GetRights", Rights(refusal="anna is limited to the stacks shop*")
+            "GetRights", Permissions(refusal="anna is limited to the stacks shop*")
         )
         assert (await reads.service(sdk, {"ref": "web"})).may == ()
         file = "name: bank\nservices: {web: {command: sleep 9}}"

@@ -5,7 +5,7 @@ from __future__ import annotations
 from math import nan
 
 from skep.domain.base import NodeId
-from skep.domain.messages.history import VIRTUAL_IP_SERIES, Curve
+from skep.domain.messages.history import VIRTUAL_IP_SERIES, Series
 from skep.domain.rows.nodes import Node, NodeDescription, NodeRole
 from skep.ui.core.metrics import Usage
 
@@ -18,8 +18,8 @@ NODE = Node(
 )
 
 
-def series(name: str, measure: str, *points: float) -> Curve:
-    return Curve(name=name, measure=measure, points=points)
+def series(name: str, measure: str, *points: float) -> Series:
+    return Series(name=name, measure=measure, points=points)
 
 
 def test_service_usage_sums_published_ports_only() -> None:

@@ -185,7 +185,7 @@ configs: {note: {content: a}}
         await change(sdk, "deploy", {"file": later, "is_prune": True, "is_confirmed": True})
         await sdk.stacks.wait("shop", timeout_s=60)
         page = await reads.stack(sdk, {"ref": "shop"})
-        assert (page.revision, page.can_deploy, page.story.is_well) == (2, True, True)
+        assert (page.revision, page.can_deploy, page.story.is_healthy) == (2, True, True)
         assert [
             (revision.number, revision.what, revision.can_return) for revision in page.revisions
         ] == [

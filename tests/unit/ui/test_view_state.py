@@ -49,7 +49,7 @@ def picture() -> Picture:
 
 def written(task: Task, version: int, state: TaskState, **fields: object) -> WatchEvent:
     status = TaskStatus(state=state)
-    row = replace(task, version=version, updated_ns=NOW, status=status, **fields)
+    row = replace(task, version=version, updated_at_ns=NOW, status=status, **fields)
     return WatchEvent(version=version, action=WatchAction.UPDATE, task=row)
 
 
@@ -82,9 +82,9 @@ def test_failed_task_stays_visible_temporarily() -> None:
 
 def test_only_latest_failure_of_slot_is_shown() -> None:
     state = picture()
-    state.take(written(TASK, 4, TaskState.FAILED, ended_ns=NOW))
+    state.take(written(TASK, 4, TaskState.FAILED, finished_at_ns=NOW))
     state.changes(NOW)
-    state.take(written(replace(TASK, id=TaskId("t2")), 5, TaskState.FAILED, ended_ns=NOW))
+    state.take(written(replace(TASK, id=TaskId("t2")), 5, TaskState.FAILED, finished_at_ns=NOW))
     batch = state.changes(NOW)
     assert "t2" in {document.id for document in batch.put}
     assert batch.gone == ("t1",)

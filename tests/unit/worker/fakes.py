@@ -29,7 +29,7 @@ from skep.domain.messages.session import (
     LeaderMessage,
     RegisterRequest,
     RegisterResponse,
-    RegistryLogin,
+    RegistryCredentials,
     StatusesStored,
     WorkerMessage,
 )
@@ -40,7 +40,7 @@ from skep.domain.spec.service import HealthCheck, Port, RunSpec, ServiceSpec, Ta
 from skep.domain.spec.stopping import StopPolicy
 from skep.errors import CallError, Code, Rejected, StreamBroken
 from skep.runtime.env import Env, Listener, Service, Stream, StreamHandler
-from skep.worker.agent.actor import AgentConfig, Equipment
+from skep.worker.agent.actor import AgentConfig, AgentRuntime
 from skep.worker.agent.agent import Agent
 from skep.worker.core.agent import AgentCore
 from skep.worker.core.task import TaskMachine
@@ -111,16 +111,16 @@ class FakeMachine:
     reports: dict[str, list[str]] = field(default_factory=dict)
     prepare_errors: dict[str, list[Exception]] = field(default_factory=dict)
     start_errors: dict[str, list[Exception]] = field(default_factory=dict)
-    complaints: dict[str, str] = field(default_factory=dict)
+    probe_failures: dict[str, str] = field(default_factory=dict)
     hooks: dict[str, str] = field(default_factory=dict)
     """Failure message of each hook, by hook name."""
     starts: dict[str, int] = field(default_factory=dict)
     stops: dict[str, StopPolicy | None] = field(default_factory=dict)
-    call_takes_s: float = 0.01
-    stop_takes_s: float = 0.1
+    call_duration_s: float = 0.01
+    stop_duration_s: float = 0.1
     next_pid: int = 100
     readers: list[FakeLogReader] = field(default_factory=list)
-    guarded: set[TaskId] = field(default_factory=set)
+    wrap_handler: set[TaskId] = field(default_factory=set)
     on_prepare: Callable[[Assignment], None] = lambda assignment: None
 
     def write(self, task_id: str, time_ns: int, text: str) -> None:
@@ -142,7 +142,7 @@ class FakeMachine:
         """Make a task's process exit."""
         task = self.tasks[task_id]
         assert task.started is not None
-        task.exit = Exit(exit_code=exit_code, ended_ns=0, reason=reason)
+        task.exit = Exit(exit_code=exit_code, finished_at_ns=0, reason=reason)
         task.ended.set()
         self._changed()
 
@@ -170,7 +170,7 @@ class FakeLogReader:
         self.changed.clear()
         lines = tuple(self._task.lines[self._at : self._at + 3])
         self._at += len(lines)
-        is_finished = self._task.exit is not None or not self._query.is_follow
+        is_finished = self._task.exit is not None or not self._query.follow
         return LogChunk(lines=lines, position=self.position, is_end=is_finished and not lines)
 
     async def more(self) -> None:
@@ -198,7 +198,7 @@ class FakeEngine:
         self._machine.on_prepare(assignment)
         for message in self._machine.reports.get(task_id, ()):
             report(message)
-            await self._env.clock.sleep(self._machine.call_takes_s)
+            await self._env.clock.sleep(self._machine.call_duration_s)
         if errors := self._machine.prepare_errors.get(task_id):
             raise errors.pop(0)
         self._machine.tasks.setdefault(task_id, FakeTask())
@@ -211,7 +211,7 @@ class FakeEngine:
         if task.started is None:
             self._machine.next_pid += 1
             self._machine.starts[task_id] = self._machine.starts.get(task_id, 0) + 1
-            task.started = Started(pid=self._machine.next_pid, started_ns=self._env.wall())
+            task.started = Started(pid=self._machine.next_pid, started_at_ns=self._env.wall())
         return task.started
 
     async def wait(self, task_id: TaskId) -> Exit:
@@ -226,7 +226,7 @@ class FakeEngine:
         await self._begin("stop", task_id)
         self._machine.stops[task_id] = policy
         if task_id in self._machine.running:
-            await self._env.clock.sleep(self._machine.stop_takes_s)
+            await self._env.clock.sleep(self._machine.stop_duration_s)
         if task_id in self._machine.running:
             self._machine.end(task_id, 143)
 
@@ -238,7 +238,7 @@ class FakeEngine:
 
     async def probe(self, task_id: TaskId, health: HealthCheck) -> str | None:
         await self._begin("probe", task_id)
-        return self._machine.complaints.get(task_id)
+        return self._machine.probe_failures.get(task_id)
 
     async def run_hook(self, task_id: TaskId, run: HookRun) -> str:
         await self._begin(run.name, task_id)
@@ -270,7 +270,7 @@ class FakeEngine:
 
     async def _begin(self, call: str, task_id: str) -> None:
         self._machine.calls.append(f"{call} {task_id}")
-        await self._env.clock.sleep(self._machine.call_takes_s)
+        await self._env.clock.sleep(self._machine.call_duration_s)
 
 
 # ------------------------------------------------------------------------------------- leader
@@ -289,15 +289,15 @@ class FakeLeader:
     is_leading: bool = True
     leader_hint: str = ""
     is_acknowledging: bool = True
-    is_answering: bool = True
+    is_responding: bool = True
     assignments: dict[TaskId, Assignment] = field(default_factory=dict)
     stored: dict[TaskId, TaskStatus] = field(default_factory=dict)
-    hellos: list[RegisterRequest] = field(default_factory=list)
+    registrations: list[RegisterRequest] = field(default_factory=list)
     seen: list[str] = field(default_factory=list)
     problems: list[str] = field(default_factory=list)
     batches: int = 0
     files: dict[str, FileDependency] = field(default_factory=dict)
-    logins: tuple[RegistryLogin, ...] = ()
+    logins: tuple[RegistryCredentials, ...] = ()
     extra_streams: dict[str, StreamHandler] = field(default_factory=dict)
     _sequence: int = 0
     _stream: Stream | None = None
@@ -342,7 +342,7 @@ class FakeLeader:
             self.assignments[assigned.task.id] = assigned
         await self._increment(assignments, ())
 
-    async def want(self, task_id: str, desired: DesiredState) -> None:
+    async def set_desired_state(self, task_id: str, desired: DesiredState) -> None:
         """Change a task's desired state."""
         assigned = self.assignments[TaskId(task_id)]
         assert desired_order(desired) >= desired_order(assigned.task.desired_state)
@@ -354,7 +354,7 @@ class FakeLeader:
         await self._increment((), (TaskId(task_id),))
 
     async def change_dependencies(
-        self, *, removed: Sequence[str] = (), logins: Sequence[RegistryLogin]
+        self, *, removed: Sequence[str] = (), logins: Sequence[RegistryCredentials]
     ) -> None:
         """Remove files and replace all credentials in a single incremental assignment set."""
         for id_ in removed:
@@ -370,7 +370,7 @@ class FakeLeader:
         )
         await self.send(LeaderMessage(assignments=change))
 
-    async def say_drained(self, *task_ids: str) -> None:
+    async def report_drained(self, *task_ids: str) -> None:
         """Report that no netproxy sends these tasks new connections."""
         await self.send(LeaderMessage(drained=Drained(task_ids=tuple(map(TaskId, task_ids)))))
 
@@ -401,14 +401,14 @@ class FakeLeader:
             return
         request = codec.decode(WorkerMessage, frame).register
         assert request is not None
-        self.hellos.append(request)
+        self.registrations.append(request)
         if not self.is_leading:
             details = {"leader": self.leader_hint} if self.leader_hint else {}
             raise CallError(Code.FAILED_PRECONDITION, "not the leader", details)
         self._stream = stream
         session_id = SessionId(self.env.ids.new_id())
         try:
-            await self._welcome(session_id)
+            await self._accept_registration(session_id)
             self._registered = True
             self._serving = asyncio.Event()
             reading = self.env.spawn("session", self._read(session_id, stream, self._serving))
@@ -423,13 +423,13 @@ class FakeLeader:
     async def _read(self, session_id: SessionId, stream: Stream, ended: asyncio.Event) -> None:
         try:
             while (frame := await stream.receive()) is not None:
-                await self._take(session_id, codec.decode(WorkerMessage, frame))
+                await self._handle_message(session_id, codec.decode(WorkerMessage, frame))
         except StreamBroken:
             pass
         finally:
             ended.set()
 
-    async def _welcome(self, session_id: SessionId) -> None:
+    async def _accept_registration(self, session_id: SessionId) -> None:
         response = RegisterResponse(
             format=SESSION_FORMAT,
             session_id=session_id,
@@ -457,8 +457,8 @@ class FakeLeader:
         )
         await self.send(LeaderMessage(assignments=complete_set))
 
-    async def _take(self, session_id: SessionId, message: WorkerMessage) -> None:
-        if message.heartbeat is not None and self.is_answering:
+    async def _handle_message(self, session_id: SessionId, message: WorkerMessage) -> None:
+        if message.heartbeat is not None and self.is_responding:
             await self.send(LeaderMessage(heartbeat=message.heartbeat))
         if message.statuses is None:
             return
@@ -506,9 +506,11 @@ def agent(
     )
 
     def guard(tasks: Iterable[TaskMachine]) -> None:
-        machine.guarded |= {task.assignment.task.id for task in tasks if task.status.pid}
+        machine.wrap_handler |= {task.assignment.task.id for task in tasks if task.status.pid}
 
-    equipment = Equipment(
-        {"process": FakeEngine(machine, env)}, dependencies or Dependencies(), guard=guard
+    equipment = AgentRuntime(
+        {"process": FakeEngine(machine, env)},
+        dependencies or Dependencies(),
+        ensure_watchdogs=guard,
     )
     return Agent(env, config, equipment, escalate, on_step=check)

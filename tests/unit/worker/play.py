@@ -15,7 +15,7 @@ from skep.domain.messages.session import (
     Drained,
     FileDependency,
     LeaderMessage,
-    RegistryLogin,
+    RegistryCredentials,
     StatusesStored,
 )
 from skep.domain.rows.states import DesiredState
@@ -29,12 +29,12 @@ from skep.worker.core.events import (
     CallSucceeded,
     ChangeSaved,
     CheckLeader,
+    EventTime,
     ForgetTask,
     LeaderChecked,
     LeaveSession,
     LogTransition,
     MessageReceived,
-    Moment,
     RaiseTerm,
     SaveChange,
     SaveDue,
@@ -50,12 +50,12 @@ from skep.worker.core.state import AgentState, Change
 from skep.worker.engine.protocol import ExistingState, ExistingTask, Exit, Prepared, Started
 
 
-def at(now: float) -> Moment:
+def at(now: float) -> EventTime:
     """Return a moment with both its monotonic and wall time at `now` seconds."""
-    return Moment(now, int(now * 1e9))
+    return EventTime(now, int(now * 1e9))
 
 
-class Play:
+class AgentDriver:
     """A driver for one agent core. `text` holds its trace."""
 
     def __init__(self, state: AgentState | None = None) -> None:
@@ -73,17 +73,17 @@ class Play:
     def text(self) -> str:
         return "\n".join(self.lines)
 
-    def say(self, line: str) -> None:
+    def add_line(self, line: str) -> None:
         self.lines.append(line)
 
     # -------------------------------------------------------------------------------- events
 
     def begin(self, *existing: ExistingTask) -> None:
         names = ", ".join(f"{task.task_id} {task.state.value}" for task in existing) or "nothing"
-        self.say(f"{self.now:g} the agent begins; its engine holds {names}")
-        self._show(self.core.begin(at(self.now), existing))
+        self.add_line(f"{self.now:g} the agent begins; its engine holds {names}")
+        self._record_effects(self.core.start(at(self.now), existing))
 
-    def welcome(self, session: str, term: int) -> None:
+    def open_session(self, session: str, term: int) -> None:
         self.session, self._sets = SessionId(session), 0
         self._step(
             f"the leader of term {term} opens session {session}",
@@ -93,11 +93,11 @@ class Play:
     def lose_session(self) -> None:
         self._step("the session is lost", SessionClosed())
 
-    def whole(
+    def assign_all(
         self,
         *assignments: Assignment,
         files: Sequence[FileDependency] = (),
-        logins: Sequence[RegistryLogin] = (),
+        logins: Sequence[RegistryCredentials] = (),
     ) -> None:
         names = ", ".join(_name(assignment) for assignment in assignments) or "nothing"
         frame = AssignmentSet(
@@ -148,25 +148,25 @@ class Play:
     def done(self, call: Call, task_id: str, result: Prepared | None = None) -> None:
         self._step(f"done: {call.value} {task_id}", CallSucceeded(TaskId(task_id), call, result))
 
-    def failed(self, call: Call, task_id: str, why: str, *, is_retryable: bool = False) -> None:
-        event = CallFailed(TaskId(task_id), call, why, is_retryable)
-        self._step(f"failed: {call.value} {task_id}: {why}", event)
+    def failed(self, call: Call, task_id: str, error: str, *, is_retryable: bool = False) -> None:
+        event = CallFailed(TaskId(task_id), call, error, is_retryable)
+        self._step(f"failed: {call.value} {task_id}: {error}", event)
 
     def started(self, task_id: str, pid: int = 101) -> None:
-        started = Started(pid=pid, started_ns=int(self.now * 1e9))
+        started = Started(pid=pid, started_at_ns=int(self.now * 1e9))
         self._step(
             f"done: start {task_id}, pid {pid}",
             CallSucceeded(TaskId(task_id), Call.START, started),
         )
 
     def ended(self, task_id: str, code: int, reason: str = "") -> None:
-        exit_ = Exit(exit_code=code, ended_ns=int(self.now * 1e9), reason=reason)
+        exit_ = Exit(exit_code=code, finished_at_ns=int(self.now * 1e9), reason=reason)
         self._step(f"{task_id} ends with {code}", CallSucceeded(TaskId(task_id), Call.WAIT, exit_))
 
-    def probed(self, task_id: str, complaint: str | None = None) -> None:
+    def record_result(self, task_id: str, failure: str | None = None) -> None:
         self._step(
-            f"the test of {task_id} says: {complaint or 'healthy'}",
-            CallSucceeded(TaskId(task_id), Call.PROBE, complaint),
+            f"the test of {task_id} says: {failure or 'healthy'}",
+            CallSucceeded(TaskId(task_id), Call.PROBE, failure),
         )
 
     def due(self, call: Call, task_id: str) -> None:
@@ -194,9 +194,9 @@ class Play:
         """Bring the tasks to running, saved, and acknowledged, without adding to the trace."""
         trace, self.lines = self.lines, []
         self.begin()
-        self.welcome("s1", 1)
+        self.open_session("s1", 1)
         self.saved()
-        self.whole(*assignments)
+        self.assign_all(*assignments)
         for assignment in assignments:
             self.done(Call.PREPARE, assignment.task.id)
             self.started(assignment.task.id)
@@ -205,7 +205,7 @@ class Play:
         self.stored()
         self.lines = trace
 
-    def core_pid(self) -> int:
+    def new_pid(self) -> int:
         """Return a PID that has not been used before."""
         self._pid += 1
         return self._pid
@@ -215,16 +215,16 @@ class Play:
     def _step(self, line: str, event: AgentEvent | LeaderMessage) -> None:
         if isinstance(event, LeaderMessage):
             event = MessageReceived(self.session, event)
-        self.say(f"{self.now:g} {line}")
-        self._show(self.core.step(at(self.now), event))
+        self.add_line(f"{self.now:g} {line}")
+        self._record_effects(self.core.step(at(self.now), event))
 
-    def _show(self, effects: list[AgentEffect]) -> None:
+    def _record_effects(self, effects: list[AgentEffect]) -> None:
         for effect in effects:
             if isinstance(effect, SaveChange):
                 self._saving = effect
             if isinstance(effect, SendBatch):
                 self._batch = effect.batch.number
-            self.say(f"    {describe(effect)}")
+            self.add_line(f"    {describe(effect)}")
         self.core.check_invariants()
 
 
@@ -284,7 +284,7 @@ def _name(assignment: Assignment) -> str:
     return f"{assignment.task.id} (wanted {assignment.task.desired_state.value})"
 
 
-def wanted(assignment: Assignment, desired: DesiredState) -> Assignment:
+def with_desired_state(assignment: Assignment, desired: DesiredState) -> Assignment:
     """Return a copy of the assignment with a different desired state."""
     return replace(assignment, task=replace(assignment.task, desired_state=desired))
 
@@ -296,6 +296,6 @@ def existing(
     return ExistingTask(
         task_id=TaskId(task_id),
         engine="process",
-        started=None if state is ExistingState.PREPARED else Started(pid=pid, started_ns=0),
-        exit=Exit(exit_code=exit_code, ended_ns=0) if state is ExistingState.ENDED else None,
+        started=None if state is ExistingState.PREPARED else Started(pid=pid, started_at_ns=0),
+        exit=Exit(exit_code=exit_code, finished_at_ns=0) if state is ExistingState.ENDED else None,
     )

@@ -38,39 +38,39 @@ def sleeper(task_id: str) -> Assignment:
     return replace(assigned, spec=replace(assigned.spec, task=replace(assigned.spec.task, run=run)))
 
 
-async def until(what: str, is_true: Callable[[], bool]) -> None:
+async def until(description: str, condition: Callable[[], bool]) -> None:
     deadline = time.monotonic() + DEADLINE_S
-    while not is_true():
-        assert time.monotonic() < deadline, what
+    while not condition():
+        assert time.monotonic() < deadline, description
         await asyncio.sleep(0.01)
 
 
 @functools.lru_cache
-def identities_in(folder: Path) -> Identities:
-    return Identities(folder / "identities", "cluster")
+def identities_in(directory: Path) -> Identities:
+    return Identities(directory / "identities", "cluster")
 
 
-def fake_leader(folder: Path, disk: RealDisk) -> FakeLeader:
+def fake_leader(directory: Path, disk: RealDisk) -> FakeLeader:
     """Return a leader that agents started in the same directory will trust."""
-    manager = identities_in(folder).credentials(Role.MANAGER, "m1")
+    manager = identities_in(directory).credentials(Role.MANAGER, "m1")
     return FakeLeader(real_env("m1", GrpcTransport((), manager), disk), "127.0.0.1:0")
 
 
-class Process:
+class AgentProcess:
     """A `python -m skep.worker.main` process that can be started and stopped."""
 
-    def __init__(self, folder: Path, **changes: object) -> None:
-        self._config = folder / "agent.json"
-        self._log = folder / "log"
+    def __init__(self, directory: Path, **changes: object) -> None:
+        self._config = directory / "agent.json"
+        self._log = directory / "log"
         config = {
             "name": "w1",
             "node_id": "w1",
             "cluster_id": "cluster",
             "address": "127.0.0.1",
             "mesh": "127.0.0.1:1",  # Only older configuration files have this key.
-            "identity": str(identities_in(folder).make(Role.WORKER, "w1")),
-            "data_dir": str(folder / "agent"),
-            "tasks_dir": str(folder / "tasks"),
+            "identity": str(identities_in(directory).make(Role.WORKER, "w1")),
+            "data_dir": str(directory / "agent"),
+            "tasks_dir": str(directory / "tasks"),
             **changes,
         }
         self._config.write_text(json.dumps(config))
@@ -84,9 +84,9 @@ class Process:
                 stderr=log,
             )
 
-    def end(self, number: signal.Signals) -> int:
+    def stop(self, signum: signal.Signals) -> int:
         assert self.running is not None
-        self.running.send_signal(number)
+        self.running.send_signal(signum)
         status = self.running.wait(DEADLINE_S)
         self.running = None
         return status
@@ -101,8 +101,8 @@ class Process:
 
 
 @contextlib.contextmanager
-def process(folder: Path, **changes: object) -> Iterator[Process]:
-    agent = Process(folder, **changes)
+def agent_process(directory: Path, **changes: object) -> Iterator[AgentProcess]:
+    agent = AgentProcess(directory, **changes)
     try:
         yield agent
     finally:
@@ -127,12 +127,12 @@ def test_tasks_outlive_their_agent_and_are_adopted(tmp_path: Path) -> None:
         leader = fake_leader(tmp_path, disk)
         leader.assignments = {T1: sleeper("t1"), T2: sleeper("t2")}
         listener = await leader.serve()
-        with process(tmp_path, managers=[listener.address]) as agent:
+        with agent_process(tmp_path, managers=[listener.address]) as agent:
             agent.start()
             for name in ("t1", "t2"):
                 await until(name, functools.partial(leader.is_in, name, TaskState.RUNNING))
             pids = [leader.stored[T1].pid, leader.stored[T2].pid]
-            assert agent.end(signal.SIGTERM) == 0
+            assert agent.stop(signal.SIGTERM) == 0
             assert is_alive(pids[0])
 
             os.kill(pids[1] or 0, signal.SIGKILL)
@@ -142,15 +142,15 @@ def test_tasks_outlive_their_agent_and_are_adopted(tmp_path: Path) -> None:
             assert leader.stored[T2].exit_code == 137
             assert leader.stored[T1].pid == pids[0]
 
-            agent.end(signal.SIGKILL)
+            agent.stop(signal.SIGKILL)
             await until("noticed", lambda: not leader.has_session)
             agent.start()
             await until("back", lambda: leader.has_session)
-            await leader.want("t1", DesiredState.REMOVE)
+            await leader.set_desired_state("t1", DesiredState.REMOVE)
             await until("t1 stopped", lambda: leader.state("t1") is TaskState.SHUTDOWN)
             assert not is_alive(pids[0])
             await until("removed", lambda: not (tmp_path / "tasks" / "t1").exists())
-            agent.end(signal.SIGINT)
+            agent.stop(signal.SIGINT)
         assert "task=t1 from=running to=shutdown why=stopped" in agent.log
         assert leader.problems == []
         await listener.close()
@@ -173,7 +173,7 @@ def test_at_most_once_task_is_stopped_without_leader(
         leader = fake_leader(tmp_path, disk)
         leader.assignments = {T1: replace(assigned, spec=replace(assigned.spec, task=exclusive))}
         listener = await leader.serve()
-        with process(tmp_path, managers=[listener.address]) as agent:
+        with agent_process(tmp_path, managers=[listener.address]) as agent:
             agent.start()
             await until("the task is running", lambda: leader.is_in("t1", TaskState.RUNNING))
             pid = leader.stored[T1].pid
@@ -184,7 +184,7 @@ def test_at_most_once_task_is_stopped_without_leader(
                 assert agent.running is not None
                 suspend(agent.running.pid)
             else:
-                agent.end(signal.SIGKILL)
+                agent.stop(signal.SIGKILL)
                 agent.start()
             assert is_alive(pid)
             await until("the task has exited", lambda: not is_alive(pid))
@@ -206,7 +206,7 @@ def test_at_most_once_task_is_stopped_without_leader(
 def test_invalid_configuration_is_rejected(
     tmp_path: Path, changes: dict[str, object], expected: str
 ) -> None:
-    with process(tmp_path, **changes) as agent:
+    with agent_process(tmp_path, **changes) as agent:
         agent.start()
         assert agent.wait() == 2
         assert expected in agent.log

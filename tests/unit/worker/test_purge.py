@@ -15,15 +15,15 @@ from skep.worker.agent.state_store import StateStore
 from skep.worker.core.state import Change
 from tests.unit.worker.engine.process.adapters.workbench import (
     DEADLINE_S,
-    Bench,
+    Harness,
     assignment,
     eventually,
-    on_bench,
+    run_with_harness,
 )
 
 
-async def save(folder: Path, change: Change) -> None:
-    disk = RealDisk(folder)
+async def save(directory: Path, change: Change) -> None:
+    disk = RealDisk(directory)
     store = StateStore.open(disk, ClusterId("c1"), NodeId("n1"))
     await store.save(change)
     store.close()
@@ -32,7 +32,7 @@ async def save(folder: Path, change: Change) -> None:
 
 @pytest.mark.process
 def test_purge_uses_latest_stop_policy(tmp_path: Path) -> None:
-    async def body(harness: Bench) -> None:
+    async def body(harness: Harness) -> None:
         line = (
             "trap 'sleep 0.3; echo saved > $OUT; exit' INT; echo up; while :; do sleep 0.01; done"
         )
@@ -50,4 +50,4 @@ def test_purge_uses_latest_stop_policy(tmp_path: Path) -> None:
         )
         assert (tmp_path / "database").read_text() == "saved\n"
 
-    on_bench(tmp_path / "tasks", body)
+    run_with_harness(tmp_path / "tasks", body)

@@ -9,7 +9,7 @@ import pytest
 from skep.domain.messages.execution import TaskUsage
 from skep.domain.messages.history import MEASURES, Subject
 from skep.worker.core.machine import MachineCounts, machine_counts
-from skep.worker.core.readings import NodeCounts, TaskCounts, readings
+from skep.worker.core.readings import NodeCounts, TaskCounts, compute_samples
 
 
 def test_machine_counters_are_parsed() -> None:
@@ -31,7 +31,7 @@ def test_tasks_in_one_slot_are_summed_and_new_tasks_start_from_zero() -> None:
         traffic = {(Subject.PORT, "web", "80/tcp"): (at_s, 0.0, 10 * at_s)}
         return NodeCounts(at_s, MachineCounts(at_s, 0, 0, 0, 0), 10, 20, tasks, traffic)
 
-    machine, web, port = readings(counts(100.0, 7.0), counts(105.0, 8.0, 4.0))
+    machine, web, port = compute_samples(counts(100.0, 7.0), counts(105.0, 8.0, 4.0))
     assert dict(zip(MEASURES[Subject.NODE], machine.values, strict=True)) == pytest.approx(
         {"cpu": 1.0, "memory": 10, "received": 0, "sent": 0, "read": 0, "written": 0, "disk": 20}
     )

@@ -23,13 +23,13 @@ def machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Layout:
     layout = Layout(str(tmp_path))
     layout.config.mkdir(parents=True)
     layout.manager_state.mkdir(parents=True)
-    layout.file(MANAGER).write_text("{}")
+    layout.config_file(MANAGER).write_text("{}")
     return layout
 
 
 def test_agent_removes_the_manager_and_reports_a_failed_promotion(machine: Layout) -> None:
     assert asyncio.run(_set_role(NodeRole.WORKER)) == ""
-    assert not machine.file(MANAGER).exists()
+    assert not machine.config_file(MANAGER).exists()
     assert not machine.manager_state.exists()
     assert "skep join --help" in asyncio.run(_set_role(NodeRole.MANAGER))
 
@@ -37,7 +37,7 @@ def test_agent_removes_the_manager_and_reports_a_failed_promotion(machine: Layou
 def test_command_of_a_0_2_0_agent_still_works(machine: Layout) -> None:
     command = (sys.executable, "-P", "-m", "skep.cli.machine.main")
     subprocess.run((*command, "worker"), check=True)
-    assert not machine.file(MANAGER).exists()
+    assert not machine.config_file(MANAGER).exists()
     failed = subprocess.run((*command, "manager"), capture_output=True, text=True, check=False)
     assert failed.returncode == 1
     assert "skep join --help" in failed.stderr.splitlines()[-1]

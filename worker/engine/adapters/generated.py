@@ -13,7 +13,7 @@ INPUT_LIMIT = 8
 Outputs = AsyncGenerator[ExecOutput, None]
 
 
-class Generated:
+class GeneratorExecution:
     """An `Execution` backed by an async generator.
 
     `generate` receives the input stream. The last output it yields must carry an exit code.
@@ -21,15 +21,15 @@ class Generated:
 
     def __init__(self, generate: Callable[[AsyncIterator[bytes]], Outputs]) -> None:
         self._input: asyncio.Queue[bytes | None] = asyncio.Queue(INPUT_LIMIT)
-        self._outputs = generate(self._pieces())
-        self._is_over = False
+        self._outputs = generate(self._read_input())
+        self._is_finished = False
 
-    async def _pieces(self) -> AsyncIterator[bytes]:
+    async def _read_input(self) -> AsyncIterator[bytes]:
         while (data := await self._input.get()) is not None:
             yield data
 
     async def _put(self, data: bytes | None) -> None:
-        if not self._is_over:
+        if not self._is_finished:
             await self._input.put(data)
 
     async def send(self, data: bytes) -> None:
@@ -44,16 +44,16 @@ class Generated:
     async def receive(self) -> ExecOutput:
         try:
             output = await anext(self._outputs)
-            self._is_over = output.exit_code is not None
+            self._is_finished = output.exit_code is not None
         except BaseException:
-            self._is_over = True
+            self._is_finished = True
             raise
         finally:
             # Unblock any sender that is still waiting to queue input.
-            while self._is_over and not self._input.empty():
+            while self._is_finished and not self._input.empty():
                 self._input.get_nowait()
         return output
 
     async def close(self) -> None:
-        self._is_over = True
+        self._is_finished = True
         await self._outputs.aclose()

@@ -32,7 +32,7 @@ def read(path: str) -> str | None:
         return None
 
 
-class OpenFiles:
+class OpenFileCache:
     """A cache of open cgroup files, which makes repeated reads four times faster.
 
     It uses at most a quarter of the process's file descriptors and is not thread-safe.

@@ -50,7 +50,7 @@ class TaskStop:
 
     async def run(self, name: str) -> None:
         """Stop the task, propagating any errors from the callbacks. `name` is used for logging."""
-        if await self._has_ended_in_time():
+        if await self._stop_gracefully():
             return
         log.info(
             "task=%s why=grace period of %s ns expired, killing task", name, self._policy.grace_ns
@@ -63,7 +63,7 @@ class TaskStop:
                     return
             await self._actions.force()
 
-    async def _has_ended_in_time(self) -> bool:
+    async def _stop_gracefully(self) -> bool:
         """Send the stop signal and return whether the task exited within the grace period.
 
         The grace period is measured from the first signal.

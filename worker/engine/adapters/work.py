@@ -16,7 +16,7 @@ T = TypeVar("T")
 E = TypeVar("E", bound=Execution)
 
 
-class Work:
+class BackgroundWork:
     """The thread pool and background tasks of one engine. Use it from a single event loop."""
 
     def __init__(self, env: Env, name: str, threads: int) -> None:
@@ -28,34 +28,34 @@ class Work:
         """Run a blocking function in a thread."""
         return await asyncio.get_running_loop().run_in_executor(self._executor, work, *args)
 
-    def keep(self, name: str, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+    def spawn(self, name: str, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         """Run a coroutine as a tracked background task."""
         task = self._env.spawn(name, work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
         return task
 
-    async def ended(self, name: str) -> None:
+    async def wait_for(self, name: str) -> None:
         """Wait for all background tasks with the given name to finish."""
         if tasks := [task for task in self._tasks if task.get_name() == name]:
             await asyncio.wait(tasks)
 
-    async def whole(self, name: str, work: Coroutine[Any, Any, T]) -> T:
+    async def run_shielded(self, name: str, work: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine to completion, even if the caller is canceled."""
-        return await asyncio.shield(self.keep(name, work))
+        return await asyncio.shield(self.spawn(name, work))
 
-    async def begin(self, name: str, work: Coroutine[Any, Any, E]) -> E:
+    async def start_execution(self, name: str, work: Coroutine[Any, Any, E]) -> E:
         """Start an execution, and close it if the caller is canceled while it starts."""
-        starting = self.keep(name, work)
+        starting = self.spawn(name, work)
         try:
             return await asyncio.shield(starting)
         except asyncio.CancelledError:
-            self.keep(f"{name}/abandoned", _close(starting))
+            self.spawn(f"{name}/abandoned", _close(starting))
             raise
 
-    async def all(self, name: str, works: list[Coroutine[Any, Any, None]]) -> None:
+    async def run_all(self, name: str, coroutines: list[Coroutine[Any, Any, None]]) -> None:
         """Run the coroutines concurrently and wait for all of them."""
-        tasks = [self.keep(name, work) for work in works]
+        tasks = [self.spawn(name, work) for work in coroutines]
         if tasks:
             await asyncio.wait(tasks)
 
@@ -66,6 +66,6 @@ class Work:
         self._executor.shutdown(wait=False)
 
 
-async def _close(beginning: asyncio.Task[E]) -> None:
+async def _close(starting: asyncio.Task[E]) -> None:
     with contextlib.suppress(Rejected, OSError):
-        await (await beginning).close()
+        await (await starting).close()

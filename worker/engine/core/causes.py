@@ -51,18 +51,18 @@ _FAILURES = (
 _NO_HEALTH_PROGRAM = re.compile(r"executable file not found|\w: (?:command )?not found")
 
 
-def of_failure(words: str, *, is_started: bool) -> Cause | None:
+def classify_failure(message: str, *, is_started: bool) -> Cause | None:
     """Return the cause of a task's exit or failed start, or None if it is not recognized."""
-    if (port_conflict := port_cause(words)).code is ProblemCode.PORT_HELD:
+    if (port_conflict := port_cause(message)).code is ProblemCode.PORT_HELD:
         return port_conflict
     for pattern, code in _FAILURES:
-        if match := re.search(pattern, words):
+        if match := re.search(pattern, message):
             facts = {name: value for name, value in match.groupdict().items() if value}
-            return Cause(code=code, facts=pairs(facts))
+            return Cause(code=code, details=pairs(facts))
     return None if is_started else Cause(code=ProblemCode.NOT_STARTED)
 
 
-def of_health_test(output: str) -> Cause | None:
+def classify_health_failure(output: str) -> Cause | None:
     """Return the cause of a failed health check, or None if it is not recognized."""
     is_missing = _NO_HEALTH_PROGRAM.search(output) is not None
     return Cause(code=ProblemCode.NO_HEALTH_PROGRAM) if is_missing else None

@@ -10,7 +10,7 @@ from skep.worker.engine.protocol import NodeFacts
 NOT_ATTACHED = AttachResponse()
 
 
-def values_of(
+def build_template_values(
     assignment: Assignment, node: NodeFacts, attached: AttachResponse = NOT_ATTACHED
 ) -> TemplateValues:
     """Return a task's template values. As in Swarm, its name is the service, slot and task ID."""

@@ -18,22 +18,22 @@ class Line:
 
 
 @dataclass
-class Splitter:
+class LineSplitter:
     """An incremental line splitter for one stream."""
 
-    at: int
+    offset: int
     """Stream offset of the next expected byte."""
-    waiting: bytes = b""
+    pending: bytes = b""
     """The incomplete last line."""
 
-    def take(self, offset: int, data: bytes) -> list[Line]:
+    def feed(self, offset: int, data: bytes) -> list[Line]:
         """Add data at `offset` and return the lines it completes.
 
         If there is a gap before `offset`, the pending line is terminated at the gap.
         """
-        lines = self.rest() if offset != self.at else []
-        buffer_offset = offset - len(self.waiting)
-        buffer = self.waiting + data
+        lines = self.flush() if offset != self.offset else []
+        buffer_offset = offset - len(self.pending)
+        buffer = self.pending + data
         start = 0
         while start < len(buffer):
             # Search one extra byte, for the newline of a line that exactly fills a chunk.
@@ -47,22 +47,22 @@ class Splitter:
                 start = stop
             else:
                 break
-        self.waiting = buffer[start:]
-        self.at = offset + len(data)
+        self.pending = buffer[start:]
+        self.offset = offset + len(data)
         return lines
 
-    def rest(self) -> list[Line]:
+    def flush(self) -> list[Line]:
         """Return the pending incomplete line, if any, and clear it."""
-        pending, self.waiting = self.waiting, b""
-        return [Line(self.at, pending)] if pending else []
+        pending, self.pending = self.pending, b""
+        return [Line(self.offset, pending)] if pending else []
 
 
-def write_position(offsets: tuple[int, int]) -> str:
+def format_position(offsets: tuple[int, int]) -> str:
     """Encode a reader's stdout and stderr offsets as a string."""
     return f"{offsets[0]}.{offsets[1]}"
 
 
-def read_position(text: str) -> tuple[int, int] | None:
+def parse_position(text: str) -> tuple[int, int] | None:
     """Decode the output of `format_position`. Return None if the string is invalid."""
     first, dot, second = text.partition(".")
     # The length limit rejects offsets larger than any real disk.

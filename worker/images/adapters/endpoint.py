@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import asyncio
 
-from skep.domain.messages.session import RegistryLogin
+from skep.domain.messages.session import RegistryCredentials
 from skep.rpc.registry import USER, Registry, RegistryEndpoint, RegistryError
 from skep.runtime.env import Env
-from skep.worker.engine.adapters.work import Work
+from skep.worker.engine.adapters.work import BackgroundWork
 from skep.worker.images.adapters import loopback
 
 PASSWORD_BYTES = 24
@@ -17,22 +17,24 @@ class ReadOnly:
     """Mixin that rejects the write methods of `Registry`."""
 
     async def write(self, name: str, upload: str, data: bytes) -> None:
-        raise _REFUSED
+        raise _PUSH_UNSUPPORTED
 
     async def finish(self, name: str, upload: str, digest: str) -> None:
-        raise _REFUSED
+        raise _PUSH_UNSUPPORTED
 
     async def put_manifest(self, name: str, reference: str, data: bytes) -> str:
-        raise _REFUSED
+        raise _PUSH_UNSUPPORTED
 
 
-_REFUSED = RegistryError(405, "UNSUPPORTED", "cannot push directly to a node: use skep deploy")
+_PUSH_UNSUPPORTED = RegistryError(
+    405, "UNSUPPORTED", "cannot push directly to a node: use skep deploy"
+)
 
 
 class EngineEndpoint:
     """Endpoint that serves `registry` to the engine at address `engine`."""
 
-    def __init__(self, env: Env, work: Work, engine: str, registry: Registry) -> None:
+    def __init__(self, env: Env, work: BackgroundWork, engine: str, registry: Registry) -> None:
         self._env = env
         self._work = work
         self._engine = engine
@@ -40,9 +42,9 @@ class EngineEndpoint:
         self._listening = asyncio.Lock()
         self._endpoint: RegistryEndpoint | None = None
         self._namespace = ""
-        self._login = RegistryLogin(server="", username="", password="")
+        self._login = RegistryCredentials(server="", username="", password="")
 
-    async def login(self) -> RegistryLogin:
+    async def login(self) -> RegistryCredentials:
         """Return the server address and credentials for the engine.
 
         Starts listening in the engine's network namespace, which may have changed if the engine
@@ -61,7 +63,7 @@ class EngineEndpoint:
         self._endpoint = RegistryEndpoint(self._env.ids, self._registry, password)
         port = await self._endpoint.listen(bound)
         server = f"{loopback.LOOPBACK}:{port}"
-        self._login = RegistryLogin(server=server, username=USER, password=password)
+        self._login = RegistryCredentials(server=server, username=USER, password=password)
         self._namespace = namespace
 
     async def close(self) -> None:

@@ -40,13 +40,13 @@ def engine_namespace(url: str) -> str:
 def bind(namespace: str) -> socket.socket:
     """Return a listening socket on a free port in `namespace`. Raises OSError on failure."""
     if not namespace:
-        return _bound()
+        return _listen()
     # Use a temporary thread, because entering a namespace affects the calling thread.
     with concurrent.futures.ThreadPoolExecutor(1, "images/bind") as thread:
-        return thread.submit(_bound_in, namespace).result()
+        return thread.submit(_listen_in, namespace).result()
 
 
-def _bound() -> socket.socket:
+def _listen() -> socket.socket:
     bound = socket.socket(socket.AF_INET, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
     try:
         bound.bind((LOOPBACK, 0))
@@ -57,12 +57,12 @@ def _bound() -> socket.socket:
     return bound
 
 
-def _bound_in(namespace: str) -> socket.socket:
+def _listen_in(namespace: str) -> socket.socket:
     namespace_fd = os.open(namespace, os.O_RDONLY | os.O_CLOEXEC)
     try:
         if ctypes.CDLL(None, use_errno=True).setns(namespace_fd, _CLONE_NEWNET) != 0:
             number = ctypes.get_errno()
             raise OSError(number, f"{namespace}: {os.strerror(number)}")
-        return _bound()
+        return _listen()
     finally:
         os.close(namespace_fd)

@@ -12,11 +12,11 @@ from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass
 
 from skep.domain.messages.images import ImageNeeds, ImageNeedsRequest, NeededImage
-from skep.domain.messages.session import RegistryLogin
+from skep.domain.messages.session import RegistryCredentials
 from skep.domain.spec.imagename import ImageName, parse_image
 from skep.errors import CallError, Retryable
 from skep.runtime.env import Env
-from skep.worker.images.managers import ManagerCalls
+from skep.worker.images.managers import ManagerClient
 
 # A registry that is slower than this is considered down, and its images are retained.
 REGISTRY_DEADLINE_S = 5.0
@@ -32,9 +32,9 @@ class NeedChecker:
     """
 
     env: Env
-    managers: ManagerCalls
-    digest_of: Callable[[ImageName, RegistryLogin | None], Awaitable[str]]
-    logins: Callable[[], Iterable[RegistryLogin]] = tuple
+    managers: ManagerClient
+    digest_of: Callable[[ImageName, RegistryCredentials | None], Awaitable[str]]
+    logins: Callable[[], Iterable[RegistryCredentials]] = tuple
 
     async def needs(self, images: Mapping[str, Collection[str]]) -> dict[str, list[NeededImage]]:
         """Return the uses of each image, given its references. An unneeded image maps to [].

@@ -11,7 +11,9 @@ from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, 
 from functools import partial
 from pathlib import Path
 
-from skep.domain.address import show_address
+import msgspec
+
+from skep.domain.address import format_address
 from skep.domain.base import Pairs, Struct
 from skep.domain.download_limits import DOCUMENT_LIMIT_BYTES, LimitExceeded, read_limited
 from skep.domain.messages.images import (
@@ -21,22 +23,22 @@ from skep.domain.messages.images import (
     PushJob,
     PushOutput,
 )
-from skep.domain.messages.session import NodeDirective, RegistryLogin
-from skep.domain.rows.images import PORT_NOTE, Blob
+from skep.domain.messages.session import NodeDirective, RegistryCredentials
+from skep.domain.rows.images import PORT_ATTRIBUTE, Blob
 from skep.domain.spec.imagename import ImageName, parse_image
 from skep.errors import CallError, Code, Rejected, Retryable
 from skep.rpc.registry import RegistryError
 from skep.runtime.env import Env, Listener, Transport
-from skep.worker.engine.adapters.work import Work
+from skep.worker.engine.adapters.work import BackgroundWork
 from skep.worker.engine.protocol import Offer
 from skep.worker.images.adapters.endpoint import EngineEndpoint, ReadOnly
 from skep.worker.images.adapters.needs import NeedChecker
 from skep.worker.images.adapters.peers import Peers
-from skep.worker.images.adapters.pull_cache import PulledImages
-from skep.worker.images.adapters.pushes import Answer, Pushes
+from skep.worker.images.adapters.pull_cache import PullCache
+from skep.worker.images.adapters.pushes import PushServer, Respond
 from skep.worker.images.adapters.store import UNUSED_S, BlobStore
 from skep.worker.images.adapters.transfers import Transfers
-from skep.worker.images.managers import ManagerCalls
+from skep.worker.images.managers import ManagerClient
 
 log = logging.getLogger(__name__)
 
@@ -56,7 +58,7 @@ class ImageSettings(Struct, frozen=True, kw_only=True):
     address. If it is "", the node stores no images.
     """
 
-    folder: str
+    directory: str = msgspec.field(name="folder")
     host: str
     port: int
     engine: str
@@ -70,33 +72,33 @@ class NodeImages(ReadOnly):
     """
 
     def __init__(
-        self, env: Env, settings: ImageSettings, managers: ManagerCalls, links: Transport
+        self, env: Env, settings: ImageSettings, managers: ManagerClient, links: Transport
     ) -> None:
         self._env = env
         self._settings = settings
         self._managers = managers
-        self._work = Work(env, "images", THREADS)
-        self.store = BlobStore(Path(settings.folder))
+        self._work = BackgroundWork(env, "images", THREADS)
+        self.store = BlobStore(Path(settings.directory))
         self.peers = Peers(env, self.store, self._work, managers, links)
         self._transfers = Transfers(env, self._work)
-        self._pushes = Pushes(env, self.store, self._work)
+        self._pushes = PushServer(env, self.store, self._work)
         self._listener: Listener | None = None
         self._endpoint = EngineEndpoint(env, self._work, settings.engine, self)
-        self.pulled = PulledImages(
+        self.pull_cache = PullCache(
             env, self.store, self._work, self.peers, self._transfers, managers, settings.engine
         )
-        self.needs = NeedChecker(env, managers, self.pulled.digest)
+        self.needs = NeedChecker(env, managers, self.pull_cache.digest)
         self.has_image: Callable[[ImageName], Awaitable[object]] = _has_no_image
-        self.data_paths: tuple[str, ...] = (settings.folder,)
+        self.data_paths: tuple[str, ...] = (settings.directory,)
         # The blobs that the engine may fetch, keyed by repository and digest, each with an image
         # that contains it. An engine may find more digests in a manifest than Skep does.
         self._offered: dict[tuple[str, str], tuple[str, Blob]] = {}
         # Maps each desired image to whether the managers know that this node has it. None until the
         # first directive.
-        self._wanted: dict[str, bool] | None = None
-        self._there: set[str] = set()
+        self._desired: dict[str, bool] | None = None
+        self._stored: set[str] = set()
         self._problems: dict[str, str] = {}
-        self._directed = asyncio.Event()
+        self._directive_received = asyncio.Event()
 
     async def start(self) -> Pairs:
         """Start serving other nodes, and return the attributes for the node description.
@@ -105,21 +107,21 @@ class NodeImages(ReadOnly):
         """
         if not self._settings.engine:
             return ()
-        address = show_address((self._settings.host, self._settings.port))
+        address = format_address((self._settings.host, self._settings.port))
         try:
             await self._work.in_thread(self.store.prepare)
             self._listener = await self.peers.listen(address)
         except OSError as error:
             log.warning("images=%s not served why=%s", address, error)
             return ()
-        return ((PORT_NOTE, self._listener.address.rpartition(":")[2]),)
+        return ((PORT_ATTRIBUTE, self._listener.address.rpartition(":")[2]),)
 
     async def close(self) -> None:
         """Stop serving."""
         if self._listener is not None:
             await self._listener.close()
         await self._endpoint.close()
-        await self.pulled.close()
+        await self.pull_cache.close()
         await self._managers.close()
         await self._work.close(0.0)
 
@@ -143,18 +145,18 @@ class NodeImages(ReadOnly):
         self._offered.update({(repository, blob.digest): (digest, blob) for blob in blobs})
         return Offer(login.server, login)
 
-    async def share(self, name: ImageName, login: RegistryLogin | None) -> Offer | None:
+    async def share(self, name: ImageName, login: RegistryCredentials | None) -> Offer | None:
         """Offer a registry image through the pull-through cache; see `NodeOffers.share`."""
-        return None if self._listener is None else await self.pulled.offer(name, login)
+        return None if self._listener is None else await self.pull_cache.offer(name, login)
 
-    async def digest(self, name: ImageName, login: RegistryLogin | None) -> str:
-        return await self.pulled.digest(name, login)
+    async def digest(self, name: ImageName, login: RegistryCredentials | None) -> str:
+        return await self.pull_cache.digest(name, login)
 
-    async def is_public(self, name: ImageName, login: RegistryLogin | None) -> bool:
-        return await self.pulled.is_public(name, login)
+    async def is_public(self, name: ImageName, login: RegistryCredentials | None) -> bool:
+        return await self.pull_cache.is_public(name, login)
 
-    def use(self, name: ImageName, login: RegistryLogin | None) -> None:
-        self.pulled.know(name, login)
+    def use(self, name: ImageName, login: RegistryCredentials | None) -> None:
+        self.pull_cache.register(name, login)
 
     async def expendable(
         self, images: Mapping[str, Collection[str]], *, include_needed: bool
@@ -199,17 +201,19 @@ class NodeImages(ReadOnly):
 
     # --------------------------------------------------------------------------- cluster requests
 
-    async def take(self, job: PushJob, inputs: AsyncIterator[PushInput], answer: Answer) -> None:
+    async def receive_push(
+        self, job: PushJob, inputs: AsyncIterator[PushInput], respond: Respond
+    ) -> None:
         """Receive the images of a push; see `PushServer`."""
         if self._listener is None:
-            await answer(PushOutput(problem=f"node {self._env.node} does not store images"))
+            await respond(PushOutput(problem=f"node {self._env.node} does not store images"))
             return
-        await self._pushes.serve(job, inputs, answer)
+        await self._pushes.serve(job, inputs, respond)
 
-    def directed(self, directive: NodeDirective) -> None:
+    def apply_directive(self, directive: NodeDirective) -> None:
         """Apply the leader's directive for this node."""
-        self._wanted = {image.digest: image.is_known for image in directive.images}
-        self._directed.set()
+        self._desired = {image.digest: image.is_known for image in directive.images}
+        self._directive_received.set()
 
     async def run(self) -> None:
         """Replicate the images assigned to this node and delete unused ones, until canceled."""
@@ -217,21 +221,21 @@ class NodeImages(ReadOnly):
             return
         clean_at = self._env.now() + CLEAN_PERIOD_S
         while True:
-            is_done = all([await self._keep(digest) for digest in tuple(self._wanted or ())])
-            if self._env.now() >= clean_at and self._wanted is not None:
+            is_done = all([await self._replicate(digest) for digest in tuple(self._desired or ())])
+            if self._env.now() >= clean_at and self._desired is not None:
                 clean_at = self._env.now() + CLEAN_PERIOD_S
                 await self._clean()
             with contextlib.suppress(TimeoutError):
                 delay_s = CLEAN_PERIOD_S if is_done else RETRY_S
-                await self._env.clock.within(delay_s, self._directed.wait())
-            self._directed.clear()
+                await self._env.clock.within(delay_s, self._directive_received.wait())
+            self._directive_received.clear()
 
-    async def _keep(self, digest: str) -> bool:
+    async def _replicate(self, digest: str) -> bool:
         """Fetch an image completely and report it to the managers. Return whether both
         succeeded.
         """
-        desired = self._wanted or {}
-        if digest not in desired or (digest in self._there and desired[digest]):
+        desired = self._desired or {}
+        if digest not in desired or (digest in self._stored and desired[digest]):
             return True
         problem = ""
         try:
@@ -239,7 +243,7 @@ class NodeImages(ReadOnly):
             scope = await self._work.in_thread(self.store.for_image, digest)
             for blob in await self._work.in_thread(scope.missing, blobs):
                 await self._transfers.fetch(scope, partial(self.peers.read, digest), blob)
-            self._there.add(digest)
+            self._stored.add(digest)
         except (Rejected, Retryable, CallError, OSError) as error:
             problem = str(error) or type(error).__name__
             log.warning("image=%s kept=no why=%s", digest, problem)
@@ -256,12 +260,12 @@ class NodeImages(ReadOnly):
         return not problem
 
     async def _clean(self) -> None:
-        desired = self._wanted or {}
+        desired = self._desired or {}
         self._problems = {
             digest: problem for digest, problem in self._problems.items() if digest in desired
         }
         try:
-            retained = set(await self.pulled.kept())
+            retained = set(await self.pull_cache.retained_digests())
             cached = set(await self._work.in_thread(self.store.all_pulled))
             expendable = await self._expendable_cached(cached - retained, include_needed=True)
             expendable |= await self._in_engine(cached - retained - expendable)
@@ -274,18 +278,18 @@ class NodeImages(ReadOnly):
 
         Replicas assigned to this node are retained until the managers release them.
         """
-        if self._wanted is None:
+        if self._desired is None:
             return
         cached = set(await self._work.in_thread(self.store.all_pulled))
         expendable = await self._expendable_cached(cached, include_needed=include_needed)
         try:
             if include_needed and cached - expendable:
-                retained = set(await self.pulled.kept())
+                retained = set(await self.pull_cache.retained_digests())
                 expendable |= await self._in_engine(cached - retained - expendable)
             if await self._delete_all_but(cached - expendable, PRESSURE_UNUSED_S):
                 yield
-            if self._wanted and include_needed:
-                await self._report(ImageReport(needs_room=True))
+            if self._desired and include_needed:
+                await self._report(ImageReport(needs_space=True))
         except CallError as error:
             raise Retryable(f"cannot reach any manager: {error.message}") from error
 
@@ -307,8 +311,8 @@ class NodeImages(ReadOnly):
         }
 
     async def _delete_all_but(self, cached: set[str], fetched_s: float) -> int:
-        keep = (*(self._wanted or ()), *cached)
-        self._there &= set(self._wanted or ())
+        keep = (*(self._desired or ()), *cached)
+        self._stored &= set(self._desired or ())
         freed = await self._work.in_thread(self.store.clean, keep, UNUSED_S, fetched_s)
         if freed:
             log.info("images freed=%d", freed)

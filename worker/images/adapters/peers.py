@@ -25,15 +25,15 @@ from skep.domain.messages.images import (
 )
 from skep.domain.rows.images import BLOB_LIMIT_BYTES
 from skep.domain.spec.imagename import registry_of
-from skep.errors import CallError, Code, StreamBroken, refuse
+from skep.errors import CallError, Code, StreamBroken, invalid_field
 from skep.identity.adapters.credentials import Credentials
 from skep.identity.certificates import read_caller
 from skep.rpc.tcp import TcpTransport
 from skep.runtime.env import Env, Listener, Service, Stream, Transport
-from skep.worker.engine.adapters.work import Work
+from skep.worker.engine.adapters.work import BackgroundWork
 from skep.worker.images.adapters.scoped import ScopedBlobs
 from skep.worker.images.adapters.store import PIECE_BYTES, BlobStore
-from skep.worker.images.managers import ManagerCalls
+from skep.worker.images.managers import ManagerClient
 
 log = logging.getLogger(__name__)
 
@@ -42,7 +42,7 @@ FRAME_LIMIT_BYTES = PIECE_BYTES + 1024
 CONNECT_DEADLINE_S = 3.0
 REQUEST_DEADLINE_S = 5.0
 # The peer may have to wait for a registry.
-SILENCE_S = 30.0
+READ_TIMEOUT_S = 30.0
 # As many readers as a node's disk and network serve well; the rest wait. Readers that wait for a
 # registry count only toward their image, so that a slow registry does not delay other images.
 READERS_LIMIT = 16
@@ -51,7 +51,7 @@ PEER_READERS_LIMIT = 4
 # A reader that consumes nothing for this long is disconnected, and can resume from its offset.
 SEND_DEADLINE_S = 30.0
 
-Pulled = Callable[[ReadBlobRequest, str], AsyncGenerator[bytes, None]]
+CacheReader = Callable[[ReadBlobRequest, str], AsyncGenerator[bytes, None]]
 """Streams a blob of a registry image to the node with the given ID, fetching it if necessary.
 Raises CallError on failure.
 """
@@ -68,17 +68,22 @@ class Peers:
     `links` is the node-to-node transport. `read_cached` serves images from external registries.
     """
 
-    pulled: Pulled | None = None
+    read_cached: CacheReader | None = None
 
     def __init__(
-        self, env: Env, store: BlobStore, work: Work, managers: ManagerCalls, links: Transport
+        self,
+        env: Env,
+        store: BlobStore,
+        work: BackgroundWork,
+        managers: ManagerClient,
+        links: Transport,
     ) -> None:
         self._env = env
         self._store = store
         self._work = work
         self._managers = managers
         self._links = links
-        self._places = asyncio.Semaphore(READERS_LIMIT)
+        self._slots = asyncio.Semaphore(READERS_LIMIT)
         self._shares = weakref.WeakValueDictionary[tuple[str, str], asyncio.Semaphore]()
         self._rng = env.fork_rng("images")
         self.sent_bytes = self.received_bytes = 0
@@ -93,13 +98,13 @@ class Peers:
 
     async def _serve(self, stream: Stream) -> None:
         reader = read_caller(stream.certificate).identity.name if stream.certificate else ""
-        async with self.get_share(reader, "requests"), self._places:
+        async with self.get_share(reader, "requests"), self._slots:
             frame = await self._env.clock.within(REQUEST_DEADLINE_S, stream.receive())
             if frame is None:
                 return
             request = codec.decode(ReadBlobRequest, frame)
             if not 0 <= request.offset <= BLOB_LIMIT_BYTES:
-                raise refuse("offset", f"{request.offset} is outside the blob")
+                raise invalid_field("offset", f"{request.offset} is outside the blob")
             Digest(request.image)
             Digest(request.digest)
             check = CheckReaderRequest(
@@ -109,7 +114,7 @@ class Peers:
                 login=request.login,
             )
             await self._managers.call("Images/CheckReader", check, CheckReaderResponse)
-        read = self.pulled if request.repository and self.pulled else self.stored
+        read = self.read_cached if request.repository and self.read_cached else self.read_stored
         content = read(request, reader)
         async with contextlib.aclosing(content) as chunks:
             async for data in chunks:
@@ -117,7 +122,9 @@ class Peers:
                 await self._env.clock.within(SEND_DEADLINE_S, stream.send(frame))
                 self.sent_bytes += len(data)
 
-    async def stored(self, request: ReadBlobRequest, reader: str) -> AsyncGenerator[bytes, None]:
+    async def read_stored(
+        self, request: ReadBlobRequest, reader: str
+    ) -> AsyncGenerator[bytes, None]:
         """Stream a fully stored blob to the node with ID `reader`.
 
         Raises:
@@ -129,8 +136,8 @@ class Peers:
         if scope is None or size is None:
             raise CallError(Code.NOT_FOUND, f"blob {request.digest} not found on this node")
         if request.offset > size:
-            raise refuse("offset", f"{request.offset} is outside the blob of {size} bytes")
-        async with self.get_share(reader, "blobs"), self._places:
+            raise invalid_field("offset", f"{request.offset} is outside the blob of {size} bytes")
+        async with self.get_share(reader, "blobs"), self._slots:
             with await self._work.in_thread(scope.open, request.digest) as file:
                 file.seek(request.offset)
                 while data := await self._work.in_thread(file.read, PIECE_BYTES):
@@ -162,22 +169,22 @@ class Peers:
         if not addresses:
             raise CallError(Code.UNAVAILABLE, "no other node that has the image is ready")
         request = ReadBlobRequest(image=image, digest=digest, offset=offset)
-        async with contextlib.aclosing(self.ask(self._rng.choice(addresses), request)) as chunks:
+        async with contextlib.aclosing(self.fetch(self._rng.choice(addresses), request)) as chunks:
             async for data in chunks:
                 yield data
 
-    async def ask(self, address: str, request: ReadBlobRequest) -> AsyncGenerator[bytes, None]:
+    async def fetch(self, address: str, request: ReadBlobRequest) -> AsyncGenerator[bytes, None]:
         """Stream a blob from the node at `address`. Raises CallError or StreamBroken on failure."""
         channel = self._links.channel(address)
         stream = await channel.open(READ, deadline_s=CONNECT_DEADLINE_S)
         try:
             await stream.send(codec.encode(request))
-            while frame := await self._env.clock.within(SILENCE_S, stream.receive()):
+            while frame := await self._env.clock.within(READ_TIMEOUT_S, stream.receive()):
                 data = codec.decode(BlobData, frame).data
                 self.received_bytes += len(data)
                 yield data
         except TimeoutError:
-            raise StreamBroken(f"no data from {address} for {SILENCE_S:g} s") from None
+            raise StreamBroken(f"no data from {address} for {READ_TIMEOUT_S:g} s") from None
         finally:
             await stream.close()
             await channel.close()

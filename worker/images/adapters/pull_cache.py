@@ -33,31 +33,31 @@ from skep.domain.download_limits import (
     TooSlow,
     check_count,
 )
-from skep.domain.manifest import references
+from skep.domain.manifest import parse_references
 from skep.domain.messages.images import LocatePulledRequest, PulledSources, ReadBlobRequest
-from skep.domain.messages.session import RegistryLogin
+from skep.domain.messages.session import RegistryCredentials
 from skep.domain.rows.images import Blob
 from skep.domain.spec.imagename import ImageName, registry_of
 from skep.errors import CallError, Code, Rejected, Retryable, StreamBroken
 from skep.rpc.registry import RegistryError
 from skep.runtime.env import Env
-from skep.worker.engine.adapters.work import Work
+from skep.worker.engine.adapters.work import BackgroundWork
 from skep.worker.engine.protocol import Offer
 from skep.worker.images.adapters.endpoint import EngineEndpoint, ReadOnly
 from skep.worker.images.adapters.peers import READERS_LIMIT, Peers
-from skep.worker.images.adapters.registries import Registries
+from skep.worker.images.adapters.registries import RegistryClient
 from skep.worker.images.adapters.scoped import ScopedBlobs
 from skep.worker.images.adapters.store import BlobStore
 from skep.worker.images.adapters.transfers import Transfers
-from skep.worker.images.core.registry_config import Reach, reach_of
-from skep.worker.images.managers import ManagerCalls
+from skep.worker.images.core.registry_config import RegistryConfig, parse_registry_config
+from skep.worker.images.managers import ManagerClient
 
 log = logging.getLogger(__name__)
 
 # Sources are refreshed because nodes join and leave.
 SOURCES_AGE_S = 30.0
 # The tasks of one deploy start on all nodes within this time.
-KNOWN_WITHIN_S, LOOK_PERIOD_S = 3.0, 0.1
+KNOWN_WITHIN_S, POLL_PERIOD_S = 3.0, 0.1
 KNOWN_LIMIT = 1000
 
 Info = Callable[[], Awaitable[Mapping[str, Any]]]
@@ -71,15 +71,15 @@ class _Image:
     """
 
     name: ImageName
-    login: RegistryLogin | None
+    login: RegistryCredentials | None
     manifests: dict[str, int] = field(default_factory=dict)
     """Index nesting depth of each manifest, by digest."""
     blobs: dict[str, Blob] = field(default_factory=dict)
     sources: PulledSources = field(default_factory=PulledSources)
     located_at: float = float("-inf")
-    silent: set[str] = field(default_factory=set)
+    failed_sources: set[str] = field(default_factory=set)
     """Sources that failed to provide any data."""
-    reading: asyncio.Lock = field(default_factory=asyncio.Lock)
+    manifest_lock: asyncio.Lock = field(default_factory=asyncio.Lock)
     relays: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(READERS_LIMIT))
 
     @property
@@ -87,17 +87,17 @@ class _Image:
         return "" if self.login is None else self.login.server
 
 
-class PulledImages(ReadOnly):
+class PullCache(ReadOnly):
     """Pull-through cache that serves registry images to the engine and to other nodes."""
 
     def __init__(  # noqa: PLR0913 - components shared with NodeImages
         self,
         env: Env,
         store: BlobStore,
-        work: Work,
+        work: BackgroundWork,
         peers: Peers,
         transfers: Transfers,
-        managers: ManagerCalls,
+        managers: ManagerClient,
         engine: str,
     ) -> None:
         self._env = env
@@ -107,11 +107,11 @@ class PulledImages(ReadOnly):
         self._transfers = transfers
         self._managers = managers
         self._endpoint = EngineEndpoint(env, work, engine, self)
-        self._registries = Registries()
+        self._registries = RegistryClient()
         self._known: dict[tuple[str, str, str], _Image] = {}
         self._offered: dict[str, _Image] = {}
         self.info: Info | None = None
-        peers.pulled = self.give
+        peers.read_cached = self.serve_peer
 
     async def close(self) -> None:
         """Stop serving the engine."""
@@ -120,7 +120,7 @@ class PulledImages(ReadOnly):
 
     # ---------------------------------------------------------------------------- engine requests
 
-    def know(self, name: ImageName, login: RegistryLogin | None) -> _Image:
+    def register(self, name: ImageName, login: RegistryCredentials | None) -> _Image:
         """Register an image that a local task uses, so that peers can fetch it. `name` must have a
         digest.
         """
@@ -133,11 +133,11 @@ class PulledImages(ReadOnly):
         self._known[key].login = login
         return self._known[key]
 
-    async def offer(self, name: ImageName, login: RegistryLogin | None) -> Offer | None:
+    async def offer(self, name: ImageName, login: RegistryCredentials | None) -> Offer | None:
         """Offer an image to the engine; see `skep.worker.engine.protocol.NodeOffers.share`."""
         if not is_digest(name.digest):
             return None
-        image = self.know(name, login)
+        image = self.register(name, login)
         try:
             if self.info is None or not (await self._locate(image)).are_others:
                 return None
@@ -151,14 +151,16 @@ class PulledImages(ReadOnly):
         self._offered[repository] = image
         return Offer(engine_login.server, engine_login, repository)
 
-    async def digest(self, name: ImageName, login: RegistryLogin | None) -> str:
+    async def digest(self, name: ImageName, login: RegistryCredentials | None) -> str:
         """Return an image's digest according to its registry, or "" if it cannot be determined."""
         with contextlib.suppress(Retryable):
             if self.info is not None:
-                return await self._registries.digest(reach_of(await self.info()), name, login)
+                return await self._registries.digest(
+                    parse_registry_config(await self.info()), name, login
+                )
         return ""
 
-    async def is_public(self, name: ImageName, login: RegistryLogin | None) -> bool:
+    async def is_public(self, name: ImageName, login: RegistryCredentials | None) -> bool:
         """Return whether an image can be pulled without credentials; see `NodeOffers.is_public`."""
         if not await self.digest(name, None):
             return False
@@ -168,7 +170,7 @@ class PulledImages(ReadOnly):
             return True
         return False
 
-    async def _publish(self, name: ImageName, login: RegistryLogin | None) -> None:
+    async def _publish(self, name: ImageName, login: RegistryCredentials | None) -> None:
         """Grant anonymous access to the blobs of a public image that were pulled with `login`."""
         scope = self._store.for_login(name.server, "" if login is None else login.server)
         for blob in await self._work.in_thread(self._store.pulled, name.digest):
@@ -204,19 +206,21 @@ class PulledImages(ReadOnly):
 
     # ------------------------------------------------------------------------------ peer requests
 
-    async def give(self, request: ReadBlobRequest, reader: str) -> AsyncGenerator[bytes, None]:
+    async def serve_peer(
+        self, request: ReadBlobRequest, reader: str
+    ) -> AsyncGenerator[bytes, None]:
         """Stream a blob to another node; see `peers.CacheReader`."""
         is_stored = await self._work.in_thread(self._has, request)
         if request.is_complete and not is_stored:
             raise CallError(Code.NOT_FOUND, f"blob {request.digest} not found on this node")
         async with contextlib.AsyncExitStack() as stack:
             if is_stored:
-                chunks = self._peers.stored(request, reader)
+                chunks = self._peers.read_stored(request, reader)
             else:
-                image = await self._wanted(request)
+                image = await self._wait_for_image(request)
                 await stack.enter_async_context(self._peers.get_share(reader, request.image))
                 await stack.enter_async_context(image.relays)
-                chunks = self._passed_on(image, request)
+                chunks = self._relay(image, request)
             stack.push_async_callback(chunks.aclose)
             async for data in chunks:
                 yield data
@@ -225,7 +229,7 @@ class PulledImages(ReadOnly):
         scope = self._peers.find_scope(request)
         return scope is not None and scope.size(request.digest) is not None
 
-    async def _wanted(self, request: ReadBlobRequest) -> _Image:
+    async def _wait_for_image(self, request: ReadBlobRequest) -> _Image:
         """Wait until a local task needs the requested image from the same registry, and return it.
 
         The task must use the request's credentials or none, because other credentials could have
@@ -242,11 +246,9 @@ class PulledImages(ReadOnly):
                 raise CallError(
                     Code.NOT_FOUND, f"no task on this node has recently used {request.image}"
                 )
-            await self._env.clock.sleep(LOOK_PERIOD_S)
+            await self._env.clock.sleep(POLL_PERIOD_S)
 
-    async def _passed_on(
-        self, image: _Image, request: ReadBlobRequest
-    ) -> AsyncGenerator[bytes, None]:
+    async def _relay(self, image: _Image, request: ReadBlobRequest) -> AsyncGenerator[bytes, None]:
         try:
             # The peer may need the manifest for a different architecture.
             await self._manifest(image, request.image)
@@ -263,7 +265,7 @@ class PulledImages(ReadOnly):
         except (Rejected, Retryable, OSError) as error:
             raise CallError(Code.UNAVAILABLE, str(error)) from error
 
-    async def kept(self) -> list[str]:
+    async def retained_digests(self) -> list[str]:
         """Return the digests of the images that this node must retain for its peers."""
         digests = []
         for digest in await self._work.in_thread(self._store.all_pulled):
@@ -280,15 +282,17 @@ class PulledImages(ReadOnly):
         Raises the same errors as `_read`, and Rejected if the content does not match the digest.
         """
         # Avoid duplicate requests, because registries count manifest downloads as pulls.
-        async with image.reading:
-            return await self._manifest_alone(image, digest)
+        async with image.manifest_lock:
+            return await self._load_manifest(image, digest)
 
-    async def _manifest_alone(self, image: _Image, digest: str) -> bytes:
+    async def _load_manifest(self, image: _Image, digest: str) -> bytes:
         scope = self._scope(image)
         try:
-            data = self._took(image, digest, await self._work.in_thread(scope.read, digest))
+            data = self._record_manifest(
+                image, digest, await self._work.in_thread(scope.read, digest)
+            )
         except OSError:
-            data = self._took(image, digest, await self._fetch_manifest(image, digest))
+            data = self._record_manifest(image, digest, await self._fetch_manifest(image, digest))
             await self._work.in_thread(scope.add, data)
         blobs = tuple(image.blobs.values())
         await self._work.in_thread(self._store.add_pulled, image.name.digest, blobs)
@@ -326,8 +330,8 @@ class PulledImages(ReadOnly):
         except TimeoutError:
             raise TooSlow(f"manifest download timed out after {RESPONSE_DEADLINE_S:g} s") from None
 
-    def _took(self, image: _Image, digest: str, data: bytes) -> bytes:
-        referenced = references(data)
+    def _record_manifest(self, image: _Image, digest: str, data: bytes) -> bytes:
+        referenced = parse_references(data)
         depth = image.manifests[digest] + bool(referenced.manifests)
         check_count("the index nesting depth", depth, INDEX_DEPTH_LIMIT)
         listed = (blob.digest for blob in (*referenced.blobs, *referenced.manifests))
@@ -358,14 +362,16 @@ class PulledImages(ReadOnly):
             return
         if await self._work.in_thread(self._scope(image).size, digest) is not None:
             return
-        if await self._registries.has_blob(reach_of(await self.info()), name, image.login, digest):
+        if await self._registries.has_blob(
+            parse_registry_config(await self.info()), name, image.login, digest
+        ):
             await self._work.in_thread(self._store.grant, name.server, image.login_name, digest)
 
     async def _read(self, image: _Image, digest: str, offset: int) -> AsyncGenerator[bytes, None]:
         """Stream a blob from the first source that has it; see `transfers.Source`."""
         problems = []
         await self._locate(image)
-        for source, content in self._ways(image, digest, offset):
+        for source, content in self._candidate_sources(image, digest, offset):
             has_data = False
             try:
                 async with contextlib.aclosing(content) as chunks:
@@ -381,10 +387,10 @@ class PulledImages(ReadOnly):
                     raise StreamBroken(f"{source}: {error}") from error
                 log.info("blob=%s from=%s given=no why=%s", digest, source, error)
                 problems.append(f"{source}: {error}")
-                image.silent.add(source)
+                image.failed_sources.add(source)
         raise CallError(Code.UNAVAILABLE, "; ".join(problems))
 
-    def _ways(
+    def _candidate_sources(
         self, image: _Image, digest: str, offset: int
     ) -> Iterator[tuple[str, AsyncGenerator[bytes, None]]]:
         """Yield the sources that may have a blob, in the order in which to try them."""
@@ -396,17 +402,17 @@ class PulledImages(ReadOnly):
             login=image.login_name,
         )
         sources = image.sources
-        for address in (peer for peer in sources.first if peer not in image.silent):
-            yield address, self._peers.ask(address, request)
-        for address in (peer for peer in sources.others if peer not in image.silent):
-            yield address, self._peers.ask(address, replace(request, is_complete=True))
-        yield image.name.server, self._ask_registry(image, digest, offset)
+        for address in (peer for peer in sources.first if peer not in image.failed_sources):
+            yield address, self._peers.fetch(address, request)
+        for address in (peer for peer in sources.others if peer not in image.failed_sources):
+            yield address, self._peers.fetch(address, replace(request, is_complete=True))
+        yield image.name.server, self._read_from_registry(image, digest, offset)
 
-    async def _ask_registry(
+    async def _read_from_registry(
         self, image: _Image, digest: str, offset: int
     ) -> AsyncGenerator[bytes, None]:
         assert self.info is not None
-        config: Reach = reach_of(await self.info())
+        config: RegistryConfig = parse_registry_config(await self.info())
         if digest in image.manifests:
             path, limit_bytes = f"manifests/{digest}", DOCUMENT_LIMIT_BYTES
         else:
@@ -425,5 +431,5 @@ class PulledImages(ReadOnly):
             request = LocatePulledRequest(digest=image.name.digest)
             image.sources = await self._managers.call("Images/LocatePulled", request, PulledSources)
             image.located_at = now
-            image.silent.clear()
+            image.failed_sources.clear()
         return image.sources

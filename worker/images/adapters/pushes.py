@@ -10,7 +10,7 @@ from functools import cached_property
 
 from skep.domain.base import replace
 from skep.domain.digest import Digest
-from skep.domain.manifest import config_of, layers_of, references
+from skep.domain.manifest import config_of, layers_of, parse_references
 from skep.domain.messages.images import (
     BlobEnd,
     BlobPart,
@@ -23,42 +23,42 @@ from skep.domain.messages.images import (
 from skep.domain.rows.images import Blob
 from skep.errors import Rejected
 from skep.runtime.env import Env
-from skep.worker.engine.adapters.work import Work
-from skep.worker.images.adapters.scoped import NoRoom, ScopedBlobs
+from skep.worker.engine.adapters.work import BackgroundWork
+from skep.worker.images.adapters.scoped import NoSpace, ScopedBlobs
 from skep.worker.images.adapters.store import BlobStore
 
 log = logging.getLogger(__name__)
 
-Answer = Callable[[PushOutput], Awaitable[None]]
+Respond = Callable[[PushOutput], Awaitable[None]]
 # Docker uploads five blobs at a time.
 UPLOADS_LIMIT = 100
 
 
-class Pushes:
+class PushServer:
     """Server that writes pushed images to the node's blob store."""
 
-    def __init__(self, env: Env, store: BlobStore, work: Work) -> None:
+    def __init__(self, env: Env, store: BlobStore, work: BackgroundWork) -> None:
         self._env = env
         self._store = store
         self._work = work
 
-    async def serve(self, job: PushJob, inputs: AsyncIterator[PushInput], answer: Answer) -> None:
+    async def serve(self, job: PushJob, inputs: AsyncIterator[PushInput], respond: Respond) -> None:
         """Serve one push until its client closes it."""
         push = _Push(self._store, job, self._env.ids.new_id())
         try:
             async for request in inputs:
-                output = await self._answer(push, request)
+                output = await self._handle(push, request)
                 if output is not None:
-                    await answer(replace(output, number=request.number))
+                    await respond(replace(output, number=request.number))
         finally:
             await self._work.in_thread(push.close)
 
-    async def _answer(self, push: _Push, request: PushInput) -> PushOutput | None:
+    async def _handle(self, push: _Push, request: PushInput) -> PushOutput | None:
         try:
-            return await self._work.in_thread(push.take, request)
+            return await self._work.in_thread(push.handle, request)
         except Rejected as error:
             return PushOutput(problem=str(error))
-        except NoRoom as error:
+        except NoSpace as error:
             log.warning("push=%s full=yes why=%s", push.name, error)
             problem = f"node {self._env.node} has no space left for images"
             return PushOutput(problem=problem, is_full=True)
@@ -74,14 +74,14 @@ class _Push:
         self._id = id_
         self._uploads: dict[str, str] = {}
         self._count = itertools.count()
-        self._known: dict[str, Layer] | None = None
+        self._known_layers: dict[str, Layer] | None = None
 
     @cached_property
     def _scope(self) -> ScopedBlobs:
         stack, slash, _ = self._job.name.partition("/")
         return self._store.for_stack(stack if slash else "", self._job.readable)
 
-    def take(self, request: PushInput) -> PushOutput | None:
+    def handle(self, request: PushInput) -> PushOutput | None:
         """Handle a request and return its response, or None if it has no response.
 
         Raises:
@@ -98,9 +98,11 @@ class _Push:
         if request.layers:
             # This is the first request of a push, so a full node is detected before any data is
             # sent.
-            self._store.check_room(0)
-            self._known = self._layers() if self._known is None else self._known
-            layers = self._known
+            self._store.check_space(0)
+            self._known_layers = (
+                self._layers() if self._known_layers is None else self._known_layers
+            )
+            layers = self._known_layers
             return PushOutput(
                 layers=tuple(
                     layers[blob_digest] for blob_digest in request.layers if blob_digest in layers
@@ -152,7 +154,7 @@ class _Push:
     def _manifests(self, digest: str) -> Iterator[bytes]:
         """Yield an image's manifest, or the manifests in its index."""
         data = self._scope.read(digest)
-        parts = references(data).manifests
+        parts = parse_references(data).manifests
         yield from (self._scope.read(part.digest) for part in parts) if parts else (data,)
 
     def _add(self, manifest: Manifest) -> tuple[Blob, ...]:
@@ -166,7 +168,7 @@ class _Push:
 
     def _blobs_of(self, data: bytes, depth: int = 0) -> list[Blob]:
         """Return every blob that a manifest references. Raises Rejected if any is missing."""
-        parts, blobs = references(data), list[Blob]()
+        parts, blobs = parse_references(data), list[Blob]()
         for blob in (*parts.blobs, *parts.manifests):
             if self._scope.size(blob.digest) != blob.size_bytes:
                 raise Rejected(

@@ -10,13 +10,13 @@ from collections.abc import AsyncGenerator, AsyncIterator
 from typing import TypeVar
 
 from skep.domain.download_limits import DOCUMENT_LIMIT_BYTES, LimitExceeded
-from skep.domain.messages.session import RegistryLogin
+from skep.domain.messages.session import RegistryCredentials
 from skep.domain.spec.imagename import ImageName
 from skep.errors import Rejected, Retryable
 from skep.rpc.boundedhttp import BoundedHttp, NotConnected, Response, Route
-from skep.rpc.registries import authorization, trusted
+from skep.rpc.registries import create_registry_tls_context, get_authorization_header
 from skep.rpc.registry import INDEX_TYPES
-from skep.worker.images.core.registry_config import Reach
+from skep.worker.images.core.registry_config import RegistryConfig
 
 K = TypeVar("K")
 V = TypeVar("V")
@@ -35,20 +35,20 @@ _MANIFESTS = ", ".join(
 )
 
 
-class Registries:
+class RegistryClient:
     """HTTP client for image registries, with cached tokens and TLS contexts."""
 
     def __init__(self) -> None:
         self._http = BoundedHttp()
-        self._trusted: dict[str, ssl.SSLContext] = {}
+        self._tls_contexts: dict[str, ssl.SSLContext] = {}
         # The most recently accepted `Authorization` headers.
         self._tokens: dict[tuple[str, str, str], str] = {}
 
     async def read(  # noqa: PLR0913 - all are request parameters
         self,
-        reach: Reach,
+        config: RegistryConfig,
         name: ImageName,
-        login: RegistryLogin | None,
+        login: RegistryCredentials | None,
         path: str,
         offset: int = 0,
         limit_bytes: int = DOCUMENT_LIMIT_BYTES,
@@ -61,9 +61,9 @@ class Registries:
             Retryable: The response is incomplete or too slow.
         """
         reason = ""
-        for address in reach.addresses(name.server):
+        for address in config.addresses(name.server):
             try:
-                async with self._answer(address, reach, name, login, path, offset) as response:
+                async with self._request(address, config, name, login, path, offset) as response:
                     if response.status not in (200, 206):
                         reason = reason or f"{address} returned status {response.status}"
                         continue
@@ -81,31 +81,37 @@ class Registries:
                 raise Retryable(f"{address}: {error}") from error
         raise Rejected(reason or f"no usable address for registry {name.server}")
 
-    async def digest(self, reach: Reach, name: ImageName, login: RegistryLogin | None) -> str:
+    async def digest(
+        self, config: RegistryConfig, name: ImageName, login: RegistryCredentials | None
+    ) -> str:
         """Return an image's digest, resolving its tag if necessary, or "" if the registry does not
         serve it.
 
         Uses a HEAD request, which registries do not count as a pull.
         """
         path = f"manifests/{name.digest or name.tag}"
-        for address in reach.addresses(name.server):
+        for address in config.addresses(name.server):
             with contextlib.suppress(Retryable, LimitExceeded, ValueError):
-                async with self._answer(
-                    address, reach, name, login, path, method="HEAD"
+                async with self._request(
+                    address, config, name, login, path, method="HEAD"
                 ) as response:
                     digest = name.digest or response.headers.get("Docker-Content-Digest", "")
                     return digest if response.status == 200 and _DIGEST.fullmatch(digest) else ""
         return ""
 
     async def has_blob(
-        self, reach: Reach, name: ImageName, login: RegistryLogin | None, digest: str
+        self,
+        config: RegistryConfig,
+        name: ImageName,
+        login: RegistryCredentials | None,
+        digest: str,
     ) -> bool:
         """Return whether the registry reports that `login` can read a blob in this repository."""
         path = f"blobs/{digest}"
-        for address in reach.addresses(name.server):
+        for address in config.addresses(name.server):
             with contextlib.suppress(ValueError, Rejected, Retryable):
-                async with self._answer(
-                    address, reach, name, login, path, method="HEAD"
+                async with self._request(
+                    address, config, name, login, path, method="HEAD"
                 ) as response:
                     return response.status == 200
         return False
@@ -115,12 +121,12 @@ class Registries:
         await self._http.aclose()
 
     @contextlib.asynccontextmanager
-    async def _answer(  # noqa: PLR0913 - all are request parameters
+    async def _request(  # noqa: PLR0913 - all are request parameters
         self,
         address: str,
-        reach: Reach,
+        config: RegistryConfig,
         name: ImageName,
-        login: RegistryLogin | None,
+        login: RegistryCredentials | None,
         path: str,
         offset: int = 0,
         method: str = "GET",
@@ -131,8 +137,8 @@ class Registries:
         """
         if not _PATH.fullmatch(path):
             raise ValueError(f"invalid manifest or blob path {path[:100]!r}")
-        tls = False if reach.is_insecure(name.server) else await self._context(address)
-        route = Route(tls=tls, proxy=reach.proxy(address), follow_redirects=True)
+        tls = False if config.is_insecure(name.server) else await self._context(address)
+        route = Route(tls=tls, proxy=config.proxy(address), follow_redirects=True)
         key = (address, name.repository, "" if login is None else login.server)
         url = f"{address}/v2/{name.repository}/{path}"
         headers = {"Accept": _MANIFESTS} | ({"Range": f"bytes={offset}-"} if offset else {})
@@ -147,15 +153,17 @@ class Registries:
                 challenge = response.headers.get("WWW-Authenticate", "")
             credentials = None if login is None else (login.username, login.password)
             scope = f"repository:{name.repository}:pull"
-            token = await authorization(self._http, route, address, challenge, credentials, scope)
+            token = await get_authorization_header(
+                self._http, route, address, challenge, credentials, scope
+            )
             _remember(self._tokens, key, token, TOKENS_LIMIT)
 
     async def _context(self, address: str) -> ssl.SSLContext:
         server = address.partition("://")[2]
-        if server not in self._trusted:
-            context = await asyncio.to_thread(trusted, server)
-            _remember(self._trusted, server, context, CONTEXTS_LIMIT)
-        return self._trusted[server]
+        if server not in self._tls_contexts:
+            context = await asyncio.to_thread(create_registry_tls_context, server)
+            _remember(self._tls_contexts, server, context, CONTEXTS_LIMIT)
+        return self._tls_contexts[server]
 
 
 def _remember(cache: dict[K, V], key: K, value: V, limit: int) -> None:

@@ -30,7 +30,7 @@ RESERVE_PART = 20
 _PART_NAME = re.compile(r"[0-9A-Za-z][0-9A-Za-z_.-]{0,127}")
 
 
-class NoRoom(Retryable):
+class NoSpace(Retryable):
     """The disk is full."""
 
 
@@ -40,7 +40,7 @@ class BlobFiles:
     def __init__(self, root: Path) -> None:
         self.root, self.blobs, self.parts = root, root / "blobs", root / "parts"
         # A blob must not be deleted between being found and being marked as used.
-        self.using = threading.Lock()
+        self.usage_lock = threading.Lock()
         # Two pushes may upload the same blob concurrently.
         self._numbers = itertools.count()
 
@@ -50,12 +50,12 @@ class BlobFiles:
         part.unlink(missing_ok=True)  # A killed agent may have left it behind.
         return part
 
-    def check_room(self, size: int) -> None:
+    def check_space(self, size: int) -> None:
         """Raise NoSpace if the disk cannot hold `size` more bytes."""
         disk = os.statvfs(self.root)
         free, total = disk.f_bavail * disk.f_frsize, disk.f_blocks * disk.f_frsize
         if free - size < min(RESERVE_BYTES, total // RESERVE_PART):
-            raise NoRoom(f"only {free >> 20} MiB free")
+            raise NoSpace(f"only {free >> 20} MiB free")
 
 
 @dataclass(frozen=True)
@@ -86,7 +86,7 @@ class ScopedBlobs:
         """Return a blob's size in bytes and mark it as used, or return None if it is not in this
         scope.
         """
-        with self._files.using, contextlib.suppress(FileNotFoundError):
+        with self._files.usage_lock, contextlib.suppress(FileNotFoundError):
             path = self._find(digest)
             os.utime(path)
             return path.stat().st_size
@@ -119,18 +119,18 @@ class ScopedBlobs:
             raise Rejected(f"{name[:80]!r} is not a valid name for a partial blob")
         return self._files.parts / f"{name}{self._part_suffix}"
 
-    def check_room(self, size: int) -> None:
+    def check_space(self, size: int) -> None:
         """Raise NoSpace if the disk cannot hold `size` more bytes."""
-        self._files.check_room(size)
+        self._files.check_space(size)
 
     def append(self, part: Path, data: bytes) -> None:
         """Append data to a partial blob. Raises NoSpace if the disk is full."""
-        self._files.check_room(len(data))
+        self._files.check_space(len(data))
         try:
             with part.open("ab") as file:
                 file.write(data)
         except OSError as error:
-            raise NoRoom(error.strerror) from error
+            raise NoSpace(error.strerror) from error
 
     def complete(self, part: Path, digest: str) -> int:
         """Verify and persist a fully received blob, add it to this scope, and return its size.

@@ -85,9 +85,9 @@ class BlobStore:
         _sync(self._granted)
         shutil.rmtree(logins)
 
-    def check_room(self, size: int) -> None:
+    def check_space(self, size: int) -> None:
         """Raise NoSpace if the disk cannot hold `size` more bytes."""
-        self._files.check_room(size)
+        self._files.check_space(size)
 
     # -------------------------------------------------------------------------------- scopes
 
@@ -143,11 +143,11 @@ class BlobStore:
         previous = self.pulled(digest)
         merged = tuple({blob.digest: blob for blob in (*previous, *blobs)}.values())
         if merged != previous:
-            self._note(self._pulled, digest, merged)
+            self._write_record(self._pulled, digest, merged)
 
     def pulled(self, digest: str) -> tuple[Blob, ...]:
         """Return the recorded blobs of a registry image."""
-        return _noted(self._pulled, digest)
+        return _read_record(self._pulled, digest)
 
     def all_pulled(self) -> list[str]:
         """Return the digests of all registry images that may have blobs on this node."""
@@ -161,23 +161,23 @@ class BlobStore:
         """
         for blob in scope.missing(blobs):
             raise Rejected(f"the manifest references {blob.digest}, which has not been uploaded")
-        self._note(self._images, digest, blobs)
+        self._write_record(self._images, digest, blobs)
 
     def add_located_image(self, digest: str, sources: ImageSources) -> None:
         """Persist the managers' record of an image that was pushed to another node."""
-        self._note(self._images, digest, drop_invalid(digest, sources.blobs))
+        self._write_record(self._images, digest, drop_invalid(digest, sources.blobs))
 
     def image(self, digest: str) -> tuple[Blob, ...]:
         """Return the blobs of an image, or () if the image is unknown."""
-        return _noted(self._images, digest)
+        return _read_record(self._images, digest)
 
-    def _note(self, folder: Path, digest: str, blobs: tuple[Blob, ...]) -> None:
+    def _write_record(self, directory: Path, digest: str, blobs: tuple[Blob, ...]) -> None:
         part = self._files.new_part(digest)
         with part.open("wb") as file:
             file.write(msgspec.msgpack.encode(blobs))
             file.flush()
             os.fsync(file.fileno())
-        part.replace(folder / _hash(digest))
+        part.replace(directory / _hash(digest))
 
     def clean(
         self, keep: Collection[str], unused_s: float = UNUSED_S, fetched_s: float = UNUSED_S
@@ -206,7 +206,7 @@ class BlobStore:
             name = file.name.partition("-")[0]
             is_fetched = file.parent in contents and _HASH.fullmatch(name)
             age_s = min(unused_s, fetched_s) if is_fetched and name not in pushed else unused_s
-            with self._files.using, contextlib.suppress(FileNotFoundError):
+            with self._files.usage_lock, contextlib.suppress(FileNotFoundError):
                 status = file.stat()
                 if name not in retained and status.st_mtime < now - age_s:
                     file.unlink()
@@ -226,25 +226,25 @@ def _hash(digest: str) -> str:
     return Digest(digest).file_name
 
 
-def _noted(folder: Path, digest: str) -> tuple[Blob, ...]:
+def _read_record(directory: Path, digest: str) -> tuple[Blob, ...]:
     try:
-        data = (folder / _hash(digest)).read_bytes()
+        data = (directory / _hash(digest)).read_bytes()
         return drop_invalid(digest, msgspec.msgpack.decode(data, type=tuple[Blob, ...]))
     except (OSError, msgspec.DecodeError):
         return ()
 
 
-def _digests(folder: Path) -> list[str]:
-    return list(filter(is_digest, (f"sha256:{file.name}" for file in _files(folder))))
+def _digests(directory: Path) -> list[str]:
+    return list(filter(is_digest, (f"sha256:{file.name}" for file in _files(directory))))
 
 
-def _sync(folder: Path) -> None:
-    descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
+def _sync(directory: Path) -> None:
+    descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
     try:
         os.fsync(descriptor)
     finally:
         os.close(descriptor)
 
 
-def _files(folder: Path) -> Iterator[Path]:
-    yield from list(folder.iterdir())
+def _files(directory: Path) -> Iterator[Path]:
+    yield from list(directory.iterdir())

@@ -15,20 +15,20 @@ from pathlib import Path
 from typing import BinaryIO
 
 from skep.domain.digest import Digest
-from skep.domain.download_limits import Pace
+from skep.domain.download_limits import StallDetector
 from skep.domain.rows.images import Blob
 from skep.errors import CallError, Rejected, Retryable, StreamBroken
 from skep.runtime.backoff import next_delay
 from skep.runtime.env import Env
-from skep.worker.engine.adapters.work import Work
-from skep.worker.images.adapters.scoped import NoRoom, ScopedBlobs
+from skep.worker.engine.adapters.work import BackgroundWork
+from skep.worker.images.adapters.scoped import NoSpace, ScopedBlobs
 from skep.worker.images.adapters.store import PIECE_BYTES
 
 log = logging.getLogger(__name__)
 
 # Enough attempts to outlast a node restart or a leader election.
-ATTEMPTS = 8
-FIRST_PAUSE_S, LONGEST_PAUSE_S = 0.2, 3.0
+MAX_ATTEMPTS = 8
+INITIAL_DELAY_S, MAX_DELAY_S = 0.2, 3.0
 
 Source = Callable[[str, int], AsyncIterator[bytes]]
 """Streams a blob from the given offset. Raises CallError or StreamBroken on failure."""
@@ -40,13 +40,13 @@ class Transfer:
     def __init__(self, blob: Blob, path: Path, size: int) -> None:
         self.blob = blob
         self.path = path
-        self.have = size
+        self.received_bytes = size
         self.work: asyncio.Task[None]
         self._changed = asyncio.Event()
 
-    def arrived(self, size: int) -> None:
+    def advance(self, size: int) -> None:
         """Record that `size` more bytes have been written to the file."""
-        self.have += size
+        self.received_bytes += size
         self.notify()
 
     def notify(self) -> None:
@@ -54,12 +54,12 @@ class Transfer:
         self._changed.set()
         self._changed = asyncio.Event()
 
-    async def beyond(self, offset: int) -> bool:
+    async def wait_beyond(self, offset: int) -> bool:
         """Wait for data past `offset`, and return False if the transfer finished without any.
 
         Re-raises the transfer's error if it failed.
         """
-        while self.have <= offset:
+        while self.received_bytes <= offset:
             if self.work.done():
                 self.work.result()
                 return False
@@ -74,21 +74,21 @@ class Transfers:
     have.
     """
 
-    def __init__(self, env: Env, work: Work) -> None:
+    def __init__(self, env: Env, work: BackgroundWork) -> None:
         self._env = env
         self._work = work
         self._open: dict[Path, Transfer] = {}
-        self._ended_count = 0
+        self._finished_count = 0
 
     async def read(
         self, scope: ScopedBlobs, source: Source, blob: Blob, offset: int
     ) -> AsyncGenerator[bytes, None]:
         """Stream a blob, downloading it if necessary. Raises Rejected or Retryable on failure."""
-        transfer = await self._begin(scope, source, blob)
+        transfer = await self._ensure_transfer(scope, source, blob)
         file = await self._work.in_thread(_open_blob, scope, blob, transfer)
         try:
             while offset < blob.size_bytes:
-                if transfer is not None and not await transfer.beyond(offset):
+                if transfer is not None and not await transfer.wait_beyond(offset):
                     raise Retryable(f"blob {blob.digest} is truncated after {offset} bytes")
                 data = await self._work.in_thread(partial(_read_at, file.fileno(), offset))
                 if not data:
@@ -100,17 +100,19 @@ class Transfers:
 
     async def fetch(self, scope: ScopedBlobs, source: Source, blob: Blob) -> None:
         """Download a blob unless it is already stored. Raises Rejected or Retryable on failure."""
-        transfer = await self._begin(scope, source, blob)
+        transfer = await self._ensure_transfer(scope, source, blob)
         if transfer is not None:
             await asyncio.shield(transfer.work)
 
     async def wait_until_stored(self, scope: ScopedBlobs, blob: Blob) -> None:
         """Wait for a fully received blob that is still being verified."""
         transfer = self._open.get(scope.part(Digest(blob.digest).file_name))
-        if transfer is not None and transfer.have == transfer.blob.size_bytes:
+        if transfer is not None and transfer.received_bytes == transfer.blob.size_bytes:
             await asyncio.wait((transfer.work,))
 
-    async def _begin(self, scope: ScopedBlobs, source: Source, blob: Blob) -> Transfer | None:
+    async def _ensure_transfer(
+        self, scope: ScopedBlobs, source: Source, blob: Blob
+    ) -> Transfer | None:
         """Return the blob's transfer, starting one if necessary, or None if the blob is already
         stored.
         """
@@ -118,22 +120,24 @@ class Transfers:
         while True:
             if (existing := self._open.get(part)) is not None:
                 return existing
-            finished_count = self._ended_count
+            finished_count = self._finished_count
             size = await self._work.in_thread(scope.size, blob.digest)
             if size == blob.size_bytes:
                 return None
-            size = await self._work.in_thread(_begun, part, blob.size_bytes)
+            size = await self._work.in_thread(_resume_offset, part, blob.size_bytes)
             # Another reader's transfer may have started, or even finished, in the meantime.
-            if part not in self._open and finished_count == self._ended_count:
+            if part not in self._open and finished_count == self._finished_count:
                 break
         transfer = self._open[part] = Transfer(blob, part, size)
-        transfer.work = self._work.keep(f"images/{blob.digest}", self._run(scope, source, transfer))
-        transfer.work.add_done_callback(partial(self._ended, transfer))
+        transfer.work = self._work.spawn(
+            f"images/{blob.digest}", self._run(scope, source, transfer)
+        )
+        transfer.work.add_done_callback(partial(self._on_finished, transfer))
         return transfer
 
-    def _ended(self, transfer: Transfer, work: asyncio.Task[None]) -> None:
+    def _on_finished(self, transfer: Transfer, work: asyncio.Task[None]) -> None:
         self._open.pop(transfer.path, None)
-        self._ended_count += 1
+        self._finished_count += 1
         if not work.cancelled() and (error := work.exception()) is not None:
             log.warning("blob=%s fetched=no why=%s", transfer.blob.digest, error)
         transfer.notify()
@@ -144,9 +148,9 @@ class Transfers:
         """
         blob = transfer.blob
         try:
-            await self._work.in_thread(scope.check_room, blob.size_bytes - transfer.have)
+            await self._work.in_thread(scope.check_space, blob.size_bytes - transfer.received_bytes)
             await self._download(scope, source, transfer)
-        except (Rejected, NoRoom):
+        except (Rejected, NoSpace):
             await self._work.in_thread(transfer.path.write_bytes, b"")
             raise
         await self._work.in_thread(scope.complete, transfer.path, blob.digest)
@@ -157,31 +161,33 @@ class Transfers:
 
         The minimum transfer rate applies across all attempts.
         """
-        pace = Pace(f"the download of {transfer.blob.digest}", self._env.now())
-        blob, failures, delay_s = transfer.blob, 0, FIRST_PAUSE_S
-        while transfer.have < blob.size_bytes:
-            previous_bytes, reason = transfer.have, "the source sent no more data"
+        pace = StallDetector(f"the download of {transfer.blob.digest}", self._env.now())
+        blob, failures, delay_s = transfer.blob, 0, INITIAL_DELAY_S
+        while transfer.received_bytes < blob.size_bytes:
+            previous_bytes, reason = transfer.received_bytes, "the source sent no more data"
             try:
-                async for data in source(blob.digest, transfer.have):
-                    if transfer.have + len(data) > blob.size_bytes:
+                async for data in source(blob.digest, transfer.received_bytes):
+                    if transfer.received_bytes + len(data) > blob.size_bytes:
                         raise Rejected(f"blob {blob.digest} exceeds its declared size")
                     await self._work.in_thread(scope.append, transfer.path, data)
-                    transfer.arrived(len(data))
-                    if transfer.have < blob.size_bytes:
+                    transfer.advance(len(data))
+                    if transfer.received_bytes < blob.size_bytes:
                         pace.add(len(data), self._env.now())
             except (CallError, StreamBroken) as error:
                 reason = str(error)
-            if transfer.have == blob.size_bytes:
+            if transfer.received_bytes == blob.size_bytes:
                 break
-            if transfer.have > previous_bytes:
-                failures, delay_s = 0, FIRST_PAUSE_S
+            if transfer.received_bytes > previous_bytes:
+                failures, delay_s = 0, INITIAL_DELAY_S
             else:
                 failures += 1
-            log.info("blob=%s at=%d interrupted why=%s", blob.digest, transfer.have, reason)
-            if failures >= ATTEMPTS:
+            log.info(
+                "blob=%s at=%d interrupted why=%s", blob.digest, transfer.received_bytes, reason
+            )
+            if failures >= MAX_ATTEMPTS:
                 raise Retryable(f"cannot download {blob.digest} from any source: {reason}")
             await self._env.clock.sleep(delay_s)
-            delay_s = next_delay(delay_s, LONGEST_PAUSE_S)
+            delay_s = next_delay(delay_s, MAX_DELAY_S)
 
 
 def _open_blob(scope: ScopedBlobs, blob: Blob, transfer: Transfer | None) -> BinaryIO:
@@ -192,7 +198,7 @@ def _open_blob(scope: ScopedBlobs, blob: Blob, transfer: Transfer | None) -> Bin
     return scope.open(blob.digest)
 
 
-def _begun(part: Path, size: int) -> int:
+def _resume_offset(part: Path, size: int) -> int:
     """Return how many bytes of a blob an earlier transfer left behind."""
     part.touch()
     existing_size = part.stat().st_size

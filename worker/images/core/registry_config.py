@@ -13,7 +13,7 @@ from skep.domain.spec.imagename import DOCKER_HUB
 from skep.rpc.registries import HUB_SERVER
 
 
-class Reach(Struct, frozen=True, kw_only=True):
+class RegistryConfig(Struct, frozen=True, kw_only=True):
     """Mirrors, insecure registries and proxies for reaching registries."""
 
     mirrors: tuple[str, ...] = ()
@@ -43,7 +43,9 @@ class Reach(Struct, frozen=True, kw_only=True):
         except ValueError:
             return False
         return any(
-            address in network for network in map(_range, self.insecure) if network is not None
+            address in network
+            for network in map(_parse_network, self.insecure)
+            if network is not None
         )
 
     def proxy(self, address: str) -> str | None:
@@ -64,22 +66,22 @@ class Reach(Struct, frozen=True, kw_only=True):
         return proxy if "://" in proxy else f"http://{proxy}"
 
 
-def reach_of(info: Mapping[str, Any]) -> Reach:
+def parse_registry_config(info: Mapping[str, Any]) -> RegistryConfig:
     """Extract the registry configuration from an engine's GET /info response."""
     config = info.get("RegistryConfig") or {}
     servers = config.get("IndexConfigs") or {}
     insecure = [name for name, index in servers.items() if not (index or {}).get("Secure", True)]
     insecure += config.get("InsecureRegistryCIDRs") or ()
     proxies = {"http": info.get("HttpProxy"), "https": info.get("HttpsProxy")}
-    return Reach(
+    return RegistryConfig(
         mirrors=tuple(config.get("Mirrors") or ()),
-        insecure=(*Reach().insecure, *insecure),
+        insecure=(*RegistryConfig().insecure, *insecure),
         proxies=tuple((scheme, str(proxy)) for scheme, proxy in proxies.items() if proxy),
         no_proxy=str(info.get("NoProxy") or ""),
     )
 
 
-def _range(text: str) -> ipaddress.IPv4Network | ipaddress.IPv6Network | None:
+def _parse_network(text: str) -> ipaddress.IPv4Network | ipaddress.IPv6Network | None:
     try:
         return ipaddress.ip_network(text)
     except ValueError:

@@ -23,7 +23,7 @@ CHECKED_LIMIT = 2000
 _CHANGED = "-"
 
 
-def find_behind(brick: Path, places: Sequence[int]) -> tuple[int, ...]:
+def find_behind(brick: Path, replicas: Sequence[int]) -> tuple[int, ...]:
     """Return the indexes in `replicas` that are missing changes that this replica has.
 
     Blocks, and raises OSError if the brick cannot be read.
@@ -40,7 +40,7 @@ def find_behind(brick: Path, places: Sequence[int]) -> tuple[int, ...]:
             break
         seen.update(names)
         for name in names[:CHECKED_LIMIT]:
-            for replica in places:
+            for replica in replicas:
                 # The file may have been deleted, or may not have the attribute.
                 with contextlib.suppress(OSError):
                     path = handles / name[:2] / name[2:4] / name
@@ -49,8 +49,8 @@ def find_behind(brick: Path, places: Sequence[int]) -> tuple[int, ...]:
     return tuple(sorted(behind))
 
 
-def accuse_new_copies(
-    brick: Path, record: Path, node_ids: Sequence[str], own: int, *, is_applied: bool
+def accuse_new_replicas(
+    brick: Path, record: Path, node_ids: Sequence[str], own_index: int, *, is_applied: bool
 ) -> list[int]:
     """Mark new replicas as missing everything in this brick's root, and return their indexes.
 
@@ -74,7 +74,7 @@ def accuse_new_copies(
         for replica, node_id in enumerate(node_ids)
     ]
     replicas = []
-    if is_applied and entries[own] != _CHANGED and os.path.lexists(brick / "files" / VOLUMES):
+    if is_applied and entries[own_index] != _CHANGED and os.path.lexists(brick / "files" / VOLUMES):
         replicas = [replica for replica, node_id in enumerate(entries) if node_id == _CHANGED]
     if replicas:
         with open_beneath(brick, "files") as files, open_beneath(files, _INDEX) as index:
@@ -115,14 +115,14 @@ def _accuse(index: str, path: str) -> None:
     """
     is_directory = stat.S_ISDIR(os.lstat(path).st_mode)
     _add_accusations(
-        index, path, range(1, COPIES), partial(gluster.accused, is_folder=is_directory)
+        index, path, range(1, COPIES), partial(gluster.accuse, is_directory=is_directory)
     )
 
 
 def _add_accusations(
-    index: str, path: str, places: Iterable[int], increase: Callable[[bytes], bytes]
+    index: str, path: str, replicas: Iterable[int], increase: Callable[[bytes], bytes]
 ) -> None:
-    for replica in places:
+    for replica in replicas:
         name, counts = gluster.ACCUSATION.format(replica), b""
         with contextlib.suppress(OSError):
             counts = os.getxattr(path, name, follow_symlinks=False)

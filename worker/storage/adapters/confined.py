@@ -44,8 +44,8 @@ from skep.worker.storage.core import gluster
 DAEMON, CLIENT = "daemon", "client"
 # The user that the client runs as. It is never assigned to a stack.
 CLIENT_UID = TASK_UIDS.start - 1
-END_DEADLINE_S = 10.0
-PROBE_DEADLINE_S, PROBE_PAUSE_S = 30.0, 60.0
+STOP_DEADLINE_S = 10.0
+PROBE_DEADLINE_S, PROBE_RETRY_S = 30.0, 60.0
 OUTPUT_LIMIT_BYTES = 16 << 20
 LOG_LIMIT_BYTES = 16 << 20
 
@@ -110,7 +110,7 @@ sandbox. Raises OSError on failure.
 """
 
 
-class Confined:
+class ConfinedGluster:
     """The sandboxed GlusterFS processes of the node with storage directory `directory`.
 
     The processes outlive the agent. Without `launch`, they can only be found and stopped. Methods
@@ -139,10 +139,10 @@ class Confined:
         # Old PID files refer to a different PID namespace.
         delete(self._directory / "run")
         writable = {
-            str(self._directory / "brick"): self._make("brick"),
-            _STATE: self._make(self.state.name),
-            "/run": self._make("run"),
-            _LOGS: self._make("logs"),
+            str(self._directory / "brick"): self._ensure_directory("brick"),
+            _STATE: self._ensure_directory(self.state.name),
+            "/run": self._ensure_directory("run"),
+            _LOGS: self._ensure_directory("logs"),
         }
         with contextlib.suppress(FileExistsError):
             os.mknod(self.state / "secure-access")
@@ -157,7 +157,7 @@ class Confined:
 
     def start_client(self, options: Sequence[str], source: str, mount: Path) -> None:
         """Mount a FUSE file system, listed as `source`, and start the client that serves it."""
-        logs = self._make("client-logs")
+        logs = self._ensure_directory("client-logs")
         os.chown(logs, CLIENT_UID, CLIENT_UID)
         files = {
             **_common_files(),
@@ -175,13 +175,13 @@ class Confined:
             self._start(CLIENT, sandbox, (*command, "/mnt"), device.fileno())
 
     def run_command(
-        self, arguments: Sequence[str], given: str, deadline_s: float
+        self, arguments: Sequence[str], stdin_text: str, deadline_s: float
     ) -> tuple[int, str, str]:
         """Run `gluster` and return its exit code, stdout and stderr. Raises Retryable on
         timeout.
         """
         argv = _wrap(self._command_sandbox(), (*_COMMAND, *arguments))
-        return self._run(argv, given, deadline_s)
+        return self._run(argv, stdin_text, deadline_s)
 
     def find_sandbox_error(self) -> str:
         """Return why a sandbox cannot be created and how to fix it, or "" if it can.
@@ -204,12 +204,14 @@ class Confined:
             self._sandbox_error = (
                 f'{reason}; fix that, or set "confine_storage": false in agent.json'
             )
-            self._probe_at = time.monotonic() + PROBE_PAUSE_S
+            self._probe_at = time.monotonic() + PROBE_RETRY_S
         return self._sandbox_error
 
-    def _run(self, argv: tuple[str, ...], given: str, deadline_s: float) -> tuple[int, str, str]:
+    def _run(
+        self, argv: tuple[str, ...], stdin_text: str, deadline_s: float
+    ) -> tuple[int, str, str]:
         with _memory_file() as stdin, _memory_file() as stdout, _memory_file() as stderr:
-            os.pwrite(stdin, given.encode(), 0)
+            os.pwrite(stdin, stdin_text.encode(), 0)
             assert self._launch is not None
             process = self._launch(argv, (stdin, stdout, stderr))
             has_exited = _wait(process.pidfd, deadline_s)
@@ -220,7 +222,7 @@ class Confined:
                 raise Retryable(f"gluster: no response within {deadline_s:g} s")
             return code, _read(stdout), _read(stderr)
 
-    def end(self, name: str) -> None:
+    def stop(self, name: str) -> None:
         """Stop the DAEMON or CLIENT process and all of its descendants."""
         if (pid := self._find(name)) is None:
             return
@@ -229,7 +231,7 @@ class Confined:
             try:
                 for number in (signal.SIGTERM, signal.SIGKILL):
                     signal.pidfd_send_signal(pidfd, number)
-                    if _wait(pidfd, END_DEADLINE_S):
+                    if _wait(pidfd, STOP_DEADLINE_S):
                         break
             finally:
                 os.close(pidfd)
@@ -239,7 +241,7 @@ class Confined:
         logs = self._directory / ("logs" if name == DAEMON else "client-logs")
         return self.find_sandbox_error() or f"see {logs} and {self._directory / name}.out"
 
-    def copy_ports(self) -> Iterator[int]:
+    def brick_ports(self) -> Iterator[int]:
         """Yield the ports of the bricks running on this node."""
         if (pid := self._find(DAEMON)) is None:
             return
@@ -247,7 +249,7 @@ class Confined:
         for child in (child for first in _list_children(pid) for child in _list_children(first)):
             with contextlib.suppress(OSError):
                 command_line = Path(f"/proc/{child}/cmdline").read_text(errors="replace")
-                port = gluster.copy_port(command_line)
+                port = gluster.brick_port(command_line)
                 if port is not None and port in GLUSTER_BRICK_PORTS:
                     yield port
 
@@ -259,11 +261,11 @@ class Confined:
             with contextlib.suppress(OSError):
                 for entry in walk_beneath(self._directory / name):
                     if entry.status.st_size > LOG_LIMIT_BYTES:
-                        _empty(entry.name, entry.parent_fd)
+                        _truncate(entry.name, entry.parent_fd)
 
     def _command_sandbox(self) -> Sandbox:
-        writable = {"/run": self._make("run"), _LOGS: self._make("logs")}
-        readable = {**self._key_directories(), _STATE: self._make(self.state.name)}
+        writable = {"/run": self._ensure_directory("run"), _LOGS: self._ensure_directory("logs")}
+        readable = {**self._key_directories(), _STATE: self._ensure_directory(self.state.name)}
         return Sandbox(writable, readable, _common_files())
 
     def _key_directories(self) -> dict[str, str]:
@@ -271,7 +273,7 @@ class Confined:
         paths = ("/usr/lib/ssl", "/etc/ssl") if Path("/usr/lib/ssl").is_dir() else ("/etc/ssl",)
         return dict.fromkeys(paths, str(self.keys))
 
-    def _make(self, name: str) -> str:
+    def _ensure_directory(self, name: str) -> str:
         (self._directory / name).mkdir(mode=0o700, exist_ok=True)
         return str(self._directory / name)
 
@@ -378,7 +380,7 @@ def _read(fd: int) -> str:
     return os.pread(fd, min(os.fstat(fd).st_size, OUTPUT_LIMIT_BYTES), 0).decode(errors="replace")
 
 
-def _empty(name: str, parent_fd: int) -> None:
+def _truncate(name: str, parent_fd: int) -> None:
     fd = os.open(name, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=parent_fd)
     try:
         if stat.S_ISREG(os.fstat(fd).st_mode):

@@ -27,11 +27,11 @@ MODE = 0o755
 _REMOVED = ".removed-"
 
 
-class Folders:
+class DirectoryDriver:
     """A `StorageDriver` that stores each volume as a directory under `root`/volumes."""
 
     def __init__(self, root: Path) -> None:
-        self._folder = root / VOLUMES
+        self._directory = root / VOLUMES
 
     def ready(self) -> str:
         try:
@@ -39,10 +39,10 @@ class Folders:
                 # Opening the directory does not necessarily contact the file system's servers.
                 os.stat(volumes)
         except FileNotFoundError:
-            return f"{self._folder} does not exist"
+            return f"{self._directory} does not exist"
         except OSError as error:
             # For example, a file system that has lost its servers.
-            return f"{self._folder}: {error.strerror}"
+            return f"{self._directory}: {error.strerror}"
         return ""
 
     def create(self, volume: VolumeSpec) -> None:
@@ -75,23 +75,23 @@ class Folders:
             raise Retryable(f"volume {volume.name}: {path}: {error.strerror}") from error
 
     def _open_volumes(self) -> contextlib.AbstractContextManager[str]:
-        return open_beneath(self._folder, "")
+        return open_beneath(self._directory, "")
 
     def _path(self, volume: VolumeSpec) -> Path:
         if not VOLUME_NAME.fullmatch(volume.name):
             # The name was produced by a template.
             raise Rejected(f"invalid volume name {volume.name[:80]!r}")
-        return self._folder / volume.name
+        return self._directory / volume.name
 
 
-class Shared(Folders):
+class SharedDriver(DirectoryDriver):
     """Volumes in a directory that other nodes can write to."""
 
     def _open_volumes(self) -> contextlib.AbstractContextManager[str]:
-        return open_beneath(self._folder.parent, VOLUMES)
+        return open_beneath(self._directory.parent, VOLUMES)
 
 
-def delete(folder: Path, parent: str | None = None) -> None:
+def delete(directory: Path, parent: str | None = None) -> None:
     """Recursively delete a directory written by tasks, if it exists. Raises OSError on failure.
 
     Uses `rm` because tasks can nest directories more deeply than `shutil.rmtree` can handle. A
@@ -100,7 +100,7 @@ def delete(folder: Path, parent: str | None = None) -> None:
     # Every file could produce an error, so stop after the first few.
     script = 'rm -rf -- "$0" 2>&1 | head -c 500'
     result = subprocess.run(
-        ("sh", "-c", script, str(folder)),
+        ("sh", "-c", script, str(directory)),
         stdin=subprocess.DEVNULL,
         stdout=subprocess.PIPE,
         cwd=parent,
@@ -109,7 +109,7 @@ def delete(folder: Path, parent: str | None = None) -> None:
         raise OSError(errno.EIO, result.stdout.decode(errors="replace").splitlines()[0])
 
 
-class NoShared(Folders):
+class UnavailableSharedDriver(DirectoryDriver):
     """The shared driver on a node that has no shared storage."""
 
     def ready(self) -> str:
@@ -119,13 +119,13 @@ class NoShared(Folders):
         raise Retryable(f"volume {volume.name}: {self.ready()}")
 
 
-def local(places: DriverPlaces) -> Folders:
+def local(places: DriverPlaces) -> DirectoryDriver:
     """Return the driver for node-local volumes of tasks without a container."""
     directory = Path(places.own)
     (directory / VOLUMES).mkdir(parents=True, exist_ok=True, mode=0o700)
-    return Folders(directory)
+    return DirectoryDriver(directory)
 
 
-def shared(places: DriverPlaces) -> Folders:
+def shared(places: DriverPlaces) -> DirectoryDriver:
     """Return the driver for volumes that all nodes share."""
-    return Shared(Path(places.shared)) if places.shared else NoShared(Path())
+    return SharedDriver(Path(places.shared)) if places.shared else UnavailableSharedDriver(Path())

@@ -32,10 +32,16 @@ from skep.domain.rows.pool import StorageDirective, StorageReport
 from skep.errors import Retryable
 from skep.runtime import quarantine
 from skep.runtime.backoff import next_delay
-from skep.worker.storage.adapters.brick import accuse_changed, accuse_new_copies, find_behind
-from skep.worker.storage.adapters.confined import CLIENT, CLIENT_UID, DAEMON, Confined, move_state
+from skep.worker.storage.adapters.brick import accuse_changed, accuse_new_replicas, find_behind
+from skep.worker.storage.adapters.confined import (
+    CLIENT,
+    CLIENT_UID,
+    DAEMON,
+    ConfinedGluster,
+    move_state,
+)
 from skep.worker.storage.adapters.folders import VOLUMES, delete
-from skep.worker.storage.adapters.keys import OwnKeys, remove_keys, write_keys
+from skep.worker.storage.adapters.keys import GlusterKeys, remove_keys, write_keys
 from skep.worker.storage.core import gluster
 
 log = logging.getLogger(__name__)
@@ -50,7 +56,7 @@ SYSTEMD = Path("/run/systemd/system")
 # A change waits for all storage nodes, one of which may be down.
 COMMAND_DEADLINE_S = 150.0
 # A peer that is up accepts connections immediately.
-ANSWER_S = 2.0
+PEER_CONNECT_TIMEOUT_S = 2.0
 MOUNT_DEADLINE_S = 10.0
 NOT_MOUNTED = "cannot mount GlusterFS; see /var/log/glusterfs"
 OPTED_OUT = "confine_storage is false in its agent.json"
@@ -58,23 +64,23 @@ NEEDS_RESTART = "it was started unconfined; restart the machine"
 CANNOT_RESTART = "it was started unconfined and would fail to restart"
 OLD_MANAGERS = "it uses the node's key until all managers are upgraded"
 PERIOD_S = 0.1
-FIRST_HEAL_S, LONGEST_HEAL_S = 4.0, 60.0
+INITIAL_HEAL_DELAY_S, MAX_HEAL_DELAY_S = 4.0, 60.0
 # Margin for file timestamps, which have the resolution of a kernel tick.
 CLOCK_STEP_S = 0.1
 # A change needs a dozen commands at most.
 COMMANDS_LIMIT = 40
 
 
-class Outcome(NamedTuple):
+class ReconcileResult(NamedTuple):
     """The result of one reconciliation of the storage."""
 
     report: StorageReport | None
     """The node's report on its replica, if it has one."""
-    why: str = ""
+    problem: str = ""
     """The reason why shared volumes are unusable, or ""."""
     is_remounted: bool = False
     """Whether the volume was just mounted."""
-    why_unconfined: str = ""
+    unconfined_reason: str = ""
     """The reason why GlusterFS is not confined, or ""."""
 
 
@@ -92,25 +98,25 @@ class Gluster:
     def __init__(
         self,
         node_id: NodeId,
-        folder: Path,
+        directory: Path,
         mount: Path,
         identity: Path,
-        confined: Confined | None = None,
+        confined: ConfinedGluster | None = None,
     ) -> None:
         self._confines = confined is not None
         # A previous agent may have started confined processes regardless of the current setting.
-        self._confined = confined or Confined(folder)
-        self.keys = OwnKeys(identity, self._confined.keys, CLIENT_UID)
+        self._confined = confined or ConfinedGluster(directory)
+        self.keys = GlusterKeys(identity, self._confined.keys, CLIENT_UID)
         self._is_service_disabled = False
         self._node_id = node_id
-        self._folder = folder
+        self._directory = directory
         self._mount = mount
         self._identity = identity
         self._applied = 0
-        self._done: tuple[object, ...] = ()
+        self._applied_inputs: tuple[object, ...] = ()
         self._rules = ""
-        self._trouble = ""
-        self._heal_pause_s = FIRST_HEAL_S
+        self._last_error = ""
+        self._heal_delay_s = INITIAL_HEAL_DELAY_S
         self._heal_at = 0.0
 
     @property
@@ -125,51 +131,55 @@ class Gluster:
 
     def load(self) -> StorageDirective | None:
         """Return the last saved directive, or None. The managers resend it in every session."""
-        path = self._folder / "pool.json"
+        path = self._directory / "pool.json"
         try:
             return msgspec.json.decode(path.read_bytes(), type=StorageDirective)
         except FileNotFoundError:
             return None
         except (OSError, msgspec.DecodeError) as error:
-            quarantine.set_aside(self._folder, path, error)
+            quarantine.quarantine_path(self._directory, path, error)
             return None
 
-    def save(self, wanted: StorageDirective) -> None:
+    def save(self, desired: StorageDirective) -> None:
         """Persist the managers' directive."""
-        self._folder.mkdir(parents=True, exist_ok=True, mode=0o700)
-        temporary = self._folder / "pool.json.new"
-        temporary.write_bytes(msgspec.json.encode(wanted))
-        temporary.rename(self._folder / "pool.json")
+        self._directory.mkdir(parents=True, exist_ok=True, mode=0o700)
+        temporary = self._directory / "pool.json.new"
+        temporary.write_bytes(msgspec.json.encode(desired))
+        temporary.rename(self._directory / "pool.json")
 
-    def keep(self, wanted: StorageDirective) -> Outcome:
+    def reconcile(self, desired: StorageDirective) -> ReconcileResult:
         """Move this node's part of the storage toward the desired state. Raises Retryable on
         failure.
         """
         if not self.program:
-            return Outcome(None, "GlusterFS is not installed: apt-get install glusterfs-server")
+            return ReconcileResult(
+                None, "GlusterFS is not installed: apt-get install glusterfs-server"
+            )
         # The directive may have been saved or sent by version 0.2.0.
-        if (validated := wanted.without_invalid_addresses()) is None:
-            return Outcome(None, "no storage node has a valid address")
-        wanted = validated
+        if (validated := desired.without_invalid_addresses()) is None:
+            return ReconcileResult(None, "no storage node has a valid address")
+        desired = validated
         self._secure()
         report, problem = None, ""
         try:
-            report = self._keep_copy(wanted)
+            report = self._reconcile_replica(desired)
         except Retryable as error:
             problem = str(error)
         except (ParseError, LookupError, ValueError, struct.error) as error:
             # Other nodes control GlusterFS's responses and the attributes in the brick.
             problem = f"gluster: invalid data: {error}"
-        is_remounted = self._keep_mounted(wanted)
+        is_remounted = self._ensure_mounted(desired)
         if problem and not _is_mounted(self._mount):
             raise Retryable(problem)
-        if problem and problem != self._trouble:
+        if problem and problem != self._last_error:
             log.warning("storage=replicas not updated yet why=%s", problem)
-        self._trouble = problem
-        if wanted.coordinator_id == self._node_id:
-            self._make_volumes_folder()
+        self._last_error = problem
+        if desired.coordinator_id == self._node_id:
+            self._create_volumes_directory()
         self._confined.trim_logs()
-        return Outcome(report, is_remounted=is_remounted, why_unconfined=self._why_unconfined())
+        return ReconcileResult(
+            report, is_remounted=is_remounted, unconfined_reason=self._why_unconfined()
+        )
 
     def _why_unconfined(self) -> str:
         if not self._confines:
@@ -177,10 +187,10 @@ class Gluster:
         if self._has_unconfined_programs():
             error = self._confined.find_sandbox_error()
             return f"{CANNOT_RESTART}: {error}" if error else NEEDS_RESTART
-        return OLD_MANAGERS if self.keys.are_nodes else ""
+        return OLD_MANAGERS if self.keys.uses_node_key else ""
 
     def _has_unconfined_programs(self) -> bool:
-        has_client = _is_running(self._folder / "client.pid", str(self._mount))
+        has_client = _is_running(self._directory / "client.pid", str(self._mount))
         return has_client or _has_unconfined_daemon()
 
     def _check_keys(self) -> None:
@@ -189,42 +199,42 @@ class Gluster:
 
     # ------------------------------------------------------------------------------ replicas
 
-    def _keep_copy(self, wanted: StorageDirective) -> StorageReport | None:
+    def _reconcile_replica(self, desired: StorageDirective) -> StorageReport | None:
         """Reconcile this node's replica and, on the coordinator, the replica set. Raises Retryable
         on failure.
         """
-        indexes = [n for n, brick in enumerate(wanted.bricks) if brick.node_id == self._node_id]
+        indexes = [n for n, brick in enumerate(desired.bricks) if brick.node_id == self._node_id]
         if not indexes:
-            if (self._folder / "brick").exists():
+            if (self._directory / "brick").exists():
                 self._retire()
             return None
-        self._serve(wanted)
+        self._serve(desired)
         # This file exists from when replicas are added to a single brick until they have caught up.
-        growing = self._folder / "growing"
-        inputs = wanted.serial, wanted.bricks, wanted.members, growing.exists()
-        if wanted.coordinator_id == self._node_id and inputs != self._done:
-            self._change(wanted, growing)
-            self._done = inputs
-        self._accuse_new_copies(wanted, indexes[0])
+        growing = self._directory / "growing"
+        inputs = desired.serial, desired.bricks, desired.members, growing.exists()
+        if desired.coordinator_id == self._node_id and inputs != self._applied_inputs:
+            self._reconfigure(desired, growing)
+            self._applied_inputs = inputs
+        self._accuse_new_replicas(desired, indexes[0])
         if growing.exists():
-            self._complete(growing)
-        report = self._checked(wanted, indexes[0])
-        self._heal([wanted.bricks[index].address for index in report.behind])
+            self._finish_growing(growing)
+        report = self._build_report(desired, indexes[0])
+        self._heal([desired.bricks[index].address for index in report.behind])
         return report
 
-    def _accuse_new_copies(self, wanted: StorageDirective, own: int) -> None:
+    def _accuse_new_replicas(self, desired: StorageDirective, own_index: int) -> None:
         """Mark new replicas for healing. Raises Retryable on failure.
 
         Every surviving node does this before it reports, because any of them could fail next.
         """
-        node_ids = [brick.node_id for brick in wanted.bricks]
-        is_applied = wanted.serial in (wanted.applied, self._applied)
+        node_ids = [brick.node_id for brick in desired.bricks]
+        is_applied = desired.serial in (desired.applied, self._applied)
         try:
-            replicas = accuse_new_copies(
-                self._folder / "brick",
-                self._folder / "copies",
+            replicas = accuse_new_replicas(
+                self._directory / "brick",
+                self._directory / "copies",
                 node_ids,
-                own,
+                own_index,
                 is_applied=is_applied,
             )
         except OSError as error:
@@ -271,16 +281,16 @@ class Gluster:
         if any([remove_keys(self._identity, directory) for directory in KEYS]):
             (STATE / "secure-access").unlink(missing_ok=True)
 
-    def _serve(self, wanted: StorageDirective) -> None:
+    def _serve(self, desired: StorageDirective) -> None:
         """Ensure that GlusterFS is running and reachable only from this cluster's nodes."""
         _check_unused()
         # Restrict only the ports in use by bricks, because other ports may belong to any process.
-        ports = {GLUSTER_PORT, *_copy_ports(), *self._confined.copy_ports()}
-        rules = gluster.gateway_rules([member.address for member in wanted.members], ports)
+        ports = {GLUSTER_PORT, *_brick_ports(), *self._confined.brick_ports()}
+        rules = gluster.firewall_rules([member.address for member in desired.members], ports)
         if rules != self._rules:
-            _run("nft", "-f", "-", given=rules)
+            _run("nft", "-f", "-", stdin_text=rules)
             self._rules = rules
-        (self._folder / "brick").mkdir(parents=True, exist_ok=True, mode=0o700)
+        (self._directory / "brick").mkdir(parents=True, exist_ok=True, mode=0o700)
         if self._confines:
             if not self._confined.is_running(DAEMON) and not _has_unconfined_daemon():
                 self._start_confined_daemon()
@@ -290,7 +300,7 @@ class Gluster:
                 )
         elif not _is_running(PID_FILE, "glusterd"):
             log.info("glusterd=starting")
-            self._confined.end(DAEMON)
+            self._confined.stop(DAEMON)
             move_state(self._confined.state, STATE)
             if SYSTEMD.is_dir():
                 _run("systemctl", "enable", "--now", "glusterd")
@@ -300,7 +310,7 @@ class Gluster:
     def _start_confined_daemon(self) -> None:
         self._check_keys()
         log.info("glusterd=starting confined=yes")
-        self._end_unconfined_copy()
+        self._stop_unconfined_replica()
         move_state(STATE, self._confined.state)
         self._confined.start_daemon(self.program)
         deadline = time.monotonic() + MOUNT_DEADLINE_S
@@ -315,57 +325,59 @@ class Gluster:
         if SYSTEMD.is_dir():
             _run("systemctl", "disable", "--now", "glusterd")
         elif _is_running(PID_FILE, "glusterd"):
-            _end(PID_FILE)
+            _terminate(PID_FILE)
 
     def _retire(self) -> None:
         """Retire this node's replica after it has been replaced. Its data is kept until the next
         retirement.
         """
         log.info("storage=retiring")
-        self._end_copy()
+        self._stop_replica()
         for name in ("vols", "peers"):
             shutil.rmtree(STATE / name, ignore_errors=True)
         delete(self._confined.state)
-        (self._folder / "copies").unlink(missing_ok=True)
-        former = self._folder / "former-brick"
+        (self._directory / "copies").unlink(missing_ok=True)
+        former = self._directory / "former-brick"
         with contextlib.suppress(OSError):
             delete(former)
-        (self._folder / "brick").rename(former)
+        (self._directory / "brick").rename(former)
 
-    def _end_copy(self) -> None:
+    def _stop_replica(self) -> None:
         """Stop all processes that serve this node's replica."""
-        self._confined.end(DAEMON)
-        self._end_unconfined_copy()
-        _run("nft", "-f", "-", given="table inet skep-storage\ndelete table inet skep-storage\n")
+        self._confined.stop(DAEMON)
+        self._stop_unconfined_replica()
+        _run(
+            "nft", "-f", "-", stdin_text="table inet skep-storage\ndelete table inet skep-storage\n"
+        )
         self._rules = ""
 
-    def _end_unconfined_copy(self) -> None:
+    def _stop_unconfined_replica(self) -> None:
         self._stop_daemon()
         for name in ("bricks", "shd"):
             for path in (*Path("/run/gluster").rglob("*.pid"), *STATE.glob(f"{name}/**/*.pid")):
-                _end(path)
+                _terminate(path)
 
-    def _gluster(self, *arguments: str, given: str = "", is_checked: bool = True) -> str:
+    def _gluster(self, *arguments: str, stdin_text: str = "", check: bool = True) -> str:
         """Run `gluster`, confined if its daemon is, and return its output. Raises Retryable on
         failure.
         """
         arguments = ("--mode=script", *arguments)
         if not self._confines or _has_unconfined_daemon():
-            return _run("gluster", *arguments, given=given, is_checked=is_checked)
-        code, output, errors = self._confined.run_command(arguments, given, COMMAND_DEADLINE_S)
-        if code and is_checked:
-            raise Retryable(f"gluster: {gluster.why(errors or output)}")
+            return _run("gluster", *arguments, stdin_text=stdin_text, check=check)
+        code, output, errors = self._confined.run_command(arguments, stdin_text, COMMAND_DEADLINE_S)
+        if code and check:
+            raise Retryable(f"gluster: {gluster.failure_reason(errors or output)}")
         return output
 
-    def _seen(self) -> tuple[str, str]:
+    def _query_state(self) -> tuple[str, str]:
         """Return the XML output of `volume info` and `peer status`.
 
         Both run in one invocation, because starting the command takes longer than the queries.
         """
-        output = self._gluster("--xml", given="volume info\npeer status\n", is_checked=False)
+        output = self._gluster("--xml", stdin_text="volume info\npeer status\n", check=False)
         _, *responses = output.split("<?xml")
         if len(responses) != 2:
-            raise Retryable(f"gluster: {gluster.why(output)}")
+            raise Retryable(f"gluster: {gluster.failure_reason(output)}")
         volume, peers = responses
         return f"<?xml{volume}", f"<?xml{peers}"
 
@@ -381,22 +393,22 @@ class Gluster:
         if reason := gluster.why_not_replace(summary, brick):
             raise Retryable(reason)
 
-    def _change(self, wanted: StorageDirective, growing: Path) -> None:
+    def _reconfigure(self, desired: StorageDirective, growing: Path) -> None:
         """Reconfigure the GlusterFS volume to have the desired replicas."""
-        brick_path = str(self._folder / "brick" / "files")
+        brick_path = str(self._directory / "brick" / "files")
         has_new_peers = False
         for _ in range(COMMANDS_LIMIT):
-            info, peers = self._seen()
+            info, peers = self._query_state()
             _check_peers(peers)
             command = gluster.next_command(
-                wanted,
+                desired,
                 brick_path,
                 gluster.read_volume(info),
                 gluster.read_peers(peers),
                 is_growing=growing.exists(),
             )
             if not command:
-                self._applied = wanted.serial
+                self._applied = desired.serial
                 return
             if command[1] == "probe":
                 has_new_peers = True
@@ -406,12 +418,12 @@ class Gluster:
             if command[1] == "add-brick":
                 growing.touch()
             if command[1] == "replace-brick":
-                self._check_replaceable(command[3], gluster.connected(peers))
+                self._check_replaceable(command[3], gluster.connected_peers(peers))
             log.info("gluster=%s", " ".join(command))
             self._gluster(*command)
         raise Retryable("GlusterFS configuration did not converge")
 
-    def _complete(self, growing: Path) -> None:
+    def _finish_growing(self, growing: Path) -> None:
         """Mark for healing the writes that reached only the first replica, which GlusterFS does not
         track.
 
@@ -421,7 +433,7 @@ class Gluster:
         status = self._gluster("--xml", "volume", "status", gluster.VOLUME, "clients")
         if not gluster.have_same_clients(status):
             raise Retryable("not all nodes are writing to the new replicas yet")
-        count = accuse_changed(self._folder / "brick", growing.stat().st_mtime - CLOCK_STEP_S)
+        count = accuse_changed(self._directory / "brick", growing.stat().st_mtime - CLOCK_STEP_S)
         log.info("storage=grown lacking=%d", count)
         growing.unlink()
 
@@ -433,28 +445,28 @@ class Gluster:
         """
         now = time.monotonic()
         if not behind:
-            self._heal_pause_s, self._heal_at = FIRST_HEAL_S, now + FIRST_HEAL_S
+            self._heal_delay_s, self._heal_at = INITIAL_HEAL_DELAY_S, now + INITIAL_HEAL_DELAY_S
         elif now >= self._heal_at:
-            self._heal_at = now + self._heal_pause_s
-            self._heal_pause_s = next_delay(self._heal_pause_s, LONGEST_HEAL_S)
+            self._heal_at = now + self._heal_delay_s
+            self._heal_delay_s = next_delay(self._heal_delay_s, MAX_HEAL_DELAY_S)
             with contextlib.suppress(Retryable):
-                _, peers = self._seen()
+                _, peers = self._query_state()
                 # Healing a disconnected replica would only block changes to the replica set.
-                if not set(behind) <= set(gluster.connected(peers)):
+                if not set(behind) <= set(gluster.connected_peers(peers)):
                     return
                 _check_peers(peers)
                 self._gluster("volume", "heal", gluster.VOLUME)
 
-    def _checked(self, wanted: StorageDirective, own: int) -> StorageReport:
+    def _build_report(self, desired: StorageDirective, own_index: int) -> StorageReport:
         """Return a report of which other replicas are missing changes that this replica has."""
-        if wanted.applied != wanted.serial:
+        if desired.applied != desired.serial:
             return StorageReport(applied=self._applied)
-        other_indexes = [index for index in range(len(wanted.bricks)) if index != own]
+        other_indexes = [index for index in range(len(desired.bricks)) if index != own_index]
         try:
-            behind = find_behind(self._folder / "brick", other_indexes)
+            behind = find_behind(self._directory / "brick", other_indexes)
         except OSError as error:
             raise Retryable(f"cannot read this node's replica: {error}") from error
-        return StorageReport(applied=self._applied, checked=wanted.round, behind=behind)
+        return StorageReport(applied=self._applied, checked=desired.round, behind=behind)
 
     def stop(self) -> None:
         """Unmount the volume and stop GlusterFS while no agent is running. Raises Retryable on
@@ -464,10 +476,10 @@ class Gluster:
         """
         if _is_mounted(self._mount):
             _run("umount", "--lazy", str(self._mount))
-        _end(self._folder / "client.pid")
-        self._confined.end(CLIENT)
-        if (self._folder / "brick").exists():
-            self._end_copy()
+        _terminate(self._directory / "client.pid")
+        self._confined.stop(CLIENT)
+        if (self._directory / "brick").exists():
+            self._stop_replica()
         self._remove_node_keys()
         for directory in (self._mount, MOUNTS):
             with contextlib.suppress(OSError):
@@ -479,19 +491,19 @@ class Gluster:
         Raises Retryable on failure.
         """
         self.stop()
-        if (self._folder / "brick").exists():
+        if (self._directory / "brick").exists():
             self._retire()
 
     # ------------------------------------------------------------------------------ mounting
 
-    def _keep_mounted(self, wanted: StorageDirective) -> bool:
+    def _ensure_mounted(self, desired: StorageDirective) -> bool:
         """Mount the volume if necessary, and return whether this call mounted it."""
-        pid_file = self._folder / "client.pid"
+        pid_file = self._directory / "client.pid"
         is_mounted = _is_mounted(self._mount)
         has_client = self._confined.is_running(CLIENT) or _is_running(pid_file, str(self._mount))
         if is_mounted and has_client:
             return False
-        if wanted.applied == 0:
+        if desired.applied == 0:
             return False
         if is_mounted:
             _run("umount", "--lazy", str(self._mount))
@@ -502,14 +514,14 @@ class Gluster:
         self._mount.mkdir(parents=True, exist_ok=True)
         log.info("storage=mounting why=%s", "client exited" if is_mounted else "new")
         # Try the local replica first, because it responds even while other nodes are down.
-        bricks = sorted(wanted.bricks, key=lambda brick: brick.node_id != self._node_id)
+        bricks = sorted(desired.bricks, key=lambda brick: brick.node_id != self._node_id)
         options = (
             *(f"--volfile-server={brick.address}" for brick in bricks),
             f"--volfile-id=/{gluster.VOLUME}",
             *gluster.CLIENT_OPTIONS,
             "--log-level=WARNING",
         )
-        self._confined.end(CLIENT)
+        self._confined.stop(CLIENT)
         if self._confines:
             self._mount_confined(options, f"{bricks[0].address}:/{gluster.VOLUME}")
         else:
@@ -523,8 +535,8 @@ class Gluster:
             # This blocks until the client serves the mount or exits.
             _run("stat", "--file-system", str(self._mount))
         except (Retryable, OSError) as error:
-            self._confined.end(CLIENT)
-            _run("umount", "--lazy", str(self._mount), is_checked=False)
+            self._confined.stop(CLIENT)
+            _run("umount", "--lazy", str(self._mount), check=False)
             hint = error if isinstance(error, OSError) else self._confined.describe_failure(CLIENT)
             raise Retryable(f"cannot mount GlusterFS; {hint}") from None
 
@@ -540,7 +552,7 @@ class Gluster:
                 raise Retryable(NOT_MOUNTED)
             time.sleep(PERIOD_S)
 
-    def _make_volumes_folder(self) -> None:
+    def _create_volumes_directory(self) -> None:
         """Create the `volumes` directory on the mounted file system, never on the bare mount
         point.
         """
@@ -567,7 +579,7 @@ def _check_unused() -> None:
 
 def _list_foreign_volumes() -> tuple[str, ...]:
     directory = STATE / "vols"
-    return gluster.own_volumes(os.listdir(directory) if directory.is_dir() else ())
+    return gluster.foreign_volumes(os.listdir(directory) if directory.is_dir() else ())
 
 
 def _has_unconfined_daemon() -> bool:
@@ -575,10 +587,10 @@ def _has_unconfined_daemon() -> bool:
     return _is_running(PID_FILE, "glusterd") and (STATE / "vols" / gluster.VOLUME).exists()
 
 
-def _is_mounted(folder: Path) -> bool:
+def _is_mounted(directory: Path) -> bool:
     """Return whether `directory` is a mount point, without accessing it, since that could hang."""
     lines = Path("/proc/self/mountinfo").read_text().splitlines()
-    return any(line.split()[4] == str(folder) for line in lines)
+    return any(line.split()[4] == str(directory) for line in lines)
 
 
 def _check_peers(peers: str) -> None:
@@ -587,9 +599,9 @@ def _check_peers(peers: str) -> None:
     GlusterFS notices within half a minute if the connection is idle. A change started before then
     would wait ten minutes for the peer, and block all other changes.
     """
-    for address in gluster.connected(peers):
+    for address in gluster.connected_peers(peers):
         try:
-            socket.create_connection((address, GLUSTER_PORT), ANSWER_S).close()
+            socket.create_connection((address, GLUSTER_PORT), PEER_CONNECT_TIMEOUT_S).close()
         except OSError:
             raise Retryable(f"waiting for GlusterFS to detect that {address} is down") from None
 
@@ -610,16 +622,16 @@ def _is_running(pid_file: Path, word: str) -> bool:
         return False
 
 
-def _copy_ports() -> Iterator[int]:
+def _brick_ports() -> Iterator[int]:
     """Yield the ports of the unconfined bricks running on this node."""
     for pid_file in BRICKS.glob("*/*.pid"):
         with contextlib.suppress(OSError):
             line = Path(f"/proc/{_pid_of(pid_file)}/cmdline").read_text()
-            if port := gluster.copy_port(line):
+            if port := gluster.brick_port(line):
                 yield port
 
 
-def _end(pid_file: Path) -> None:
+def _terminate(pid_file: Path) -> None:
     """Terminate a GlusterFS process and wait for it to exit."""
     pid = _pid_of(pid_file)
     if not _is_running(pid_file, "gluster"):
@@ -631,7 +643,7 @@ def _end(pid_file: Path) -> None:
         time.sleep(PERIOD_S)
 
 
-def _run(*command: str, given: str = "", is_checked: bool = True) -> str:
+def _run(*command: str, stdin_text: str = "", check: bool = True) -> str:
     """Run a command and return its output. Raises Retryable with the reason if it fails."""
     environ = {**os.environ, "PATH": f"{os.environ.get('PATH', '')}:/usr/sbin:/sbin"}
     # Use files instead of pipes, which daemons would keep open.
@@ -639,7 +651,7 @@ def _run(*command: str, given: str = "", is_checked: bool = True) -> str:
         try:
             result = subprocess.run(
                 command,
-                input=given,
+                input=stdin_text,
                 stdout=output,
                 stderr=errors,
                 text=True,
@@ -652,6 +664,6 @@ def _run(*command: str, given: str = "", is_checked: bool = True) -> str:
         output.seek(0)
         errors.seek(0)
         stdout = output.read()
-        if result.returncode and is_checked:
-            raise Retryable(f"{command[0]}: {gluster.why(errors.read() or stdout)}")
+        if result.returncode and check:
+            raise Retryable(f"{command[0]}: {gluster.failure_reason(errors.read() or stdout)}")
         return stdout

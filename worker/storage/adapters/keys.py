@@ -18,13 +18,13 @@ from skep.identity import certificates
 from skep.identity.adapters.credentials import replace_file
 
 # Roots are written first, because the new certificate may be signed by the latest root.
-ENDINGS = ("ca", "key", "pem")
+EXTENSIONS = ("ca", "key", "pem")
 _END = b"-----END CERTIFICATE-----\n"
 # How often to retry the request if the managers run version 0.2.0.
 RETRY_S = 60.0
 
 
-class OwnKeys:
+class GlusterKeys:
     """The keys of a confined GlusterFS, stored in `directory` and owned by user `uid`.
 
     `identity` is the node's identity directory. Methods block and raise OSError on failure.
@@ -43,7 +43,7 @@ class OwnKeys:
         return (self._directory / "glusterfs.pem").exists()
 
     @property
-    def are_nodes(self) -> bool:
+    def uses_node_key(self) -> bool:
         """Whether GlusterFS uses the node's key, because the managers could not certify a dedicated
         key.
         """
@@ -52,7 +52,11 @@ class OwnKeys:
     def key_to_certify(self) -> bytes:
         """Return the public key (PEM) if it needs a new certificate, or b"" otherwise."""
         has_roots = _read(self._directory / "glusterfs.ca") == _read(self._identity / "ca.pem")
-        if self.exist and has_roots and not (self.are_nodes and time.monotonic() > self._retry_at):
+        if (
+            self.exist
+            and has_roots
+            and not (self.uses_node_key and time.monotonic() > self._retry_at)
+        ):
             return b""
         if not self._key.exists():
             replace_file(self._key, certificates.new_key())
@@ -81,39 +85,39 @@ def _read(path: Path) -> bytes:
     return path.read_bytes() if path.exists() else b""
 
 
-def write_keys(identity: Path, folder: Path) -> None:
+def write_keys(identity: Path, directory: Path) -> None:
     """Copy the node's key and certificates from `identity` to `directory`. Raises OSError on
     failure.
     """
     contents = (
         (identity / "ca.pem").read_bytes(),
         (identity / "key.pem").read_bytes(),
-        _presented(identity),
+        _certificate_chain(identity),
     )
-    for extension, data in zip(ENDINGS, contents, strict=True):
-        path = folder / f"glusterfs.{extension}"
+    for extension, data in zip(EXTENSIONS, contents, strict=True):
+        path = directory / f"glusterfs.{extension}"
         if not path.exists() or path.read_bytes() != data:
             replace_file(path, data)
 
 
-def remove_keys(identity: Path, folder: Path) -> bool:
+def remove_keys(identity: Path, directory: Path) -> bool:
     """Delete the files that `write_keys` copied, and return whether there were any.
 
     Raises OSError on failure.
     """
-    node_key, copied_key = identity / "key.pem", folder / "glusterfs.key"
+    node_key, copied_key = identity / "key.pem", directory / "glusterfs.key"
     if (
         not node_key.exists()
         or not copied_key.exists()
         or node_key.read_bytes() != copied_key.read_bytes()
     ):
         return False
-    for extension in ENDINGS:
-        (folder / f"glusterfs.{extension}").unlink(missing_ok=True)
+    for extension in EXTENSIONS:
+        (directory / f"glusterfs.{extension}").unlink(missing_ok=True)
     return True
 
 
-def _presented(identity: Path) -> bytes:
+def _certificate_chain(identity: Path) -> bytes:
     """Return the certificate that is valid as long as the root, so that GlusterFS needs no
     renewals.
 

@@ -34,8 +34,8 @@ class Pins:
     Methods block, require root, and raise OSError on failure.
     """
 
-    def __init__(self, own: str) -> None:
-        digest = hashlib.sha256(os.fsencode(os.path.realpath(own))).hexdigest()
+    def __init__(self, local_dir: str) -> None:
+        digest = hashlib.sha256(os.fsencode(os.path.realpath(local_dir))).hexdigest()
         self._directory = PINS / digest[:16]
         # Never held while accessing a file server, which could hang.
         self._lock = threading.Lock()

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator, Mapping
 
 from skep.domain.base import lookup
 from skep.domain.spec.storage import LOCAL, SHARED, Mount, MountKind
-from skep.domain.volumes import why_invalid_name
+from skep.domain.volumes import volume_name_problem
 from skep.errors import Rejected, Retryable
 from skep.runtime.beneath import open_beneath
 from skep.worker.storage.adapters.folders import local, shared
@@ -31,7 +31,7 @@ from skep.worker.storage.core.entering import path_below
 _ADDRESS = "addr="
 
 
-class Mounted:
+class MountDriver:
     """A `StorageDriver` equivalent to Docker's `local` driver with mount options."""
 
     def __init__(self, _places: DriverPlaces) -> None:
@@ -51,7 +51,7 @@ class Mounted:
         return MountSource(
             device=device,
             type=lookup(volume.options, "type") or "none",
-            options=",".join(filter(None, map(_resolved, options))),
+            options=",".join(filter(None, map(_resolve_address, options))),
         )
 
     def unmount(self, volume: VolumeSpec) -> None:
@@ -61,7 +61,7 @@ class Mounted:
         raise Rejected(f"cannot delete the data of volume {volume.name}: it is not managed by Skep")
 
 
-def _resolved(option: str) -> str:
+def _resolve_address(option: str) -> str:
     """Resolve the host name in an `addr=` option, because the kernel requires an IP address."""
     if not option.startswith(_ADDRESS):
         return option
@@ -72,11 +72,15 @@ def _resolved(option: str) -> str:
         raise Retryable(f"cannot resolve {name}: {error.strerror}") from None
 
 
-Make = Callable[[DriverPlaces], StorageDriver]
+DriverFactory = Callable[[DriverPlaces], StorageDriver]
 
 # The local driver with options.
 _MOUNTED = "local with options"
-_OWN: Mapping[str, Make] = {LOCAL: local, _MOUNTED: Mounted, SHARED: shared}
+_BUILTIN_DRIVERS: Mapping[str, DriverFactory] = {
+    LOCAL: local,
+    _MOUNTED: MountDriver,
+    SHARED: shared,
+}
 
 
 class Storage:
@@ -98,11 +102,11 @@ class Storage:
         if name == LOCAL and has_options:
             name = _MOUNTED
         if name not in self._drivers:
-            factory = _OWN.get(name) or _installed(name)
+            factory = _BUILTIN_DRIVERS.get(name) or _load_plugin(name)
             self._drivers[name] = None if factory is None else factory(self.places)
         return self._drivers[name]
 
-    def is_engines(self, mount: Mount) -> bool:
+    def is_engine_managed(self, mount: Mount) -> bool:
         """Return whether the container engine handles this mount itself."""
         return (
             mount.kind is not MountKind.VOLUME
@@ -117,7 +121,7 @@ class Storage:
         Other nodes can redirect the path of a shared volume, so access it only through
         `open_directory`, `pin` or `skep.worker.storage.core.entering`.
         """
-        if mount.source and (reason := why_invalid_name(mount.source)):
+        if mount.source and (reason := volume_name_problem(mount.source)):
             raise Rejected(reason)
         driver = self.driver(mount.driver, has_options=bool(mount.driver_options))
         if driver is None:
@@ -183,12 +187,12 @@ class Storage:
         return f"storage driver '{name}' not found" if driver is None else driver.ready()
 
 
-def _installed(name: str) -> Make | None:
+def _load_plugin(name: str) -> DriverFactory | None:
     """Return the factory of a driver that another package provides, or None."""
     # Imported lazily: few nodes need it, and it uses 2 MB of memory.
     from importlib.metadata import entry_points
 
-    factory: Make | None = None
+    factory: DriverFactory | None = None
     for entry_point in entry_points(group=ENTRY_POINTS, name=name):
         factory = entry_point.load()
     return factory

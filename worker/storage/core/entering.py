@@ -20,15 +20,15 @@ def path_below(shared: str, device: str) -> str:
     return str(path.relative_to(shared)) if is_below else ""
 
 
-def enter_command(shared: str, below: str) -> str:
+def enter_command(shared: str, relative: str) -> str:
     """Return a command that changes to the directory `relative` in `shared`.
 
     The command fails with a message if the path goes through a symlink. `shared` itself is chosen
     by the admin and may contain symlinks.
     """
-    message = quote(f"{shared}/{below} is reached through a symbolic link")
+    message = quote(f"{shared}/{relative} is reached through a symbolic link")
     return (
-        f'{{ cd -P -- {quote(shared)} && _skep_path="$(pwd -P)"/{quote(below)} && '
+        f'{{ cd -P -- {quote(shared)} && _skep_path="$(pwd -P)"/{quote(relative)} && '
         f'cd -P -- "$_skep_path" && '
         f'{{ [ "$(pwd -P)" = "$_skep_path" ] || ! echo {message} >&2; }}; }}'
     )

@@ -47,7 +47,7 @@ CLIENT_OPTIONS = (
 )
 _STARTED = "1"
 # Changelog increments that mark a file or a directory as needing a heal.
-_OF_FILE, _OF_FOLDER = (1, 1, 0), (0, 1, 1)
+_FILE_COUNTS, _DIRECTORY_COUNTS = (1, 1, 0), (0, 1, 1)
 # On a directory, the first counter requests a comparison of all entries, not just the recorded
 # ones.
 _ALL_NAMES = (1, 0, 1)
@@ -58,7 +58,7 @@ _READ_FIRST = {"cluster.choose-local": "off", "cluster.read-hash-mode": "0"}
 _READ_ANY = {"cluster.choose-local": "on", "cluster.read-hash-mode": "1"}
 
 
-class SeenVolume(NamedTuple):
+class VolumeInfo(NamedTuple):
     """The volume's configuration as reported by GlusterFS."""
 
     bricks: tuple[str, ...]
@@ -66,12 +66,12 @@ class SeenVolume(NamedTuple):
     options: Mapping[str, str]
 
 
-def read_volume(text: str) -> SeenVolume | None:
+def read_volume(text: str) -> VolumeInfo | None:
     """Parse the output of `volume info`. Return None if there is no volume."""
     volume = ElementTree.fromstring(text).find(".//volumes/volume")
     if volume is None:
         return None
-    return SeenVolume(
+    return VolumeInfo(
         bricks=tuple(element.text or "" for element in volume.findall("bricks/brick/name")),
         is_started=volume.findtext("status") == _STARTED,
         options={
@@ -88,7 +88,7 @@ def read_peers(text: str) -> frozenset[str]:
     )
 
 
-def connected(text: str) -> tuple[str, ...]:
+def connected_peers(text: str) -> tuple[str, ...]:
     """Return the addresses of the connected peers in the output of `peer status`."""
     peers = ElementTree.fromstring(text).iter("peer")
     return tuple(
@@ -97,9 +97,9 @@ def connected(text: str) -> tuple[str, ...]:
 
 
 def next_command(
-    wanted: StorageDirective,
-    folder: str,
-    volume: SeenVolume | None,
+    desired: StorageDirective,
+    brick_path: str,
+    volume: VolumeInfo | None,
     peers: Collection[str],
     *,
     is_growing: bool = False,
@@ -110,15 +110,15 @@ def next_command(
     Each node's brick is at `brick_path`. While the volume `is_growing`, only the first replica is
     complete.
     """
-    own_address = next(b.address for b in wanted.bricks if b.node_id == wanted.coordinator_id)
-    addresses = [brick.address for brick in wanted.bricks]
-    bricks = tuple(f"{address}:{folder}" for address in addresses)
+    own_address = next(b.address for b in desired.bricks if b.node_id == desired.coordinator_id)
+    addresses = [brick.address for brick in desired.bricks]
+    bricks = tuple(f"{address}:{brick_path}" for address in addresses)
     if volume is not None:
         is_growing |= len(volume.bricks) < len(bricks)
         options = {
             **_OPTIONS,
             **(_READ_FIRST if is_growing else _READ_ANY),
-            "auth.ssl-allow": ",".join(member.node_id for member in wanted.members),
+            "auth.ssl-allow": ",".join(member.node_id for member in desired.members),
         }
         changed = {k: value for k, value in options.items() if volume.options.get(k) != value}
         # Set options first, because this command can block for minutes on a newly added peer.
@@ -181,11 +181,11 @@ def have_same_clients(status: str) -> bool:
     return len(replicas) == COPIES and all(clients == replicas[0] for clients in replicas)
 
 
-def accused(counts: bytes, *, is_folder: bool) -> bytes:
+def accuse(counts: bytes, *, is_directory: bool) -> bytes:
     """Increment an `ACCUSATION` value to mark a whole file, or all entries of a directory, as
     missing.
     """
-    return _add_counts(counts, _OF_FOLDER if is_folder else _OF_FILE)
+    return _add_counts(counts, _DIRECTORY_COUNTS if is_directory else _FILE_COUNTS)
 
 
 def accuse_of_all_names(counts: bytes) -> bytes:
@@ -197,9 +197,9 @@ def accuse_of_all_names(counts: bytes) -> bytes:
     return _add_counts(counts, _ALL_NAMES)
 
 
-def _add_counts(counts: bytes, more: tuple[int, int, int]) -> bytes:
+def _add_counts(counts: bytes, increments: tuple[int, int, int]) -> bytes:
     current = _COUNTS.unpack(counts) if counts else (0, 0, 0)
-    return _COUNTS.pack(*(old + new for old, new in zip(current, more, strict=True)))
+    return _COUNTS.pack(*(old + new for old, new in zip(current, increments, strict=True)))
 
 
 def is_behind(counts: bytes) -> bool:
@@ -207,13 +207,13 @@ def is_behind(counts: bytes) -> bool:
     return any(counts)
 
 
-def copy_port(command_line: str) -> int | None:
+def brick_port(command_line: str) -> int | None:
     """Return the port in a brick process's command line, or None."""
     match = re.search(r"--brick-port[\0 ](\d+)", command_line)
     return None if match is None else int(match[1])
 
 
-def gateway_rules(members: Collection[str], ports: Collection[int]) -> str:
+def firewall_rules(members: Collection[str], ports: Collection[int]) -> str:
     """Return nftables rules that restrict GlusterFS's ports to the cluster's nodes.
 
     Certificates alone would admit a removed node, which could then run any command. GlusterFS also
@@ -249,12 +249,12 @@ def gateway_rules(members: Collection[str], ports: Collection[int]) -> str:
     )
 
 
-def own_volumes(names: Collection[str]) -> tuple[str, ...]:
+def foreign_volumes(names: Collection[str]) -> tuple[str, ...]:
     """Return the GlusterFS volumes in `names` that do not belong to the cluster."""
     return tuple(sorted(name for name in names if name != VOLUME))
 
 
-def why(output: str) -> str:
+def failure_reason(output: str) -> str:
     """Extract the reason from a failed command's output."""
     text = " ".join(output.split())
     return re.sub(r"^.*?(?:failed|error): ", "", text)[:300] or "unknown error"

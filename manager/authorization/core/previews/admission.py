@@ -11,9 +11,9 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from skep.domain.claims import ALL_HOSTS, hosts_of
-from skep.domain.options.confinement import mounted_of_node, run_by_node
+from skep.domain.options.confinement import find_unsafe_mount, find_unsafe_process_user
 from skep.domain.options.previews import find_restricted_options
-from skep.domain.rows.images import own_images
+from skep.domain.rows.images import builtin_images
 from skep.domain.rows.objects import Config, Network, Object, Secret, Service
 from skep.domain.rows.people import User
 from skep.domain.rows.stacks import Stack
@@ -76,7 +76,7 @@ def check_writes(tx: Transaction, user: User | None = None) -> None:
 
 
 def _check_owner(boundary: Boundary, access: Access, user: User | None) -> None:
-    if owner := offers.find_unwilling_owner(boundary, access.allowance, is_admin=user is None):
+    if owner := offers.find_denying_owner(boundary, access.allowance, is_admin=user is None):
         allowance = shlex.quote(access.allowance[:200])
         raise CallError(
             Code.PERMISSION_DENIED,
@@ -101,13 +101,13 @@ def _find_preview(view: View, row: Object | None) -> Stack | None:
         case _:
             return None
     stack = view.named(Stack, name) if name else None
-    return stack if stack is not None and stack.expires_ns is not None else None
+    return stack if stack is not None and stack.expires_at_ns is not None else None
 
 
 def _find_new_access(boundary: Boundary, before: Object | None, after: Object) -> Iterator[Access]:
     if isinstance(after, Stack):
-        old = (before.expires_ns, before.preview) if isinstance(before, Stack) else None
-        if old != (after.expires_ns, after.preview):
+        old = (before.expires_at_ns, before.preview) if isinstance(before, Stack) else None
+        if old != (after.expires_at_ns, after.preview):
             for spec in after.spec.services:
                 yield from _find_service_access(boundary, spec)
             # Clients create a stack's secrets before the stack.
@@ -164,9 +164,9 @@ def _find_in_storage(boundary: Boundary, spec: ServiceSpec) -> Iterator[tuple[st
     for mount in spec.task.run.mounts:
         if allowance := boundary.find_mount_allowance(spec, mount):
             yield allowance, f"mounts {describe_source(mount, allowance)}"
-        if mount.kind is MountKind.TMPFS and (options := mounted_of_node(mount)):
+        if mount.kind is MountKind.TMPFS and (options := find_unsafe_mount(mount)):
             yield "option:tmpfs", f"uses {options}"
-    for image in own_images(spec):
+    for image in builtin_images(spec):
         if stack_of(image.repository) not in ("", boundary.name):
             yield f"image:{image.repository}", f"uses another stack's image {image.repository!r}"
     for kind, use in files_of(spec):
@@ -205,7 +205,7 @@ def _find_in_options(boundary: Boundary, spec: ServiceSpec) -> Iterator[tuple[st
     if spec.task.engine == PROCESS and not boundary.runs_processes_by_default:
         yield PROCESSES, "runs directly on the node, without a container"
     # A process that specifies no user runs as its stack's user.
-    if spec.task.run.user and run_by_node(spec.task):
+    if spec.task.run.user and find_unsafe_process_user(spec.task):
         yield "option:user", f"runs as the node's user {spec.task.run.user!r}"
     if spec.task.reservations != Resources():
         yield RESERVATIONS, "reserves resources that production may need"

@@ -7,13 +7,13 @@ from functools import cached_property
 
 from skep.domain.base import lookup
 from skep.domain.claims import hosts_of
-from skep.domain.options.confinement import mounted_of_node
-from skep.domain.options.templates import may_become
+from skep.domain.options.confinement import find_unsafe_mount
+from skep.domain.options.templates import may_expand_to
 from skep.domain.rows.objects import Cluster, Network, ProcessUse, Service, Volume
 from skep.domain.rows.stacks import Stack
 from skep.domain.spec.preview import READ_ONLY, PreviewSpec, is_allowed
 from skep.domain.spec.service import PROCESS, ServiceSpec
-from skep.domain.spec.stacklabel import labelled_stack
+from skep.domain.spec.stacklabel import labeled_stack
 from skep.domain.spec.storage import LOCAL, SHARED, Mount, MountKind
 from skep.manager.services.previews import find_allowances
 from skep.manager.services.revisions import stack_name
@@ -81,11 +81,12 @@ class Boundary:
             return False
         foreign = (row for row in self.view.all(Volume) if row.stack not in ("", self.name))
         if any(
-            row.name.startswith(self.prefix) and may_become(source, row.name) for row in foreign
+            row.name.startswith(self.prefix) and may_expand_to(source, row.name) for row in foreign
         ):
             return False
         return not any(
-            may_become(source, used) or may_become(used, source) for used in self._used_by_others
+            may_expand_to(source, used) or may_expand_to(used, source)
+            for used in self._used_by_others
         )
 
     def find_mount_allowance(self, service: ServiceSpec, mount: Mount) -> str:
@@ -157,7 +158,7 @@ def can_write(mount: Mount) -> bool:
 def find_network_stack(view: View, network: Network) -> str:
     """Return the name of the stack that a network belongs to, or ""."""
     if network.stack_id is None:
-        return labelled_stack(network.spec.labels)
+        return labeled_stack(network.spec.labels)
     stack = view.get(Stack, network.stack_id)
     return "" if stack is None else stack.name
 
@@ -178,4 +179,4 @@ def _has_external_storage(mount: Mount) -> bool:
         return True
     options = dict(mount.driver_options)
     is_memory = options.get("type") == "tmpfs" and options.get("device", "tmpfs") == "tmpfs"
-    return bool(options) and not (is_memory and not mounted_of_node(mount))
+    return bool(options) and not (is_memory and not find_unsafe_mount(mount))

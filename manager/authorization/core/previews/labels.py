@@ -12,7 +12,7 @@ from collections.abc import Iterable, Set
 
 from skep.domain.base import Pairs, pairs
 from skep.domain.ingress import INGRESS_LABELS
-from skep.domain.options.confinement import router_label
+from skep.domain.options.confinement import find_unsafe_router_label
 from skep.domain.spec.routing import LABEL_PREFIX
 from skep.domain.spec.stacklabel import STACK_LABEL
 
@@ -53,7 +53,11 @@ def reaches_outside(stack: str, key: str, value: str) -> bool:
         return True
     if definition and key.lower().endswith(".service") and not _owns_backend(stack, value):
         return True
-    return is_reserved(stack, key, value) or is_unscoped(key) or bool(router_label((key, value)))
+    return (
+        is_reserved(stack, key, value)
+        or is_unscoped(key)
+        or bool(find_unsafe_router_label((key, value)))
+    )
 
 
 def _owns_backend(stack: str, reference: str) -> bool:

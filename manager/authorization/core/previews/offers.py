@@ -5,7 +5,7 @@ A stack can offer only its own resources, and only an admin can grant what a sta
 
 from __future__ import annotations
 
-from skep.domain.options.templates import may_become
+from skep.domain.options.templates import may_expand_to
 from skep.domain.rows.objects import Config, Network, Object, Secret, Volume
 from skep.domain.rows.people import User
 from skep.domain.rows.stacks import Stack
@@ -21,7 +21,7 @@ from skep.manager.services.previews import find_offers
 from skep.manager.store.core.tables import View
 
 
-def find_unwilling_owner(boundary: Boundary, needed: str, *, is_admin: bool) -> str:
+def find_denying_owner(boundary: Boundary, needed: str, *, is_admin: bool) -> str:
     """Return a stack that owns the resource in allowance `needed` but has not offered it, or "".
 
     An allowance granted by an admin overrides the owner.
@@ -48,10 +48,12 @@ def _find_owners(view: View, needed: str) -> set[str]:
     if kind != "volume":
         return set()
     source = name.removesuffix(READ_ONLY)
-    owners = {volume.stack for volume in view.all(Volume) if may_become(source, volume.name)}
+    owners = {volume.stack for volume in view.all(Volume) if may_expand_to(source, volume.name)}
     # A name with a stack's prefix belongs to that stack, even before the volume exists.
     stacks = (stack.name for stack in view.all(Stack))
-    return owners | {stack for stack in stacks if may_become(source, f"{stack}_", is_prefix=True)}
+    return owners | {
+        stack for stack in stacks if may_expand_to(source, f"{stack}_", is_prefix=True)
+    }
 
 
 def check_offers(user: User, before: Object | None, after: Stack) -> None:

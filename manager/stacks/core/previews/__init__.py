@@ -10,9 +10,9 @@ from skep.manager.stacks.core.previews.isolation import isolate
 from skep.manager.stacks.core.previews.lifecycle import (
     check,
     expire,
+    extend_lifetime,
+    find_expiry_blocker,
     mark_volumes,
-    prolonged,
-    why_kept,
 )
 
-__all__ = ["check", "expire", "isolate", "mark_volumes", "prolonged", "why_kept"]
+__all__ = ["check", "expire", "extend_lifetime", "find_expiry_blocker", "isolate", "mark_volumes"]

@@ -7,10 +7,10 @@ from skep.domain.checks.service import check_allowances
 from skep.domain.messages.control import DeployStackRequest
 from skep.domain.rows.objects import Volume
 from skep.domain.rows.stacks import Stack
-from skep.errors import refuse
-from skep.manager.resources.core.checks import why_needed
+from skep.errors import invalid_field
+from skep.manager.resources.core.checks import find_removal_blocker
 from skep.manager.resources.core.volume_users import VolumeMatcher
-from skep.manager.resources.core.volumes import why_in_use
+from skep.manager.resources.core.volumes import describe_usage
 from skep.manager.rpc.errors import already_exists
 from skep.manager.stacks.core import removal
 from skep.manager.store.core.tables import View
@@ -22,9 +22,9 @@ def check_request(request: DeployStackRequest) -> None:
     preview = request.preview
     assert preview is not None, request.spec.name
     if request.lifetime_ns is None:
-        raise refuse("lifetime_ns", "a preview requires a lifetime")
+        raise invalid_field("lifetime_ns", "a preview requires a lifetime")
     if request.spec.name != f"{preview.stack}-{preview.name}":
-        raise refuse("spec.name", "the stack of a preview must be named '<stack>-<preview>'")
+        raise invalid_field("spec.name", "the stack of a preview must be named '<stack>-<preview>'")
     check_allowances(preview.allow, "preview.allow")
 
 
@@ -38,7 +38,7 @@ def check(view: View, old: Stack | None, request: DeployStackRequest) -> None:
     if request.lifetime_ns is None:
         return
     if request.lifetime_ns <= 0:
-        raise refuse("lifetime_ns", "the preview's lifetime must be positive")
+        raise invalid_field("lifetime_ns", "the preview's lifetime must be positive")
     if conflict := _find_conflict(view, old, request):
         raise already_exists(
             f"spec.name: {conflict}; choose another name for the preview", "spec.name"
@@ -58,7 +58,7 @@ def _find_conflict(view: View, old: Stack | None, request: DeployStackRequest) -
     return ""
 
 
-def prolonged(tx: Transaction, stack: Stack, request: DeployStackRequest) -> Stack:
+def extend_lifetime(tx: Transaction, stack: Stack, request: DeployStackRequest) -> Stack:
     """Return a newly deployed stack, with its expiry time reset if it is a preview.
 
     Volumes left by an earlier preview with the same name are unmarked, because the stack reuses
@@ -69,7 +69,7 @@ def prolonged(tx: Transaction, stack: Stack, request: DeployStackRequest) -> Sta
             tx.update(replace(volume, is_expired=False, is_from_preview=False))
     if request.lifetime_ns is None:
         return stack
-    stack = replace(stack, expires_ns=tx.now_ns + request.lifetime_ns, preview=request.preview)
+    stack = replace(stack, expires_at_ns=tx.now_ns + request.lifetime_ns, preview=request.preview)
     tx.update(stack)
     return stack
 
@@ -79,13 +79,13 @@ def mark_volumes(tx: Transaction, stack: Stack) -> None:
 
     A later preview with the same name may then reuse them.
     """
-    for volume in () if stack.expires_ns is None else _volumes(tx, stack.name):
+    for volume in () if stack.expires_at_ns is None else _volumes(tx, stack.name):
         tx.update(replace(volume, is_from_preview=True))
 
 
 def expire(tx: Transaction, stack: Stack) -> None:
     """Remove a preview if it has expired, and mark its volumes as expired."""
-    if stack.expires_ns is None or stack.expires_ns > tx.now_ns:
+    if stack.expires_at_ns is None or stack.expires_at_ns > tx.now_ns:
         return
     for volume in _volumes(tx, stack.name):
         if not volume.is_expired:
@@ -94,14 +94,14 @@ def expire(tx: Transaction, stack: Stack) -> None:
         removal.remove(tx, stack)
 
 
-def why_kept(view: View, volume: Volume) -> str:
+def find_expiry_blocker(view: View, volume: Volume) -> str:
     """Return why an expired volume cannot be removed yet, or "" if it can."""
     subject = f"volume {volume.name!r}"
-    return why_needed(view, subject, VolumeMatcher(volume.name).is_used_by) or why_in_use(
-        view, volume
-    )
+    return find_removal_blocker(
+        view, subject, VolumeMatcher(volume.name).is_used_by
+    ) or describe_usage(view, volume)
 
 
 def _volumes(view: View, stack: str) -> list[Volume]:
     """Return the volumes that have a stack's name prefix. Other volumes may predate the stack."""
-    return [row for row in view.all(Volume) if row.stack == stack and row.is_of_its_stack]
+    return [row for row in view.all(Volume) if row.stack == stack and row.is_stack_owned]

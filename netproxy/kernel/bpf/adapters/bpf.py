@@ -22,7 +22,7 @@ from dataclasses import dataclass
 from skep.netproxy.kernel.bpf.core import MapSpec, MapType
 
 # Only little-endian architectures are supported, as in the assembler and the map layouts.
-_NUMBERS = {"x86_64": 321, "aarch64": 280, "riscv64": 280, "ppc64le": 361}
+_SYSCALL_NUMBERS = {"x86_64": 321, "aarch64": 280, "riscv64": 280, "ppc64le": 361}
 _PROGRAM_TYPE_SCHED_CLS, _PROGRAM_TYPE_SOCK_OPS, _PROGRAM_TYPE_CGROUP_SOCK_ADDR = 3, 13, 18
 _ATTACH_TYPE_SOCK_OPS = 3
 # BTF with two types, u32 and u64. The kernel requires BTF for socket storage maps.
@@ -59,7 +59,7 @@ class _Command(enum.IntEnum):
     MAP_DELETE_BATCH = 27
 
 
-class VerifierRefused(OSError):
+class VerifierError(OSError):
     """The BPF verifier rejected a program. The message ends with the verifier log."""
 
 
@@ -78,13 +78,15 @@ class Map:
         """
         sizes = (spec.type, spec.key_bytes, spec.value_bytes, spec.max_entries, spec.flags)
         with _btf_of(spec) as btf:
-            response = _ask(_Command.MAP_CREATE, "<7I16s4I", *sizes, 0, 0, _name(name), 0, *btf)
+            response = _call_bpf(
+                _Command.MAP_CREATE, "<7I16s4I", *sizes, 0, 0, _name(name), 0, *btf
+            )
             return cls(response.check().result, spec)
 
     def lookup(self, key: bytes) -> bytes | None:
         """Return the value for a key, or None if the key does not exist."""
         value = _buffer(bytes(self._spec.value_bytes))
-        response = _ask(_Command.MAP_LOOKUP, "<IIQQQ", self.fd, 0, _buffer(key), value, 0)
+        response = _call_bpf(_Command.MAP_LOOKUP, "<IIQQQ", self.fd, 0, _buffer(key), value, 0)
         if response.error == errno.ENOENT:
             return None
         response.check()
@@ -122,7 +124,7 @@ class Map:
                 _buffer(bytes(batch_size * value_bytes)),
             )
             next_position = _buffer(bytes(8))
-            response = _ask(
+            response = _call_bpf(
                 *(_Command.MAP_LOOKUP_BATCH, "<QQQQII"),
                 *(position, next_position, keys, values, batch_size, self.fd),
             )
@@ -134,8 +136,8 @@ class Map:
                 response.check()
             position = next_position
             yield from zip(
-                _cut(keys.raw, key_bytes, response.count),
-                _cut(values.raw, value_bytes, response.count),
+                _split(keys.raw, key_bytes, response.count),
+                _split(values.raw, value_bytes, response.count),
                 strict=True,
             )
 
@@ -149,8 +151,8 @@ class Map:
             fd, self.fd = self.fd, -1
             os.close(fd)
 
-    def _batch(self, command: _Command, keys: bytes, values: bytes, count: int) -> _Answer:
-        return _ask(command, "<QQQQII", 0, 0, _buffer(keys), _buffer(values), count, self.fd)
+    def _batch(self, command: _Command, keys: bytes, values: bytes, count: int) -> _Response:
+        return _call_bpf(command, "<QQQQII", 0, 0, _buffer(keys), _buffer(values), count, self.fd)
 
 
 @dataclass(frozen=True, slots=True)
@@ -179,9 +181,9 @@ def load_program(name: str, code: bytes, attach_type: int) -> int:
     """
     program_type = _PROGRAM_TYPES.get(attach_type, _PROGRAM_TYPE_CGROUP_SOCK_ADDR)
 
-    def load(log: Buffer | None) -> _Answer:
+    def load(log: Buffer | None) -> _Response:
         log_settings = (0, 0, 0) if log is None else (1, len(log), log)
-        return _ask(
+        return _call_bpf(
             *(_Command.PROG_LOAD, "<IIQQIIQII16sII", program_type, len(code) // 8),
             *(_buffer(code), _buffer(_LICENSE), *log_settings, 0, 0, _name(name), 0, attach_type),
         )
@@ -193,13 +195,13 @@ def load_program(name: str, code: bytes, attach_type: int) -> int:
         response = load(log)
         if response.error:
             tail = log.value.decode(errors="replace").strip()[-_LOG_TAIL:]
-            raise VerifierRefused(response.error, f"BPF verifier rejected program {name}: {tail}")
+            raise VerifierError(response.error, f"BPF verifier rejected program {name}: {tail}")
     return response.check().result
 
 
 def program_by_id(program_id: int) -> int:
     """Return a file descriptor for a loaded program. Raises FileNotFoundError."""
-    return _ask(_Command.PROG_GET_FD_BY_ID, "<III", program_id, 0, 0).check().result
+    return _call_bpf(_Command.PROG_GET_FD_BY_ID, "<III", program_id, 0, 0).check().result
 
 
 def program_info(fd: int) -> ProgramInfo:
@@ -208,7 +210,7 @@ def program_info(fd: int) -> ProgramInfo:
     while True:
         ids, info = _buffer(bytes(4 * count)), _buffer(bytes(80))
         struct.pack_into("<IQ", info, 52, count, ctypes.addressof(ids) if count else 0)
-        _ask(_Command.OBJ_GET_INFO_BY_FD, "<IIQ", fd, len(info), info).check()
+        _call_bpf(_Command.OBJ_GET_INFO_BY_FD, "<IIQ", fd, len(info), info).check()
         map_count = struct.unpack_from("<I", info, 52)[0]
         if map_count <= count:
             return ProgramInfo(_text(info.raw[64:80]), struct.unpack_from(f"<{map_count}I", ids))
@@ -217,28 +219,30 @@ def program_info(fd: int) -> ProgramInfo:
 
 def map_by_id(map_id: int) -> tuple[str, Map]:
     """Open an existing map and return its name and the map. Raises FileNotFoundError."""
-    fd = _ask(_Command.MAP_GET_FD_BY_ID, "<III", map_id, 0, 0).check().result
+    fd = _call_bpf(_Command.MAP_GET_FD_BY_ID, "<III", map_id, 0, 0).check().result
     info = _buffer(bytes(40))
-    _ask(_Command.OBJ_GET_INFO_BY_FD, "<IIQ", fd, len(info), info).check()
+    _call_bpf(_Command.OBJ_GET_INFO_BY_FD, "<IIQ", fd, len(info), info).check()
     kind, _, *sizes = struct.unpack_from("<6I", info)
     return _text(info.raw[24:40]), Map(fd, MapSpec(kind, *sizes))
 
 
 def attach(cgroup_fd: int, program_fd: int, attach_type: int) -> None:
     """Attach a program to a cgroup and its descendants, alongside any existing programs."""
-    _ask(_Command.PROG_ATTACH, "<IIII", cgroup_fd, program_fd, attach_type, _ALLOW_MULTI).check()
+    _call_bpf(
+        _Command.PROG_ATTACH, "<IIII", cgroup_fd, program_fd, attach_type, _ALLOW_MULTI
+    ).check()
 
 
 def detach(cgroup_fd: int, program_fd: int, attach_type: int) -> None:
     """Detach a program from a cgroup. Idempotent."""
     with contextlib.suppress(FileNotFoundError):
-        _ask(_Command.PROG_DETACH, "<IIII", cgroup_fd, program_fd, attach_type, 0).check()
+        _call_bpf(_Command.PROG_DETACH, "<IIII", cgroup_fd, program_fd, attach_type, 0).check()
 
 
 def attached(cgroup_fd: int, attach_type: int) -> tuple[int, ...]:
     """Return the IDs of the programs attached directly to a cgroup, in execution order."""
     ids = _buffer(bytes(4 * _ATTACHED_LIMIT))
-    response = _ask(
+    response = _call_bpf(
         _Command.PROG_QUERY, "<IIIIQI", cgroup_fd, attach_type, 0, 0, ids, _ATTACHED_LIMIT
     )
     count = struct.unpack_from("<I", response.check().attributes, 24)[0]
@@ -252,7 +256,7 @@ def _system_call() -> Callable[..., int]:
 
 
 @dataclass(frozen=True, slots=True)
-class _Answer:
+class _Response:
     command: _Command
     result: int
     error: int  # errno, or 0
@@ -263,23 +267,23 @@ class _Answer:
         """The number of entries that a batch processed, even if it failed."""
         return int(struct.unpack_from("<I", self.attributes, 32)[0])
 
-    def check(self) -> _Answer:
+    def check(self) -> _Response:
         """Return self, or raise OSError if the call failed."""
         if self.error:
             raise OSError(self.error, f"bpf {self.command.name}: {os.strerror(self.error)}")
         return self
 
 
-def _ask(command: _Command, layout: str, *values: int | bytes | Buffer | None) -> _Answer:
+def _call_bpf(command: _Command, layout: str, *values: int | bytes | Buffer | None) -> _Response:
     """Call bpf(2) with attributes packed in the given layout. Buffers are passed by address."""
-    number = _NUMBERS.get(platform.machine())
+    number = _SYSCALL_NUMBERS.get(platform.machine())
     if number is None:
         raise OSError(errno.ENOSYS, f"bpf(2) is not supported on architecture {platform.machine()}")
     fields = (ctypes.addressof(v) if isinstance(v, ctypes.Array) else v or 0 for v in values)
     attributes = ctypes.create_string_buffer(struct.pack(layout, *fields), _ATTRIBUTE_BYTES)
     result = _system_call()(number, int(command), attributes, _ATTRIBUTE_BYTES)
     error = ctypes.get_errno() if result < 0 else 0
-    return _Answer(command, result, error, attributes.raw)
+    return _Response(command, result, error, attributes.raw)
 
 
 @contextlib.contextmanager
@@ -292,7 +296,7 @@ def _btf_of(spec: MapSpec) -> Iterator[tuple[int, int, int]]:
     types, names = len(_BTF_TYPES), len(_BTF_NAMES)
     header = struct.pack("<HBBIIIII", 0xEB9F, 1, 0, _BTF_HEADER_BYTES, 0, types, types, names)
     blob = header + _BTF_TYPES + _BTF_NAMES
-    fd = _ask(_Command.BTF_LOAD, "<QQI", _buffer(blob), 0, len(blob)).check().result
+    fd = _call_bpf(_Command.BTF_LOAD, "<QQI", _buffer(blob), 0, len(blob)).check().result
     try:
         yield fd, 1, 2
     finally:
@@ -303,7 +307,7 @@ def _buffer(data: bytes) -> Buffer:
     return ctypes.create_string_buffer(data, max(len(data), 1))
 
 
-def _cut(data: bytes, size: int, count: int) -> Iterable[bytes]:
+def _split(data: bytes, size: int, count: int) -> Iterable[bytes]:
     return (data[offset : offset + size] for offset in range(0, size * count, size))
 
 

@@ -19,7 +19,7 @@ PROGRAM_NAME = re.compile(r"skep[0-9a-f]{7}_[a-z][a-z0-9]")
 
 
 @dataclass(frozen=True, slots=True)
-class Attached:
+class AttachedProgram:
     """A Skep program attached to a cgroup. The caller owns the file descriptor."""
 
     attach_type: int
@@ -32,35 +32,35 @@ def root() -> Path | None:
     return next((root for root in ROOTS if (root / "cgroup.controllers").exists()), None)
 
 
-def make(folder: Path) -> None:
+def create(directory: Path) -> None:
     """Create the cgroup if it does not exist. Raises OSError."""
     for _ in range(_MKDIR_ATTEMPTS):
         # Another node's `remove` may delete the parent directory concurrently.
         with contextlib.suppress(FileNotFoundError):
-            folder.mkdir(parents=True, exist_ok=True)
+            directory.mkdir(parents=True, exist_ok=True)
             return
-    folder.mkdir(parents=True, exist_ok=True)
+    directory.mkdir(parents=True, exist_ok=True)
 
 
-def remove(folder: Path) -> None:
+def remove(directory: Path) -> None:
     """Remove a cgroup, its descendants and its parent, skipping any that are still in use."""
-    directories = [Path(path) for path, _, _ in os.walk(folder, topdown=False)]
-    for path in (*directories, folder.parent):
+    directories = [Path(path) for path, _, _ in os.walk(directory, topdown=False)]
+    for path in (*directories, directory.parent):
         with contextlib.suppress(OSError):
             path.rmdir()
 
 
 @contextlib.contextmanager
-def opened(folder: Path) -> Iterator[int]:
+def opened(directory: Path) -> Iterator[int]:
     """Yield a file descriptor of the cgroup for attaching programs. Raises OSError."""
-    fd = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+    fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         yield fd
     finally:
         os.close(fd)
 
 
-def programs_on(cgroup: int, attach_types: Iterable[int]) -> list[Attached]:
+def programs_on(cgroup: int, attach_types: Iterable[int]) -> list[AttachedProgram]:
     """Return the Skep programs of any release attached directly to a cgroup, in execution order."""
     programs = []
     for attach_type in attach_types:
@@ -71,15 +71,15 @@ def programs_on(cgroup: int, attach_types: Iterable[int]) -> list[Attached]:
                 continue  # detached concurrently
             info = bpf.program_info(fd)
             if PROGRAM_NAME.fullmatch(info.name):
-                programs.append(Attached(attach_type, fd, info))
+                programs.append(AttachedProgram(attach_type, fd, info))
             else:
                 os.close(fd)
     return programs
 
 
-def program_names(folder: Path, attach_types: Iterable[int]) -> list[str]:
+def program_names(directory: Path, attach_types: Iterable[int]) -> list[str]:
     """Return the names of the Skep programs attached to a cgroup. Raises OSError."""
-    with opened(folder) as cgroup:
+    with opened(directory) as cgroup:
         programs = programs_on(cgroup, attach_types)
     for program in programs:
         os.close(program.fd)
@@ -95,12 +95,12 @@ def load(cgroup: int, name: str, code: bytes, attach_type: int) -> None:
         os.close(fd)
 
 
-def detach(cgroup: int, program: Attached) -> None:
+def detach(cgroup: int, program: AttachedProgram) -> None:
     """Detach a program and close its descriptor."""
     bpf.detach(cgroup, program.fd, program.attach_type)
     os.close(program.fd)
 
 
-def maps_of(program: Attached) -> dict[str, bpf.Map]:
+def maps_of(program: AttachedProgram) -> dict[str, bpf.Map]:
     """Open the program's maps and return them by name."""
     return dict(map(bpf.map_by_id, program.info.map_ids))

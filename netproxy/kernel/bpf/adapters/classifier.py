@@ -37,7 +37,7 @@ _ETH_P_IP = 0x0800
 _PRIORITY, _HANDLE = 0x5CE5, 1
 
 
-class Way(enum.IntEnum):
+class Direction(enum.IntEnum):
     """Packet direction. The value is the tc parent handle of the filter list."""
 
     IN = 0xFFFFFFF2
@@ -48,22 +48,22 @@ class Way(enum.IntEnum):
 class Filter:
     """A program attached to an interface, identified by its kernel-assigned ID."""
 
-    way: Way
+    direction: Direction
     name: str
     program_id: int
 
 
-def found(netlink: Netlink, index: int) -> tuple[Filter, ...]:
+def list_filters(netlink: Netlink, index: int) -> tuple[Filter, ...]:
     """Return Skep's filters on the interface with the given index. Raises OSError."""
     return tuple(
         tc_filter
-        for direction in Way
+        for direction in Direction
         for tc_filter, position in _filters(netlink, index, direction)
         if _is_own(position)
     )
 
 
-def attach(netlink: Netlink, index: int, way: Way, program: int, name: str) -> None:
+def attach(netlink: Netlink, index: int, direction: Direction, program: int, name: str) -> None:
     """Attach a program to an interface's IPv4 traffic, replacing any previous Skep filter.
 
     `program` is the program's file descriptor. Raises OSError, for example if a conflicting qdisc
@@ -71,14 +71,14 @@ def attach(netlink: Netlink, index: int, way: Way, program: int, name: str) -> N
     """
     fields = _FIELDS.pack(0, index, _CLSACT_HANDLE, _CLSACT, 0)
     qdisc = message(_NEW_QDISC, _CREATE | _EXCLUSIVE, fields, attribute(_KIND, b"clsact\0"))
-    netlink.ask([qdisc], but_for=(errno.EEXIST,))
+    netlink.execute([qdisc], ignore=(errno.EEXIST,))
     options = (
         attribute(_PROGRAM_FD, struct.pack("=I", program))
         + attribute(_PROGRAM_NAME, name.encode() + b"\0")
         + attribute(_FLAGS, struct.pack("=I", _DIRECT_ACTION))
     )
     kind = attribute(_KIND, b"bpf\0") + attribute(_OPTIONS, options)
-    netlink.ask([_filter(_NEW_FILTER, _CREATE | _REPLACE, index, way, kind)])
+    netlink.execute([_filter(_NEW_FILTER, _CREATE | _REPLACE, index, direction, kind)])
 
 
 def detach(netlink: Netlink, index: int) -> None:
@@ -86,34 +86,36 @@ def detach(netlink: Netlink, index: int) -> None:
     OSError.
     """
     is_shared = False
-    for direction in Way:
+    for direction in Direction:
         for _, position in _filters(netlink, index, direction):
             if _is_own(position):
-                netlink.ask(
+                netlink.execute(
                     [_filter(_DROP_FILTER, 0, index, direction, attribute(_KIND, b"bpf\0"))]
                 )
             else:
                 is_shared = True
     if not is_shared:
         fields = _FIELDS.pack(0, index, _CLSACT_HANDLE, _CLSACT, 0)
-        netlink.ask(
-            [message(_DROP_QDISC, 0, fields)], but_for=(errno.ENOENT, errno.EINVAL, errno.ENODEV)
+        netlink.execute(
+            [message(_DROP_QDISC, 0, fields)], ignore=(errno.ENOENT, errno.EINVAL, errno.ENODEV)
         )
 
 
-def _is_own(place: tuple[int, int]) -> bool:
-    return place == (_PRIORITY, _HANDLE)
+def _is_own(position: tuple[int, int]) -> bool:
+    return position == (_PRIORITY, _HANDLE)
 
 
-def _filter(number: int, flags: int, index: int, way: Way, kind: bytes) -> Message:
+def _filter(number: int, flags: int, index: int, direction: Direction, kind: bytes) -> Message:
     info = _PRIORITY << 16 | socket.htons(_ETH_P_IP)
-    return message(number, flags, _FIELDS.pack(0, index, _HANDLE, way, info), kind)
+    return message(number, flags, _FIELDS.pack(0, index, _HANDLE, direction, info), kind)
 
 
-def _filters(netlink: Netlink, index: int, way: Way) -> Iterator[tuple[Filter, tuple[int, int]]]:
+def _filters(
+    netlink: Netlink, index: int, direction: Direction
+) -> Iterator[tuple[Filter, tuple[int, int]]]:
     """Yield all filters for one direction, each with its priority and handle."""
     try:
-        responses = netlink.dump(message(_GET_FILTER, 0, _FIELDS.pack(0, index, 0, way, 0)))
+        responses = netlink.dump(message(_GET_FILTER, 0, _FIELDS.pack(0, index, 0, direction, 0)))
     except OSError as error:
         if error.errno in (errno.EINVAL, errno.ENOENT, errno.ENODEV):
             return  # the qdisc or the interface does not exist
@@ -126,4 +128,4 @@ def _filters(netlink: Netlink, index: int, way: Way) -> Iterator[tuple[Filter, t
         options = dict(attributes(parts.get(_OPTIONS, b"")))
         name = options.get(_PROGRAM_NAME, b"").rstrip(b"\0").decode(errors="replace")
         program_id = int.from_bytes(options.get(_PROGRAM_ID, b""), "little")
-        yield Filter(way, name, program_id), (info >> 16, handle)
+        yield Filter(direction, name, program_id), (info >> 16, handle)

@@ -17,7 +17,7 @@ P = TypeVar("P", bound=enum.Enum)
 
 
 @dataclass(frozen=True)
-class Kit(Generic[P]):
+class Collection(Generic[P]):
     """The specification of a set of programs and their shared maps."""
 
     specs: Mapping[str, MapSpec]
@@ -29,14 +29,14 @@ class Kit(Generic[P]):
     complete: P
     """The attach point of the program that references every map."""
 
-    def try_out(self) -> None:
+    def probe(self) -> None:
         """Load and unload every program. Raises OSError if the kernel rejects one."""
         with contextlib.ExitStack() as stack:
-            maps = self.make(stack)
+            maps = self.create_maps(stack)
             for point in type(self.complete):
                 os.close(maps.load(point))
 
-    def make(self, stack: contextlib.ExitStack) -> Maps[P]:
+    def create_maps(self, stack: contextlib.ExitStack) -> Maps[P]:
         """Create the maps and register them with `stack` for closing. Raises OSError."""
         maps = {}
         for map_name, spec in self.specs.items():
@@ -44,7 +44,7 @@ class Kit(Generic[P]):
             stack.callback(maps[map_name].close)
         return Maps(self, maps)
 
-    def take_over(self, filters: Iterable[Filter], stack: contextlib.ExitStack) -> Maps[P] | None:
+    def adopt_maps(self, filters: Iterable[Filter], stack: contextlib.ExitStack) -> Maps[P] | None:
         """Open the maps of an attached program from this release, or return None if there is none.
 
         Only the program that references every map is considered. The maps are registered with
@@ -53,7 +53,7 @@ class Kit(Generic[P]):
         name = self.name(self.complete)
         for tc_filter in filters:
             if tc_filter.name == name:
-                map_ids = _map_numbers(tc_filter)
+                map_ids = _map_ids(tc_filter)
                 maps = dict(map(bpf.map_by_id, map_ids))
                 for bpf_map in maps.values():
                     stack.callback(bpf_map.close)
@@ -65,25 +65,25 @@ class Kit(Generic[P]):
 class Maps(Generic[P]):
     """The open maps of a collection, by name. `ids` holds their kernel IDs if they were adopted."""
 
-    kit: Kit[P]
+    collection: Collection[P]
     by_name: Mapping[str, bpf.Map]
-    numbers: frozenset[int] = frozenset()
+    ids: frozenset[int] = frozenset()
 
-    def load(self, place: P) -> int:
+    def load(self, point: P) -> int:
         """Load the program for an attach point and return its file descriptor. Raises OSError."""
-        code = self.kit.build(
-            place, {map_name: bpf_map.fd for map_name, bpf_map in self.by_name.items()}
+        code = self.collection.build(
+            point, {map_name: bpf_map.fd for map_name, bpf_map in self.by_name.items()}
         )
-        return bpf.load_program(self.kit.name(place), code, bpf.PACKETS)
+        return bpf.load_program(self.collection.name(point), code, bpf.PACKETS)
 
-    def serve(self, present: Filter, place: P) -> bool:
+    def is_current(self, tc_filter: Filter, point: P) -> bool:
         """Return whether a filter runs the expected program with these maps. Raises OSError."""
-        is_same = present.name == self.kit.name(place)
-        return is_same and self.numbers.issuperset(_map_numbers(present))
+        is_same = tc_filter.name == self.collection.name(point)
+        return is_same and self.ids.issuperset(_map_ids(tc_filter))
 
 
-def _map_numbers(present: Filter) -> tuple[int, ...]:
-    fd = bpf.program_by_id(present.program_id)
+def _map_ids(tc_filter: Filter) -> tuple[int, ...]:
+    fd = bpf.program_by_id(tc_filter.program_id)
     try:
         return bpf.program_info(fd).map_ids
     finally:

@@ -7,15 +7,15 @@ import os
 from collections.abc import Mapping
 
 from skep.netproxy.kernel.bpf.adapters import bpf, classifier
-from skep.netproxy.kernel.bpf.adapters.classifier import Way
-from skep.netproxy.kernel.bpf.adapters.collection import Kit
+from skep.netproxy.kernel.bpf.adapters.classifier import Direction
+from skep.netproxy.kernel.bpf.adapters.collection import Collection
 from skep.netproxy.kernel.ingress.core.bridge_redirect import MAPS, Port, build, name
 from skep.netproxy.kernel.links.adapters import messages
 from skep.netproxy.kernel.links.core.names import INGRESS
 from skep.netproxy.kernel.links.core.observed import LinkRecord
 from skep.netproxy.linux.netlink import Netlink
 
-KIT = Kit(MAPS, build, name, Port.IN)
+COLLECTION = Collection(MAPS, build, name, Port.IN)
 
 
 def ensure() -> None:
@@ -27,15 +27,17 @@ def ensure() -> None:
         ports = _ports(netlink)
         if not ports:
             return
-        filters_by_index = {link.index: classifier.found(netlink, link.index) for link in ports}
+        filters_by_index = {
+            link.index: classifier.list_filters(netlink, link.index) for link in ports
+        }
         attached = [tc_filter for filters in filters_by_index.values() for tc_filter in filters]
-        maps = KIT.take_over(attached, stack) or KIT.make(stack)
+        maps = COLLECTION.adopt_maps(attached, stack) or COLLECTION.create_maps(stack)
         programs: dict[Port, int] = {}
         for link in ports:
             out = Port.OUT_BY_VXLAN if link.kind == "vxlan" else Port.OUT_BY_LINK
-            for direction, port in ((Way.IN, Port.IN), (Way.OUT, out)):
+            for direction, port in ((Direction.IN, Port.IN), (Direction.OUT, out)):
                 if any(
-                    tc_filter.way is direction and maps.serve(tc_filter, port)
+                    tc_filter.direction is direction and maps.is_current(tc_filter, port)
                     for tc_filter in filters_by_index[link.index]
                 ):
                     continue
@@ -51,9 +53,11 @@ def maps(netlink: Netlink, stack: contextlib.ExitStack) -> Mapping[str, bpf.Map]
     The maps are registered with `stack` for closing. Raises OSError.
     """
     filters = (
-        tc_filter for link in _ports(netlink) for tc_filter in classifier.found(netlink, link.index)
+        tc_filter
+        for link in _ports(netlink)
+        for tc_filter in classifier.list_filters(netlink, link.index)
     )
-    adopted = KIT.take_over(filters, stack)
+    adopted = COLLECTION.adopt_maps(filters, stack)
     return None if adopted is None else adopted.by_name
 
 

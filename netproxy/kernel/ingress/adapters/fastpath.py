@@ -12,11 +12,11 @@ import os
 from collections.abc import Iterable, Mapping
 
 from skep.netproxy.kernel.bpf.adapters import classifier
-from skep.netproxy.kernel.bpf.adapters.classifier import Way
-from skep.netproxy.kernel.bpf.adapters.collection import Kit, Maps
+from skep.netproxy.kernel.bpf.adapters.classifier import Direction
+from skep.netproxy.kernel.bpf.adapters.collection import Collection, Maps
 from skep.netproxy.kernel.ingress.core.fastpath import (
     MAPS,
-    Place,
+    AttachPoint,
     Traffic,
     build,
     name,
@@ -31,9 +31,9 @@ from skep.netproxy.linux.netns import SYSCTL, sysctl
 log = logging.getLogger(__name__)
 
 _LIBERAL = "netfilter/nf_conntrack_tcp_be_liberal"
-KIT = Kit(MAPS, build, name, Place.TASK_IN)
-_CLIENTS = {Way.IN: Place.CLIENT_IN, Way.OUT: Place.CLIENT_OUT}
-_TASKS = {Way.IN: Place.TASK_IN, Way.OUT: Place.TASK_OUT}
+COLLECTION = Collection(MAPS, build, name, AttachPoint.TASK_IN)
+_CLIENTS = {Direction.IN: AttachPoint.CLIENT_IN, Direction.OUT: AttachPoint.CLIENT_OUT}
+_TASKS = {Direction.IN: AttachPoint.TASK_IN, Direction.OUT: AttachPoint.TASK_OUT}
 
 
 def ensure(interface: str) -> None:
@@ -43,19 +43,21 @@ def ensure(interface: str) -> None:
     reject the programs are logged and skipped. Raises OSError.
     """
     with Netlink() as netlink, contextlib.ExitStack() as stack:
-        desired = _wanted(netlink, interface)
+        desired = _desired_programs(netlink, interface)
         if not any(link.name == interface for link in desired) or not (SYSCTL / _LIBERAL).exists():
             return
         sysctl(_LIBERAL, 1)
-        filters_by_index = {link.index: classifier.found(netlink, link.index) for link in desired}
+        filters_by_index = {
+            link.index: classifier.list_filters(netlink, link.index) for link in desired
+        }
         attached = [tc_filter for filters in filters_by_index.values() for tc_filter in filters]
-        maps = KIT.take_over(attached, stack) or KIT.make(stack)
-        programs: dict[Place, int] = {}
+        maps = COLLECTION.adopt_maps(attached, stack) or COLLECTION.create_maps(stack)
+        programs: dict[AttachPoint, int] = {}
         for link, points in desired.items():
             in_place = {
-                tc_filter.way
+                tc_filter.direction
                 for tc_filter in filters_by_index[link.index]
-                if maps.serve(tc_filter, points[tc_filter.way])
+                if maps.is_current(tc_filter, points[tc_filter.direction])
             }
             for direction in points.keys() - in_place:
                 point = points[direction]
@@ -75,7 +77,7 @@ def remove() -> None:
     """
     with Netlink() as netlink:
         for link in messages.links(netlink):
-            if classifier.found(netlink, link.index):
+            if classifier.list_filters(netlink, link.index):
                 classifier.detach(netlink, link.index)
 
 
@@ -83,7 +85,7 @@ def interfaces() -> tuple[str, ...]:
     """Return the names of the interfaces that have the programs attached. Raises OSError."""
     with Netlink() as netlink:
         links = messages.links(netlink)
-        return tuple(link.name for link in links if classifier.found(netlink, link.index))
+        return tuple(link.name for link in links if classifier.list_filters(netlink, link.index))
 
 
 def traffic(interface: str, ports: Iterable[int]) -> Mapping[int, Traffic]:
@@ -96,7 +98,7 @@ def traffic(interface: str, ports: Iterable[int]) -> Mapping[int, Traffic]:
         return {port: read_traffic(memory, port) for port in ports}
 
 
-def maps_at(interface: str, stack: contextlib.ExitStack) -> Maps[Place] | None:
+def maps_at(interface: str, stack: contextlib.ExitStack) -> Maps[AttachPoint] | None:
     """Open the maps of the programs on the node's ingress interface.
 
     Returns None unless the programs are from this release. The maps are registered with `stack` for
@@ -104,10 +106,14 @@ def maps_at(interface: str, stack: contextlib.ExitStack) -> Maps[Place] | None:
     """
     with Netlink() as netlink:
         index = messages.index_named(netlink, interface)
-        return KIT.take_over(classifier.found(netlink, index) if index else (), stack)
+        return COLLECTION.adopt_maps(
+            classifier.list_filters(netlink, index) if index else (), stack
+        )
 
 
-def _wanted(netlink: Netlink, interface: str) -> dict[LinkRecord, Mapping[Way, Place]]:
+def _desired_programs(
+    netlink: Netlink, interface: str
+) -> dict[LinkRecord, Mapping[Direction, AttachPoint]]:
     """Return the programs to attach to each interface.
 
     Members of a bridge or bond are covered by their master. The gateway interface is skipped

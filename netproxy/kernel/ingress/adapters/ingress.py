@@ -12,8 +12,8 @@ from pathlib import Path
 from skep.domain.wire_text import ALL_PORTS
 from skep.netproxy.core.stats import PortStats
 from skep.netproxy.kernel.ingress.adapters import bridge_redirect, fastpath, routes
-from skep.netproxy.kernel.ingress.adapters.notrack import Untracked
-from skep.netproxy.kernel.ingress.adapters.return_path import Doorway
+from skep.netproxy.kernel.ingress.adapters.notrack import NotrackManager
+from skep.netproxy.kernel.ingress.adapters.return_path import ReturnPathPrograms
 from skep.netproxy.kernel.ingress.core import reader, return_routes, table
 from skep.netproxy.kernel.ingress.core.return_routes import IngressLink, SourceRoute
 from skep.netproxy.kernel.ingress.core.table import (
@@ -35,7 +35,7 @@ log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True)
-class IngressWanted:
+class DesiredIngress:
     """The desired ingress state of a node."""
 
     ports: tuple[IngressPort, ...] = ()
@@ -47,7 +47,7 @@ class IngressWanted:
 
 
 @dataclass(frozen=True, slots=True)
-class _TaskWanted:
+class _DesiredTask:
     """The desired state of one task's namespace."""
 
     link: IngressLink
@@ -56,7 +56,7 @@ class _TaskWanted:
 
 
 @dataclass(frozen=True)
-class IngressObserved:
+class ObservedIngress:
     """The ingress state read from the kernel. None means that no table from this release exists."""
 
     ports: tuple[IngressPort, ...] | None
@@ -64,7 +64,7 @@ class IngressObserved:
     """The gateway subnets."""
     tasks: Mapping[str, tuple[SourceRoute, ...] | None]
     """The nodes that each task can route replies to, by namespace path."""
-    in_the_way: tuple[str, ...] = ()
+    conflicts: tuple[str, ...] = ()
     """Descriptions of third-party rules that drop connections."""
 
 
@@ -92,11 +92,11 @@ class Ingress:
         namespace: str | None,
         interface: str,
         *,
-        has_shortcut: bool = False,
+        use_fastpath: bool = False,
         sandbox: Path | None = None,
     ) -> None:
         self._nft = Nft()
-        self._has_shortcut = has_shortcut
+        self._use_fastpath = use_fastpath
         self._sandbox = sandbox
         self._node = node
         self._namespace = namespace
@@ -104,99 +104,99 @@ class Ingress:
         self._forwarded = (interface, HOST_GATEWAY)
         self._table = table.table_of(node)
         self._body = table.body_of(interface, map_type())
-        self._now: IngressTable | None = None
-        self._done: tuple[tuple[IngressPort, ...], Egress] | None = None
-        self._wanted: IngressWanted | None = None
+        self._current: IngressTable | None = None
+        self._applied_node: tuple[tuple[IngressPort, ...], Egress] | None = None
+        self._applied: DesiredIngress | None = None
         self._unsettled: set[PortKey] = set()
-        self._in_the_way: tuple[str, ...] = ()
-        self._tasks: NamespaceCache[_TaskWanted] = NamespaceCache()
-        self._doorway = Doorway()
-        self._untracked = Untracked(self._nft, interface)
+        self._conflicts: tuple[str, ...] = ()
+        self._tasks: NamespaceCache[_DesiredTask] = NamespaceCache()
+        self._return_path = ReturnPathPrograms()
+        self._untracked = NotrackManager(self._nft, interface)
 
     def close(self) -> None:
         """Close file descriptors. The kernel keeps forwarding traffic. Idempotent."""
-        self._doorway.close()
-        if self._has_shortcut:
+        self._return_path.close()
+        if self._use_fastpath:
             try:
                 # The next process may be from a release that cannot read these maps.
                 run_inside(self._namespace, self._untracked.stop)
             except OSError as error:
                 log.warning("connections=untracked why=%r", str(error))
 
-    def look(self) -> None:
+    def scan(self) -> None:
         """Scan untracked connections in the node's namespace; see `NotrackManager.scan`."""
-        run_inside(self._namespace, self._untracked.look)
+        run_inside(self._namespace, self._untracked.scan)
 
     @property
-    def why_tracked(self) -> str:
+    def tracking_reason(self) -> str:
         """The third-party rule that forces nftables to load balance all connections, or ""."""
-        return self._untracked.hindrance
+        return self._untracked.tracking_reason
 
-    def apply(self, wanted: IngressWanted) -> tuple[str, ...]:
+    def apply(self, desired: DesiredIngress) -> tuple[str, ...]:
         """Apply the desired state and return messages about failures and conflicting rules.
 
         Raises:
             Rejected: A port or node is invalid. Nothing is changed.
         """
-        if self._is_done(wanted):
-            return self._in_the_way
-        self._wanted = None
-        nodes = return_routes.check_routes(wanted.nodes)
-        ports = table.check_ports(wanted.ports)
-        table.check_egress(wanted.egress)
+        if self._is_applied(desired):
+            return self._conflicts
+        self._applied = None
+        nodes = return_routes.check_routes(desired.nodes)
+        ports = table.check_ports(desired.ports)
+        table.check_egress(desired.egress)
         # Set up the return routes in the tasks first.
         jobs = {}
-        udp_ports = [port for port in wanted.ports if port.protocol == "udp"]
-        for task, link in wanted.tasks.items():
+        udp_ports = [port for port in desired.ports if port.protocol == "udp"]
+        for task, link in desired.tasks.items():
             return_routes.check_link(link)
-            desired_task = _TaskWanted(link, nodes, table.udp_targets(udp_ports, link.address))
+            desired_task = _DesiredTask(link, nodes, table.udp_targets(udp_ports, link.address))
             jobs[task] = partial(self._apply_task, task, desired_task)
-        problems = attempt(ALL_PORTS, partial(self._open_doorway, wanted.tasks))
-        if self._has_shortcut and not wanted.tasks.keys() <= set(self._tasks.names()):
-            problems += attempt(ALL_PORTS, self._cross_sandbox)
+        problems = attempt(ALL_PORTS, partial(self._open_return_path, desired.tasks))
+        if self._use_fastpath and not desired.tasks.keys() <= set(self._tasks.names()):
+            problems += attempt(ALL_PORTS, self._sync_bridge_redirect)
         problems += self._on_tasks(jobs)
-        problems += attempt(ALL_PORTS, partial(self._doorway.let_in, nodes))
-        problems += attempt(ALL_PORTS, partial(self._apply_node, wanted, ports))
-        removed = set(self._tasks.names()) - set(wanted.tasks)
+        problems += attempt(ALL_PORTS, partial(self._return_path.set_nodes, nodes))
+        problems += attempt(ALL_PORTS, partial(self._apply_node, desired, ports))
+        removed = set(self._tasks.names()) - set(desired.tasks)
         problems += self._on_tasks({task: partial(self._drop_task, task) for task in removed})
-        self._wanted = None if problems else wanted
-        return (*problems, *self._in_the_way)
+        self._applied = None if problems else desired
+        return (*problems, *self._conflicts)
 
-    def _is_done(self, wanted: IngressWanted) -> bool:
+    def _is_applied(self, desired: DesiredIngress) -> bool:
         """Return whether this state was the last one applied, and to the same namespaces."""
         try:
-            return wanted == self._wanted and all(map(self._tasks.get, wanted.tasks))
+            return desired == self._applied and all(map(self._tasks.get, desired.tasks))
         except OSError:
             return False
 
     @property
-    def in_the_way(self) -> tuple[str, ...]:
+    def conflicts(self) -> tuple[str, ...]:
         """Third-party rules that drop connections. These do not count as failures of `apply`."""
-        return self._in_the_way
+        return self._conflicts
 
     def forget(self) -> None:
         """Drop the cached state, because another process may have changed the kernel state."""
-        self._done = self._now = self._wanted = None
+        self._applied_node = self._current = self._applied = None
         self._tasks.forget_all()
 
-    def observe(self, tasks: Mapping[str, IngressLink]) -> IngressObserved:
+    def observe(self, tasks: Mapping[str, IngressLink]) -> ObservedIngress:
         """Read the ingress state of the node and the given tasks. Raises NftFailed or OSError."""
         current = run_inside(self._namespace, self._read)
-        self._in_the_way = run_inside(self._namespace, self._read_in_the_way)
-        run_inside(self._namespace, self._place_shortcut)  # covers new interfaces too
-        self._cross_sandbox()
+        self._conflicts = run_inside(self._namespace, self._read_conflicts)
+        run_inside(self._namespace, self._sync_fastpath)  # covers new interfaces too
+        self._sync_bridge_redirect()
         nodes_by_task = {
             task: run_inside(task, partial(self._read_task, link.interface))
             for task, link in tasks.items()
         }
-        return IngressObserved(
+        return ObservedIngress(
             ports=None if current is None else current.ports(),
             gateways=None if current is None else tuple(sorted(current.gateways)),
             tasks={
                 task: None if nodes is None else tuple(sorted(nodes, key=lambda n: n.number))
                 for task, nodes in nodes_by_task.items()
             },
-            in_the_way=self._in_the_way,
+            conflicts=self._conflicts,
         )
 
     def counters(self) -> tuple[tuple[PortStats, ...], int]:
@@ -212,7 +212,7 @@ class Ingress:
             return (), 0
         ports, strays = reader.read_counters(listing)
         fastpath_traffic = fastpath.traffic(self._interface, reader.tcp_ports(ports))
-        return reader.with_shortcut(ports, fastpath_traffic), strays
+        return reader.add_fastpath_traffic(ports, fastpath_traffic), strays
 
     def clean(self, tasks: Iterable[str] = ()) -> tuple[str, ...]:
         """Remove all ingress state and return any error messages. Idempotent.
@@ -229,44 +229,44 @@ class Ingress:
         """Remove the node's programs and rules. Must be called in the node's namespace."""
         fastpath.remove()
         self._nft.delete(self._table)
-        self._nft.leave_docker(self._forwarded)
+        self._nft.remove_docker_rules(self._forwarded)
 
-    def _apply_node(self, wanted: IngressWanted, ports: Mapping[PortKey, IngressPort]) -> None:
-        state = (wanted.ports, wanted.egress)
-        if state == self._done:
+    def _apply_node(self, desired: DesiredIngress, ports: Mapping[PortKey, IngressPort]) -> None:
+        state = (desired.ports, desired.egress)
+        if state == self._applied_node:
             return
-        self._done = None
-        was_cached = self._now is not None
+        self._applied_node = None
+        was_cached = self._current is not None
         try:
-            run_inside(self._namespace, partial(self._pass, wanted, ports))
+            run_inside(self._namespace, partial(self._sync_node, desired, ports))
         except NftFailed:
             if not was_cached:
                 raise
             # Another process may have changed the table. Reread it and retry.
-            self._now = None
-            run_inside(self._namespace, partial(self._pass, wanted, ports))
-        self._done = state
+            self._current = None
+            run_inside(self._namespace, partial(self._sync_node, desired, ports))
+        self._applied_node = state
 
-    def _pass(self, wanted: IngressWanted, ports: Mapping[PortKey, IngressPort]) -> None:
+    def _sync_node(self, desired: DesiredIngress, ports: Mapping[PortKey, IngressPort]) -> None:
         """Update the node's rules and conntrack entries. Must be called in the node's namespace."""
-        is_new = self._now is None or not ports.keys() <= self._now.published()
+        is_new = self._current is None or not ports.keys() <= self._current.published()
         if is_new:
             # Commands that publish a port report whether it is reachable.
-            self._in_the_way = self._read_in_the_way()
-        if self._now is None:
+            self._conflicts = self._read_conflicts()
+        if self._current is None:
             sysctl("ipv4/ip_forward", 1)
             reuse_ports()
-            self._now = self._read()
+            self._current = self._read()
             self._unsettled.update(ports)
-        change = table.change(self._node, self._body, self._now, wanted.ports, wanted.egress)
+        change = table.change(self._node, self._body, self._current, desired.ports, desired.egress)
         self._unsettled.update(change.touched)
         if change.script:
             self._nft.run(change.script)
-        self._now = change.after
+        self._current = change.after
         if is_new:
-            self._place_shortcut()
-        if self._has_shortcut:
-            self._untracked.choose_among(wanted.ports)
+            self._sync_fastpath()
+        if self._use_fastpath:
+            self._untracked.set_ports(desired.ports)
         targets = [
             (
                 key[0],
@@ -275,35 +275,37 @@ class Ingress:
             for key in sorted(self._unsettled)
         ]
         for protocol in (TCP, UDP):
-            conntrack.settle(protocol, [target for number, target in targets if number == protocol])
+            conntrack.delete_stale_flows(
+                protocol, [target for number, target in targets if number == protocol]
+            )
         self._unsettled.clear()
 
     def _read(self) -> IngressTable | None:
         listing = self._nft.read(self._table)
         return None if listing is None else reader.read_table(self._body, listing)
 
-    def _read_in_the_way(self) -> tuple[str, ...]:
-        self._nft.pass_docker(self._forwarded)
+    def _read_conflicts(self) -> tuple[str, ...]:
+        self._nft.add_docker_rules(self._forwarded)
         drops = self._nft.forward_drops(self._interface)
         return reader.forward_problems(drops, self._interface)
 
-    def _place_shortcut(self) -> None:
+    def _sync_fastpath(self) -> None:
         """Attach or remove the fast path programs.
 
         Must be called in the node's namespace, after connection tracking has been enabled.
         """
-        if self._has_shortcut:
+        if self._use_fastpath:
             fastpath.ensure(self._interface)
         else:
             self._untracked.stop()
             fastpath.remove()
 
-    def _open_doorway(self, tasks: Mapping[str, IngressLink]) -> None:
-        self._doorway.open(tasks, for_new=self._has_shortcut)
+    def _open_return_path(self, tasks: Mapping[str, IngressLink]) -> None:
+        self._return_path.open(tasks, create=self._use_fastpath)
 
-    def _cross_sandbox(self) -> None:
+    def _sync_bridge_redirect(self) -> None:
         if self._sandbox is not None:
-            sync = bridge_redirect.ensure if self._has_shortcut else fastpath.remove
+            sync = bridge_redirect.ensure if self._use_fastpath else fastpath.remove
             run_inside(self._sandbox, sync)
 
     def _on_tasks(self, jobs: Mapping[str, partial[None]]) -> tuple[str, ...]:
@@ -313,60 +315,60 @@ class Ingress:
         )
         return tuple(problem for _, problems in results for problem in problems)
 
-    def _apply_task(self, task: str, wanted: _TaskWanted) -> None:
+    def _apply_task(self, task: str, desired: _DesiredTask) -> None:
         cached = self._tasks.get(task)
-        if cached == wanted:
+        if cached == desired:
             return
         self._tasks.forget(task)
-        is_same_link = cached is not None and cached.link == wanted.link
+        is_same_link = cached is not None and cached.link == desired.link
         observed = cached.nodes if cached is not None and is_same_link else None
         try:
-            run_inside(task, partial(self._pass_task, observed, wanted))
+            run_inside(task, partial(self._sync_task, observed, desired))
         except NftFailed:
             if observed is None:
                 raise
-            run_inside(task, partial(self._pass_task, None, wanted))
-        self._tasks.set(task, wanted)
+            run_inside(task, partial(self._sync_task, None, desired))
+        self._tasks.set(task, desired)
 
-    def _pass_task(self, seen: frozenset[SourceRoute] | None, wanted: _TaskWanted) -> None:
+    def _sync_task(self, observed: frozenset[SourceRoute] | None, desired: _DesiredTask) -> None:
         """Update a task's return path. Must be called in the task's namespace.
 
         Routes are added before the marks that select them.
         """
-        interface = wanted.link.interface
-        if seen is None:
+        interface = desired.link.interface
+        if observed is None:
             # Accepted sockets inherit the packet's mark, which saves a second route lookup per
             # packet.
             sysctl("ipv4/tcp_fwmark_accept", 1)
-            seen = self._read_rules(interface)
+            observed = self._read_rules(interface)
         change = routes.add_routing(
-            return_routes.routing_of(wanted.link, wanted.nodes, wanted.udp_ports)
+            return_routes.routing_of(desired.link, desired.nodes, desired.udp_ports)
         )
-        if self._has_doorway(interface):
-            self._doorway.put(interface)
-            seen = self._read_rules(interface)
-        if wanted.udp_ports or not self._doorway.is_at(interface):
+        if self._uses_bpf_return_path(interface):
+            self._return_path.attach(interface)
+            observed = self._read_rules(interface)
+        if desired.udp_ports or not self._return_path.is_attached(interface):
             # Debian 12's kernel looks up a packet's socket before the rules rewrite its port. If
             # two connections had the same tuple, packets of the second would be delivered to the
             # first.
             sysctl("ipv4/tcp_early_demux", 0)
-            script = return_routes.change(self._node, interface, seen, wanted.nodes)
+            script = return_routes.change(self._node, interface, observed, desired.nodes)
             if script:
                 self._nft.run(script)
-        elif seen is not None:
+        elif observed is not None:
             self._nft.delete(return_routes.table_of(self._node))
         routes.remove_routing(change)
 
-    def _has_doorway(self, interface: str) -> bool:
+    def _uses_bpf_return_path(self, interface: str) -> bool:
         """Return whether the task has the return path programs, or is new and should get them."""
-        if not self._doorway.is_open:
+        if not self._return_path.is_open:
             return False
         has_rules = self._nft.has(return_routes.table_of(self._node))
-        return self._doorway.is_at(interface) or (self._has_shortcut and not has_rules)
+        return self._return_path.is_attached(interface) or (self._use_fastpath and not has_rules)
 
     def _read_task(self, interface: str) -> frozenset[SourceRoute] | None:
         """Return the nodes that the task can route replies to."""
-        nodes = self._doorway.nodes(interface)
+        nodes = self._return_path.nodes(interface)
         return self._read_rules(interface) if nodes is None else nodes
 
     def _read_rules(self, interface: str) -> frozenset[SourceRoute] | None:
@@ -385,29 +387,33 @@ class Ingress:
         routes.clear_routing()
 
 
-def differences(wanted: IngressWanted, seen: IngressObserved) -> list[str]:
+def differences(desired: DesiredIngress, observed: ObservedIngress) -> list[str]:
     """Describe how the observed ingress state differs from the desired state.
 
     See `NetproxyApplied` for the meaning of the message prefixes.
     """
-    problems = list(seen.in_the_way)
-    if seen.ports is None:
+    problems = list(observed.conflicts)
+    if observed.ports is None:
         return [*problems, f"{ALL_PORTS}: the nftables table is missing or has been modified"]
-    actual = {(p.protocol, p.published): set(p.backends) for p in seen.ports}
-    for port in wanted.ports:
+    actual = {(p.protocol, p.published): set(p.backends) for p in observed.ports}
+    for port in desired.ports:
         backends = actual.pop((port.protocol, port.published), None)
         if backends != set(port.backends):
-            state = "is not open" if backends is None else f"forwards to {_listed(backends)}"
+            state = (
+                "is not open" if backends is None else f"forwards to {_format_addresses(backends)}"
+            )
             subject = f"{port.service_name}: port {port.published}/{port.protocol}"
-            problems.append(f"{subject} {state}, but should forward to {_listed(port.backends)}")
+            problems.append(
+                f"{subject} {state}, but should forward to {_format_addresses(port.backends)}"
+            )
     problems += [f"published port {n}/{name} should not be open" for name, n in actual]
-    for path, nodes in seen.tasks.items():
-        if nodes is None or set(nodes) != set(wanted.nodes):
+    for path, nodes in observed.tasks.items():
+        if nodes is None or set(nodes) != set(desired.nodes):
             problems.append(
                 f"{ALL_PORTS}: return routes in {path} do not match the cluster's nodes"
             )
     return problems
 
 
-def _listed(addresses: Iterable[str]) -> str:
+def _format_addresses(addresses: Iterable[str]) -> str:
     return ", ".join(sorted(addresses)) or "nothing"

@@ -8,7 +8,7 @@ from skep.errors import Rejected
 from skep.netproxy.kernel.ingress.adapters import bridge_redirect, fastpath, return_path
 
 
-def choose(wanted: str) -> tuple[bool, str]:
+def choose(requested: str) -> tuple[bool, str]:
     """Return whether to use BPF for published ports, and a description of the choice.
 
     Args:
@@ -17,20 +17,20 @@ def choose(wanted: str) -> tuple[bool, str]:
     Raises:
         Rejected: BPF was requested but is not supported.
     """
-    if wanted == "nft":
+    if requested == "nft":
         return False, "published ports via nft"
-    if (reason := supported()) is None:
+    if (reason := unsupported_reason()) is None:
         return True, "published ports via bpf"
-    if wanted == "bpf":
+    if requested == "bpf":
         raise Rejected(f"cannot use BPF for published ports: {reason}; use --ports nft instead")
     return False, f"published ports via nft (BPF unavailable: {reason})"
 
 
-def supported() -> str | None:
+def unsupported_reason() -> str | None:
     """Return why this host cannot use BPF for published ports, or None if it can."""
     try:
-        for collection in (fastpath.KIT, bridge_redirect.KIT, return_path.KIT):
-            collection.try_out()
+        for collection in (fastpath.COLLECTION, bridge_redirect.COLLECTION, return_path.COLLECTION):
+            collection.probe()
     except OSError as error:
         if error.errno == errno.EPERM:
             return "bpf(2) is not permitted: netproxy requires CAP_BPF and CAP_NET_ADMIN (root)"

@@ -20,7 +20,7 @@ from skep.netproxy.kernel.ingress.core.table import IngressPort
 from skep.netproxy.kernel.nft.adapters import conntrack
 from skep.netproxy.kernel.nft.adapters.firewall import Firewall
 from skep.netproxy.kernel.nft.adapters.nft import Nft
-from skep.netproxy.linux.resets import Ends
+from skep.netproxy.linux.resets import ConnectionTuple
 
 log = logging.getLogger(__name__)
 
@@ -28,7 +28,7 @@ log = logging.getLogger(__name__)
 STOP_PERIOD_S = 0.01
 
 
-class Untracked:
+class NotrackManager:
     """Manager for the untracked connections of a node.
 
     `interface` is the node's link to the ingress network. The methods do nothing unless the
@@ -40,20 +40,20 @@ class Untracked:
     def __init__(self, nft: Nft, interface: str) -> None:
         self._firewall = Firewall(nft)
         self._interface = interface
-        self._wanted: Mapping[int, IngressPort] | None = None
+        self._desired: Mapping[int, IngressPort] | None = None
         # The IDs of the maps that were last written, and the ports written to them.
         self._written: tuple[frozenset[int], Mapping[int, IngressPort]] | None = None
         self._paused_until_ns = 0
-        self.hindrance = ""
+        self.tracking_reason = ""
 
-    def choose_among(self, ports: Iterable[IngressPort]) -> None:
+    def set_ports(self, ports: Iterable[IngressPort]) -> None:
         """Set the ports and backends that BPF uses for new connections."""
-        self._wanted = {port.published: port for port in ports if notrack.can_choose(port)}
+        self._desired = {port.published: port for port in ports if notrack.is_eligible(port)}
         with contextlib.ExitStack() as stack:
             if maps := fastpath.maps_at(self._interface, stack):
-                self._write_ports(maps.by_name["skep_ports"], maps.numbers, self._wanted)
+                self._write_ports(maps.by_name["skep_ports"], maps.ids, self._desired)
 
-    def look(self) -> None:
+    def scan(self) -> None:
         """Hand long-lived connections over to conntrack, and renew or revoke the permit.
 
         Must be called every `SCAN_PERIOD_S`.
@@ -68,13 +68,13 @@ class Untracked:
             )
             if count > notrack.HANDOVERS_LIMIT:
                 self._paused_until_ns = now_ns + notrack.PAUSE_NS
-            if self._wanted is None:
+            if self._desired is None:
                 return
-            self._write_ports(maps.by_name["skep_ports"], maps.numbers, self._wanted)
-            reason = self._firewall.why_it_needs_all()
-            if reason != self.hindrance:
+            self._write_ports(maps.by_name["skep_ports"], maps.ids, self._desired)
+            reason = self._firewall.tracking_reason()
+            if reason != self.tracking_reason:
                 log.info("connections=%s why=%r", "tracked" if reason else "untracked", reason)
-            self.hindrance = reason
+            self.tracking_reason = reason
             is_permitted = not reason and now_ns >= self._paused_until_ns
             until_ns = now_ns + notrack.PERMIT_NS if is_permitted else 0
             maps.by_name["skep_permit"].update([notrack.permit_entry(until_ns)])
@@ -84,27 +84,29 @@ class Untracked:
 
         Waits up to `STOP_NS` for handshakes in progress.
         """
-        self._wanted = None
+        self._desired = None
         with contextlib.ExitStack() as stack:
             if maps := fastpath.maps_at(self._interface, stack):
                 maps.by_name["skep_permit"].update([notrack.permit_entry(0)])
                 _hand_over_all(maps.by_name["skep_untracked"])
 
     def _write_ports(
-        self, there: bpf.Map, numbers: frozenset[int], wanted: Mapping[int, IngressPort]
+        self, ports_map: bpf.Map, map_ids: frozenset[int], desired: Mapping[int, IngressPort]
     ) -> None:
         written, self._written = self._written, None
         before: Mapping[int, IngressPort] = {}
-        if written is not None and written[0] == numbers:
+        if written is not None and written[0] == map_ids:
             before = written[1]
-            removed = set(map(notrack.port_key, before.keys() - wanted.keys()))
+            removed = set(map(notrack.port_key, before.keys() - desired.keys()))
         else:
-            removed = {key for key, _ in there.items()} - set(map(notrack.port_key, wanted))
-        there.delete(sorted(removed))
-        if before is not wanted:
-            changed = (port for number, port in wanted.items() if before.get(number) != port)
-            there.update([(notrack.port_key(p.published), notrack.port_value(p)) for p in changed])
-        self._written = numbers, wanted
+            removed = {key for key, _ in ports_map.items()} - set(map(notrack.port_key, desired))
+        ports_map.delete(sorted(removed))
+        if before is not desired:
+            changed = (port for number, port in desired.items() if before.get(number) != port)
+            ports_map.update(
+                [(notrack.port_key(p.published), notrack.port_value(p)) for p in changed]
+            )
+        self._written = map_ids, desired
 
 
 def _hand_over_all(flows: bpf.Map) -> None:
@@ -112,7 +114,7 @@ def _hand_over_all(flows: bpf.Map) -> None:
     while True:
         _hand_over(flows, lambda connection: connection.stage is Stage.ESTABLISHED)
         now_ns = time.monotonic_ns()
-        if now_ns >= until_ns or not any(c.is_wanted(now_ns) for c in _connections(flows).values()):
+        if now_ns >= until_ns or not any(c.is_live(now_ns) for c in _connections(flows).values()):
             return
         time.sleep(STOP_PERIOD_S)
 
@@ -143,9 +145,9 @@ def _hand_over_one(flows: bpf.Map, key: bytes, connection: Connection) -> None:
         value = flows.lookup(key)
         return value is not None and notrack.read_connection(key, value) == connection
 
-    client_ends = Ends(*connection.client, *connection.node)
+    client_ends = ConnectionTuple(*connection.client, *connection.node)
     # If the connection has closed, conntrack may be tracking a new one with the same tuple.
-    if is_unchanged() and conntrack.adopt(client_ends, connection.task, connection.ended_sides):
+    if is_unchanged() and conntrack.adopt(client_ends, connection.task, connection.closed_sides):
         if is_unchanged():
             flows.delete([key])
         else:

@@ -9,10 +9,10 @@ from functools import partial
 
 from skep.netproxy.kernel.bpf.adapters import classifier
 from skep.netproxy.kernel.bpf.adapters.classifier import Filter
-from skep.netproxy.kernel.bpf.adapters.collection import Kit, Maps
+from skep.netproxy.kernel.bpf.adapters.collection import Collection, Maps
 from skep.netproxy.kernel.ingress.core.return_path import (
     MAPS,
-    Way,
+    Direction,
     build,
     name,
     node_entries,
@@ -23,11 +23,11 @@ from skep.netproxy.kernel.links.adapters import messages
 from skep.netproxy.linux.netlink import Netlink
 from skep.netproxy.linux.netns import run_inside, sysctl
 
-KIT = Kit(MAPS, build, name, Way.IN)
-_WAYS = {classifier.Way.IN: Way.IN, classifier.Way.OUT: Way.OUT}
+COLLECTION = Collection(MAPS, build, name, Direction.IN)
+_DIRECTIONS = {classifier.Direction.IN: Direction.IN, classifier.Direction.OUT: Direction.OUT}
 
 
-class Doorway:
+class ReturnPathPrograms:
     """The return path programs of a node's tasks, and their shared maps. All methods block.
 
     A task keeps the mode it started with: either these programs or the `return_routes` rules.
@@ -35,11 +35,11 @@ class Doorway:
 
     def __init__(self) -> None:
         self._opened = contextlib.ExitStack()
-        self._maps: Maps[Way] | None = None
-        self._programs: dict[Way, int] = {}
+        self._maps: Maps[Direction] | None = None
+        self._programs: dict[Direction, int] = {}
         self._searched: set[str] = set()
 
-    def open(self, tasks: Mapping[str, IngressLink], *, for_new: bool) -> None:
+    def open(self, tasks: Mapping[str, IngressLink], *, create: bool) -> None:
         """Adopt the maps that a previous process left in one of the tasks, and load the programs.
 
         If there are none to adopt and `create` is set, new maps are created. Raises OSError.
@@ -49,15 +49,15 @@ class Doorway:
         maps = None
         for path in tasks.keys() - self._searched:
             with contextlib.suppress(FileNotFoundError):
-                filters = run_inside(path, partial(_found_on, tasks[path].interface))
-                maps = maps or KIT.take_over(filters, self._opened)
+                filters = run_inside(path, partial(_filters_on, tasks[path].interface))
+                maps = maps or COLLECTION.adopt_maps(filters, self._opened)
             self._searched.add(path)
         self._searched &= tasks.keys()
         if maps is None:
-            if not (for_new and tasks):
+            if not (create and tasks):
                 return
-            maps = KIT.make(self._opened)
-        for direction in Way:
+            maps = COLLECTION.create_maps(self._opened)
+        for direction in Direction:
             self._programs[direction] = maps.load(direction)
             self._opened.callback(os.close, self._programs[direction])
         self._maps = maps
@@ -72,7 +72,7 @@ class Doorway:
         """Whether the programs are loaded."""
         return self._maps is not None
 
-    def let_in(self, nodes: Iterable[SourceRoute]) -> None:
+    def set_nodes(self, nodes: Iterable[SourceRoute]) -> None:
         """Set the nodes from which tasks accept connections. Raises OSError."""
         if self._maps is not None:
             table, desired = self._maps.by_name["skep_nodes"], node_entries(nodes)
@@ -82,20 +82,23 @@ class Doorway:
 
     # ----------------------------------------------------- must be called in a task's namespace
 
-    def is_at(self, interface: str) -> bool:
+    def is_attached(self, interface: str) -> bool:
         """Return whether the programs are attached to the task's interface. Raises OSError."""
-        return self._maps is not None and bool(_found_on(interface))
+        return self._maps is not None and bool(_filters_on(interface))
 
-    def put(self, interface: str) -> None:
+    def attach(self, interface: str) -> None:
         """Attach the programs to the task's interface. Raises OSError."""
         assert self._maps is not None, "the programs are not loaded"
         # Replies that have no socket, such as resets, inherit the mark of the incoming packet.
         sysctl("ipv4/fwmark_reflect", 1)
         with Netlink() as netlink:
             index = messages.index_named(netlink, interface)
-            attached = {tc_filter.way: tc_filter for tc_filter in classifier.found(netlink, index)}
-            for tc_direction, direction in _WAYS.items():
-                if tc_direction not in attached or not self._maps.serve(
+            attached = {
+                tc_filter.direction: tc_filter
+                for tc_filter in classifier.list_filters(netlink, index)
+            }
+            for tc_direction, direction in _DIRECTIONS.items():
+                if tc_direction not in attached or not self._maps.is_current(
                     attached[tc_direction], direction
                 ):
                     program = self._programs[direction]
@@ -106,12 +109,12 @@ class Doorway:
 
         Returns None if the programs are not attached.
         """
-        if self._maps is None or not self.is_at(interface):
+        if self._maps is None or not self.is_attached(interface):
             return None
         return read_nodes(self._maps.by_name["skep_nodes"].items())
 
 
-def _found_on(interface: str) -> tuple[Filter, ...]:
+def _filters_on(interface: str) -> tuple[Filter, ...]:
     with Netlink() as netlink:
         index = messages.index_named(netlink, interface)
-        return classifier.found(netlink, index) if index else ()
+        return classifier.list_filters(netlink, index) if index else ()

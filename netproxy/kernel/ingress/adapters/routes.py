@@ -24,13 +24,13 @@ _AF_INET = 2
 _NO_ADDRESS = "0.0.0.0"
 
 
-def add_routing(wanted: Routing) -> Routing:
+def add_routing(desired: Routing) -> Routing:
     """Add missing rules and routes, and return the stale ones for `remove_routing`.
 
     Raises OSError.
     """
     with IPRoute() as links:
-        added, stale = changes(_routing(links), wanted)
+        added, stale = changes(_routing(links), desired)
         for table, gateway in added.gateways.items():
             _route(links, "replace", table, gateway=gateway)
         for rule in added.rules:
@@ -38,13 +38,13 @@ def add_routing(wanted: Routing) -> Routing:
     return stale
 
 
-def remove_routing(left_over: Routing) -> None:
+def remove_routing(stale: Routing) -> None:
     """Remove these rules and routes. Raises OSError."""
-    if left_over != NO_ROUTING:
+    if stale != NO_ROUTING:
         with IPRoute() as links:
-            for rule in left_over.rules:
+            for rule in stale.rules:
                 _rule(links, "del", rule)
-            for table in left_over.gateways:
+            for table in stale.gateways:
                 _route(links, "del", table)
 
 

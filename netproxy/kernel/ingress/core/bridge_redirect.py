@@ -11,7 +11,7 @@ import enum
 import functools
 from collections.abc import Mapping
 
-from skep.netproxy.kernel.bpf.core import Assembler, Helper, MapSpec, MapType, Register, format_of
+from skep.netproxy.kernel.bpf.core import Assembler, Helper, MapSpec, MapType, Register, fingerprint
 from skep.netproxy.kernel.ingress.core import packets
 
 R0, R1, R2, R3, R4, R5, R6, R7, R8, R9, FP = Register
@@ -39,7 +39,7 @@ _TAKEN = 1
 
 def build(port: Port, maps: Mapping[str, int]) -> bytes:
     """Assemble one program. `maps` holds the file descriptors of `MAPS`."""
-    return _written(port).assemble(maps)
+    return _emit_program(port).assemble(maps)
 
 
 def name(port: Port) -> str:
@@ -50,14 +50,14 @@ def name(port: Port) -> str:
 @functools.cache
 def program_format() -> str:
     """Return a seven-character hash of all programs and maps, used in program names."""
-    return format_of(MAPS, Port, build)
+    return fingerprint(MAPS, Port, build)
 
 
-def _written(port: Port) -> Assembler:
+def _emit_program(port: Port) -> Assembler:
     a = Assembler()
     packets.begin(a)
     if port is not Port.IN:
-        a.load(R1, R6, packets.NOTE, 4)
+        a.load(R1, R6, packets.TC_INDEX, 4)
         a.jump_if(R1, "!=", 0, "next")  # the packet bypassed the bridge
     packets.find(a, packets.ETHERNET_BYTES)
     a.load(R1, R7, 0, 4)
@@ -66,7 +66,7 @@ def _written(port: Port) -> Assembler:
     a.load(R1, R7, 4, 2)
     a.store(FP, _KEY + 4, R1, 4)
     if port is Port.IN:
-        _cross(a)
+        _redirect(a)
     else:
         a.load(R1, R6, packets.INTERFACE, 4)
         a.store(FP, _VALUE + _TO, R1, 4)
@@ -79,7 +79,7 @@ def _written(port: Port) -> Assembler:
     return a
 
 
-def _cross(a: Assembler) -> None:
+def _redirect(a: Assembler) -> None:
     a.lookup("skep_places", _KEY)
     a.jump_if(R0, "==", 0, "next")
     a.compute(R8, "=", R0)
@@ -91,13 +91,13 @@ def _cross(a: Assembler) -> None:
     a.compute(R2, "=", 0)
     a.jump_if(R3, "!=", 0, "link")
     a.compute(R4, "=", _TAKEN)
-    a.store(R6, packets.NOTE, R4, 4)
+    a.store(R6, packets.TC_INDEX, R4, 4)
     a.call(Helper.REDIRECT)
     a.exit()
     a.label("link")
     # The packet was not addressed to this port, and kernels before 6.16 do not reset its type.
     a.compute(R1, "=", R6)
-    a.compute(R2, "=", packets.TO_US)
+    a.compute(R2, "=", packets.PACKET_HOST)
     a.call(Helper.CHANGE_PACKET_TYPE)
     a.load(R1, R8, _TO, 4)
     a.compute(R2, "=", 0)

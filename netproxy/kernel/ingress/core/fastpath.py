@@ -41,7 +41,7 @@ from skep.netproxy.kernel.bpf.core import (
     MapSpec,
     MapType,
     Register,
-    format_of,
+    fingerprint,
 )
 from skep.netproxy.kernel.ingress.core import notrack, notrack_programs, packets
 
@@ -54,7 +54,7 @@ R0, R1, R2, R3, R4, R5, R6, R7, R8, R9, FP = Register
 # evicts the least recently used flows, which then take the slow path.
 FLOW_COUNT = 64 * 1024
 # One in this many packets of an uncached connection creates a flow entry.
-NOTED_OF = 16
+SAMPLE_RATE = 16
 
 MAPS: Mapping[str, MapSpec] = {
     # (source, destination, ports) of an incoming packet -> translation and output interface
@@ -75,7 +75,7 @@ class Traffic(NamedTuple):
     connections: int = 0
 
 
-class Place(enum.Enum):
+class AttachPoint(enum.Enum):
     """Where a program is attached. The value is the program's name suffix."""
 
     CLIENT_IN = "ci"
@@ -100,20 +100,20 @@ _SIZE, _UNTIL = 28, 32
 _SEEN_SEQUENCES, _SEEN_BY = 16, 24
 
 
-def build(place: Place, maps: Mapping[str, int]) -> bytes:
+def build(point: AttachPoint, maps: Mapping[str, int]) -> bytes:
     """Assemble one program. `maps` holds the file descriptors of `MAPS`."""
-    return _written(place).assemble(maps)
+    return _emit_program(point).assemble(maps)
 
 
-def name(place: Place) -> str:
+def name(point: AttachPoint) -> str:
     """Return the program's name in the kernel."""
-    return f"skep{program_format()}_{place.value}"
+    return f"skep{program_format()}_{point.value}"
 
 
 @functools.cache
 def program_format() -> str:
     """Return a seven-character hash of all programs and maps, used in program names."""
-    return format_of(MAPS, Place, build)
+    return fingerprint(MAPS, AttachPoint, build)
 
 
 def read_traffic(memory: ReadableBuffer, published: int) -> Traffic:
@@ -122,26 +122,26 @@ def read_traffic(memory: ReadableBuffer, published: int) -> Traffic:
     return Traffic(*struct.unpack_from("<3Q", memory, index * packets.COUNTERS_BYTES))
 
 
-def _written(place: Place) -> Assembler:
+def _emit_program(point: AttachPoint) -> Assembler:
     a = Assembler()
-    if place is Place.TASK_IN:
+    if point is AttachPoint.TASK_IN:
         # Reference every map, so that the next process can find them all through this program, of
         # which each node has one.
         for map_name in notrack.MAPS:
             a.load_map(R0, map_name)
     packets.begin(a)
-    if place in (Place.CLIENT_IN, Place.TASK_IN):
-        _enter(a, place)
+    if point in (AttachPoint.CLIENT_IN, AttachPoint.TASK_IN):
+        _enter(a, point)
     else:
-        _leave(a, place)
+        _leave(a, point)
     packets.end(a)
     return a
 
 
-def _enter(a: Assembler, place: Place) -> None:
-    from_client = place is Place.CLIENT_IN
+def _enter(a: Assembler, point: AttachPoint) -> None:
+    from_client = point is AttachPoint.CLIENT_IN
     a.load(R1, R6, packets.PACKET_TYPE, 4)
-    a.jump_if(R1, "!=", packets.TO_US, "next")
+    a.jump_if(R1, "!=", packets.PACKET_HOST, "next")
     packets.pull_headers(a)
     packets.find_tcp(a, "fragment" if from_client else "next")
     packets.store_key(a, _KEY)
@@ -162,7 +162,7 @@ def _enter(a: Assembler, place: Place) -> None:
     a.label("send")
     _count(a)
     _translate(a, packets.DESTINATION if from_client else packets.SOURCE)
-    a.load(R1, R8, packets.SEND_BY, 4)
+    a.load(R1, R8, packets.OUTPUT_IFINDEX, 4)
     a.compute(R2, "=", 0)
     # Redirect packets for tasks straight to the peer of the node's ingress veth.
     a.call(Helper.REDIRECT_PEER if from_client else Helper.REDIRECT)
@@ -170,7 +170,7 @@ def _enter(a: Assembler, place: Place) -> None:
 
     if from_client:
         a.label("fragment")
-        notrack_programs.refuse_fragment(a)
+        notrack_programs.reject_fragment(a)
 
     a.label("ends")
     a.lookup("skep_passing", _KEY)
@@ -185,7 +185,7 @@ def _enter(a: Assembler, place: Place) -> None:
     a.label("unknown")
     # Most connections have too few packets to be worth caching.
     a.call(Helper.GET_RANDOM)
-    a.jump_if(R0, "&", NOTED_OF - 1, "next")
+    a.jump_if(R0, "&", SAMPLE_RATE - 1, "next")
     a.label("slow path")
     a.store(FP, _NUMBER, 0, 4)
     a.lookup("skep_entered", _NUMBER)
@@ -231,15 +231,17 @@ def _translate(a: Assembler, changed: int) -> None:
     a.load(R1, R8, packets.TO_PORTS, 4)
     a.store(R7, packets.PORTS, R1, 4)
     before = _KEY + (4 if changed == packets.DESTINATION else 0)
-    packets.correct(a, Helper.REPLACE_IP_CHECKSUM, packets.IP_CHECKSUM, before, 0)
-    packets.correct(a, Helper.REPLACE_CHECKSUM, packets.TCP_CHECKSUM, before, packets.IS_ADDRESS)
+    packets.update_checksum(a, Helper.REPLACE_IP_CHECKSUM, packets.IP_CHECKSUM, before, 0)
+    packets.update_checksum(
+        a, Helper.REPLACE_CHECKSUM, packets.TCP_CHECKSUM, before, packets.IS_ADDRESS
+    )
     a.load(R9, R8, packets.TO_PORTS, 4)
-    packets.correct(a, Helper.REPLACE_CHECKSUM, packets.TCP_CHECKSUM, _KEY + 8, 0)
+    packets.update_checksum(a, Helper.REPLACE_CHECKSUM, packets.TCP_CHECKSUM, _KEY + 8, 0)
 
 
-def _leave(a: Assembler, place: Place) -> None:
-    to_task = place is Place.TASK_OUT
-    a.load(R9, R6, packets.CAME_BY, 4)
+def _leave(a: Assembler, point: AttachPoint) -> None:
+    to_task = point is AttachPoint.TASK_OUT
+    a.load(R9, R6, packets.INGRESS_IFINDEX, 4)
     a.jump_if(R9, "==", 0, "next")  # locally generated
     packets.find_tcp(a)
     a.load(R1, R7, packets.TCP_FLAGS, 1)
@@ -265,17 +267,17 @@ def _leave(a: Assembler, place: Place) -> None:
     if to_task:
         a.load(R1, R7, packets.TCP_FLAGS, 1)
         a.jump_if(R1, "&", packets.SYN, "opens")
-        _require_way_back(a)
-    _note(a, place)
+        _require_reverse_flow(a)
+    _cache_flow(a, point)
     a.jump("next")
     a.label("opens")
     if to_task:
         notrack_programs.count_attempt(a, _KEY)
     else:
-        notrack_programs.note_answer(a)
+        notrack_programs.record_reply(a)
 
 
-def _require_way_back(a: Assembler) -> None:
+def _require_reverse_flow(a: Assembler) -> None:
     """Allow inbound packets on the fast path only if the connection's replies use it.
 
     Other connections may be encrypted, for example with IPsec, and their inbound packets must go
@@ -293,8 +295,8 @@ def _require_way_back(a: Assembler) -> None:
     a.jump_if(R0, "==", 0, "next")
 
 
-def _note(a: Assembler, place: Place) -> None:
-    to_task = place is Place.TASK_OUT
+def _cache_flow(a: Assembler, point: AttachPoint) -> None:
+    to_task = point is AttachPoint.TASK_OUT
     a.load(R1, R7, packets.DESTINATION if to_task else packets.SOURCE, 4)
     a.store(FP, _VALUE + packets.TO_ADDRESS, R1, 4)
     a.load(R1, R7, packets.PORTS, 4)
@@ -303,7 +305,7 @@ def _note(a: Assembler, place: Place) -> None:
         a.load(R1, R7, at, 4)
         a.store(FP, _VALUE + packets.MACS + at, R1, 4)
     a.load(R1, R6, packets.INTERFACE, 4)
-    a.store(FP, _VALUE + packets.SEND_BY, R1, 4)
+    a.store(FP, _VALUE + packets.OUTPUT_IFINDEX, R1, 4)
     # Client packets carry the published port before translation, and replies carry it after.
     if to_task:
         a.load(R1, FP, _KEY + 10, 2)

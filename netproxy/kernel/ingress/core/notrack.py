@@ -27,8 +27,8 @@ from ipaddress import IPv4Address
 from skep.netproxy.kernel.bpf.core import NO_PREALLOC, MapSpec, MapType
 from skep.netproxy.kernel.ingress.core.table import IngressPort
 
-BUSY_FROM = 16
-LOOK_PERIOD_S = 0.5
+BUSY_THRESHOLD = 16
+SCAN_PERIOD_S = 0.5
 PERMIT_NS = 1_500_000_000
 # Younger connections are likely to close before the next scan.
 TRACKED_AFTER_NS = 250_000_000
@@ -95,16 +95,16 @@ class Connection:
     node: tuple[str, int]
     task: tuple[str, int]
     stage: Stage
-    ended_sides: int
-    opened_ns: int
+    closed_sides: int
+    opened_at_ns: int
 
     def is_due(self, now_ns: int) -> bool:
         """Return whether the connection should be handed over to conntrack."""
-        return self.stage is Stage.ESTABLISHED and now_ns - self.opened_ns >= TRACKED_AFTER_NS
+        return self.stage is Stage.ESTABLISHED and now_ns - self.opened_at_ns >= TRACKED_AFTER_NS
 
-    def is_wanted(self, now_ns: int) -> bool:
+    def is_live(self, now_ns: int) -> bool:
         """Return whether the connection is established or may be shortly."""
-        return self.stage is Stage.ESTABLISHED or now_ns - self.opened_ns < STOP_NS
+        return self.stage is Stage.ESTABLISHED or now_ns - self.opened_at_ns < STOP_NS
 
     def is_abandoned(self, now_ns: int) -> bool:
         """Return whether the handshake has timed out.
@@ -112,7 +112,7 @@ class Connection:
         Incomplete handshakes are never handed over, because an attacker could spoof one with the
         tuple of a tracked connection.
         """
-        return self.stage is not Stage.ESTABLISHED and now_ns - self.opened_ns >= HANDSHAKE_NS
+        return self.stage is not Stage.ESTABLISHED and now_ns - self.opened_at_ns >= HANDSHAKE_NS
 
 
 def read_connection(key: bytes, value: bytes) -> Connection:
@@ -123,12 +123,12 @@ def read_connection(key: bytes, value: bytes) -> Connection:
         node=(str(IPv4Address(node)), int.from_bytes(published)),
         task=(str(IPv4Address(task)), int.from_bytes(target)),
         stage=Stage(stage),
-        ended_sides=sum(fin != Fin.NONE for fin in fins),
-        opened_ns=opened_ns,
+        closed_sides=sum(fin != Fin.NONE for fin in fins),
+        opened_at_ns=opened_ns,
     )
 
 
-def can_choose(port: IngressPort) -> bool:
+def is_eligible(port: IngressPort) -> bool:
     """Return whether BPF can load balance a port, so that it belongs in `skep_ports`."""
     return port.protocol == "tcp" and 0 < len(port.backends) <= TASKS_LIMIT
 

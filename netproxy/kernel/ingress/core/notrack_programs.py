@@ -51,7 +51,7 @@ def follow(a: Assembler, side: int, send: str) -> None:
     a.label("matched")
     direction = TO_TASK if side == CLIENT else TO_CLIENT
     # Copy the entry, because this packet may close the connection.
-    _copy(a, (R8, direction), (FP, _VALUE), packets.WAY_BYTES)
+    _copy(a, (R8, direction), (FP, _VALUE), packets.FORWARDING_ENTRY_BYTES)
     _follow_end(a, side)
     a.label("untracked")
     a.compute(R8, "=", FP)
@@ -59,14 +59,14 @@ def follow(a: Assembler, side: int, send: str) -> None:
     a.jump(send)
     a.label("no connection")
     if side == CLIENT:
-        _choose(a)
+        _select_task(a)
         a.compute(R8, "=", FP)
         a.compute(R8, "+=", _VALUE + TO_TASK)
         a.jump(send)
     a.label("tracked")
 
 
-def _find_connection(a: Assembler, side: int, none: str, elsewhere: str) -> None:
+def _find_connection(a: Assembler, side: int, not_found: str, mismatch: str) -> None:
     """Set r8 to the packet's connection.
 
     Jumps to `not_found` if the client's port has no connection, and to `mismatch` if its connection
@@ -78,7 +78,7 @@ def _find_connection(a: Assembler, side: int, none: str, elsewhere: str) -> None
         a.load(R1, R7, offset, size)
         a.store(FP, _ENDS + at, R1, 4)
     a.lookup("skep_untracked", _ENDS)
-    a.jump_if(R0, "==", 0, none)
+    a.jump_if(R0, "==", 0, not_found)
     a.compute(R8, "=", R0)
     # The reverse forwarding entry holds the expected address and port.
     back = TO_CLIENT if side == CLIENT else TO_TASK
@@ -86,7 +86,7 @@ def _find_connection(a: Assembler, side: int, none: str, elsewhere: str) -> None
     for at, offset, size in ((packets.TO_ADDRESS, server[0], 4), (port, server[1], 2)):
         a.load(R1, R8, back + at, size)
         a.load(R2, R7, offset, size)
-        a.jump_if(R1, "!=", R2, elsewhere)
+        a.jump_if(R1, "!=", R2, mismatch)
 
 
 def _follow_client(a: Assembler) -> None:
@@ -97,7 +97,7 @@ def _follow_client(a: Assembler) -> None:
     existing connection.
     """
     # The packet has bypassed both the rules and the kernel's source validation.
-    a.load(R1, R8, TO_CLIENT + packets.SEND_BY, 4)
+    a.load(R1, R8, TO_CLIENT + packets.OUTPUT_IFINDEX, 4)
     a.load(R2, R6, packets.INTERFACE, 4)
     a.jump_if(R1, "!=", R2, "tracked")
     a.load(R3, R8, STAGE, 1)
@@ -105,7 +105,7 @@ def _follow_client(a: Assembler) -> None:
     a.jump_if(R3, "==", Stage.ESTABLISHED, "matched")
     a.jump_if(R3, "==", Stage.ASKED, "tracked")
     a.jump_if(R9, "&", RST, "aborted")
-    _require_acknowledgement(a, TASK)
+    _require_ack(a, TASK)
     a.store(R8, STAGE, Stage.ESTABLISHED, 1)
     a.jump("matched")
 
@@ -144,14 +144,14 @@ def _follow_task(a: Assembler) -> None:
     a.jump("tracked")
     a.label("answer")
     a.jump_if(R3, "==", Stage.ANSWERED, "answered")
-    _require_acknowledgement(a, CLIENT)
+    _require_ack(a, CLIENT)
     a.label("answered")
     _load_after_syn(a, R1)
     a.store(R8, AFTER_SYN + 4 * TASK, R1, 4)
     a.store(R8, STAGE, Stage.ANSWERED, 1)
 
 
-def _require_acknowledgement(a: Assembler, side: int) -> None:
+def _require_ack(a: Assembler, side: int) -> None:
     """Jump to "tracked" unless the packet acknowledges the SYN of `side`."""
     a.compute(R1, "=", R9)
     a.compute(R1, "&=", ACK)
@@ -203,7 +203,7 @@ def _follow_end(a: Assembler, side: int) -> None:
     a.remove("skep_untracked", _ENDS)
 
 
-def _choose(a: Assembler) -> None:
+def _select_task(a: Assembler) -> None:
     """Create a connection on the stack and in the map for a busy client's SYN.
 
     Jumps to "tracked" for any other packet.
@@ -214,7 +214,7 @@ def _choose(a: Assembler) -> None:
     _store_client(a, (R7, packets.SOURCE), (R7, packets.DESTINATION), (R7, packets.PORTS + 2))
     _find_client(a, "tracked")
     a.load(R1, R9, notrack.COUNT, 4)
-    a.jump_if(R1, "<", notrack.BUSY_FROM, "tracked")
+    a.jump_if(R1, "<", notrack.BUSY_THRESHOLD, "tracked")
     a.load(R1, R9, notrack.IS_ANSWERED, 4)
     a.jump_if(R1, "==", 0, "tracked")
     a.load(R1, R9, notrack.LINK, 4)
@@ -256,13 +256,13 @@ def _store_connection(a: Assembler, address: Register, port: Register) -> None:
     _store_mac(a, forward + packets.MACS, address)
     a.load(address, R9, notrack.INGRESS_ADDRESS, 4)
     _store_mac(a, forward + packets.MACS + 6, address)
-    _copy(a, (R9, notrack.INGRESS_LINK), (FP, forward + packets.SEND_BY), 4)
+    _copy(a, (R9, notrack.INGRESS_LINK), (FP, forward + packets.OUTPUT_IFINDEX), 4)
 
     _copy(a, (R7, packets.DESTINATION), (FP, back + packets.TO_ADDRESS), 4)
     _copy(a, (R7, packets.PORTS + 2), (FP, back + packets.TO_PORTS), 2)
     _copy(a, (R7, packets.PORTS), (FP, back + packets.TO_PORTS + 2), 2)
     _copy(a, (R9, notrack.ANSWER_MACS), (FP, back + packets.MACS), 12)
-    _copy(a, (R9, notrack.LINK), (FP, back + packets.SEND_BY), 4)
+    _copy(a, (R9, notrack.LINK), (FP, back + packets.OUTPUT_IFINDEX), 4)
 
     for way in (forward, back):
         _copy(a, (R7, packets.PORTS + 2), (FP, way + packets.PUBLISHED), 2)
@@ -291,7 +291,7 @@ def count_attempt(a: Assembler, key_at: int) -> None:
     _store_client(a, (FP, key_at), (FP, key_at + 4), (FP, key_at + 10))
     _find_client(a, "new lease")
     a.load(R1, R9, notrack.LINK, 4)
-    a.load(R2, R6, packets.CAME_BY, 4)
+    a.load(R2, R6, packets.INGRESS_IFINDEX, 4)
     a.jump_if(R1, "!=", R2, "next")
     a.load(R1, R9, notrack.COUNT, 4)
     a.compute(R1, "+=", 1)
@@ -301,7 +301,7 @@ def count_attempt(a: Assembler, key_at: int) -> None:
     a.label("new lease")
     _clear(a, notrack.CLIENT_BYTES)
     a.store(FP, _VALUE + notrack.COUNT, 1, 4)
-    _copy(a, (R6, packets.CAME_BY), (FP, _VALUE + notrack.LINK), 4)
+    _copy(a, (R6, packets.INGRESS_IFINDEX), (FP, _VALUE + notrack.LINK), 4)
     _copy(a, (R6, packets.INTERFACE), (FP, _VALUE + notrack.INGRESS_LINK), 4)
     _copy(a, (R7, packets.ADDRESS_IN_MAC), (FP, _VALUE + notrack.INGRESS_ADDRESS), 4)
     a.compute(R1, "=", packets.LEASE_NS)
@@ -309,7 +309,7 @@ def count_attempt(a: Assembler, key_at: int) -> None:
     a.jump("next")
 
 
-def note_answer(a: Assembler) -> None:
+def record_reply(a: Assembler) -> None:
     """Learn the return path from a task's SYN-ACK as it leaves a client-facing interface.
 
     The emitted code ends the program.
@@ -318,7 +318,7 @@ def note_answer(a: Assembler) -> None:
     _find_client(a, "next")
     for at, field in (
         (notrack.LINK, packets.INTERFACE),
-        (notrack.INGRESS_LINK, packets.CAME_BY),
+        (notrack.INGRESS_LINK, packets.INGRESS_IFINDEX),
     ):
         a.load(R1, R9, at, 4)
         a.load(R2, R6, field, 4)
@@ -328,7 +328,7 @@ def note_answer(a: Assembler) -> None:
     a.jump("next")
 
 
-def refuse_fragment(a: Assembler) -> None:
+def reject_fragment(a: Assembler) -> None:
     """Handle the first fragment of a client's packet, dropping it if the connection is untracked.
 
     Otherwise the kernel would treat the connection as new, and a different task would reset it. The
@@ -358,16 +358,16 @@ def _store_client(a: Assembler, address: Field, node: Field, port: Field) -> Non
         a.store(FP, _CLIENT + at, R1, 4)
 
 
-def _find_client(a: Assembler, none: str) -> None:
+def _find_client(a: Assembler, not_found: str) -> None:
     """Set r9 to the client if its lease is still valid, and store the time on the stack."""
     a.call(Helper.GET_COARSE_TIME)
     a.store(FP, _NOW, R0, 8)
     a.lookup("skep_clients", _CLIENT)
-    a.jump_if(R0, "==", 0, none)
+    a.jump_if(R0, "==", 0, not_found)
     a.compute(R9, "=", R0)
     a.load(R1, R9, notrack.UNTIL, 8)
     a.load(R2, FP, _NOW, 8)
-    a.jump_if(R1, "<=", R2, none)
+    a.jump_if(R1, "<=", R2, not_found)
 
 
 def _lease(a: Assembler, span_ns: Register) -> None:

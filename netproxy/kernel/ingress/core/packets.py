@@ -11,10 +11,10 @@ from skep.netproxy.kernel.bpf.core import Assembler, Helper, Register
 R0, R1, R2, R3, R4, R5, R6, R7, R8, R9, FP = Register
 
 # Offsets in struct __sk_buff.
-LENGTH, PACKET_TYPE, MARK, _VLAN, PRIORITY, CAME_BY, INTERFACE = 0, 4, 8, 20, 32, 36, 40
-NOTE = 44  # free for programs to use; the kernel rarely does
+LENGTH, PACKET_TYPE, MARK, _VLAN, PRIORITY, INGRESS_IFINDEX, INTERFACE = 0, 4, 8, 20, 32, 36, 40
+TC_INDEX = 44  # free for programs to use; the kernel rarely does
 _DATA, _DATA_END, SEGMENT = 76, 80, 176
-TO_US = 0  # the type of packets addressed to this host
+PACKET_HOST = 0  # the type of packets addressed to this host
 # Offsets in a packet: Ethernet, IPv4 without options, TCP. On the ingress network, a sender's MAC
 # ends with its IP address.
 ADDRESS_IN_MAC, _VERSION, _IP_LENGTH, FRAGMENT, _PROTOCOL = 8, 14, 16, 20, 23
@@ -34,7 +34,7 @@ IS_ADDRESS = 0x10  # the field is part of the checksum's pseudo-header
 LEASE_NS = 333_000_000
 # Offsets in a forwarding entry, which covers one direction of a connection: the new address and
 # ports, the MACs, the output interface and the published port.
-TO_ADDRESS, TO_PORTS, MACS, SEND_BY, PUBLISHED, WAY_BYTES = 0, 4, 8, 20, 24, 28
+TO_ADDRESS, TO_PORTS, MACS, OUTPUT_IFINDEX, PUBLISHED, FORWARDING_ENTRY_BYTES = 0, 4, 8, 20, 24, 28
 # Offsets in the counters of a published port, in the map `skep_passed`.
 PACKETS, BYTES, CONNECTIONS, COUNTERS_BYTES = 0, 8, 16, 24
 
@@ -101,7 +101,7 @@ def find_tcp(a: Assembler, fragment: str = "next") -> None:
     a.jump_if(R1, "&", _ANY_FRAGMENT, fragment)
 
 
-def find_message(a: Assembler, otherwise: str) -> None:
+def find_icmp_error(a: Assembler, otherwise: str) -> None:
     """Set r7 to the packet if it is an ICMP destination unreachable error for a TCP packet.
 
     This includes "fragmentation needed". Non-ICMP packets jump to `otherwise`, where r7 is still
@@ -155,7 +155,7 @@ def find_counters(a: Assembler, port_at: int) -> None:
     a.jump_if(R0, "==", 0, "next")  # never taken: every port has counters
 
 
-def correct(a: Assembler, helper: Helper, checksum: int, before: int, flags: int) -> None:
+def update_checksum(a: Assembler, helper: Helper, checksum: int, before: int, flags: int) -> None:
     """Update a checksum after replacing the 4 bytes saved at stack offset `before` with r9.
 
     This invalidates r7.

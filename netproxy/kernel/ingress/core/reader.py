@@ -17,14 +17,14 @@ from skep.netproxy.kernel.ingress.core.table import (
 from skep.netproxy.kernel.links.core.names import HOST_GATEWAY
 from skep.netproxy.kernel.nft.core import writer
 from skep.netproxy.kernel.nft.core.reader import (
-    DropsForwarded,
+    DropChain,
     Listing,
-    Unfamiliar,
+    UnexpectedRuleset,
     key_of,
     subnet_of,
     target_of,
 )
-from skep.netproxy.kernel.nft.core.round_robin import found, read_backends, read_rule
+from skep.netproxy.kernel.nft.core.round_robin import observed_state, read_backends, read_rule
 from skep.netproxy.kernel.nft.core.writer import PROTOCOL_NAMES, STRAYS
 
 
@@ -42,7 +42,7 @@ def read_table(body: str, listing: Listing) -> IngressTable | None:
         }
         guards = {key: target_of(verdict) for key, verdict in _pairs(elements["guard"])}
         table = IngressTable(
-            found(ranges, read_backends(elements["backends"])),
+            observed_state(ranges, read_backends(elements["backends"])),
             frozenset(key for key, chain in guards.items() if chain == "refuse"),
             frozenset(map(subnet_of, elements["gateways"])),
             frozenset(map(subnet_of, elements["overlays"])),
@@ -51,7 +51,7 @@ def read_table(body: str, listing: Listing) -> IngressTable | None:
         table.check_invariants()
         if set(guards) != table.published() or _counters_missing(table, listing):
             return None
-    except (Unfamiliar, AssertionError, LookupError, ValueError):
+    except (UnexpectedRuleset, AssertionError, LookupError, ValueError):
         return None
     return table
 
@@ -64,7 +64,7 @@ def _pairs(elements: list[object]) -> list[tuple[PortKey, object]]:
                 protocol, port = key_of(key)
                 pairs.append(((int(protocol), int(port)), verdict))
             case _:
-                raise Unfamiliar(f"unexpected element {element!r}")
+                raise UnexpectedRuleset(f"unexpected element {element!r}")
     return pairs
 
 
@@ -96,8 +96,8 @@ def tcp_ports(ports: Iterable[PortStats]) -> tuple[int, ...]:
     return tuple(int(number) for number, _, protocol in named if protocol == "tcp")
 
 
-def with_shortcut(
-    ports: Iterable[PortStats], passed: Mapping[int, Traffic]
+def add_fastpath_traffic(
+    ports: Iterable[PortStats], traffic: Mapping[int, Traffic]
 ) -> tuple[PortStats, ...]:
     """Add the fast path traffic, keyed by published TCP port, to the nftables counters."""
     return tuple(
@@ -108,11 +108,11 @@ def with_shortcut(
             bytes=port.bytes + extra.bytes,
         )
         for port in ports
-        for extra in [passed.get(next(iter(tcp_ports([port])), 0), Traffic())]
+        for extra in [traffic.get(next(iter(tcp_ports([port])), 0), Traffic())]
     )
 
 
-def forward_problems(drops: Iterable[DropsForwarded], interface: str) -> tuple[str, ...]:
+def forward_problems(drops: Iterable[DropChain], interface: str) -> tuple[str, ...]:
     """Describe the third-party chains that drop forwarded packets, which Skep cannot override."""
     return tuple(
         f"{ALL_PORTS}: table {drop.family} {drop.table}, chain {drop.chain} drops forwarded "

@@ -24,7 +24,7 @@ from skep.netproxy.kernel.bpf.core import (
     MapSpec,
     MapType,
     Register,
-    format_of,
+    fingerprint,
 )
 from skep.netproxy.kernel.ingress.core import packets
 from skep.netproxy.kernel.ingress.core.return_routes import NODE_NUMBER_LIMIT, SourceRoute
@@ -43,7 +43,7 @@ MAPS: Mapping[str, MapSpec] = {
 _TRIES = 6
 
 
-class Way(enum.Enum):
+class Direction(enum.Enum):
     """Packet direction. The value is the program's name suffix."""
 
     IN = "di"
@@ -61,20 +61,20 @@ _KEY, _NUMBER, _FOUND_MARK, _OTHER, _BACK, _VALUE = -16, -20, -24, -40, -56, -60
 _KEY_PORTS, _KEY_NUMBER = 8, 12
 
 
-def build(way: Way, maps: Mapping[str, int]) -> bytes:
+def build(direction: Direction, maps: Mapping[str, int]) -> bytes:
     """Assemble one program. `maps` holds the file descriptors of `MAPS`."""
-    return _written(way).assemble(maps)
+    return _emit_program(direction).assemble(maps)
 
 
-def name(way: Way) -> str:
+def name(direction: Direction) -> str:
     """Return the program's name in the kernel."""
-    return f"skep{program_format()}_{way.value}"
+    return f"skep{program_format()}_{direction.value}"
 
 
 @functools.cache
 def program_format() -> str:
     """Return a seven-character hash of all programs and maps, used in program names."""
-    return format_of(MAPS, Way, build)
+    return fingerprint(MAPS, Direction, build)
 
 
 def node_entries(nodes: Iterable[SourceRoute]) -> dict[bytes, bytes]:
@@ -92,14 +92,14 @@ def read_nodes(entries: Iterable[tuple[bytes, bytes]]) -> frozenset[SourceRoute]
     )
 
 
-def _written(way: Way) -> Assembler:
+def _emit_program(direction: Direction) -> Assembler:
     a = Assembler()
     packets.begin(a)
-    if way is Way.IN:
+    if direction is Direction.IN:
         packets.pull_headers(a)
         _mark(a)
-        _pass_message(a)
-        _let_in(a)
+        _translate_icmp_error(a)
+        _translate_inbound(a)
     else:
         packets.find_tcp(a)
         packets.store_key(a, _KEY)
@@ -125,9 +125,9 @@ def _mark(a: Assembler) -> None:
     a.store(R6, packets.MARK, R9, 4)
 
 
-def _pass_message(a: Assembler) -> None:
+def _translate_icmp_error(a: Assembler) -> None:
     """Rewrite the ports quoted in an ICMP error, which refer to the client's original port."""
-    packets.find_message(a, "not ICMP")
+    packets.find_icmp_error(a, "not ICMP")
     for at, offset in enumerate((packets.QUOTED_DESTINATION, packets.QUOTED_SOURCE)):
         a.load(R1, R7, offset, 4)
         a.store(FP, _KEY + 4 * at, R1, 4)
@@ -142,12 +142,12 @@ def _pass_message(a: Assembler) -> None:
     _swap_ports(a, _NUMBER, _VALUE)
     a.load(R9, FP, _VALUE, 4)
     a.store(R7, packets.QUOTED_PORTS, R9, 4)
-    packets.correct(a, Helper.REPLACE_CHECKSUM, packets.ICMP_CHECKSUM, _OTHER, 0)
+    packets.update_checksum(a, Helper.REPLACE_CHECKSUM, packets.ICMP_CHECKSUM, _OTHER, 0)
     a.jump("next")
     a.label("not ICMP")
 
 
-def _let_in(a: Assembler) -> None:
+def _translate_inbound(a: Assembler) -> None:
     packets.find_tcp(a)
     packets.store_key(a, _KEY)
     a.store(FP, _KEY + _KEY_NUMBER, R9, 4)
@@ -162,8 +162,8 @@ def _let_in(a: Assembler) -> None:
     a.jump("next")
 
     a.label("opens")
-    _find_alike(a, _KEY, "fresh", "first")
-    _answer_key(a, _KEY)
+    _find_connection(a, _KEY, "fresh", "first")
+    _store_reply_key(a, _KEY)
     a.load(R1, FP, _FOUND_MARK, 4)
     a.jump_if(R1, "!=", R9, "part")
     # If both came through the same node, let TCP handle it, unless the existing connection's port
@@ -183,14 +183,14 @@ def _let_in(a: Assembler) -> None:
         a.compute(R1, "&=", -0x10000)
         a.compute(R1, "|=", R0)
         a.store(FP, _OTHER + _KEY_PORTS, R1, 4)
-        _find_alike(a, _OTHER, "free", str(attempt))
+        _find_connection(a, _OTHER, "free", str(attempt))
     a.jump("next")  # the client will retransmit
 
     a.label("free")
     a.load(R9, FP, _OTHER + _KEY_PORTS, 4)
     a.store(FP, _VALUE, R9, 4)
     a.update("skep_parted", _KEY, _VALUE)
-    _answer_key(a, _OTHER)
+    _store_reply_key(a, _OTHER)
     _swap_ports(a, _KEY + _KEY_PORTS, _VALUE)
     a.update("skep_parted", _BACK, _VALUE)
     a.jump("translate")
@@ -199,11 +199,11 @@ def _let_in(a: Assembler) -> None:
     a.label("fresh")
     _forget(a, _KEY, "fresh replies")
     a.label("fresh replies")
-    _answer_key(a, _KEY)
+    _store_reply_key(a, _KEY)
     _forget(a, _BACK, "next")
 
 
-def _find_alike(a: Assembler, tuple_at: int, none: str, label: str) -> None:
+def _find_connection(a: Assembler, tuple_at: int, not_found: str, label: str) -> None:
     """Store the mark of the open connection with this tuple on the stack.
 
     Jumps to `not_found` if there is no such connection.
@@ -215,7 +215,7 @@ def _find_alike(a: Assembler, tuple_at: int, none: str, label: str) -> None:
     a.compute(R4, "=", _OWN_NAMESPACE)
     a.compute(R5, "=", 0)
     a.call(Helper.FIND_SOCKET)
-    a.jump_if(R0, "==", 0, none)
+    a.jump_if(R0, "==", 0, not_found)
     a.compute(R8, "=", R0)
     a.load(R1, R8, _SOCKET_STATE, 4)
     a.store(FP, _NUMBER, R1, 4)
@@ -230,10 +230,10 @@ def _find_alike(a: Assembler, tuple_at: int, none: str, label: str) -> None:
     a.call(Helper.RELEASE_SOCKET)
     a.load(R1, FP, _NUMBER, 4)
     for state in (_LISTEN, _TIME_WAIT, _SYN_RECEIVED):
-        a.jump_if(R1, "==", state, none)
+        a.jump_if(R1, "==", state, not_found)
 
 
-def _answer_key(a: Assembler, key_at: int) -> None:
+def _store_reply_key(a: Assembler, key_at: int) -> None:
     """Store the key for the reply direction at `_BACK`."""
     for at, target in ((0, 4), (4, 0)):
         a.load(R1, FP, key_at + at, 4)
@@ -257,4 +257,4 @@ def _forget(a: Assembler, key_at: int, then: str) -> None:
 def _set_ports(a: Assembler) -> None:
     """Set the source and destination ports from r9."""
     a.store(R7, packets.PORTS, R9, 4)
-    packets.correct(a, Helper.REPLACE_CHECKSUM, packets.TCP_CHECKSUM, _KEY + _KEY_PORTS, 0)
+    packets.update_checksum(a, Helper.REPLACE_CHECKSUM, packets.TCP_CHECKSUM, _KEY + _KEY_PORTS, 0)

@@ -27,7 +27,7 @@ from dataclasses import dataclass
 from skep.errors import Rejected
 from skep.netproxy.kernel.links.core.names import address_of, check_address, mac_of
 from skep.netproxy.kernel.nft.core import writer
-from skep.netproxy.kernel.nft.core.reader import Listing, Unfamiliar
+from skep.netproxy.kernel.nft.core.reader import Listing, UnexpectedRuleset
 from skep.netproxy.kernel.nft.core.writer import add_elements, delete_elements
 
 # Node n uses routing table and rule priority BASE + n, which avoids the reserved tables 253 to 255.
@@ -130,17 +130,17 @@ def check_routes(routes: Iterable[SourceRoute]) -> frozenset[SourceRoute]:
 def change(
     node: str,
     interface: str,
-    now: frozenset[SourceRoute] | None,
-    wanted: frozenset[SourceRoute],
+    current: frozenset[SourceRoute] | None,
+    desired: frozenset[SourceRoute],
 ) -> str:
     """Return the script that changes the table from `current` to `desired`, or "" if they match.
 
     If `current` is None, the table is created or replaced.
     """
     table = table_of(node)
-    lines = writer.new_table(table, body_of(interface)) if now is None else []
-    before = _marks(now or ())
-    after = _marks(wanted)
+    lines = writer.new_table(table, body_of(interface)) if current is None else []
+    before = _marks(current or ())
+    after = _marks(desired)
     old = [mac for mac in sorted(before) if after.get(mac) != before[mac]]
     new = [mac for mac in sorted(after) if before.get(mac) != after[mac]]
     lines += delete_elements(table, "nodes", old)
@@ -162,7 +162,7 @@ def read_table(interface: str, listing: Listing) -> frozenset[SourceRoute] | Non
         return None
     try:
         return frozenset(_read_node(element) for element in listing.elements["nodes"])
-    except (Unfamiliar, LookupError, ValueError):
+    except (UnexpectedRuleset, LookupError, ValueError):
         return None
 
 
@@ -170,7 +170,7 @@ def _read_node(element: object) -> SourceRoute:
     match element:
         case [str(mac), int(number)] if address_of(mac):
             return SourceRoute(number, address_of(mac))
-    raise Unfamiliar(f"unexpected node {element!r}")
+    raise UnexpectedRuleset(f"unexpected node {element!r}")
 
 
 @dataclass(frozen=True, slots=True)
@@ -228,11 +228,16 @@ def routing_of(
 NO_ROUTING = Routing(frozenset(), {})
 
 
-def changes(now: Routing, wanted: Routing) -> tuple[Routing, Routing]:
+def changes(current: Routing, desired: Routing) -> tuple[Routing, Routing]:
     """Return the routing to add first and the routing to remove afterward."""
-    added = dict(wanted.gateways.items() - now.gateways.items())
-    removed = {table: now.gateways[table] for table in now.gateways.keys() - wanted.gateways.keys()}
-    return Routing(wanted.rules - now.rules, added), Routing(now.rules - wanted.rules, removed)
+    added = dict(desired.gateways.items() - current.gateways.items())
+    removed = {
+        table: current.gateways[table]
+        for table in current.gateways.keys() - desired.gateways.keys()
+    }
+    return Routing(desired.rules - current.rules, added), Routing(
+        current.rules - desired.rules, removed
+    )
 
 
 def check_link(link: IngressLink) -> None:

@@ -29,12 +29,12 @@ from skep.netproxy.kernel.links.core.names import HOST_GATEWAY, check_address
 from skep.netproxy.kernel.nft.core import writer
 from skep.netproxy.kernel.nft.core.round_robin import (
     BACKEND_LIMIT,
-    Drawn,
-    Rotations,
+    NumgenRange,
+    RoundRobinState,
     Target,
     map_of,
-    turn,
-    with_gone,
+    plan_update,
+    with_removals,
 )
 from skep.netproxy.kernel.nft.core.writer import (
     PROTOCOL_NAMES,
@@ -80,7 +80,7 @@ class Egress:
 class IngressTable:
     """The contents of the node's nftables table."""
 
-    rotations: Rotations[PortKey] = field(default_factory=Rotations)
+    rotations: RoundRobinState[PortKey] = field(default_factory=RoundRobinState)
     refused: frozenset[PortKey] = frozenset()
     gateways: frozenset[str] = frozenset()
     overlays: frozenset[str] = frozenset()
@@ -88,7 +88,7 @@ class IngressTable:
 
     def published(self) -> frozenset[PortKey]:
         """Return all published ports, including those without tasks."""
-        return self.refused | frozenset(self.rotations.drawn)
+        return self.refused | frozenset(self.rotations.ranges)
 
     def ports(self) -> tuple[IngressPort, ...]:
         """Return the published ports, without service names."""
@@ -101,7 +101,7 @@ class IngressTable:
 
     def check_invariants(self) -> None:
         """Assert that every port is either forwarded or refused, but not both."""
-        assert not self.refused & set(self.rotations.drawn)
+        assert not self.refused & set(self.rotations.ranges)
         self.rotations.check_invariants()
 
 
@@ -251,7 +251,7 @@ def check_ports(ports: Iterable[IngressPort]) -> dict[PortKey, IngressPort]:
 def change(
     node: str,
     body: str,
-    now: IngressTable | None,
+    current: IngressTable | None,
     ports: Iterable[IngressPort],
     egress: Egress,
 ) -> Change:
@@ -262,10 +262,10 @@ def change(
     """
     desired = check_ports(ports)
     table = table_of(node)
-    lines = writer.new_table(table, body) if now is None else []
-    before = now or IngressTable()
+    lines = writer.new_table(table, body) if current is None else []
+    before = current or IngressTable()
     targets, refused = _split(desired)
-    update = turn(before.rotations, with_gone(before.rotations, targets))
+    update = plan_update(before.rotations, with_removals(before.rotations, targets))
     after = IngressTable(
         # Stale map elements are removed with the next backend change.
         update.after if update.touched else before.rotations,
@@ -286,7 +286,7 @@ def change(
     lines += verdict_lines(table, "ports", _chains(before), _chains(after))
     lines += verdict_lines(table, "guard", _guards(before), _guards(after))
     lines += update.removal_lines(table, chain_of)
-    lines += _lines_without_counters(table, removed)
+    lines += _counter_removal_lines(table, removed)
     shrunk = (
         key
         for key in update.touched
@@ -315,10 +315,10 @@ def udp_targets(ports: Iterable[IngressPort], address: str) -> frozenset[int]:
 
 
 def _split(
-    wanted: Mapping[PortKey, IngressPort],
+    desired: Mapping[PortKey, IngressPort],
 ) -> tuple[dict[PortKey, Target], frozenset[PortKey]]:
     targets, refused = {}, set()
-    for key, port in sorted(wanted.items()):
+    for key, port in sorted(desired.items()):
         if port.backends:
             targets[key] = Target(tuple(sorted(set(port.backends))), port.target)
         else:
@@ -335,9 +335,11 @@ def _subnets(subnets: Iterable[str]) -> frozenset[str]:
     return frozenset(str(network) for network in ipaddress.collapse_addresses(networks))
 
 
-def _set_lines(table: str, name: str, now: frozenset[str], then: frozenset[str]) -> list[str]:
-    lines = delete_elements(table, name, sorted(now - then))
-    return lines + add_elements(table, name, sorted(then - now))
+def _set_lines(
+    table: str, name: str, current: frozenset[str], desired: frozenset[str]
+) -> list[str]:
+    lines = delete_elements(table, name, sorted(current - desired))
+    return lines + add_elements(table, name, sorted(desired - current))
 
 
 def _element(key: PortKey) -> str:
@@ -355,26 +357,26 @@ def _counter_lines(table: str, new: list[PortKey]) -> list[str]:
     return lines
 
 
-def _lines_without_counters(table: str, gone: list[PortKey]) -> list[str]:
+def _counter_removal_lines(table: str, removed: list[PortKey]) -> list[str]:
     lines = []
     for number in PROTOCOL_NAMES:
-        keys = (str(key[1]) for key in gone if key[0] == number)
+        keys = (str(key[1]) for key in removed if key[0] == number)
         lines += delete_elements(table, f"traffic_{number}", keys)
-    for key in gone:
+    for key in removed:
         lines.append(f"delete counter ip {table} {connections_of(key)}")
         lines.append(f"delete counter ip {table} {traffic_of(key)}")
     return lines
 
 
-def _rules_of(key: PortKey, drawn: Drawn) -> tuple[str, ...]:
+def _rules_of(key: PortKey, numgen: NumgenRange) -> tuple[str, ...]:
     # nftables requires a protocol match when the port is translated.
-    return (f"counter name {connections_of(key)} meta l4proto {key[0]} {drawn.rule()}",)
+    return (f"counter name {connections_of(key)} meta l4proto {key[0]} {numgen.rule()}",)
 
 
 def _chains(table: IngressTable) -> dict[str, str]:
-    return {_element(key): chain_of(key) for key in table.rotations.drawn}
+    return {_element(key): chain_of(key) for key in table.rotations.ranges}
 
 
 def _guards(table: IngressTable) -> dict[str, str]:
-    guards = dict.fromkeys(map(_element, table.rotations.drawn), "stray")
+    guards = dict.fromkeys(map(_element, table.rotations.ranges), "stray")
     return guards | dict.fromkeys(map(_element, table.refused), "refuse")

@@ -35,7 +35,7 @@ class Egress:
     def __init__(self, sandbox: Sandbox) -> None:
         self._sandbox = sandbox
         self.gateway = gateway_of(sandbox.config.egress_subnet)
-        self._is_made = False
+        self._is_created = False
 
     def ensure(self) -> int:
         """Create any missing parts of the network and return the index of its bridge.
@@ -43,12 +43,12 @@ class Egress:
         Raises OSError or Rejected.
         """
         sandbox, node = self._sandbox, self._sandbox.config.node
-        if self._is_made:
+        if self._is_created:
             return sandbox.index(GATEWAY_BRIDGE)
         mtu = sandbox.underlay.mtu
         if messages.link_named(sandbox.netlink, GATEWAY_BRIDGE) is None:
             alias = tag(node, gateway="bridge")
-            sandbox.netlink.ask(messages.make_bridge(GATEWAY_BRIDGE, mtu, alias))
+            sandbox.netlink.execute(messages.make_bridge(GATEWAY_BRIDGE, mtu, alias))
         bridge = sandbox.index(GATEWAY_BRIDGE)
         veth = Veth(
             name=GATEWAY_PORT,
@@ -63,22 +63,22 @@ class Egress:
         join_host(sandbox, veth)
         # The node's nftables rules control what is forwarded.
         netns.sysctl("ipv4/ip_forward", 1)
-        self._is_made = True
+        self._is_created = True
         return bridge
 
-    def missing(self, others: Sequence[str]) -> tuple[str, ...]:
+    def missing(self, names: Sequence[str]) -> tuple[str, ...]:
         """Return the expected host interfaces that do not exist.
 
         Checks `names`, and the gateway interface if the egress network has been created.
         """
         existing = {name for _, name in socket.if_nameindex()}
-        expected = (*others, self.gateway.interface) if self._is_made else others
+        expected = (*names, self.gateway.interface) if self._is_created else names
         return tuple(name for name in expected if name not in existing)
 
     def repair(self) -> None:
         """Recreate any missing parts of the network, if it was created earlier."""
-        if self._is_made:
-            self._is_made = False
+        if self._is_created:
+            self._is_created = False
             self.ensure()
 
     def veth(self, task_id: str) -> Veth:
@@ -138,7 +138,7 @@ def join_host(sandbox: Sandbox, veth: Veth) -> None:
     if (
         link is not None
         and link.alias != veth.peer_alias
-        and not _is_half_made(link, sandbox, veth)
+        and not _is_incomplete(link, sandbox, veth)
     ):
         if parse_tag(link.alias, sandbox.config.node) is None:
             raise Rejected(
@@ -146,15 +146,15 @@ def join_host(sandbox: Sandbox, veth: Veth) -> None:
                 f"({link.alias or 'no alias'}): only one node can run in a network namespace; "
                 "clean up the other node, or run this node in a separate namespace"
             )
-        sandbox.host.ask([messages.drop_link(link.index)])
+        sandbox.host.execute([messages.drop_link(link.index)])
         link = None
-    with netns.opened(netns.OWN) as fd:
+    with netns.open_namespace(netns.OWN) as fd:
         sandbox.complete(veth, fd, has_peer=link is not None)
     if finish_peers(sandbox.host, [veth], {} if link is None else {link.name: link}):
         sandbox.settle([veth.name])
 
 
-def _is_half_made(link: LinkRecord, sandbox: Sandbox, veth: Veth) -> bool:
+def _is_incomplete(link: LinkRecord, sandbox: Sandbox, veth: Veth) -> bool:
     """Return whether this node created the link but crashed before tagging this end."""
     sandbox_end = messages.link_named(sandbox.netlink, veth.name)
     return not link.alias and sandbox_end is not None and sandbox_end.alias == veth.alias

@@ -29,7 +29,7 @@ from skep.netproxy.linux.netlink import (
 NEW_LINK, DEL_LINK, GET_LINK, SET_LINK = 16, 17, 18, 19
 NEW_ADDRESS, DEL_ADDRESS, GET_ADDRESS = 20, 21, 22
 NEW_ROUTE = 24
-NEW_NEIGHBOUR, DEL_NEIGHBOUR, GET_NEIGHBOUR = 28, 29, 30
+NEW_NEIGHBOR, DEL_NEIGHBOR, GET_NEIGHBOR = 28, 29, 30
 GET_NAMESPACE_NUMBER = 90
 
 REPLACE, EXCL, CREATE = 0x100, 0x200, 0x400
@@ -38,7 +38,7 @@ UP = 1  # IFF_UP
 STATIC, REACHABLE, PERMANENT = 0x40, 0x02, 0x80  # on a bridge, NUD_NOARP means static
 OF_DEVICE, OF_BRIDGE = 0x02, 0x04  # NTF_SELF, NTF_MASTER
 # A link group that only this process uses, for interfaces that it is about to delete.
-_DOOMED_GROUP = 0x534B
+_DELETE_GROUP = 0x534B
 # In a link response, the index follows the 16-byte header, the family, padding and the type (see
 # rtnetlink(7)).
 _INDEX, _INDEX_OFFSET = struct.Struct("=i"), 20
@@ -49,7 +49,7 @@ _LINK_FIELDS = struct.Struct("=BxHiII")  # family, type, index, flags, change ma
 _ADDRESS_FIELDS = struct.Struct("=BBBBI")  # family, prefix length, flags, scope, index
 # Family, two prefix lengths, TOS, table, origin, scope, type, flags.
 _ROUTE_FIELDS = struct.Struct("=8BI")
-_NEIGHBOUR_FIELDS = struct.Struct("=BxxxiHBB")  # family, index, state, flags, type
+_NEIGHBOR_FIELDS = struct.Struct("=BxxxiHBB")  # family, index, state, flags, type
 # Link attributes, including nested attributes.
 _ADDRESS, _NAME, _MTU, _MASTER, _PROTINFO, _LINKINFO = 1, 3, 4, 10, 12, 18
 _ALIAS, _GROUP, _NAMESPACE_FD, _EXT_MASK, _NAMESPACE = 20, 27, 28, 29, 37
@@ -237,7 +237,7 @@ def drop_links(indexes: Sequence[int]) -> list[Message]:
     """
     if not indexes:
         return []
-    group = _number(_GROUP, _DOOMED_GROUP)
+    group = _number(_GROUP, _DELETE_GROUP)
     return [*(_link(NEW_LINK, 0, index, group) for index in indexes), _link(DEL_LINK, 0, 0, group)]
 
 
@@ -276,19 +276,19 @@ def _route(index: int, length: int, scope: int, attributes: bytes) -> Message:
 def set_peer(index: int, address: str, vtep: str) -> list[Message]:
     """Build the requests that forward an address on a VXLAN device to the node at `vtep`."""
     state, flags = STATIC | REACHABLE, OF_BRIDGE | OF_DEVICE
-    on_bridge = _NEIGHBOUR_FIELDS.pack(socket.AF_BRIDGE, index, state, flags, 0)
+    on_bridge = _NEIGHBOR_FIELDS.pack(socket.AF_BRIDGE, index, state, flags, 0)
     # The device uses the neighbor entry to answer ARP requests for the address.
-    neighbor = _NEIGHBOUR_FIELDS.pack(socket.AF_INET, index, PERMANENT, 0, 0)
+    neighbor = _NEIGHBOR_FIELDS.pack(socket.AF_INET, index, PERMANENT, 0, 0)
     return [
-        message(NEW_NEIGHBOUR, CREATE | REPLACE, on_bridge, _mac(address) + _ip(_TO, vtep)),
-        message(NEW_NEIGHBOUR, CREATE | REPLACE, neighbor, _ip(_TO, address) + _mac(address)),
+        message(NEW_NEIGHBOR, CREATE | REPLACE, on_bridge, _mac(address) + _ip(_TO, vtep)),
+        message(NEW_NEIGHBOR, CREATE | REPLACE, neighbor, _ip(_TO, address) + _mac(address)),
     ]
 
 
 def drop_peer(index: int, address: str) -> list[Message]:
     """Build the requests that delete a peer's three entries. Each may fail with ENOENT."""
     return [
-        message(DEL_NEIGHBOUR, 0, _NEIGHBOUR_FIELDS.pack(family, index, 0, flags, 0), target)
+        message(DEL_NEIGHBOR, 0, _NEIGHBOR_FIELDS.pack(family, index, 0, flags, 0), target)
         for family, flags, target in (
             (socket.AF_INET, 0, _ip(_TO, address)),
             (socket.AF_BRIDGE, OF_BRIDGE, _mac(address)),
@@ -303,8 +303,8 @@ def configure_port(index: int, address: str, *, is_isolated: bool = False) -> li
     Isolated ports cannot reach each other.
     """
     # The FDB entry is added last, so its presence shows that the port is fully configured.
-    fields = _NEIGHBOUR_FIELDS.pack(socket.AF_BRIDGE, index, STATIC, OF_BRIDGE, 0)
-    entry = message(NEW_NEIGHBOUR, CREATE | REPLACE, fields, _mac(address))
+    fields = _NEIGHBOR_FIELDS.pack(socket.AF_BRIDGE, index, STATIC, OF_BRIDGE, 0)
+    entry = message(NEW_NEIGHBOR, CREATE | REPLACE, fields, _mac(address))
     return [set_port(index, is_isolated=is_isolated), entry]
 
 
@@ -329,12 +329,12 @@ def _get_link(name: str) -> Message:
     return _link(GET_LINK, 0, 0, _text(_NAME, name), _number(_EXT_MASK, SKIP_STATISTICS))
 
 
-def number_of(netlink: Netlink, namespace: Path) -> int | None:
+def namespace_id(netlink: Netlink, namespace: Path) -> int | None:
     """Return the ID that links use to refer to a namespace, or None if none is assigned yet.
 
     Raises OSError.
     """
-    with netns.opened(namespace) as fd:
+    with netns.open_namespace(namespace) as fd:
         response = netlink.get(
             message(GET_NAMESPACE_NUMBER, 0, bytes(4), _number(_BY_FD, fd)),
         )
@@ -364,7 +364,7 @@ def addresses(netlink: Netlink) -> set[tuple[int, str]]:
 def records(netlink: Netlink) -> Records:
     """Return the links, FDB entries and neighbor entries in the namespace."""
     entries, vteps = set(), {}
-    for index, vtep, mac in _neighbours(netlink, socket.AF_BRIDGE, STATIC):
+    for index, vtep, mac in _neighbors(netlink, socket.AF_BRIDGE, STATIC):
         address = address_of(mac)
         if address and vtep:
             vteps[index, address] = vtep
@@ -372,30 +372,28 @@ def records(netlink: Netlink) -> Records:
             entries.add((index, address))
     neighbors = {
         (index, address)
-        for index, address, mac in _neighbours(netlink, socket.AF_INET, PERMANENT)
+        for index, address, mac in _neighbors(netlink, socket.AF_INET, PERMANENT)
         if mac == mac_of(address)
     }
     return Records(links(netlink), entries, vteps, neighbors)
 
 
-def _neighbours(netlink: Netlink, family: int, state: int) -> Iterator[tuple[int, str, str]]:
+def _neighbors(netlink: Netlink, family: int, state: int) -> Iterator[tuple[int, str, str]]:
     """Yield the interface index, address and MAC of each neighbor in one of the given states."""
-    for response in netlink.dump(
-        message(GET_NEIGHBOUR, 0, _NEIGHBOUR_FIELDS.pack(family, *[0] * 4))
-    ):
-        (_, index, entry_state, _, _), attrs = _read(response, _NEIGHBOUR_FIELDS)
+    for response in netlink.dump(message(GET_NEIGHBOR, 0, _NEIGHBOR_FIELDS.pack(family, *[0] * 4))):
+        (_, index, entry_state, _, _), attrs = _read(response, _NEIGHBOR_FIELDS)
         if entry_state & state:
             yield index, _ip_in(attrs.get(_TO, b"")), attrs.get(_MAC, b"").hex(":")
 
 
-def _read(answer: bytes, fields: struct.Struct) -> tuple[tuple[int, ...], dict[int, bytes]]:
+def _read(response: bytes, fields: struct.Struct) -> tuple[tuple[int, ...], dict[int, bytes]]:
     """Return the fixed header fields of a response, and its attributes by type."""
-    attrs = dict(attributes(answer[HEADER_BYTES + fields.size :]))
-    return fields.unpack_from(answer, HEADER_BYTES), attrs
+    attrs = dict(attributes(response[HEADER_BYTES + fields.size :]))
+    return fields.unpack_from(response, HEADER_BYTES), attrs
 
 
-def _link_record(answer: bytes) -> LinkRecord:
-    (_, hardware, index, flags, _), attrs = _read(answer, _LINK_FIELDS)
+def _link_record(response: bytes) -> LinkRecord:
+    (_, hardware, index, flags, _), attrs = _read(response, _LINK_FIELDS)
     info = dict(attributes(attrs.get(_LINKINFO, b"")))
     kind = _text_in(info.get(_KIND, b""))
     vxlan = dict(attributes(info[_DATA])) if kind == "vxlan" else {}

@@ -28,20 +28,20 @@ class NodeConfig:
     wireguard_port: int = WIREGUARD_PORT
     egress_subnet: str = DEFAULT_SUBNET
     """The subnet from which tasks get their egress addresses."""
-    folder: Path = Path("/run/skep")
+    directory: Path = Path("/run/skep")
     namespace: Path | None = None
     """Path of the node's network namespace, which must hold `address`, or None for the namespace of
     this process. Nodes in different namespaces can share a host.
     """
 
-    def carriers(self, *, is_encrypting: bool) -> tuple[int, ...]:
+    def overlay_ports(self, *, encrypted: bool) -> tuple[int, ...]:
         """Return the UDP ports that carry overlay traffic between nodes."""
-        return (self.vxlan_port, self.wireguard_port) if is_encrypting else (self.vxlan_port,)
+        return (self.vxlan_port, self.wireguard_port) if encrypted else (self.vxlan_port,)
 
     @property
     def home(self) -> Path:
         """The node's runtime directory. Raises Rejected if the node ID is invalid."""
-        return self.folder / check_id(self.node, "node ID")
+        return self.directory / check_id(self.node, "node ID")
 
     @property
     def sandbox(self) -> Path:

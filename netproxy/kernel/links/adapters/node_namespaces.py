@@ -15,7 +15,7 @@ from skep.netproxy.linux.netlink import Netlink
 
 LOOPBACK = 1  # interface index in every namespace
 # Do not filter bridged frames, and do not route between networks.
-SWITCHES = (
+SYSCTLS = (
     ("bridge/bridge-nf-call-iptables", 0),
     ("bridge/bridge-nf-call-ip6tables", 0),
     ("bridge/bridge-nf-call-arptables", 0),
@@ -27,22 +27,22 @@ SWITCHES = (
 
 def ensure(path: Path) -> Netlink:
     """Return a netlink socket in the namespace at `path`, creating it if needed. Raises OSError."""
-    return find(path) or netns.run_in_new(_opened, path)
+    return find(path) or netns.run_in_new(_open_netlink, path)
 
 
 def find(path: Path) -> Netlink | None:
     """Return a netlink socket in the namespace, or None if it does not exist. Raises OSError."""
-    return netns.run_inside(path, _opened) if netns.is_namespace(path) else None
+    return netns.run_inside(path, _open_netlink) if netns.is_namespace(path) else None
 
 
-def _opened() -> Netlink:
+def _open_netlink() -> Netlink:
     # Set these every time, because br_netfilter may have just been loaded and is enabled by
     # default.
-    for name, value in SWITCHES:
+    for name, value in SYSCTLS:
         netns.sysctl(name, value)
     netlink = Netlink()
     try:
-        netlink.ask([messages.set_up(LOOPBACK)])
+        netlink.execute([messages.set_up(LOOPBACK)])
     except BaseException:
         netlink.close()
         raise

@@ -39,7 +39,7 @@ from skep.netproxy.kernel.links.core.overlays import (
     SetPeer,
     Step,
     Vxlan,
-    applied,
+    apply_steps,
     reason,
 )
 from skep.netproxy.linux import netns
@@ -96,7 +96,7 @@ class Sandbox:
         if self.tunnel is not None:
             # Must follow the link dump: the kernel assigns the namespace ID when it first reports a
             # link that refers to it.
-            number = messages.number_of(self.netlink, self.config.tunnel)
+            number = messages.namespace_id(self.netlink, self.config.tunnel)
             records = replace(records, tunnel=number)
         self.drop([link.index for link in records.links if self._is_stray(link)])
         self._indexes = {link.name: link.index for link in records.links}
@@ -171,38 +171,38 @@ class Sandbox:
         for (network_id, is_peer), run in itertools.groupby(steps, key=_run_of):
             if network_id in failed:
                 continue
-            execute_run = self._set_peers if is_peer else self._take
+            execute_run = self._set_peers if is_peer else self._execute_steps
             errors = execute_run(list(run), done)
             if errors:
                 problems.extend(errors)
                 failed.add(network_id)
                 self.invalidate()
-        self.overlays = applied(self.overlays, done)
+        self.overlays = apply_steps(self.overlays, done)
         return problems
 
-    def _take(self, steps: Sequence[Step], done: list[Step]) -> list[str]:
+    def _execute_steps(self, steps: Sequence[Step], done: list[Step]) -> list[str]:
         for step in steps:
             try:
-                self._take_one(step)
+                self._execute_step(step)
             except OSError as error:
                 return [f"{reason(step)}: {error}"]
             done.append(step)
         return []
 
-    def _take_one(self, step: Step) -> None:
+    def _execute_step(self, step: Step) -> None:
         bridge, device = (interface_name(kind, step.network_id) for kind in (BRIDGE, VXLAN))
         match step:
             case MakeBridge():
                 alias = tag(self.config.node, net=step.network_id)
-                self.netlink.ask(messages.make_bridge(bridge, step.bridge.mtu, alias))
+                self.netlink.execute(messages.make_bridge(bridge, step.bridge.mtu, alias))
             case ChangeBridge():
-                self.netlink.ask([messages.set_up(self.index(bridge), mtu=step.bridge.mtu)])
+                self.netlink.execute([messages.set_up(self.index(bridge), mtu=step.bridge.mtu)])
             case MakeVxlan():
                 self._make_vxlan(device, step.vxlan, step.network_id)
             case ChangeVxlan():
                 index, master = self.index(device), self.index(bridge)
                 up = messages.set_up(index, mtu=step.vxlan.mtu, master=master)
-                self.netlink.ask([up, messages.set_port(index)])
+                self.netlink.execute([up, messages.set_port(index)])
             case DropVxlan():
                 self._remove(device)
             case RemoveNetwork():
@@ -215,24 +215,26 @@ class Sandbox:
             case Join():
                 index = self.index(step.port.interface)
                 up = messages.set_up(index, master=self.index(bridge))
-                self.netlink.ask([up, *messages.configure_port(index, step.port.address)])
+                self.netlink.execute([up, *messages.configure_port(index, step.port.address)])
             case _:
                 raise AssertionError(step)
 
     def _make_vxlan(self, name: str, vxlan: Vxlan, network_id: str) -> None:
         # The device sends its packets from the namespace in which it is requested.
         netlink = self.ensure_tunnel() if vxlan.is_encrypted else self.host
-        with netns.opened(self.config.sandbox) as fd:
-            netlink.ask(messages.make_vxlan(name, vxlan, fd))
-        self.netlink.ask([messages.set_alias(name, tag(self.config.node, net=network_id))])
+        with netns.open_namespace(self.config.sandbox) as fd:
+            netlink.execute(messages.make_vxlan(name, vxlan, fd))
+        self.netlink.execute([messages.set_alias(name, tag(self.config.node, net=network_id))])
         index = self.index(name)
         master = self.index(interface_name(BRIDGE, network_id))
         # Disable learning and flooding on the port before adding any peers.
-        self.netlink.ask([messages.set_up(index, master=master), messages.set_port(index)])
+        self.netlink.execute([messages.set_up(index, master=master), messages.set_port(index)])
 
     def _remove(self, *names: str) -> None:
         indexes = [self._indexes.pop(name) for name in names if name in self._indexes]
-        self.netlink.ask([messages.drop_link(index) for index in indexes], but_for=(errno.ENODEV,))
+        self.netlink.execute(
+            [messages.drop_link(index) for index in indexes], ignore=(errno.ENODEV,)
+        )
 
     def _set_peers(self, steps: Sequence[Step], done: list[Step]) -> list[str]:
         """Add and remove the peer entries of one network in batches."""
@@ -245,7 +247,7 @@ class Sandbox:
                     requests.append(messages.set_peer(index, step.address, step.vtep))
                 else:
                     requests.append(messages.drop_peer(index, step.address))
-            results = iter(self.netlink.attempt(list(itertools.chain(*requests))))
+            results = iter(self.netlink.try_execute(list(itertools.chain(*requests))))
         except OSError as error:
             return [f"{reason(steps[0])}: {error}"]
         problems: list[str] = []
@@ -261,18 +263,18 @@ class Sandbox:
 
     # ------------------------------------------------------------------------------- veths
 
-    def make(self, veths: Sequence[Veth], namespace_fd: int) -> None:
+    def create_veths(self, veths: Sequence[Veth], namespace_fd: int) -> None:
         """Create veth pairs in batches. Raises OSError."""
         create_requests = [
             request for veth in veths for request in messages.make_veth(veth, namespace_fd)
         ]
         try:
-            self.netlink.ask(create_requests)
+            self.netlink.execute(create_requests)
         except FileExistsError:
             # These are the sandbox ends for a namespace whose file was removed, but that a process
             # or socket keeps alive.
             self.remove([veth.name for veth in veths])
-            self.netlink.ask(create_requests)
+            self.netlink.execute(create_requests)
         port_requests = []
         for veth in veths:
             self._indexes.pop(veth.name, None)
@@ -280,7 +282,7 @@ class Sandbox:
             port_requests += messages.configure_port(
                 index, veth.address, is_isolated=veth.is_isolated
             )
-        self.netlink.ask(port_requests)
+        self.netlink.execute(port_requests)
 
     def complete(self, veth: Veth, namespace_fd: int, *, has_peer: bool) -> None:
         """Create a veth pair, or finish configuring it if its peer already exists. Raises
@@ -288,13 +290,13 @@ class Sandbox:
         """
         link = messages.link_named(self.netlink, veth.name) if has_peer else None
         if link is None:
-            self.make([veth], namespace_fd)
+            self.create_veths([veth], namespace_fd)
             return
         self._indexes[veth.name] = link.index
         if link.alias != veth.alias or link.master != veth.bridge or not link.is_up:
             up = messages.set_up(link.index, master=veth.bridge, alias=veth.alias)
             port = messages.configure_port(link.index, veth.address, is_isolated=veth.is_isolated)
-            self.netlink.ask([up, *port])
+            self.netlink.execute([up, *port])
 
     def settle(self, names: Iterable[str]) -> None:
         """Make bridge ports forward immediately after their peers have come up. Raises OSError.
@@ -314,7 +316,7 @@ class Sandbox:
 
     def drop(self, indexes: Sequence[int]) -> None:
         """Delete interfaces by index. Raises OSError."""
-        self.netlink.ask(messages.drop_links(indexes), but_for=(errno.ENODEV,))
+        self.netlink.execute(messages.drop_links(indexes), ignore=(errno.ENODEV,))
 
 
 def finish_peers(netlink: Netlink, veths: Sequence[Veth], links: Mapping[str, LinkRecord]) -> bool:
@@ -338,7 +340,7 @@ def finish_peers(netlink: Netlink, veths: Sequence[Veth], links: Mapping[str, Li
         if veth.gateway and (link is None or not link.is_up):
             requests.append(messages.default_route(index, veth.gateway))
         requests += (messages.subnet_route(index, subnet, veth.address) for subnet in veth.subnets)
-    netlink.ask(requests)
+    netlink.execute(requests)
     return bool(requests)
 
 

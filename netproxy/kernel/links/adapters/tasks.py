@@ -54,7 +54,7 @@ class Tasks:
         self._config = sandbox.config
 
     def attach(
-        self, task_id: str, links: Sequence[TaskLink], *, has_egress: bool, takes_any_source: bool
+        self, task_id: str, links: Sequence[TaskLink], *, has_egress: bool, allow_any_source: bool
     ) -> TaskNamespace:
         """Create or complete a task's namespace and links.
 
@@ -76,22 +76,22 @@ class Tasks:
         self._sandbox.ensure_read()  # a task without networks still has an egress link
         bridges = [self._sandbox.bridge_of(link.network_id) for link in links]
         exists = netns.is_namespace(path)
-        reverse_path = OFF if takes_any_source else LOOSE
+        reverse_path = OFF if allow_any_source else LOOSE
         if exists:
-            netlink = netns.run_inside(path, lambda: _opened(reverse_path, is_new=False))
+            netlink = netns.run_inside(path, lambda: _open_netlink(reverse_path, is_new=False))
         else:
-            netlink = netns.run_in_new(lambda: _opened(reverse_path, is_new=True), path)
+            netlink = netns.run_in_new(lambda: _open_netlink(reverse_path, is_new=True), path)
         try:
             veths = [self._veth(task_id, *pair) for pair in zip(links, bridges, strict=True)]
             if has_egress:
                 veths.append(self._egress.veth(task_id))
             present = {link.name: link for link in messages.links(netlink)} if exists else {}
-            with netns.opened(path) as fd:
+            with netns.open_namespace(path) as fd:
                 if exists:
                     for veth in veths:
                         self._sandbox.complete(veth, fd, has_peer=veth.peer in present)
                 else:
-                    self._sandbox.make(veths, fd)
+                    self._sandbox.create_veths(veths, fd)
             finish_peers(netlink, veths, present)
             self._sandbox.settle(self._interfaces(task_id))
             return TaskNamespace(task_id, str(path), netlink.cookie())
@@ -173,7 +173,7 @@ def _check_links(links: Sequence[TaskLink]) -> None:
             raise Rejected(f"a task's interfaces and networks must be unique: {', '.join(names)}")
 
 
-def _opened(reverse_path: int, *, is_new: bool) -> Netlink:
+def _open_netlink(reverse_path: int, *, is_new: bool) -> Netlink:
     """Initialize the current task namespace and return a netlink socket in it.
 
     The loopback interface is brought up last, so its state shows whether the sysctls have been set.
@@ -182,15 +182,15 @@ def _opened(reverse_path: int, *, is_new: bool) -> Netlink:
     try:
         loopback = None if is_new else messages.link_named(netlink, "lo")
         if loopback is None or not loopback.is_up:
-            _switch(reverse_path)
-            netlink.ask([messages.set_up(LOOPBACK)])
+            _set_sysctls(reverse_path)
+            netlink.execute([messages.set_up(LOOPBACK)])
     except BaseException:
         netlink.close()
         raise
     return netlink
 
 
-def _switch(reverse_path: int) -> None:
+def _set_sysctls(reverse_path: int) -> None:
     netns.sysctl("ipv4/ip_unprivileged_port_start", 0)
     # A task on two networks must not route between them.
     netns.sysctl("ipv4/ip_forward", 0)

@@ -39,10 +39,10 @@ def gateway_of(subnet: str) -> Gateway:
     return Gateway(subnet, str(network.network_address + 1), network.prefixlen)
 
 
-def free_address(gateway: Gateway, taken: Iterable[str]) -> str:
+def free_address(gateway: Gateway, allocated: Iterable[str]) -> str:
     """Return the lowest free address. Raises Retryable if the subnet is exhausted."""
     network = ipaddress.IPv4Network(gateway.subnet)
-    used = {int(ipaddress.IPv4Address(address)) for address in taken}
+    used = {int(ipaddress.IPv4Address(address)) for address in allocated}
     first = int(network.network_address) + 2
     for number in range(first, int(network.broadcast_address)):
         if number not in used:

@@ -81,10 +81,10 @@ def is_address(text: str) -> bool:
         return False
 
 
-def check_address(address: str, where: str) -> None:
+def check_address(address: str, subject: str) -> None:
     """Raise Rejected unless `address` is an IPv4 address."""
     if not is_address(address):
-        raise Rejected(f"{where}: {address!r} is not an IPv4 address")
+        raise Rejected(f"{subject}: {address!r} is not an IPv4 address")
 
 
 def tag(node: str, **fields: str) -> str:

@@ -46,7 +46,7 @@ class Records:
     """Static bridge FDB entries for the MACs of these addresses."""
     vteps: Mapping[Key, str] = field(default_factory=dict)
     """FDB entries of VXLAN devices, with the remote VTEP of each."""
-    neighbours: Set[Key] = frozenset()
+    neighbors: Set[Key] = frozenset()
     """Permanent neighbor entries."""
     tunnel: int | None = None
     """ID of the tunnel namespace, as seen from this namespace."""
@@ -82,7 +82,7 @@ def assemble(node: str, records: Records) -> ObservedLinks:
         elif network_id:
             (devices if link.kind == "vxlan" else bridges)[network_id] = link
     overlays = _overlays(bridges, devices, records)
-    _add_loose(overlays, bridges, ports, records.entries)
+    _add_detached_ports(overlays, bridges, ports, records.entries)
     return ObservedLinks(overlays, {port.interface: port for port, _ in ports}, egress)
 
 
@@ -90,9 +90,9 @@ def _overlays(
     bridges: Mapping[str, LinkRecord], devices: Mapping[str, LinkRecord], records: Records
 ) -> dict[str, Overlay]:
     peers: dict[int, dict[str, str]] = defaultdict(dict)
-    for key in records.vteps.keys() | records.entries | records.neighbours:
+    for key in records.vteps.keys() | records.entries | records.neighbors:
         # A complete peer has an entry of each kind.
-        is_complete = key in records.entries and key in records.neighbours
+        is_complete = key in records.entries and key in records.neighbors
         peers[key[0]][key[1]] = records.vteps.get(key, "") if is_complete else ""
     overlays = {}
     for network_id in sorted(bridges.keys() | devices.keys()):
@@ -113,7 +113,7 @@ def _overlays(
     return overlays
 
 
-def _add_loose(
+def _add_detached_ports(
     overlays: dict[str, Overlay],
     bridges: Mapping[str, LinkRecord],
     ports: Iterable[tuple[Port, LinkRecord]],
@@ -130,4 +130,4 @@ def _add_loose(
         )
         if not is_joined:
             overlay = overlays.get(network_id, Overlay(network_id))
-            overlays[network_id] = replace(overlay, loose=(*overlay.loose, port))
+            overlays[network_id] = replace(overlay, detached_ports=(*overlay.detached_ports, port))

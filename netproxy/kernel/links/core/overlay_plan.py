@@ -34,7 +34,7 @@ class Underlay:
     """MTU of the interface that has the address."""
     tunnel: str = ""
     """The node's address in the WireGuard tunnel, or "" if there is no tunnel."""
-    hindrance: str = "unknown reason"
+    no_tunnel_reason: str = "unknown reason"
     """Why there is no tunnel."""
 
     @property
@@ -53,11 +53,11 @@ class Underlay:
         return self.tunnel_mtu - VXLAN_OVERHEAD
 
 
-def wanted_overlays(
+def desired_overlays(
     networks: Sequence[NetworkEntry],
     peers: Mapping[str, Sequence[Peer]],
     underlay: Underlay,
-    found: Mapping[str, Overlay],
+    observed: Mapping[str, Overlay],
 ) -> tuple[dict[str, Overlay], list[str]]:
     """Return the desired overlays of a node, and any error messages.
 
@@ -72,7 +72,7 @@ def wanted_overlays(
         try:
             if vnis[network.vni] > 1:
                 raise Rejected(f"VNI {network.vni} is assigned to {vnis[network.vni]} networks")
-            if not network.is_encrypted and _is_encrypted(found.get(network.network_id)):
+            if not network.is_encrypted and _is_encrypted(observed.get(network.network_id)):
                 raise Rejected(
                     "a manager reports this encrypted network as unencrypted, but encryption "
                     "cannot be disabled; check that all managers run the same release"
@@ -80,21 +80,21 @@ def wanted_overlays(
             overlay, peer_errors = _overlay(network, peers.get(network.network_id, ()), underlay)
         except Rejected as error:
             problems.append(f"network {network.network_id}: {error}")
-            if network.network_id in found:
-                desired[network.network_id] = _left(found[network.network_id], network)
+            if network.network_id in observed:
+                desired[network.network_id] = _preserve(observed[network.network_id], network)
             continue
         desired[network.network_id] = overlay
         problems.extend(f"network {network.network_id}: {text}" for text in peer_errors)
     return desired, problems
 
 
-def _is_encrypted(found: Overlay | None) -> bool:
-    return found is not None and found.vxlan is not None and found.vxlan.is_encrypted
+def _is_encrypted(overlay: Overlay | None) -> bool:
+    return overlay is not None and overlay.vxlan is not None and overlay.vxlan.is_encrypted
 
 
-def _left(found: Overlay, network: NetworkEntry) -> Overlay:
-    preserved = replace(found, loose=())
-    is_unencrypted = found.vxlan is not None and not found.vxlan.is_encrypted
+def _preserve(observed: Overlay, network: NetworkEntry) -> Overlay:
+    preserved = replace(observed, detached_ports=())
+    is_unencrypted = observed.vxlan is not None and not observed.vxlan.is_encrypted
     if network.is_encrypted and is_unencrypted:
         preserved = replace(preserved, vxlan=None, peers={})
     return preserved
@@ -112,7 +112,7 @@ def _overlay(
     except ValueError as error:
         raise Rejected(f"invalid subnet {subnet!r}: must be an IPv4 network: {error}") from None
     if network.is_encrypted and not underlay.tunnel:
-        raise Rejected(f"encryption is not available on this node: {underlay.hindrance}")
+        raise Rejected(f"encryption is not available on this node: {underlay.no_tunnel_reason}")
     local, mtu = underlay.address, underlay.overlay_mtu
     if network.is_encrypted:
         local, mtu = underlay.tunnel, underlay.encrypted_mtu

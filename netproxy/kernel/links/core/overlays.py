@@ -78,7 +78,7 @@ class Overlay:
     vxlan: Vxlan | None = None
     peers: Mapping[str, str] = field(default_factory=dict)
     """The VTEP of each peer address, or "" if the peer's entries are incomplete."""
-    loose: tuple[Port, ...] = ()
+    detached_ports: tuple[Port, ...] = ()
     """Ports that are not properly attached to the bridge."""
 
 
@@ -169,38 +169,42 @@ Step = (
 )
 
 
-def diff(wanted: Mapping[str, Overlay], found: Mapping[str, Overlay]) -> list[Step]:
+def diff(desired: Mapping[str, Overlay], observed: Mapping[str, Overlay]) -> list[Step]:
     """Return the ordered steps that turn `observed` into `desired`.
 
     Conflicting VXLAN devices are deleted first, because VNIs must be unique. Each network is then
     completed, peers before ports. Obsolete resources are removed last, peers before networks.
     """
-    ops: list[Step] = [DropVxlan(network_id) for network_id in _in_the_way(wanted, found)]
+    ops: list[Step] = [
+        DropVxlan(network_id) for network_id in _conflicting_vxlans(desired, observed)
+    ]
     dropped = {op.network_id for op in ops}
     removals: list[Step] = []
-    for network_id, want in sorted(wanted.items()):
-        have = found.get(network_id, Overlay(network_id))
+    for network_id, want in sorted(desired.items()):
+        have = observed.get(network_id, Overlay(network_id))
         if network_id in dropped:
             have = replace(have, vxlan=None, peers={})
-        ops.extend(_makes(want, have))
+        ops.extend(_setup_steps(want, have))
         removed = have.peers.keys() - want.peers.keys()
-        removals.extend(DropPeer(network_id, address) for address in _by_number(removed))
+        removals.extend(DropPeer(network_id, address) for address in _sort_addresses(removed))
     removals.extend(
-        RemoveNetwork(network_id) for network_id in sorted(found.keys() - wanted.keys())
+        RemoveNetwork(network_id) for network_id in sorted(observed.keys() - desired.keys())
     )
     return ops + removals
 
 
-def _in_the_way(wanted: Mapping[str, Overlay], found: Mapping[str, Overlay]) -> Iterator[str]:
+def _conflicting_vxlans(
+    desired: Mapping[str, Overlay], observed: Mapping[str, Overlay]
+) -> Iterator[str]:
     claimed = {
         (want.vxlan.vni, want.vxlan.port): network_id
-        for network_id, want in wanted.items()
+        for network_id, want in desired.items()
         if want.vxlan is not None
     }
-    for network_id, have in sorted(found.items()):
+    for network_id, have in sorted(observed.items()):
         if have.vxlan is None:
             continue
-        want = wanted.get(network_id)
+        want = desired.get(network_id)
         if want is None:
             conflicts = (have.vxlan.vni, have.vxlan.port) in claimed
         else:
@@ -209,11 +213,11 @@ def _in_the_way(wanted: Mapping[str, Overlay], found: Mapping[str, Overlay]) -> 
             yield network_id
 
 
-def _is_same_device(one: Vxlan, other: Vxlan) -> bool:
-    return replace(one, mtu=other.mtu, is_ready=other.is_ready) == other
+def _is_same_device(left: Vxlan, right: Vxlan) -> bool:
+    return replace(left, mtu=right.mtu, is_ready=right.is_ready) == right
 
 
-def _makes(want: Overlay, have: Overlay) -> Iterator[Step]:
+def _setup_steps(want: Overlay, have: Overlay) -> Iterator[Step]:
     if want.bridge is not None and want.bridge != have.bridge:
         make = MakeBridge if have.bridge is None else ChangeBridge
         yield make(want.network_id, want.bridge)
@@ -222,19 +226,19 @@ def _makes(want: Overlay, have: Overlay) -> Iterator[Step]:
         yield tunnel(want.network_id, want.vxlan)
     if want.peers != have.peers:
         new = (address for address, vtep in want.peers.items() if have.peers.get(address) != vtep)
-        for address in _by_number(new):
+        for address in _sort_addresses(new):
             yield SetPeer(want.network_id, address, want.peers[address])
-    for port in have.loose:
+    for port in have.detached_ports:
         yield Join(want.network_id, port)
 
 
-def _by_number(addresses: Iterable[str]) -> list[str]:
+def _sort_addresses(addresses: Iterable[str]) -> list[str]:
     return sorted(addresses, key=lambda address: tuple(map(int, address.split("."))))
 
 
-def applied(found: Mapping[str, Overlay], ops: Iterable[Step]) -> dict[str, Overlay]:
+def apply_steps(observed: Mapping[str, Overlay], ops: Iterable[Step]) -> dict[str, Overlay]:
     """Return the state of the networks after the given steps."""
-    after = dict(found)
+    after = dict(observed)
     peers: dict[str, dict[str, str]] = {}
     for op in ops:
         key = op.network_id
@@ -257,7 +261,10 @@ def applied(found: Mapping[str, Overlay], ops: Iterable[Step]) -> dict[str, Over
                 peers.setdefault(key, dict(overlay.peers)).pop(op.address, None)
             case Join():
                 overlay = replace(
-                    overlay, loose=tuple(port for port in overlay.loose if port != op.port)
+                    overlay,
+                    detached_ports=tuple(
+                        port for port in overlay.detached_ports if port != op.port
+                    ),
                 )
         after[key] = overlay
     for key, network_peers in peers.items():

@@ -55,10 +55,10 @@ def _identity(namespace: str) -> tuple[int, int, int]:
     return stat.st_dev, stat.st_ino, stat.st_ctime_ns
 
 
-def attempt(where: str, work: Callable[[], object]) -> tuple[str, ...]:
+def attempt(subject: str, work: Callable[[], object]) -> tuple[str, ...]:
     """Run `work` and return an error message, prefixed with `subject`, if it fails."""
     try:
         work()
     except NAMESPACE_ERRORS as error:
-        return (f"{where}: {error}",)
+        return (f"{subject}: {error}",)
     return ()

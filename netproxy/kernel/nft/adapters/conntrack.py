@@ -33,12 +33,12 @@ from skep.netproxy.linux.netlink import (
     attributes,
     message,
 )
-from skep.netproxy.linux.resets import Ends
+from skep.netproxy.linux.resets import ConnectionTuple
 
 # Reports on the reader's namespace. Most new namespaces have no connections yet.
 _COUNT = Path("/proc/sys/net/netfilter/nf_conntrack_count")
 # How long to wait for replies to packets that were sent before the backend was removed.
-ANSWER_S = 0.1
+REPLY_GRACE_S = 0.1
 
 # linux/netfilter/nfnetlink_conntrack.h and nf_conntrack_common.h
 _NEW, _GET, _DELETE = 1 << 8, 1 << 8 | 1, 1 << 8 | 2  # NFNL_SUBSYS_CTNETLINK, IPCTNL_MSG_CT_*
@@ -88,16 +88,16 @@ class Flow:
     It holds the tuples seen by the client and by the backend, and the key of the conntrack entry.
     """
 
-    client: Ends
-    backend: Ends
+    client: ConnectionTuple
+    backend: ConnectionTuple
     key: bytes
 
 
-IsAstray = Callable[[bytes, bytes, bytes], bool]
+IsStale = Callable[[bytes, bytes, bytes], bool]
 """A predicate for whether a flow to an address and port has an invalid backend."""
 
 
-def settle(protocol: int, targets: Iterable[FlowTarget]) -> None:
+def delete_stale_flows(protocol: int, targets: Iterable[FlowTarget]) -> None:
     """Delete the flows to these targets that are not forwarded to one of their backends.
 
     TCP flows are deleted only if they have seen no reply, and flows to loopback addresses are
@@ -106,17 +106,17 @@ def settle(protocol: int, targets: Iterable[FlowTarget]) -> None:
     target_list = list(targets)
     if not target_list or (_COUNT.exists() and _COUNT.read_text().strip() == "0"):
         return
-    request, is_stale = _request(protocol, target_list), _judge(target_list)
+    request, is_stale = _request(protocol, target_list), _stale_predicate(target_list)
     with Netlink(NETLINK_NETFILTER) as netlink:
         if protocol == TCP:
-            if not any(_drops(protocol, netlink.dump(request), is_stale)):
+            if not any(_delete_requests(protocol, netlink.dump(request), is_stale)):
                 return
-            time.sleep(ANSWER_S)
-        drops = list(_drops(protocol, netlink.dump(request), is_stale))
-        netlink.ask(drops, but_for=(errno.ENOENT,))
+            time.sleep(REPLY_GRACE_S)
+        drops = list(_delete_requests(protocol, netlink.dump(request), is_stale))
+        netlink.execute(drops, ignore=(errno.ENOENT,))
 
 
-def translated(backends: Collection[str]) -> list[Flow]:
+def translated_flows(backends: Collection[str]) -> list[Flow]:
     """Return the TCP connections that DNAT forwards to one of the given backends.
 
     Operates on the calling thread's namespace. Raises OSError.
@@ -140,24 +140,24 @@ def translated(backends: Collection[str]) -> list[Flow]:
     return flows
 
 
-def forget(flows: Iterable[Flow]) -> None:
+def delete_flows(flows: Iterable[Flow]) -> None:
     """Delete the conntrack entries of the given connections. Raises OSError."""
     drops = [message(_DELETE, 0, _FAMILY, flow.key) for flow in flows]
     with Netlink(NETLINK_NETFILTER) as netlink:
-        netlink.ask(drops, but_for=(errno.ENOENT,))
+        netlink.execute(drops, ignore=(errno.ENOENT,))
 
 
-def adopt(client: Ends, backend: tuple[str, int], ended_sides: int) -> bool:
+def adopt(client: ConnectionTuple, backend: tuple[str, int], closed_sides: int) -> bool:
     """Create a conntrack entry with DNAT for an established TCP connection.
 
     Any existing entry with the same tuple is replaced. `closed_sides` is the number of sides that
     have sent a FIN. Returns False if the conntrack table is full. Raises OSError.
     """
     source, peer = (client.host, client.port), (client.peer_host, client.peer_port)
-    state, name = _STATES[ended_sides]
+    state, name = _STATES[closed_sides]
     timeout_s = int(_COUNT.with_name(f"nf_conntrack_tcp_timeout_{name}").read_text())
     # Without the closing flag, the next connection from that port would get the same backend.
-    flags = _IS_LIBERAL | (_IS_CLOSING if ended_sides else 0)
+    flags = _IS_LIBERAL | (_IS_CLOSING if closed_sides else 0)
     sides = b"".join(attribute(side, bytes([flags, flags])) for side in _FLAGS_OF_SIDES)
     address, port = socket.inet_aton(backend[0]), _packed(backend[1])
     parts = (
@@ -169,18 +169,18 @@ def adopt(client: Ends, backend: tuple[str, int], ended_sides: int) -> bool:
         attribute(_TIMEOUT, struct.pack("!I", timeout_s)),
     )
     with Netlink(NETLINK_NETFILTER) as netlink:
-        netlink.ask([_drop(source, peer), _drop(backend, source)], but_for=(errno.ENOENT,))
-        (error,) = netlink.attempt([message(_NEW, _CREATE, _FAMILY, b"".join(parts))])
+        netlink.execute([_drop(source, peer), _drop(backend, source)], ignore=(errno.ENOENT,))
+        (error,) = netlink.try_execute([message(_NEW, _CREATE, _FAMILY, b"".join(parts))])
     if error is not None and error.errno not in (errno.ENOMEM, errno.EEXIST):
         raise error
     return error is None
 
 
-def disown(client: Ends) -> None:
+def disown(client: ConnectionTuple) -> None:
     """Delete the entry that `adopt` created. Raises OSError."""
     drop = _drop((client.host, client.port), (client.peer_host, client.peer_port))
     with Netlink(NETLINK_NETFILTER) as netlink:
-        netlink.ask([drop], but_for=(errno.ENOENT,))
+        netlink.execute([drop], ignore=(errno.ENOENT,))
 
 
 def _drop(source: tuple[str, int], destination: tuple[str, int]) -> Message:
@@ -196,14 +196,14 @@ def _tuple(source: tuple[str, int], destination: tuple[str, int]) -> bytes:
     return _nested(_ADDRESSES, addresses) + _nested(_PORTS, protocol + ports)
 
 
-def _range(only: bytes) -> bytes:
-    return attribute(_LOWEST, only) + attribute(_HIGHEST, only)
+def _range(value: bytes) -> bytes:
+    return attribute(_LOWEST, value) + attribute(_HIGHEST, value)
 
 
-def _ends(part: bytes) -> Ends:
+def _ends(part: bytes) -> ConnectionTuple:
     ends = {number: dict(attributes(value)) for number, value in attributes(part)}
     addresses, ports = ends[_ADDRESSES], ends[_PORTS]
-    return Ends(
+    return ConnectionTuple(
         socket.inet_ntoa(addresses[_FROM_ADDRESS]),
         int.from_bytes(ports[_FROM_PORT]),
         socket.inet_ntoa(addresses[_TO_ADDRESS]),
@@ -249,25 +249,27 @@ def _packed(port: int) -> bytes:
     return struct.pack("!H", port)
 
 
-def _drops(protocol: int, answers: Iterable[bytes], is_astray: IsAstray) -> Iterator[Message]:
+def _delete_requests(
+    protocol: int, responses: Iterable[bytes], is_stale: IsStale
+) -> Iterator[Message]:
     """Yield a delete request for each stale flow in a dump."""
-    for response in answers:
+    for response in responses:
         length, address, number, port, reply_length, backend = _ENDS.unpack_from(response, _ENDS_AT)
         # Other lengths belong to other protocols or to third-party conntrack zones.
         if number != protocol or not length == reply_length == _ENDS_BYTES:
             continue
-        if is_astray(address, port, backend):
+        if is_stale(address, port, backend):
             parts = dict(attributes(response[_ENDS_AT:]))
-            if protocol != TCP or _is_unanswered(parts[_STATE]):
+            if protocol != TCP or _is_unreplied(parts[_STATE]):
                 yield message(_DELETE, 0, _FAMILY, _key(parts))
 
 
-def _is_unanswered(state: bytes) -> bool:
+def _is_unreplied(state: bytes) -> bool:
     return dict(attributes(dict(attributes(state))[_TCP]))[_TCP_STATE] == _SYN_SENT
 
 
-def _judge(targets: list[FlowTarget]) -> IsAstray:
-    local = _own_addresses() if any(target.address is None for target in targets) else frozenset()
+def _stale_predicate(targets: list[FlowTarget]) -> IsStale:
+    local = _local_addresses() if any(target.address is None for target in targets) else frozenset()
     backends = {
         (
             target.address and socket.inet_aton(target.address),
@@ -285,7 +287,7 @@ def _judge(targets: list[FlowTarget]) -> IsAstray:
     return is_stale
 
 
-def _own_addresses() -> frozenset[bytes]:
+def _local_addresses() -> frozenset[bytes]:
     """Return the addresses of the current namespace, excluding loopback addresses."""
     with Netlink() as netlink:
         responses = netlink.dump(message(_GET_ADDRESS, 0, _ADDRESS_FAMILY))

@@ -9,7 +9,7 @@ from pathlib import Path
 import msgspec
 
 from skep.netproxy.kernel.nft.adapters.nft import Nft, NftFailed
-from skep.netproxy.kernel.nft.core.firewall import foreign_tables, rule_that_needs_all
+from skep.netproxy.kernel.nft.core.firewall import find_nonuniform_rule, foreign_tables
 from skep.netproxy.linux.netlink import (
     HEADER_BYTES,
     NETLINK_NETFILTER,
@@ -29,9 +29,9 @@ class Firewall:
 
     def __init__(self, nft: Nft) -> None:
         self._nft = nft
-        self._known: tuple[bytes, str] | None = None
+        self._cached: tuple[bytes, str] | None = None
 
-    def why_it_needs_all(self) -> str:
+    def tracking_reason(self) -> str:
         """Return why the firewall must see every forwarded connection, or "" if it does not.
 
         Blocks. Raises OSError.
@@ -39,17 +39,17 @@ class Firewall:
         if _LEGACY_TABLES.exists() and _LEGACY_TABLES.read_text().strip():
             return "cannot read iptables-legacy rules"
         generation = _generation()
-        if self._known is None or self._known[0] != generation:
+        if self._cached is None or self._cached[0] != generation:
             try:
-                self._known = generation, self._read()
+                self._cached = generation, self._read()
             except (NftFailed, ValueError, LookupError, msgspec.DecodeError) as error:
-                self._known = generation, f"failed to read firewall rules: {error}"
-        return self._known[1]
+                self._cached = generation, f"failed to read firewall rules: {error}"
+        return self._cached[1]
 
     def _read(self) -> str:
         tables = foreign_tables(self._nft.run("list tables"))
-        listings = (self._nft.run(f"list table {table}", is_terse=True) for table in tables)
-        return next(filter(None, map(rule_that_needs_all, listings)), "")
+        listings = (self._nft.run(f"list table {table}", terse=True) for table in tables)
+        return next(filter(None, map(find_nonuniform_rule, listings)), "")
 
 
 def _generation() -> bytes:

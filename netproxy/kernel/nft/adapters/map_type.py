@@ -14,8 +14,8 @@ from collections.abc import Iterator
 
 from skep.errors import Rejected
 from skep.netproxy.kernel.nft.adapters.nft import Nft, NftFailed
-from skep.netproxy.kernel.nft.core.reader import Unfamiliar
-from skep.netproxy.kernel.nft.core.round_robin import MAP_TYPES, Drawn, map_of, read_backends
+from skep.netproxy.kernel.nft.core.reader import UnexpectedRuleset
+from skep.netproxy.kernel.nft.core.round_robin import MAP_TYPES, NumgenRange, map_of, read_backends
 from skep.netproxy.linux.netlink import (
     HEADER_BYTES,
     NETLINK_NETFILTER,
@@ -54,21 +54,21 @@ def map_type() -> str:
     )
 
 
-def _works(nft: Nft, declared: str) -> bool:
+def _works(nft: Nft, declaration: str) -> bool:
     """Return whether a key is stored in host byte order and listed unchanged."""
     lines = (
         f"table ip {_PROBE} {{",
-        f"{map_of(declared)}  chain drawing {{ }}",
+        f"{map_of(declaration)}  chain drawing {{ }}",
         "}",
         f"add element ip {_PROBE} backends {{ {_NUMBER} : {_ADDRESS} }}",
-        f"add rule ip {_PROBE} drawing {Drawn(_NUMBER, 1).rule()}",
+        f"add rule ip {_PROBE} drawing {NumgenRange(_NUMBER, 1).rule()}",
     )
     try:
         nft.run("\n".join(lines) + "\n")
         listing = nft.read(_PROBE)
         assert listing is not None, "the probe table was just created"
         is_listed = read_backends(listing.elements["backends"]) == {_NUMBER: _ADDRESS}
-    except (NftFailed, Unfamiliar):
+    except (NftFailed, UnexpectedRuleset):
         return False
     return is_listed and list(_stored_keys()) == [struct.pack("=I", _NUMBER)]
 

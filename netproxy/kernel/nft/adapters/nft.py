@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterable
 from skep.errors import Rejected, Retryable
 from skep.netproxy.kernel.nft.core import docker
 from skep.netproxy.kernel.nft.core.reader import (
-    DropsForwarded,
+    DropChain,
     Listing,
     read_forward_drops,
     read_listing,
@@ -58,7 +58,7 @@ class Nft:
         self._library.nft_ctx_get_output_buffer.restype = ctypes.c_char_p
         self._library.nft_ctx_get_error_buffer.restype = ctypes.c_char_p
 
-    def run(self, script: str, *, is_terse: bool = False) -> str:
+    def run(self, script: str, *, terse: bool = False) -> str:
         """Run a script atomically and return its output as JSON.
 
         If `terse` is set, set elements are omitted from the output. Raises NftFailed.
@@ -73,7 +73,7 @@ class Nft:
             try:
                 library.nft_ctx_buffer_output(context)
                 library.nft_ctx_buffer_error(context)
-                flags = _JSON | _NUMERIC_PROTOCOLS | (_TERSE if is_terse else 0)
+                flags = _JSON | _NUMERIC_PROTOCOLS | (_TERSE if terse else 0)
                 library.nft_ctx_output_set_flags(context, flags)
                 if self._run_file(context, script) != 0:
                     errors = library.nft_ctx_get_error_buffer(context) or b""
@@ -92,7 +92,7 @@ class Nft:
         text = self._list(f"counters table ip {table}")
         return None if text is None else read_listing(text)
 
-    def forward_drops(self, interface: str) -> tuple[DropsForwarded, ...]:
+    def forward_drops(self, interface: str) -> tuple[DropChain, ...]:
         """Return the forward chains with a drop policy, in tables that never mention `interface`.
 
         Raises NftFailed.
@@ -103,16 +103,16 @@ class Nft:
             if f'"{interface}"' not in (self._list(f"table {drop.family} {drop.table}") or "")
         )
 
-    def pass_docker(self, interfaces: Iterable[str]) -> None:
+    def add_docker_rules(self, interfaces: Iterable[str]) -> None:
         """Allow forwarding to and from the interfaces in Docker's firewall, if it exists.
 
         Raises NftFailed.
         """
-        self._change_docker(docker.passing, interfaces)
+        self._change_docker(docker.accept_script, interfaces)
 
-    def leave_docker(self, interfaces: Iterable[str]) -> None:
+    def remove_docker_rules(self, interfaces: Iterable[str]) -> None:
         """Remove the rules that `add_docker_rules` added. Raises NftFailed."""
-        self._change_docker(docker.removing, interfaces)
+        self._change_docker(docker.removal_script, interfaces)
 
     def _change_docker(
         self, change: Callable[[str, Iterable[str]], str], interfaces: Iterable[str]
@@ -141,9 +141,9 @@ class Nft:
             path = f"/proc/self/fd/{fd}".encode()
             return int(self._library.nft_run_cmd_from_filename(context, path))
 
-    def _list(self, what: str) -> str | None:
+    def _list(self, target: str) -> str | None:
         try:
-            return self.run(f"list {what}")
+            return self.run(f"list {target}")
         except NftFailed as error:
             if "No such file or directory" in str(error):
                 return None

@@ -14,7 +14,7 @@ from skep.netproxy.kernel.nft.core.reader import items_of
 CHAIN = "ip filter DOCKER-USER"
 
 
-def passing(text: str, interfaces: Iterable[str]) -> str:
+def accept_script(text: str, interfaces: Iterable[str]) -> str:
     """Return the commands that add the missing accept rules for the given interfaces.
 
     `text` is the JSON listing of the chain.
@@ -37,7 +37,7 @@ def passing(text: str, interfaces: Iterable[str]) -> str:
     )
 
 
-def removing(text: str, interfaces: Iterable[str]) -> str:
+def removal_script(text: str, interfaces: Iterable[str]) -> str:
     """Return the commands that delete the accept rules for the given interfaces."""
     names = set(interfaces)
     return "".join(

@@ -13,11 +13,11 @@ from typing import Any
 
 from skep.netproxy.kernel.nft.core.reader import items_of
 
-_ALIKE = frozenset(
+_UNIFORM_STATEMENTS = frozenset(
     {"match", "counter", "vmap", "accept", "drop", "reject", "return", "continue", "jump", "goto"}
     | {"masquerade", "snat", "dnat", "redirect"}
 )
-_ALIKE_OF_IPTABLES = frozenset(
+_UNIFORM_EXTENSIONS = frozenset(
     {"addrtype", "comment", "conntrack", "icmp", "iprange", "multiport", "set", "state", "tcp"}
     | {"udp", "DNAT", "MASQUERADE", "REDIRECT", "REJECT", "SNAT"}
 )
@@ -26,26 +26,26 @@ _VARYING = frozenset({"numgen", "jhash", "symhash"})
 _LOCAL_HOOKS = ("input", "output")
 
 
-def foreign_tables(listed: str) -> list[str]:
+def foreign_tables(listing: str) -> list[str]:
     """Return the family and name of each third-party table that IPv4 packets can traverse.
 
     Raises the same errors as `read_listing`.
     """
     return [
         f"{body['family']} {body['name']}"
-        for kind, body in items_of(listed)
+        for kind, body in items_of(listing)
         if kind == "table"
         and body["family"] in ("ip", "inet", "netdev")
         and not body["name"].startswith("skep_")
     ]
 
 
-def rule_that_needs_all(listed: str) -> str:
+def find_nonuniform_rule(listing: str) -> str:
     """Describe the first rule in a table that must see every connection, or return "".
 
     Raises the same errors as `read_listing`.
     """
-    items = list(items_of(listed))
+    items = list(items_of(listing))
     local = {b["name"] for kind, b in items if kind == "chain" and b.get("hook") in _LOCAL_HOOKS}
     for kind, body in items:
         if kind == "rule" and body["chain"] not in local:
@@ -60,9 +60,9 @@ def _unknown(statements: list[Any]) -> Iterator[str]:
         pairs = statement.items() if isinstance(statement, dict) else [(str(statement), None)]
         for word, body in pairs:
             if word == "xt" and isinstance(body, dict):
-                if body.get("name") not in _ALIKE_OF_IPTABLES:
+                if body.get("name") not in _UNIFORM_EXTENSIONS:
                     yield str(body.get("name"))
-            elif word not in _ALIKE:
+            elif word not in _UNIFORM_STATEMENTS:
                 yield word
             yield from _varying(body)
 

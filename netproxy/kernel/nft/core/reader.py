@@ -13,7 +13,7 @@ from typing import Any
 import msgspec
 
 
-class Unfamiliar(Exception):
+class UnexpectedRuleset(Exception):
     """The table contains something that this release of Skep does not write."""
 
 
@@ -60,7 +60,7 @@ def read_listing(text: str) -> Listing:
 
 
 @dataclass(frozen=True, slots=True)
-class DropsForwarded:
+class DropChain:
     """A chain that drops forwarded packets unless one of its rules accepts them."""
 
     family: str
@@ -68,13 +68,13 @@ class DropsForwarded:
     chain: str
 
 
-def read_forward_drops(text: str) -> tuple[DropsForwarded, ...]:
+def read_forward_drops(text: str) -> tuple[DropChain, ...]:
     """Return the IPv4 forward chains in a listing that have a drop policy.
 
     Raises the same errors as `read_listing`.
     """
     return tuple(
-        DropsForwarded(body["family"], body["table"], body["name"])
+        DropChain(body["family"], body["table"], body["name"])
         for kind, body in items_of(text)
         if kind == "chain"
         and body.get("hook") == "forward"
@@ -96,7 +96,7 @@ def key_of(element: Any) -> tuple[Any, ...]:
     """Return the components of a map key as a tuple."""
     if isinstance(element, dict):
         if "concat" not in element:
-            raise Unfamiliar(f"unexpected element {element!r}")
+            raise UnexpectedRuleset(f"unexpected element {element!r}")
         return tuple(element["concat"])
     return (element,)
 
@@ -108,7 +108,7 @@ def subnet_of(element: Any) -> str:
     match element:
         case {"prefix": {"addr": str(address), "len": int(length)}}:
             return f"{address}/{length}"
-    raise Unfamiliar(f"unexpected subnet {element!r}")
+    raise UnexpectedRuleset(f"unexpected subnet {element!r}")
 
 
 def target_of(verdict: Any) -> str:
@@ -116,4 +116,4 @@ def target_of(verdict: Any) -> str:
     match verdict:
         case {"goto": {"target": str(chain)}}:
             return chain
-    raise Unfamiliar(f"unexpected verdict {verdict!r}")
+    raise UnexpectedRuleset(f"unexpected verdict {verdict!r}")

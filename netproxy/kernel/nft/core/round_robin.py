@@ -29,13 +29,13 @@ from dataclasses import dataclass, field
 from typing import Any, Generic, TypeVar
 
 from skep.netproxy.kernel.nft.core import writer
-from skep.netproxy.kernel.nft.core.reader import Unfamiliar
+from skep.netproxy.kernel.nft.core.reader import UnexpectedRuleset
 
 # Far more backends than any service has had. A block consists of two halves of this size.
 BACKEND_LIMIT = 4096
 BLOCK = 2 * BACKEND_LIMIT
 # Ranges of at least this length are updated in place.
-IN_PLACE_FROM = 64
+IN_PLACE_THRESHOLD = 64
 # Numbers, and the sum of offset and modulus, must fit into 32 bits.
 BLOCK_LIMIT = 2**32 // BLOCK - 1
 
@@ -60,7 +60,7 @@ class Target:
 
 
 @dataclass(frozen=True, slots=True)
-class Drawn:
+class NumgenRange:
     """The range of numbers that a service's rule generates, and the target port that it sets."""
 
     offset: int
@@ -79,55 +79,57 @@ class Drawn:
 
 
 @dataclass(frozen=True)
-class Rotations(Generic[K]):
+class RoundRobinState(Generic[K]):
     """The round-robin state of a table."""
 
-    drawn: Mapping[K, Drawn] = field(default_factory=dict)
+    ranges: Mapping[K, NumgenRange] = field(default_factory=dict)
     """The number range of each service."""
     elements: Mapping[int, str] = field(default_factory=dict)
     """The contents of the backend map."""
-    left: frozenset[int] = frozenset()
+    stale: frozenset[int] = frozenset()
     """Numbers that no rule generates anymore. The next change removes them."""
 
     def target(self, key: K) -> Target | None:
         """Return a service's target, or None if the service is not in the table."""
-        numgen = self.drawn.get(key)
+        numgen = self.ranges.get(key)
         if numgen is None:
             return None
         return Target(tuple(map(self.elements.__getitem__, numgen.numbers)), numgen.port)
 
     def check_invariants(self) -> None:
         """Assert that each range is complete, aligned to a half block, and alone in its block."""
-        blocks = [numgen.offset // BLOCK for numgen in self.drawn.values()]
+        blocks = [numgen.offset // BLOCK for numgen in self.ranges.values()]
         assert len(set(blocks)) == len(blocks), "two services in one block"
-        for key, numgen in self.drawn.items():
+        for key, numgen in self.ranges.items():
             assert numgen.offset % BACKEND_LIMIT == 0, (key, numgen)
             assert 0 < numgen.count <= BACKEND_LIMIT, (key, numgen)
             assert self.target(key) is not None
-        in_use = {number for numgen in self.drawn.values() for number in numgen.numbers}
-        assert self.left == self.elements.keys() - in_use
+        in_use = {number for numgen in self.ranges.values() for number in numgen.numbers}
+        assert self.stale == self.elements.keys() - in_use
 
 
-def found(drawn: Mapping[K, Drawn], elements: Mapping[int, str]) -> Rotations[K]:
+def observed_state(
+    ranges: Mapping[K, NumgenRange], elements: Mapping[int, str]
+) -> RoundRobinState[K]:
     """Build the round-robin state from the ranges and map elements read from a table."""
-    in_use = {number for numgen in drawn.values() for number in numgen.numbers}
-    return Rotations(drawn, elements, frozenset(elements.keys() - in_use))
+    in_use = {number for numgen in ranges.values() for number in numgen.numbers}
+    return RoundRobinState(ranges, elements, frozenset(elements.keys() - in_use))
 
 
 @dataclass(frozen=True)
-class Turn(Generic[K]):
+class BackendUpdate(Generic[K]):
     """The part of a transaction that updates backends.
 
     Services in `updated` are modified in place and keep their rules.
     """
 
-    after: Rotations[K]
+    after: RoundRobinState[K]
     added: tuple[K, ...]
     changed: tuple[K, ...]
     updated: tuple[K, ...]
     removed: tuple[K, ...]
-    put: Mapping[int, str]
-    taken: tuple[int, ...]
+    elements_to_add: Mapping[int, str]
+    elements_to_delete: tuple[int, ...]
 
     @property
     def touched(self) -> frozenset[K]:
@@ -138,20 +140,22 @@ class Turn(Generic[K]):
         self,
         table: str,
         chain_of: Callable[[K], str],
-        rules_of: Callable[[K, Drawn], tuple[str, ...]],
+        rules_of: Callable[[K, NumgenRange], tuple[str, ...]],
     ) -> list[str]:
         """Return the commands that update the backend map and the service chains.
 
         The caller adds the commands that jump to the chains.
         """
-        lines = writer.delete_elements(table, "backends", map(str, self.taken))
+        lines = writer.delete_elements(table, "backends", map(str, self.elements_to_delete))
         lines += writer.add_elements(
-            table, "backends", (f"{number} : {address}" for number, address in self.put.items())
+            table,
+            "backends",
+            (f"{number} : {address}" for number, address in self.elements_to_add.items()),
         )
         lines += [f"add chain ip {table} {chain_of(key)}" for key in self.added]
         lines += [f"flush chain ip {table} {chain_of(key)}" for key in self.changed]
         for key in (*self.added, *self.changed):
-            for rule in rules_of(key, self.after.drawn[key]):
+            for rule in rules_of(key, self.after.ranges[key]):
                 lines.append(f"add rule ip {table} {chain_of(key)} {rule}")
         return lines
 
@@ -160,23 +164,25 @@ class Turn(Generic[K]):
         return [f"delete chain ip {table} {chain_of(key)}" for key in self.removed]
 
 
-def turn(now: Rotations[K], wanted: Mapping[K, Target | None]) -> Turn[K]:
+def plan_update(
+    current: RoundRobinState[K], desired: Mapping[K, Target | None]
+) -> BackendUpdate[K]:
     """Plan the update that sets the targets of the given services.
 
     A target of None removes the service, and any other target must have backends. Services that are
     not listed stay unchanged.
     """
-    to_delete = set(now.left)
-    ranges, stale = dict(now.drawn), set[int]()
+    to_delete = set(current.stale)
+    ranges, stale = dict(current.ranges), set[int]()
     to_add: dict[int, str] = {}
     added: list[K] = []
     changed: list[K] = []
     updated: list[K] = []
     removed: list[K] = []
     # A block with stale elements is not free, because in-flight packets may still use it.
-    blocks = _free_blocks(now)
-    for key, target in wanted.items():
-        before, old = now.target(key), now.drawn.get(key)
+    blocks = _free_blocks(current)
+    for key, target in desired.items():
+        before, old = current.target(key), current.ranges.get(key)
         if target is None:
             if old is not None:
                 removed.append(key)
@@ -187,12 +193,12 @@ def turn(now: Rotations[K], wanted: Mapping[K, Target | None]) -> Turn[K]:
         count = len(target.backends)
         if before is None or old is None:
             added.append(key)
-            ranges[key] = Drawn(next(blocks) * BLOCK, count, target.port)
+            ranges[key] = NumgenRange(next(blocks) * BLOCK, count, target.port)
             to_add.update(zip(ranges[key].numbers, target.backends, strict=True))
         elif _is_same(before, target):
             continue
-        elif min(old.count, count) >= IN_PLACE_FROM:
-            ranges[key] = Drawn(old.offset, count, target.port)
+        elif min(old.count, count) >= IN_PLACE_THRESHOLD:
+            ranges[key] = NumgenRange(old.offset, count, target.port)
             new_elements = zip(
                 ranges[key].numbers, _update_in_place(before.backends, target.backends), strict=True
             )
@@ -206,54 +212,56 @@ def turn(now: Rotations[K], wanted: Mapping[K, Target | None]) -> Turn[K]:
             (updated if ranges[key] == old else changed).append(key)
         else:
             changed.append(key)
-            ranges[key] = Drawn(old.offset ^ BACKEND_LIMIT, count, target.port)
+            ranges[key] = NumgenRange(old.offset ^ BACKEND_LIMIT, count, target.port)
             to_add.update(zip(ranges[key].numbers, target.backends, strict=True))
             stale.update(old.numbers)
-    to_delete |= to_add.keys() & now.elements.keys()
-    elements = dict(now.elements)
+    to_delete |= to_add.keys() & current.elements.keys()
+    elements = dict(current.elements)
     for number in to_delete:
         del elements[number]
     elements.update(to_add)
-    return Turn(
-        after=Rotations(ranges, elements, frozenset(stale)),
+    return BackendUpdate(
+        after=RoundRobinState(ranges, elements, frozenset(stale)),
         added=tuple(added),
         changed=tuple(changed),
         updated=tuple(updated),
         removed=tuple(removed),
-        put=to_add,
-        taken=tuple(sorted(to_delete)),
+        elements_to_add=to_add,
+        elements_to_delete=tuple(sorted(to_delete)),
     )
 
 
-def with_gone(now: Rotations[K], wanted: Mapping[K, Target]) -> dict[K, Target | None]:
+def with_removals(
+    current: RoundRobinState[K], desired: Mapping[K, Target]
+) -> dict[K, Target | None]:
     """Return `desired` with a removal (None) added for every other service."""
-    return {**dict.fromkeys(key for key in now.drawn if key not in wanted), **wanted}
+    return {**dict.fromkeys(key for key in current.ranges if key not in desired), **desired}
 
 
-def _is_same(one: Target, other: Target) -> bool:
+def _is_same(left: Target, right: Target) -> bool:
     """Return whether two targets are equal, ignoring backend order, which in-place updates
     change.
     """
-    return one.port == other.port and sorted(one.backends) == sorted(other.backends)
+    return left.port == right.port and sorted(left.backends) == sorted(right.backends)
 
 
-def _update_in_place(run: tuple[str, ...], backends: tuple[str, ...]) -> list[str]:
+def _update_in_place(current: tuple[str, ...], backends: tuple[str, ...]) -> list[str]:
     """Order the new backends so that as many as possible keep their number."""
-    desired, existing = set(backends), set(run)
+    desired, existing = set(backends), set(current)
     count = len(backends)
     spare = iter(
-        [a for a in run[count:] if a in desired] + [a for a in backends if a not in existing]
+        [a for a in current[count:] if a in desired] + [a for a in backends if a not in existing]
     )
-    return [*(a if a in desired else next(spare) for a in run[:count]), *spare]
+    return [*(a if a in desired else next(spare) for a in current[:count]), *spare]
 
 
-def _free_blocks(now: Rotations[K]) -> Iterator[int]:
+def _free_blocks(current: RoundRobinState[K]) -> Iterator[int]:
     """Yield the free blocks lazily, since most changes need none."""
-    used = {number // BLOCK for number in now.elements}
+    used = {number // BLOCK for number in current.elements}
     yield from (block for block in range(BLOCK_LIMIT) if block not in used)
 
 
-def read_rule(expressions: list[Any]) -> Drawn:
+def read_rule(expressions: list[Any]) -> NumgenRange:
     """Parse a service's DNAT rule. Raises UnexpectedRuleset."""
     match expressions[-1] if expressions else None:
         case {
@@ -270,8 +278,8 @@ def read_rule(expressions: list[Any]) -> Drawn:
             }
         }:
             port = rest.get("port")
-            return Drawn(offset, count, port if isinstance(port, int) else None)
-    raise Unfamiliar(f"unexpected rule {expressions!r}")
+            return NumgenRange(offset, count, port if isinstance(port, int) else None)
+    raise UnexpectedRuleset(f"unexpected rule {expressions!r}")
 
 
 def read_backends(elements: list[Any]) -> dict[int, str]:
@@ -282,5 +290,5 @@ def read_backends(elements: list[Any]) -> dict[int, str]:
             case [int(number), str(address)]:
                 backends[number] = address
             case _:
-                raise Unfamiliar(f"unexpected backend {element!r}")
+                raise UnexpectedRuleset(f"unexpected backend {element!r}")
     return backends

@@ -73,10 +73,10 @@ def delete_elements(table: str, name: str, keys: Iterable[str]) -> list[str]:
 
 
 def verdict_lines(
-    table: str, name: str, now: Mapping[str, str], then: Mapping[str, str]
+    table: str, name: str, current: Mapping[str, str], desired: Mapping[str, str]
 ) -> list[str]:
     """Return the commands that update a verdict map. Both mappings are from key to chain."""
-    old = [key for key in sorted(now) if then.get(key) != now[key]]
-    new = [key for key in sorted(then) if now.get(key) != then[key]]
+    old = [key for key in sorted(current) if desired.get(key) != current[key]]
+    new = [key for key in sorted(desired) if current.get(key) != desired[key]]
     lines = delete_elements(table, name, old)
-    return lines + add_elements(table, name, (f"{key} : goto {then[key]}" for key in new))
+    return lines + add_elements(table, name, (f"{key} : goto {desired[key]}" for key in new))

@@ -24,7 +24,7 @@ from skep.netproxy.kernel.bpf.adapters import bpf, cgroup
 from skep.netproxy.kernel.bpf.core import Assembler, Helper, Register
 from skep.netproxy.kernel.vips.adapters.traffic import open_traffic, stop_traffic
 from skep.netproxy.kernel.vips.core import maps, programs, traffic
-from skep.netproxy.kernel.vips.core.maps import Entry, Held
+from skep.netproxy.kernel.vips.core.maps import Entry, MapContents
 from skep.netproxy.kernel.vips.core.programs import ATTACH_TYPES, MAPS, SLOT_COUNT, Kind
 from skep.netproxy.kernel.vips.core.scopes import (
     Backends,
@@ -33,15 +33,15 @@ from skep.netproxy.kernel.vips.core.scopes import (
     VipCounters,
     differences,
 )
-from skep.netproxy.kernel.vips.core.slots import Slots
+from skep.netproxy.kernel.vips.core.slots import SlotAllocator
 
 # Cgroups with resource limits are siblings of this one, because in cgroup v2 a group that contains
 # processes cannot have such children. The name cannot collide with a task ID.
-TASKS_FOLDER = "net.tasks"
+TASKS_CGROUP = "net.tasks"
 ALL_ATTACH_TYPES = (*ATTACH_TYPES.values(), traffic.ATTACH_TYPE)
 
 
-def supported() -> str | None:
+def unsupported_reason() -> str | None:
     """Return why this host cannot use BPF for VIPs and how to fix it, or None if it can."""
     root = cgroup.root()
     if root is None:
@@ -67,7 +67,7 @@ def supported() -> str | None:
     return None
 
 
-def folder_of(node: str) -> Path:
+def cgroup_path(node: str) -> Path:
     """Return the path of the node's cgroup. Raises Rejected."""
     if not re.fullmatch(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,99}", node):
         raise Rejected(f"invalid node name {node!r}: must be a valid cgroup name")
@@ -81,7 +81,7 @@ def remove(node: str) -> None:
 
     Cgroups that still contain processes are left in place. Idempotent. Raises OSError or Rejected.
     """
-    directory = None if cgroup.root() is None else folder_of(node)
+    directory = None if cgroup.root() is None else cgroup_path(node)
     if directory is not None and directory.exists():
         with cgroup.opened(directory) as fd:
             for program in cgroup.programs_on(fd, ALL_ATTACH_TYPES):
@@ -96,13 +96,13 @@ class BpfVips:
     """
 
     name = "bpf"
-    hindrance: str | None = None
+    fallback_reason: str | None = None
 
     def __init__(
         self,
         node: str,
         *,
-        counts_traffic: bool = False,
+        count_traffic: bool = False,
         now_ns: Callable[[], int] = time.monotonic_ns,
     ) -> None:
         """Adopt the programs and maps of a previous process, or create them.
@@ -114,29 +114,29 @@ class BpfVips:
         `now_ns` must count from boot, since generations outlive this process. Raises Rejected or
         Retryable.
         """
-        self.folder = folder_of(node)
-        tasks_cgroup = self.folder / TASKS_FOLDER
+        self.directory = cgroup_path(node)
+        tasks_cgroup = self.directory / TASKS_CGROUP
         self.cgroup = str(tasks_cgroup)
         self._now_ns = now_ns
         self._opened = contextlib.ExitStack()
         self._maps: dict[str, bpf.Map] = {}
-        self._outdated: list[cgroup.Attached] = []  # programs from other releases
+        self._outdated: list[cgroup.AttachedProgram] = []  # programs from other releases
         # The state last written to the maps, or None if the maps must be reread.
         self._applied: tuple[Backends, dict[int, Networks]] | None = None
         self._traffic: bpf.Map | None = None
-        self._slots: Slots | None = None
+        self._slots: SlotAllocator | None = None
         self._generation = 0
         try:
-            with _retryable(f"failed to set up VIP programs on {self.folder}"):
-                cgroup.make(tasks_cgroup)
-                with cgroup.opened(self.folder) as cgroup_fd:
+            with _retryable(f"failed to set up VIP programs on {self.directory}"):
+                cgroup.create(tasks_cgroup)
+                with cgroup.opened(self.directory) as cgroup_fd:
                     self._adopt_or_load(cgroup_fd)
                 self._memory = self._opened.enter_context(self._maps["skep_backends"].memory())
                 self._read_slots()
-                if counts_traffic:
-                    self._traffic = self._opened.enter_context(open_traffic(self.folder))
+                if count_traffic:
+                    self._traffic = self._opened.enter_context(open_traffic(self.directory))
                 else:
-                    stop_traffic(self.folder)
+                    stop_traffic(self.directory)
         except BaseException:
             self.close()
             raise
@@ -167,7 +167,7 @@ class BpfVips:
             before: Mapping[int, Networks] = self.scopes()
             desired = maps.parse_services(backends)
             current = self._read()
-            desired = maps.with_gone(desired, current)
+            desired = maps.with_removals(desired, current)
         else:
             backends_before, before = self._applied
             keys = changed(backends_before, backends)
@@ -185,7 +185,7 @@ class BpfVips:
         self._write(current, desired)
         self._maps["skep_scopes"].update(list(scopes.items()))
         if self._outdated:
-            with cgroup.opened(self.folder) as folder:
+            with cgroup.opened(self.directory) as folder:
                 while self._outdated:
                     cgroup.detach(folder, self._outdated.pop())
 
@@ -241,8 +241,8 @@ class BpfVips:
 
     # -------------------------------------------------------------- programs and maps
 
-    def _adopt_or_load(self, folder: int) -> None:
-        attached = cgroup.programs_on(folder, ATTACH_TYPES.values())
+    def _adopt_or_load(self, cgroup_fd: int) -> None:
+        attached = cgroup.programs_on(cgroup_fd, ATTACH_TYPES.values())
         main = programs.name(Kind.SENDMSG4)  # references every map
         adopted = next((program for program in attached if program.info.name == main), None)
         if adopted is not None:
@@ -266,13 +266,13 @@ class BpfVips:
         descriptors = {name: table.fd for name, table in self._maps.items()}
         for kind in sorted(set(Kind) - in_place, key=lambda kind: kind is not Kind.SENDMSG4):
             code = programs.build(kind, descriptors)
-            cgroup.load(folder, programs.name(kind), code, ATTACH_TYPES[kind])
+            cgroup.load(cgroup_fd, programs.name(kind), code, ATTACH_TYPES[kind])
 
-    def _write(self, held: Held, wanted: maps.Wanted) -> None:
+    def _write(self, current: MapContents, desired: maps.Desired) -> None:
         slots = self._slots or self._read_slots()
         self._slots = None  # after an error, slot usage must be reread from the maps
         self._generation = max(self._generation + 1, self._now_ns())
-        writes = maps.plan(held, wanted, slots, self._generation)
+        writes = maps.plan(current, desired, slots, self._generation)
         for first, contents in writes.slots:
             offset = first * maps.SLOT_BYTES
             self._memory[offset : offset + len(contents)] = contents
@@ -280,21 +280,21 @@ class BpfVips:
             self._maps[name].delete(removed)
             self._maps[name].update(entries)
         for first, count in writes.slots_freed:
-            slots.give(first, count, self._generation)
+            slots.release(first, count, self._generation)
         self._slots = slots
 
-    def _read_slots(self) -> Slots:
+    def _read_slots(self) -> SlotAllocator:
         """Rebuild the slot allocator and the latest generation from the maps."""
-        services = [maps.read_place(value) for _, value in self._maps["skep_services"].items()]
+        services = [maps.read_slot_range(value) for _, value in self._maps["skep_services"].items()]
         self._generation = max((self._generation, *(generation for _, generation in services)))
-        self._slots = Slots(SLOT_COUNT, [slot_range for slot_range, _ in services])
+        self._slots = SlotAllocator(SLOT_COUNT, [slot_range for slot_range, _ in services])
         return self._slots
 
-    def _read(self, keys: maps.Wanted | None = None) -> Held:
+    def _read(self, keys: maps.Desired | None = None) -> MapContents:
         """Read the map entries of the given services, or of all services if `keys` is None."""
         services = self._maps["skep_services"]
         if keys is None:
-            return Held(
+            return MapContents(
                 {key: self._entry(key, value) for key, value in services.items()},
                 {key for key, _ in self._maps["skep_members"].items()},
                 {key for key, _ in self._maps["skep_counters"].items()},
@@ -302,19 +302,19 @@ class BpfVips:
         values = {key: services.lookup(key) for key in keys}
         entries = {key: self._entry(key, value) for key, value in values.items() if value}
         members = {key + backend for key, entry in entries.items() for backend in entry.backends}
-        return Held(entries, members, entries.keys())
+        return MapContents(entries, members, entries.keys())
 
     def _entry(self, key: bytes, value: bytes) -> Entry:
-        (first, count), _ = maps.read_place(value)
+        (first, count), _ = maps.read_slot_range(value)
         offset, size = first * maps.SLOT_BYTES, count * maps.SLOT_BYTES
         return Entry(first, count, maps.read_slots(key, self._memory[offset : offset + size]))
 
 
 @contextlib.contextmanager
-def _retryable(what: str) -> Iterator[None]:
+def _retryable(context: str) -> Iterator[None]:
     """Convert OSError to Retryable, since most errors mean low memory or a full map."""
     try:
         yield
     except OSError as error:
         full = ": the map is full" if error.errno == errno.E2BIG else ""
-        raise Retryable(f"{what}: {error}{full}") from error
+        raise Retryable(f"{context}: {error}{full}") from error

@@ -22,7 +22,7 @@ class VipMode(Protocol):
     name: str
     cgroup: str
     """The cgroup that tasks must join, or ""."""
-    hindrance: str | None
+    fallback_reason: str | None
     """Why this mode is used instead of BPF. None for BPF or an explicitly requested mode."""
 
     def apply(
@@ -52,7 +52,7 @@ class VipMode(Protocol):
         """Close file descriptors. Virtual IPs keep working."""
 
 
-def choose(node: str, wanted: str, *, counts_traffic: bool = False) -> VipMode:
+def choose(node: str, requested: str, *, count_traffic: bool = False) -> VipMode:
     """Open the requested mode.
 
     `auto` selects BPF if the kernel supports it. Only BPF mode can count traffic.
@@ -60,22 +60,22 @@ def choose(node: str, wanted: str, *, counts_traffic: bool = False) -> VipMode:
     Raises:
         Rejected: The host does not meet a requirement of the mode.
     """
-    reason = bpf_vips.supported() if wanted in (AUTO, BPF) else "not requested"
+    reason = bpf_vips.unsupported_reason() if requested in (AUTO, BPF) else "not requested"
     if reason is None:
         try:
-            return BpfVips(node, counts_traffic=counts_traffic)
+            return BpfVips(node, count_traffic=count_traffic)
         except (OSError, Retryable) as error:
             raise Rejected(f"cannot use BPF for virtual IPs: {error}") from error
-    if wanted == BPF:
+    if requested == BPF:
         raise Rejected(f"cannot use BPF for virtual IPs: {reason}; use --vip nft instead")
-    if (missing := nft_vips.supported()) is not None:
+    if (missing := nft_vips.unsupported_reason()) is not None:
         raise Rejected(missing)
-    return NftVips(node, f"BPF unavailable: {reason}" if wanted == AUTO else None)
+    return NftVips(node, f"BPF unavailable: {reason}" if requested == AUTO else None)
 
 
-def described(mode: VipMode) -> str:
+def describe(mode: VipMode) -> str:
     """Describe the mode, including the reason for any fallback to nftables."""
-    suffix = f" ({mode.hindrance})" if mode.hindrance else ""
+    suffix = f" ({mode.fallback_reason})" if mode.fallback_reason else ""
     return f"virtual IPs via {mode.name}{suffix}"
 
 

@@ -28,29 +28,29 @@ Vips = Mapping[str, tuple[str, ...]]
 
 
 @dataclass(frozen=True, slots=True)
-class _Seen:
+class _CachedTable:
     """A namespace's table and the VIPs last applied to it. Either is None if unknown."""
 
     table: VipTable | None
-    wanted: Vips | None = None
+    applied: Vips | None = None
 
-    def changes(self, wanted: Vips) -> dict[str, tuple[str, ...] | None]:
+    def changes(self, desired: Vips) -> dict[str, tuple[str, ...] | None]:
         """Return the changes needed to reach the desired VIPs. A value of None removes a VIP."""
-        if self.table is None or self.wanted is None:
-            return nft_table.with_gone(self.table, wanted)
-        return {vip: wanted.get(vip) for vip in changed(self.wanted, wanted)}
+        if self.table is None or self.applied is None:
+            return nft_table.with_removals(self.table, desired)
+        return {vip: desired.get(vip) for vip in changed(self.applied, desired)}
 
 
-def supported() -> str | None:
+def unsupported_reason() -> str | None:
     """Return why this host cannot use nftables NAT, or None if it can. Blocks for about 100 ms."""
     try:
-        run_in_new(partial(_try_all, Nft()))
+        run_in_new(partial(_probe, Nft()))
     except (Rejected, *NAMESPACE_ERRORS) as error:
         return f"nftables NAT is not available: {error}"
     return None
 
 
-def _try_all(nft: Nft) -> None:
+def _probe(nft: Nft) -> None:
     """Create every kind of table that Skep uses. Must be called in a temporary namespace."""
     port, node = IngressPort("tcp", 1, 1, ("192.0.2.1",)), SourceRoute(1, "192.0.2.1")
     ports, vips = table.body_of("probe", map_type()), nft_table.body_of(map_type())
@@ -58,7 +58,7 @@ def _try_all(nft: Nft) -> None:
     nft.run(nft_table.change("probe", vips, None, {"192.0.2.2": ("192.0.2.1",)}).script)
     nft.run(return_routes.change("probe", "probe", None, frozenset([node])))
     nft.read(table.table_of("probe"))
-    conntrack.settle(UDP, [FlowTarget("192.0.2.2", None, frozenset())])
+    conntrack.delete_stale_flows(UDP, [FlowTarget("192.0.2.2", None, frozenset())])
 
 
 class NftVips:
@@ -70,14 +70,14 @@ class NftVips:
 
     name, cgroup = "nft", ""
 
-    def __init__(self, node: str, hindrance: str | None = None) -> None:
-        self.hindrance = hindrance
+    def __init__(self, node: str, fallback_reason: str | None = None) -> None:
+        self.fallback_reason = fallback_reason
         self._nft = Nft()
         self._node = node
         self._table = nft_table.table_of(node)
         self._body = nft_table.body_of(map_type())
         self._paths: tuple[str, ...] = ()
-        self._cache: NamespaceCache[_Seen] = NamespaceCache()
+        self._cache: NamespaceCache[_CachedTable] = NamespaceCache()
         # VIPs that may still have conntrack entries for removed backends, by namespace.
         self._unsettled: dict[str, set[str]] = {}
         # The last desired backends, and the subset of them for each combination of networks.
@@ -90,7 +90,7 @@ class NftVips:
         """Apply virtual IPs to the namespaces. Nothing is changed if any input is invalid."""
         desired = {scope.path: self._part(scope, backends) for scope in scopes.values()}
         self._paths = tuple(desired)
-        in_use = {scope.numbers for scope in scopes.values()}
+        in_use = {scope.vnis for scope in scopes.values()}
         self._parts = {numbers: part for numbers, part in self._parts.items() if numbers in in_use}
         for namespace in {*self._cache.names(), *self._unsettled} - desired.keys():
             if not os.path.exists(namespace):
@@ -158,16 +158,16 @@ class NftVips:
             keys = changed(self._backends, backends)
             for numbers, part in self._parts.items():
                 changes = {vip: backends.get((n, vip)) for n, vip in keys if n in numbers}
-                self._parts[numbers] = part.after(changes)
+                self._parts[numbers] = part.with_changes(changes)
             self._backends = backends
-        if scope.numbers not in self._parts:
-            self._parts[scope.numbers] = DeltaMap(scope.vips(backends))
-        return self._parts[scope.numbers]
+        if scope.vnis not in self._parts:
+            self._parts[scope.vnis] = DeltaMap(scope.vips(backends))
+        return self._parts[scope.vnis]
 
-    def _apply_each(self, wanted: Mapping[str, Vips]) -> tuple[str, ...]:
+    def _apply_each(self, desired: Mapping[str, Vips]) -> tuple[str, ...]:
         try:
-            for namespace, vips in wanted.items():
-                cached = self._seen(namespace) or _Seen(None)
+            for namespace, vips in desired.items():
+                cached = self._cached_table(namespace) or _CachedTable(None)
                 nft_table.check_vips(cached.changes(vips), cached.table or nft_table.EMPTY)
         except Rejected as error:
             return (f"virtual IPs: {error}",)
@@ -176,48 +176,52 @@ class NftVips:
             subject = f"virtual IPs in task namespace {namespace}"
             return lambda: attempt(subject, lambda: self._apply(namespace, vips))
 
-        results = run_each((namespace, job(namespace, vips)) for namespace, vips in wanted.items())
+        results = run_each((namespace, job(namespace, vips)) for namespace, vips in desired.items())
         return tuple(problem for _, problems in results for problem in problems)
 
-    def _seen(self, namespace: str) -> _Seen | None:
+    def _cached_table(self, namespace: str) -> _CachedTable | None:
         try:
             return self._cache.get(namespace)
         except OSError:
             return None  # the update of this namespace will report the error
 
-    def _apply(self, namespace: str, wanted: Vips) -> None:
+    def _apply(self, namespace: str, desired: Vips) -> None:
         cached = self._cache.get(namespace)
-        if cached is not None and not self._unsettled.get(namespace) and not cached.changes(wanted):
-            self._cache.set(namespace, _Seen(cached.table, wanted))
+        if (
+            cached is not None
+            and not self._unsettled.get(namespace)
+            and not cached.changes(desired)
+        ):
+            self._cache.set(namespace, _CachedTable(cached.table, desired))
             return
         self._cache.forget(namespace)
         try:
-            after = run_inside(namespace, partial(self._change, namespace, cached, wanted))
+            after = run_inside(namespace, partial(self._change, namespace, cached, desired))
         except NftFailed:
             if cached is None:
                 raise
             # Another process may have changed the table. Reread it and retry.
-            after = run_inside(namespace, partial(self._change, namespace, None, wanted))
-        self._cache.set(namespace, _Seen(after, wanted))
+            after = run_inside(namespace, partial(self._change, namespace, None, desired))
+        self._cache.set(namespace, _CachedTable(after, desired))
 
-    def _change(self, namespace: str, seen: _Seen | None, wanted: Vips) -> VipTable:
+    def _change(self, namespace: str, cached: _CachedTable | None, desired: Vips) -> VipTable:
         """Update the VIP table and conntrack entries. Must be called in the task's namespace."""
         unsettled = self._unsettled.setdefault(namespace, set())
-        if seen is None:
+        if cached is None:
             # One backend can be reached through several addresses. With per-address timestamp
             # offsets, its state from an earlier connection could make it ignore a new one.
             sysctl("ipv4/tcp_timestamps", 2)
-            seen = _Seen(self._read())
-            unsettled.update(wanted)
-        change = nft_table.change(self._node, self._body, seen.table, seen.changes(wanted))
+            cached = _CachedTable(self._read())
+            unsettled.update(desired)
+        change = nft_table.change(self._node, self._body, cached.table, cached.changes(desired))
         unsettled.update(change.touched)
         if change.script:
             self._nft.run(change.script)
-        targets = [FlowTarget(v, None, frozenset(wanted.get(v, ()))) for v in sorted(unsettled)]
+        targets = [FlowTarget(v, None, frozenset(desired.get(v, ()))) for v in sorted(unsettled)]
         for protocol, flows in ((TCP, nft_table.FLOWS), (UDP, nft_table.UDP_FLOWS)):
             # Dumping flows is the slowest operation here, so skip it when possible.
-            if targets and (seen.table is None or counter.packets(self._table, flows)):
-                conntrack.settle(protocol, targets)
+            if targets and (cached.table is None or counter.packets(self._table, flows)):
+                conntrack.delete_stale_flows(protocol, targets)
         unsettled.clear()
         return change.after
 

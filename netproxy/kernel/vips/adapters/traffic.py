@@ -47,9 +47,9 @@ def stop_traffic(cgroup_path: Path) -> None:
             cgroup.detach(cgroup_fd, program)
 
 
-def _origins_id(folder: int) -> int:
+def _origins_id(cgroup_fd: int) -> int:
     """Return the ID of the map in which the VIP programs record each socket's VIP."""
-    attached = cgroup.programs_on(folder, (ATTACH_TYPES[Kind.GETPEERNAME4],))
+    attached = cgroup.programs_on(cgroup_fd, (ATTACH_TYPES[Kind.GETPEERNAME4],))
     for program in attached:
         os.close(program.fd)
     for program in attached:
@@ -58,12 +58,12 @@ def _origins_id(folder: int) -> int:
     raise Retryable("the VIP programs are not attached")
 
 
-def _load(folder: int, origins_id: int) -> bpf.Map:
+def _load(cgroup_fd: int, origins_id: int) -> bpf.Map:
     tables = {name: bpf.Map.create(name, spec) for name, spec in traffic.MAPS.items()}
     _, tables[traffic.ORIGINS] = bpf.map_by_id(origins_id)
     code = traffic.build({name: table.fd for name, table in tables.items()})
     try:
-        cgroup.load(folder, traffic.name(), code, traffic.ATTACH_TYPE)
+        cgroup.load(cgroup_fd, traffic.name(), code, traffic.ATTACH_TYPE)
     except BaseException:
         _keep_counters(tables).close()
         raise

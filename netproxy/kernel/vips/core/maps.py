@@ -20,7 +20,7 @@ from skep.errors import Rejected
 from skep.netproxy.core.stats import VipStats
 from skep.netproxy.kernel.vips.core.programs import NETWORKS_PER_SCOPE
 from skep.netproxy.kernel.vips.core.scopes import Backends, Networks, VipKey
-from skep.netproxy.kernel.vips.core.slots import Slots
+from skep.netproxy.kernel.vips.core.slots import SlotAllocator
 
 # Every update contains mostly the same addresses, and parsing them dominated its cost. The cache
 # uses at most 3 MiB.
@@ -36,7 +36,7 @@ _NETWORK = struct.Struct("<4s4sI")
 SLOT_BYTES = _SLOT.size
 _MEMBER_VALUE = struct.pack("<I", 1)
 
-Wanted = Mapping[bytes, tuple[bytes, ...] | None]
+Desired = Mapping[bytes, tuple[bytes, ...] | None]
 """Backends by service key. None removes the service."""
 
 
@@ -50,7 +50,7 @@ class Entry:
 
 
 @dataclass(frozen=True, slots=True)
-class Held:
+class MapContents:
     """The current map entries, either for all services or only for those being updated."""
 
     services: Mapping[bytes, Entry]
@@ -91,7 +91,7 @@ def parse_address(address: str) -> bytes:
         raise Rejected(f"{address!r} is not an IPv4 address") from None
 
 
-def parse_services(services: Mapping[VipKey, tuple[str, ...] | None]) -> Wanted:
+def parse_services(services: Mapping[VipKey, tuple[str, ...] | None]) -> Desired:
     """Encode services and their backends. Raises Rejected.
 
     Backends are deduplicated and sorted, which determines the round-robin order.
@@ -156,7 +156,7 @@ def _address(address: bytes) -> str:
     return ".".join(map(str, address))
 
 
-def read_place(value: bytes) -> tuple[tuple[int, int], int]:
+def read_slot_range(value: bytes) -> tuple[tuple[int, int], int]:
     """Decode a service value into its (first slot, count) and generation."""
     count, first, generation = _SERVICE.unpack(value)
     return (first, count), generation
@@ -193,7 +193,7 @@ def read_scope(value: bytes) -> tuple[int, Networks]:
 # ----------------------------------------------------------------------------------- planning
 
 
-def plan(held: Held, wanted: Wanted, slots: Slots, now_ns: int) -> Writes:
+def plan(current: MapContents, desired: Desired, slots: SlotAllocator, now_ns: int) -> Writes:
     """Plan the writes that turn `current` into `desired`. Services in neither are unaffected.
 
     `now_ns` must increase with every call, and becomes the generation of the changed services.
@@ -203,7 +203,7 @@ def plan(held: Held, wanted: Wanted, slots: Slots, now_ns: int) -> Writes:
         Retryable: There are not enough free slots.
     """
     members_before: dict[bytes, set[bytes]] = defaultdict(set)
-    for member in held.members:
+    for member in current.members:
         members_before[member[: _KEY.size]].add(member)
     members, services, counters, filled, freed = [], [], [], [], []
     removed_members, removed_services, removed_counters = (
@@ -211,22 +211,22 @@ def plan(held: Held, wanted: Wanted, slots: Slots, now_ns: int) -> Writes:
         list[bytes](),
         list[bytes](),
     )
-    for key, backends in wanted.items():
-        entry, before = held.services.get(key), members_before[key]
+    for key, backends in desired.items():
+        entry, before = current.services.get(key), members_before[key]
         after = {key + backend for backend in backends or ()}
         removed_members += before - after
         members += [(member, _MEMBER_VALUE) for member in after - before]
         if backends is None:
             if entry is not None:
                 removed_services.append(key)
-            if key in held.counters:
+            if key in current.counters:
                 removed_counters.append(key)
         else:
-            if key not in held.counters:
+            if key not in current.counters:
                 counters.append((key, _COUNTERS.pack(0, 0, 0)))
             if entry is not None and entry.backends == backends and before == after:
                 continue
-            first = slots.take(len(backends), now_ns)
+            first = slots.allocate(len(backends), now_ns)
             if backends:
                 filled.append((first, b"".join(_SLOT.pack(b, 0, key) for b in backends)))
             services.append((key, _SERVICE.pack(len(backends), first, now_ns)))
@@ -241,7 +241,9 @@ def plan(held: Held, wanted: Wanted, slots: Slots, now_ns: int) -> Writes:
     return Writes(tuple(filled), tuple(s for s in steps if s[1] or s[2]), tuple(freed))
 
 
-def with_gone(wanted: Wanted, held: Held) -> Wanted:
+def with_removals(desired: Desired, current: MapContents) -> Desired:
     """Return `desired` with a removal (None) added for every other service in the maps."""
-    existing = held.services.keys() | held.counters | {m[: _KEY.size] for m in held.members}
-    return {**dict.fromkeys(existing - wanted.keys()), **wanted}
+    existing = (
+        current.services.keys() | current.counters | {m[: _KEY.size] for m in current.members}
+    )
+    return {**dict.fromkeys(existing - desired.keys()), **desired}

@@ -16,17 +16,17 @@ from dataclasses import dataclass, field
 from skep.errors import Rejected
 from skep.netproxy.kernel.links.core.names import check_address
 from skep.netproxy.kernel.nft.core import writer
-from skep.netproxy.kernel.nft.core.reader import Listing, Unfamiliar, target_of
+from skep.netproxy.kernel.nft.core.reader import Listing, UnexpectedRuleset, target_of
 from skep.netproxy.kernel.nft.core.round_robin import (
     BACKEND_LIMIT,
-    Drawn,
-    Rotations,
+    NumgenRange,
+    RoundRobinState,
     Target,
-    found,
     map_of,
+    observed_state,
+    plan_update,
     read_backends,
     read_rule,
-    turn,
 )
 from skep.netproxy.kernel.nft.core.writer import verdict_lines
 
@@ -69,24 +69,24 @@ def body_of(map_type: str) -> str:
 class VipTable:
     """The contents of a task's VIP table."""
 
-    rotations: Rotations[str] = field(default_factory=Rotations)
+    rotations: RoundRobinState[str] = field(default_factory=RoundRobinState)
     refused: frozenset[str] = frozenset()
 
     def __contains__(self, vip: str) -> bool:
         """Return whether an address is a VIP in the table."""
-        return vip in self.rotations.drawn or vip in self.refused
+        return vip in self.rotations.ranges or vip in self.refused
 
     def vips(self) -> dict[str, tuple[str, ...]]:
         """Return the backends of each VIP. VIPs that refuse connections have none."""
         vips: dict[str, tuple[str, ...]] = dict.fromkeys(self.refused, ())
-        for vip in self.rotations.drawn:
+        for vip in self.rotations.ranges:
             target = self.rotations.target(vip)
             vips[vip] = target.backends if target else ()
         return dict(sorted(vips.items()))
 
     def check_invariants(self) -> None:
         """Assert that every VIP is either forwarded or refused, but not both."""
-        assert not self.refused & set(self.rotations.drawn)
+        assert not self.refused & set(self.rotations.ranges)
         self.rotations.check_invariants()
 
 
@@ -119,7 +119,7 @@ def chain_of(vip: str) -> str:
 def change(
     node: str,
     body: str,
-    now: VipTable | None,
+    current: VipTable | None,
     changes: Mapping[str, tuple[str, ...] | None],
 ) -> Change:
     """Return the transaction that applies `changes` to the table. Raises Rejected.
@@ -128,10 +128,10 @@ def change(
     None, the table is created or replaced from `body`, the result of `body_of`.
     """
     table = table_of(node)
-    lines = writer.new_table(table, body) if now is None else []
-    before = now or VipTable()
+    lines = writer.new_table(table, body) if current is None else []
+    before = current or VipTable()
     check_vips(changes, before)
-    update = turn(
+    update = plan_update(
         before.rotations,
         {vip: Target(tuple(sorted(set(b)))) if b else None for vip, b in sorted(changes.items())},
     )
@@ -156,15 +156,15 @@ def change(
     )
 
 
-def with_gone(
-    now: VipTable | None, wanted: Mapping[str, tuple[str, ...]]
+def with_removals(
+    current: VipTable | None, desired: Mapping[str, tuple[str, ...]]
 ) -> dict[str, tuple[str, ...] | None]:
     """Return `desired` with a removal (None) added for every other VIP in the table."""
-    existing = () if now is None else (*now.rotations.drawn, *now.refused)
-    return {**dict.fromkeys(vip for vip in existing if vip not in wanted), **wanted}
+    existing = () if current is None else (*current.rotations.ranges, *current.refused)
+    return {**dict.fromkeys(vip for vip in existing if vip not in desired), **desired}
 
 
-def check_vips(changes: Mapping[str, tuple[str, ...] | None], now: VipTable = EMPTY) -> None:
+def check_vips(changes: Mapping[str, tuple[str, ...] | None], current: VipTable = EMPTY) -> None:
     """Raise Rejected if an address is invalid, or a VIP has too many backends or a VIP as
     backend.
     """
@@ -178,21 +178,23 @@ def check_vips(changes: Mapping[str, tuple[str, ...] | None], now: VipTable = EM
             )
         for backend in backends:
             check_address(backend, f"backend of {vip}")
-            if changes.get(backend) is not None or (backend in now and backend not in changes):
+            if changes.get(backend) is not None or (backend in current and backend not in changes):
                 raise Rejected(f"{vip}: backend {backend} is itself a virtual IP")
-    added = {vip for vip, backends in changes.items() if backends is not None and vip not in now}
-    for vip, backends in now.vips().items() if added else ():
+    added = {
+        vip for vip, backends in changes.items() if backends is not None and vip not in current
+    }
+    for vip, backends in current.vips().items() if added else ():
         if vip not in changes and (conflicts := added.intersection(backends)):
             raise Rejected(f"{vip}: backend {min(conflicts)} is itself a virtual IP")
 
 
-def _rules_of(_: str, drawn: Drawn) -> tuple[str, ...]:
+def _rules_of(_: str, numgen: NumgenRange) -> tuple[str, ...]:
     counted = f"counter name {FLOWS} meta l4proto {writer.UDP} counter name {UDP_FLOWS}"
-    return counted, drawn.rule()
+    return counted, numgen.rule()
 
 
 def _chains(table: VipTable, vips: Iterable[str]) -> dict[str, str]:
-    return {vip: chain_of(vip) for vip in vips if vip in table.rotations.drawn}
+    return {vip: chain_of(vip) for vip in vips if vip in table.rotations.ranges}
 
 
 def _guards(table: VipTable, vips: Iterable[str]) -> dict[str, str]:
@@ -213,11 +215,11 @@ def read_table(body: str, listing: Listing) -> VipTable | None:
             for vip, chain in map(_pair, listing.elements["vips"])
         }
         table = VipTable(
-            found(ranges, read_backends(listing.elements["backends"])),
+            observed_state(ranges, read_backends(listing.elements["backends"])),
             frozenset(vip for vip, chain in guards.items() if chain == "refuse"),
         )
         table.check_invariants()
-    except (Unfamiliar, AssertionError, LookupError, ValueError):
+    except (UnexpectedRuleset, AssertionError, LookupError, ValueError):
         return None
     return table if _guards(table, (*ranges, *table.refused)) == guards else None
 
@@ -226,4 +228,4 @@ def _pair(element: object) -> tuple[str, str]:
     match element:
         case [str(vip), verdict]:
             return vip, target_of(verdict)
-    raise Unfamiliar(f"unexpected element {element!r}")
+    raise UnexpectedRuleset(f"unexpected element {element!r}")

@@ -26,7 +26,7 @@ from skep.netproxy.kernel.bpf.core import (
     MapSpec,
     MapType,
     Register,
-    format_of,
+    fingerprint,
 )
 
 R0, R1, R2, R3, R4, R5, R6, R7, R8, R9, FP = Register
@@ -118,7 +118,7 @@ _SLOT_ADDRESS, _SLOT_OWNER = 0, 8
 
 def build(kind: Kind, maps: Mapping[str, int]) -> bytes:
     """Assemble one program. `maps` holds the file descriptors of `MAPS`."""
-    return _written(kind).assemble(maps)
+    return _emit_program(kind).assemble(maps)
 
 
 def name(kind: Kind) -> str:
@@ -133,10 +133,10 @@ def program_format() -> str:
     The hash is part of every program's name, so netproxy can tell whether the programs of a
     previous process are compatible.
     """
-    return format_of(MAPS, Kind, build)
+    return fingerprint(MAPS, Kind, build)
 
 
-def _written(kind: Kind) -> Assembler:
+def _emit_program(kind: Kind) -> Assembler:
     a = Assembler()
     a.compute(R6, "=", R1)
     address_at = _address(a, kind)
@@ -149,7 +149,7 @@ def _written(kind: Kind) -> Assembler:
         _refuse(a)
     elif kind is Kind.SENDMSG4:
         _find_service(a, address_at)
-        _stick(a)
+        _reuse_backend(a)
         _pick(a)
         _remember_flow(a)
         a.label("stay")
@@ -260,7 +260,7 @@ def _make_socket_key(a: Assembler, peer: Register) -> None:
     a.store(FP, _PEER_PORT, R1, 4)
 
 
-def _stick(a: Assembler) -> None:
+def _reuse_backend(a: Assembler) -> None:
     """Jump to "stay" with the flow's previous backend in r7, if it still belongs to the service.
 
     If the service's generation matches the flow's, no backend has been removed.

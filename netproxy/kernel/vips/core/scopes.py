@@ -26,13 +26,13 @@ class TaskScope:
     networks: Networks
 
     @property
-    def numbers(self) -> frozenset[int]:
+    def vnis(self) -> frozenset[int]:
         """The VNIs of the task's networks."""
         return frozenset(number for number, _ in self.networks)
 
     def vips(self, backends: Backends) -> dict[str, tuple[str, ...]]:
         """Return the virtual IPs on the task's networks, with their backends."""
-        vnis = self.numbers
+        vnis = self.vnis
         return {vip: addresses for (vni, vip), addresses in backends.items() if vni in vnis}
 
 
@@ -48,19 +48,19 @@ class VipCounters:
     strays: int = 0
 
 
-def differences(wanted: Backends, observed: Backends, where: str = "") -> list[str]:
+def differences(desired: Backends, observed: Backends, prefix: str = "") -> list[str]:
     """Describe how the observed virtual IPs differ from the desired ones."""
     problems = [
-        f"{where}unexpected virtual IP {vip} in the kernel"
-        for _, vip in observed.keys() - wanted.keys()
+        f"{prefix}unexpected virtual IP {vip} in the kernel"
+        for _, vip in observed.keys() - desired.keys()
     ]
-    for key, expected in wanted.items():
+    for key, expected in desired.items():
         vip, actual = key[1], observed.get(key)
         if actual is None:
-            problems.append(f"{where}virtual IP {vip} is missing from the kernel")
+            problems.append(f"{prefix}virtual IP {vip} is missing from the kernel")
         elif set(actual) != set(expected):
             problems.append(
-                f"{where}virtual IP {vip} forwards to {', '.join(actual) or 'nothing'} instead of "
+                f"{prefix}virtual IP {vip} forwards to {', '.join(actual) or 'nothing'} instead of "
                 f"{', '.join(expected) or 'nothing'}"
             )
     return sorted(problems)

@@ -16,16 +16,16 @@ from skep.errors import Retryable
 
 # A connect call reads the slots for about a microsecond, but if it is preempted on a heavily loaded
 # host, it may wait a second for the scheduler.
-REST_NS = 5 * 10**9
+GRACE_PERIOD_NS = 5 * 10**9
 
 
-class Slots:
+class SlotAllocator:
     """An allocator for slot ranges. Times are in nanoseconds of any monotonic clock."""
 
     def __init__(self, count: int, used: Iterable[tuple[int, int]] = ()) -> None:
         """Initialize the allocator with the `used` ranges, as (first, count). The rest is free."""
         self._free: list[tuple[int, int]] = []  # sorted and coalesced
-        self._resting: deque[tuple[int, int, int]] = deque()  # (free at, first, count)
+        self._pending: deque[tuple[int, int, int]] = deque()  # (free at, first, count)
         at = 0
         for first, length in sorted(used):
             # Overlapping ranges would indicate a bug in the maps. Treat all of them as used.
@@ -35,14 +35,14 @@ class Slots:
         if at < count:
             self._free.append((at, count - at))
 
-    def take(self, count: int, now_ns: int) -> int:
+    def allocate(self, count: int, now_ns: int) -> int:
         """Allocate `count` contiguous slots and return the first. Raises Retryable if none are
         free.
         """
         if count == 0:
             return 0
-        while self._resting and self._resting[0][0] <= now_ns:
-            _, first, length = self._resting.popleft()
+        while self._pending and self._pending[0][0] <= now_ns:
+            _, first, length = self._pending.popleft()
             self._put_back(first, length)
         for index, (first, length) in enumerate(self._free):
             if length >= count:
@@ -53,13 +53,13 @@ class Slots:
                 return first
         raise Retryable(
             f"cannot allocate {count} contiguous slots in the backend table ({self.free_count()} "
-            f"free, {sum(s[2] for s in self._resting)} more within {REST_NS // 10**9} s)"
+            f"free, {sum(s[2] for s in self._pending)} more within {GRACE_PERIOD_NS // 10**9} s)"
         )
 
-    def give(self, first: int, count: int, now_ns: int) -> None:
+    def release(self, first: int, count: int, now_ns: int) -> None:
         """Release slots for reuse after the grace period."""
         if count:
-            self._resting.append((now_ns + REST_NS, first, count))
+            self._pending.append((now_ns + GRACE_PERIOD_NS, first, count))
 
     def free_count(self) -> int:
         """Return the number of slots that are available immediately."""
@@ -80,6 +80,6 @@ class Slots:
         for (first, length), (following, _) in itertools.pairwise(self._free):
             assert first + length < following, self._free
         assert all(length > 0 for _, length in self._free), self._free
-        ranges = sorted(self._free + [(first, count) for _, first, count in self._resting])
+        ranges = sorted(self._free + [(first, count) for _, first, count in self._pending])
         for (first, length), (following, _) in itertools.pairwise(ranges):
             assert first + length <= following, ranges

@@ -23,13 +23,13 @@ from typing import Protocol
 import msgspec
 
 from skep.domain.base import Pairs
-from skep.domain.rows.nodes import ENCRYPTION_NOTE, NO_ENCRYPTION, WIREGUARD_KEY_NOTE
+from skep.domain.rows.nodes import ENCRYPTION_ATTRIBUTE, NO_ENCRYPTION, WIREGUARD_KEY_ATTRIBUTE
 from skep.netproxy.kernel.links.adapters import messages
 from skep.netproxy.kernel.links.adapters.sandbox import Sandbox
 from skep.netproxy.kernel.links.core.names import WIREGUARD, interface_name, tag
 from skep.netproxy.kernel.wireguard import core
 from skep.netproxy.kernel.wireguard.adapters.kernel import KernelDriver
-from skep.netproxy.kernel.wireguard.adapters.program import PROGRAM, ProgramDriver, Unanswered
+from skep.netproxy.kernel.wireguard.adapters.program import PROGRAM, Unresponsive, UserspaceDriver
 from skep.netproxy.kernel.wireguard.core import Change, Device, Tunnel
 from skep.netproxy.linux import netns
 from skep.netproxy.linux.netlink import Netlink
@@ -50,11 +50,11 @@ class Driver(Protocol):
     the device must be recreated.
     """
 
-    means: str
+    description: str
     kind: str
     """The link kind that the kernel reports for the device."""
 
-    def make(self, sandbox: Sandbox, name: str) -> None:
+    def create(self, sandbox: Sandbox, name: str) -> None:
         """Create the device without bringing it up."""
 
     def configure(self, sandbox: Sandbox, name: str, step: Change) -> None:
@@ -63,7 +63,7 @@ class Driver(Protocol):
     def read(self, sandbox: Sandbox, name: str) -> Device:
         """Return the device's current configuration."""
 
-    def end(self, name: str) -> None:
+    def clean_up(self, name: str) -> None:
         """Release any resources that remain after the device has been deleted."""
 
 
@@ -73,7 +73,7 @@ class Encryption:
 
     driver: Driver | None = None
     private_key: bytes = field(default=b"", repr=False)
-    hindrance: str = "support was not checked"
+    unavailable_reason: str = "support was not checked"
 
     @property
     def public_key(self) -> bytes | None:
@@ -84,31 +84,31 @@ class Encryption:
     def note(self) -> str:
         """A human-readable description of the node's encryption support."""
         if self.driver is None:
-            return f"{NO_ENCRYPTION}: {self.hindrance}"
-        return f"wireguard by {self.driver.means}"
+            return f"{NO_ENCRYPTION}: {self.unavailable_reason}"
+        return f"wireguard by {self.driver.description}"
 
     def notes(self) -> Pairs:
         """Return the encryption attributes for the node's description."""
         key = self.public_key
-        keys = () if key is None else ((WIREGUARD_KEY_NOTE, core.text_of(key)),)
-        return ((ENCRYPTION_NOTE, self.note), *keys)
+        keys = () if key is None else ((WIREGUARD_KEY_ATTRIBUTE, core.encode_key(key)),)
+        return ((ENCRYPTION_ATTRIBUTE, self.note), *keys)
 
 
-async def prepared(env: Env) -> Encryption:
+async def prepare_encryption(env: Env) -> Encryption:
     """Detect a working WireGuard driver and load the private key from the state directory.
 
     The key is generated on the first call. Raises OSError.
     """
-    driver, reason = await asyncio.get_running_loop().run_in_executor(None, tried)
+    driver, reason = await asyncio.get_running_loop().run_in_executor(None, detect_driver)
     if driver is None:
-        return Encryption(hindrance=reason)
+        return Encryption(unavailable_reason=reason)
     private_key = quarantine.load(env.disk, KEY_FILE, _read_key)
     if private_key is None:
         # Use the kernel's random source directly. A generator forked from it is not
         # cryptographically secure.
         private_key = env.rng.randbytes(core.KEY_BYTES)
-        await env.disk.replace(KEY_FILE, core.text_of(private_key).encode())
-    return Encryption(driver, core.clamped(private_key))
+        await env.disk.replace(KEY_FILE, core.encode_key(private_key).encode())
+    return Encryption(driver, core.clamp(private_key))
 
 
 def _read_key(data: bytes) -> bytes:
@@ -118,7 +118,7 @@ def _read_key(data: bytes) -> bytes:
     return key
 
 
-def tried() -> tuple[Driver | None, str]:
+def detect_driver() -> tuple[Driver | None, str]:
     """Return the driver that works on this host, or None and the reason.
 
     Blocks for a few milliseconds.
@@ -137,12 +137,12 @@ def tried() -> tuple[Driver | None, str]:
         netns.run_in_new(_try_tun)
     except OSError as error:
         return None, f"{prefix} {PROGRAM} cannot use {TUN} ({error.strerror})"
-    return ProgramDriver(), ""
+    return UserspaceDriver(), ""
 
 
 def _try_kernel() -> None:
     with Netlink() as netlink:
-        netlink.ask([messages.make_wireguard("probe")])
+        netlink.execute([messages.make_wireguard("probe")])
 
 
 def _try_tun() -> None:
@@ -166,45 +166,45 @@ class WireGuard:
         self._applied: Tunnel | None = None
         self._is_removed = False
 
-    def ensure(self, wanted: Tunnel) -> None:
+    def ensure(self, desired: Tunnel) -> None:
         """Create or update the device to match the desired state. Raises OSError."""
         self._is_removed = False
-        if self._is_up() and self._applied == wanted:
+        if self._is_up() and self._applied == desired:
             return
         self._applied = None
         netlink = self._sandbox.ensure_tunnel()
         link = messages.link_named(netlink, self._name)
         if link is None or link.kind != self._driver.kind:
-            self._make()
+            self._create()
         # Configure the keys first, because the device is active as soon as it is up.
         try:
-            self._configure(wanted)
-        except Unanswered as error:
+            self._configure(desired)
+        except Unresponsive as error:
             log.warning("wireguard=%s state=unanswered why=%r", self._name, str(error))
-            self._make()
-            self._configure(wanted)
+            self._create()
+            self._configure(desired)
         index = messages.index_named(netlink, self._name)
-        alias = tag(self._sandbox.config.node, wireguard=self._driver.means.replace(" ", "-"))
+        alias = tag(self._sandbox.config.node, wireguard=self._driver.description.replace(" ", "-"))
         # Remove other addresses first, because deleting a primary address also deletes later
         # addresses in the same subnet.
         requests = [
             messages.drop_address(index, address)
             for address in self._addresses(netlink, index)
-            if address != _address(wanted)
+            if address != _address(desired)
         ]
-        requests.append(messages.set_address(index, _address(wanted)))
+        requests.append(messages.set_address(index, _address(desired)))
         requests.append(messages.set_up(index, mtu=self._sandbox.underlay.tunnel_mtu, alias=alias))
-        netlink.ask(requests)
-        self._applied = wanted
+        netlink.execute(requests)
+        self._applied = desired
 
     def remove(self) -> None:
         """Remove the device. Idempotent. Raises OSError."""
         if not self._is_removed:
             self._applied = None
-            self._drop()
+            self._delete()
             self._is_removed = True
 
-    def differences(self, wanted: Tunnel) -> list[str]:
+    def differences(self, desired: Tunnel) -> list[str]:
         """Describe how the device differs from the desired state. Raises OSError.
 
         The next `ensure` repairs any differences.
@@ -216,31 +216,31 @@ class WireGuard:
         else:
             try:
                 observed = self._driver.read(self._sandbox, self._name)
-                problems = list(core.differences(self._device(wanted), observed))
+                problems = list(core.differences(self._device(desired), observed))
             except (OSError, ValueError) as error:
                 problems = [f"WireGuard: {self._name} is not responding: {error}"]
-            if not self._is_up() or _address(wanted) not in self._addresses(netlink, index):
+            if not self._is_up() or _address(desired) not in self._addresses(netlink, index):
                 mtu = self._sandbox.underlay.tunnel_mtu
                 problems.append(
                     f"WireGuard: {self._name} should be up with MTU {mtu} and address "
-                    f"{wanted.address}"
+                    f"{desired.address}"
                 )
         if problems:
             self._applied = None
         return problems
 
-    def _make(self) -> None:
+    def _create(self) -> None:
         """Create the device, replacing any existing one, and delete it again if setup fails."""
-        self._drop()
+        self._delete()
         try:
-            self._driver.make(self._sandbox, self._name)
+            self._driver.create(self._sandbox, self._name)
         except OSError:
             with contextlib.suppress(OSError):  # retried by the next attempt or by `remove`
-                self._drop()
+                self._delete()
             raise
-        log.info("wireguard=%s state=made by=%s", self._name, self._driver.means)
+        log.info("wireguard=%s state=made by=%s", self._name, self._driver.description)
 
-    def _drop(self) -> None:
+    def _delete(self) -> None:
         """Delete the device from every namespace that it can be in.
 
         It is normally in the tunnel namespace, but it is in the node's namespace during setup, and
@@ -249,17 +249,17 @@ class WireGuard:
         sandbox = self._sandbox
         for netlink in (sandbox.tunnel, sandbox.host, sandbox.netlink):
             if netlink is not None and (index := messages.index_named(netlink, self._name)):
-                netlink.ask([messages.drop_link(index)], but_for=(errno.ENODEV,))
-        self._driver.end(self._name)
+                netlink.execute([messages.drop_link(index)], ignore=(errno.ENODEV,))
+        self._driver.clean_up(self._name)
 
-    def _configure(self, wanted: Tunnel) -> None:
+    def _configure(self, desired: Tunnel) -> None:
         observed = self._driver.read(self._sandbox, self._name)
-        step = core.change(self._device(wanted), observed)
+        step = core.change(self._device(desired), observed)
         if step != Change():
             self._driver.configure(self._sandbox, self._name, step)
 
-    def _device(self, wanted: Tunnel) -> Device:
-        return Device(self._private_key, self._sandbox.config.wireguard_port, wanted.peers)
+    def _device(self, desired: Tunnel) -> Device:
+        return Device(self._private_key, self._sandbox.config.wireguard_port, desired.peers)
 
     def _is_up(self) -> bool:
         if (netlink := self._sandbox.tunnel) is None:
@@ -274,5 +274,5 @@ class WireGuard:
         ]
 
 
-def _address(wanted: Tunnel) -> str:
-    return f"{wanted.address}/{wanted.prefix_length}"
+def _address(tunnel: Tunnel) -> str:
+    return f"{tunnel.address}/{tunnel.prefix_length}"

@@ -16,8 +16,8 @@ from skep.netproxy.kernel.wireguard.core import (
     Change,
     Device,
     TunnelPeer,
+    encode_key,
     parse_key,
-    text_of,
 )
 from skep.netproxy.linux import netns
 
@@ -27,11 +27,11 @@ T = TypeVar("T")
 class KernelDriver:
     """The `device.Driver` for in-kernel WireGuard."""
 
-    means, kind = "the kernel", "wireguard"
+    description, kind = "the kernel", "wireguard"
 
-    def make(self, sandbox: Sandbox, name: str) -> None:
-        with netns.opened(sandbox.config.tunnel) as fd:
-            sandbox.host.ask([messages.make_wireguard(name, fd)])
+    def create(self, sandbox: Sandbox, name: str) -> None:
+        with netns.open_namespace(sandbox.config.tunnel) as fd:
+            sandbox.host.execute([messages.make_wireguard(name, fd)])
 
     def configure(self, sandbox: Sandbox, name: str, step: Change) -> None:
         def configure(wireguard: Any) -> None:
@@ -43,7 +43,7 @@ class KernelDriver:
     def read(self, sandbox: Sandbox, name: str) -> Device:
         return _in_tunnel(sandbox, lambda wireguard: device_of(wireguard.info(name)))
 
-    def end(self, name: str) -> None:
+    def clean_up(self, name: str) -> None:
         """Do nothing, since a kernel device leaves nothing behind."""
 
 
@@ -63,13 +63,13 @@ def _in_tunnel(sandbox: Sandbox, work: Callable[[Any], T]) -> T:
 def settings_of(step: Change, port: int) -> Iterator[dict[str, Any]]:
     """Yield the arguments of each pyroute2 call needed for a change. Peers listen on `port`."""
     if step.private_key is not None or step.port is not None:
-        key = None if step.private_key is None else text_of(step.private_key)
+        key = None if step.private_key is None else encode_key(step.private_key)
         yield {"private_key": key, "listen_port": step.port}
     for removed in step.removed:
-        yield {"peer": {"public_key": text_of(removed), "remove": True}}
+        yield {"peer": {"public_key": encode_key(removed), "remove": True}}
     for key_bytes, peer in step.peers.items():
         settings = {
-            "public_key": text_of(key_bytes),
+            "public_key": encode_key(key_bytes),
             "endpoint_addr": peer.endpoint,
             "endpoint_port": port,
             "replace_allowed_ips": True,
@@ -78,7 +78,7 @@ def settings_of(step: Change, port: int) -> Iterator[dict[str, Any]]:
         yield {"peer": settings}
 
 
-def device_of(answers: Iterable[Any]) -> Device:
+def device_of(responses: Iterable[Any]) -> Device:
     """Parse the kernel's description of a device.
 
     The description can span several messages, and a peer's addresses can continue in the next
@@ -86,7 +86,7 @@ def device_of(answers: Iterable[Any]) -> Device:
     """
     private_key, port = bytes(KEY_BYTES), 0
     peers: dict[bytes, TunnelPeer] = {}
-    for response in answers:
+    for response in responses:
         private_key = _key(response.get_attr("WGDEVICE_A_PRIVATE_KEY")) or private_key
         port = response.get_attr("WGDEVICE_A_LISTEN_PORT") or port
         for peer in response.get_attr("WGDEVICE_A_PEERS") or ():

@@ -28,23 +28,23 @@ SOCKETS = Path("/var/run/wireguard")
 PROC = Path("/proc")
 # The process normally starts in 20 ms and responds in 1 ms. All other work is blocked while waiting
 # for it.
-START_S, ANSWER_S = 10.0, 1.0
+START_TIMEOUT_S, RESPONSE_TIMEOUT_S = 10.0, 1.0
 # The process normally exits a few milliseconds after its device is deleted. Otherwise it is killed.
-END_S, KILLED_S, LOOK_PERIOD_S = 0.5, 5.0, 0.01
-ANSWER_BYTES = 1 << 16
+EXIT_TIMEOUT_S, KILL_TIMEOUT_S, POLL_PERIOD_S = 0.5, 5.0, 0.01
+RESPONSE_BYTES = 1 << 16
 GET = "get=1\n\n"
 
 
-class Unanswered(OSError):
+class Unresponsive(OSError):
     """The wireguard-go process is hung, exiting or not running, and must be replaced."""
 
 
-class ProgramDriver:
+class UserspaceDriver:
     """The `device.Driver` for wireguard-go. It starts one process per device."""
 
-    means, kind = PROGRAM, "tun"
+    description, kind = PROGRAM, "tun"
 
-    def make(self, sandbox: Sandbox, name: str) -> None:
+    def create(self, sandbox: Sandbox, name: str) -> None:
         """Create the device by starting wireguard-go, which daemonizes in the caller's
         namespace.
         """
@@ -60,39 +60,39 @@ class ProgramDriver:
                 env={"PATH": os.environ.get("PATH", os.defpath)},
                 start_new_session=True,
                 text=True,
-                timeout=START_S,
+                timeout=START_TIMEOUT_S,
                 check=False,
             )
         except subprocess.TimeoutExpired:
             raise OSError(
-                errno.ETIMEDOUT, f"{PROGRAM} did not start within {START_S:g} s"
+                errno.ETIMEDOUT, f"{PROGRAM} did not start within {START_TIMEOUT_S:g} s"
             ) from None
         if process.returncode != 0:
             output = process.stdout.strip().splitlines()
             raise OSError(errno.EIO, f"{PROGRAM}: {output[-1] if output else process.returncode}")
         # The process looks up its device in its own namespace, so move the device only after the
         # process has responded.
-        _ask(name, GET)
-        with netns.opened(sandbox.config.tunnel) as fd:
+        _call(name, GET)
+        with netns.open_namespace(sandbox.config.tunnel) as fd:
             index = messages.index_named(sandbox.host, name)
-            sandbox.host.ask([messages.move_link(index, fd)])
+            sandbox.host.execute([messages.move_link(index, fd)])
 
     def configure(self, sandbox: Sandbox, name: str, step: Change) -> None:
-        _ask(name, request_of(step, sandbox.config.wireguard_port))
+        _call(name, request_of(step, sandbox.config.wireguard_port))
 
     def read(self, sandbox: Sandbox, name: str) -> Device:
         try:
-            return parse_device(_ask(name, GET))
-        except Unanswered:
+            return parse_device(_call(name, GET))
+        except Unresponsive:
             raise
         except (OSError, ValueError) as error:
-            raise Unanswered(errno.EPROTO, f"{PROGRAM}: {error}") from error
+            raise Unresponsive(errno.EPROTO, f"{PROGRAM}: {error}") from error
 
-    def end(self, name: str) -> None:
-        end(name)
+    def clean_up(self, name: str) -> None:
+        stop_process(name)
 
 
-def end(name: str) -> None:
+def stop_process(name: str) -> None:
     """Wait for a deleted device's process to exit, killing it if needed, and remove its socket.
 
     The calling thread must be in the node's namespace, like the process. Raises OSError.
@@ -100,22 +100,22 @@ def end(name: str) -> None:
     started_at = time.monotonic()
     while pids := list(_processes(name)):
         elapsed_s = time.monotonic() - started_at
-        if elapsed_s > END_S + KILLED_S:
+        if elapsed_s > EXIT_TIMEOUT_S + KILL_TIMEOUT_S:
             raise OSError(errno.ETIMEDOUT, f"failed to kill {PROGRAM} (PID {pids[0]})")
-        if elapsed_s > END_S:
+        if elapsed_s > EXIT_TIMEOUT_S:
             for pid in pids:
                 _kill(pid, name)
-        time.sleep(LOOK_PERIOD_S)
+        time.sleep(POLL_PERIOD_S)
     (SOCKETS / f"{name}.sock").unlink(missing_ok=True)
 
 
 def _processes(name: str) -> Iterator[int]:
     for pid in os.listdir(PROC):
-        if pid.isdigit() and _is_for(int(pid), name):
+        if pid.isdigit() and _serves_device(int(pid), name):
             yield int(pid)
 
 
-def _is_for(pid: int, name: str) -> bool:
+def _serves_device(pid: int, name: str) -> bool:
     with contextlib.suppress(OSError):  # the process has exited
         command = (PROC / str(pid) / "cmdline").read_bytes().split(b"\0")
         if os.path.basename(command[0]) == PROGRAM.encode() and command[1:] == [name.encode(), b""]:
@@ -129,14 +129,14 @@ def _kill(pid: int, name: str) -> None:
         return
     try:
         # The PID may have been reused by another process.
-        if _is_for(pid, name):
+        if _serves_device(pid, name):
             with contextlib.suppress(ProcessLookupError):
                 signal.pidfd_send_signal(fd, signal.SIGKILL)
     finally:
         os.close(fd)
 
 
-def _ask(name: str, request: str) -> str:
+def _call(name: str, request: str) -> str:
     """Send a request to wireguard-go and return the response.
 
     Raises:
@@ -144,23 +144,23 @@ def _ask(name: str, request: str) -> str:
         OSError: The process rejected the request.
     """
     try:
-        response, _, code = _answer(name, request).strip().rpartition("errno=")
+        response, _, code = _exchange(name, request).strip().rpartition("errno=")
         number = abs(int(code))
     except (OSError, ValueError) as error:
-        raise Unanswered(errno.ETIMEDOUT, f"{PROGRAM}: {error}") from error
+        raise Unresponsive(errno.ETIMEDOUT, f"{PROGRAM}: {error}") from error
     if number:
         raise OSError(number, f"{PROGRAM}: {os.strerror(number)}")
     return response
 
 
-def _answer(name: str, request: str) -> str:
+def _exchange(name: str, request: str) -> str:
     with socket.socket(socket.AF_UNIX) as connection:
-        connection.settimeout(ANSWER_S)
+        connection.settimeout(RESPONSE_TIMEOUT_S)
         connection.connect(str(SOCKETS / f"{name}.sock"))
         connection.sendall(request.encode())
         response = ""
         while not response.endswith("\n\n"):
-            data = connection.recv(ANSWER_BYTES)
+            data = connection.recv(RESPONSE_BYTES)
             if not data:
                 raise OSError(errno.EPIPE, "connection closed unexpectedly")
             response += data.decode()

@@ -10,9 +10,9 @@ import msgspec
 import pytest
 
 from skep.domain.base import replace
-from skep.domain.options.docker import service_from_docker, service_shown
-from skep.domain.options.option import Option, reserved
-from skep.domain.options.service import PLAIN, SERVICE
+from skep.domain.options.docker import service_from_docker, service_to_swarm_view
+from skep.domain.options.option import Option, iter_admin_only
+from skep.domain.options.service import DEFAULT_SPEC, SERVICE
 from skep.domain.options.types import TEXT
 from skep.domain.spec.container import ContainerSpec, Ulimit
 from skep.domain.spec.hooks import Hook
@@ -47,7 +47,7 @@ def fields(of: msgspec.Struct, path: str = "") -> Iterator[str]:
 
 
 def test_every_field_has_a_row() -> None:
-    assert {option.field for option in SERVICE} == set(fields(PLAIN)) - APART
+    assert {option.field for option in SERVICE} == set(fields(DEFAULT_SPEC)) - APART
 
 
 def test_every_field_of_an_item_has_a_row() -> None:
@@ -60,8 +60,8 @@ def test_every_field_of_an_item_has_a_row() -> None:
 def test_what_says_nothing_is_for_admins() -> None:
     """Also a field that has no row at all."""
     port = Port(target=80, published=8080, name="http")
-    rows = (Option("target", TEXT).for_all(), Option("published", TEXT, "published"))
-    assert list(reserved(port, rows)) == [
+    rows = (Option("target", TEXT).allow_deployers(), Option("published", TEXT, "published"))
+    assert list(iter_admin_only(port, rows)) == [
         ("published", "the option 'published'"),
         ("name", "the option 'name'"),
     ]
@@ -70,8 +70,8 @@ def test_what_says_nothing_is_for_admins() -> None:
 def test_what_a_deployer_may_not_do_a_hook_may_not_do_either() -> None:
     hooks = (Hook(command=("a",), user="root"), Hook(command=("a",), is_privileged=True))
     for kind in ("pre_start", "post_start", "pre_stop"):
-        task = replace(PLAIN.task, run=replace(RunSpec(), **{kind: hooks}))
-        found = dict(reserved(replace(PLAIN, task=task), SERVICE, PLAIN))
+        task = replace(DEFAULT_SPEC.task, run=replace(RunSpec(), **{kind: hooks}))
+        found = dict(iter_admin_only(replace(DEFAULT_SPEC, task=task), SERVICE, DEFAULT_SPEC))
         assert found == {f"task.run.{kind}[1].is_privileged": "the option 'privileged'"}
 
 
@@ -127,8 +127,8 @@ FULL = ServiceSpec(
 
 @pytest.mark.parametrize("spec", [FULL, ServiceSpec(name="a", task=TaskSpec(run=RunSpec()))])
 def test_docker_s_form_of_a_service_means_the_same(spec: ServiceSpec) -> None:
-    found = json.loads(json.dumps(service_shown(spec)))
+    found = json.loads(json.dumps(service_to_swarm_view(spec)))
     again = service_from_docker(found)
-    assert service_shown(again) == service_shown(spec)
+    assert service_to_swarm_view(again) == service_to_swarm_view(spec)
     if spec is FULL:
         assert again == spec

@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given
 
 from skep.domain.base import SECOND_NS, encode, replace
-from skep.domain.options.docker import service_from_docker, service_shown
+from skep.domain.options.docker import service_from_docker, service_to_swarm_view
 from skep.domain.options.option import find, value_at, with_value
 from skep.domain.options.values import BadValue
 from skep.domain.spec.container import ContainerSpec
@@ -50,7 +50,7 @@ RUN = "TaskTemplate.ContainerSpec"
 
 def read_back(spec: ServiceSpec) -> Any:
     """Docker's form of a spec, as it arrives at a client."""
-    return json.loads(json.dumps(service_shown(spec)))
+    return json.loads(json.dumps(service_to_swarm_view(spec)))
 
 
 def body(path: str, value: Any) -> dict[str, Any]:
@@ -260,9 +260,9 @@ def test_a_health_check_is_read_as_it_was_written() -> None:
     health = spec.task.run.health
     assert health is not None
     assert (health.retries, health.timeout_ns) == (3, 30 * SECOND_NS)
-    assert service_shown(spec)["TaskTemplate"]["ContainerSpec"]["Healthcheck"] == check
+    assert service_to_swarm_view(spec)["TaskTemplate"]["ContainerSpec"]["Healthcheck"] == check
     later = with_value(spec, "task.run.health.timeout_ns", SECOND_NS)
-    found = service_shown(later)["TaskTemplate"]["ContainerSpec"]["Healthcheck"]
+    found = service_to_swarm_view(later)["TaskTemplate"]["ContainerSpec"]["Healthcheck"]
     assert found == {**check, "Timeout": SECOND_NS}
 
 

@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
 
-from skep.manager.adapters.authority import follow_authority
+from skep.manager.adapters.authority import watch_ca
 from skep.manager.store.store import Store
 from skep.runtime.env import Env
 from tests.support.identities import Identities
@@ -23,11 +23,11 @@ def test_a_manager_that_gets_the_database_as_a_snapshot_shows_the_authority(tmp_
         FakeRaft(leader)
         await leader.update(lambda tx: tx.create(made.authority))
         credentials: Any = Mock(folder=tmp_path)
-        follow_authority(joined, made.cluster_id, credentials)
-        loading = joined.loading()
+        watch_ca(joined, made.cluster_id, credentials)
+        loading = joined.start_loading()
         for piece in leader.snapshot():
             loading.add(piece)
         loading.finish(5)
-        credentials.show_beside.assert_called_once_with(made.authority.shown)
+        credentials.set_extra_chain.assert_called_once_with(made.authority.served_chain)
 
     in_simulation(body)

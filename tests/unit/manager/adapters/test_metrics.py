@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.spec.service import ServiceMode
-from skep.manager.adapters.metrics import service_tasks
+from skep.manager.adapters.metrics import service_task_metrics
 from tests.unit.manager.build import service, service_spec, task
 
 
@@ -21,7 +21,7 @@ def counted(mode: ServiceMode, *states: TaskState) -> tuple[float, float]:
         for slot, state in enumerate(states, 1)
     ]
     of = service(spec=service_spec(mode=mode, replicas=2))
-    desired, running = service_tasks([of], tasks)
+    desired, running = service_task_metrics([of], tasks)
     assert [each.labels for each in (*desired.samples, *running.samples)] == [
         {"service": "web"}
     ] * 2
@@ -39,8 +39,8 @@ def test_a_failing_service_has_fewer_tasks_than_it_should() -> None:
 
 
 def test_a_slot_that_is_handing_over_counts_once_and_a_job_not_at_all() -> None:
-    tasks = [task("t1", TaskState.RUNNING), task("t2", TaskState.RUNNING, created_ns=1)]
-    desired, running = service_tasks([service()], tasks)
+    tasks = [task("t1", TaskState.RUNNING), task("t2", TaskState.RUNNING, created_at_ns=1)]
+    desired, running = service_task_metrics([service()], tasks)
     assert (desired.samples[0].value, running.samples[0].value) == (1, 1)
     job = service(spec=service_spec(mode=ServiceMode.REPLICATED_JOB))
-    assert [metric.samples for metric in service_tasks([job], tasks)] == [[], []]
+    assert [metric.samples for metric in service_task_metrics([job], tasks)] == [[], []]

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import cast
 
-from skep.manager.allocator.core.index import Taken
-from skep.manager.allocator.core.tasks import allocated
-from skep.manager.reconciler.index import Followed
+from skep.manager.allocator.core.index import AllocationIndex
+from skep.manager.allocator.core.tasks import with_addresses
+from skep.manager.reconciler.index import LiveIndex
 from skep.manager.store.core.transaction import Transaction
 from skep.manager.store.store import Store
 from tests.trace.support.instant import InstantClock, InstantStore
@@ -17,10 +17,10 @@ def test_an_address_whose_write_did_not_fit_is_free_again() -> None:
     store = InstantStore(InstantClock())
     store.commit(lambda tx: tx.create(service()))
     store.commit(lambda tx: tx.create(task()))
-    taken = Followed(cast("Store", store), Taken)
+    taken = LiveIndex(cast("Store", store), AllocationIndex)
     tx = Transaction(store.tables, 1)
     taken.at(tx)
-    taken.write(tx, allocated(task(), "127.1.16.1", (), 1))
+    taken.write(tx, with_addresses(task(), "127.1.16.1", (), 1))
     left = taken.now()
     assert list(left.new) == [task().id]
     assert left.relay == {}

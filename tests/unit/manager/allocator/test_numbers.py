@@ -12,14 +12,14 @@ from skep.domain.base import replace
 from skep.domain.rows.states import TaskState
 from skep.manager.allocator.core.numbers import (
     BLOCKS,
-    Subnets,
+    SubnetPool,
     address_number,
     address_text,
-    do_overlap,
     host_pool,
     number_pool,
     relay_pool,
     span_of,
+    subnets_overlap,
 )
 from skep.manager.allocator.core.tasks import blocks_for, next_number
 from tests.unit.manager.build import node, task
@@ -36,7 +36,7 @@ def test_ranges_are_what_python_says_they_are(number: int, prefix: int, other: i
     net = ipaddress.IPv4Network((number, prefix), strict=False)
     assert span_of(str(net)) == (int(net[0]), int(net[-1]))
     twin = ipaddress.IPv4Network((other, 12), strict=False)
-    assert do_overlap(str(net), str(twin)) == net.overlaps(twin)
+    assert subnets_overlap(str(net), str(twin)) == net.overlaps(twin)
 
 
 def test_numbers_go_round_and_end() -> None:
@@ -99,7 +99,7 @@ def test_a_cluster_of_several_machines_has_more_addresses() -> None:
     nodes = [node(description=each) for each in described]
     assert (blocks_for(nodes[:2]), blocks_for(nodes)) == (1, BLOCKS)
     assert [pool.take("t1"), pool.take("t2")] == ["127.32.255.254", "127.33.16.1"]
-    newest = [task("t2", address="127.33.16.1", created_ns=9)]
+    newest = [task("t2", address="127.33.16.1", created_at_ns=9)]
     assert relay_pool(32, next_number(32, newest), blocks=2).take("t3") == "127.33.16.2"
     assert relay_pool(32, next_number(32, newest)).take("t3") == "127.32.16.1"
 
@@ -126,10 +126,10 @@ def test_a_task_address_given_back_is_the_last_to_be_given_out_again() -> None:
 
 def test_a_new_leader_goes_on_after_the_newest_task_even_if_that_has_ended() -> None:
     newest = [
-        task(f"t{n}", TaskState.FAILED, address=f"127.0.20.{n}", created_ns=9) for n in (7, 8)
+        task(f"t{n}", TaskState.FAILED, address=f"127.0.20.{n}", created_at_ns=9) for n in (7, 8)
     ]
-    older = task("t9", TaskState.RUNNING, address="127.0.30.9", created_ns=8)
-    unplaced = task("t10", created_ns=10)
+    older = task("t9", TaskState.RUNNING, address="127.0.30.9", created_at_ns=8)
+    unplaced = task("t10", created_at_ns=10)
     assert relay_pool(0, next_number(0, [older, *newest, unplaced])).take("t11") == "127.0.20.9"
     assert next_number(0, [unplaced]) == 0
 
@@ -155,7 +155,7 @@ def test_no_address_is_ever_shared(steps: list[str]) -> None:
 
 
 def test_ranges_come_from_one_pool_after_the_other() -> None:
-    subnets = Subnets(("10.0.0.0/30", "10.8.0.0/23", "192.168.0.0/24"))
+    subnets = SubnetPool(("10.0.0.0/30", "10.8.0.0/23", "192.168.0.0/24"))
     assert [subnets.take(24) for _ in range(4)] == [
         "10.8.0.0/24",
         "10.8.1.0/24",
@@ -165,18 +165,18 @@ def test_ranges_come_from_one_pool_after_the_other() -> None:
 
 
 def test_what_others_have_or_ask_for_is_passed_over() -> None:
-    subnets = Subnets(("10.0.0.0/8",))
-    subnets.hold("10.0.0.0/9", is_asked=True)
-    subnets.hold("10.128.0.64/26", is_asked=True)
+    subnets = SubnetPool(("10.0.0.0/8",))
+    subnets.hold("10.0.0.0/9", explicit=True)
+    subnets.hold("10.128.0.64/26", explicit=True)
     assert subnets.take(24) == "10.128.1.0/24"
     assert subnets.take(16) == "10.129.0.0/16"
 
 
 def test_a_range_rests_before_it_is_given_again() -> None:
-    subnets = Subnets(("10.0.0.0/22",))
+    subnets = SubnetPool(("10.0.0.0/22",))
     first = subnets.take(24)
     assert first == "10.0.0.0/24"
-    again = Subnets(("10.0.0.0/22",), subnets.cursor)
+    again = SubnetPool(("10.0.0.0/22",), subnets.cursor)
     assert [again.take(24) for _ in range(5)] == [
         "10.0.1.0/24",
         "10.0.2.0/24",
@@ -187,17 +187,17 @@ def test_a_range_rests_before_it_is_given_again() -> None:
 
 
 def test_a_new_leader_goes_on_above_what_was_given_out() -> None:
-    subnets = Subnets(("10.0.0.0/8",))
-    subnets.hold("10.0.4.0/24", is_asked=False)
-    subnets.hold("10.200.0.0/16", is_asked=True)
+    subnets = SubnetPool(("10.0.0.0/8",))
+    subnets.hold("10.0.4.0/24", explicit=False)
+    subnets.hold("10.200.0.0/16", explicit=True)
     assert subnets.take(24) == "10.0.5.0/24"
 
 
 def test_a_range_is_free_if_it_is_in_a_pool_and_unused() -> None:
-    subnets = Subnets(("10.0.0.0/8",))
+    subnets = SubnetPool(("10.0.0.0/8",))
     assert subnets.is_free("10.255.0.0/16")
     assert not subnets.is_free("11.0.0.0/16")
-    subnets.hold("10.255.7.0/24", is_asked=True)
+    subnets.hold("10.255.7.0/24", explicit=True)
     assert not subnets.is_free("10.255.0.0/16")
 
 
@@ -206,11 +206,11 @@ def test_a_range_is_free_if_it_is_in_a_pool_and_unused() -> None:
     st.integers(22, 28),
 )
 def test_what_is_given_overlaps_with_nothing(held: list[tuple[int, int]], prefix: int) -> None:
-    subnets = Subnets(("10.0.0.0/22",))
+    subnets = SubnetPool(("10.0.0.0/22",))
     nets = []
     for place, width in held:
         net = ipaddress.IPv4Network((address_number("10.0.0.0") + place * 64, width), strict=False)
-        subnets.hold(str(net), is_asked=bool(place % 2))
+        subnets.hold(str(net), explicit=bool(place % 2))
         nets.append(net)
     while (text := subnets.take(prefix)) is not None:
         taken = ipaddress.IPv4Network(text)

@@ -6,19 +6,23 @@ import pytest
 
 from skep.domain.base import replace
 from skep.domain.rows.objects import Service
-from skep.domain.rows.states import IllegalMove, TaskState
+from skep.domain.rows.states import IllegalTransition, TaskState
 from skep.domain.spec.service import Port, PortMode, Protocol
-from skep.manager.allocator.core.numbers import DYNAMIC_PORT_FIRST, DYNAMIC_PORT_LAST, ports_for
-from skep.manager.allocator.core.tasks import allocated, waiting
+from skep.manager.allocator.core.numbers import (
+    DYNAMIC_PORT_FIRST,
+    DYNAMIC_PORT_LAST,
+    allocate_ports,
+)
+from skep.manager.allocator.core.tasks import with_addresses, with_allocation_error
 from tests.unit.manager.build import service, service_spec, task
 
 # ------------------------------------------------------------------------------- addresses
 
 
 def test_a_new_task_gets_its_address_and_may_be_placed() -> None:
-    pending = waiting(task(), "why not")
+    pending = with_allocation_error(task(), "why not")
     assert pending is not None
-    given_one = allocated(pending, "127.0.16.1", (), 5)
+    given_one = with_addresses(pending, "127.0.16.1", (), 5)
     assert given_one.status.error == ""
     assert (given_one.address, given_one.status.state, given_one.status.since_ns) == (
         "127.0.16.1",
@@ -28,16 +32,16 @@ def test_a_new_task_gets_its_address_and_may_be_placed() -> None:
 
 
 def test_a_task_that_waits_says_so_once() -> None:
-    pending = waiting(task(), "no address")
+    pending = with_allocation_error(task(), "no address")
     assert pending is not None
     assert pending.status.state is TaskState.NEW
     assert pending.status.error == "no address"
-    assert waiting(pending, "no address") is None
+    assert with_allocation_error(pending, "no address") is None
 
 
 def test_only_new_tasks_get_addresses() -> None:
-    with pytest.raises(IllegalMove):
-        allocated(task(state=TaskState.PENDING), "127.0.16.1", (), 5)
+    with pytest.raises(IllegalTransition):
+        with_addresses(task(state=TaskState.PENDING), "127.0.16.1", (), 5)
 
 
 # ----------------------------------------------------------------------------------- ports
@@ -48,7 +52,7 @@ def web(*asked: Port, has: tuple[Port, ...] | None = None, id_: str = "s1") -> S
 
 
 def numbers(of: Service, *others: Service) -> list[int | None]:
-    return [port.published for port in ports_for(of, [of, *others])]
+    return [port.published for port in allocate_ports(of, [of, *others])]
 
 
 def test_ports_that_are_named_stay_and_the_others_get_the_lowest_free() -> None:
@@ -89,16 +93,16 @@ def test_when_no_port_is_left_it_says_so() -> None:
 
 def test_what_is_filled_in_once_is_stable() -> None:
     first = web(Port(target=80), Port(target=81, name="admin"))
-    filled = replace(first, ports=ports_for(first, [first]))
-    assert ports_for(filled, [filled]) == filled.ports
+    filled = replace(first, ports=allocate_ports(first, [first]))
+    assert allocate_ports(filled, [filled]) == filled.ports
 
 
 @pytest.mark.parametrize("fixed", [(), (Port(target=80, published=30_005),)])
 def test_ports_that_are_alike_keep_their_numbers_each(fixed: tuple[Port, ...]) -> None:
     alike = web(*fixed, Port(target=80), Port(target=80))
-    filled = replace(alike, ports=ports_for(alike, [alike]))
+    filled = replace(alike, ports=allocate_ports(alike, [alike]))
     assert numbers(filled)[len(fixed) :] == [30_000, 30_001]
-    assert ports_for(filled, [filled]) == filled.ports
+    assert allocate_ports(filled, [filled]) == filled.ports
 
 
 def host(published: int | None = None) -> Port:
@@ -119,7 +123,7 @@ def test_a_dynamic_host_port_gets_an_unused_number() -> None:
 
 def test_a_dynamic_host_port_keeps_its_number_beside_an_ingress_port_of_the_same_target() -> None:
     both = web(host(), Port(target=80))
-    filled = replace(both, ports=ports_for(both, [both]))
+    filled = replace(both, ports=allocate_ports(both, [both]))
     assert numbers(filled) == [30_000, 30_001]
     assert numbers(replace(filled, spec=web(Port(target=80), host()).spec)) == [30_001, 30_000]
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from skep.domain.base import NetworkId, replace
 from skep.domain.rows.objects import Cluster, Network
 from skep.domain.spec.service import NetworkSpec
-from skep.manager.allocator.core.subnets import widened
+from skep.manager.allocator.core.subnets import expand_network
 from skep.manager.store.core.tables import Tables
 
 
@@ -26,14 +26,14 @@ def test_the_networks_of_one_deployer_grow_up_to_a_part_of_the_clusters_addresse
         tables.put(grown(f"old{number}", "dora", f"10.0.{number}.0/24", wide))
     full = grown("full", "dora", "10.0.3.0/24")
     tables.put(full)
-    found, _ = widened(tables, full, None)
+    found, _ = expand_network(tables, full, None)
     assert isinstance(found, Network)
     assert found.more_subnets == ("10.0.64.0/20",)
     tables.put(found)
     last = grown("last", "dora", "10.0.4.0/24")
     tables.put(last)
-    why, _ = widened(tables, last, None)
+    why, _ = expand_network(tables, last, None)
     assert isinstance(why, str)
     assert "networks owned by dora are limited to 25%" in why
     for owner in ("eve", ""):
-        assert isinstance(widened(tables, replace(last, owner=owner), None)[0], Network)
+        assert isinstance(expand_network(tables, replace(last, owner=owner), None)[0], Network)

@@ -15,7 +15,7 @@ from skep.domain.rows.objects import (
     TaskStatus,
     TaskUser,
     Volume,
-    VolumePlace,
+    VolumeLocation,
     revision_id,
 )
 from skep.domain.rows.stacks import Stack
@@ -24,7 +24,7 @@ from skep.domain.spec.service import DOCKER, PROCESS, RunSpec, ServiceSpec, Stac
 from skep.domain.spec.stacklabel import STACK_LABEL
 from skep.domain.spec.storage import SHARED
 from skep.manager.allocator.actor import Allocator
-from skep.manager.allocator.core.users import Users, unused
+from skep.manager.allocator.core.users import UserAllocator, unused_users
 from skep.manager.reconciler.loop import key_queue
 from skep.manager.store.core.tables import Tables
 from skep.manager.store.core.transaction import Transaction
@@ -75,7 +75,7 @@ class World:
             slot=1,
             status=TaskStatus(state=TaskState.PENDING),
         )
-        *new, found = Users(self.tables).given(task)
+        *new, found = UserAllocator(self.tables).allocate(task)
         for user in new:
             self.tables.put(user)
         assert isinstance(found, Task)
@@ -87,7 +87,7 @@ class World:
 
     def sweep(self) -> set[str]:
         """Those that are left without unused ones."""
-        for user in unused(self.tables):
+        for user in unused_users(self.tables):
             self.tables.remove(TaskUser, user.id)
         return self.users()
 
@@ -130,8 +130,8 @@ def test_a_deployers_user_id_goes_with_the_stacks_last_service_and_volume() -> N
 
 def test_services_without_a_stack_keep_their_user_id_while_their_volumes_exist() -> None:
     world = World()
-    place = VolumePlace(service_name="web", slot=1, node_id=NodeId("n1"))
-    world.tables.put(Volume(id=VolumeId("v"), name="data", places=(place,)))
+    place = VolumeLocation(service_name="web", slot=1, node_id=NodeId("n1"))
+    world.tables.put(Volume(id=VolumeId("v"), name="data", locations=(place,)))
     for name in ("web", "db"):
         world.uid(name, owner="dora")
         world.tables.remove(Service, name)

@@ -31,7 +31,7 @@ def publish(*numbers: int | None, name: str = "shop_web", **options: Any) -> Ser
 
 
 def pruning(*services: ServiceSpec, **options: Any) -> DeployStackRequest:
-    return deployment("shop", *services, is_prune=True, **options)
+    return deployment("shop", *services, prune=True, **options)
 
 
 def delete_removed_services(world: World) -> None:

@@ -41,12 +41,12 @@ from skep.domain.messages.control import (
     WatchRequest,
 )
 from skep.domain.messages.files import CreateSecretRequest, SetRegistryRequest
-from skep.domain.messages.history import GetHistoryRequest, HistoryOf, Mark
+from skep.domain.messages.history import Annotation, GetHistoryRequest, HistoryOf
 from skep.domain.messages.planning import PlanStackRequest
 from skep.domain.messages.showing import ShowRequest
 from skep.domain.rows.images import Image
-from skep.domain.rows.objects import Cluster, Object, Registry, Service, Volume, VolumePlace
-from skep.domain.rows.people import GetRightsRequest, RenewUserRequest, User, UserRole
+from skep.domain.rows.objects import Cluster, Object, Registry, Service, Volume, VolumeLocation
+from skep.domain.rows.people import GetPermissionsRequest, RenewUserRequest, User, UserRole
 from skep.domain.rows.states import TaskState
 from skep.domain.spec.service import DOCKER, NetworkSpec, StackSpec
 from skep.domain.spec.stacklabel import STACK_LABEL
@@ -54,10 +54,10 @@ from skep.domain.spec.storage import FileReference, SecretSpec
 from skep.errors import CallError, Code, Rejected
 from skep.manager.authorization.core.targets import TARGETS
 from skep.manager.control.service import MUTATIONS, PLAN
-from skep.manager.dockerapi.context import Context, context_of
-from skep.manager.dockerapi.core.tasks import invented_id
-from skep.manager.dockerapi.messages import Answer, Request
-from skep.manager.dockerapi.service import Gateway
+from skep.manager.dockerapi.context import Context, create_context
+from skep.manager.dockerapi.core.tasks import placeholder_id
+from skep.manager.dockerapi.messages import Request, Response
+from skep.manager.dockerapi.service import DockerApiRouter
 from skep.manager.identity.permissions import PERMISSIONS
 from skep.manager.leader.client import LeaderClient
 from skep.manager.store.core.transaction import Transaction
@@ -87,9 +87,9 @@ BANK = StackSpec(name="bank", services=(spec("bank_web", secrets=(FileReference(
 READ_FIELDS: dict[type[Struct], dict[str, Any]] = {
     ListRevisionsRequest: {"service": "bank_web"},
     ListStackRevisionsRequest: {"stack": "bank"},
-    ListTasksRequest: {"is_all": True},
+    ListTasksRequest: {"all": True},
     GetHistoryRequest: {"of": HistoryOf.SERVICES},
-    GetRightsRequest: {"service": "bank_web"},
+    GetPermissionsRequest: {"service": "bank_web"},
     PlanStackRequest: {"deploy": DeployStackRequest(request_id="", spec=BANK)},
     ShowRequest: {"command": "service.inspect", "refs": ("bank_web",)},
     WatchRequest: {"from_version": 0},
@@ -104,12 +104,12 @@ class Manager:
         self.env, self.store, self.nodes = env, Store(env), Nodes(env)
         self.denials: list[tuple[str, str]] = []
         FakeRaft(self.store)
-        self.dispatcher, self.history = Dispatcher(self.nodes.ask_image), HistoryInMemory()
-        leader = LeaderClient(env, is_here=True, dispatcher=cast(Any, self.dispatcher))
+        self.dispatcher, self.history = Dispatcher(self.nodes.query_image), HistoryInMemory()
+        leader = LeaderClient(env, is_leader=True, dispatcher=cast(Any, self.dispatcher))
         served = serve_all(env, self.store, leader, self._note, self.history)
         self.handlers, self.streams = served.calls, served.streams
-        context = context_of(env, self.store, leader, CONFIG, served)
-        self.gateway = Gateway(Context(**{**vars(context), "note": self._note}))
+        context = create_context(env, self.store, leader, CONFIG, served)
+        self.gateway = DockerApiRouter(Context(**{**vars(context), "note": self._note}))
 
     def _note(self, method: str, subject: str, refusal: str) -> None:
         self.denials.append((method.removeprefix(CONTROL), subject))
@@ -130,14 +130,16 @@ class Manager:
         service = self.store.tables.named(Service, "bank_web")
         assert service is not None
         running = task(TASK_ID, TaskState.RUNNING, node_id="n1")
-        place = VolumePlace(service_name=service.name, slot=1, node_id=NodeId("n1"))
+        place = VolumeLocation(service_name=service.name, slot=1, node_id=NodeId("n1"))
         await self.create(
             replace(running, service_id=service.id, service_name=service.name),
-            Volume(id=VolumeId("v1"), name="bank_data", stack="bank", places=(place,)),
+            Volume(id=VolumeId("v1"), name="bank_data", stack="bank", locations=(place,)),
         )
         await self.store.update(partial(quote_output, output=value))
         at_s = self.env.wall() // SECOND_NS
-        self.history.stored.append(Mark(at_s=at_s, what=CRASH, text=value, service=service.name))
+        self.history.stored.append(
+            Annotation(at_s=at_s, what=CRASH, text=value, service=service.name)
+        )
         self.dispatcher.canary = value
         self.nodes.asked.clear()
         act_as(Role.DEPLOYER, "anna")
@@ -160,10 +162,10 @@ class Manager:
     async def ask_gateway(self, method: str, path: str, body: object = None) -> tuple[int, bytes]:
         data = b"" if body is None else json.dumps(body).encode()
         query = {"all": "1", "insertDefaults": "1", "since": "0", "stdout": "1", "path": "/"}
-        answer = await self.gateway.answer(
+        answer = await self.gateway.serve(
             Request(method, path, query if body is None else {}, data)
         )
-        assert isinstance(answer, Answer)
+        assert isinstance(answer, Response)
         assert b"internal error; see the manager" not in answer.body, (method, path)
         parts = [answer.body]
         if answer.chunks is not None:
@@ -175,7 +177,7 @@ class Manager:
 
 def act_as(role: Role, name: str) -> None:
     identity = Identity(cluster_id=ClusterId("c1"), role=role, name=name)
-    current_caller.set(Caller(identity=identity, serial="1", expires_ns=1 << 62))
+    current_caller.set(Caller(identity=identity, serial="1", expires_at_ns=1 << 62))
 
 
 def with_manager(body: Callable[[Manager], Awaitable[None]], value: str = GUESS) -> None:
@@ -236,7 +238,7 @@ def record_responses(value: str, user: User = ANNA) -> list[tuple[str, object]]:
     responses: list[tuple[str, object]] = []
 
     async def try_routes(manager: Manager, routes: Iterable[str]) -> None:
-        names = ("bank_web", "bank_key", "bank_data", TASK_ID, invented_id(task(TASK_ID)))
+        names = ("bank_web", "bank_key", "bank_data", TASK_ID, placeholder_id(task(TASK_ID)))
         for route in routes:
             method, pattern = route.split()
             for path in dict.fromkeys(map(pattern.format, names)):
@@ -252,11 +254,11 @@ def record_responses(value: str, user: User = ANNA) -> list[tuple[str, object]]:
         await manager.call("Watch", WatchRequest(from_version=0))
         for path in ("/tasks", "/services"):
             await manager.ask_gateway("GET", path)
-        act_as(user.role.certified, user.id)
+        act_as(user.role.certificate_role, user.id)
         # Reads come first, because the bank's own user succeeds in removing things.
         routes = list(manager.gateway._handlers)
         await try_routes(manager, (route for route in routes if route.startswith("GET")))
-        calls = sorted(every_call(user.role.certified), key=lambda call: call[0] in TARGETS)
+        calls = sorted(every_call(user.role.certificate_role), key=lambda call: call[0] in TARGETS)
         for name, request in (*calls, *guesses()):
             responses.append((name, await manager.respond(name, request)))
         await try_routes(manager, (route for route in routes if not route.startswith("GET")))

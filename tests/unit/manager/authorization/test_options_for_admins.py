@@ -14,7 +14,7 @@ from skep.domain.messages.control import (
 )
 from skep.domain.messages.files import CreateSecretRequest, CreateVolumeRequest
 from skep.domain.options.option import Option
-from skep.domain.options.service import SERVICE, for_admins
+from skep.domain.options.service import SERVICE, iter_admin_only_settings
 from skep.domain.options.types import TEXT
 from skep.domain.rows.objects import Cluster, ProcessUse, Volume
 from skep.domain.spec.container import BlockLimit, ContainerSpec, Device, DeviceRequest, Ulimit
@@ -252,11 +252,11 @@ def test_all_fields_of_other_specs_are_known_to_be_harmless() -> None:
 
 def test_each_option_that_may_do_harm_has_been_tried() -> None:
     """So that nothing is allowed by an oversight: a new option is for admins, or known here."""
-    harmless = Option("", TEXT).for_all()
+    harmless = Option("", TEXT).allow_deployers()
     doubtful = {each.field for each in SERVICE if each.reserved != harmless.reserved}
     specs = [spec("web", **run) for run, _ in BREACHES]
     specs += [replace(spec("web"), labels=((f"traefik.{key}", LABELS[key]),)) for key in LABELS]
-    tried = [path for each in specs for path, _ in for_admins(each)]
+    tried = [path for each in specs for path, _ in iter_admin_only_settings(each)]
     assert [name for name in doubtful if not any(path.startswith(name) for path in tried)] == []
 
 
@@ -278,7 +278,7 @@ def test_what_gives_a_task_its_node_is_for_admins(run: dict[str, Any], expected:
     row = replace(task(), service_id=world.service("shop_web").id, revision=1)
     row = replace(row, revision=world.service("shop_web").task_revision)
     with pytest.raises(CallError, match="only admins may execute commands in task"):
-        permissions.check_program(world.tables, EVERYWHERE, row)
+        permissions.check_exec(world.tables, EVERYWHERE, row)
 
 
 def test_a_harmless_container_is_no_matter_for_admins() -> None:
@@ -373,7 +373,7 @@ def test_an_administrator_decides_who_may_run_processes() -> None:
     world.as_user(update_service, updated(replace(job, replicas=2)))
     row = replace(task(), service_id=world.service("shop_job").id, revision=1)
     with pytest.raises(CallError, match="only admins may execute commands in task"):
-        permissions.check_program(world.tables, ANNA, row)
+        permissions.check_exec(world.tables, ANNA, row)
 
     allow(ProcessUse.OFF)
 

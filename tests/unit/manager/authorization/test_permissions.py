@@ -14,8 +14,8 @@ from skep.domain.messages.control import (
     DeployStackRequest,
 )
 from skep.domain.messages.files import CreateConfigRequest, CreateSecretRequest, SetRegistryRequest
-from skep.domain.rows.objects import Task, Volume, VolumePlace
-from skep.domain.rows.people import Rights, UserRole
+from skep.domain.rows.objects import Task, Volume, VolumeLocation
+from skep.domain.rows.people import Permissions, UserRole
 from skep.domain.rows.stacks import Stack
 from skep.domain.spec.container import ContainerSpec
 from skep.domain.spec.service import NetworkSpec, NetworkUse, StackSpec
@@ -90,8 +90,8 @@ def test_configs_secrets_and_volumes_are_their_stacks() -> None:
     )
     world.refused(create_secret, replace(secret, spec=SecretSpec(name="t", data=b"x"), stack=""))
     for id_, stack in (("v1", "shop"), ("v2", "bank")):
-        place = VolumePlace(service_name=f"{stack}_db", slot=1, node_id=node().id)
-        volume = Volume(id=VolumeId(id_), name=f"{stack}_data", stack=stack, places=(place,))
+        place = VolumeLocation(service_name=f"{stack}_db", slot=1, node_id=node().id)
+        volume = Volume(id=VolumeId(id_), name=f"{stack}_data", stack=stack, locations=(place,))
         world.do(lambda tx, row=volume: tx.create(row))
     # The node deletes the files.
     assert world.as_user(remove_volume, named("shop_data")).nodes == ("n1",)
@@ -133,7 +133,7 @@ def test_tasks_are_their_services() -> None:
     assert mine is not None
     assert others is not None
     permissions.check_rows(world.tables, ANNA, [mine])
-    permissions.check_program(world.tables, ANNA, mine)
+    permissions.check_exec(world.tables, ANNA, mine)
     with pytest.raises(CallError, match="bank"):
         permissions.check_rows(world.tables, ANNA, [others])
     permissions.check_rows(world.tables, ANNA, [world.service("shop_web"), mine])
@@ -299,7 +299,7 @@ def test_deployers_have_logins_at_registries_for_their_own_stacks() -> None:
 
 def caller(role: Role, name: str) -> Caller:
     identity = Identity(cluster_id=ClusterId("c1"), role=role, name=name)
-    return Caller(identity=identity, serial="1", expires_ns=1)
+    return Caller(identity=identity, serial="1", expires_at_ns=1)
 
 
 def test_users_learn_their_rights_before_they_are_refused() -> None:
@@ -310,23 +310,23 @@ def test_users_learn_their_rights_before_they_are_refused() -> None:
     world.settle_update("shop_web")
     anna, vera = caller(Role.DEPLOYER, "anna"), caller(Role.VIEWER, "vera")
 
-    def of(who: Caller | None, name: str) -> Rights:
-        return permissions.rights_to_service(world.tables, who, world.service(name))
+    def of(who: Caller | None, name: str) -> Permissions:
+        return permissions.service_permissions(world.tables, who, world.service(name))
 
-    everything = Rights(can_read_output=True, revisions=(1, 2), program_revisions=(1, 2))
+    everything = Permissions(can_read_logs=True, revisions=(1, 2), exec_revisions=(1, 2))
     assert of(None, "shop_web") == of(caller(Role.ADMIN, "root"), "shop_web") == everything
     # The second revision has its node; the first one is allowed.
-    mine = Rights(can_read_output=True, revisions=(1,), program_revisions=(1,))
+    mine = Permissions(can_read_logs=True, revisions=(1,), exec_revisions=(1,))
     assert of(anna, "shop_web") == mine
     limits = "deployer anna is limited to the stacks shop* and cannot access service 'bank_web' of"
-    assert of(anna, "bank_web") == Rights(refusal=f"{limits} stack 'bank'")
+    assert of(anna, "bank_web") == Permissions(refusal=f"{limits} stack 'bank'")
     watched = of(vera, "shop_web")
-    assert (watched.can_read_output, watched.revisions) == (True, ())
+    assert (watched.can_read_logs, watched.revisions) == (True, ())
     assert "permission denied for viewer vera" in watched.refusal
-    assert not of(vera, "bank_web").can_read_output
+    assert not of(vera, "bank_web").can_read_logs
 
     def of_stack(who: Caller, name: str) -> str:
-        return permissions.rights_to_stack(world.tables, who, name).refusal
+        return permissions.stack_permissions(world.tables, who, name).refusal
 
     assert of_stack(anna, "shop-new") == ""
     assert "cannot access stack 'bank'" in of_stack(anna, "bank")

@@ -20,7 +20,7 @@ from skep.domain.rows.images import Blob, Image
 from skep.domain.rows.objects import Service, Task
 from skep.domain.spec.service import ServiceSpec, StackSpec
 from skep.manager.authorization.core.targets import TARGETS
-from skep.manager.dockerapi.messages import Answer, Request
+from skep.manager.dockerapi.messages import Request, Response
 from skep.manager.store.core.transaction import Transaction
 from tests.unit.manager.authorization.test_noninterference import (
     BANK,
@@ -78,8 +78,8 @@ async def read_everything(manager: Manager) -> dict[str, str]:
         ("/images/skep.internal/bank/web:1/json", {}),
         ("/events", {"since": "1", "until": str(manager.env.wall() // 10**9 + 1)}),
     ):
-        answer = await manager.gateway.answer(Request("GET", path, query))
-        assert isinstance(answer, Answer)
+        answer = await manager.gateway.serve(Request("GET", path, query))
+        assert isinstance(answer, Response)
         assert answer.status == 200, (path, answer.body)
         chunks = [] if answer.chunks is None else [chunk async for chunk in answer.chunks]
         assert all(json.loads(line) for line in b"".join((answer.body, *chunks)).splitlines())

@@ -12,10 +12,10 @@ from skep.domain.messages.execution import VolumeAction
 from skep.domain.options.confinement import (
     check_expanded_mounts,
     check_expanded_run,
-    mounted_of_node,
+    find_unsafe_mount,
 )
-from skep.domain.options.templates import set_hostname
-from skep.domain.rows.objects import Revision, Service, Volume, VolumePlace
+from skep.domain.options.templates import task_hostname
+from skep.domain.rows.objects import Revision, Service, Volume, VolumeLocation
 from skep.domain.spec.container import ContainerSpec
 from skep.domain.spec.hooks import Hook
 from skep.domain.spec.service import RunSpec, ServiceSpec
@@ -25,16 +25,16 @@ from skep.manager.authorization.core import permissions
 from skep.manager.control.core.services import rollback_service, update_service
 from skep.manager.control.core.stacks import deploy_stack
 from skep.manager.dispatcher.core.dependencies import Dependencies
-from skep.manager.nodeproxy.volumes import why_refused
-from skep.manager.resources.core.stack_revisions import REVISIONS_KEPT
+from skep.manager.nodeproxy.volumes import rejection_reason
+from skep.manager.resources.core.stack_revisions import REVISION_HISTORY_LIMIT
 from skep.manager.resources.core.volumes import remove_volume
 from skep.manager.services.authors import act_for
 from skep.manager.store.core.transaction import Transaction
 from skep.worker.engine.docker.core.mounts import (
     as_mount,
-    engines_volume,
     find_node_access,
-    is_of_storage,
+    is_storage_volume,
+    to_engine_volume,
 )
 from skep.worker.storage.core.driver import MountSource
 from tests.unit.manager.build import node, task
@@ -133,7 +133,7 @@ def test_assignments_say_whether_a_deployer_chose_what_runs() -> None:
     ],
 )
 def test_volume_options_come_from_an_allowlist(driver_options: Pairs, is_allowed: bool) -> None:
-    assert (mounted_of_node(volume(driver_options=driver_options)) == "") is is_allowed
+    assert (find_unsafe_mount(volume(driver_options=driver_options)) == "") is is_allowed
 
 
 @pytest.mark.parametrize("option", [("uid", "0,ro"), ("gid", "{{.Task.Slot}}"), ("exec", "1,ro")])
@@ -161,9 +161,9 @@ def test_an_existing_volume_is_judged_by_its_actual_driver_and_options() -> None
     assert find_node_access(existing("local", BIND), volume(driver_options=MEMORY))
     assert find_node_access(existing("plugin"), volume())
     assert find_node_access(existing("shared"), volume())
-    own = engines_volume(volume(), MountSource("/srv/shared/volumes/shop_host"))
-    assert is_of_storage(existing("local", own.driver_options, own.source))
-    assert not is_of_storage(existing("local", BIND, own.source))
+    own = to_engine_volume(volume(), MountSource("/srv/shared/volumes/shop_host"))
+    assert is_storage_volume(existing("local", own.driver_options, own.source))
+    assert not is_storage_volume(existing("local", BIND, own.source))
     assert find_node_access(existing("local", own.driver_options, own.source), volume(own.source))
 
 
@@ -171,12 +171,12 @@ def test_a_stored_volume_with_an_invalid_name_can_only_be_removed() -> None:
     world = World()
     world.deploy(spec("shop_web", mounts=(volume("shop_{{.Service.Labels.name}}"),)))
     host = node("n9")
-    place = VolumePlace(service_name="shop_web", slot=1, node_id=host.id)
-    row = Volume(id=VolumeId("v"), name="shop_x/../bank_data", stack="shop", places=(place,))
+    place = VolumeLocation(service_name="shop_web", slot=1, node_id=host.id)
+    row = Volume(id=VolumeId("v"), name="shop_x/../bank_data", stack="shop", locations=(place,))
     world.do(lambda tx: tx.create(host))
     world.do(lambda tx: tx.create(row))
     for action in VolumeAction:
-        assert "not a valid volume name" in why_refused(world.tables, row, action)
+        assert "not a valid volume name" in rejection_reason(world.tables, row, action)
     assert world.as_user(remove_volume, named(row.id)).nodes == ()
     assert world.tables.get(Volume, row.id) is None
 
@@ -197,7 +197,7 @@ def test_targets_and_hosts_are_checked_again_after_templates(expanded: RunSpec) 
 @pytest.mark.parametrize(("template", "hostname"), [('a{{"-b"}}', "a-b"), ('a{{"/ b"}}', "")])
 def test_only_a_hostname_gets_into_dns(template: str, hostname: str) -> None:
     web = spec("shop_web", container=ContainerSpec(hostname=template))
-    assert set_hostname(web, task(), node("n1"), "shop") == hostname
+    assert task_hostname(web, task(), node("n1"), "shop") == hostname
 
 
 @pytest.mark.parametrize("author", [DEPLOYER, ADMIN])
@@ -214,7 +214,7 @@ def test_a_pruned_service_is_recreated_as_confined_as_it_was(author: str) -> Non
 
     deploy(author, web, job)
     # Long enough for the first revision to be forgotten.
-    for _ in range(REVISIONS_KEPT):
+    for _ in range(REVISION_HISTORY_LIMIT):
         deploy(ADMIN, web)
         world.do(lambda tx: remove_with_revisions(tx, "shop_job"))
         deploy(ADMIN, web, job)

@@ -19,7 +19,7 @@ from skep.domain.spec.container import ContainerSpec
 from skep.domain.spec.service import HttpRoute, RouteTls, RunSpec, ServiceSpec, TaskSpec
 from skep.domain.spec.storage import SecretSpec
 from skep.errors import Retryable
-from skep.manager.certificates.actor import Certificates, Challenge
+from skep.manager.certificates.actor import CertificateReconciler, Challenge
 from skep.manager.certificates.core import plan
 from skep.manager.certificates.core.plan import Certificate, Settings
 from skep.manager.endpoints.core.routers import Routers
@@ -55,11 +55,13 @@ class FakeAuthority:
         self.accounts += 1
         return settings.server.encode()
 
-    async def begin(self, settings: Settings, account: bytes, host: str) -> Challenge:
+    async def start_order(self, settings: Settings, account: bytes, host: str) -> Challenge:
         assert account == settings.server.encode()
-        return Challenge(token=f"token-{host}", answer="answer", key=KEY, order=host)
+        return Challenge(token=f"token-{host}", key_authorization="answer", key=KEY, order=host)
 
-    async def complete(self, settings: Settings, account: bytes, order: Challenge) -> Certificate:
+    async def complete_order(
+        self, settings: Settings, account: bytes, order: Challenge
+    ) -> Certificate:
         # The routers have the answer by now.
         answers = [row.spec.data for row in self._store.tables.all(Secret) if is_challenge(row)]
         assert b"answer" in answers
@@ -73,10 +75,12 @@ class FakeAuthority:
         expires_ns = int(lookup(row.spec.labels, ingress.EXPIRES_NS) or 0)
         return self._certificate(chain, expires_ns - 90 * DAY_S * SECOND_NS)
 
-    async def served(self, routers: tuple[Address, ...], order: Challenge, within_s: float) -> None:
+    async def wait_until_served(
+        self, routers: tuple[Address, ...], order: Challenge, timeout_s: float
+    ) -> None:
         assert routers == (("127.0.0.1", 80),)
 
-    async def why_unreachable(self, host: str, order: Challenge) -> str:
+    async def diagnose_host(self, host: str, order: Challenge) -> str:
         return self.hindrance
 
     def _certificate(self, chain: str, begins_ns: int) -> Certificate:
@@ -84,9 +88,9 @@ class FakeAuthority:
         return Certificate(
             chain=chain,
             key=KEY,
-            begins_ns=begins_ns,
-            expires_ns=begins_ns + 90 * DAY_S * SECOND_NS,
-            suggested_ns=None if suggested is None else begins_ns + int(suggested * SECOND_NS),
+            valid_from_at_ns=begins_ns,
+            expires_at_ns=begins_ns + 90 * DAY_S * SECOND_NS,
+            renew_at_ns=None if suggested is None else begins_ns + int(suggested * SECOND_NS),
         )
 
 
@@ -120,7 +124,9 @@ class Scene:
         FakeRaft(self.store)
         self.authority = FakeAuthority(env, self.store)
         self._env = env
-        self._actor = Certificates(env, key_queue("certificates"), self.store, 1, self.authority)
+        self._actor = CertificateReconciler(
+            env, key_queue("certificates"), self.store, 1, self.authority
+        )
 
     async def begin(self, *services: Service, has_router: bool = True) -> None:
         at = node("n1", description=NodeDescription(hostname="n1", address="127.0.0.1"))
@@ -178,7 +184,7 @@ def test_many_hosts_of_one_deployer_leave_orders_for_others() -> None:
         await scene.begin(router(), many)
         await asyncio.sleep(600.0)
         first = len(scene.authority.issued)
-        assert plan.ORDERS_AT_ONCE <= first <= plan.ORDERS_AT_ONCE + 6
+        assert plan.ORDER_BURST <= first <= plan.ORDER_BURST + 6
         await scene.create(own)
         await asyncio.sleep(10.0)
         assert "z.example.org" in scene.authority.issued
@@ -355,7 +361,7 @@ def test_labels_alone_make_no_router() -> None:
         await scene.create(other, real, replace(of_router(is_running=True), service_id=other.id))
         tables = scene.store.tables
         assert plan.settings_of(tables) is None
-        assert plan.routers(tables) == ()
+        assert plan.router_addresses(tables) == ()
         routers = Routers()
         routers.reset(tables)
         assert routers.files_for(WITH_ROUTER) is None

@@ -95,7 +95,7 @@ class MemoryStore:
         replicas_kept: tuple[str, ...] = (),
     ) -> Any:
         stack = StackSpec(name=name, services=specs, replicas_kept=replicas_kept)
-        request = DeployStackRequest(request_id="r", spec=stack, is_prune=is_prune)
+        request = DeployStackRequest(request_id="r", spec=stack, prune=is_prune)
         return self.do(lambda tx: deploy_stack(tx, request, self.new_id))
 
     def remove(

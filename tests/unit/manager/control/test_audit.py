@@ -22,29 +22,29 @@ EXEC = "skep.v1.Execution/Exec"
 
 def caller(role: Role, name: str) -> Caller:
     identity = Identity(cluster_id=ClusterId("c1"), role=role, name=name)
-    return Caller(identity=identity, serial="1", expires_ns=1)
+    return Caller(identity=identity, serial="1", expires_at_ns=1)
 
 
 def test_refused_calls_keep_no_others_out_of_the_audit_log() -> None:
     async def test(env: Env) -> None:
         store = Store(env)
         FakeRaft(store)
-        log = AuditLog(env, store, LeaderClient(env, is_here=True))
+        log = AuditLog(env, store, LeaderClient(env, is_leader=True))
         vera, dora = caller(Role.VIEWER, "vera"), caller(Role.DEPLOYER, "dora")
-        for number in range(2 * audit.REFUSED_LIMIT):
-            log.note_of(vera, f"call{number}", "", "not for viewers")
+        for number in range(2 * audit.DENIED_LIMIT):
+            log.record_for(vera, f"call{number}", "", "not for viewers")
         for task in ("web.1", "web.1", "db.1"):
-            log.note_of(dora, EXEC, task, "")
-        for number in range(audit.DONE_LIMIT):
-            log.note_of(dora, EXEC, f"job.{number}", "")
+            log.record_for(dora, EXEC, task, "")
+        for number in range(audit.ALLOWED_LIMIT):
+            log.record_for(dora, EXEC, f"job.{number}", "")
         await env.clock.sleep(1)
         rows = list(store.tables.all(AuditEntry))
-        assert len([row for row in rows if row.refusal]) == audit.REFUSED_LIMIT
+        assert len([row for row in rows if row.refusal]) == audit.DENIED_LIMIT
         done = Counter({row.subject: row.count for row in rows if not row.refusal})
         assert done["web.1"] == 2
         assert done["db.1"] == 1
         assert done[audit.SEVERAL] == 2
-        assert done.total() == audit.DONE_LIMIT + 3
+        assert done.total() == audit.ALLOWED_LIMIT + 3
 
     in_simulation(test)
 
@@ -53,14 +53,14 @@ def test_a_refused_call_is_logged_with_its_subject() -> None:
     async def test(env: Env) -> None:
         store = Store(env)
         FakeRaft(store)
-        log = AuditLog(env, store, LeaderClient(env, is_here=True))
+        log = AuditLog(env, store, LeaderClient(env, is_leader=True))
         vera, why = caller(Role.VIEWER, "vera"), "not for viewers"
         web, db = (codec.encode(RemoveRequest(request_id="1", ref=name)) for name in ("web", "db"))
-        log.refused(vera, f"{FORWARDED}skep.v1.Control/RemoveService", web, why)
-        log.refused(vera, "skep.v1.Control/RemoveStack", web, why)
-        log.refused(vera, "skep.v1.Control/RemoveStack", db, why)
-        log.refused(vera, "skep.v1.Control/RemoveTask", b"\xff", why)
-        log.refused(vera, "skep.v1.Control/Nothing", web, why)
+        log.record_denial(vera, f"{FORWARDED}skep.v1.Control/RemoveService", web, why)
+        log.record_denial(vera, "skep.v1.Control/RemoveStack", web, why)
+        log.record_denial(vera, "skep.v1.Control/RemoveStack", db, why)
+        log.record_denial(vera, "skep.v1.Control/RemoveTask", b"\xff", why)
+        log.record_denial(vera, "skep.v1.Control/Nothing", web, why)
         await env.clock.sleep(1)
         found = {row.call.rpartition("/")[2]: row.subject for row in store.tables.all(AuditEntry)}
         assert found == {

@@ -17,7 +17,7 @@ from tests.unit.manager.control.test_control import Setup, with_setup
 
 async def turned(setup: Setup, request_id: str, *, is_on: bool, is_rotated: bool = False) -> str:
     """The unlock key after a change."""
-    request = SetAutolockRequest(request_id=request_id, is_on=is_on, is_rotated=is_rotated)
+    request = SetAutolockRequest(request_id=request_id, is_on=is_on, rotate=is_rotated)
     await setup.ask("SetAutolock", request, AutolockSet)
     view = await setup.ask("GetUnlockKey", GetUnlockKeyRequest(), UnlockKeyView)
     assert not view.unlock_key or view.unlock_key not in repr(view)

@@ -7,7 +7,7 @@ import pytest
 from skep.domain.base import ClusterId, NodeId
 from skep.domain.rows.objects import Cluster, ProcessUse
 from skep.domain.spec.service import DOCKER, PROCESS
-from skep.manager.leader.bootstrap import ManagerConfig, found_cluster
+from skep.manager.leader.bootstrap import ManagerConfig, bootstrap_cluster
 from skep.manager.raft.core.members import Members
 from tests.unit.manager.control.memorystore import MemoryStore
 
@@ -21,10 +21,10 @@ def test_where_containers_are_processes_are_for_admins(engine: str, use: Process
         node_id=NodeId("m1"),
         block=0,
         raft_id=1,
-        founding=Members(()),
+        initial_members=Members(()),
         default_engine=engine,
     )
     store = MemoryStore()
-    store.do(lambda tx: found_cluster(tx, config))
+    store.do(lambda tx: bootstrap_cluster(tx, config))
     [cluster] = store.tables.all(Cluster)
     assert cluster.processes is use

@@ -8,13 +8,13 @@ from skep.domain.base import replace
 from skep.domain.checks.service import check_labels, check_service
 from skep.domain.messages.control import UpdateNodeRequest
 from skep.domain.options.constraints import is_met, parse_constraint
-from skep.domain.options.types import LONGEST_NS
+from skep.domain.options.types import MAX_DURATION_NS
 from skep.domain.rows.nodes import Node
-from skep.domain.rows.objects import Request, TaskStatus
+from skep.domain.rows.objects import IdempotencyRecord, TaskStatus
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.spec.service import Resources, RestartPolicy, RunSpec, ServiceSpec, TaskSpec
 from skep.errors import Rejected
-from skep.manager.control.core.idempotency import once
+from skep.manager.control.core.idempotency import run_once
 from skep.manager.resources.core.status import service_view
 from skep.manager.store.core.tables import Tables
 from skep.manager.store.core.transaction import Transaction
@@ -41,7 +41,7 @@ def test_a_label_that_can_not_be_shown_is_refused(labels: tuple[tuple[str, str],
             "spec.task.reservations.memory_bytes",
         ),
         (
-            TaskSpec(run=RUN, restart=RestartPolicy(delay_ns=LONGEST_NS + 1)),
+            TaskSpec(run=RUN, restart=RestartPolicy(delay_ns=MAX_DURATION_NS + 1)),
             "spec.task.restart.delay_ns",
         ),
     ],
@@ -65,12 +65,12 @@ def test_a_request_id_is_not_used_for_another_request() -> None:
 
     def ask(ref: str) -> Node:
         request = UpdateNodeRequest(request_id="r", ref=ref)
-        return once(tx, "m", request, Node, node)
+        return run_once(tx, "m", request, Node, node)
 
     assert ask("n1") == ask("n1")
     with pytest.raises(Rejected, match="a different request"):
         ask("n2")
-    assert tx.get(Request, "r") is not None
+    assert tx.get(IdempotencyRecord, "r") is not None
 
 
 def test_what_failed_under_an_older_spec_is_history() -> None:
@@ -90,8 +90,10 @@ def test_a_release_that_failed_beside_tasks_of_the_old_one_is_given_up() -> None
     """With start-first the old tasks go on, and the new ones aren't waited for any more."""
     failed = TaskStatus(state=TaskState.FAILED, error="of new")
     tables = Tables()
-    tables.put(task("t1", TaskState.RUNNING, revision=1, created_ns=1))
-    new = task("t2", revision=2, status=failed, created_ns=2, desired_state=DesiredState.SHUTDOWN)
+    tables.put(task("t1", TaskState.RUNNING, revision=1, created_at_ns=1))
+    new = task(
+        "t2", revision=2, status=failed, created_at_ns=2, desired_state=DesiredState.SHUTDOWN
+    )
     tables.put(new)
     now = replace(service("s1"), task_revision=2)
     assert service_view(tables, now).given_up == 1

@@ -255,7 +255,7 @@ def test_only_managers_forward_calls_of_others(machine: str, seen: bytes) -> Non
         await Manager(world.node("manager")).start()
         channel = await pipelined(world.node(machine).boot())
         identity = Identity(cluster_id=CLUSTER, role=Role.DEPLOYER, name="anna")
-        current_caller.set(Caller(identity=identity, serial="1", expires_ns=1 << 62))
+        current_caller.set(Caller(identity=identity, serial="1", expires_at_ns=1 << 62))
         assert await channel.call(f"{FORWARDED}{CONTROL}Caller", b"", deadline_s=5.0) == seen
         await channel.close()
 

@@ -25,7 +25,7 @@ from skep.domain.messages.control import (
     RemoveResponse,
     ServiceView,
 )
-from skep.domain.rows.objects import Request, Service
+from skep.domain.rows.objects import IdempotencyRecord, Service
 from skep.domain.rows.problems import Phase, Problem
 from skep.domain.spec.service import StackSpec
 from skep.errors import CallError, Code, Rejected
@@ -68,7 +68,7 @@ class Setup:
         self.store = Store(env)
         self.raft = FakeRaft(self.store)
         self.dispatcher = FakeDispatcher()
-        self.leader = LeaderClient(env, is_here=True, dispatcher=cast(Any, self.dispatcher))
+        self.leader = LeaderClient(env, is_leader=True, dispatcher=cast(Any, self.dispatcher))
         self.handlers = Control(env, self.store, self.leader).handlers()
 
     async def ask(self, name: str, request: Struct, kind: type[A], *, prefix: str = "") -> A:
@@ -130,7 +130,7 @@ def test_a_retry_gets_the_same_answer_and_does_nothing_twice() -> None:
         ]
         assert gone[0] == gone[1]
         assert len(setup.raft.commands) == 3
-        assert setup.store.tables.count(Request) == 3
+        assert setup.store.tables.count(IdempotencyRecord) == 3
 
     with_setup(body)
 
@@ -192,7 +192,7 @@ def test_what_raft_says_has_a_code_of_its_own(error: Exception, code: Code) -> N
 
 def test_a_follower_passes_calls_on_once_and_unchanged() -> None:
     async def body(setup: Setup) -> None:
-        setup.leader.is_here = False
+        setup.leader.is_leader = False
         setup.leader.address = "127.0.0.2:1"
         of = _on_another()
         asked = []
@@ -224,11 +224,11 @@ def _on_another() -> Service:
 def test_without_a_leader_only_stale_reads_are_answered() -> None:
     async def body(setup: Setup) -> None:
         await setup.create("r1")
-        setup.leader.is_here = False
+        setup.leader.is_leader = False
         with pytest.raises(CallError) as caught:
             await setup.ask(GET, GetRequest(ref="web"), ServiceView)
         assert caught.value.code is Code.UNAVAILABLE
-        seen = await setup.ask(GET, GetRequest(ref="web", is_stale=True), ServiceView)
+        seen = await setup.ask(GET, GetRequest(ref="web", allow_stale=True), ServiceView)
         assert seen.service.name == "web"
 
     with_setup(body)
@@ -273,7 +273,7 @@ def test_a_port_that_a_node_cannot_open_is_a_problem_of_its_service() -> None:
 
 
 def test_clients_that_list_at_once_share_a_list(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(pauses, "LONGEST_BUSY_S", -1.0)  # Each service takes a turn of its own.
+    monkeypatch.setattr(pauses, "MAX_BUSY_S", -1.0)  # Each service takes a turn of its own.
 
     async def body(setup: Setup) -> None:
         def five_clients() -> list[asyncio.Task[ListServicesResponse]]:

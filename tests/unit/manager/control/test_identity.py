@@ -26,7 +26,7 @@ from skep.domain.messages.joining import (
 )
 from skep.domain.rows.authority import Authority, Revocation
 from skep.domain.rows.nodes import Node, NodeRole
-from skep.domain.rows.objects import Cluster, Task, Volume, VolumePlace
+from skep.domain.rows.objects import Cluster, Task, Volume, VolumeLocation
 from skep.domain.rows.states import TaskState
 from skep.errors import CallError, Rejected
 from skep.identity import authority, certificates
@@ -51,7 +51,7 @@ class Raft(FakeRaft):
 
     def __init__(self, store: Store) -> None:
         super().__init__(store)
-        self.members = members.in_order((Member(1, "a", True, "n1", "m1", "a"),))
+        self.members = members.sorted_members((Member(1, "a", True, "n1", "m1", "a"),))
         self.asked, self.let_in = asyncio.Event(), asyncio.Event()
 
     async def add_member(self, member: Member, *, deadline_s: float) -> None:
@@ -81,12 +81,12 @@ class Manager:
         env = dataclasses.replace(env, clock=self.clock)
         self.store = Store(env)
         self.raft = Raft(self.store)
-        leader = LeaderClient(env, is_here=True)
+        leader = LeaderClient(env, is_leader=True)
         raft: Any = self.raft
         self.handlers = IdentityService(env, self.store, leader, raft, CLUSTER).handlers()
         self.rows: tuple[Any, ...] = (
             Cluster(id=CLUSTER),
-            authority.found(CLUSTER, time.time_ns(), env.ids),
+            authority.create_authority(CLUSTER, time.time_ns(), env.ids),
             replace(node("n2"), desired_role=NodeRole.MANAGER),
         )
 
@@ -99,7 +99,7 @@ class Manager:
 
     async def call(self, role: Role, name: str, method: str, request: Struct) -> bytes:
         identity = Identity(cluster_id=CLUSTER, role=role, name=name)
-        current_caller.set(Caller(identity=identity, serial="1", expires_ns=1 << 62))
+        current_caller.set(Caller(identity=identity, serial="1", expires_at_ns=1 << 62))
         return await self.handlers[f"{SERVICE}/{method}"](codec.encode(request))
 
     async def become_manager(self) -> bytes:
@@ -142,20 +142,20 @@ def test_a_join_token_with_a_life_ends_and_is_replaced_when_it_is_asked_for() ->
                 await manager.call(Role.ADMIN, "admin", "GetJoinToken", request),
             )
 
-        assert (await token()).expires_ns is None
+        assert (await token()).expires_at_ns is None
         with pytest.raises(Rejected, match="at least 60 seconds"):
-            await token(is_rotated=True, life_s=59)
+            await token(rotate=True, life_s=59)
         with pytest.raises(Rejected, match="only when rotating the token"):
             await token(life_s=DAY_S)
-        first = await token(is_rotated=True, life_s=DAY_S)
-        assert first.expires_ns is not None
+        first = await token(rotate=True, life_s=DAY_S)
+        assert first.expires_at_ns is not None
         assert await token() == first
         manager.clock.behind_ns = -DAY_S * SECOND_NS
         second = await token()
         assert second.token != first.token
-        assert second.expires_ns is not None
-        assert second.expires_ns >= first.expires_ns
-        assert (await token(is_rotated=True, life_s=0)).expires_ns is None
+        assert second.expires_at_ns is not None
+        assert second.expires_at_ns >= first.expires_at_ns
+        assert (await token(rotate=True, life_s=0)).expires_at_ns is None
 
     asyncio.run(test())
 
@@ -244,7 +244,7 @@ def test_a_demoted_manager_can_go_at_once(next_step: str) -> None:
         if next_step == "leave":
             await manager.call(Role.WORKER, "n2", "Leave", LeaveRequest())
         else:
-            request = RemoveNodeRequest(request_id="r", ref="n2", is_forced=True)
+            request = RemoveNodeRequest(request_id="r", ref="n2", force=True)
             await manager.store.update(lambda tx: remove_node(tx, request))
         assert manager.store.tables.get(Node, "n2") is None
 
@@ -255,15 +255,15 @@ def test_a_node_takes_the_only_content_of_a_volume_along_by_force_alone() -> Non
     async def test() -> None:
         manager = Manager()
         await manager.begin()
-        place = VolumePlace(service_name="db", slot=1, node_id=NodeId("n2"))
-        volume = Volume(id=VolumeId("v1"), name="data", places=(place,))
+        place = VolumeLocation(service_name="db", slot=1, node_id=NodeId("n2"))
+        volume = Volume(id=VolumeId("v1"), name="data", locations=(place,))
         await manager.store.update(lambda tx: tx.create(volume))
         for method in ("CheckLeave", "Leave"):
             with pytest.raises(CallError, match="only copy of volumes data \\(used by db\\)"):
                 await manager.call(Role.WORKER, "n2", method, LeaveRequest())
-        await manager.call(Role.WORKER, "n2", "CheckLeave", LeaveRequest(is_forced=True))
+        await manager.call(Role.WORKER, "n2", "CheckLeave", LeaveRequest(force=True))
         assert manager.store.tables.get(Node, "n2") is not None
-        await manager.call(Role.WORKER, "n2", "Leave", LeaveRequest(is_forced=True))
+        await manager.call(Role.WORKER, "n2", "Leave", LeaveRequest(force=True))
         assert manager.store.tables.get(Node, "n2") is None
         found = manager.store.tables.get(Volume, "v1")
         assert found is not None
@@ -282,7 +282,7 @@ def test_a_node_interrupts_a_running_job_by_force_alone() -> None:
         await manager.store.update(lambda tx: tx.create(web))
         with pytest.raises(CallError, match=r"is running job task web\.1, which would restart"):
             await manager.call(Role.WORKER, "n2", "CheckLeave", LeaveRequest())
-        await manager.call(Role.WORKER, "n2", "CheckLeave", LeaveRequest(is_forced=True))
+        await manager.call(Role.WORKER, "n2", "CheckLeave", LeaveRequest(force=True))
         await manager.store.update(lambda tx: tx.remove(Task, "t1"))
         await manager.call(Role.WORKER, "n2", "CheckLeave", LeaveRequest())
 
@@ -318,7 +318,7 @@ def test_a_leader_whose_clock_is_years_behind_issues_no_expired_certificates() -
         manager.clock.behind_ns = 3 * 365 * certificates.DAY_S * SECOND_NS
         manager.raft.let_in.set()
         answer = codec.decode(BecomeManagerResponse, await manager.become_manager())
-        assert answer.identity.expires_ns > time.time_ns()
+        assert answer.identity.expires_at_ns > time.time_ns()
 
     async def bounded() -> None:
         async with asyncio.timeout(DEADLINE_S):

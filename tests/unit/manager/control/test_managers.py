@@ -14,7 +14,7 @@ from skep.domain.messages.managers import (
     AddManagerRequest,
     ListManagersRequest,
     ListManagersResponse,
-    ManagerFigures,
+    ManagerMetrics,
     ManagerRole,
     RemoveManagerRequest,
     TransferLeadershipRequest,
@@ -39,7 +39,7 @@ from tests.unit.manager.other_manager import other_manager
 M1, M2 = "127.0.0.1:7100", "127.0.0.2:7100"
 M1_ID = NodeId("m1")
 THREE = founded_by({1: "m1:7000", 2: "m2:7000", 3: "m3:7000"})
-FIGURES = ManagerFigures(
+FIGURES = ManagerMetrics(
     term=3,
     last_index=100,
     commit_index=100,
@@ -118,7 +118,7 @@ class Setup:
     """One manager's calls."""
 
     def __init__(self, env: Env) -> None:
-        self.raft, self.leader = FakeRaft(), LeaderClient(env, is_here=True)
+        self.raft, self.leader = FakeRaft(), LeaderClient(env, is_leader=True)
         self.leader.node_id = M1_ID
         self.store = InstantStore(InstantClock())
         self.managers = Managers(
@@ -228,7 +228,7 @@ def test_only_a_reachable_manager_is_made_the_leader() -> None:
 def test_others_pass_calls_to_the_leader_and_say_themselves_how_managers_are_without_one() -> None:
     async def body(env: Env) -> None:
         leader, other = Setup(env), Setup(env)
-        other.leader.is_here = other.raft.is_leader = False
+        other.leader.is_leader = other.raft.is_leader = False
         other.raft.me, other.raft.leader = 2, None
         unreachable = await other.refused("RemoveManager", RemoveManagerRequest(raft_id=3))
         assert unreachable.code is Code.UNAVAILABLE
@@ -246,7 +246,7 @@ def test_others_pass_calls_to_the_leader_and_say_themselves_how_managers_are_wit
         alone = await listed()
         assert alone.leader_id is None
         assert [row.is_reachable for row in alone.managers] == [False, True, False]
-        figures = alone.managers[1].figures
+        figures = alone.managers[1].metrics
         assert figures is not None
         assert (figures.log_bytes, figures.snapshot_bytes) == (10, 20)
         await asyncio.sleep(0)

@@ -220,7 +220,7 @@ def test_long_reads_pause(call: str, monkeypatch: pytest.MonkeyPatch) -> None:
             await manager.create(
                 as_row(spec(f"s{n}")), replace(task(f"task{n}"), service_id=f"s{n}")
             )
-        monkeypatch.setattr(pauses, "LONGEST_BUSY_S", -1.0)
+        monkeypatch.setattr(pauses, "MAX_BUSY_S", -1.0)
         sleep = Mock(wraps=env.clock.sleep)
         monkeypatch.setattr(env.clock, "sleep", sleep)
         requests = {

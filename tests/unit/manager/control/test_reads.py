@@ -161,16 +161,16 @@ def test_a_service_is_there_with_its_ports_and_no_others(
 def test_problems_are_the_newest_error_of_each_slot_that_is_not_well() -> None:
     def failed(id_: str, slot: int, error: str, at: int) -> Task:
         row = task(id_, TaskState.FAILED, DesiredState.SHUTDOWN, slot=slot)
-        return replace(row, status=replace(row.status, error=error), created_ns=at)
+        return replace(row, status=replace(row.status, error=error), created_at_ns=at)
 
     store = MemoryStore(
         node(),
         SERVICE,
         failed("a", 1, "exit 1", 1),
-        up("b", 1, created_ns=2),
+        up("b", 1, created_at_ns=2),
         failed("c", 2, "exit 2", 3),
         failed("d", 2, "exit 3", 4),
-        task("e", TaskState.PENDING, slot=2, created_ns=5),
+        task("e", TaskState.PENDING, slot=2, created_at_ns=5),
     )
     assert problems(service_view(store.tables, SERVICE)) == ("web.2: exit 3",)
 
@@ -222,7 +222,7 @@ def test_tasks_are_listed_by_service_slot_and_newest_first() -> None:
         return [row.id for row in answer.tasks]
 
     assert listed() == ["db", "new", "stopping"]
-    assert listed(is_all=True) == ["db", "new", "old", "stopping"]
+    assert listed(all=True) == ["db", "new", "old", "stopping"]
     assert listed(service="web") == ["new", "stopping"]
     assert listed(node="n1") == ["new", "stopping"]
     assert listed(stack="shop") == ["db"]

@@ -272,7 +272,7 @@ HOST = node(
         address="186.17.9.41",
         os="linux",
         arch="x86_64",
-        notes=(("engine.labels.disk", "nvme"),),
+        attributes=(("engine.labels.disk", "nvme"),),
     ),
 )
 

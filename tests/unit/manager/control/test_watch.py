@@ -11,11 +11,11 @@ from skep.domain.messages.control import WatchEvent, WatchRequest
 from skep.domain.rows.objects import Service
 from skep.domain.rows.people import User, UserRole
 from skep.manager.control.watch import (
-    EVENTS_AT_ONCE,
-    LONGEST_WAKE_PAUSE_S,
-    SIGN_OF_LIFE_S,
+    HEARTBEAT_INTERVAL_S,
+    MAX_EVENTS_PER_FRAME,
+    MAX_WAKE_PAUSE_S,
+    WAKE_BATCH_SIZE,
     WAKE_PAUSE_S,
-    WOKEN_AT_ONCE,
     Watches,
     pause_s,
 )
@@ -27,7 +27,7 @@ from tests.unit.manager.build import node, service
 from tests.unit.manager.fake_raft import FakeRaft
 from tests.unit.manager.streams import FakeStream
 
-COUNT = 2 * EVENTS_AT_ONCE + 1
+COUNT = 2 * MAX_EVENTS_PER_FRAME + 1
 
 
 def create_nodes(tx: Transaction) -> None:
@@ -51,7 +51,7 @@ def test_a_commits_events_come_together_if_the_watcher_takes_that() -> None:
     async def body(env: Env) -> None:
         single = await watched(env, is_batched=False)
         batches = await watched(env, is_batched=True)
-        assert [len(batch.more) for batch in batches] == [EVENTS_AT_ONCE - 1] * 2 + [0, 0]
+        assert [len(batch.more) for batch in batches] == [MAX_EVENTS_PER_FRAME - 1] * 2 + [0, 0]
         nodes = [event.node for batch in batches for event in (batch, *batch.more)]
         assert [each and each.id for each in nodes] == [
             each.node and each.node.id for each in single
@@ -82,13 +82,13 @@ def test_large_rows_of_several_commits_come_apart() -> None:
 
 def test_a_user_with_many_watchers_waits_for_those_with_few() -> None:
     async def body(env: Env) -> None:
-        store, streams = Store(env), [FakeStream() for _ in range(3 * WOKEN_AT_ONCE)]
+        store, streams = Store(env), [FakeStream() for _ in range(3 * WAKE_BATCH_SIZE)]
         FakeRaft(store)
         watches = Watches(env, store)
 
         async def watch(user: str, stream: FakeStream) -> None:
             identity = Identity(cluster_id=ClusterId("c"), role=Role.DEPLOYER, name=user)
-            current_caller.set(Caller(identity=identity, serial="1", expires_ns=1 << 62))
+            current_caller.set(Caller(identity=identity, serial="1", expires_at_ns=1 << 62))
             stream.deliver(WatchRequest())
             await watches.serve(stream)
 
@@ -107,12 +107,12 @@ def test_a_user_with_many_watchers_waits_for_those_with_few() -> None:
 def test_on_a_busy_manager_watchers_take_a_fifth_of_the_time_at_most() -> None:
     assert pause_s(0.0) == WAKE_PAUSE_S
     assert pause_s(0.05) >= 4 * 0.05
-    assert pause_s(10.0) == LONGEST_WAKE_PAUSE_S
+    assert pause_s(10.0) == MAX_WAKE_PAUSE_S
 
 
 def test_many_watchers_are_woken_in_parts() -> None:
     async def body(env: Env) -> None:
-        store, streams = Store(env), [FakeStream() for _ in range(3 * WOKEN_AT_ONCE)]
+        store, streams = Store(env), [FakeStream() for _ in range(3 * WAKE_BATCH_SIZE)]
         FakeRaft(store)
         watches = Watches(env, store)
         watchers = [asyncio.ensure_future(watches.serve(stream)) for stream in streams]
@@ -128,7 +128,7 @@ def test_many_watchers_are_woken_in_parts() -> None:
         # What concerns none of them must not make those forget it that still wait.
         await store.update(lambda tx: tx.create(User(id="anna", role=UserRole.VIEWER)))
         await asyncio.sleep(WAKE_PAUSE_S / 2)
-        assert names().count(["n1"]) == WOKEN_AT_ONCE
+        assert names().count(["n1"]) == WAKE_BATCH_SIZE
         await asyncio.sleep(3 * WAKE_PAUSE_S)
         assert names() == [["n1"]] * len(streams)
         for watcher in watchers:
@@ -202,10 +202,10 @@ def test_a_watcher_is_sent_what_it_asked_for_and_learns_what_it_may_have_missed(
             await store.update(partial(Transaction.create, row=row))
         await store.update(lambda tx: tx.create(service("s1", "web")))
         await store.update(lambda tx: tx.create(node("n3")))
-        await asyncio.sleep(SIGN_OF_LIFE_S + 0.1)
+        await asyncio.sleep(HEARTBEAT_INTERVAL_S + 0.1)
         assert seen() == [["web", 5], ["n0", "n1", "n2", "n3", 5]]
         # A snapshot takes this manager to a later version.
-        loading = store.loading()
+        loading = store.start_loading()
         for piece in store.snapshot():
             loading.add(piece)
         loading.finish(9)

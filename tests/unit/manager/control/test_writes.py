@@ -51,7 +51,7 @@ def test_a_service_begins_with_its_first_revision() -> None:
     store.create(service_spec(replicas=3))
     [of, revision] = store.content()
     assert of == service(
-        "id1", spec=service_spec(replicas=3), version=1, created_ns=10, updated_ns=10
+        "id1", spec=service_spec(replicas=3), version=1, created_at_ns=10, updated_at_ns=10
     )
     assert isinstance(revision, Revision)
     assert (revision.id, revision.number, revision.spec) == ("id1.1", 1, of.spec)

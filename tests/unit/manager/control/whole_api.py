@@ -17,7 +17,7 @@ from skep.domain.base import (
     replace,
 )
 from skep.domain.identity import Caller, current_caller
-from skep.domain.messages.history import Mark
+from skep.domain.messages.history import Annotation
 from skep.domain.rows.objects import Service, Task
 from skep.domain.rows.problems import Cause
 from skep.domain.rows.stacks import Stack, StackRevision
@@ -31,26 +31,26 @@ from skep.domain.rows.updates import (
 from skep.domain.spec.jobs import JobStatus, Run
 from skep.domain.spec.service import UpdatePolicy
 from skep.errors import CallError, Code
-from skep.manager.authorization.core.audit import Note
+from skep.manager.authorization.core.audit import RecordCall
 from skep.manager.control import watch
 from skep.manager.control.managers import Managers
-from skep.manager.control.pagelinks import PageLinks
+from skep.manager.control.pagelinks import LoginLinks
 from skep.manager.control.service import Control
-from skep.manager.diagnose.service import Diagnoses
+from skep.manager.diagnose.service import DiagnoseHandler
 from skep.manager.endpoints.service import EndpointServer
 from skep.manager.identity import permissions
 from skep.manager.leader.client import LeaderClient
-from skep.manager.logs.service import LogReaders
-from skep.manager.nodeproxy.images import Pushes
-from skep.manager.nodeproxy.programs import Execs
-from skep.manager.nodeproxy.task_ops import TaskJobs
-from skep.manager.nodeproxy.volumes import VolumeJobs
+from skep.manager.logs.service import LogBroker
+from skep.manager.nodeproxy.images import PushProxy
+from skep.manager.nodeproxy.programs import ExecProxy
+from skep.manager.nodeproxy.task_ops import TaskOperations
+from skep.manager.nodeproxy.volumes import VolumeOperations
 from skep.manager.raft.core.members import Members
 from skep.manager.rpc import calls
-from skep.manager.server.tables import Shows
+from skep.manager.server.tables import TableHandler
 from skep.manager.store.core.transaction import Transaction
 from skep.manager.store.store import Store
-from skep.manager.timeseries.service import History
+from skep.manager.timeseries.service import TimeSeriesService
 from skep.runtime.env import Env, Stream, StreamHandler
 from skep.runtime.env import Service as Served
 
@@ -81,41 +81,43 @@ class HistoryInMemory:
     """A history with marks and no measurements."""
 
     def __init__(self) -> None:
-        self.stored: list[Mark] = []
+        self.stored: list[Annotation] = []
 
     async def read(self, question: object, recent: object) -> dict[str, Any]:
         return {}
 
-    async def marks(self, since_s: int) -> tuple[Mark, ...]:
+    async def marks(self, since_s: int) -> tuple[Annotation, ...]:
         return tuple(self.stored)
 
 
-def serve_all(env: Env, store: Store, leader: LeaderClient, note: Note, disk: Any) -> Served:
+def serve_all(env: Env, store: Store, leader: LeaderClient, note: RecordCall, disk: Any) -> Served:
     """Return the handlers that a manager has for users."""
     stats = SimpleNamespace(last_election=None, disk_problem="")
     indexes = dict.fromkeys(("me", "leader", "term", "last_index", "commit_index", "entries"), 1)
     raft = SimpleNamespace(stats=stats, members=Members(()), is_leader=False, **indexes)
     authorizer = _Authorizer()
     authorize = authorizer.authorize
-    execs = Execs(env, store, leader, CLUSTER, note)
+    execs = ExecProxy(env, store, leader, CLUSTER, note)
     handlers = {
         **Control(env, store, leader, note).handlers(),
         **Managers(env, store, leader, cast(Any, raft), lambda: (0, 0), note).handlers(),
-        **Diagnoses(env, store, EndpointServer(env, store, CLUSTER), leader, ADDRESS).handlers(),
-        **PageLinks(env, leader, note).handlers(),
-        **History(env, store, leader, ADDRESS, disk).handlers(),
-        **Shows(env, store, lambda: served, ADDRESS).handlers(),
+        **DiagnoseHandler(
+            env, store, EndpointServer(env, store, CLUSTER), leader, ADDRESS
+        ).handlers(),
+        **LoginLinks(env, leader, note).handlers(),
+        **TimeSeriesService(env, store, leader, ADDRESS, disk).handlers(),
+        **TableHandler(env, store, lambda: served, ADDRESS).handlers(),
     }
     streams: dict[str, StreamHandler] = {
         "skep.v1.Control/Calls": lambda stream: calls.CallStream(
             env, handlers, authorize, stream
         ).run(),
         watch.METHOD: watch.Watches(env, store).serve,
-        **LogReaders(env, store, leader, CLUSTER, note).streams(),
+        **LogBroker(env, store, leader, CLUSTER, note).streams(),
         **execs.streams(),
-        **VolumeJobs(env, store, execs, note).streams(leader),
-        **TaskJobs(execs).streams(leader),
-        **Pushes(env, store, execs, note).streams(leader),
+        **VolumeOperations(env, store, execs, note).streams(leader),
+        **TaskOperations(execs).streams(leader),
+        **PushProxy(env, store, execs, note).streams(leader),
     }
     streams = {method: partial(authorizer.serve, serve) for method, serve in streams.items()}
     served = Served(calls=handlers, streams=streams, authorize=authorize)
@@ -157,12 +159,12 @@ async def read_stream(env: Env, handler: StreamHandler, request: Struct) -> byte
 def quote_output(tx: Transaction, output: str) -> None:
     """Put a task's output into every status of the bank that can repeat a task's error."""
     [row], [service], [stack] = tx.all(Task), tx.all(Service), tx.all(Stack)
-    cause = Cause(facts=(("program", output),))
+    cause = Cause(details=(("program", output),))
     status = replace(row.status, message=output, error=output, cause=cause, is_healthy=False)
     tx.update(replace(row, status=status))
     paused: dict[str, Any] = {"state": UpdateState.PAUSED, "message": output, "reason": output}
     update = UpdateStatus(
-        revision=1, base_revision=1, policy=UpdatePolicy(), started_ns=0, cause=cause, **paused
+        revision=1, base_revision=1, policy=UpdatePolicy(), started_at_ns=0, cause=cause, **paused
     )
     tx.update(replace(service, update=update))
     run = Run(number=1, revision=1, wanted=1, started_ns=0, message=output)

@@ -5,9 +5,9 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from skep.domain.base import ServiceId
-from skep.domain.messages.session import Assignment, FileDependency, FileKind, RegistryLogin
+from skep.domain.messages.session import Assignment, FileDependency, FileKind, RegistryCredentials
 from skep.domain.rows.objects import Task
-from skep.domain.spec.imagename import login_for
+from skep.domain.spec.imagename import select_credentials
 from skep.domain.spec.service import ServiceSpec
 from skep.domain.spec.stopping import StopPolicy, stop_policy
 from skep.manager.dispatcher.core.dependencies import Dependencies
@@ -33,11 +33,11 @@ class FakeDependencies(Dependencies):
     def file(self, kind: FileKind, id_: str) -> FileDependency | None:
         return given_file(kind, id_, self.files[id_]) if id_ in self.files else None
 
-    def login(self, server: str, stack: str) -> RegistryLogin | None:
-        name = login_for(self.passwords, server, stack)
+    def login(self, server: str, stack: str) -> RegistryCredentials | None:
+        name = select_credentials(self.passwords, server, stack)
         if name is None:
             return None
-        return RegistryLogin(server=name, username="u", password=self.passwords[name])
+        return RegistryCredentials(server=name, username="u", password=self.passwords[name])
 
 
 DEPENDENCIES = FakeDependencies()

@@ -12,11 +12,11 @@ from skep.domain.base import replace
 from skep.domain.messages.control import AcceptDuplicateRequest, DismissDuplicateRequest
 from skep.domain.messages.joining import DUPLICATE, FORMER_NODE
 from skep.domain.messages.session import START_IDS_LIMIT, Heartbeat, MachineClaim, WorkerMessage
-from skep.domain.rows.nodes import BOOT_NOTE, NodeDescription, NodeState
+from skep.domain.rows.nodes import BOOT_ATTRIBUTE, NodeDescription, NodeState
 from skep.errors import CallError, Code, Rejected
 from skep.manager.control.core.duplicates import accept_duplicate, dismiss_duplicate
 from skep.manager.dispatcher.core import machines
-from skep.manager.dispatcher.core.duplicates import BESIDE_S
+from skep.manager.dispatcher.core.duplicates import OVERLAP_S
 from skep.manager.dispatcher.core.liveness import GRACE_S
 from tests.unit.manager.dispatcher.test_dispatcher import Setup, hello, with_setup
 from tests.unit.manager.streams import FakeStream
@@ -40,9 +40,9 @@ class Host:
 
     @property
     def hello(self) -> WorkerMessage:
-        notes = ((BOOT_NOTE, self.boot_id),)
+        notes = ((BOOT_ATTRIBUTE, self.boot_id),)
         return hello(
-            description=NodeDescription(hostname="w1", address=self.address, notes=notes),
+            description=NodeDescription(hostname="w1", address=self.address, attributes=notes),
             instance_id=f"{self.starts} at {self.address}",
             machine=self.claim if self.fingerprint else None,
         )
@@ -67,7 +67,7 @@ async def go_down(setup: Setup, stream: FakeStream) -> None:
 
 
 async def run_alongside(setup: Setup, stream: FakeStream, host: Host) -> None:
-    for number in range(int(BESIDE_S) + 2):
+    for number in range(int(OVERLAP_S) + 2):
         await asyncio.sleep(1.0)
         stream.deliver(WorkerMessage(heartbeat=Heartbeat(number=number)))
         await asyncio.sleep(0.01)

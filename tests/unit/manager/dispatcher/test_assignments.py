@@ -14,7 +14,7 @@ from skep.domain.messages.session import (
     FileDependency,
     FileKind,
     LeaderMessage,
-    RegistryLogin,
+    RegistryCredentials,
 )
 from skep.domain.rows.objects import Task, TaskStatus
 from skep.domain.rows.states import DesiredState, TaskState
@@ -26,7 +26,7 @@ from skep.manager.dispatcher.core.assignments import (
     FRAME_BYTES,
     SentAssignments,
     affects_worker,
-    needs_of,
+    task_dependencies,
 )
 from tests.unit.manager.build import service_spec, task
 from tests.unit.manager.dispatcher.support import DEPENDENCIES, FakeDependencies, given_file
@@ -257,7 +257,7 @@ def test_logins_are_those_of_the_registries_that_living_tasks_images_come_from()
     assert third == AssignmentSet(
         kind=AssignmentKind.INCREMENT,
         sequence=3,
-        logins=(hub, RegistryLogin(server="r.io", username="u", password="new")),  # type: ignore[arg-type]
+        logins=(hub, RegistryCredentials(server="r.io", username="u", password="new")),  # type: ignore[arg-type]
         has_logins=True,
     )
     [last] = sent.update([of("p", "t0")], source)
@@ -272,7 +272,7 @@ def test_steps_before_a_program_have_images_of_their_own() -> None:
         Hook(is_per_replica=True),
     )
     run = replace(spec.task.run, pre_start=steps)
-    found = needs_of(replace(spec.task, run=run), "shop")
+    found = task_dependencies(replace(spec.task, run=run), "shop")
     assert (found.servers, found.stack) == (("r.io", "other.io"), "shop")
 
 

@@ -14,18 +14,18 @@ from skep.domain.messages.session import TaskReport
 from skep.domain.rows.nodes import NodeState
 from skep.domain.rows.objects import Task, TaskStatus
 from skep.domain.rows.states import TERMINAL, TaskState
-from skep.manager.dispatcher.core.drain import REPORT_VALID_S, SILENT_GRACE_S, DrainWatch
+from skep.manager.dispatcher.core.drain import REPORT_VALID_S, SILENT_GRACE_S, DrainTracker
 from skep.manager.dispatcher.core.heartbeats import (
-    INVITED_AT_ONCE,
-    INVITED_FOR_S,
+    INVITATION_TTL_S,
+    MAX_INVITATIONS,
     Heartbeats,
     Invitations,
 )
 from skep.manager.dispatcher.core.liveness import (
     GRACE_S,
     SEEKING_LIMIT_S,
-    FoundState,
     Liveness,
+    ObservedState,
 )
 from skep.manager.dispatcher.core.statuses import TEXT_LIMIT, store_reports
 from skep.manager.store.core.command import Database
@@ -34,7 +34,10 @@ from tests.unit.manager.build import task
 
 N1, N2, M1, M2 = NodeId("n1"), NodeId("n2"), NodeId("m1"), NodeId("m2")
 SESSION = SessionId("session")
-UP, DOWN = FoundState(NodeState.READY, "heartbeat"), FoundState(NodeState.DOWN, "silent for 6.0 s")
+UP, DOWN = (
+    ObservedState(NodeState.READY, "heartbeat"),
+    ObservedState(NodeState.DOWN, "silent for 6.0 s"),
+)
 
 
 # --------------------------------------------------------------------------------- liveness
@@ -89,7 +92,7 @@ def test_a_worker_that_looks_for_the_leader_is_alive_for_a_while() -> None:
         assert liveness.state_of(float(second), N1) is None
     for second in range(int(SEEKING_LIMIT_S) + 1, int(SEEKING_LIMIT_S + GRACE_S) + 3):
         liveness.seeking(float(second), N1)
-    assert liveness.state_of(SEEKING_LIMIT_S + GRACE_S + 3.0, N1) == FoundState(
+    assert liveness.state_of(SEEKING_LIMIT_S + GRACE_S + 3.0, N1) == ObservedState(
         NodeState.DOWN, "silent for 8.0 s"
     )
 
@@ -146,10 +149,10 @@ def test_only_new_and_genuine_heartbeats_of_workers_are_read() -> None:
     first = HeartbeatDatagram(sender=Sender.WORKER, session_id=session, node_id=N1, number=1)
     data = write_datagram(key, first)
     assert heartbeats.read(data) == first
-    assert read_datagram(heartbeats.answer(first)) == replace(first, sender=Sender.LEADER)
+    assert read_datagram(heartbeats.build_response(first)) == replace(first, sender=Sender.LEADER)
     assert heartbeats.read(data) is None, "it is repeated"
     for sender in (Sender.LEADER, Sender.BUSY_LEADER):
-        answer = heartbeats.answer(replace(first, number=2), sender)
+        answer = heartbeats.build_response(replace(first, number=2), sender)
         assert heartbeats.read(answer) is None, "it is an answer"
     other = write_datagram(key, replace(first, node_id=N2, number=3))
     assert heartbeats.read(other) is None, "the session is of another node"
@@ -167,31 +170,31 @@ def test_the_next_leader_reads_the_heartbeats_of_earlier_sessions() -> None:
 
 def test_a_few_workers_at_a_time_are_invited() -> None:
     invitations = Invitations[str]()
-    nodes = [NodeId(f"w{number}") for number in range(INVITED_AT_ONCE + 2)]
+    nodes = [NodeId(f"w{number}") for number in range(MAX_INVITATIONS + 2)]
     invited = [node for node in nodes if invitations.invite(0.0, node)]
-    assert invited == nodes[:INVITED_AT_ONCE]
+    assert invited == nodes[:MAX_INVITATIONS]
     assert not invitations.invite(1.0, nodes[0]), "it is on its way"
-    assert [node for node in nodes if invitations.has_to_wait(node)] == nodes[INVITED_AT_ONCE:]
+    assert [node for node in nodes if invitations.has_to_wait(node)] == nodes[MAX_INVITATIONS:]
     invitations.registered(nodes[0])
     assert invitations.invite(1.0, nodes[-1])
     assert not invitations.invite(1.0, nodes[-2])
-    assert invitations.invite(INVITED_FOR_S, nodes[-2]), "the others didn't come"
+    assert invitations.invite(INVITATION_TTL_S, nodes[-2]), "the others didn't come"
 
 
 def test_workers_that_did_not_come_keep_no_others_waiting() -> None:
     invitations = Invitations[str]()
-    nodes = [NodeId(f"w{number}") for number in range(INVITED_AT_ONCE)]
+    nodes = [NodeId(f"w{number}") for number in range(MAX_INVITATIONS)]
     assert all([invitations.invite(0.0, node) for node in nodes])
-    later = INVITED_FOR_S
+    later = INVITATION_TTL_S
     again = [node for node in nodes if invitations.invite(later, node)]
-    assert 0 < len(again) < INVITED_AT_ONCE
+    assert 0 < len(again) < MAX_INVITATIONS
     assert not invitations.has_to_wait(nodes[-1]), "it had its turn"
     assert invitations.invite(later, NodeId("new"))
 
 
 def test_who_has_waited_longest_and_still_lives_is_invited_when_another_has_registered() -> None:
     invitations = Invitations[str]()
-    nodes = [NodeId(f"w{number}") for number in range(INVITED_AT_ONCE)]
+    nodes = [NodeId(f"w{number}") for number in range(MAX_INVITATIONS)]
     assert all([invitations.invite(0.0, node) for node in nodes])
     for name in ("dead", "first", "second", "by itself"):
         invitations.enqueue(0.0, NodeId(name), "an old way")
@@ -211,7 +214,7 @@ def at(node_id: NodeId, version: int, *, is_connected: bool = True) -> NetproxyP
 
 
 def test_a_version_is_everywhere_once_the_slowest_has_it() -> None:
-    drain = DrainWatch(started=0.0)
+    drain = DrainTracker(started=0.0)
     drain.reported(1.0, M1, [at(N1, 7)])
     drain.reported(1.0, M2, [at(N2, 5)])
     assert drain.applied_everywhere(1.5, [N1, N2], 5)
@@ -221,11 +224,11 @@ def test_a_version_is_everywhere_once_the_slowest_has_it() -> None:
     # A netproxy counts even if its node hasn't registered yet.
     assert drain.applied_everywhere(2.0, [N1], 6)
     assert not drain.applied_everywhere(2.0, [N1], 7)
-    assert DrainWatch(started=0.0).applied_everywhere(2.0, [], 99)
+    assert DrainTracker(started=0.0).applied_everywhere(2.0, [], 99)
 
 
 def test_what_a_netproxy_cannot_open_is_a_problem_of_that_service_alone() -> None:
-    drain = DrainWatch(started=0.0)
+    drain = DrainTracker(started=0.0)
     errors = ("web: port 80: taken", "webshop: port 81: taken")
     drain.reported(1.0, M1, [replace(at(N1, 7), errors=errors), at(N2, 7)])
     assert drain.errors_about(1.0, "web") == {N1: ("port 80: taken",)}
@@ -235,7 +238,7 @@ def test_what_a_netproxy_cannot_open_is_a_problem_of_that_service_alone() -> Non
 
 
 def test_of_a_netproxy_that_two_managers_report_the_lower_version_counts() -> None:
-    drain = DrainWatch(started=0.0)
+    drain = DrainTracker(started=0.0)
     drain.reported(1.0, M1, [at(N1, 5)])
     drain.reported(2.0, M2, [at(N1, 9)])
     assert drain.versions(2.0) == {N1: 5}
@@ -244,7 +247,7 @@ def test_of_a_netproxy_that_two_managers_report_the_lower_version_counts() -> No
 
 
 def test_reports_of_a_silent_manager_expire() -> None:
-    drain = DrainWatch(started=0.0)
+    drain = DrainTracker(started=0.0)
     drain.reported(1.0, M1, [at(N1, 5)])
     drain.reported(3.0, M2, [at(N1, 9)])
     assert drain.versions(1.0 + REPORT_VALID_S) == {N1: 5}
@@ -252,7 +255,7 @@ def test_reports_of_a_silent_manager_expire() -> None:
 
 
 def test_a_silent_netproxy_holds_tasks_up_for_one_grace_period() -> None:
-    drain = DrainWatch(started=10.0)
+    drain = DrainTracker(started=10.0)
     # A new leader has no reports yet, which must not count as "applied everywhere".
     assert not drain.applied_everywhere(10.0 + SILENT_GRACE_S, [N1], 1)
     assert drain.applied_everywhere(10.1 + SILENT_GRACE_S, [N1], 1)
@@ -263,7 +266,7 @@ def test_a_silent_netproxy_holds_tasks_up_for_one_grace_period() -> None:
 
 
 def test_what_is_known_of_the_same_nodes_ends_with_the_reports_and_the_grace_period() -> None:
-    drain, nodes = DrainWatch(started=0.0), (N1, N2)
+    drain, nodes = DrainTracker(started=0.0), (N1, N2)
     drain.reported(1.0, M1, [at(N1, 5)])
     drain.reported(2.0, M2, [at(N2, 9)])
     assert drain.applied_everywhere(2.0, nodes, 5)
@@ -290,7 +293,7 @@ def stored(row: Task, *reports: TaskReport, by: NodeId = N1) -> Task:
     store_reports(tx, by, SESSION, reports)
     found = tx.get(Task, row.id)
     assert found is not None
-    return replace(found, version=0, created_ns=0, updated_ns=0)
+    return replace(found, version=0, created_at_ns=0, updated_at_ns=0)
 
 
 HELD = task("t1", TaskState.STARTING, node_id=N1)
@@ -302,14 +305,14 @@ def test_a_newer_status_is_stored_with_its_session() -> None:
     assert new == replace(
         HELD,
         status=TaskStatus(state=TaskState.RUNNING, counter=6, pid=77, session_id=SESSION),
-        healthy_ns=1,
+        healthy_at_ns=1,
     )
 
 
 def test_a_task_that_was_lost_with_its_node_is_found_by_any_report_of_it() -> None:
-    lost = replace(HELD, lost_ns=7)
-    assert stored(lost, report(TaskState.STARTING, 5)).lost_ns is None
-    assert stored(lost, report(TaskState.RUNNING, 6)).lost_ns is None
+    lost = replace(HELD, lost_at_ns=7)
+    assert stored(lost, report(TaskState.STARTING, 5)).lost_at_ns is None
+    assert stored(lost, report(TaskState.RUNNING, 6)).lost_at_ns is None
     assert stored(lost, report(TaskState.STARTING, 4)) == lost
     assert stored(lost, report(TaskState.STARTING, 5), by=N2) == lost
     assert stored(HELD, report(TaskState.STARTING, 5)) == HELD
@@ -317,16 +320,16 @@ def test_a_task_that_was_lost_with_its_node_is_found_by_any_report_of_it() -> No
 
 def test_a_task_that_ended_while_its_node_was_lost_stays_lost() -> None:
     """Its successor then knows that it didn't end by itself."""
-    assert stored(replace(HELD, lost_ns=7), report(TaskState.FAILED, 6)).lost_ns == 7
+    assert stored(replace(HELD, lost_at_ns=7), report(TaskState.FAILED, 6)).lost_at_ns == 7
 
 
 def test_the_first_good_status_and_the_end_are_stamped_once() -> None:
     sick = stored(HELD, report(TaskState.RUNNING, 6, is_healthy=False))
-    assert (sick.healthy_ns, sick.ended_ns) == (None, None)
-    known = replace(HELD, healthy_ns=7)
-    assert stored(known, report(TaskState.RUNNING, 6)).healthy_ns == 7
+    assert (sick.healthy_at_ns, sick.finished_at_ns) == (None, None)
+    known = replace(HELD, healthy_at_ns=7)
+    assert stored(known, report(TaskState.RUNNING, 6)).healthy_at_ns == 7
     dead = stored(known, report(TaskState.FAILED, 6))
-    assert (dead.healthy_ns, dead.ended_ns) == (7, 1)
+    assert (dead.healthy_at_ns, dead.finished_at_ns) == (7, 1)
 
 
 @pytest.mark.parametrize(

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from skep.domain.base import ConfigId, RegistryId, SecretId, ServiceId, replace
-from skep.domain.messages.session import FileDependency, FileKind, RegistryLogin
+from skep.domain.messages.session import FileDependency, FileKind, RegistryCredentials
 from skep.domain.rows.objects import Config, Registry, Revision, Secret
 from skep.domain.rows.states import TaskState
 from skep.domain.spec.service import Port, RunSpec, ServiceSpec, TaskSpec
@@ -57,7 +57,7 @@ def test_files_are_found_by_kind_and_id_and_logins_by_server() -> None:
         None,
         None,
     )
-    login = RegistryLogin(server="r.io:5", username="u", password="p")
+    login = RegistryCredentials(server="r.io:5", username="u", password="p")
     assert dependencies.login("r.io:5", "") == dependencies.login("r.io:5", "shop") == login
     assert dependencies.login("r.io", "") is None
 

@@ -39,8 +39,8 @@ from skep.domain.spec.service import RunSpec, ServiceSpec, TaskSpec
 from skep.errors import CallError, Code
 from skep.manager.dispatcher import nodestates
 from skep.manager.dispatcher.actor import Dispatcher
-from skep.manager.dispatcher.core.heartbeats import INVITED_AT_ONCE
-from skep.manager.dispatcher.core.liveness import GRACE_S, first_end_s
+from skep.manager.dispatcher.core.heartbeats import MAX_INVITATIONS
+from skep.manager.dispatcher.core.liveness import GRACE_S, min_fencing_delay_s
 from skep.manager.dispatcher.core.nodes import ManagerRow
 from skep.manager.dispatcher.datagrams import HeartbeatServer
 from skep.manager.endpoints.core.feed import EndpointFeed
@@ -205,10 +205,10 @@ def test_a_description_without_an_encryption_note_keeps_the_old_one() -> None:
             (silent, (*can, *silent)),
             (can_not, can_not),
         ):
-            description = NodeDescription(hostname="w1", notes=sent)
+            description = NodeDescription(hostname="w1", attributes=sent)
             stream, _ = setup.open(hello(description=description))
             await asyncio.sleep(0.1)
-            assert setup.node().description.notes == pairs(known)
+            assert setup.node().description.attributes == pairs(known)
             stream.hang_up()
             await asyncio.sleep(0.1)
 
@@ -410,13 +410,13 @@ def test_exclusive_tasks_have_certainly_ended_after_a_long_silence() -> None:
 
 
 def test_the_tasks_of_a_lost_node_are_seldom_looked_at(monkeypatch: pytest.MonkeyPatch) -> None:
-    looks = mock.Mock(wraps=first_end_s)
-    monkeypatch.setattr(nodestates, "first_end_s", looks)
+    looks = mock.Mock(wraps=min_fencing_delay_s)
+    monkeypatch.setattr(nodestates, "min_fencing_delay_s", looks)
 
     async def body(setup: Setup) -> None:
         looks.reset_mock()
         setup.open(hello())
-        await asyncio.sleep(2.5 * nodestates.LOOK_AGAIN_S)
+        await asyncio.sleep(2.5 * nodestates.RECHECK_INTERVAL_S)
         assert [call.args[1] for call in looks.call_args_list].count("w1") == 3
 
     with_setup(body)
@@ -451,7 +451,7 @@ def test_a_worker_whose_registration_is_always_refused_is_considered_lost() -> N
         await asyncio.sleep(0.5)
         stream.hang_up()
         id_ = identity_id(Role.WORKER, "w1")
-        revocation = Revocation(id=id_, expires_ns=1 << 62, reason="a test")
+        revocation = Revocation(id=id_, expires_at_ns=1 << 62, reason="a test")
         await setup.store.update(lambda tx: tx.create(revocation))
         for _ in range(int(GRACE_S) + 1):
             await setup.refused(hello("w1"))
@@ -500,7 +500,7 @@ def test_recorded_heartbeats_keep_no_dead_node_alive() -> None:
 def test_a_worker_that_waits_is_invited_without_another_heartbeat() -> None:
     async def body(setup: Setup) -> None:
         invitations = setup.take_datagrams()._invitations
-        for number in range(INVITED_AT_ONCE):
+        for number in range(MAX_INVITATIONS):
             assert invitations.invite(setup.env.now(), NodeId(f"w{2 + number}"))
         answers: list[bytes] = []
         setup.dispatcher.receive_datagram(seeking(SessionId("old"), 1), answers.append)

@@ -5,10 +5,10 @@ from __future__ import annotations
 from skep.domain.base import NodeId
 from skep.domain.messages.managers import CopyVerdict, NetproxyProgress
 from skep.manager.dispatcher.core.duplicates import (
-    AWAY_S,
-    BESIDE_S,
     CHECK_PERIOD_S,
-    GONE_S,
+    OVERLAP_S,
+    READMIT_AFTER_S,
+    TAKEOVER_AFTER_S,
     NetproxyDuplicates,
 )
 
@@ -38,7 +38,7 @@ def test_a_copy_is_refused_once_both_have_lived_for_a_while_and_stays_so() -> No
     netproxies = NetproxyDuplicates()
     assert later(netproxies, 0, 5, "own", "") == NOTHING
     contested = CopyVerdict(contested=(N1,))
-    assert later(netproxies, 6, 6 + BESIDE_S, "own", "copy") == contested
+    assert later(netproxies, 6, 6 + OVERLAP_S, "own", "copy") == contested
     assert later(netproxies, 15, 15, "own", "copy").refused == ("copy",)
     # It retries constantly, even while the other one restarts.
     assert later(netproxies, 16, 60, "own", "").refused == ("copy",)
@@ -59,7 +59,7 @@ def test_a_restarted_netproxy_is_not_a_copy() -> None:
     later(netproxies, 0, 5, "own", "")
     # Its old stream seems open until its manager has pinged it.
     assert later(netproxies, 6, 11, "own", "again").contested == (N1,)
-    assert later(netproxies, 12, 12 + 2 * AWAY_S, "", "again") == NOTHING
+    assert later(netproxies, 12, 12 + 2 * TAKEOVER_AFTER_S, "", "again") == NOTHING
     # From then on it keeps the node's id.
     assert later(netproxies, 30, 45, "copy", "again").refused == ("copy",)
 
@@ -68,7 +68,7 @@ def test_a_copy_takes_the_place_of_one_that_is_gone() -> None:
     netproxies = NetproxyDuplicates()
     later(netproxies, 0, 5, "own", "")
     assert later(netproxies, 6, 16, "own", "copy").refused == ("copy",)
-    assert later(netproxies, 17, 16 + GONE_S, "", "").refused == ("copy",)
+    assert later(netproxies, 17, 16 + READMIT_AFTER_S, "", "").refused == ("copy",)
     assert later(netproxies, 80, 90, "", "copy") == NOTHING
 
 

@@ -9,17 +9,17 @@ import pytest
 from skep.domain.base import ClusterId, NodeId, SessionId, encode, lookup, replace
 from skep.domain.messages.endpoints import project_node
 from skep.domain.messages.session import ImageResponse, RegisterRequest, TaskReport
-from skep.domain.rows.images import PORT_NOTE
+from skep.domain.rows.images import PORT_ATTRIBUTE
 from skep.domain.rows.nodes import Node, NodeDescription, NodeRole
 from skep.domain.rows.objects import Task, TaskStatus
 from skep.domain.rows.pool import (
     POOL_ID,
-    PROGRAM_NOTE,
-    REPORT_NOTE,
+    PROGRAM_ATTRIBUTE,
+    REPORT_ATTRIBUTE,
     Brick,
     StoragePool,
     StorageReport,
-    report_of,
+    parse_report,
 )
 from skep.domain.rows.problems import Cause, Problem, ProblemCode
 from skep.domain.rows.states import TaskState
@@ -30,7 +30,7 @@ from skep.manager.dispatcher.core.statuses import START_BOUND_LIMIT_NS, store_re
 from skep.manager.dispatcher.session import _validated
 from skep.manager.images.core.registry import address_of
 from skep.manager.storage.core.pool import candidates
-from skep.worker.storage.core.gluster import gateway_rules
+from skep.worker.storage.core.gluster import firewall_rules
 from tests.unit.manager.build import node, task
 from tests.unit.manager.control.memorystore import MemoryStore
 
@@ -41,7 +41,7 @@ VALID = NodeDescription(
     address="10.0.0.1",
     arch="x86_64",
     plane="kernel",
-    notes=((PORT_NOTE, "7418"), (PROGRAM_NOTE, "gluster")),
+    attributes=((PORT_ATTRIBUTE, "7418"), (PROGRAM_ATTRIBUTE, "gluster")),
 )
 
 
@@ -69,7 +69,7 @@ def test_a_valid_description_is_stored_unchanged() -> None:
         *(("address", address) for address in ADDRESSES),
         *((field, "../canary") for field in ("os", "arch", "plane")),
         ("engines", ("a canary",)),
-        ("notes", ((PORT_NOTE, "canary"),)),
+        ("notes", ((PORT_ATTRIBUTE, "canary"),)),
         ("cpu_nano", -1),
         ("memory_bytes", 2**62),
     ],
@@ -78,7 +78,9 @@ def test_an_invalid_part_is_left_out_and_reported(field: str, value: Any) -> Non
     stored = registered(replace(VALID, **{field: value}))
     assert getattr(stored, field) != value
     assert "canary" not in repr(stored)
-    assert (PORT_NOTE if field == "notes" else field) in (lookup(stored.notes, IGNORED_NOTE) or "")
+    assert (PORT_ATTRIBUTE if field == "notes" else field) in (
+        lookup(stored.attributes, IGNORED_NOTE) or ""
+    )
 
 
 @pytest.mark.parametrize("address", ADDRESSES)
@@ -91,7 +93,7 @@ def test_a_stored_invalid_address_reaches_no_other_node(address: str) -> None:
     assert candidates(pool, {hostile.id: hostile}) == ()
     assert address_of(hostile) == ""
     assert "canary" not in repr(project_node(hostile))
-    assert gateway_rules([VALID.address, address], {1}) == gateway_rules([VALID.address], {1})
+    assert firewall_rules([VALID.address, address], {1}) == firewall_rules([VALID.address], {1})
 
 
 @pytest.mark.parametrize("address", ADDRESSES)
@@ -107,17 +109,17 @@ def test_a_stored_invalid_brick_address_reaches_no_node(address: str) -> None:
 
 def test_a_node_with_oversized_notes_registers_without_them() -> None:
     large = tuple((f"large.{number}", "x" * 40_000) for number in range(3))
-    stored = registered(replace(VALID, notes=(*VALID.notes, *large)))
+    stored = registered(replace(VALID, attributes=(*VALID.attributes, *large)))
     assert len(encode(stored)) <= DESCRIPTION_LIMIT_BYTES
-    assert set(VALID.notes) < set(stored.notes)
-    assert "2 oversized notes" in (lookup(stored.notes, IGNORED_NOTE) or "")
+    assert set(VALID.attributes) < set(stored.attributes)
+    assert "2 oversized notes" in (lookup(stored.attributes, IGNORED_NOTE) or "")
 
 
 @pytest.mark.parametrize("number", ["x", "9" * 5000], ids=["text", "huge"])
 def test_stored_invalid_notes_are_ignored(number: str) -> None:
-    notes = ((PORT_NOTE, number), (REPORT_NOTE, f"applied {number}, checked 1"))
-    assert address_of(node(description=replace(VALID, notes=notes))) == ""
-    assert report_of(notes) == StorageReport()
+    notes = ((PORT_ATTRIBUTE, number), (REPORT_ATTRIBUTE, f"applied {number}, checked 1"))
+    assert address_of(node(description=replace(VALID, attributes=notes))) == ""
+    assert parse_report(notes) == StorageReport()
 
 
 @pytest.mark.parametrize(
@@ -125,8 +127,8 @@ def test_stored_invalid_notes_are_ignored(number: str) -> None:
     [
         (Cause(code=ProblemCode.NO_ADDRESS), None),
         (
-            Cause(facts=(("limit", "5"), ("node", "n2"), ("ports", "canary"))),
-            Cause(facts=(("limit", "5"),)),
+            Cause(details=(("limit", "5"), ("node", "n2"), ("ports", "canary"))),
+            Cause(details=(("limit", "5"),)),
         ),
     ],
 )

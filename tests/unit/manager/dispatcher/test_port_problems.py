@@ -10,7 +10,7 @@ from skep.domain.rows.objects import Service
 from skep.domain.rows.states import TaskState
 from skep.domain.spec.service import Port, PortMode
 from skep.explain.state import problem_text
-from skep.manager.dispatcher.core.drain import SILENT, SILENT_GRACE_S, DrainWatch, port_problems
+from skep.manager.dispatcher.core.drain import SILENT, SILENT_GRACE_S, DrainTracker, port_problems
 from skep.manager.store.core.command import Database
 from skep.manager.store.core.transaction import Transaction
 from tests.unit.manager.build import node, service, service_spec, task
@@ -31,7 +31,7 @@ def problems(
     for each in (WEB, HOSTED, PLAIN, node("n1"), node("n2")):
         tx.create(each)
     tx.create(task("t2", TaskState.RUNNING, service_id=HOSTED.id, node_id=N2))
-    drain = DrainWatch(started=0.0)
+    drain = DrainTracker(started=0.0)
     reports = [
         NetproxyProgress(node_id=node_id, version=7, errors=each)
         for node_id, each in errors.items()

@@ -55,7 +55,7 @@ class Setup:
             active=self._active,
             store=self._store,
             volume_deleted=self._volume_deleted,
-            lacking=self._lacking,
+            pending_assignments=self._lacking,
             drained=lambda known: DrainedTasks(tuple(sorted(self.drained - known))),
         )
         self.session = Session(
@@ -179,7 +179,9 @@ def question(number: int) -> ImageRequest:
 
 def test_a_question_is_answered_by_its_own_answer() -> None:
     async def body(setup: Setup, session: asyncio.Task[None]) -> None:
-        asked = [setup.env.spawn("ask", setup.session.ask(question(number))) for number in (1, 2)]
+        asked = [
+            setup.env.spawn("ask", setup.session.query_image(question(number))) for number in (1, 2)
+        ]
         await asyncio.sleep(0.1)
         sent = {each.image for each in setup.stream.messages(LeaderMessage)}
         assert sent == {question(1), question(2)}

@@ -18,14 +18,14 @@ import msgspec
 import pytest
 
 from skep.api import budgets, codec
-from skep.domain.base import Struct, bare, get_wire_fields, get_wire_name, replace
-from skep.domain.filesystems import NOTE_LIMIT_BYTES
+from skep.domain.base import Struct, get_wire_fields, get_wire_name, replace, unwrap_type
+from skep.domain.filesystems import ATTRIBUTE_LIMIT_BYTES
 from skep.domain.identity import Role
 from skep.domain.messages import endpoints, execution, history, images, joining, session
 from skep.domain.storage import ANONYMOUS_VOLUMES_LIMIT
 from skep.errors import Rejected
 from skep.manager.identity.permissions import PERMISSIONS
-from skep.worker.adapters.recorder import LONGEST_REPORT
+from skep.worker.adapters.recorder import MAX_BATCHES_PER_REPORT
 from skep.worker.core.final_status import ERROR_LIMIT
 from skep.worker.core.reports import BATCH_LIMIT
 from skep.worker.engine.process.adapters.logread import LINE_BYTES
@@ -61,7 +61,7 @@ CALLS: dict[str, type[Struct]] = {
     "Images/Needs": images.ImageNeedsRequest,
     "Images/Report": images.ImageReport,
     "History/Report": history.HistoryReport,
-    "ExecutionWorkers/RunExec": execution.ExecAnswer,
+    "ExecutionWorkers/RunExec": execution.ExecWorkerMessage,
     "Endpoints/Follow": endpoints.NetproxyMessage,
 }
 # What workers send to each other.
@@ -198,7 +198,7 @@ def is_message(annotation: Any) -> bool:
 
 def list_dimensions(annotation: Any) -> set[str]:
     """Return the attributes of `Budget` that a type needs."""
-    annotation = bare(annotation)
+    annotation = unwrap_type(annotation)
     if annotation in (str, bytes):
         return {"length"}
     if typing.get_origin(annotation) is tuple:
@@ -210,7 +210,7 @@ def list_dimensions(annotation: Any) -> set[str]:
 def list_paths(kind: type[Struct], above: Path = ()) -> Iterator[tuple[Path, Any]]:
     """Yield every field below a message, with its type."""
     for field in msgspec.structs.fields(kind):
-        path, annotation = (*above, (kind, field.name)), bare(field.type)
+        path, annotation = (*above, (kind, field.name)), unwrap_type(field.type)
         yield path, annotation
         for inner in filter(is_message, (annotation, *typing.get_args(annotation))):
             yield from list_paths(inner, path)
@@ -221,7 +221,7 @@ PATHS = [path for message in MESSAGES for path in list_paths(message)]
 
 def build(annotation: Any, length: int = 1, items: int = 1) -> Any:
     """Return a value with strings of this length, and this many items."""
-    annotation = bare(annotation)
+    annotation = unwrap_type(annotation)
     if annotation in (str, bytes):
         return ("x" if annotation is str else b"x") * length
     if typing.get_origin(annotation) is tuple:
@@ -278,7 +278,7 @@ def test_every_budget_is_enforced_on_decoding() -> None:
             budget = budgets.FIELD_BUDGETS[message][field]
             limit = getattr(budget, dimension)
             over = codec.encode(wrap(path, build(annotation, **{dimension: limit + 1})))
-            if budget.is_exact or len(over) > (budgets.get_message_budget(root) or 0):
+            if budget.reject_excess or len(over) > (budgets.get_message_budget(root) or 0):
                 with pytest.raises(Rejected, match="exceeds the limit of"):
                     codec.decode(root, over)
             else:
@@ -308,9 +308,9 @@ def test_budgets_are_well_above_what_agents_send() -> None:
         (BATCH_LIMIT, fields["StatusBatch"]["reports"].items),
         (ERROR_LIMIT, fields["TaskStatus"]["error"].length),
         (ANONYMOUS_VOLUMES_LIMIT, fields["TaskStatus"]["volumes"].items),
-        (NOTE_LIMIT_BYTES, fields["NodeDescription"]["notes"].length),
+        (ATTRIBUTE_LIMIT_BYTES, fields["NodeDescription"]["notes"].length),
         (session.START_IDS_LIMIT, fields["MachineClaim"]["start_ids"].items),
-        (LONGEST_REPORT, fields["HistoryReport"]["moments"].items),
+        (MAX_BATCHES_PER_REPORT, fields["HistoryReport"]["moments"].items),
         (max(map(len, history.MEASURES.values())), fields["Reading"]["values"].items),
         (LINE_BYTES, fields["LogLine"]["text"].length),
         (PIECE_BYTES, fields["BlobData"]["data"].length),

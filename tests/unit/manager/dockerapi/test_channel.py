@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import weakref
 
-from skep.manager.dockerapi.channel import OwnStream
+from skep.manager.dockerapi.channel import LocalStream
 from skep.runtime.env import Env, Stream
 from tests.support.simulated import in_simulation
 
@@ -22,7 +22,7 @@ def test_a_closed_stream_keeps_nothing_of_its_handler() -> None:
         await stream.receive()
 
     async def run(env: Env) -> None:
-        stream = OwnStream(env, "skep.v1.Control/Logs", handler)
+        stream = LocalStream(env, "skep.v1.Control/Logs", handler)
         await env.clock.sleep(1)
         await stream.close()
         await stream.close()

@@ -11,8 +11,8 @@ from skep.domain.base import replace
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Object, Service
 from skep.manager.dockerapi.core.facts import Facts
-from skep.manager.dockerapi.core.objects import Kind, kinds
-from skep.manager.dockerapi.documents import PART, Documents
+from skep.manager.dockerapi.core.objects import Converter, converters
+from skep.manager.dockerapi.documents import BATCH_SIZE, ObjectCache
 from skep.manager.store.core.transaction import Transaction
 from skep.manager.store.store import Store
 from skep.runtime.env import Env
@@ -47,19 +47,19 @@ def test_an_object_is_encoded_again_when_something_has_changed_that_it_depends_o
             nodes = [each.name for each in view.all(Node)]
             return {"ID": row.id, "Spec": msgspec.Raw(b"{}"), "Nodes": nodes}
 
-        kind = Kind(object_of, lambda view, row: (row.version, len(list(view.all(Node)))))
-        documents = Documents(env, store, Service, kind)
+        kind = Converter(object_of, lambda view, row: (row.version, len(list(view.all(Node)))))
+        documents = ObjectCache(env, store, Service, kind)
         await write(store, service("s1", "a"), service("s2", "b"))
         rows = list(store.tables.all(Service))
         first = {"ID": "s1", "Nodes": [], "Spec": {}}
         for _ in range(2):
-            assert msgspec.json.decode(await documents.list(rows))[0] == first
+            assert msgspec.json.decode(await documents.encode_list(rows))[0] == first
         assert encoded == ["s1", "s2"]
         await write(store, replace(rows[1], revision=2))
-        await documents.list(store.tables.all(Service))
+        await documents.encode_list(store.tables.all(Service))
         assert encoded == ["s1", "s2", "s2"]
         await write(store, node("n1"))
-        found = msgspec.json.decode(await documents.list(store.tables.all(Service)))
+        found = msgspec.json.decode(await documents.encode_list(store.tables.all(Service)))
         assert [each["Nodes"] for each in found] == [["n1"], ["n1"]]
 
     with_store(body)
@@ -68,21 +68,25 @@ def test_an_object_is_encoded_again_when_something_has_changed_that_it_depends_o
 def test_a_node_that_leads_from_now_on_is_shown_as_the_leader() -> None:
     async def body(env: Env, store: Store) -> None:
         leader = "n1"
-        of = kinds(lambda: Facts(node_id="n1", leader_id=leader))[Node]
-        documents = Documents(env, store, Node, of)
+        of = converters(lambda: Facts(node_id="n1", leader_id=leader))[Node]
+        documents = ObjectCache(env, store, Node, of)
         await write(store, node("n1", control_address="10.0.0.1:1"))
         [row] = store.tables.all(Node)
-        assert b'"Leader":true' in documents.of(row)
+        assert b'"Leader":true' in documents.encode(row)
         leader = "n2"
-        assert b'"Leader":true' not in documents.of(row)
+        assert b'"Leader":true' not in documents.encode(row)
 
     with_store(body)
 
 
 def test_long_lists_leave_the_manager_time_for_its_own_work() -> None:
     async def body(env: Env, store: Store) -> None:
-        documents = Documents(env, store, Service, kinds(lambda: Facts(node_id="n1"))[Service])
-        await write(store, *(service(f"s{number}", f"w{number}") for number in range(3 * PART)))
+        documents = ObjectCache(
+            env, store, Service, converters(lambda: Facts(node_id="n1"))[Service]
+        )
+        await write(
+            store, *(service(f"s{number}", f"w{number}") for number in range(3 * BATCH_SIZE))
+        )
         turns = 0
 
         async def own_work() -> None:
@@ -92,7 +96,10 @@ def test_long_lists_leave_the_manager_time_for_its_own_work() -> None:
                 await env.clock.sleep(0)
 
         working = env.spawn("own", own_work())
-        assert len(msgspec.json.decode(await documents.list(store.tables.all(Service)))) == 3 * PART
+        assert (
+            len(msgspec.json.decode(await documents.encode_list(store.tables.all(Service))))
+            == 3 * BATCH_SIZE
+        )
         working.cancel()
         assert turns >= 2
 

@@ -73,7 +73,7 @@ def test_a_client_that_has_ended_its_input_gets_the_output(tmp_path: Path) -> No
 
     async def run() -> bytes:
         loop = asyncio.get_running_loop()
-        context = server_context(manager.present)
+        context = server_context(manager.tls_material)
         server = await loop.create_server(lambda: HalfClosingTls(context, Shouting), "127.0.0.1", 0)
         port = server.sockets[0].getsockname()[1]
         try:

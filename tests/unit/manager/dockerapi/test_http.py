@@ -15,14 +15,14 @@ from skep.domain.identity import Identity, Role, current_caller
 from skep.identity.adapters.credentials import Credentials
 from skep.identity.adapters.tls import server_context
 from skep.manager.dockerapi.adapters.http import BODY_LIMIT_BYTES, HttpServer
-from skep.manager.dockerapi.messages import Answer, Request, Upgrade, answer
+from skep.manager.dockerapi.messages import Request, Response, Upgrade, json_response
 from skep.runtime.env import Stream
 from tests.support.identities import Identities
 from tests.unit.worker.engine.process.adapters.workbench import DEADLINE_S, new_env
 
 MANAGER = Identity(cluster_id=ClusterId("c1"), role=Role.MANAGER, name="n1")
 
-Handler = Callable[[Request], Awaitable[Answer | Upgrade]]
+Handler = Callable[[Request], Awaitable[Response | Upgrade]]
 
 
 class Client:
@@ -57,12 +57,12 @@ def served(tmp_path: Path, handler: Handler, visit: Callable[[Client], Awaitable
 def test_a_request_reaches_the_handler_whole(tmp_path: Path) -> None:
     seen = []
 
-    async def handler(request: Request) -> Answer:
+    async def handler(request: Request) -> Response:
         caller = current_caller.get()
         assert caller is not None
         assert caller.identity == MANAGER
         seen.append(request)
-        return answer({"ID": "s1"}, 201)
+        return json_response({"ID": "s1"}, 201)
 
     async def visit(client: Client) -> None:
         head = await client.ask(
@@ -87,9 +87,9 @@ def test_a_request_reaches_the_handler_whole(tmp_path: Path) -> None:
 def test_bodies_may_be_as_large_as_the_limit(tmp_path: Path) -> None:
     sizes = []
 
-    async def handler(request: Request) -> Answer:
+    async def handler(request: Request) -> Response:
         sizes.append(len(request.body))
-        return Answer()
+        return Response()
 
     async def visit(client: Client) -> None:
         size = BODY_LIMIT_BYTES
@@ -108,8 +108,8 @@ def test_bodies_may_be_as_large_as_the_limit(tmp_path: Path) -> None:
 
 
 def test_a_client_may_wait_before_it_sends_its_body(tmp_path: Path) -> None:
-    async def handler(request: Request) -> Answer:
-        return Answer(body=request.body)
+    async def handler(request: Request) -> Response:
+        return Response(body=request.body)
 
     async def visit(client: Client) -> None:
         head = await client.ask("POST /a HTTP/1.1", "Expect: 100-continue", "Content-Length: 2")
@@ -122,8 +122,8 @@ def test_a_client_may_wait_before_it_sends_its_body(tmp_path: Path) -> None:
 
 
 def test_malformed_requests_aren_t_logged(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    async def handler(request: Request) -> Answer:
-        return Answer()
+    async def handler(request: Request) -> Response:
+        return Response()
 
     async def visit(client: Client) -> None:
         await client.ask("GET /_ping HTTP/1.1")
@@ -143,8 +143,8 @@ def test_headers_come_before_the_first_event(tmp_path: Path) -> None:
         await arrived.wait()
         yield b"{}\n"
 
-    async def handler(request: Request) -> Answer:
-        return Answer(chunks=events())
+    async def handler(request: Request) -> Response:
+        return Response(chunks=events())
 
     async def visit(client: Client) -> None:
         assert b"chunked" in await client.ask("GET /events HTTP/1.1")
@@ -186,8 +186,8 @@ def test_the_stream_of_a_client_that_has_gone_ends(tmp_path: Path) -> None:
         finally:
             ended.set()
 
-    async def handler(request: Request) -> Answer:
-        return Answer(chunks=silence())
+    async def handler(request: Request) -> Response:
+        return Response(chunks=silence())
 
     async def visit(client: Client) -> None:
         await client.ask("GET /events HTTP/1.1")
@@ -206,13 +206,13 @@ def test_a_web_page_can_t_use_its_visitor_s_certificate(tmp_path: Path) -> None:
     context.load_cert_chain(folder / "cert.pem", folder / "key.pem")
     seen = []
 
-    async def handler(request: Request) -> Answer:
+    async def handler(request: Request) -> Response:
         seen.append(request.path)
-        return Answer()
+        return Response()
 
     async def run() -> None:
         server = HttpServer(new_env(), handler, MANAGER)
-        port = server.listen_tls(("127.0.0.1", 0), server_context(manager.present))
+        port = server.listen_tls(("127.0.0.1", 0), server_context(manager.tls_material))
         client = Client(*await asyncio.open_connection("127.0.0.1", port, ssl=context))
         lines = ("POST /page HTTP/1.1", "Origin: https://example.org", "Content-Length: 0")
         assert (await client.ask(*lines)).startswith(b"HTTP/1.1 403 ")
@@ -226,8 +226,8 @@ def test_a_web_page_can_t_use_its_visitor_s_certificate(tmp_path: Path) -> None:
 
 
 def test_portainer_passes_on_what_its_page_has_sent(tmp_path: Path) -> None:
-    async def handler(request: Request) -> Answer:
-        return Answer()
+    async def handler(request: Request) -> Response:
+        return Response()
 
     async def visit(client: Client) -> None:
         lines = ("POST /a HTTP/1.1", "Origin: https://portainer.example.org", "Content-Length: 0")
@@ -240,9 +240,9 @@ def test_the_query_may_be_long(tmp_path: Path) -> None:
     """dockerode repeats a whole spec there, and logins at registries are long as well."""
     seen = []
 
-    async def handler(request: Request) -> Answer:
-        seen.append((len(request.query["TaskTemplate"]), len(request.registry_login)))
-        return Answer()
+    async def handler(request: Request) -> Response:
+        seen.append((len(request.query["TaskTemplate"]), len(request.registry_auth)))
+        return Response()
 
     async def visit(client: Client) -> None:
         long = 100_000 * "x"

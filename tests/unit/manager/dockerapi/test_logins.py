@@ -15,8 +15,13 @@ from skep.domain.rows.people import User, UserRole
 from skep.errors import Rejected
 from skep.manager.dockerapi.adapters import registry as adapter
 from skep.manager.dockerapi.adapters.registry import attempt_login
-from skep.manager.dockerapi.core.registries import Login, Outcome, is_for_all, login_of
-from skep.manager.dockerapi.logins import ATTEMPTS_LIMIT, REFUSAL_S
+from skep.manager.dockerapi.core.registries import (
+    LoginResult,
+    RegistryCredentials,
+    is_unrestricted,
+    parse_credentials,
+)
+from skep.manager.dockerapi.logins import ATTEMPTS_LIMIT, REJECTION_DELAY_S
 from skep.manager.store.core.transaction import Transaction
 from tests.support.registry import Registry, serving
 from tests.unit.manager.dockerapi.test_service import Bench, on_bench
@@ -43,9 +48,9 @@ def test_server_of_a_login(address: str, server: str | None) -> None:
     body = {**LOGIN, "serveraddress": address}
     if server is None:
         with pytest.raises(Rejected, match="invalid registry address"):
-            login_of(body)
+            parse_credentials(body)
     else:
-        assert login_of(body) == Login(server, "anna", "pw")
+        assert parse_credentials(body) == RegistryCredentials(server, "anna", "pw")
 
 
 @pytest.mark.parametrize(
@@ -68,24 +73,24 @@ def test_server_of_a_login(address: str, server: str | None) -> None:
     ],
 )
 def test_addresses_that_the_manager_connects_to_for_anyone(address: str, is_open: bool) -> None:
-    assert is_for_all(address) == is_open
+    assert is_unrestricted(address) == is_open
 
 
 def test_a_deployer_learns_yes_or_no_and_an_admin_why() -> None:
     outcomes = {
-        "yes": Outcome(is_accepted=True),
-        "no": Outcome(is_accepted=False),
-        "away": Outcome(is_accepted=False, problem="connection refused"),
+        "yes": LoginResult(is_accepted=True),
+        "no": LoginResult(is_accepted=False),
+        "away": LoginResult(is_accepted=False, problem="connection refused"),
     }
     asked: list[bool] = []
 
-    async def attempt(login: Login, is_anywhere: bool) -> Outcome:
+    async def attempt(login: RegistryCredentials, is_anywhere: bool) -> LoginResult:
         asked.append(is_anywhere)
         return outcomes[login.password]
 
     async def body(bench: Bench) -> None:
         asked.clear()
-        bench.gateway.try_logins_by(attempt)
+        bench.gateway.enable_logins(attempt)
         current_caller.set(None)
 
         async def answers() -> list[tuple[int, Any, float]]:
@@ -104,36 +109,36 @@ def test_a_deployer_learns_yes_or_no_and_an_admin_why() -> None:
         asked.clear()
         await bench.store.update(lambda tx: tx.create(User(id="anna", role=UserRole.DEPLOYER)))
         identity = Identity(cluster_id=ClusterId("c1"), role=Role.DEPLOYER, name="anna")
-        current_caller.set(Caller(identity=identity, serial="1", expires_ns=1 << 62))
+        current_caller.set(Caller(identity=identity, serial="1", expires_at_ns=1 << 62))
         yes, no, away = await answers()
         assert yes[0] == 200
         # Neither words nor time say whether a server is there.
         assert no == away
-        assert no[2] == pytest.approx(REFUSAL_S)
+        assert no[2] == pytest.approx(REJECTION_DELAY_S)
         assert set(asked) == {False}
 
     on_bench(body)
 
 
 def test_one_deployer_keeps_no_other_from_logging_in() -> None:
-    async def attempt(login: Login, _: bool) -> Outcome:
+    async def attempt(login: RegistryCredentials, _: bool) -> LoginResult:
         if login.password == "slow":
             await asyncio.Event().wait()
-        return Outcome(is_accepted=True)
+        return LoginResult(is_accepted=True)
 
     async def body(bench: Bench) -> None:
-        bench.gateway.try_logins_by(attempt)
+        bench.gateway.enable_logins(attempt)
 
         async def ask(name: str, password: str) -> int:
             identity = Identity(cluster_id=ClusterId("c1"), role=Role.DEPLOYER, name=name)
-            current_caller.set(Caller(identity=identity, serial="1", expires_ns=1 << 62))
+            current_caller.set(Caller(identity=identity, serial="1", expires_at_ns=1 << 62))
             return (await bench.ask("POST", "/auth", {**LOGIN, "password": password}))[0]
 
         for name in ("anna", "ben"):
             row = User(id=name, role=UserRole.DEPLOYER)
             await bench.store.update(partial(Transaction.create, row=row))
         many = [asyncio.ensure_future(ask("anna", "slow")) for _ in range(2 * ATTEMPTS_LIMIT)]
-        await bench.env.clock.sleep(REFUSAL_S / 2)
+        await bench.env.clock.sleep(REJECTION_DELAY_S / 2)
         assert await ask("ben", "pw") == 200
         assert set(await asyncio.gather(*many)) == {401, 503}
 
@@ -144,8 +149,10 @@ def test_one_deployer_keeps_no_other_from_logging_in() -> None:
 def test_logins_at_a_registry(auth: str) -> None:
     async def script() -> None:
         async with serving(Registry(auth=auth, users={"anna": "pw"})) as registry:
-            right, wrong = (Login(registry.server, "anna", word) for word in ("pw", "no"))
-            assert await attempt_login(right, True) == Outcome(is_accepted=True)
+            right, wrong = (
+                RegistryCredentials(registry.server, "anna", word) for word in ("pw", "no")
+            )
+            assert await attempt_login(right, True) == LoginResult(is_accepted=True)
             assert (await attempt_login(wrong, True)).is_accepted == (auth == "")
             registry.asked.clear()
             assert not (await attempt_login(right, False)).is_accepted
@@ -159,7 +166,7 @@ def test_a_registry_leads_no_deployer_to_the_manager_s_own_machine(
     answer: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A registry elsewhere, here at the address 127.0.0.2, names another server."""
-    monkeypatch.setattr(adapter, "is_for_all", lambda address: address == "127.0.0.2")
+    monkeypatch.setattr(adapter, "is_unrestricted", lambda address: address == "127.0.0.2")
 
     async def script() -> None:
         async with serving(Registry()) as inner:
@@ -179,7 +186,9 @@ def test_a_registry_leads_no_deployer_to_the_manager_s_own_machine(
             await site.start()
             port = runner.addresses[0][1]
             try:
-                found = await attempt_login(Login(f"127.0.0.2:{port}", "anna", "pw"), False)
+                found = await attempt_login(
+                    RegistryCredentials(f"127.0.0.2:{port}", "anna", "pw"), False
+                )
             finally:
                 await runner.cleanup()
             assert not found.is_accepted

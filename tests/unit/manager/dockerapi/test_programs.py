@@ -13,9 +13,14 @@ from skep.domain.messages.execution import ExecMessage, ExecOutput
 from skep.domain.rows.objects import Cluster
 from skep.domain.rows.states import TaskState
 from skep.errors import StreamBroken
-from skep.manager.dockerapi.context import context_of
-from skep.manager.dockerapi.messages import Answer, Request, Upgrade
-from skep.manager.dockerapi.programs import KEPT, KILLED, METHOD, Programs
+from skep.manager.dockerapi.context import create_context
+from skep.manager.dockerapi.messages import Request, Response, Upgrade
+from skep.manager.dockerapi.programs import (
+    KILLED_EXIT_CODE,
+    MAX_EXECS_PER_USER,
+    METHOD,
+    ExecHandlers,
+)
 from skep.manager.leader.bootstrap import ManagerConfig
 from skep.manager.leader.client import LeaderClient
 from skep.manager.raft.core.members import Members
@@ -26,7 +31,11 @@ from tests.unit.manager.build import service, task
 from tests.unit.manager.fake_raft import FakeRaft
 
 CONFIG = ManagerConfig(
-    cluster_id=ClusterId("c1"), node_id=NodeId("n1"), block=1, raft_id=1, founding=Members(())
+    cluster_id=ClusterId("c1"),
+    node_id=NodeId("n1"),
+    block=1,
+    raft_id=1,
+    initial_members=Members(()),
 )
 
 
@@ -75,11 +84,11 @@ def exit_code_after(client: Client, others: int = 0) -> int | None:
     async def run(env: Env) -> None:
         store = Store(env)
         FakeRaft(store)
-        leader = LeaderClient(env, is_here=True)
-        context = context_of(env, store, leader, CONFIG, Service(streams={METHOD: echo}))
-        handlers = Programs(context).handlers()
+        leader = LeaderClient(env, is_leader=True)
+        context = create_context(env, store, leader, CONFIG, Service(streams={METHOD: echo}))
+        handlers = ExecHandlers(context).handlers()
 
-        async def ask(path: str, ref: str, body: Any = None) -> Answer | Upgrade:
+        async def ask(path: str, ref: str, body: Any = None) -> Response | Upgrade:
             data = b"" if body is None else json.dumps(body).encode()
             return await handlers[path](Request("", "", {}, data), ref)
 
@@ -87,10 +96,10 @@ def exit_code_after(client: Client, others: int = 0) -> int | None:
         await store.update(lambda tx: tx.create(service()))
         await store.update(lambda tx: tx.create(task("t1", TaskState.RUNNING)))
         created = await ask("POST /containers/{}/exec", "web.1", {"Cmd": ["cat"], "Tty": True})
-        assert isinstance(created, Answer)
+        assert isinstance(created, Response)
         exec_id = json.loads(created.body)["Id"]
         identity = Identity(cluster_id=ClusterId("c1"), role=Role.ADMIN, name="eve")
-        other = current_caller.set(Caller(identity=identity, serial="1", expires_ns=1 << 62))
+        other = current_caller.set(Caller(identity=identity, serial="1", expires_at_ns=1 << 62))
         for _ in range(others):
             await ask("POST /containers/{}/exec", "web.1", {"Cmd": ["cat"]})
         current_caller.reset(other)
@@ -98,7 +107,7 @@ def exit_code_after(client: Client, others: int = 0) -> int | None:
         assert isinstance(upgrade, Upgrade)
         await upgrade.run(client)
         shown = await ask("GET /exec/{}/json", exec_id)
-        assert isinstance(shown, Answer)
+        assert isinstance(shown, Response)
         codes.append(json.loads(shown.body)["ExitCode"])
 
     in_simulation(run, range(1))
@@ -112,8 +121,8 @@ def test_a_client_that_stays_gets_the_exit_code() -> None:
 
 
 def test_no_user_s_programs_are_forgotten_for_another_s() -> None:
-    assert exit_code_after(Client(b"exit"), others=KEPT) == 3
+    assert exit_code_after(Client(b"exit"), others=MAX_EXECS_PER_USER) == 3
 
 
 def test_a_program_ends_with_its_client() -> None:
-    assert exit_code_after(Client(b"a", is_lost=True)) == KILLED
+    assert exit_code_after(Client(b"a", is_lost=True)) == KILLED_EXIT_CODE

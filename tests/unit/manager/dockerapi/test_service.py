@@ -21,7 +21,7 @@ from skep.domain.rows.objects import (
     Registry,
     Service,
     Volume,
-    VolumePlace,
+    VolumeLocation,
 )
 from skep.domain.rows.people import User, UserRole
 from skep.domain.rows.stacks import Stack
@@ -29,12 +29,17 @@ from skep.domain.spec.service import ExposedPort, HealthCheck
 from skep.domain.spec.stacklabel import STACK_LABEL
 from skep.errors import CallError, Code
 from skep.manager.control.service import Control
-from skep.manager.dispatcher.core.nodes import volume_deleted
+from skep.manager.dispatcher.core.nodes import record_volume_deletion
 from skep.manager.dockerapi import streams
-from skep.manager.dockerapi.calls import REMOVAL_S
-from skep.manager.dockerapi.context import FRESHNESS_AGE_S, PAUSE_S, Freshness, context_of
-from skep.manager.dockerapi.messages import Answer, Request
-from skep.manager.dockerapi.service import Gateway
+from skep.manager.dockerapi.calls import REMOVAL_TIMEOUT_S
+from skep.manager.dockerapi.context import (
+    MAX_STALENESS_S,
+    RETRY_INTERVAL_S,
+    ReadBarrier,
+    create_context,
+)
+from skep.manager.dockerapi.messages import Request, Response
+from skep.manager.dockerapi.service import DockerApiRouter
 from skep.manager.leader.bootstrap import ManagerConfig
 from skep.manager.leader.client import LeaderClient
 from skep.manager.raft.core.members import Members
@@ -51,7 +56,7 @@ CONFIG = ManagerConfig(
     node_id=NodeId("n1"),
     block=1,
     raft_id=1,
-    founding=Members(()),
+    initial_members=Members(()),
     release="1.2.3",
 )
 TASK = {"ContainerSpec": {"Image": "nginx:1", "Env": ["A=1"]}}
@@ -69,11 +74,11 @@ class Bench:
         self.env = env
         self.store = Store(env)
         self.raft = FakeRaft(self.store)
-        self.leader = LeaderClient(env, is_here=True)
+        self.leader = LeaderClient(env, is_leader=True)
         self.refused = ""
         handlers = Control(env, self.store, self.leader).handlers()
         served = Served(calls=handlers, authorize=self._authorize)
-        self.gateway = Gateway(context_of(env, self.store, self.leader, CONFIG, served))
+        self.gateway = DockerApiRouter(create_context(env, self.store, self.leader, CONFIG, served))
 
     def _authorize(self, method: str, request: bytes = b"") -> None:
         if self.refused and self.refused in method:
@@ -81,8 +86,8 @@ class Bench:
 
     async def ask(self, method: str, path: str, body: Any = None, **query: str) -> tuple[int, Any]:
         data = b"" if body is None else json.dumps(body).encode()
-        answer = await self.gateway.answer(Request(method, path, query, data))
-        assert isinstance(answer, Answer)
+        answer = await self.gateway.serve(Request(method, path, query, data))
+        assert isinstance(answer, Response)
         return answer.status, json.loads(answer.body) if answer.body else None
 
     async def found(self) -> None:
@@ -112,8 +117,8 @@ def on_bench(body: Callable[[Bench], Awaitable[None]]) -> None:
 
 def test_events_end_with_the_right_to_them() -> None:
     async def body(bench: Bench) -> None:
-        answer = await bench.gateway.answer(Request("GET", "/events", {}, b""))
-        assert isinstance(answer, Answer)
+        answer = await bench.gateway.serve(Request("GET", "/events", {}, b""))
+        assert isinstance(answer, Response)
         assert answer.chunks is not None
         web = service("web")
         await bench.store.update(lambda tx: tx.create(web))
@@ -130,8 +135,8 @@ def test_streams_of_events_are_few(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(streams, "WATCHERS_LIMIT", 1)
 
     async def body(bench: Bench) -> None:
-        first = await bench.gateway.answer(Request("GET", "/events", {}, b""))
-        assert isinstance(first, Answer)
+        first = await bench.gateway.serve(Request("GET", "/events", {}, b""))
+        assert isinstance(first, Response)
         assert first.chunks is not None
         reading = asyncio.ensure_future(_all(first.chunks))
         await bench.env.clock.sleep(0.1)
@@ -312,7 +317,7 @@ def test_a_name_isn_t_waited_for_forever() -> None:
         began = bench.env.clock.now()
         status, refused = await bench.ask("POST", "/services/create", WEB)
         assert status == 409
-        assert REMOVAL_S <= bench.env.clock.now() - began < REMOVAL_S + 1
+        assert REMOVAL_TIMEOUT_S <= bench.env.clock.now() - began < REMOVAL_TIMEOUT_S + 1
         assert "still being removed" in refused["message"]
 
     on_bench(body)
@@ -320,8 +325,8 @@ def test_a_name_isn_t_waited_for_forever() -> None:
 
 def test_a_volume_is_removed_with_its_files_as_docker_does() -> None:
     async def body(bench: Bench) -> None:
-        place = VolumePlace(service_name="old", slot=1, node_id=NodeId("n1"))
-        volume = Volume(id=VolumeId("v1"), name="data", places=(place,))
+        place = VolumeLocation(service_name="old", slot=1, node_id=NodeId("n1"))
+        volume = Volume(id=VolumeId("v1"), name="data", locations=(place,))
         mounts = [{"Type": "volume", "Source": "data", "Target": "/data"}]
         task = {"ContainerSpec": {"Image": "db", "Command": ["db"], "Mounts": mounts}}
         for row in (node(), volume):
@@ -335,7 +340,9 @@ def test_a_volume_is_removed_with_its_files_as_docker_does() -> None:
         await bench.env.clock.sleep(1.0)
         assert not removing.done()
         done = VolumeDeleted(id=volume.id)
-        await bench.store.update(partial(volume_deleted, node_id=NodeId("n1"), deleted=done))
+        await bench.store.update(
+            partial(record_volume_deletion, node_id=NodeId("n1"), deleted=done)
+        )
         assert (await removing)[0] == 204
         assert (await bench.ask("DELETE", "/volumes/data"))[0] == 404
         assert (await bench.ask("DELETE", "/volumes/data", force="1"))[0] == 204
@@ -413,14 +420,14 @@ def test_what_doesn_t_exist_and_what_isn_t_allowed_is_told_in_docker_s_form() ->
 def test_without_a_leader_the_last_known_state_is_shown() -> None:
     async def body(bench: Bench) -> None:
         await bench.ask("POST", "/services/create", WEB)
-        bench.leader.is_here = False
-        await bench.env.clock.sleep(FRESHNESS_AGE_S)
+        bench.leader.is_leader = False
+        await bench.env.clock.sleep(MAX_STALENESS_S)
         status, services = await bench.ask("GET", "/services")
         assert (status, len(services)) == (200, 1)
         _, info = await bench.ask("GET", "/info")
         assert "has no leader" in info["Swarm"]["Error"]
-        bench.leader.is_here = True
-        await bench.env.clock.sleep(PAUSE_S)
+        bench.leader.is_leader = True
+        await bench.env.clock.sleep(RETRY_INTERVAL_S)
         await bench.ask("GET", "/services")
         _, info = await bench.ask("GET", "/info")
         assert not info["Swarm"]["Error"]
@@ -439,8 +446,8 @@ def test_one_question_to_the_leader_answers_all_that_wait_for_news() -> None:
             return 0
 
         bench.raft.read_index = read_index  # type: ignore[method-assign]
-        freshness = Freshness(bench.env, bench.store, bench.leader)
-        await asyncio.gather(*(freshness.wait(has_written=True) for _ in range(100)))
+        freshness = ReadBarrier(bench.env, bench.store, bench.leader)
+        await asyncio.gather(*(freshness.wait(after_write=True) for _ in range(100)))
         assert asked == 2
 
     on_bench(body)
@@ -448,7 +455,7 @@ def test_one_question_to_the_leader_answers_all_that_wait_for_news() -> None:
 
 def test_a_manager_that_has_yet_to_hear_from_a_leader_shows_nothing() -> None:
     async def body(bench: Bench) -> None:
-        bench.leader.is_here = False
+        bench.leader.is_leader = False
         for _ in range(2):
             status, refused = await bench.ask("GET", "/services")
             assert status == 503
@@ -498,11 +505,13 @@ def test_an_old_client_keeps_what_it_doesn_t_know() -> None:
 def test_a_change_waits_for_the_next_leader() -> None:
     async def body(bench: Bench) -> None:
         await bench.ask("GET", "/services")
-        bench.leader.is_here = False
-        bench.env.clock.call_at(bench.env.now() + 3, lambda: setattr(bench.leader, "is_here", True))
+        bench.leader.is_leader = False
+        bench.env.clock.call_at(
+            bench.env.now() + 3, lambda: setattr(bench.leader, "is_leader", True)
+        )
         status, _ = await bench.ask("POST", "/services/create", WEB)
         assert status == 201
-        bench.leader.is_here = False
+        bench.leader.is_leader = False
         status, refused = await bench.ask("DELETE", "/services/web")
         assert status == 503
         assert "does not have a leader" in refused["message"]
@@ -549,14 +558,14 @@ def test_deployers_use_the_login_at_a_registry_that_an_admin_has_set() -> None:
 
     async def body(bench: Bench) -> None:
         bench.refused = "SetRegistry"
-        request = Request("POST", "/services/create", {}, data, registry_login=login)
-        refused = await bench.gateway.answer(request)
-        assert isinstance(refused, Answer)
+        request = Request("POST", "/services/create", {}, data, registry_auth=login)
+        refused = await bench.gateway.serve(request)
+        assert isinstance(refused, Response)
         assert refused.status == 403
         row = Registry(id=RegistryId("r1"), name="docker.io", username="ann", password="q")
         await bench.store.update(lambda tx: tx.create(row))
-        created = await bench.gateway.answer(request)
-        assert isinstance(created, Answer)
+        created = await bench.gateway.serve(request)
+        assert isinstance(created, Response)
         assert created.status == 201
 
     on_bench(body)
@@ -567,8 +576,8 @@ def test_the_login_that_comes_with_a_stack_is_for_that_stack() -> None:
     data = json.dumps({**WEB, "Labels": {STACK_LABEL: "shop"}}).encode()
 
     async def body(bench: Bench) -> None:
-        await bench.gateway.answer(
-            Request("POST", "/services/create", {}, data, registry_login=login)
+        await bench.gateway.serve(
+            Request("POST", "/services/create", {}, data, registry_auth=login)
         )
         assert [row.name for row in bench.store.tables.all(Registry)] == ["shop@docker.io"]
 
@@ -595,7 +604,7 @@ def test_deployers_of_some_stacks_deploy_them() -> None:
     async def body(bench: Bench) -> None:
         anna = User(id="anna", role=UserRole.DEPLOYER, stacks=("shop",))
         await bench.store.update(lambda tx: tx.create(anna))
-        current_caller.set(Caller(identity=identity, serial="1", expires_ns=1 << 62))
+        current_caller.set(Caller(identity=identity, serial="1", expires_at_ns=1 << 62))
         data = base64.b64encode(b"x").decode()
         made = {}
         for kind in ("networks", "secrets", "configs"):

@@ -20,9 +20,9 @@ from skep.domain.messages.execution import (
 )
 from skep.domain.rows.objects import Cluster
 from skep.domain.rows.states import TaskState
-from skep.manager.dockerapi.context import context_of
-from skep.manager.dockerapi.messages import Answer, Request, Upgrade
-from skep.manager.dockerapi.service import Gateway
+from skep.manager.dockerapi.context import create_context
+from skep.manager.dockerapi.messages import Request, Response, Upgrade
+from skep.manager.dockerapi.service import DockerApiRouter
 from skep.manager.dockerapi.task_ops import COPY, FILE_HEADER, OBSERVE
 from skep.manager.leader.client import LeaderClient
 from skep.manager.store.core.transaction import Transaction
@@ -55,7 +55,7 @@ class Node:
                 memory_limit_bytes=4 * GIB,
             )
             at_ns = second * S_NS
-            report = UsageReport(usage=usage, wall_ns=at_ns, time_ns=at_ns, processors=4)
+            report = UsageReport(usage=usage, wall_ns=at_ns, time_ns=at_ns, cpus=4)
             await stream.send(codec.encode(ExecOutput(usage=report)))
         await stream.send(codec.encode(ExecOutput(exit_code=0)))
 
@@ -90,7 +90,7 @@ def asked(
     query: Mapping[str, str],
     *,
     pieces: Callable[[], AsyncIterator[bytes]] | None = None,
-) -> tuple[Answer, bytes, Node]:
+) -> tuple[Response, bytes, Node]:
     """The answer to a request, all of its body, and the node that has worked for it."""
     found = []
 
@@ -98,19 +98,21 @@ def asked(
         node = Node()
         store = Store(env)
         FakeRaft(store)
-        leader = LeaderClient(env, is_here=True)
+        leader = LeaderClient(env, is_leader=True)
         streams: dict[str, Callable[[Stream], Awaitable[None]]] = {
             OBSERVE: node.observe,
             COPY: node.copy,
         }
-        gateway = Gateway(context_of(env, store, leader, CONFIG, Service(streams=streams)))
+        gateway = DockerApiRouter(
+            create_context(env, store, leader, CONFIG, Service(streams=streams))
+        )
         await store.update(lambda tx: tx.create(Cluster(id="c1")))
         await store.update(lambda tx: tx.create(service("s1", "web")))
         for id_, state in (("t1", TaskState.RUNNING), ("t2", TaskState.FAILED)):
             row = task(id_, state, node_id="w1", slot=int(id_[1]))
             await store.update(partial(Transaction.create, row=row))
-        request = Request(method, f"/containers/{path}", query, pieces=pieces and pieces())
-        answer = await gateway.answer(request)
+        request = Request(method, f"/containers/{path}", query, body_chunks=pieces and pieces())
+        answer = await gateway.serve(request)
         assert not isinstance(answer, Upgrade)
         body = answer.body
         if answer.chunks is not None:

@@ -15,8 +15,8 @@ from skep.domain.base import NetworkId, NodeId, ServiceId, StackId, TaskId, repl
 from skep.domain.messages.endpoints import (
     Endpoint,
     EndpointUpdate,
+    NetworkAttachment,
     NetworkEntry,
-    NetworkPlace,
     NodeEntry,
     ServiceEndpoints,
     project_network,
@@ -162,7 +162,7 @@ class Manager:
         frames = self.feed.update_since(version, NodeId(node), has_router=False)
         return [codec.decode(EndpointUpdate, frame) for frame in frames]
 
-    def truth(self) -> Held:
+    def boolean(self) -> Held:
         """What the node n1 needs."""
         tables = self.database.tables
         here = {a.network_id for task in tables.tasks_of_node("n1") for a in task.attachments}
@@ -170,7 +170,7 @@ class Manager:
         services = {}
         for row in tables.all(Service):
             places = [
-                NetworkPlace(network_id=ids[use.network], aliases=use.aliases)
+                NetworkAttachment(network_id=ids[use.network], aliases=use.aliases)
                 for use in row.spec.task.networks
                 if use.network in ids
             ]
@@ -239,7 +239,7 @@ def test_a_follower_from_any_version_ends_at_the_projection(
                     follower.take(manager.since(follower.version))
         for follower in [*followers, Follower(version=10_000)]:
             follower.take(manager.since(follower.version))
-            assert follower.held == manager.truth()
+            assert follower.held == manager.boolean()
             assert follower.version == manager.database.version
 
 
@@ -257,7 +257,7 @@ def test_a_follower_may_turn_to_another_manager_at_any_version(
             if data.draw(st.integers(0, 5)) == 0:
                 manager.restart()
         follower.take(managers[data.draw(st.integers(0, 1))].since(follower.version))
-        assert follower.held == managers[0].truth()
+        assert follower.held == managers[0].boolean()
 
 
 def test_only_what_changes_endpoints_is_a_change() -> None:
@@ -292,9 +292,9 @@ def test_a_task_serves_until_it_is_to_stop() -> None:
     manager = Manager()
     one = task("t1", TaskState.RUNNING, node_id=NodeId("n1"), address="x")
     manager.commit(WEB, one)
-    assert manager.feed.serves(one)
+    assert manager.feed.has_endpoint(one)
     manager.commit(replace(one, desired_state=DesiredState.SHUTDOWN))
-    assert not manager.feed.serves(one)
+    assert not manager.feed.has_endpoint(one)
     assert manager.feed.changed_at(WEB.id) == 2
 
 
@@ -310,7 +310,7 @@ def test_many_endpoints_come_in_frames_and_one_service_is_never_cut() -> None:
     assert [len(frame.nodes) for frame in frames] == [1, 0, 0]
     follower = Follower()
     follower.take(frames)
-    assert follower.held == manager.truth()
+    assert follower.held == manager.boolean()
 
 
 def test_endpoints_name_their_tasks() -> None:
@@ -325,7 +325,7 @@ def test_a_service_is_sent_again_when_its_network_comes_or_goes() -> None:
     manager.commit(on_networks(WEB, "net1"), serving("t1", attachments=ON_NET1))
     assert manager.since(0)[0].services[0].networks == ()
     manager.commit(network(1, None))
-    place = NetworkPlace(network_id=NetworkId("net1"))
+    place = NetworkAttachment(network_id=NetworkId("net1"))
     [frame] = manager.since(1)
     assert (frame.services, frame.networks) == ((), ()), "it has no addresses yet"
     manager.commit(network(1, 4097))

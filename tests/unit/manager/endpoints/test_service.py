@@ -185,10 +185,10 @@ def test_netproxies_are_sent_the_managers_addresses_at_first_and_when_they_chang
     async def run(env: Env) -> None:
         server = EndpointServer(env, Rows(), CLUSTER)
         server.start()
-        server.managers_changed(("m1:1",))
+        server.set_managers(("m1:1",))
         stream = follow(env, server, "w1")
         await asyncio.sleep(3.0)
-        server.managers_changed(("m1:1", "m2:1"))
+        server.set_managers(("m1:1", "m2:1"))
         await asyncio.sleep(3.0)
         sent = [each.managers for each in stream.messages(EndpointUpdate) if each.managers]
         assert sent == [("m1:1",), ("m1:1", "m2:1")]

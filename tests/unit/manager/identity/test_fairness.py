@@ -13,45 +13,45 @@ from skep.domain.identity import Role, current_caller
 from skep.domain.rows.people import Quota
 from skep.errors import CallError
 from skep.manager.identity import authorizer
-from skep.manager.identity.fairness import Pace, Shares
+from skep.manager.identity.fairness import ConcurrencyLimiter, RateLimiter
 from tests.unit.manager.identity.test_permissions import LET_IN, ROWS, USERS, Manager, caller
 
 
-def taken(shares: Shares, open_places: ExitStack, role: Role, name: str) -> int:
+def taken(shares: ConcurrencyLimiter, open_places: ExitStack, role: Role, name: str) -> int:
     """How many places a user gets who takes all there are."""
     current_caller.set(caller(role, name))
-    before = shares.taken
+    before = shares.in_use
     try:
         while True:
-            open_places.enter_context(shares.place())
+            open_places.enter_context(shares.acquire())
     except CallError:
-        return shares.taken - before
+        return shares.in_use - before
 
 
 def test_a_user_who_takes_all_leaves_places_for_others() -> None:
-    shares = Shares("readers of logs", 64)
+    shares = ConcurrencyLimiter("readers of logs", 64)
     with ExitStack() as open_places:
         assert taken(shares, open_places, Role.DEPLOYER, "dora") == 28
         assert taken(shares, open_places, Role.DEPLOYER, "eve") == 14
         assert taken(shares, open_places, Role.VIEWER, "vera") == 7
         assert taken(shares, open_places, Role.ADMIN, "adam") == 64 - 28 - 14 - 7
-    assert shares.taken == 0
+    assert shares.in_use == 0
 
 
 def test_one_user_s_changes_are_spread_over_time() -> None:
-    pace, now, mib = Pace(), 1000.0, 1024**2
+    pace, now, mib = RateLimiter(), 1000.0, 1024**2
     dora = caller(Role.DEPLOYER, "dora")
-    assert [pace.wait_s(dora, now, mib) for _ in range(8)] == [0, 0, 0, 0, 0, 1, 2, 3]
-    pace.wait_s(dora, now, mib)
+    assert [pace.reserve(dora, now, mib) for _ in range(8)] == [0, 0, 0, 0, 0, 1, 2, 3]
+    pace.reserve(dora, now, mib)
     with pytest.raises(CallError, match="dora exceeded the write rate limit of 1024 KiB/s"):
-        pace.wait_s(dora, now, 1)
-    assert pace.wait_s(dora, now + 20, mib) == 0
+        pace.reserve(dora, now, 1)
+    assert pace.reserve(dora, now + 20, mib) == 0
     for role, name in ((Role.DEPLOYER, "eve"), (Role.ADMIN, "adam")):
-        assert pace.wait_s(caller(role, name), now, mib) == 0
+        assert pace.reserve(caller(role, name), now, mib) == 0
 
 
 def test_a_user_has_so_many_streams(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(authorizer, "REFUSAL_S", 0.0)
+    monkeypatch.setattr(authorizer, "REJECTION_DELAY_S", 0.0)
 
     async def test() -> None:
         manager = Manager(*ROWS)

@@ -34,8 +34,8 @@ def issued(role: Role, name: str, serial: int = 1) -> IssuedIdentity:
     """An identity whose certificate isn't checked."""
     return IssuedIdentity(
         uri=Identity(cluster_id=CLUSTER, role=role, name=name).uri,
-        begins_ns=0,
-        expires_ns=WALL_NS,
+        starts_at_ns=0,
+        expires_at_ns=WALL_NS,
         certificate=b"",
         roots=b"",
         authority_serial=serial,
@@ -43,7 +43,7 @@ def issued(role: Role, name: str, serial: int = 1) -> IssuedIdentity:
 
 
 def founded(*rows: Object) -> MemoryStore:
-    return MemoryStore(authority.found(CLUSTER, WALL_NS, IDS), *rows)
+    return MemoryStore(authority.create_authority(CLUSTER, WALL_NS, IDS), *rows)
 
 
 def join(store: MemoryStore, key: str, name: str) -> Node:
@@ -81,11 +81,11 @@ def test_a_name_is_one_node_s() -> None:
 def test_a_removed_node_is_refused_and_can_not_join_with_its_key() -> None:
     store = founded()
     row = join(store, KEY, "w1")
-    request = RemoveNodeRequest(request_id="r", ref="w1", is_forced=True)
+    request = RemoveNodeRequest(request_id="r", ref="w1", force=True)
     store.do(lambda tx: remove_node(tx, request))
     refusal = store.tables.get(Revocation, identity_id(Role.WORKER, row.id))
     assert refusal is not None
-    assert refusal.expires_ns == WALL_NS
+    assert refusal.expires_at_ns == WALL_NS
     with pytest.raises(CallError, match="join with a new key") as caught:
         join(store, KEY, "w1")
     assert REMOVED in caught.value.details
@@ -108,23 +108,23 @@ def test_a_manager_that_was_demoted_comes_back_with_another_key() -> None:
 def test_a_certificate_that_has_expired_by_the_database_s_time_alone_is_refused() -> None:
     """A leader's clock was ahead, and the database's time has been since."""
     store = founded(node("n1"))
-    expired = replace(issued(Role.MANAGER, "n1"), expires_ns=0)
+    expired = replace(issued(Role.MANAGER, "n1"), expires_at_ns=0)
     store.do(lambda tx: joining.admit_manager(tx, expired, KEY))
     store.do(lambda tx: joining.revoke(tx, NodeId("n1"), (Role.MANAGER,), "demoted"))
     refusal = store.tables.get(Revocation, "manager/n1")
     assert refusal is not None
-    assert refusal.expires_ns > joining.LONGEST_LIFE_NS
+    assert refusal.expires_at_ns > joining.MAX_LIFETIME_NS
 
 
 def test_refusals_go_when_the_certificates_have_expired() -> None:
     # The database's clock of these tests is at a few nanoseconds.
-    store = founded(node("n1"), Revocation(id="worker/old", expires_ns=1, reason="gone"))
+    store = founded(node("n1"), Revocation(id="worker/old", expires_at_ns=1, reason="gone"))
     store.do(lambda tx: joining.revoke(tx, NodeId("n1"), (Role.WORKER,), "gone"))
     assert [row.id for row in store.tables.all(Revocation)] == ["worker/n1"]
 
 
 def test_an_old_root_goes_when_every_node_has_its_new_certificate() -> None:
-    of = authority.found(CLUSTER, WALL_NS, IDS)
+    of = authority.create_authority(CLUSTER, WALL_NS, IDS)
     rotating = authority.with_new_root(of, WALL_NS, IDS)
     store = MemoryStore(rotating, node("n1"), node("n2", control_address="10.0.0.2:7410"))
 
@@ -139,10 +139,10 @@ def test_an_old_root_goes_when_every_node_has_its_new_certificate() -> None:
     directive = directive_for(store.tables, NodeId("n1"))
     assert directive is not None
     assert directive.authority_serial == 2
-    assert rotation.outdated(store.tables, present()) == ("n1", "n2")
+    assert rotation.outdated_node_names(store.tables, present()) == ("n1", "n2")
     renew(Role.WORKER, "n1")
     renew(Role.WORKER, "n2")
-    assert rotation.outdated(store.tables, present()) == ("n2",)
+    assert rotation.outdated_node_names(store.tables, present()) == ("n2",)
     assert present().roots == of.certificate + rotating.certificate
     renew(Role.MANAGER, "n2")
     assert not rotation.is_rotating(present())
@@ -152,7 +152,7 @@ def test_an_old_root_goes_when_every_node_has_its_new_certificate() -> None:
 
 
 def test_a_node_that_never_comes_back_holds_a_rotation_up_until_it_is_removed() -> None:
-    of = authority.with_new_root(authority.found(CLUSTER, WALL_NS, IDS), WALL_NS, IDS)
+    of = authority.with_new_root(authority.create_authority(CLUSTER, WALL_NS, IDS), WALL_NS, IDS)
     store = MemoryStore(of, node("n1", state=NodeState.DOWN))
     store.remove(remove_node, "n1", kind=RemoveNodeRequest)
     (after,) = store.tables.all(Authority)
@@ -160,19 +160,19 @@ def test_a_node_that_never_comes_back_holds_a_rotation_up_until_it_is_removed() 
 
 
 def test_a_rotation_ends_without_a_node_that_is_down_if_an_administrator_says_so() -> None:
-    of = authority.found(CLUSTER, WALL_NS, IDS)
+    of = authority.create_authority(CLUSTER, WALL_NS, IDS)
     store = MemoryStore(of, node("n1", state=NodeState.DOWN), node("n2"))
     with pytest.raises(CallError, match="no root CA rotation is in progress"):
-        store.do(rotation.finish_without_lost)
+        store.do(rotation.force_finish)
     rotating = authority.with_new_root(of, WALL_NS, IDS)
     store.do(lambda tx: tx.update(rotating))
     with pytest.raises(CallError, match="n2 would have to rejoin"):
-        store.do(rotation.finish_without_lost)
+        store.do(rotation.force_finish)
     own = issued(Role.WORKER, "n2", rotating.serial)
     store.do(lambda tx: joining.record_certificate(tx, own, KEY))
     (present,) = store.tables.all(Authority)
-    assert rotation.outdated(store.tables, present) == ("n1",)
-    store.do(rotation.finish_without_lost)
+    assert rotation.outdated_node_names(store.tables, present) == ("n1",)
+    store.do(rotation.force_finish)
     (present,) = store.tables.all(Authority)
     assert present.roots == rotating.certificate
 
@@ -205,7 +205,7 @@ def test_a_removed_node_is_not_back_by_what_was_under_way() -> None:
         role=NodeRole.MANAGER,
         description=row.description,
     )
-    request = RemoveNodeRequest(request_id="r", ref="w1", is_forced=True)
+    request = RemoveNodeRequest(request_id="r", ref="w1", force=True)
     store.do(lambda tx: remove_node(tx, request))
     with pytest.raises(CallError, match="was removed"):
         store.do(lambda tx: joining.renew(tx, issued(Role.WORKER, row.id), KEY))
@@ -218,7 +218,7 @@ def test_a_removed_node_is_not_back_by_what_was_under_way() -> None:
 def test_a_manager_that_was_removed_does_not_become_one_again_by_itself() -> None:
     store = founded()
     node_id = join(store, KEY, "w1").id
-    store.do(lambda tx: joining.desire_role(tx, node_id, NodeRole.MANAGER))
+    store.do(lambda tx: joining.set_desired_role(tx, node_id, NodeRole.MANAGER))
     store.do(lambda tx: joining.demote(tx, node_id, "it was removed"))
     row = store.tables.get(Node, node_id)
     assert row is not None
@@ -229,8 +229,8 @@ def test_a_manager_that_was_removed_does_not_become_one_again_by_itself() -> Non
 def test_a_token_does_not_fill_the_database(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(joining, "NODES_LIMIT", 2)
     store = founded(node("n1"))
-    joining.check_room(store.tables)
+    joining.check_node_limit(store.tables)
     store.do(lambda tx: joining.revoke(tx, NodeId("n2"), (Role.WORKER,), "it has left"))
     with pytest.raises(CallError, match="join-token worker --rotate") as caught:
-        joining.check_room(store.tables)
+        joining.check_node_limit(store.tables)
     assert caught.value.code is Code.RESOURCE_EXHAUSTED

@@ -10,7 +10,7 @@ import pytest
 
 from skep.api import codec
 from skep.domain.identity import FORWARDED, Caller, Role, current_caller, original_caller
-from skep.domain.messages.calls import AnswerBatch, Call, CallAnswer, CallBatch
+from skep.domain.messages.calls import Call, CallBatch, CallResponse, ResponseBatch
 from skep.errors import CallError, Code
 from skep.manager.identity import meter
 from skep.manager.identity.meter import UserMeter
@@ -132,7 +132,7 @@ class Pipe:
     peer, certificate = "client", b""
 
     def __init__(self, calls: Iterable[Call]) -> None:
-        self.answers: list[CallAnswer] = []
+        self.answers: list[CallResponse] = []
         self.is_read = asyncio.Event()
         self._frames: asyncio.Queue[bytes] = asyncio.Queue()
         self._frames.put_nowait(codec.encode(CallBatch(calls=tuple(calls))))
@@ -142,7 +142,7 @@ class Pipe:
 
     async def send(self, frame: bytes) -> None:
         await self.is_read.wait()
-        self.answers += codec.decode(AnswerBatch, frame).answers
+        self.answers += codec.decode(ResponseBatch, frame).responses
 
     async def close(self) -> None:
         pass

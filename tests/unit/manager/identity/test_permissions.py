@@ -42,7 +42,7 @@ def caller(role: Role, name: str, **more: Any) -> Caller:
     cluster_id = more.pop("cluster_id", CLUSTER)
     identity = Identity(cluster_id=cluster_id, role=role, name=name)
     in_an_hour = time.time_ns() + 3600 * SECOND_NS
-    own = Caller(identity=identity, serial="a1", expires_ns=in_an_hour, key=f"{name}'s")
+    own = Caller(identity=identity, serial="a1", expires_at_ns=in_an_hour, key=f"{name}'s")
     return replace(own, **more)
 
 
@@ -51,7 +51,7 @@ def recorded(role: Role, name: str, serial: int = 1) -> Certificate:
     return Certificate(
         id=identity_id(role, name),
         key=f"{name}'s",
-        expires_ns=1,
+        expires_at_ns=1,
         authority_serial=serial,
     )
 
@@ -65,7 +65,7 @@ USERS = tuple(
     )
 )
 MANAGER = caller(Role.MANAGER, "m1")
-AUTHORITY = authority.found(
+AUTHORITY = authority.create_authority(
     CLUSTER, time.time_ns(), real_env("x", cast(Any, None), cast(Any, None)).ids
 )
 ROWS: tuple[Object, ...] = (
@@ -73,10 +73,10 @@ ROWS: tuple[Object, ...] = (
     AUTHORITY,
     *USERS,
     User(id=FIRST_ADMIN, role=UserRole.ADMIN),
-    *(recorded(user.role.certified, user.id) for user in USERS),
+    *(recorded(user.role.certificate_role, user.id) for user in USERS),
     *(recorded(Role.WORKER, name) for name in ("w1", "w2")),
     *(recorded(Role.MANAGER, name) for name in ("m1", "m2")),
-    Revocation(id=identity_id(Role.WORKER, "w9"), expires_ns=1 << 62, reason="it was removed"),
+    Revocation(id=identity_id(Role.WORKER, "w9"), expires_at_ns=1 << 62, reason="it was removed"),
 )
 
 LET_IN: dict[str, Caller] = {
@@ -138,7 +138,7 @@ class Manager:
         self.store = Store(env)
         self.authorizer = Authorizer(env, self.store, CLUSTER)
         self.refused: list[tuple[str, str]] = []
-        self.authorizer.on_refused = lambda of, method, _, why: self.refused.append((method, why))
+        self.authorizer.on_denied = lambda of, method, _, why: self.refused.append((method, why))
         self.write(*rows)
 
     def write(self, *rows: Object, removed: tuple[Object, ...] = ()) -> None:
@@ -196,7 +196,7 @@ def test_the_table_says_what_roles_are_for() -> None:
     assert not any(name.startswith(("skep.v1.Control", "skep.v1.P")) for name in of(Role.WORKER))
     assert not of(Role.ADMIN) & of(Role.WORKER) - {name for name in of(Role.ADMIN) if LENT in name}
     for role in Role:
-        if not role.is_node and not role.is_person:
+        if not role.is_node and not role.is_user:
             assert {name.rpartition("/")[0] for name in of(role)} <= {"skep.v1.Identity"}
 
 
@@ -326,10 +326,10 @@ def test_a_user_who_has_made_calls_is_refused_once_the_right_to_them_is_gone(
 def test_a_certificate_expires_between_two_calls() -> None:
     async def test() -> None:
         manager, adam = Manager(*ROWS), LET_IN["admin"]
-        env: Any = SimpleNamespace(wall=lambda: adam.expires_ns - 1)
+        env: Any = SimpleNamespace(wall=lambda: adam.expires_at_ns - 1)
         manager.authorizer._env = env
         assert manager.lets(adam, "skep.v1.Control/GetCluster") == ""
-        env.wall = lambda: adam.expires_ns
+        env.wall = lambda: adam.expires_at_ns
         assert "has expired" in manager.lets(adam, "skep.v1.Control/GetCluster")
 
     run(test)
@@ -343,7 +343,7 @@ def test_a_removed_node_s_streams_end_and_those_of_a_renewed_one_go_on() -> None
         removed = Held(manager, caller(Role.WORKER, "w2"))
         await asyncio.sleep(0)
         id_ = identity_id(Role.WORKER, "w2")
-        manager.write(Revocation(id=id_, expires_ns=1 << 62, reason="it was removed"))
+        manager.write(Revocation(id=id_, expires_at_ns=1 << 62, reason="it was removed"))
         assert "it was removed" in await removed.ended()
         assert not renewed.task.done()
         renewed.task.cancel()
@@ -373,7 +373,7 @@ def test_a_manager_that_lags_behind_asks_before_it_refuses_a_node() -> None:
             assert current_caller.get() is None
             manager.write(recorded(Role.WORKER, "w3"))
 
-        manager.authorizer.get_news = get_news
+        manager.authorizer.sync_with_leader = get_news
         assert "worker w3 not found" in manager.lets(new, "skep.v1.Workers/Session")
         current_caller.set(new)
         await manager.authorizer.recognize()
@@ -410,7 +410,7 @@ def test_streams_that_a_removed_manager_has_passed_on_end_with_it() -> None:
         held = Held(manager, replace(LET_IN["admin"], forwarder=caller(Role.MANAGER, "m2")))
         await asyncio.sleep(0)
         id_ = identity_id(Role.MANAGER, "m2")
-        manager.write(Revocation(id=id_, expires_ns=1 << 62, reason="it was removed"))
+        manager.write(Revocation(id=id_, expires_at_ns=1 << 62, reason="it was removed"))
         assert "it was removed" in await held.ended()
 
     run(test)
@@ -422,7 +422,7 @@ OLD, NEW = "a" * 64, "b" * 64
 def test_managers_take_part_in_raft_with_their_present_keys_alone() -> None:
     async def test() -> None:
         manager = Manager(*ROWS)
-        refusal = manager.authorizer.why_no_peer
+        refusal = manager.authorizer.peer_denial_reason
         old, new = (caller(Role.MANAGER, "m3", key=key) for key in (OLD, NEW))
         assert refusal(old, raft_id_of(OLD), is_member=True) == ""
         assert "a different key" in refusal(old, 7, is_member=True)
@@ -432,12 +432,12 @@ def test_managers_take_part_in_raft_with_their_present_keys_alone() -> None:
         assert "is unknown" in refusal(old, raft_id_of(OLD), is_member=False)
         manager.authorizer.has_leader = lambda: False
         id_ = identity_id(Role.MANAGER, "m3")
-        revocation = Revocation(id=id_, expires_ns=1 << 62, reason="demoted", key=OLD)
+        revocation = Revocation(id=id_, expires_at_ns=1 << 62, reason="demoted", key=OLD)
         manager.write(revocation)
         assert "demoted" in refusal(old, 7, is_member=False)
         # Promoted again: managers that don't know it yet let the new key in, never the old one.
         assert refusal(new, raft_id_of(NEW), is_member=False) == ""
-        row = Certificate(id=id_, key=NEW, expires_ns=1 << 62, authority_serial=1)
+        row = Certificate(id=id_, key=NEW, expires_at_ns=1 << 62, authority_serial=1)
         manager.write(row, removed=(revocation,))
         assert "newer key" in refusal(old, raft_id_of(NEW), is_member=True)
         assert refusal(new, raft_id_of(NEW), is_member=True) == ""
@@ -448,7 +448,7 @@ def test_managers_take_part_in_raft_with_their_present_keys_alone() -> None:
 def test_an_expired_certificate_is_good_for_members_of_raft_alone() -> None:
     async def test() -> None:
         late = caller(Role.MANAGER, "m3", key=OLD, expires_ns=1)
-        refusal = Manager(*ROWS).authorizer.why_no_peer
+        refusal = Manager(*ROWS).authorizer.peer_denial_reason
         assert refusal(late, raft_id_of(OLD), is_member=True) == ""
         assert "has expired" in refusal(late, 7, is_member=False)
 

@@ -24,7 +24,7 @@ def test_a_worker_in_debt_waits_only_before_its_own_calls() -> None:
 
     def act_as(name: str) -> None:
         identity = Identity(cluster_id=ClusterId("c1"), role=Role.WORKER, name=name)
-        current_caller.set(Caller(identity=identity, serial="1", expires_ns=1 << 62))
+        current_caller.set(Caller(identity=identity, serial="1", expires_at_ns=1 << 62))
 
     async def run() -> None:
         meter = UserMeter(mock.Mock(now=lambda: now, clock=mock.Mock(sleep=sleep)))

@@ -19,13 +19,13 @@ from skep.domain.messages.control import (
     RollbackServiceRequest,
     UpdateServiceRequest,
 )
-from skep.domain.messages.session import ImageRequest, ImageResponse, RegistryLogin
+from skep.domain.messages.session import ImageRequest, ImageResponse, RegistryCredentials
 from skep.domain.rows.nodes import Node, NodeState
-from skep.domain.rows.objects import Object, Registry, Request, Service
+from skep.domain.rows.objects import IdempotencyRecord, Object, Registry, Service
 from skep.domain.spec.container import ContainerSpec, PullPolicy
 from skep.domain.spec.service import DOCKER, PROCESS, RunSpec, ServiceSpec, StackSpec, TaskSpec
 from skep.errors import CallError, Retryable
-from skep.manager.control.images import ANSWER_DEADLINE_S
+from skep.manager.control.images import RESOLVE_DEADLINE_S
 from skep.manager.control.service import Control
 from skep.manager.images.core.digests import image_of
 from skep.manager.leader.client import LeaderClient
@@ -53,10 +53,10 @@ class Nodes:
     connected: set[str] = field(default_factory=lambda: {"n1", "n2"})
     digests: dict[str, str] = field(default_factory=lambda: {"web:1": "sha256:a"})
     silent: set[str] = field(default_factory=set)
-    asked: list[tuple[str, str, RegistryLogin | None]] = field(default_factory=list)
+    asked: list[tuple[str, str, RegistryCredentials | None]] = field(default_factory=list)
     takes_s: float = 0.0
 
-    async def ask_image(self, node_id: NodeId, question: ImageRequest) -> ImageResponse:
+    async def query_image(self, node_id: NodeId, question: ImageRequest) -> ImageResponse:
         self.asked.append((node_id, question.image, question.login))
         if node_id not in self.connected:
             raise Retryable("not connected")
@@ -76,7 +76,7 @@ class Setup:
         self.nodes = Nodes(env)
         self.store = Store(env)
         self.raft = FakeRaft(self.store)
-        leader = LeaderClient(env, is_here=True, dispatcher=cast(Any, self.nodes))
+        leader = LeaderClient(env, is_leader=True, dispatcher=cast(Any, self.nodes))
         self.handlers = Control(env, self.store, leader).handlers()
         self._ids = 0
 
@@ -273,7 +273,7 @@ def test_a_request_never_runs_with_unchecked_images() -> None:
         update = setup.store.update
 
         async def evict_first(function: Any) -> Any:
-            await update(lambda tx: tx.remove(Request, "r"))
+            await update(lambda tx: tx.remove(IdempotencyRecord, "r"))
             return await update(function)
 
         cast(Any, setup.store).update = evict_first
@@ -310,7 +310,7 @@ def test_the_question_brings_the_registrys_login() -> None:
         row = Registry(id=RegistryId("g"), name="reg:5000", username="keeper", password="honey")
         await setup.put(row)
         await setup.deploy(web(), web("reg:5000/web:1", name="b"))
-        login = RegistryLogin(server="reg:5000", username="keeper", password="honey")
+        login = RegistryCredentials(server="reg:5000", username="keeper", password="honey")
         assert {image: given for _, image, given in setup.nodes.asked} == {
             "web:1": None,
             "reg:5000/web:1": login,
@@ -327,7 +327,7 @@ def test_a_node_that_says_nothing_is_waited_for_once() -> None:
             began = setup.env.now()
             service = await setup.create(web(name=name))
             took = setup.env.now() - began
-            found.append((digest(service), took < 0.5, took < ANSWER_DEADLINE_S + 0.5))
+            found.append((digest(service), took < 0.5, took < RESOLVE_DEADLINE_S + 0.5))
         # They are asked in turn: one that hangs doesn't spoil every deploy.
         assert sorted(found) == [("", False, True)] * 2 + [("sha256:a", True, True)] * 2
         assert "no node responded within 2.5 s" in "".join(

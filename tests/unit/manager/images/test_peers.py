@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from skep.domain.base import NodeId, RegistryId, pairs, replace
 from skep.domain.messages.images import PulledSources
-from skep.domain.rows.images import PORT_NOTE
+from skep.domain.rows.images import PORT_ATTRIBUTE
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Registry
 from skep.domain.rows.states import TaskState
@@ -19,7 +19,9 @@ REPOSITORY = "ghcr.io/acme/web"
 
 def keeping(number: int) -> Node:
     of = node(f"n{number}")
-    description = replace(of.description, address=f"10.0.0.{number}", notes=pairs({PORT_NOTE: "7"}))
+    description = replace(
+        of.description, address=f"10.0.0.{number}", attributes=pairs({PORT_ATTRIBUTE: "7"})
+    )
     return replace(of, description=description)
 
 

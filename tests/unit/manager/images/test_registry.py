@@ -17,10 +17,10 @@ from skep.domain.spec.service import RunSpec, ServiceSpec, TaskSpec
 from skep.domain.spec.storage import Mount, MountKind
 from skep.errors import CallError, Rejected
 from skep.manager.authorization.core.permissions import check_writes
-from skep.manager.control.core.nodes import check_content
+from skep.manager.control.core.nodes import check_data_loss
 from skep.manager.control.core.services import create_service
 from skep.manager.images.core import registry
-from skep.manager.images.core.copies import UNUSED_NS
+from skep.manager.images.core.copies import UNUSED_GRACE_NS
 from skep.manager.store.core.transaction import Transaction
 from tests.unit.manager.build import node, task
 from tests.unit.manager.control.memorystore import MemoryStore
@@ -69,15 +69,15 @@ def test_a_push_goes_to_the_node_where_it_began_or_that_has_the_stacks_images() 
 
     def found(**about: Any) -> list[str]:
         request = PushRequest(name="shop/db", **about)
-        return [each.id for each in registry.nodes_for(store.tables, request)]
+        return [each.id for each in registry.push_candidates(store.tables, request)]
 
     assert found() == found(node="n3") == ["n2", "n1"]
     assert found(node="n1") == ["n1", "n2"]
-    assert found(node="n2", full=("n2",)) == ["n1"]
+    assert found(node="n2", exclude_nodes=("n2",)) == ["n1"]
     with pytest.raises(
         CallError, match="space left for images; free up disk space on one of n1, n2"
     ):
-        found(full=("n1", "n2"))
+        found(exclude_nodes=("n1", "n2"))
     store = MemoryStore(node("n3"))
     with pytest.raises(CallError, match="no node can store images"):
         found()
@@ -88,9 +88,9 @@ def test_a_push_uses_only_what_its_user_may_read() -> None:
     rows = [image(name, "n1", digest=f"sha256:{place:064}") for place, name in enumerate(names)]
     rows[3] = replace(rows[3], copies=())
     store = MemoryStore(keeping("n1"), *rows)
-    found = registry.readable(store.tables, DORA, NodeId("n1"))
+    found = registry.reusable_digests(store.tables, DORA, NodeId("n1"))
     assert set(found) == {rows[0].digest, rows[2].digest}
-    assert len(registry.readable(store.tables, None, NodeId("n1"))) == 3
+    assert len(registry.reusable_digests(store.tables, None, NodeId("n1"))) == 3
 
 
 def test_nodes_read_what_they_keep_or_run() -> None:
@@ -123,15 +123,18 @@ def test_reports_of_nodes_are_written_and_a_full_one_loses_what_no_service_needs
     store = MemoryStore(keeping("n1"), old, new)
 
     def report(**given: Any) -> dict[str, Any]:
-        store.do(lambda tx: registry.take_report(tx, NodeId("n1"), ImageReport(**given)))
+        store.do(lambda tx: registry.apply_report(tx, NodeId("n1"), ImageReport(**given)))
         return {each.digest: each.copies[0] for each in store.tables.all(Image)}
 
     assert report(digest=old.digest, problem="no room")[old.digest].problem == "no room"
     assert report(digest=old.digest)[old.digest].is_complete
-    assert len(report(needs_room=True)) == 2, "all of it is new, by this store's clock"
-    aged = [replace(each, pushed_ns=-UNUSED_NS - place) for place, each in enumerate((old, new))]
+    assert len(report(needs_space=True)) == 2, "all of it is new, by this store's clock"
+    aged = [
+        replace(each, pushed_at_ns=-UNUSED_GRACE_NS - place)
+        for place, each in enumerate((old, new))
+    ]
     store.do(lambda tx: [tx.update(each) for each in aged])
-    assert list(report(needs_room=True)) == [old.digest]
+    assert list(report(needs_space=True)) == [old.digest]
 
 
 def test_an_image_is_removed_when_no_service_runs_it_or_could_go_back_to_it() -> None:
@@ -164,8 +167,8 @@ def test_a_service_gets_the_digest_of_the_last_push_and_nothing_from_elsewhere()
     newer = f"sha256:{'b' * 64}"
     store = MemoryStore(
         keeping("n1"),
-        image("shop/web", tag="latest", pushed_ns=1),
-        image("shop/web", tag="latest", pushed_ns=2, digest=newer),
+        image("shop/web", tag="latest", pushed_at_ns=1),
+        image("shop/web", tag="latest", pushed_at_ns=2, digest=newer),
     )
 
     def found(text: str) -> str:
@@ -208,8 +211,8 @@ def test_users_are_warned_before_the_last_copy_goes() -> None:
     (problem,) = registry.images_at_risk(store.tables, service)
     assert problem.text.endswith("is on n1, which is drained")
     with pytest.raises(CallError, match="has the last copy of image"):
-        check_content(store.tables, drained, is_forced=False)
-    check_content(store.tables, drained, is_forced=True)
+        check_data_loss(store.tables, drained, force=False)
+    check_data_loss(store.tables, drained, force=True)
 
 
 def test_a_deployer_runs_and_mounts_images_of_own_stacks_only() -> None:

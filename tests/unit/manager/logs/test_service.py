@@ -21,13 +21,13 @@ from skep.domain.messages.session import (
     LogPage,
     LogsHeader,
     LogStreamRequest,
-    LogWanted,
+    TaskLogRequest,
 )
 from skep.domain.rows.states import TaskState
 from skep.errors import CallError, Code
 from skep.manager.leader.client import LeaderClient
 from skep.manager.logs import service as readers
-from skep.manager.logs.service import READERS_LIMIT, TICK_S, LogReaders, pause_after
+from skep.manager.logs.service import READERS_LIMIT, TICK_S, LogBroker, poll_interval
 from skep.manager.store.core.transaction import Transaction
 from skep.manager.store.store import Store
 from skep.runtime.env import Env
@@ -61,7 +61,7 @@ class Sessions:
             return
         publisher = self.open[node_id][1]
         if message.logs is not None:
-            publisher.begin(self.address, message.logs)
+            publisher.start(self.address, message.logs)
         if message.logs_cancelled is not None:
             publisher.running.cancel(message.logs_cancelled.stream_id)
 
@@ -73,7 +73,7 @@ class Stage:
         self.world = world
         self.sessions = Sessions()
         self.leaders: list[LeaderClient] = []
-        self.readers: list[LogReaders] = []
+        self.readers: list[LogBroker] = []
         self.stores: list[Store] = []
         self.machines = {NodeId(name): FakeMachine() for name in ("w1", "w2")}
         self.publishers: dict[NodeId, LogPublisher] = {}
@@ -89,7 +89,7 @@ class Stage:
             leader = LeaderClient(env)
             leader.address = M1
             self.leaders.append(leader)
-            found = LogReaders(env, store, leader, CLUSTER)
+            found = LogBroker(env, store, leader, CLUSTER)
             await env.transport.listen(address, Served(streams=found.streams()))
             self.readers.append(found)
             self.stores.append(store)
@@ -102,8 +102,8 @@ class Stage:
     def elect(self, new: int | None = None) -> None:
         """From now on this manager leads, or none."""
         for place, leader in enumerate(self.leaders):
-            leader.is_here = place == new
-            leader.dispatcher = cast(Any, self.sessions) if leader.is_here else None
+            leader.is_leader = place == new
+            leader.dispatcher = cast(Any, self.sessions) if leader.is_leader else None
 
     def _rows(self, tx: Transaction) -> None:
         tx.create(service("s1", "web"))
@@ -138,14 +138,14 @@ class Stage:
                 into += [f"[{event.problem}]"] if event.problem else []
 
     def follow(self, into: list[str], **query: Any) -> asyncio.Task[None]:
-        return self.env.spawn("reader", self.read(into, is_follow=True, **query))
+        return self.env.spawn("reader", self.read(into, follow=True, **query))
 
     async def until(self, what: str, holds: Callable[[], bool], within_s: float = 20.0) -> float:
         return await self.world.eventually(what, holds, within_s=within_s)
 
     def is_idle(self) -> bool:
         """Whether no reader and no request is left."""
-        left = [each._readers.taken + len(each._opened) for each in self.readers]
+        left = [each._readers.in_use + len(each._streams) for each in self.readers]
         left += [len(publisher.running) for publisher in self.publishers.values()]
         left += [len(machine.readers) for machine in self.machines.values()]
         return not any(left)
@@ -249,8 +249,8 @@ def test_a_new_leader_goes_on_where_the_old_one_ended() -> None:
             stage.machines[NodeId("w2")].write("t-w2", 6 + number, f"{number}")
         await stage.until("the rest", lambda: len(seen) == 8, within_s=5)
         assert seen[2:] == ["before", "0", "1", "2", "3", "4"]
-        await stage.until("the old one stops", lambda: stage.readers[0]._readers.taken == 0)
-        await stage.until("the new one reads", lambda: stage.readers[1]._readers.taken == 1)
+        await stage.until("the old one stops", lambda: stage.readers[0]._readers.in_use == 0)
+        await stage.until("the new one reads", lambda: stage.readers[1]._readers.in_use == 1)
         stage.machines[NodeId("w2")].write("t-w2", 20, "after")
         await stage.until("a line of the new one", lambda: seen[8:] == ["after"], within_s=2)
         reading.cancel()
@@ -305,7 +305,7 @@ def test_a_slow_reader_makes_senders_wait_without_filling_memory() -> None:
 def stream_of(stage: Stage) -> str:
     [stream_id] = [
         stream_id
-        for stream_id, opened in stage.readers[0]._opened.items()
+        for stream_id, opened in stage.readers[0]._streams.items()
         if opened.request.node_id == "w1"
     ]
     return stream_id
@@ -324,10 +324,10 @@ def stream_of(stage: Stage) -> str:
 def test_lines_that_were_not_ordered_are_refused(changes: dict[str, Any], code: Code) -> None:
     async def body(stage: Stage) -> None:
         # The node itself is silent; another node answers, or this one for another's task.
-        stage.publishers[NodeId("w1")].begin = lambda address, request: None  # type: ignore[method-assign]
+        stage.publishers[NodeId("w1")].start = lambda address, request: None  # type: ignore[method-assign]
         seen: list[str] = []
         reading = stage.follow(seen)
-        await stage.until("requests", lambda: len(stage.readers[0]._opened) == 2)
+        await stage.until("requests", lambda: len(stage.readers[0]._streams) == 2)
         parts = {
             "format": LOGS_FORMAT,
             "cluster_id": CLUSTER,
@@ -355,7 +355,7 @@ def test_readers_are_few(monkeypatch: pytest.MonkeyPatch) -> None:
 
     async def body(stage: Stage) -> None:
         reading = [stage.follow([]) for _ in range(2)]
-        await stage.until("two", lambda: stage.readers[0]._readers.taken == 2)
+        await stage.until("two", lambda: stage.readers[0]._readers.in_use == 2)
         with pytest.raises(Unavailable, match="all 2 log readers are already in use"):
             await stage.read([])
         for each in reading:
@@ -365,11 +365,11 @@ def test_readers_are_few(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_streams_of_one_node_are_few(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(readers, "ORDERS_OF_NODE_LIMIT", 1)
+    monkeypatch.setattr(readers, "REQUESTS_PER_NODE_LIMIT", 1)
 
     async def body(stage: Stage) -> None:
         reading = stage.follow([])
-        await stage.until("one each", lambda: len(stage.readers[0]._opened) == 2)
+        await stage.until("one each", lambda: len(stage.readers[0]._streams) == 2)
         with pytest.raises(Unavailable, match="too many log streams from node w1"):
             await stage.read([])
         reading.cancel()
@@ -381,8 +381,8 @@ def test_a_worker_takes_no_more_orders_than_it_can_carry() -> None:
     async def body(stage: Stage) -> None:
         publisher = stage.publishers[NodeId("w1")]
         for number in range(REQUESTS_LIMIT + 10):
-            wanted = (LogWanted(task_id=TaskId("t-w1")),)
-            publisher.begin("127.0.0.9:1", LogStreamRequest(stream_id=str(number), tasks=wanted))
+            wanted = (TaskLogRequest(task_id=TaskId("t-w1")),)
+            publisher.start("127.0.0.9:1", LogStreamRequest(stream_id=str(number), tasks=wanted))
         assert len(publisher.running) == REQUESTS_LIMIT
         publisher.running.cancel_all()
 
@@ -404,6 +404,6 @@ def test_a_manager_that_does_not_lead_forwards_a_reader_once() -> None:
 
 
 def test_all_readers_together_take_a_part_of_the_time() -> None:
-    assert pause_after(0.001) == TICK_S
-    assert pause_after(1) == 5
-    assert pause_after(0.02) / 3 > READERS_LIMIT * 0.02
+    assert poll_interval(0.001) == TICK_S
+    assert poll_interval(1) == 5
+    assert poll_interval(0.02) / 3 > READERS_LIMIT * 0.02

@@ -18,8 +18,8 @@ from skep.domain.spec.service import StackSpec
 from skep.errors import CallError, Rejected
 from skep.manager.logs.core.selector import TAIL_LIMIT, select
 from skep.manager.logs.core.subscription import (
-    PAGES_WAITING,
-    PATIENCE_S,
+    MAX_BUFFERED_PAGES,
+    NODE_TIMEOUT_S,
     RETRY_S,
     LogSubscription,
     NodeRequest,
@@ -48,7 +48,7 @@ class Case:
         self.tables.put(row)
 
     def task(self, id_: str, node_id: str, state: TaskState = TaskState.RUNNING) -> Task:
-        row = task(id_, state, node_id=NodeId(node_id), created_ns=len(id_))
+        row = task(id_, state, node_id=NodeId(node_id), created_at_ns=len(id_))
         self.put(Task, row)
         return row
 
@@ -58,31 +58,31 @@ class Case:
 
     def look(self, passed_s: float = 0.0) -> list[NodeRequest]:
         self.now += passed_s
-        requests = self.subscription.look(self.now, self.tables, self.sessions.get)
+        requests = self.subscription.poll(self.now, self.tables, self.sessions.get)
         self.subscription.check_invariants()
         return requests
 
     def page(self, request: NodeRequest, task_id: str, first_ns: int = 0, **more: Any) -> None:
         line = LogLine(time_ns=first_ns, stream=LogStream.STDOUT, text=b"%d" % first_ns)
         page = LogPage(task_id=TaskId(task_id), lines=(line,), **more)
-        self.subscription.arrived(self.now, request, page)
+        self.subscription.on_page(self.now, request, page)
         self.subscription.check_invariants()
 
     def taken(self) -> list[str]:
         """All that goes out now."""
         found = []
-        while (out := self.subscription.take(self.now)) is not None:
+        while (out := self.subscription.next_event(self.now)) is not None:
             self.subscription.check_invariants()
             found.append(out.problem or f"{out.task_id} {out.lines[0].text.decode()}")
         return found
 
     @property
     def is_over(self) -> bool:
-        return self.subscription.is_over(self.tables)
+        return self.subscription.is_finished(self.tables)
 
 
 def opened(follow: bool = False, **request: Any) -> Case:
-    case = Case(LogsRequest(services=("web",), is_follow=follow, **request))
+    case = Case(LogsRequest(services=("web",), follow=follow, **request))
     case.task("a", "n1")
     case.task("b", "n2")
     case.open()
@@ -96,7 +96,7 @@ def test_pages_go_out_in_the_order_of_their_first_lines() -> None:
     assert one.message.stream_id != two.message.stream_id
     case.page(one, "a", 10)
     case.page(one, "a", 30)
-    assert not one.has_room
+    assert not one.has_capacity
     # The other node may still have something older.
     assert case.taken() == []
     case.page(two, "b", 20)
@@ -111,9 +111,9 @@ def test_pages_go_out_in_the_order_of_their_first_lines() -> None:
 def test_what_is_followed_goes_out_as_it_comes_and_by_turns() -> None:
     case = opened(follow=True)
     one, two = case.look()
-    for first in range(PAGES_WAITING):
+    for first in range(MAX_BUFFERED_PAGES):
         case.page(one, "a", first)
-    assert case.subscription.take(case.now) is not None
+    assert case.subscription.next_event(case.now) is not None
     case.page(two, "b", 5)
     assert case.taken() == ["b 5", "a 1"]
     assert not case.is_over
@@ -135,7 +135,7 @@ def test_a_node_without_a_session_is_waited_for_but_not_for_ever() -> None:
     [one] = case.look()
     case.page(one, "a", 1, is_last=True)
     assert case.taken() == ["a 1"]
-    assert case.look(PATIENCE_S - 0.1) == []
+    assert case.look(NODE_TIMEOUT_S - 0.1) == []
     assert case.taken() == []
     case.look(0.1)
     assert case.taken() == ["node n2 is not responding: the logs of web.1.b are unavailable"]
@@ -148,8 +148,8 @@ def test_a_node_that_stays_silent_is_given_up(is_opened: bool) -> None:
     one, two = case.look()
     case.page(one, "a", 1, is_last=True)
     if is_opened:
-        case.subscription.opened(case.now, two)
-    case.look(PATIENCE_S)
+        case.subscription.on_opened(case.now, two)
+    case.look(NODE_TIMEOUT_S)
     did = "closed the log stream" if is_opened else "is not responding"
     assert case.taken() == [f"node n2 {did}: the logs of web.1.b are unavailable", "a 1"]
     assert case.is_over
@@ -160,7 +160,7 @@ def test_time_that_the_reader_takes_is_not_the_nodes_silence() -> None:
     case = opened()
     one, two = case.look()
     for request, task_id in ((one, "a"), (two, "b")):
-        case.subscription.opened(case.now, request)
+        case.subscription.on_opened(case.now, request)
         case.page(request, task_id, 1)
     case.now += 60
     assert case.taken() == ["a 1"]
@@ -169,7 +169,7 @@ def test_time_that_the_reader_takes_is_not_the_nodes_silence() -> None:
     assert not two.is_closed
     case.page(one, "a", 2)
     assert case.taken() == ["b 1"]
-    case.look(PATIENCE_S - 0.1)
+    case.look(NODE_TIMEOUT_S - 0.1)
     assert not two.is_closed
     case.look(0.1)
     assert two.is_closed
@@ -195,11 +195,11 @@ def test_a_follower_is_told_once_and_told_nothing_when_it_is_short() -> None:
     case.taken()
     session = case.sessions.pop(NodeId("n2"))
     case.look(1)
-    case.look(PATIENCE_S)
+    case.look(NODE_TIMEOUT_S)
     words = "node n2 is not responding: the remaining logs of web.1.b are unavailable"
     assert case.taken() == [words]
     case.put(Node, node("n2", state=NodeState.DOWN))
-    case.look(PATIENCE_S)
+    case.look(NODE_TIMEOUT_S)
     assert case.taken() == []
     case.put(Node, node("n2"))
     case.sessions[NodeId("n2")] = session
@@ -230,7 +230,7 @@ def test_a_request_that_goes_on_asks_each_task_for_what_comes_after() -> None:
 
 
 def test_a_follow_of_single_tasks_ends_with_them() -> None:
-    case = Case(LogsRequest(tasks=("a",), is_follow=True))
+    case = Case(LogsRequest(tasks=("a",), follow=True))
     case.task("a", "n1")
     case.open()
     [request] = case.look()
@@ -241,7 +241,7 @@ def test_a_follow_of_single_tasks_ends_with_them() -> None:
 
 
 def test_a_stack_is_all_its_services_also_later_ones() -> None:
-    case = Case(LogsRequest(stacks=("shop",), is_follow=True))
+    case = Case(LogsRequest(stacks=("shop",), follow=True))
     shop = Stack(id=StackId("shop-id"), name="shop", spec=StackSpec(name="shop"))
     case.put(Stack, shop)
     case.put(Service, service("s1", "shop_web", stack_id=shop.id))
@@ -269,7 +269,7 @@ def ended_and_running(**request: Any) -> Case:
         ("eeeee", 2, TaskState.READY, DesiredState.READY),
         ("ffffff", 3, TaskState.FAILED, DesiredState.SHUTDOWN),
     ):
-        row = task(id_, state, desired, slot=slot, node_id=NodeId("n1"), created_ns=len(id_))
+        row = task(id_, state, desired, slot=slot, node_id=NodeId("n1"), created_at_ns=len(id_))
         case.put(Task, row)
     case.open()
     return case
@@ -283,16 +283,16 @@ def test_the_last_lines_are_those_of_what_is_there_now() -> None:
     present = {"ccc", "dddd", "eeeee"}
     assert asked(ended_and_running(tail=2)) == present
     assert asked(ended_and_running(tail=2, tasks=("a",))) == {"a", *present}
-    assert len(asked(ended_and_running(tail=2, has_replaced=True))) == 6
+    assert len(asked(ended_and_running(tail=2, include_replaced=True))) == 6
     assert len(asked(ended_and_running())) == 6
     # A reader who comes back gets nothing of the others, either.
-    case = ended_and_running(tail=2, is_follow=True)
+    case = ended_and_running(tail=2, follow=True)
     assert asked(case) == present
     left_out = []
-    while (event := case.subscription.take(case.now)) is not None:
+    while (event := case.subscription.next_event(case.now)) is not None:
         left_out.append((event.task_id or "", event.position))
     assert {task_id for task_id, _ in left_out} == {"a", "bb", "ffffff"}
-    again = ended_and_running(tail=2, is_follow=True, positions=tuple(left_out))
+    again = ended_and_running(tail=2, follow=True, positions=tuple(left_out))
     assert asked(again) == present
 
 

@@ -12,7 +12,7 @@ from skep.client.errors import ClientError, OutcomeUnknown
 from skep.domain.base import NodeId, VolumeId
 from skep.domain.messages.execution import ExecOutput
 from skep.domain.messages.files import RenewVolumeRequest
-from skep.domain.rows.objects import Volume, VolumePlace
+from skep.domain.rows.objects import Volume, VolumeLocation
 from skep.errors import CallError
 from skep.manager.resources.core.losses import lose_volumes
 from skep.manager.resources.core.volumes import renew_volume
@@ -26,7 +26,7 @@ from tests.unit.manager.nodeproxy.test_programs import M1, Echo, Stage, on_stage
 def why_unusable(stage: Stage, name: str) -> str:
     volume = stage.execs[0].store.tables.named(Volume, name)
     assert volume is not None
-    return restores.why_unusable(volume)
+    return restores.unusable_reason(volume)
 
 
 @pytest.mark.parametrize("name", ["media", "lost"])
@@ -142,15 +142,15 @@ def test_an_upload_cannot_finish_after_a_new_leader_released_its_lock(
 
 def test_each_copy_of_a_local_volume_is_held_until_it_is_restored_or_its_node_removed() -> None:
     w1, w2, volume_id = NodeId("w1"), NodeId("w2"), VolumeId("v1")
-    places = tuple(VolumePlace(service_name="web", slot=1, node_id=at) for at in (w1, w2))
+    places = tuple(VolumeLocation(service_name="web", slot=1, node_id=at) for at in (w1, w2))
     tx = Transaction(Tables(), 0)
     tx.create(
         Volume(
-            id=volume_id, name="data", places=places, restore_id="r", partly_restored_on=(w1, w2)
+            id=volume_id, name="data", locations=places, restore_id="r", partly_restored_on=(w1, w2)
         )
     )
     volume = restores.finish(tx, volume_id, "r", w2)
-    assert "--node w1" in restores.why_unusable(volume)
-    assert not restores.why_incomplete(volume, w2)
+    assert "--node w1" in restores.unusable_reason(volume)
+    assert not restores.incomplete_reason(volume, w2)
     lose_volumes(tx, node("w1"))
-    assert [restores.why_unusable(volume) for volume in tx.all(Volume)] == [""]
+    assert [restores.unusable_reason(volume) for volume in tx.all(Volume)] == [""]

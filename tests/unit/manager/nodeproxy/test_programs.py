@@ -15,12 +15,12 @@ from skep.client.errors import ClientError, NotFound, OutcomeUnknown, Refused, U
 from skep.domain.base import ClusterId, NodeId, SessionId, TaskId, VolumeId, replace
 from skep.domain.messages.execution import (
     EXEC_FORMAT,
-    ExecAnswer,
     ExecHeader,
     ExecMessage,
     ExecOutput,
     ExecSpec,
     ExecStreamRequest,
+    ExecWorkerMessage,
     ReleasePackage,
     TaskJob,
     TerminalSize,
@@ -30,21 +30,21 @@ from skep.domain.messages.execution import (
 )
 from skep.domain.messages.logs import LogStream
 from skep.domain.messages.session import LeaderMessage
-from skep.domain.rows.objects import LostPlace, Volume, VolumePlace
+from skep.domain.rows.objects import LostVolume, Volume, VolumeLocation
 from skep.domain.rows.states import TaskState
 from skep.errors import CallError, Code, Rejected
 from skep.manager.authorization.core.audit import discard
 from skep.manager.leader.client import LeaderClient
 from skep.manager.nodeproxy import programs
-from skep.manager.nodeproxy.programs import Execs
-from skep.manager.nodeproxy.task_ops import TaskJobs
-from skep.manager.nodeproxy.upgrades import Upgrades
-from skep.manager.nodeproxy.volumes import VolumeJobs
+from skep.manager.nodeproxy.programs import ExecProxy
+from skep.manager.nodeproxy.task_ops import TaskOperations
+from skep.manager.nodeproxy.upgrades import UpgradeProxy
+from skep.manager.nodeproxy.volumes import VolumeOperations
 from skep.manager.store.core.transaction import Transaction
 from skep.manager.store.store import Store
 from skep.runtime.env import Env
 from skep.runtime.env import Service as Served
-from skep.worker.requests.exec import ExecRunner, OtherWork
+from skep.worker.requests.exec import ExecRunner, OperationHandlers
 from tests.sim.environment.world import World, simulate
 from tests.unit.manager.build import node, service, task
 from tests.unit.manager.fake_raft import FakeRaft
@@ -115,8 +115,8 @@ class Stage:
 
     def __init__(self, world: World) -> None:
         self.world = world
-        self.execs: list[Execs] = []
-        self.volumes: list[VolumeJobs] = []
+        self.execs: list[ExecProxy] = []
+        self.volumes: list[VolumeOperations] = []
         self.requests: list[ExecStreamRequest] = []
         self.is_deaf = False
         self.env = world.node("client").boot()
@@ -128,7 +128,7 @@ class Stage:
             CLUSTER,
             NodeId("w1"),
             {"process": self.engine},
-            OtherWork(self.install, self.work_on, self.work_for),
+            OperationHandlers(self.install, self.work_on, self.start_operation),
         )
         self.jobs: list[VolumeJob] = []
         self.task_jobs: list[TaskJob] = []
@@ -141,7 +141,7 @@ class Stage:
         self.engine.echoes.append(echo)
         return echo
 
-    async def work_for(self, job: TaskJob) -> Echo:
+    async def start_operation(self, job: TaskJob) -> Echo:
         self.task_jobs.append(job)
         self.engine.echoes.append(Echo(exit_code=0))
         return self.engine.echoes[-1]
@@ -159,7 +159,7 @@ class Stage:
         assert message.exec is not None
         self.requests.append(message.exec)
         if not self.is_deaf:
-            self.runner.begin(M1, message.exec)
+            self.runner.start(M1, message.exec)
 
     async def begin(self) -> None:
         for number, address in enumerate((M1, M2), 1):
@@ -170,22 +170,22 @@ class Stage:
             leader = LeaderClient(env)
             leader.address = M1
             if address == M1:
-                leader.is_here, leader.dispatcher = True, cast(Any, self)
-            execs = Execs(env, store, leader, CLUSTER)
-            upgrades = Upgrades(env, store, execs, discard)
-            volumes = VolumeJobs(env, store, execs, discard)
+                leader.is_leader, leader.dispatcher = True, cast(Any, self)
+            execs = ExecProxy(env, store, leader, CLUSTER)
+            upgrades = UpgradeProxy(env, store, execs, discard)
+            volumes = VolumeOperations(env, store, execs, discard)
             streams = {
                 **execs.streams(),
                 **upgrades.streams(leader),
                 **volumes.streams(leader),
-                **TaskJobs(execs).streams(leader),
+                **TaskOperations(execs).streams(leader),
             }
             await env.transport.listen(address, Served(streams=streams))
             self.execs.append(execs)
             self.volumes.append(volumes)
 
     def is_idle(self) -> bool:
-        left = [len(each._opened) for each in self.execs] + [len(self.runner.running)]
+        left = [len(each._streams) for each in self.execs] + [len(self.runner.running)]
         return not any(left) and all(echo.is_closed for echo in self.engine.echoes)
 
 
@@ -196,13 +196,13 @@ def _rows(tx: Transaction) -> None:
     # Shared volumes are known to w1 alone, and "data" to both.
     storing = node("w1")
     notes = (("storage.shared", "ready"),)
-    tx.update(replace(storing, description=replace(storing.description, notes=notes)))
+    tx.update(replace(storing, description=replace(storing.description, attributes=notes)))
     places = tuple(
-        VolumePlace(service_name="web", slot=1, node_id=NodeId(name)) for name in ("w1", "w2")
+        VolumeLocation(service_name="web", slot=1, node_id=NodeId(name)) for name in ("w1", "w2")
     )
     tx.create(Volume(id=VolumeId("v1"), name="media", driver="shared"))
-    tx.create(Volume(id=VolumeId("v2"), name="data", places=places))
-    lost = LostPlace(service_name="web", slot=1, node_name="w9")
+    tx.create(Volume(id=VolumeId("v2"), name="data", locations=places))
+    lost = LostVolume(service_name="web", slot=1, node_name="w9")
     tx.create(Volume(id=VolumeId("v3"), name="lost", lost=(lost,)))
     tx.create(task("t1", TaskState.RUNNING, node_id="w1", slot=1))
     tx.create(task("t2", TaskState.COMPLETE, node_id="w1", slot=2))
@@ -294,7 +294,7 @@ def test_a_node_that_doesn_t_answer_is_an_error_and_runs_nothing_later() -> None
             with pytest.raises(Unavailable, match="is not responding"):
                 await cluster.tasks.exec("t1", ExecSpec(argv=("echo",)))
         for request in stage.requests:
-            stage.runner.begin(M1, request)
+            stage.runner.start(M1, request)
         await stage.world.eventually("given up", stage.is_idle, within_s=20.0)
         assert stage.engine.echoes == []
 
@@ -315,7 +315,7 @@ def test_an_order_is_its_own_node_s() -> None:
             node_id=NodeId("w2"),
             stream_id=stage.requests[0].stream_id,
         )
-        await stream.send(codec.encode(ExecAnswer(header=hello)))
+        await stream.send(codec.encode(ExecWorkerMessage(header=hello)))
         with pytest.raises(CallError) as refused:
             await stream.receive()
         assert refused.value.code is Code.PERMISSION_DENIED
@@ -460,7 +460,7 @@ def test_a_lost_volume_is_restored_where_its_task_can_run(address: str) -> None:
         # Once the client knows, so do the managers.
         [volume] = [row for row in stage.execs[0].store.tables.all(Volume) if row.name == "lost"]
         assert volume.lost == ()
-        assert [(at.slot, at.node_id) for at in volume.places] == [(1, "w1")]
+        assert [(at.slot, at.node_id) for at in volume.locations] == [(1, "w1")]
         # The node creates it for the service's engine.
         [job] = stage.jobs
         assert (job.name, job.engine) == ("lost", "process")

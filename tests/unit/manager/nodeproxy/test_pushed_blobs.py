@@ -15,7 +15,7 @@ from skep.domain.messages.execution import ExecInput, ExecMessage, ExecOutput
 from skep.domain.messages.images import Manifest, PushInput, PushOutput
 from skep.domain.rows.images import Blob
 from skep.errors import CallError
-from skep.manager.nodeproxy.images import _Recorded
+from skep.manager.nodeproxy.images import _RecordingStream
 
 
 def blob(data: bytes) -> Blob:
@@ -35,7 +35,7 @@ ESCAPE = Blob(digest="sha256:../marker", size_bytes=1)
 def push(manifests: tuple[bytes, ...], reported: tuple[Blob, ...]) -> tuple[Blob, ...]:
     """Send manifests, the last one with a tag, and return the blobs that are recorded."""
     stream, record = mock.AsyncMock(), mock.AsyncMock()
-    recorded = _Recorded(stream, "shop/web", NodeId("n1"), record)
+    recorded = _RecordingStream(stream, "shop/web", NodeId("n1"), record)
 
     async def run() -> None:
         for data in manifests:

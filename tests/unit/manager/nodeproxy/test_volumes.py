@@ -6,9 +6,9 @@ import pytest
 
 from skep.domain.base import NodeId, VolumeId
 from skep.domain.messages.execution import VolumeAction, VolumeRequest
-from skep.domain.rows.objects import LostPlace, Volume, VolumePlace
+from skep.domain.rows.objects import LostVolume, Volume, VolumeLocation
 from skep.errors import CallError
-from skep.manager.nodeproxy.volumes import nodes_with
+from skep.manager.nodeproxy.volumes import candidate_nodes
 from skep.manager.store.core.tables import Tables
 from tests.unit.manager.build import node, service
 
@@ -19,13 +19,13 @@ def test_a_lost_volume_is_not_restored_over_the_files_of_other_slots() -> None:
     volume = Volume(
         id=VolumeId("v"),
         name="data",
-        places=(VolumePlace(service_name="web", slot=2, node_id=NodeId("n1")),),
-        lost=(LostPlace(service_name="web", slot=1, node_name="n9"),),
+        locations=(VolumeLocation(service_name="web", slot=2, node_id=NodeId("n1")),),
+        lost=(LostVolume(service_name="web", slot=1, node_name="n9"),),
     )
     tables = Tables()
     for row in (node("n1"), service("web"), volume):
         tables.put(row)
     with pytest.raises(CallError, match=r"other tasks' data in volume.*restore data --empty"):
-        nodes_with(tables, volume, RESTORE)
+        candidate_nodes(tables, volume, RESTORE)
     tables.put(node("n2"))
-    assert [each.id for each in nodes_with(tables, volume, RESTORE)] == ["n2"]
+    assert [each.id for each in candidate_nodes(tables, volume, RESTORE)] == ["n2"]

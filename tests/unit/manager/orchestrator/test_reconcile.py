@@ -22,7 +22,7 @@ from skep.domain.spec.service import (
     UpdatePolicy,
 )
 from skep.manager.orchestrator.core.plan import Decision, Plan
-from skep.manager.orchestrator.core.reaper import reapable
+from skep.manager.orchestrator.core.reaper import reapable_tasks
 from skep.manager.orchestrator.core.reconcile import reconcile
 from skep.manager.orchestrator.core.snapshot import STOP_MARGIN_NS, Snapshot
 from tests.unit.manager.build import node, service, service_spec, task
@@ -110,8 +110,8 @@ def test_slots_that_were_given_up_go_before_those_that_run() -> None:
 
 def test_a_slot_is_removed_with_its_history_the_newest_last() -> None:
     tasks = [
-        running("new", 2, created_ns=9),
-        ended("old", slot=2, created_ns=1, desired_state=SHUTDOWN),
+        running("new", 2, created_at_ns=9),
+        ended("old", slot=2, created_at_ns=1, desired_state=SHUTDOWN),
         running("a"),
     ]
     assert summary(plan(web(1), tasks)) == ["old remove", "new remove"]
@@ -190,10 +190,10 @@ def test_an_evicted_attempt_is_counted_once_within_a_window() -> None:
     policy = RestartPolicy(max_attempts=2, delay_ns=0, window_ns=100 * SECOND_NS)
     at = NOW_NS - 10 * SECOND_NS
     history = [
-        ended("a", created_ns=at, desired_state=SHUTDOWN),
-        ended("b", created_ns=at + 1, attempt=1, desired_state=SHUTDOWN),
-        ended("c", created_ns=at + 2, attempt=1, desired_state=SHUTDOWN),
-        ended("d", created_ns=at + 3, attempt=1),
+        ended("a", created_at_ns=at, desired_state=SHUTDOWN),
+        ended("b", created_at_ns=at + 1, attempt=1, desired_state=SHUTDOWN),
+        ended("c", created_at_ns=at + 2, attempt=1, desired_state=SHUTDOWN),
+        ended("d", created_at_ns=at + 3, attempt=1),
     ]
     assert [t.attempt for t in plan(web(restart=policy), history).created] == [2]
     history[-1] = replace(history[-1], attempt=2)
@@ -208,7 +208,7 @@ def test_a_failure_on_a_node_that_the_task_must_leave_uses_no_attempt() -> None:
 
 def test_a_delay_under_way_goes_on_elsewhere() -> None:
     waiting = task(
-        "b", TaskState.READY, READY, node_id=N1, attempt=2, start_at_ns=NOW_NS + 5, created_ns=5
+        "b", TaskState.READY, READY, node_id=N1, attempt=2, start_at_ns=NOW_NS + 5, created_at_ns=5
     )
     history = [ended("a", desired_state=SHUTDOWN), waiting]
     [created] = plan(web(), history, node("n1", state=NodeState.DOWN)).created
@@ -255,7 +255,7 @@ def test_a_paused_or_silent_node_keeps_its_tasks() -> None:
 def test_a_replacement_waits_for_all_before_it_but_not_for_ever() -> None:
     bound_ns = (10 + 10) * SECOND_NS + STOP_MARGIN_NS  # to drain, and to end
     stopping = running("a", desired_state=SHUTDOWN)
-    new = task("b", TaskState.READY, READY, node_id=N2, created_ns=NOW_NS)
+    new = task("b", TaskState.READY, READY, node_id=N2, created_at_ns=NOW_NS)
     early = plan(web(), [stopping, new], now_ns=NOW_NS + bound_ns - 1)
     assert (early.is_empty, early.recheck_at_ns) == (True, NOW_NS + bound_ns)
     assert summary(plan(web(), [stopping, new], now_ns=NOW_NS + bound_ns)) == ["b running"]
@@ -264,7 +264,7 @@ def test_a_replacement_waits_for_all_before_it_but_not_for_ever() -> None:
 
 
 def test_two_wanted_tasks_in_one_slot_become_one() -> None:
-    made = plan(web(), [running("a", created_ns=1), running("b", created_ns=2)])
+    made = plan(web(), [running("a", created_at_ns=1), running("b", created_at_ns=2)])
     assert summary(made) == ["a shutdown"]
 
 
@@ -294,7 +294,7 @@ def test_a_slot_in_any_state_comes_to_rest_with_one_wanted_task(
             break
         for row in (*made.updated.values(), *made.created):
             assert row.id not in rows or order(row.status.state) >= order(rows[row.id].status.state)
-            rows[row.id] = replace(row, id=TaskId(f"{row.id}"), created_ns=now_ns)
+            rows[row.id] = replace(row, id=TaskId(f"{row.id}"), created_at_ns=now_ns)
         now_ns += 100 * SECOND_NS
     else:
         raise AssertionError("it never comes to rest")
@@ -323,8 +323,8 @@ def test_only_tasks_that_can_not_be_running_are_deleted(
     desired: DesiredState, state: TaskState
 ) -> None:
     placed = N1 if order(state) >= order(TaskState.ASSIGNED) else None
-    row = task("old", state, desired, node_id=placed, created_ns=1)
-    newer = [ended(f"t{n}", created_ns=2 + n, desired_state=SHUTDOWN) for n in range(5)]
+    row = task("old", state, desired, node_id=placed, created_at_ns=1)
+    newer = [ended(f"t{n}", created_at_ns=2 + n, desired_state=SHUTDOWN) for n in range(5)]
     has_ended = state in TERMINAL
     is_over = has_ended or placed is None
     up, down = node("n1"), node("n1", state=NodeState.DOWN)
@@ -335,19 +335,19 @@ def test_only_tasks_that_can_not_be_running_are_deleted(
         (None, down, desired in (SHUTDOWN, REMOVE)),
         (web(), down, desired is REMOVE or is_history),
     ):
-        gone = reapable(of, [row, *newer], {there.id: there}, 5)
+        gone = reapable_tasks(of, [row, *newer], {there.id: there}, 5)
         assert (row in gone) == expected, (of is None, there.state)
 
 
 def test_history_reaches_as_far_back_as_the_policy_has_to_remember() -> None:
-    tasks = [ended(f"t{n}", created_ns=n, desired_state=SHUTDOWN) for n in range(12)]
+    tasks = [ended(f"t{n}", created_at_ns=n, desired_state=SHUTDOWN) for n in range(12)]
     for policy, limit, kept in (
         (RestartPolicy(), 5, 5),
         (RestartPolicy(max_attempts=8), 5, 9),
         (RestartPolicy(max_attempts=1), 5, 5),
         (RestartPolicy(), 0, 1),
     ):
-        gone = reapable(web(restart=policy), tasks, {}, limit)
+        gone = reapable_tasks(web(restart=policy), tasks, {}, limit)
         assert [row.id for row in gone] == [f"t{n}" for n in range(12 - kept)]
 
 
@@ -358,11 +358,11 @@ def test_a_successor_given_up_for_a_move_is_not_started_in_the_same_pass() -> No
         revision=2,
         base_revision=1,
         policy=UpdatePolicy(order=UpdateOrder.START_FIRST),
-        started_ns=1,
+        started_at_ns=1,
     )
     of = web(revision=2, task_revision=2, update=paused)
-    old = running("old", created_ns=1, healthy_ns=1)
-    due = task("new", TaskState.READY, READY, node_id=N2, revision=2, created_ns=2)
+    old = running("old", created_at_ns=1, healthy_at_ns=1)
+    due = task("new", TaskState.READY, READY, node_id=N2, revision=2, created_at_ns=2)
     drained = node("n1", availability=Availability.DRAIN)
     assert summary(plan(of, [old, due], drained, node("n2"))) == ["new shutdown"]
 
@@ -388,17 +388,17 @@ def test_a_slot_whose_node_another_one_took_is_changing_until_it_may_have_its_ow
         revision=2,
         base_revision=1,
         policy=UpdatePolicy(parallelism=2),
-        started_ns=NOW_NS - 2,
+        started_at_ns=NOW_NS - 2,
     )
     of = web(3, revision=2, task_revision=2, update=status)
-    new: dict[str, Any] = {"revision": 2, "created_ns": NOW_NS - 1}
+    new: dict[str, Any] = {"revision": 2, "created_at_ns": NOW_NS - 1}
     waiting = TaskStatus(state=TaskState.PENDING, error="no suitable node (port in use)")
     tasks = [
-        ended("old1", state, on=N1, desired_state=SHUTDOWN, updated_ns=NOW_NS - left_ns),
+        ended("old1", state, on=N1, desired_state=SHUTDOWN, updated_at_ns=NOW_NS - left_ns),
         task("new1", TaskState.ASSIGNED, READY, slot=1, node_id=N2, **new),
         ended("old2", TaskState.SHUTDOWN, slot=2, on=N2, desired_state=SHUTDOWN),
-        task("new2", desired=READY, slot=2, **new, status=waiting, updated_ns=NOW_NS - seen_ns),
-        running("old3", 3, N3, healthy_ns=1),
+        task("new2", desired=READY, slot=2, **new, status=waiting, updated_at_ns=NOW_NS - seen_ns),
+        running("old3", 3, N3, healthy_at_ns=1),
         task("new3", TaskState.READY, READY, slot=3, node_id=N3, **new),
     ]
     nodes = {id_: node(id_) for id_ in (N1, N2, N3)}

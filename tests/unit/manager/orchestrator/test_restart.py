@@ -6,7 +6,11 @@ from skep.domain.base import SECOND_NS
 from skep.domain.rows.objects import Task, TaskStatus
 from skep.domain.rows.states import TaskState
 from skep.domain.spec.service import RestartPolicy
-from skep.manager.orchestrator.core.restart import LONGEST_PAUSE_NS, QUICK_NS, start_ns
+from skep.manager.orchestrator.core.restart import (
+    MAX_BACKOFF_NS,
+    QUICK_FAILURE_NS,
+    next_start_at_ns,
+)
 from tests.unit.manager.build import task
 
 NOW_NS = 1_000 * SECOND_NS
@@ -18,13 +22,13 @@ def ended(number: int, lived_ns: int | None = None, state: TaskState = TaskState
         f"t{number}",
         status=TaskStatus(state=state),
         attempt=number,
-        healthy_ns=None if lived_ns is None else NOW_NS - lived_ns,
-        ended_ns=NOW_NS,
+        healthy_at_ns=None if lived_ns is None else NOW_NS - lived_ns,
+        finished_at_ns=NOW_NS,
     )
 
 
 def pause_s(*chain: Task, delay_ns: int = 0) -> float:
-    at_ns = start_ns(RestartPolicy(delay_ns=delay_ns), chain, NOW_NS)
+    at_ns = next_start_at_ns(RestartPolicy(delay_ns=delay_ns), chain, NOW_NS)
     return 0.0 if at_ns is None else (at_ns - NOW_NS) / SECOND_NS
 
 
@@ -32,7 +36,7 @@ def test_quick_failures_are_retried_with_growing_pauses() -> None:
     chain = [ended(number) for number in range(12)]
     pauses = [pause_s(*chain[: count + 1]) for count in range(12)]
     assert pauses == [0, 0, 0.5, 1, 2, 4, 8, 16, 30, 30, 30, 30]
-    assert pauses[-1] * SECOND_NS == LONGEST_PAUSE_NS
+    assert pauses[-1] * SECOND_NS == MAX_BACKOFF_NS
 
 
 def test_attempts_that_are_forgotten_still_count() -> None:
@@ -41,9 +45,9 @@ def test_attempts_that_are_forgotten_still_count() -> None:
 
 def test_a_long_lived_task_resets_the_pause() -> None:
     quick = [ended(number) for number in range(8)]
-    assert pause_s(*quick, ended(8, QUICK_NS)) == 0
-    assert pause_s(*quick, ended(8, QUICK_NS - 1)) == 30
-    assert pause_s(ended(0, QUICK_NS), ended(1), ended(2)) == 0
+    assert pause_s(*quick, ended(8, QUICK_FAILURE_NS)) == 0
+    assert pause_s(*quick, ended(8, QUICK_FAILURE_NS - 1)) == 30
+    assert pause_s(ended(0, QUICK_FAILURE_NS), ended(1), ended(2)) == 0
 
 
 def test_a_stopped_task_is_not_a_quick_failure() -> None:

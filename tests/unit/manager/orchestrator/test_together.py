@@ -47,10 +47,10 @@ def work(tx: Transaction) -> None:
         is_ahead = task.status.state is TaskState.RUNNING and state is TaskState.READY
         if task.node_id is None or task.is_terminal or state is None or is_ahead:
             continue
-        healthy_ns = tx.now_ns if state is TaskState.RUNNING else task.healthy_ns
+        healthy_ns = tx.now_ns if state is TaskState.RUNNING else task.healthy_at_ns
         ended_ns = tx.now_ns if state is TaskState.SHUTDOWN else None
         status = replace(task.status, state=state, error="")
-        tx.update(replace(task, status=status, healthy_ns=healthy_ns, ended_ns=ended_ns))
+        tx.update(replace(task, status=status, healthy_at_ns=healthy_ns, finished_at_ns=ended_ns))
 
 
 def test_no_update_stops_a_task_for_room_that_another_update_takes() -> None:
@@ -143,6 +143,6 @@ def test_a_plan_is_made_again_if_it_depends_on_other_services() -> None:
     for row in (node("n1"), of, new_task("t1", TaskState.RUNNING, node_id="n1")):
         tables.put(row)
     before, now = read_snapshot(tables, of, 1), read_snapshot(tables, of, 2)
-    assert now.allows_plan_of(before)
-    before.has_room(NodeId("n1"), before.tasks[0])
-    assert not now.allows_plan_of(before)
+    assert now.can_reuse_plan(before)
+    before.has_capacity(NodeId("n1"), before.tasks[0])
+    assert not now.can_reuse_plan(before)

@@ -22,8 +22,8 @@ class SlowFile:
     async def sync(self) -> None:
         await self._disk.may_sync.wait()
 
-    async def write(self, parts: Iterable[bytes], *, is_alone: bool = False) -> None:
-        self._disk.were_alone.append(is_alone)
+    async def write(self, parts: Iterable[bytes], *, low_latency: bool = False) -> None:
+        self._disk.were_alone.append(low_latency)
         self.append(b"".join(parts))
         self._disk.syncs += 1
         await self._disk.gate.acquire()
@@ -58,7 +58,7 @@ class MemoryReader:
 class SlowDisk:
     """An in-memory disk. Each write passes `gate`; syncs without a write wait for `may_sync`."""
 
-    folder = "/data"
+    directory = "/data"
 
     def __init__(self, files: dict[str, bytes] | None = None) -> None:
         self.files = dict(files or {})
@@ -89,7 +89,7 @@ class SlowDisk:
     def remove(self, path: str) -> None:
         del self.files[path]
 
-    def set_aside(self, path: str, why: str) -> None:
+    def quarantine_file(self, path: str, reason: str) -> None:
         raise NotImplementedError
 
     async def discard(self, path: str) -> None:

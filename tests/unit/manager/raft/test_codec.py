@@ -15,15 +15,15 @@ FRAMES: tuple[codec.AnyFrame, ...] = (
     codec.Ping(),
     codec.Append(3, 2, 1, 0, (codec.Entry(1, b"x"), codec.Entry(3, b""))),
     codec.Heartbeat(3),
-    codec.AppendAnswer(3, 9, matched=True, reset=False),
+    codec.AppendResponse(3, 9, matched=True, reset=False),
     codec.VoteRequest(3, 2, 1, pre=True),
-    codec.VoteAnswer(3, pre=False),
+    codec.VoteResponse(3, pre=False),
     codec.HigherTerm(4),
     codec.TimeoutNow(4),
     codec.ReadProbe(4, 1),
-    codec.ReadAnswer(4, 1),
+    codec.ReadResponse(4, 1),
     codec.SnapshotChunk(4, 9, 3, 5, 77, 0, b"hello"),
-    codec.SnapshotAnswer(4, 9, installed=True),
+    codec.SnapshotResponse(4, 9, installed=True),
 )
 
 
@@ -99,13 +99,13 @@ def test_sizes_are_bounded() -> None:
 )
 def test_an_invalid_hello_is_refused_with_the_reason(frame: codec.AnyFrame, why: str) -> None:
     with pytest.raises(codec.FrameInvalid, match=why):
-        codec.check_hello(frame, "c", me=1, expected=7)
+        codec.validate_hello(frame, "c", me=1, expected=7)
 
 
 def test_a_valid_hello_is_accepted() -> None:
     hello = codec.Hello(codec.VERSION, "c", 7)
-    assert codec.check_hello(hello, "c", me=1, expected=7) == hello
-    assert codec.check_hello(hello, "c", me=1, expected=None) == hello
+    assert codec.validate_hello(hello, "c", me=1, expected=7) == hello
+    assert codec.validate_hello(hello, "c", me=1, expected=None) == hello
 
 
 @pytest.mark.parametrize(
@@ -113,15 +113,15 @@ def test_a_valid_hello_is_accepted() -> None:
     [
         (codec.VoteRequest(1, 2, 1, pre=False), True),
         (codec.VoteRequest(1, 2, 1, pre=True), False),
-        (codec.VoteAnswer(1, pre=False), True),
-        (codec.VoteAnswer(1, pre=True), False),
-        (codec.AppendAnswer(1, 3, matched=True, reset=False), True),
-        (codec.AppendAnswer(1, 3, matched=False, reset=True), True),
-        (codec.AppendAnswer(1, 0, matched=False, reset=False), False),
-        (codec.SnapshotAnswer(1, 3, installed=True), True),
+        (codec.VoteResponse(1, pre=False), True),
+        (codec.VoteResponse(1, pre=True), False),
+        (codec.AppendResponse(1, 3, matched=True, reset=False), True),
+        (codec.AppendResponse(1, 3, matched=False, reset=True), True),
+        (codec.AppendResponse(1, 0, matched=False, reset=False), False),
+        (codec.SnapshotResponse(1, 3, installed=True), True),
         (codec.Append(1, 1, 1, 1, ()), False),
         (codec.Heartbeat(1), False),
     ],
 )
 def test_what_others_rely_on_is_a_promise(frame: codec.AnyFrame, is_promise: bool) -> None:
-    assert codec.is_promise(frame) is is_promise
+    assert codec.requires_durability(frame) is is_promise

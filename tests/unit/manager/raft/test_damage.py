@@ -15,7 +15,7 @@ from skep.manager.raft.context import Context
 from skep.manager.raft.core import snapshot
 from skep.manager.raft.core.log import LogEntry
 from skep.manager.raft.core.model import Settings, Stats
-from skep.manager.raft.storage.journal import FOLDER, LABEL, Journal
+from skep.manager.raft.storage.journal import DIRECTORY, LABEL, Journal
 from skep.manager.raft.storage.keystore import KeyStore
 from skep.manager.raft.storage.snapshot_store import SnapshotMissing, SnapshotStore, write
 from tests.support.members import members
@@ -40,11 +40,11 @@ class Text:
     def snapshot(self) -> Iterator[bytes]:
         return iter([b"all up to ", b"here"])
 
-    def loading(self) -> Text:
+    def start_loading(self) -> Text:
         return self
 
-    def add(self, piece: bytes) -> None:
-        self.pieces.append(piece)
+    def add(self, chunk: bytes) -> None:
+        self.pieces.append(chunk)
 
     def finish(self, index: int) -> None:
         self.loaded = b"%d:" % index + b"".join(self.pieces)
@@ -119,7 +119,7 @@ def test_a_segment_that_is_missing_is_refused_unless_the_snapshot_has_all_of_it(
     async def body() -> None:
         files = await folder()
         truth = said(*await opened(SlowDisk(files)))
-        first, second, _ = sorted(path for path in files if path.startswith(FOLDER))
+        first, second, _ = sorted(path for path in files if path.startswith(DIRECTORY))
         without = {path: data for path, data in files.items() if path != first}
         assert said(*await opened(SlowDisk(without))) == truth
         without = {path: data for path, data in files.items() if path != second}

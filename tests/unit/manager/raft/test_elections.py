@@ -36,45 +36,45 @@ class Booth:
 
 def test_a_voter_asks_the_other_voters_first() -> None:
     booth = Booth(members(1, ME, 3, learners=[4]))
-    assert not booth.elections.may_stand()
+    assert not booth.elections.may_campaign()
     question = codec.VoteRequest(TERM + 1, 9, 4, pre=True)
     assert booth.sent == [(1, question), (3, question)]
-    booth.elections.receive_vote(4, codec.VoteAnswer(TERM + 1, pre=True))
-    assert not booth.engine.stand_for_election.called
-    booth.elections.receive_vote(3, codec.VoteAnswer(TERM + 1, pre=True))
-    assert booth.engine.stand_for_election.called
-    assert booth.elections.may_stand()
+    booth.elections.receive_vote(4, codec.VoteResponse(TERM + 1, pre=True))
+    assert not booth.engine.campaign.called
+    booth.elections.receive_vote(3, codec.VoteResponse(TERM + 1, pre=True))
+    assert booth.engine.campaign.called
+    assert booth.elections.may_campaign()
 
 
 def test_the_target_of_a_transfer_needs_no_promises() -> None:
     booth = Booth(members(1, ME, 3), is_target=True)
-    assert booth.elections.may_stand()
+    assert booth.elections.may_campaign()
     assert not booth.sent
 
 
 def test_no_candidate_before_the_timeout() -> None:
     booth = Booth(members(1, ME, 3), is_due=False)
-    assert not booth.elections.may_stand()
+    assert not booth.elections.may_campaign()
     assert not booth.engine.postpone_election.called
 
 
 @pytest.mark.parametrize("present", [members(1, 3, learners=[ME]), members(1, 3)])
 def test_a_learner_is_never_a_candidate(present: Members) -> None:
     booth = Booth(present, is_target=True)
-    assert not booth.elections.may_stand()
+    assert not booth.elections.may_campaign()
     assert booth.engine.postpone_election.called
     assert not booth.sent
 
 
 def test_the_only_voter_is_elected_alone() -> None:
-    assert Booth(members(ME, learners=[3])).elections.may_stand()
+    assert Booth(members(ME, learners=[3])).elections.may_campaign()
 
 
 def test_only_votes_of_voters_are_counted() -> None:
     booth = Booth(members(1, ME, 3, learners=[4]))
-    booth.elections.began(TERM)
+    booth.elections.on_candidate(TERM)
     for peer in (4, 9):
-        booth.elections.receive_vote(peer, codec.VoteAnswer(TERM, pre=False))
+        booth.elections.receive_vote(peer, codec.VoteResponse(TERM, pre=False))
     assert not booth.engine.receive_vote.called
-    booth.elections.receive_vote(1, codec.VoteAnswer(TERM, pre=False))
+    booth.elections.receive_vote(1, codec.VoteResponse(TERM, pre=False))
     booth.engine.receive_vote.assert_called_once_with(1, TERM)

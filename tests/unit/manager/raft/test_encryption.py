@@ -15,8 +15,8 @@ from skep.errors import Locked, Rejected
 from skep.manager.raft.core import encryption, records, snapshot
 from skep.manager.raft.core.encryption import NONCE_BYTES, Cipher, WrongKey
 from skep.manager.raft.core.log import Base, LogEntry
-from skep.manager.raft.storage.journal import FOLDER, LABEL
-from skep.manager.raft.storage.keystore import PATH, KeysDamaged, KeyStore, WrongUnlockKey
+from skep.manager.raft.storage.journal import DIRECTORY, LABEL
+from skep.manager.raft.storage.keystore import PATH, KeyFileCorrupt, KeyStore, WrongUnlockKey
 from skep.manager.raft.storage.snapshot_store import PATH as SNAPSHOT
 from tests.support.members import members
 from tests.unit.manager.raft.support import MemoryReader, SlowDisk, settle
@@ -37,7 +37,7 @@ class Finder:
         """Raise AssertionError if a secret is readable or two records have the same nonce."""
         for path, data in files.items():
             assert PLAIN not in data, f"{path} is readable"
-            if path.startswith(FOLDER):
+            if path.startswith(DIRECTORY):
                 self._look_at_segment(data)
 
     def _look_at_segment(self, data: bytes) -> None:
@@ -72,7 +72,7 @@ async def live(finder: Finder, lives: list[tuple[int, int, bool]]) -> None:
         assert desk.writer is not None
         desk.writer.cancel()
         copy = copy or dict(disk.files)
-        newest = max(path for path in disk.files if path.startswith(FOLDER))
+        newest = max(path for path in disk.files if path.startswith(DIRECTORY))
         data = disk.files[newest]
         if len(data) > begun[newest]:
             disk.files[newest] = data[: data.rindex(b"\xf5SKj") + lost]
@@ -100,7 +100,7 @@ def test_the_finder_finds_it(fault: str, monkeypatch: pytest.MonkeyPatch) -> Non
 
 
 def repeated(keys: KeyStore) -> tuple[str, bytes, Cipher]:
-    salt, key = bytes(32), keys._opened.keys[0]
+    salt, key = bytes(32), keys._open_ring.keys[0]
     return key.id, salt, Cipher(key.secret, salt, random.Random())
 
 
@@ -115,11 +115,11 @@ def plain_folder() -> dict[str, bytes]:
     def segment(first: int, base: Base) -> bytes:
         bodies = [records.HardState(3, 7), records.reset(base)]
         entries = [records.Appended(index, 3, PLAIN) for index in range(first, first + 3)]
-        return records.segment(owner, map(records.encode_body, [*bodies, *entries]))
+        return records.encode_segment(owner, map(records.encode_body, [*bodies, *entries]))
 
     starts = Base(1, 0, founding), Base(4, 3, founding), Base(7, 3, founding)
     files = {
-        f"{FOLDER}/{number:016d}": segment(base.index + 1, base)
+        f"{DIRECTORY}/{number:016d}": segment(base.index + 1, base)
         for number, base in enumerate(starts, start=1)
     }
     files[LABEL] = records.label(records.Opened(2, "c", 7))
@@ -145,7 +145,7 @@ def test_an_older_release_finds_a_format_that_it_does_not_know() -> None:
         disk = SlowDisk()
         await opened(disk)
         for path, data in disk.files.items():
-            if path == LABEL or path.startswith(FOLDER):
+            if path == LABEL or path.startswith(DIRECTORY):
                 found = records._record_at(data, 0)
                 assert found is not None
                 assert msgspec.msgpack.decode(found[0])["format"] == 3
@@ -192,7 +192,7 @@ def test_a_new_lock_brings_a_new_data_key_and_a_restart_drops_the_old_one() -> N
         disk = SlowDisk()
         disk.gate = asyncio.Semaphore(1_000)
         desk = await Desk(disk).open()
-        before = desk.keys.newest
+        before = desk.keys.latest_key_id
         await desk.keys.set_lock("", 1)
         await desk.write(2, 3)
         assert len(desk.segments) == 2
@@ -200,7 +200,7 @@ def test_a_new_lock_brings_a_new_data_key_and_a_restart_drops_the_old_one() -> N
             msgspec.msgpack.decode(found[0], type=records.Opened).key
             for path in desk.segments
             if (found := records._record_at(disk.files[path], 0))
-        ] == [before, desk.keys.newest]
+        ] == [before, desk.keys.latest_key_id]
         await opened(disk)
         again = await keys_of(disk)
         with pytest.raises(WrongKey, match="join it again"):
@@ -221,7 +221,7 @@ def test_damage_to_the_keys_is_not_taken_for_a_wrong_unlock_key() -> None:
             damaged = bytearray(data)
             damaged[place] ^= 0x20
             for changed in (bytes(damaged), data[:place]):
-                with pytest.raises(KeysDamaged, match=r"cannot use /data/raft/keys"):
+                with pytest.raises(KeyFileCorrupt, match=r"cannot use /data/raft/keys"):
                     await keys_of(SlowDisk({**disk.files, PATH: changed}))
 
     asyncio.run(body())
@@ -252,8 +252,8 @@ def test_any_part_of_an_encrypted_snapshot_can_be_read(
         rng = random.Random(1)
         parts = [rng.randbytes(size) for size in sizes]
         cipher = Cipher(bytes(32), bytes(32), rng)
-        data = b"".join(encryption.encrypted(parts, "k" * 16, bytes(32), cipher))
-        assert encryption.parse_head(data) == ("k" * 16, bytes(32))
+        data = b"".join(encryption.encrypt_file(parts, "k" * 16, bytes(32), cipher))
+        assert encryption.parse_header(data) == ("k" * 16, bytes(32))
         reader = encryption.DecryptingReader(MemoryReader(data), "k" * 16, cipher)
         plain = b"".join(parts)
         assert reader.size() == len(plain)

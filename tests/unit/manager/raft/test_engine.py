@@ -42,14 +42,14 @@ def test_a_missing_private_name_is_named(monkeypatch: pytest.MonkeyPatch) -> Non
 
 def test_the_shared_module_is_not_patched() -> None:
     before = dict(vars(pysyncobj.syncobj))
-    copy = pinned.private_copy()
+    copy = pinned.load_private_copy()
     copy.random = object()  # type: ignore[attr-defined]
     assert copy is not pysyncobj.syncobj
     assert dict(vars(pysyncobj.syncobj)) == before
 
 
 def test_the_engines_numbers_are_the_ones_we_use() -> None:
-    types = pinned.private_copy()._COMMAND_TYPE
+    types = pinned.load_private_copy()._COMMAND_TYPE
     assert (bytes([types.REGULAR]), bytes([types.NO_OP])) == (COMMAND, NOTHING)
     assert pysyncobj.FAIL_REASON.SUCCESS == 0
 

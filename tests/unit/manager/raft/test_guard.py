@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from skep.manager.raft.core import guard
-from skep.manager.raft.core.codec import Append, AppendAnswer, Entry, VoteRequest
-from skep.manager.raft.core.guard import Mismatch, Present, Take
+from skep.manager.raft.core.codec import Append, AppendResponse, Entry, VoteRequest
+from skep.manager.raft.core.guard import Accept, Mismatch, Present
 from skep.manager.raft.core.log import Log, LogEntry
 from tests.support.members import members
 from tests.unit.manager.raft.test_log import log_of
@@ -28,7 +28,7 @@ def entry(index: int, term: int) -> LogEntry:
 
 
 def test_new_entries_are_taken() -> None:
-    assert guard.check_append(log_of(1), 1, append((2, 1), 1, 2, commit=3)) == Take(
+    assert guard.check_append(log_of(1), 1, append((2, 1), 1, 2, commit=3)) == Accept(
         2, 1, (entry(3, 1), entry(4, 2)), 3
     )
 
@@ -44,12 +44,12 @@ def test_a_heartbeat_behind_the_last_entry_truncates_nothing() -> None:
 
 def test_only_what_is_missing_is_passed_on() -> None:
     verdict = guard.check_append(log_of(1, 1), 1, append((1, 0), 1, 1, 1, commit=9))
-    assert verdict == Take(3, 1, (entry(4, 1),), 4)
+    assert verdict == Accept(3, 1, (entry(4, 1),), 4)
 
 
 def test_a_conflict_truncates_from_the_conflict_on() -> None:
     verdict = guard.check_append(log_of(1, 2, 2), 2, append((1, 0), 1, 3))
-    assert verdict == Take(2, 1, (entry(3, 3),), 0)
+    assert verdict == Accept(2, 1, (entry(3, 3),), 0)
 
 
 def test_a_commit_index_never_passes_what_the_message_matched() -> None:
@@ -84,7 +84,7 @@ def test_compacted_entries_count_as_present() -> None:
     log = cut(log_of(1, 1, 1, 2), 4)
     assert guard.check_append(log, 5, append((1, 0), 1)) == Present(5, 0)
     assert guard.check_append(log, 5, append((1, 0), 1, 1, 1)) == Present(4, 0)
-    assert guard.check_append(log, 5, append((1, 0), 1, 1, 1, 2, 2, commit=6)) == Take(
+    assert guard.check_append(log, 5, append((1, 0), 1, 1, 1, 2, 2, commit=6)) == Accept(
         5, 2, (entry(6, 2),), 6
     )
 
@@ -112,19 +112,19 @@ SIGN_OF_LIFE = 0, False, False
 @pytest.mark.parametrize(
     ("answer", "believed"),
     [
-        (AppendAnswer(1, 5, matched=True, reset=False), (5, True, False)),
-        (AppendAnswer(1, 6, matched=True, reset=True), (6, True, True)),
-        (AppendAnswer(1, 7, matched=True, reset=False), SIGN_OF_LIFE),
-        (AppendAnswer(1, 3, matched=False, reset=True), (3, False, True)),
-        (AppendAnswer(1, 99, matched=False, reset=True), (6, False, True)),
-        (AppendAnswer(1, 0, matched=False, reset=True), (1, False, True)),
-        (AppendAnswer(1, 3, matched=False, reset=False), SIGN_OF_LIFE),
+        (AppendResponse(1, 5, matched=True, reset=False), (5, True, False)),
+        (AppendResponse(1, 6, matched=True, reset=True), (6, True, True)),
+        (AppendResponse(1, 7, matched=True, reset=False), SIGN_OF_LIFE),
+        (AppendResponse(1, 3, matched=False, reset=True), (3, False, True)),
+        (AppendResponse(1, 99, matched=False, reset=True), (6, False, True)),
+        (AppendResponse(1, 0, matched=False, reset=True), (1, False, True)),
+        (AppendResponse(1, 3, matched=False, reset=False), SIGN_OF_LIFE),
     ],
 )
 def test_a_leader_whose_last_entry_is_5_believes(
-    answer: AppendAnswer, believed: tuple[int, bool, bool]
+    answer: AppendResponse, believed: tuple[int, bool, bool]
 ) -> None:
-    checked = guard.check_append_answer(5, answer)
+    checked = guard.check_append_response(5, answer)
     assert (checked.next_index, checked.matched, checked.reset) == believed
 
 
@@ -147,7 +147,7 @@ def test_a_candidates_log_must_be_up_to_date(last: tuple[int, int], is_enough: b
 def test_a_vote_is_promised_only_without_contact_to_a_leader(
     term: int, seen_s_ago: float, is_promised: bool
 ) -> None:
-    promised = guard.may_promise_vote(
+    promised = guard.may_grant_pre_vote(
         log_of(1),
         5,
         VoteRequest(term, 2, 1, pre=True),
@@ -163,9 +163,9 @@ def test_a_voter_counts_once_and_only_for_the_open_election() -> None:
     assert ballot.count(1, 3, five)
     assert not ballot.count(1, 3, five)
     assert not ballot.count(2, 2, five)
-    assert not ballot.is_won(others=4)
+    assert not ballot.is_won(other_voters=4)
     assert ballot.count(2, 3, five)
-    assert ballot.is_won(others=4)
+    assert ballot.is_won(other_voters=4)
     ballot.open(4, five)
     assert ballot.count(1, 4, five)
 
@@ -200,7 +200,7 @@ def test_a_majority_of_all(peers: int, needed: int) -> None:
 def committed(proposed: int, durable: int, *, current: int = 2, term: int = 2) -> int:
     """A leader whose entries 2 to 6 have the terms 1, 1, 2, 2, 2."""
     log = log_of(1, 1, 2, 2, 2)
-    return guard.own_entries_counted(
+    return guard.durable_commit_index(
         log, proposed=proposed, current=current, durable=durable, term=term
     )
 

@@ -17,7 +17,7 @@ from skep.manager.raft.core.members import encode
 from skep.manager.raft.core.model import DiskFailed, Settings, Stats
 from skep.manager.raft.core.records import JournalCorrupt
 from skep.manager.raft.storage import journal as journal_module
-from skep.manager.raft.storage.journal import FOLDER, LABEL, Journal
+from skep.manager.raft.storage.journal import DIRECTORY, LABEL, Journal
 from skep.manager.raft.storage.keystore import KeyStore
 from tests.support.members import members
 from tests.unit.manager.raft.support import FakeEnv, SlowDisk, settle
@@ -54,7 +54,7 @@ class Desk:
 
     @property
     def segments(self) -> list[str]:
-        return [path for path in sorted(self.disk.files) if path.startswith(FOLDER)]
+        return [path for path in sorted(self.disk.files) if path.startswith(DIRECTORY)]
 
     def replayed(self) -> records.Replay:
         replay = records.Replay(
@@ -270,8 +270,10 @@ def test_a_clean_stop_seals_the_journal() -> None:
 def test_a_journal_of_format_1_goes_on_as_segments() -> None:
     async def test(_: Desk) -> None:
         old = records.Opened(1, "c", 7), records.Reset(1, 0), records.Appended(2, 1, b"2")
-        data = b"".join(records.batch([records.encode_body(record) for record in old], 0))
-        data += b"".join(records.batch([records.encode_body(records.HardState(3, 9))], len(data)))
+        data = b"".join(records.encode_batch([records.encode_body(record) for record in old], 0))
+        data += b"".join(
+            records.encode_batch([records.encode_body(records.HardState(3, 9))], len(data))
+        )
         disk = SlowDisk({LABEL: data})
         identities = set()
         for _life in range(2):

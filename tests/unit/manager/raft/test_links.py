@@ -12,21 +12,21 @@ from skep.manager.raft.context import Tasks
 from skep.manager.raft.core.codec import (
     VERSION,
     AnyFrame,
-    AppendAnswer,
+    AppendResponse,
     Heartbeat,
     Hello,
     Refused,
-    VoteAnswer,
+    VoteResponse,
     encode,
 )
-from skep.manager.raft.core.members import Member, in_order
+from skep.manager.raft.core.members import Member, sorted_members
 from skep.manager.raft.core.model import Settings
 from skep.runtime.env import real_env
 from tests.unit.manager.raft.support import settle
 from tests.unit.manager.streams import FakeStream
 
 DEADLINE_S = 60.0
-FRAME = VoteAnswer(1, pre=False)
+FRAME = VoteResponse(1, pre=False)
 
 
 class Desk:
@@ -40,7 +40,7 @@ class Desk:
         env = real_env("m1", cast(Any, None), cast(Any, None))
         tasks = Tasks(env, self.errors.append)
         context: Any = SimpleNamespace(env=env, cluster="c", me=1, settings=Settings(), tasks=tasks)
-        members = in_order(Member(n, "a", True, f"n{n}", f"m{n}", "c") for n in (1, 2))
+        members = sorted_members(Member(n, "a", True, f"n{n}", f"m{n}", "c") for n in (1, 2))
         journal: Any = SimpleNamespace(
             identity="j", log=SimpleNamespace(members=members), when_durable=self.promises.append
         )
@@ -49,11 +49,11 @@ class Desk:
             blocked=lambda peer: None,
             lost=lambda peer: None,
             received=lambda peer, frame: self.received.put_nowait(frame),
-            dismissed=lambda why: None,
-            why_refused=lambda caller, raft_id, is_member: "",
+            evicted=lambda why: None,
+            rejection_reason=lambda caller, raft_id, is_member: "",
         )
         self.links = Links(context, cast(Any, None), journal, hooks)
-        self.serving = env.spawn("link", self.links._take(self.stream))
+        self.serving = env.spawn("link", self.links._accept(self.stream))
 
     async def connect(self) -> None:
         """Have manager 2 say hello and send FRAME."""
@@ -79,11 +79,11 @@ def with_link(test: Callable[[Desk], Coroutine[Any, Any, None]]) -> None:
 
 def test_frames_of_a_removed_manager_are_ignored() -> None:
     async def test(desk: Desk) -> None:
-        desk.links.dismiss((2,))
+        desk.links.evict((2,))
         desk.stream.deliver_bytes(encode(FRAME))
         await desk.close()
         assert desk.received.empty()
-        refused = Refused(desk.links._why_refused(2, ""), is_final=True)
+        refused = Refused(desk.links._rejection_reason(2, ""), is_final=True)
         assert encode(refused) in desk.stream.sent
 
     with_link(test)
@@ -91,7 +91,7 @@ def test_frames_of_a_removed_manager_are_ignored() -> None:
 
 def test_promises_wait_for_the_disk_and_other_frames_do_not() -> None:
     async def test(desk: Desk) -> None:
-        promise = AppendAnswer(1, 3, matched=True, reset=False)
+        promise = AppendResponse(1, 3, matched=True, reset=False)
         desk.links.send(2, promise)
         desk.links.send(2, Heartbeat(1))
         await settle()

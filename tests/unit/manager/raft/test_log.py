@@ -62,7 +62,7 @@ def configured(log: Log, members: Members) -> None:
 def test_the_members_are_the_newest_ones_in_the_log() -> None:
     one, two, three = members(1), members(1, 2), members(1, 2, 3)
     log = log_of(1)
-    log.found(one)
+    log.set_initial_members(one)
     assert (log.members, log.members_index) == (one, 1)
     configured(log, two)
     log.add(LogEntry(b"x", 4, 1))
@@ -77,7 +77,7 @@ def test_the_members_are_the_newest_ones_in_the_log() -> None:
 
 def test_members_survive_compaction() -> None:
     log = log_of(1)
-    log.found(members(1))
+    log.set_initial_members(members(1))
     configured(log, members(1, 2))
     log.add(LogEntry(b"x", 4, 1))
     configured(log, members(1, 2, 3))
@@ -90,7 +90,7 @@ def test_members_survive_compaction() -> None:
 
 def test_a_snapshot_replaces_the_members_unless_it_has_none() -> None:
     log = log_of(1)
-    log.found(members(1))
+    log.set_initial_members(members(1))
     log.reset(Base(9, 2, members(1, 2)))
     assert (log.members, log.members_index) == (members(1, 2), 9)
     log.reset(Base(12, 2))
@@ -99,5 +99,5 @@ def test_a_snapshot_replaces_the_members_unless_it_has_none() -> None:
 
 def test_founding_members_count_only_if_the_log_has_none() -> None:
     log = Log(Base(5, 1, members(1, 2)))
-    log.found(members(1))
+    log.set_initial_members(members(1))
     assert log.members == members(1, 2)

@@ -22,7 +22,7 @@ def test_members_are_the_same_after_encoding() -> None:
 def test_a_new_member_is_added_as_a_learner() -> None:
     grown = rules.with_learner(members(1, 3), member(2))
     assert grown == members(1, 3, learners=[2])
-    assert rules.changed(grown, 2, is_voter=True) == members(1, 2, 3)
+    assert rules.with_changes(grown, 2, is_voter=True) == members(1, 2, 3)
 
 
 def test_adding_a_member_again_changes_nothing() -> None:
@@ -61,7 +61,7 @@ def test_removals_that_are_refused() -> None:
 def test_every_change_is_one_step() -> None:
     first = members(1, 2)
     second = rules.with_learner(first, member(3))
-    third = rules.changed(rules.changed(second, 1, journal="a"), 3, is_voter=True)
+    third = rules.with_changes(rules.with_changes(second, 1, journal="a"), 3, is_voter=True)
     fourth = rules.without(third, 1)
     steps = [first, second, third, fourth]
     assert all(rules.is_one_step(before, after) for before, after in pairwise(steps))
@@ -94,7 +94,7 @@ def test_remaining_members_must_be_able_to_commit(
 
 def test_managers_that_are_refused_for_good() -> None:
     three = Members((member(1), member(2, journal="old"), member(3, is_voter=False)))
-    assert "was removed" in rules.why_refused(three, (9,), 9, "any")
-    assert "disk was replaced or wiped" in rules.why_refused(three, (), 2, "new")
+    assert "was removed" in rules.rejection_reason(three, (9,), 9, "any")
+    assert "disk was replaced or wiped" in rules.rejection_reason(three, (), 2, "new")
     for raft_id, journal in ((1, "new"), (2, "old"), (2, ""), (3, "new"), (4, "new")):
-        assert not rules.why_refused(three, (9,), raft_id, journal)
+        assert not rules.rejection_reason(three, (9,), raft_id, journal)

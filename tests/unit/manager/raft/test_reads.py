@@ -10,7 +10,7 @@ from unittest import mock
 import pytest
 
 from skep.manager.raft.consensus.reads import Reads
-from skep.manager.raft.core.codec import AnyFrame, ReadAnswer, ReadProbe
+from skep.manager.raft.core.codec import AnyFrame, ReadProbe, ReadResponse
 from skep.manager.raft.core.log import Base, Log
 from skep.manager.raft.core.model import NotLeader, Settings
 from tests.support.members import members
@@ -39,7 +39,7 @@ class Desk:
         self.journal.log = Log(Base(1, 0, members(ME, *others)))
 
     def confirm(self, peer: int, round_: int) -> None:
-        self.reads.receive_answer(peer, ReadAnswer(TERM, round_))
+        self.reads.receive_response(peer, ReadResponse(TERM, round_))
 
 
 def with_reads(test: Callable[[Desk], Coroutine[Any, Any, None]], *others: int) -> None:

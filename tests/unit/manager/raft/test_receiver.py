@@ -27,20 +27,20 @@ def leader(*, is_leader: bool = True) -> Any:
 
 
 def answer(term: int) -> codec.AnyFrame:
-    return codec.AppendAnswer(term, 8, matched=True, reset=False)
+    return codec.AppendResponse(term, 8, matched=True, reset=False)
 
 
 @pytest.mark.parametrize("term", [TERM - 1, TERM + 1])
 def test_an_append_answer_of_another_term_is_ignored(term: int) -> None:
     engine = leader()
     receiver(engine)[0].receive(PEER, answer(term))
-    assert not engine.receive_append_answer.called
+    assert not engine.receive_append_response.called
 
 
 def test_an_append_answer_of_the_present_term_counts() -> None:
     engine = leader()
     receiver(engine)[0].receive(PEER, answer(TERM))
-    engine.receive_append_answer.assert_called_once_with(PEER, 8, matched=True, reset=False)
+    engine.receive_append_response.assert_called_once_with(PEER, 8, matched=True, reset=False)
 
 
 def test_an_answer_of_a_later_term_ends_leadership() -> None:
@@ -52,13 +52,13 @@ def test_an_answer_of_a_later_term_ends_leadership() -> None:
 def test_a_follower_ignores_answers() -> None:
     engine = leader(is_leader=False)
     receiver(engine)[0].receive(PEER, answer(TERM))
-    assert not engine.receive_append_answer.called
+    assert not engine.receive_append_response.called
 
 
 @pytest.mark.parametrize("term", [TERM - 1, TERM + 1])
 def test_a_read_confirmed_in_another_term_is_not_confirmed(term: int) -> None:
     node, reads, _ = receiver(leader())
-    node.receive(PEER, cast("codec.AnyFrame", codec.ReadAnswer(term, 1)))
-    assert not reads.receive_answer.called
-    node.receive(PEER, cast("codec.AnyFrame", codec.ReadAnswer(TERM, 1)))
-    assert reads.receive_answer.called
+    node.receive(PEER, cast("codec.AnyFrame", codec.ReadResponse(term, 1)))
+    assert not reads.receive_response.called
+    node.receive(PEER, cast("codec.AnyFrame", codec.ReadResponse(TERM, 1)))
+    assert reads.receive_response.called

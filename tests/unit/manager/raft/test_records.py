@@ -29,7 +29,7 @@ BATCHES: Story = [
 def written(story: Story, data: bytes = b"") -> bytes:
     """Append these batches."""
     for batch in story:
-        data += b"".join(records.batch(map(records.encode_body, batch), len(data)))
+        data += b"".join(records.encode_batch(map(records.encode_body, batch), len(data)))
     return data
 
 
@@ -39,7 +39,9 @@ def begun(base: Base | None = None) -> bytes:
 
 def opening(hard_state: HardState, base: Base) -> bytes:
     """A segment without entries."""
-    return records.segment(OPENED, map(records.encode_body, (hard_state, records.reset(base))))
+    return records.encode_segment(
+        OPENED, map(records.encode_body, (hard_state, records.reset(base)))
+    )
 
 
 def whole() -> tuple[bytes, list[int]]:
@@ -84,7 +86,7 @@ def test_a_journal_says_what_was_recorded() -> None:
     replay, size = read(data)
     assert size == len(data)
     assert replay.opened == OPENED
-    assert replay.begins_at == 2
+    assert replay.base_index == 2
     assert summary(replay)[:2] == (3, None)
     assert [(entry.index, entry.command) for entry in replay.log.entries[1:]] == [
         (3, b"third"),
@@ -213,7 +215,7 @@ def segments() -> list[bytes]:
 
 def test_segments_go_on_from_each_other() -> None:
     replay, _ = read(*segments())
-    assert replay.begins_at == 7
+    assert replay.base_index == 7
     assert (replay.term, replay.voted_for) == (4, 7)
     commands = [entry.command for entry in replay.log.entries[1:]]
     assert commands == [b"third", b"fourth", b"another fifth", b"another sixth"]

@@ -10,7 +10,12 @@ import pytest
 from skep.manager.raft.core import snapshot
 from skep.manager.raft.core.codec import SnapshotChunk
 from skep.manager.raft.core.log import Base
-from skep.manager.raft.core.snapshot import Assembly, Decoder, Received, SnapshotCorrupt
+from skep.manager.raft.core.snapshot import (
+    ChunkAssembler,
+    Decoder,
+    ReceivedSnapshot,
+    SnapshotCorrupt,
+)
 from tests.support.members import members
 
 BASE = Base(9, 3, members(1, 2, learners=[3]))
@@ -23,7 +28,7 @@ def decoded(data: bytes, part_bytes: int = 1_000) -> tuple[Base, list[bytes]]:
     pieces: list[bytes] = []
     for start in range(0, len(data), part_bytes):
         pieces += decoder.feed(data[start : start + part_bytes])
-    return decoder.end(), pieces
+    return decoder.finish(), pieces
 
 
 @pytest.mark.parametrize("part_bytes", [1, 7, 64, 1_000])
@@ -65,10 +70,10 @@ def chunks(data: bytes = FILE, index: int = 9, size: int = 30) -> list[SnapshotC
 
 
 def test_pieces_make_the_whole() -> None:
-    assembly = Assembly(1_000)
+    assembly = ChunkAssembler(1_000)
     *most, last = [assembly.add(1, chunk) for chunk in chunks()]
     assert most == [None] * len(most)
-    assert isinstance(last, Received)
+    assert isinstance(last, ReceivedSnapshot)
     assert (last.index, last.term) == (9, 3)
     assert b"".join(last.parts()) == FILE
 
@@ -77,16 +82,16 @@ def test_what_has_come_is_checked_before_it_is_a_file() -> None:
     damaged = bytearray(FILE)
     damaged[50] ^= 1
     for received in (
-        Received(9, 3, 0, (bytes(damaged),)),
-        Received(9, 3, 0, (FILE[:-1],)),
-        Received(8, 3, 0, (FILE,)),
+        ReceivedSnapshot(9, 3, 0, (bytes(damaged),)),
+        ReceivedSnapshot(9, 3, 0, (FILE[:-1],)),
+        ReceivedSnapshot(8, 3, 0, (FILE,)),
     ):
         with pytest.raises(SnapshotCorrupt):
             list(received.parts())
 
 
 def test_a_lost_chunk_is_noticed_at_the_next_one() -> None:
-    assembly = Assembly(1_000)
+    assembly = ChunkAssembler(1_000)
     first, _, third, fourth, *_ = chunks()
     assert assembly.add(1, first) is None
     assert isinstance(assembly.add(1, third), str)
@@ -94,7 +99,7 @@ def test_a_lost_chunk_is_noticed_at_the_next_one() -> None:
 
 
 def test_pieces_of_another_sender_or_snapshot_do_not_mix() -> None:
-    assembly = Assembly(1_000)
+    assembly = ChunkAssembler(1_000)
     first, second, *_ = chunks()
     assembly.add(1, first)
     assert isinstance(assembly.add(2, second), str)
@@ -103,15 +108,15 @@ def test_pieces_of_another_sender_or_snapshot_do_not_mix() -> None:
 
 
 def test_it_starts_over_with_a_first_piece() -> None:
-    assembly = Assembly(1_000)
+    assembly = ChunkAssembler(1_000)
     assembly.add(1, chunks()[0])
-    assert isinstance([assembly.add(1, chunk) for chunk in chunks()][-1], Received)
+    assert isinstance([assembly.add(1, chunk) for chunk in chunks()][-1], ReceivedSnapshot)
 
 
 def test_a_wrong_size_is_refused() -> None:
-    assert isinstance(Assembly(99).add(1, chunks()[0]), str)
+    assert isinstance(ChunkAssembler(99).add(1, chunks()[0]), str)
     too_long = SnapshotChunk(5, 9, 3, 10, 0, 0, bytes(11))
-    assert isinstance(Assembly(1_000).add(1, too_long), str)
+    assert isinstance(ChunkAssembler(1_000).add(1, too_long), str)
 
 
 # ----------------------------------------------------------------------------- the one before
@@ -137,10 +142,10 @@ def test_a_file_of_format_1_is_read_and_refused_where_it_is_damaged() -> None:
 
 
 def test_a_bare_state_of_an_older_release_is_accepted() -> None:
-    received = Received(9, 3, zlib.crc32(b"a state"), (b"a st", b"ate"))
+    received = ReceivedSnapshot(9, 3, zlib.crc32(b"a state"), (b"a st", b"ate"))
     assert decoded(b"".join(received.parts())) == (Base(9, 3), [b"a state"])
     with pytest.raises(SnapshotCorrupt):
-        list(Received(9, 3, 1, (b"a st", b"ate")).parts())
+        list(ReceivedSnapshot(9, 3, 1, (b"a st", b"ate")).parts())
 
 
 def test_an_older_release_refuses_a_file_instead_of_a_state() -> None:

@@ -30,8 +30,8 @@ def test_a_crowd_that_fits_nowhere_is_looked_at_in_parts() -> None:
     stage.create(spec("small", placement=Placement(constraints=("node.labels.disk == ssd",))))
     stage.settle()
     with (
-        mock.patch("skep.manager.scheduler.actor.LOOKED_AT_LIMIT", 4),
-        mock.patch("skep.manager.scheduler.actor.CORRECTED_LIMIT", 2),
+        mock.patch("skep.manager.scheduler.actor.TASKS_PER_PASS", 4),
+        mock.patch("skep.manager.scheduler.actor.MESSAGE_UPDATES_PER_PASS", 2),
     ):
         stage.register("n2", labels=(("disk", "ssd"),))
         stage.settle()
@@ -53,7 +53,7 @@ def test_tasks_that_take_a_look_at_all_nodes_are_placed_in_parts() -> None:
     for number in range(3):
         stage.register(f"n{number}")
     stage.create(spec(replicas=9))
-    with mock.patch("skep.manager.scheduler.actor.RANKED_LIMIT", 3):
+    with mock.patch("skep.manager.scheduler.actor.RANKINGS_PER_PASS", 3):
         while stage.step("orchestrator") or stage.step("allocator"):
             pass
         assert stage.step("scheduler")
@@ -83,7 +83,7 @@ def test_without_a_free_address_every_task_says_so_and_the_allocator_rests() -> 
 def test_a_crowd_without_addresses_is_looked_at_in_parts() -> None:
     stage = Stage()
     stage.register("n1")
-    with mock.patch("skep.manager.allocator.actor.EXPLAINED_AT_ONCE", 5):
+    with mock.patch("skep.manager.allocator.actor.BLOCKED_BATCH_SIZE", 5):
         for name, subnet in (("full", "10.1.0.0/29"), ("small", "10.2.0.0/29")):
             stage.create_network(NetworkSpec(name=name, subnet=subnet))
         stage.create(spec("crowd", replicas=40, networks=(NetworkUse(network="full"),)))

@@ -16,7 +16,7 @@ from skep.domain.base import NodeId, replace
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Object
 from skep.manager.reconciler import index as module
-from skep.manager.reconciler.index import Followed
+from skep.manager.reconciler.index import LiveIndex
 from skep.manager.store.core.tables import View
 from skep.manager.store.core.transaction import Transaction
 from skep.manager.store.core.window import ChangeWindow
@@ -51,11 +51,11 @@ class Names:
         assert self.names == {row.id: row.name for row in view.all(Node)}
 
 
-def followed(*rows: Node) -> tuple[InstantStore, Followed[Names]]:
+def followed(*rows: Node) -> tuple[InstantStore, LiveIndex[Names]]:
     store = InstantStore(InstantClock())
     for row in rows:
         store.commit(lambda tx, row=row: tx.create(row))  # type: ignore[misc]
-    return store, Followed(cast("Store", store), Names)
+    return store, LiveIndex(cast("Store", store), Names)
 
 
 def test_an_index_learns_of_each_change_once() -> None:
@@ -97,7 +97,7 @@ def test_an_index_that_nobody_asks_for_keeps_up(monkeypatch: pytest.MonkeyPatch)
     for number in range(100):
         name = f"m{number}"
         store.commit(lambda tx, name=name: tx.create(node(name)))  # type: ignore[misc]
-        index.committed(1)
+        index.on_commit(1)
     assert index.now() is before
 
 
@@ -122,7 +122,7 @@ def test_an_index_is_built_again_after(is_error: bool) -> None:
     store, index = followed(node("n1"))
     first = index.now()
     if is_error:
-        with pytest.raises(ValueError, match="no"), index.forgotten_on_error():
+        with pytest.raises(ValueError, match="no"), index.invalidate_on_error():
             raise ValueError("no")
     else:
         store.commit(lambda tx: tx.create(node(NodeId("n2"))))
@@ -134,11 +134,11 @@ def test_an_index_is_built_again_after(is_error: bool) -> None:
 def test_an_index_is_built_in_parts_while_the_store_forgets_changes(
     per_pause: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(module, "ROWS_AT_ONCE", 10)
+    monkeypatch.setattr(module, "ROW_BATCH_SIZE", 10)
     store, _ = followed(*(node(f"n{number}") for number in range(100)))
     store.window = ChangeWindow(limit=5)
     made: list[Names] = []
-    index = Followed(cast("Store", store), lambda: made.append(Names()) or made[-1])  # type: ignore[func-returns-value]
+    index = LiveIndex(cast("Store", store), lambda: made.append(Names()) or made[-1])  # type: ignore[func-returns-value]
     learned, removed = [0], iter(range(40))
 
     async def pause() -> None:

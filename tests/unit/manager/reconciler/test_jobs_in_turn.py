@@ -17,7 +17,7 @@ from skep.domain.rows.objects import Service, Task
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.spec.jobs import RunState
 from skep.domain.spec.service import RestartCondition, RestartPolicy, ServiceMode, ServiceSpec
-from skep.manager.services.runs import retried
+from skep.manager.services.runs import retry_job
 from skep.manager.store.core.command import Change
 from tests.trace.support.life import GIB, NODES, REPORTS, Life
 from tests.trace.support.stage import ACTORS, Stage, spec
@@ -89,7 +89,7 @@ def act(life: Life, rng: Random, mode: ServiceMode, watch: Watch) -> None:
         (2, lambda: life.set_availability(node, rng.choice(list(Availability)))),
         (1, lambda: life.remove_node(node)),
         (3, lambda: life.register(node)),
-        (3, lambda: life.lose(node, rng.random() < 0.5)),
+        (3, lambda: life.set_lost_nodes(node, rng.random() < 0.5)),
         (2, lambda: life.mark_ended(node)),
         (1, lambda: life.restart(actor)),
         (1, life.change_leader),
@@ -143,9 +143,9 @@ def test_whatever_happens_runs_take_turns_and_the_newest_spec_has_the_last(
         assert not service.job.active, service.job
         # What has failed completes when it is deployed again.
         tasks = life.stage.tasks()
-        again = retried(service, life.stage.store.wall_ns, tasks)
+        again = retry_job(service, life.stage.store.wall_ns, tasks)
         if again is not None:
             life.stage.store.commit(lambda tx: tx.update(again))
             service = finish(life)
-        assert service.newest_run is not None
-        assert service.newest_run.state is RunState.COMPLETE, service.job
+        assert service.latest_run is not None
+        assert service.latest_run.state is RunState.COMPLETE, service.job

@@ -13,7 +13,7 @@ from skep.domain.rows.nodes import Node
 from skep.errors import Fatal
 from skep.manager.raft.core.model import NotLeader
 from skep.manager.reconciler import index as index_module
-from skep.manager.reconciler.index import Followed
+from skep.manager.reconciler.index import LiveIndex
 from skep.manager.reconciler.loop import RETRY_S, Reconciler, key_queue
 from skep.manager.store.core.command import Change
 from skep.manager.store.core.transaction import Transaction
@@ -96,7 +96,7 @@ def test_a_change_is_a_hint_and_many_for_one_key_are_one_look() -> None:
 
 
 def test_several_keys_at_once_and_none_twice(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Looking, "keys_at_once", 3)
+    monkeypatch.setattr(Looking, "max_concurrent_keys", 3)
 
     async def body(looking: Looking, actor: asyncio.Task[None], raft: FakeRaft) -> None:
         looking.errors = [NotLeader(None), ValueError("a fault of one")]
@@ -184,11 +184,11 @@ def test_a_forgotten_index_is_built_before_the_next_key_and_by_nothing_else(
     async def run(env: Env) -> None:
         store = Store(env)
         FakeRaft(store)
-        indexed, index = Indexed(env, store), Followed(store, Names)
+        indexed, index = Indexed(env, store), LiveIndex(store, Names)
         indexed.indexes = (index,)
         actor = env.spawn("indexed", indexed.run())
         await asyncio.sleep(0.5)
-        with contextlib.suppress(OutcomeUnknown), index.forgotten_on_error():
+        with contextlib.suppress(OutcomeUnknown), index.invalidate_on_error():
             raise OutcomeUnknown("leadership is lost")
         await store.update(write("n1"))
         built = [index.is_built]

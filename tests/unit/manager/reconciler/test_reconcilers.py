@@ -98,7 +98,7 @@ SPECS = st.builds(
     image=st.sampled_from(("v1", "v2", "v3")),
     replicas=st.integers(0, 4),
     constraints=st.sampled_from(CONSTRAINTS),
-    most=st.sampled_from(MOST_PER_NODE),
+    maximum=st.sampled_from(MOST_PER_NODE),
     memory=st.sampled_from(MEMORY),
     networks=st.sampled_from(USES),
     endpoint_mode=st.sampled_from(EndpointMode),
@@ -182,8 +182,8 @@ class Reconcilers(RuleBasedStateMachine):
         self.alive.register(node)
 
     @rule(node=st.sampled_from(NODES), is_dead=st.booleans())
-    def lose(self, node: str, is_dead: bool) -> None:
-        self.alive.lose(node, is_dead)
+    def set_lost_nodes(self, node: str, is_dead: bool) -> None:
+        self.alive.set_lost_nodes(node, is_dead)
 
     @rule(node=st.sampled_from(NODES))
     def mark_ended(self, node: str) -> None:
@@ -294,7 +294,7 @@ def act(life: Life, rng: Random) -> None:
         (1, lambda: life.label(node, rng.choice(DISKS))),
         (1, lambda: life.remove_node(node)),
         (3, lambda: life.register(node)),
-        (2, lambda: life.lose(node, rng.random() < 0.7)),
+        (2, lambda: life.set_lost_nodes(node, rng.random() < 0.7)),
         (1, lambda: life.mark_ended(node)),
         (1, lambda: life.resend(node, pick)),
         (1, lambda: life.jump_wall(rng.choice(JUMPS_S))),

@@ -29,7 +29,7 @@ from skep.manager.resources.core.files import (
     config_view,
     create_config,
     create_secret,
-    of_stack,
+    list_files,
     remove_config,
     remove_secret,
     secret_view,
@@ -108,7 +108,7 @@ def test_data_are_returned_only_with_a_single_config() -> None:
     assert config(store, data=b"some").config.spec.data == b""
     [row] = store.tables.all(Config)
     assert config_view(store.tables, row).config.spec.data == b""
-    assert config_view(store.tables, row, has_data=True).config.spec.data == b"some"
+    assert config_view(store.tables, row, include_data=True).config.spec.data == b"some"
 
 
 NAMES = ["a" * 64, "a", "A1", "my-app_conf.v2", "0"]
@@ -203,13 +203,13 @@ def test_a_stacks_configs_are_listed_also_before_there_is_a_stack() -> None:
     config(store, "b", **SHOP)
     config(store, "a", **SHOP)
     config(store, "other")
-    rows = of_stack(store.tables, Config, "shop")
+    rows = list_files(store.tables, Config, "shop")
     assert [row.name for row in rows] == ["a", "b"]
-    assert len(of_stack(store.tables, Config, None)) == 3
+    assert len(list_files(store.tables, Config, None)) == 3
     with pytest.raises(CallError, match="stack 'nosuch' not found"):
-        of_stack(store.tables, Config, "nosuch")
+        list_files(store.tables, Config, "nosuch")
     deploy(store, using("shop_web", ("a", "b")))
-    assert of_stack(store.tables, Secret, "shop") == []
+    assert list_files(store.tables, Secret, "shop") == []
 
 
 # ------------------------------------------------------------------------------------- using
@@ -338,7 +338,7 @@ def test_a_rollback_has_the_very_objects_of_that_time() -> None:
     store.create(using(configs=("conf",)))
     store.update(using(configs=("new",)))
     [base] = [row for row in store.tables.all(Revision) if row.number == 1]
-    back = store.do(lambda tx: roll_back(tx, store.service(), base, "it failed", is_automatic=True))
+    back = store.do(lambda tx: roll_back(tx, store.service(), base, "it failed", automatic=True))
     assert (ids(back), back.task_revision) == ([first.id], 1)
 
 

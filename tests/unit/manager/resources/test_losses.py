@@ -10,7 +10,7 @@ from skep.domain.rows.states import TaskState
 from skep.domain.spec.service import ServiceMode
 from skep.domain.spec.storage import SHARED, Mount, MountKind
 from skep.manager.resources.core.losses import resolve_loss, restore_database
-from skep.manager.resources.core.volumes import why_in_use
+from skep.manager.resources.core.volumes import describe_usage
 from skep.manager.store.core.command import Database
 from skep.manager.store.core.tables import Tables
 from skep.manager.store.core.transaction import Transaction
@@ -54,7 +54,7 @@ def test_a_task_waits_until_its_data_is_restored(rows: tuple[Object, ...], reaso
     [volume], node = restored(*rows), storing("n1", "ready")
     blocked = Pass(node, rows[0], volume, waiting("a"))
     assert reason in blocked.decided["a"]
-    assert why_in_use(blocked.tables, volume) == ""
+    assert describe_usage(blocked.tables, volume) == ""
     resolved = resolve_loss(Transaction(blocked.tables, 1), volume, node)
     assert Pass(node, rows[0], resolved, waiting("a")).decided == {"a": "n1"}
 
@@ -72,5 +72,5 @@ def test_slots_with_separate_copies_are_restored_separately() -> None:
     tables = Tables()
     tables.put(volume)
     volume = resolve_loss(Transaction(tables, 1), volume, NODES[1])
-    assert [(place.slot, place.node_id) for place in volume.places] == [(2, "n2")]
+    assert [(place.slot, place.node_id) for place in volume.locations] == [(2, "n2")]
     assert [place.slot for place in volume.lost] == [1]

@@ -90,14 +90,14 @@ def test_only_what_some_node_can_encrypt_is_taken(notes: list[str | None], refus
     for number, note in enumerate(notes):
         of = node(f"n{number}")
         said = {} if note is None else {"network.encryption": note}
-        described = replace(of.description, notes=pairs(said))
+        described = replace(of.description, attributes=pairs(said))
         noting = replace(of, description=described)
         store.do(lambda tx, row=noting: tx.create(row))
     if not refusal:
-        assert make(store, is_encrypted=True).spec.is_encrypted
+        assert make(store, encrypt=True).spec.is_encrypted
         return
     with pytest.raises(CallError, match=refusal) as caught:
-        make(store, is_encrypted=True)
+        make(store, encrypt=True)
     assert caught.value.code is Code.FAILED_PRECONDITION
     assert caught.value.details == {"field": "spec.is_encrypted"}
 
@@ -272,12 +272,12 @@ def test_pruning_removes_what_nothing_needs() -> None:
     deploy(store, one, two, three, services=(on("shop_one"),))
     deploy(store, services=(service_spec(),))
     assert names(store, is_removing=True) == []
-    deploy(store, three, services=(service_spec(),), is_prune=True)
+    deploy(store, three, services=(service_spec(),), prune=True)
     store.complete()
     # The update may still go back to the spec with the first one.
     assert names(store, is_removing=True) == ["shop_two"]
     store.settle_update()
-    deploy(store, three, services=(service_spec(),), is_prune=True)
+    deploy(store, three, services=(service_spec(),), prune=True)
     store.complete()
     assert names(store, is_removing=True) == ["shop_one", "shop_two"]
 

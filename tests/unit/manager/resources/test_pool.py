@@ -12,8 +12,8 @@ from skep.domain.rows.pool import EnableStorageRequest, StoragePool, StorageRepo
 from skep.errors import CallError
 from skep.manager.control.core.nodes import remove_node
 from skep.manager.dispatcher.core.nodes import changes_members, directive_for
-from skep.manager.resources.core.storage import enable_storage, view_of, why_needed_for_storage
-from skep.manager.storage.actor import keep
+from skep.manager.resources.core.storage import enable_storage, find_storage_blocker, view_of
+from skep.manager.storage.actor import reconcile_pool
 from skep.manager.store.core.command import Change
 from tests.unit.manager.build import node, storing
 from tests.unit.manager.control.memorystore import MemoryStore
@@ -43,7 +43,7 @@ def test_nodes_learn_where_the_files_are_and_storing_ones_all_members() -> None:
     store = MemoryStore(storing("n1"), storing("n2"))
     assert directive_for(store.tables, NodeId("n1")) is None
     enable(store)
-    store.do(keep)
+    store.do(reconcile_pool)
     first, second = (directive_for(store.tables, NodeId(name)) for name in ("n1", "n2"))
     assert first is not None
     assert second is not None
@@ -68,7 +68,7 @@ def test_a_new_node_does_not_carry_out_changes() -> None:
 def test_a_node_with_the_only_copy_is_removed_by_force_alone() -> None:
     store = MemoryStore(storing("n1"), storing("n2"))
     enable(store)
-    store.do(keep)
+    store.do(reconcile_pool)
     row = store.tables.get(Node, "n1")
     assert row is not None
     assert row.storage_role == "copy"
@@ -87,7 +87,7 @@ def test_a_node_with_one_of_two_copies_is_removed_by_force_alone() -> None:
             store.do(lambda tx, row=nodes[name], state=state: tx.update(replace(row, state=state)))
         found = store.tables.get(Node, ref)
         assert found is not None
-        return why_needed_for_storage(store.tables, found)
+        return find_storage_blocker(store.tables, found)
 
     assert (
         "has one of the two copies of the shared volumes, and removing it leaves only the copy on "

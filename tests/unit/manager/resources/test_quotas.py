@@ -46,7 +46,7 @@ from skep.domain.spec.storage import ConfigSpec, Mount, MountKind
 from skep.errors import CallError, Code
 from skep.manager.control.service import Control
 from skep.manager.leader.client import LeaderClient
-from skep.manager.reconciler.index import Followed
+from skep.manager.reconciler.index import LiveIndex
 from skep.manager.resources.core.quotas import count_of
 from skep.manager.store.core.tables import Tables
 from skep.manager.store.core.transaction import Transaction
@@ -66,7 +66,7 @@ class Desk:
         self.now = env.now
         self.store = Store(env)
         FakeRaft(self.store)
-        self._handlers = Control(env, self.store, LeaderClient(env, is_here=True)).handlers()
+        self._handlers = Control(env, self.store, LeaderClient(env, is_leader=True)).handlers()
         self._calls = 0
 
     async def open(self) -> None:
@@ -77,7 +77,7 @@ class Desk:
     async def call(self, user: str, method: str, kind: type[Struct], **fields: Any) -> bytes:
         role = Role.ADMIN if user == "admin" else Role.DEPLOYER
         identity = Identity(cluster_id=ClusterId("c1"), role=role, name=user)
-        current_caller.set(Caller(identity=identity, serial="1", expires_ns=1 << 62))
+        current_caller.set(Caller(identity=identity, serial="1", expires_at_ns=1 << 62))
         self._calls += 1
         request = codec.encode(kind(request_id=f"r{self._calls}", **fields))
         return await self._handlers[f"skep.v1.Control/{method}"](request)
@@ -114,7 +114,7 @@ def spec(
 
 def at_desk(monkeypatch: pytest.MonkeyPatch, body: Callable[[Desk], Awaitable[None]]) -> None:
     # The index is compared with all rows in each transaction.
-    monkeypatch.setattr(Followed, "passes_per_check", 1)
+    monkeypatch.setattr(LiveIndex, "passes_per_check", 1)
 
     async def run(env: Env) -> None:
         desk = Desk(env)

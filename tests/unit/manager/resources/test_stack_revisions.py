@@ -12,7 +12,7 @@ from skep.manager.control.core.stacks import (
     deploy_stack,
     remove_stack,
 )
-from skep.manager.resources.core.stack_revisions import REVISIONS_KEPT, revisions_of
+from skep.manager.resources.core.stack_revisions import REVISION_HISTORY_LIMIT, revisions_of
 from tests.unit.manager.build import service_spec
 from tests.unit.manager.control.memorystore import MemoryStore
 
@@ -29,12 +29,12 @@ def with_command(name: str, command: str) -> ServiceSpec:
 
 def test_each_change_of_a_stack_is_a_revision_and_the_newest_are_kept() -> None:
     store = MemoryStore()
-    for number in range(REVISIONS_KEPT + 3):
+    for number in range(REVISION_HISTORY_LIMIT + 3):
         for _ in range(2):
             store.deploy(with_command("a", f"run-{number}"))
     numbers = [row.number for row in kept(store)]
-    assert numbers == [*range(REVISIONS_KEPT + 3, 3, -1)]
-    assert store.tables.count(StackRevision) == REVISIONS_KEPT
+    assert numbers == [*range(REVISION_HISTORY_LIMIT + 3, 3, -1)]
+    assert store.tables.count(StackRevision) == REVISION_HISTORY_LIMIT
     store.remove(remove_stack, "shop")
     assert store.tables.count(StackRevision) == 0
 
@@ -53,7 +53,7 @@ def test_an_earlier_revision_can_be_deployed_again_with_its_services_and_files()
     # No service uses it at present, but the first revision does.
     assert store.tables.get(Config, "conf") is not None
     first = kept(store)[-1]
-    request = DeployStackRequest(request_id="back", spec=first.spec, is_prune=True)
+    request = DeployStackRequest(request_id="back", spec=first.spec, prune=True)
     assert first.spec.services[0].task.run.configs == (FileReference(name="conf", id="conf"),)
     # Its last task has ended.
     store.do(lambda tx: tx.remove(Service, store.service("old").id))

@@ -18,10 +18,10 @@ from skep.domain.rows.problems import Cause, Problem, ProblemCode
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.spec.jobs import JobStatus, Schedule
 from skep.domain.spec.service import NetworkSpec, ServiceMode
-from skep.explain.state import of_service
-from skep.manager.reconciler.index import Followed
+from skep.explain.state import status_line
+from skep.manager.reconciler.index import LiveIndex
 from skep.manager.resources.core.status import service_view
-from skep.manager.resources.core.status_cache import ServiceViews
+from skep.manager.resources.core.status_cache import StatusCache
 from skep.manager.store.core.transaction import Transaction
 from skep.manager.store.store import Store
 from tests.trace.support.instant import InstantClock, InstantStore
@@ -33,7 +33,7 @@ class Cluster:
 
     def __init__(self) -> None:
         self.store = InstantStore(InstantClock())
-        self.index = Followed(cast("Store", self.store), ServiceViews)
+        self.index = LiveIndex(cast("Store", self.store), StatusCache)
         for number in (1, 2):
             name = f"s{number}"
             of: dict[str, Any] = {"service_id": name, "node_id": f"n{number}"}
@@ -47,7 +47,7 @@ class Cluster:
     def views(self) -> list[ServiceView]:
         """Those of both services; all that is remembered is right."""
         index, tables = self.index.now(), self.store.tables
-        found = [index.of(tables, tables.get(Service, name)) for name in ("s1", "s2")]
+        found = [index.status_of(tables, tables.get(Service, name)) for name in ("s1", "s2")]
         index.check(tables)
         return found
 
@@ -96,15 +96,15 @@ def test_a_killed_process_is_a_problem_of_a_service_that_is_as_specified() -> No
     def killed(tx: Transaction) -> None:
         row = tx.get(Task, "t1")
         assert row is not None
-        status = replace(row.status, memory_kills=2, memory_killed_ns=5)
+        status = replace(row.status, memory_kills=2, memory_killed_at_ns=5)
         tx.update(replace(row, status=status))
 
     cluster.store.commit(killed)
     view, _ = cluster.views()
-    cause = Cause(code=ProblemCode.PROCESSES_KILLED, facts=(("processes", "2"),))
+    cause = Cause(code=ProblemCode.PROCESSES_KILLED, details=(("processes", "2"),))
     assert view.is_converged
     assert view.problems == (Problem(cause=cause, slots=("web.1",)),)
-    assert of_service(view) == (
+    assert status_line(view) == (
         "good",
         "Converged: web.1: the kernel OOM-killed 2 processes",
     )
@@ -121,7 +121,7 @@ def test_a_global_service_is_looked_at_each_time() -> None:
     cluster = Cluster()
     cluster.create(service("s3", "s3", spec=service_spec("s3", mode=ServiceMode.GLOBAL)))
     index, tables = cluster.index.now(), cluster.store.tables
-    both = [index.of(tables, tables.get(Service, "s3")) for _ in range(2)]
+    both = [index.status_of(tables, tables.get(Service, "s3")) for _ in range(2)]
     assert both[0] == both[1]
     assert both[0] is not both[1]
 

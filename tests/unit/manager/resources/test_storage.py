@@ -37,9 +37,14 @@ from skep.domain.messages.files import (
     SetRegistryRequest,
     VolumeView,
 )
-from skep.domain.messages.session import FileDependency, FileKind, RegistryLogin, VolumeDeleted
-from skep.domain.rows.nodes import BOOT_NOTE, ENGINE_NOTE, Node, RemovedVolume
-from skep.domain.rows.objects import Config, Registry, Secret, Volume, VolumePlace
+from skep.domain.messages.session import (
+    FileDependency,
+    FileKind,
+    RegistryCredentials,
+    VolumeDeleted,
+)
+from skep.domain.rows.nodes import BOOT_ATTRIBUTE, ENGINE_ATTRIBUTE, Node, RemovedVolume
+from skep.domain.rows.objects import Config, Registry, Secret, Volume, VolumeLocation
 from skep.domain.spec.service import DOCKER, PROCESS, ServiceSpec
 from skep.domain.spec.storage import (
     CONFIG_LIMIT_BYTES,
@@ -51,7 +56,7 @@ from skep.domain.spec.storage import (
 )
 from skep.errors import CallError, Code, Rejected
 from skep.manager.control.watch import Watches
-from skep.manager.dispatcher.core.nodes import volume_deleted
+from skep.manager.dispatcher.core.nodes import record_volume_deletion
 from skep.manager.resources.core.files import remove_registry, set_registry
 from skep.manager.resources.core.volumes import (
     REMOVED_LIMIT,
@@ -170,7 +175,7 @@ def test_a_secret_and_a_password_never_come_out(caplog: pytest.LogCaptureFixture
 
 def test_what_nodes_are_given_is_not_shown_in_words() -> None:
     file = FileDependency(id="i", name="key", kind=FileKind.SECRET, data=HIDDEN.encode())
-    login = RegistryLogin(server="docker.io", username="me", password=HIDDEN)
+    login = RegistryCredentials(server="docker.io", username="me", password=HIDDEN)
     registry = Registry(id=RegistryId("r"), name="docker.io", username="me", password=HIDDEN)
     for each in (file, login, registry):
         assert HIDDEN not in repr(each)
@@ -301,11 +306,11 @@ def test_a_volume_is_used_by_its_name_or_by_a_template() -> None:
 
 
 def test_a_volume_is_forgotten_once_it_is_unused() -> None:
-    place = VolumePlace(service_name="web", slot=1, node_id=node().id)
-    store = MemoryStore(Volume(id=VolumeId("v1"), name="data", places=(place,)))
+    place = VolumeLocation(service_name="web", slot=1, node_id=node().id)
+    store = MemoryStore(Volume(id=VolumeId("v1"), name="data", locations=(place,)))
     store.create(mounting("data"))
     [view] = volume_views(store.tables, store.tables.all(Volume))
-    assert (view.volume.places, view.services) == ((place,), ("web",))
+    assert (view.volume.locations, view.services) == ((place,), ("web",))
     with pytest.raises(
         CallError, match="volume 'data' is used by service web; remove or update that s"
     ) as e:
@@ -323,15 +328,15 @@ def test_a_volume_is_forgotten_once_it_is_unused() -> None:
 
 
 def test_every_node_with_files_of_a_removed_volume_deletes_them() -> None:
-    def at(name: str, engine: str = DOCKER) -> VolumePlace:
-        return VolumePlace(service_name="web", slot=1, node_id=NodeId(name), engine=engine)
+    def at(name: str, engine: str = DOCKER) -> VolumeLocation:
+        return VolumeLocation(service_name="web", slot=1, node_id=NodeId(name), engine=engine)
 
     def running(name: str, engine_id: str) -> Node:
-        notes = pairs({ENGINE_NOTE: engine_id, BOOT_NOTE: "b"})
-        return replace(node(name), description=replace(node(name).description, notes=notes))
+        notes = pairs({ENGINE_ATTRIBUTE: engine_id, BOOT_ATTRIBUTE: "b"})
+        return replace(node(name), description=replace(node(name).description, attributes=notes))
 
     places = (at("n1"), at("n1", PROCESS), at("gone"))
-    volume = Volume(id=VolumeId("v1"), name="data", places=places, former_places=(at("n2"),))
+    volume = Volume(id=VolumeId("v1"), name="data", locations=places, former_locations=(at("n2"),))
     store = MemoryStore(
         volume, running("n1", "e1"), running("n2", "e2"), running("n3", "e2"), running("n4", "e3")
     )
@@ -344,18 +349,18 @@ def test_every_node_with_files_of_a_removed_volume_deletes_them() -> None:
     # The last two have one engine, whichever of them returns first.
     assert left() == {"n1": [DOCKER, PROCESS], "n2": [DOCKER], "n3": [DOCKER], "n4": []}
     done = VolumeDeleted(id=VolumeId("v1"), engine=DOCKER)
-    store.do(lambda tx: volume_deleted(tx, NodeId("n1"), replace(done, problem="in use")))
+    store.do(lambda tx: record_volume_deletion(tx, NodeId("n1"), replace(done, problem="in use")))
     row = store.tables.get(Node, "n1")
     assert row is not None
     assert [each.problem for each in row.removed_volumes] == ["in use", ""]
-    store.do(lambda tx: volume_deleted(tx, NodeId("n1"), done))
-    store.do(lambda tx: volume_deleted(tx, NodeId("n3"), done))
+    store.do(lambda tx: record_volume_deletion(tx, NodeId("n1"), done))
+    store.do(lambda tx: record_volume_deletion(tx, NodeId("n3"), done))
     assert left() == {"n1": [PROCESS], "n2": [], "n3": [], "n4": []}
 
 
 def test_one_deployer_can_not_leave_nodes_with_ever_more_files_to_delete() -> None:
     """Removed volumes count to no quota, and a task that doesn't end can keep their files."""
-    place = VolumePlace(service_name="web", slot=1, node_id=node().id)
+    place = VolumeLocation(service_name="web", slot=1, node_id=node().id)
     left = tuple(
         RemovedVolume(id=VolumeId(f"r{number}"), name=f"shop_{number}", owner="dora")
         for number in range(REMOVED_LIMIT - 1)
@@ -363,7 +368,7 @@ def test_one_deployer_can_not_leave_nodes_with_ever_more_files_to_delete() -> No
     store = MemoryStore(
         replace(node(), removed_volumes=left),
         *(
-            Volume(id=VolumeId(name), name=name, places=(place,), owner=owner)
+            Volume(id=VolumeId(name), name=name, locations=(place,), owner=owner)
             for name, owner in (("a", "dora"), ("b", "dora"), ("c", "emil"), ("d", ""))
         ),
     )
@@ -409,8 +414,8 @@ def test_a_spec_that_names_a_volume_gets_its_driver() -> None:
 
 
 def test_a_shared_volume_is_known_from_its_first_use() -> None:
-    place = VolumePlace(service_name="web", slot=1, node_id=node().id)
-    store = MemoryStore(Volume(id=VolumeId("v1"), name="local", places=(place,)))
+    place = VolumeLocation(service_name="web", slot=1, node_id=node().id)
+    store = MemoryStore(Volume(id=VolumeId("v1"), name="local", locations=(place,)))
 
     def sharing(source: str) -> ServiceSpec:
         spec = mounting(source)

@@ -10,11 +10,11 @@ from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Task
 from skep.domain.rows.states import TaskState
 from skep.domain.spec.service import Placement, Resources, RunSpec, TaskSpec
-from skep.manager.reconciler.index import Followed
-from skep.manager.scheduler.core.filters import Demand, HostPort, loads_by_node
+from skep.manager.reconciler.index import LiveIndex
+from skep.manager.scheduler.core.filters import HostPort, TaskRequirements, loads_by_node
 from skep.manager.scheduler.core.place import count_loads, place
 from skep.manager.scheduler.core.usage import Usage
-from skep.manager.scheduler.core.volumes import VolumePlaces
+from skep.manager.scheduler.core.volumes import VolumeLocations
 from skep.manager.store.core.tables import Tables
 from skep.manager.store.core.window import ChangeWindow
 from skep.manager.store.store import Store
@@ -109,13 +109,13 @@ def scheduled(
     """The node of each task, or the explanation. All tasks have the same spec."""
     loads = loads_by_node({row.id: row for row in nodes})
 
-    def demand_of(task: Task) -> Demand:
-        return Demand(task, spec, ports)
+    def demand_of(task: Task) -> TaskRequirements:
+        return TaskRequirements(task, spec, ports)
 
     count_loads(loads, there, demand_of, NOW_NS)
     return {
         placed.task.id: placed.node_id or placed.explanation
-        for placed in place(pending, loads, demand_of, VolumePlaces((), loads))
+        for placed in place(pending, loads, demand_of, VolumeLocations((), loads))
     }
 
 
@@ -127,16 +127,16 @@ def placed_under(
     decided = place(
         pending,
         loads,
-        lambda task: Demand(task, PLAIN, ports[task.service_id]),
-        VolumePlaces((), loads),
+        lambda task: TaskRequirements(task, PLAIN, ports[task.service_id]),
+        VolumeLocations((), loads),
     )
     return {placed.task.id: placed.node_id or placed.explanation for placed in decided}
 
 
-def usage_of(tables: Tables) -> Followed[Usage]:
+def usage_of(tables: Tables) -> LiveIndex[Usage]:
     """The scheduler's index of some rows."""
     store = SimpleNamespace(tables=tables, version=0, window=ChangeWindow())
-    return Followed(cast("Store", store), Usage)
+    return LiveIndex(cast("Store", store), Usage)
 
 
 def counts(placements: dict[str, str]) -> dict[str, int]:

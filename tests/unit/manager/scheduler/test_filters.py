@@ -8,10 +8,10 @@ from skep.domain.base import NodeId, pairs, replace
 from skep.domain.rows.nodes import PROCESSES_LABEL, Availability, Node, NodeState
 from skep.domain.spec.service import Placement, Platform, Protocol, Resources, TaskSpec
 from skep.manager.scheduler.core.filters import (
-    Demand,
+    TaskRequirements,
     excludes_successor,
     explain,
-    first_refusal,
+    first_failed_filter,
     incompatibility,
     loads_by_node,
 )
@@ -37,14 +37,14 @@ from tests.unit.manager.scheduler.support import (
 def test_reservations_count_and_limits_do_not(spec: TaskSpec, fits: bool) -> None:
     [load] = loads_by_node({NodeId("n1"): node()}).values()
     [pending] = waiting("a")
-    assert (first_refusal(load, Demand(pending, spec)) is None) == fits
+    assert (first_failed_filter(load, TaskRequirements(pending, spec)) is None) == fits
 
 
 def test_tasks_with_a_host_port_exclude_their_successors_also_without_its_number_yet() -> None:
     [pending] = waiting("a")
-    assert not excludes_successor(Demand(pending, PLAIN))
-    assert excludes_successor(Demand(pending, PLAIN, ((8080, Protocol.TCP),)))
-    assert excludes_successor(Demand(pending, PLAIN, lacks_port=True))
+    assert not excludes_successor(TaskRequirements(pending, PLAIN))
+    assert excludes_successor(TaskRequirements(pending, PLAIN, ((8080, Protocol.TCP),)))
+    assert excludes_successor(TaskRequirements(pending, PLAIN, awaits_port=True))
 
 
 _FULL = node()
@@ -111,11 +111,11 @@ def test_a_task_on_an_encrypted_network_needs_a_node_that_supports_it(
 ) -> None:
     of = node()
     notes = pairs({} if note is None else {"network.encryption": note})
-    of = replace(of, description=replace(of.description, notes=notes))
+    of = replace(of, description=replace(of.description, attributes=notes))
     [load] = loads_by_node({NodeId("n1"): of}).values()
     [pending] = waiting("a")
-    assert first_refusal(load, Demand(pending, PLAIN)) is None
-    refusal = first_refusal(load, Demand(pending, PLAIN, is_encrypted=True))
+    assert first_failed_filter(load, TaskRequirements(pending, PLAIN)) is None
+    refusal = first_failed_filter(load, TaskRequirements(pending, PLAIN, is_encrypted=True))
     assert (refusal is None) is fits
     if refusal is not None:
         assert explain({refusal.name: 2}) == (
@@ -140,4 +140,4 @@ def test_only_a_node_itself_makes_it_incompatible(there: Node, spec: TaskSpec, t
     """A global service has no slots on incompatible nodes, but waits for busy ones."""
     [pending] = waiting("a")
     expected = None if any(each in text for each in COMPATIBLE) else text
-    assert incompatibility(there, Demand(pending, spec)) == expected
+    assert incompatibility(there, TaskRequirements(pending, spec)) == expected

@@ -8,18 +8,18 @@ from typing import Any
 from skep.domain.base import NodeId, ServiceId, replace
 from skep.domain.rows.nodes import NodeState
 from skep.domain.rows.objects import Task
-from skep.manager.scheduler.core.filters import Demand, NodeLoad, loads_by_node
-from skep.manager.scheduler.core.loadindex import EmptiestFirst, LoadIndex
+from skep.manager.scheduler.core.filters import NodeLoad, TaskRequirements, loads_by_node
+from skep.manager.scheduler.core.loadindex import LeastLoadedFirst, LoadIndex
 from skep.manager.scheduler.core.place import count_loads, place
-from skep.manager.scheduler.core.volumes import VolumePlaces
+from skep.manager.scheduler.core.volumes import VolumeLocations
 from tests.unit.manager.build import node
 from tests.unit.manager.scheduler.support import NOW_NS, PLAIN, on, waiting
 
 S1 = ServiceId("s1")
 
 
-def demand_of(task: Task) -> Demand:
-    return Demand(task, PLAIN)
+def demand_of(task: Task) -> TaskRequirements:
+    return TaskRequirements(task, PLAIN)
 
 
 def loaded(**tasks: int) -> dict[NodeId, NodeLoad]:
@@ -35,7 +35,7 @@ def names(loads: Iterable[NodeLoad]) -> list[str]:
 
 def test_the_order_notices_more_tasks_and_is_told_of_fewer() -> None:
     n1, n2, n3 = loaded(n1=0, n2=1, n3=1).values()
-    order = EmptiestFirst((n3, n2, n1))
+    order = LeastLoadedFirst((n3, n2, n1))
     assert names(order) == ["n1", "n2", "n3"]
     n1.tasks = 2
     assert names(order) == ["n2", "n3", "n1"]
@@ -47,10 +47,10 @@ def test_the_order_notices_more_tasks_and_is_told_of_fewer() -> None:
 def test_a_removed_node_is_in_no_index() -> None:
     n1, n2 = loaded(n1=1, n2=2).values()
     index = LoadIndex((n1, n2))
-    assert names(index.emptiest_first) == ["n1", "n2"]
-    index.counted(n1, S1)
+    assert names(index.least_loaded) == ["n1", "n2"]
+    index.refresh(n1, S1)
     index.remove(n1)
-    assert names(index.emptiest_first) == names(index.with_service(S1)) == ["n2"]
+    assert names(index.least_loaded) == names(index.with_service(S1)) == ["n2"]
 
 
 def test_a_node_leaves_a_service_with_its_last_task() -> None:
@@ -58,7 +58,7 @@ def test_a_node_leaves_a_service_with_its_last_task() -> None:
     index = LoadIndex((n1,))
     for task, left in zip(on("n1", 2), (["n1"], []), strict=True):
         n1.count(demand_of(task), task, -1)
-        index.counted(n1, S1)
+        index.refresh(n1, S1)
         assert names(index.with_service(S1)) == left
 
 
@@ -72,7 +72,7 @@ def test_a_task_is_placed_without_a_look_at_nodes_that_are_fuller() -> None:
 
     plain = loaded(n0=0, **{f"n{number}": 1 for number in range(1, 100)})
     loads: dict[NodeId, NodeLoad] = {id_: Watched(**vars(load)) for id_, load in plain.items()}
-    index, places = LoadIndex(loads.values()), VolumePlaces((), loads)
+    index, places = LoadIndex(loads.values()), VolumeLocations((), loads)
     index.check(loads.values())
     looked_at.clear()
     [placed] = place(waiting("a", of="s2"), loads, demand_of, places, index)
@@ -85,7 +85,7 @@ def test_lost_nodes_are_not_looked_at_until_they_return() -> None:
     lost = loads[NodeId("n1")]
     ready, lost.node = lost.node, replace(lost.node, state=NodeState.DOWN)
     index = LoadIndex(loads.values())
-    assert names(index.emptiest_first) == ["n2", "n3"]
+    assert names(index.least_loaded) == ["n2", "n3"]
     lost.node = ready
-    index.emptiest_first.update(lost)
-    assert names(index.emptiest_first) == ["n1", "n2", "n3"]
+    index.least_loaded.update(lost)
+    assert names(index.least_loaded) == ["n1", "n2", "n3"]

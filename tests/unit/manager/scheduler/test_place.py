@@ -11,25 +11,25 @@ from skep.domain.base import NodeId, replace
 from skep.domain.rows.nodes import Availability, NodeDescription
 from skep.domain.rows.objects import Task
 from skep.domain.rows.problems import Cause, Problem, ProblemCode
-from skep.domain.rows.states import DesiredState, IllegalMove, TaskState
+from skep.domain.rows.states import DesiredState, IllegalTransition, TaskState
 from skep.domain.spec.service import Protocol
 from skep.manager.scheduler.core.filters import (
-    Demand,
     NodeLoad,
+    TaskRequirements,
     loads_by_node,
 )
 from skep.manager.scheduler.core.loadindex import LoadIndex
 from skep.manager.scheduler.core.place import (
     FAILURE_WINDOW_NS,
     NO_PORT_YET,
-    applied,
+    apply_placement,
     is_placeable,
     place,
 )
 from skep.manager.scheduler.core.place import (
     Placement as Placed,
 )
-from skep.manager.scheduler.core.volumes import VolumePlaces
+from skep.manager.scheduler.core.volumes import VolumeLocations
 from tests.unit.manager.build import GIB, node, task
 from tests.unit.manager.scheduler.support import (
     NOW_NS,
@@ -68,7 +68,7 @@ def test_ended_tasks_free_their_resources_and_stopping_ones_do_not() -> None:
 def test_the_oldest_gets_the_last_place_and_the_outcome_does_not_depend_on_order() -> None:
     spec = wants(memory_bytes=4 * GIB)
     young, old = waiting("young", "old")
-    pending = [replace(young, created_ns=2), replace(old, created_ns=1)]
+    pending = [replace(young, created_at_ns=2), replace(old, created_at_ns=1)]
     for order in (pending, pending[::-1]):
         placed = scheduled(order, NODES[:1], [], spec)
         assert placed["old"] == "n1"
@@ -77,7 +77,7 @@ def test_the_oldest_gets_the_last_place_and_the_outcome_does_not_depend_on_order
 
 def test_a_task_whose_revision_is_gone_is_passed_over() -> None:
     loads = loads_by_node({NodeId("n1"): node()})
-    assert list(place(waiting("a"), loads, lambda _: None, VolumePlaces((), loads))) == []
+    assert list(place(waiting("a"), loads, lambda _: None, VolumeLocations((), loads))) == []
 
 
 @pytest.mark.parametrize("state", TaskState)
@@ -89,7 +89,7 @@ def test_only_wanted_pending_tasks_are_placed(desired: DesiredState, state: Task
 
 def test_a_decision_is_written_once() -> None:
     [pending] = waiting("a")
-    assigned = applied(Placed(pending, NodeId("n1")), 7)
+    assigned = apply_placement(Placed(pending, NodeId("n1")), 7)
     assert assigned is not None
     assert (assigned.node_id, assigned.status.state, assigned.status.since_ns) == (
         "n1",
@@ -97,18 +97,18 @@ def test_a_decision_is_written_once() -> None:
         7,
     )
     nowhere = Problem(cause=Cause(code=ProblemCode.NO_NODE), text="no suitable node")
-    result = applied(Placed(pending, None, nowhere), 7)
+    result = apply_placement(Placed(pending, None, nowhere), 7)
     assert result is not None
     assert result.status == replace(pending.status, error=nowhere.text, cause=nowhere.cause)
-    assert applied(Placed(result, None, nowhere), 8) is None
-    cleared = applied(Placed(result, NodeId("n1")), 9)
+    assert apply_placement(Placed(result, None, nowhere), 8) is None
+    cleared = apply_placement(Placed(result, NodeId("n1")), 9)
     assert cleared is not None
     assert (cleared.status.error, cleared.status.cause) == ("", None)
 
 
 def test_a_task_that_does_not_wait_can_not_be_assigned() -> None:
-    with pytest.raises(IllegalMove):
-        applied(Placed(task("a", TaskState.NEW), NodeId("n1")), 1)
+    with pytest.raises(IllegalTransition):
+        apply_placement(Placed(task("a", TaskState.NEW), NodeId("n1")), 1)
 
 
 def test_a_node_that_says_nothing_of_itself_takes_what_asks_for_nothing() -> None:
@@ -127,15 +127,15 @@ def test_tasks_that_fit_nowhere_cost_one_search_and_hold_up_no_others() -> None:
     plain = loads_by_node({NodeId("n1"): node()})
     loads = Watched(plain)
     crowd = waiting(*(f"a{n}" for n in range(1000)), of="big")
-    [last] = waiting("z", of="small", created_ns=9)
+    [last] = waiting("z", of="small", created_at_ns=9)
     specs = {"big": wants(memory_bytes=99 * GIB), "small": PLAIN}
-    demands = {id_: Demand(crowd[0], spec) for id_, spec in specs.items()}
+    demands = {id_: TaskRequirements(crowd[0], spec) for id_, spec in specs.items()}
     placed = list(
         place(
             [*crowd, last],
             loads,
             lambda task: replace(demands[task.service_id], task=task),
-            VolumePlaces((), loads),
+            VolumeLocations((), loads),
             LoadIndex(plain.values()),
         )
     )
@@ -157,7 +157,7 @@ def test_a_slot_may_be_handed_over_on_its_own_node_though_that_is_full_of_replic
 
 def test_a_slot_that_fits_nowhere_does_not_hide_one_that_fits_where_it_was() -> None:
     there = [in_slot(1, "n1"), in_slot(2, "n2")]
-    unplaceable, handed_over = waiting("a", slot=3), waiting("b", slot=1, created_ns=9)
+    unplaceable, handed_over = waiting("a", slot=3), waiting("b", slot=1, created_at_ns=9)
     placed = scheduled([*unplaceable, *handed_over], NODES[:2], there, limited(1))
     assert placed["b"] == "n1"
 
@@ -189,7 +189,7 @@ def test_tasks_of_the_same_slot_are_not_counted(there: list[Task]) -> None:
 
 
 def test_a_slot_that_was_placed_a_moment_ago_is_known_as_well() -> None:
-    pending = [*waiting("a", slot=1), *waiting("b", slot=2), *waiting("c", slot=1, created_ns=1)]
+    pending = [*waiting("a", slot=1), *waiting("b", slot=2), *waiting("c", slot=1, created_at_ns=1)]
     full = "no suitable node (max replicas per node limit exceed)"
     assert scheduled(pending, NODES[:1], [], limited(1)) == {"a": "n1", "b": full, "c": "n1"}
 
@@ -227,7 +227,10 @@ def test_a_task_whose_port_has_no_number_yet_says_so_and_waits() -> None:
     loads = loads_by_node({NodeId("n1"): node()})
     [pending] = waiting("a")
     decided = place(
-        [pending], loads, lambda task: Demand(task, PLAIN, lacks_port=True), VolumePlaces((), loads)
+        [pending],
+        loads,
+        lambda task: TaskRequirements(task, PLAIN, awaits_port=True),
+        VolumeLocations((), loads),
     )
     assert list(decided) == [Placed(pending, None, NO_PORT_YET)]
 
@@ -247,8 +250,8 @@ def test_a_node_where_tasks_keep_failing_comes_last_but_is_not_refused() -> None
         fails(4, "n1"),
         fails(5, "n1", revision=2),
         fails(5, "n1", of="s2"),
-        fails(5, "n1", ended_ns=NOW_NS - FAILURE_WINDOW_NS),
-        fails(5, "n1", ended_ns=None),
+        fails(5, "n1", finished_at_ns=NOW_NS - FAILURE_WINDOW_NS),
+        fails(5, "n1", finished_at_ns=None),
         fails(5, "n1", state=TaskState.ORPHANED),
         fails(5, "n1", state=TaskState.SHUTDOWN),
     ],

@@ -25,7 +25,7 @@ from skep.domain.spec.storage import Mount, MountKind
 from skep.manager.reconciler.loop import key_queue
 from skep.manager.scheduler.actor import Scheduler, place_pending
 from skep.manager.scheduler.core.filters import HostPort
-from skep.manager.scheduler.core.requirements import Demands
+from skep.manager.scheduler.core.requirements import RequirementsReader
 from skep.manager.store.core.command import Change
 from skep.manager.store.core.tables import Tables
 from skep.manager.store.core.transaction import Transaction
@@ -42,11 +42,11 @@ def asked(of: Task, *rows: Object) -> tuple[tuple[HostPort, ...], bool] | None:
     tables = Tables()
     for row in rows:
         tables.put(row)
-    demand = Demands(tables).of(of)
+    demand = RequirementsReader(tables).read(of)
     if demand is None:
         return None
     assert demand.task is of
-    return demand.host_ports, demand.lacks_port
+    return demand.host_ports, demand.awaits_port
 
 
 def test_a_task_on_an_encrypted_network_asks_for_a_node_that_can() -> None:
@@ -57,7 +57,7 @@ def test_a_task_on_an_encrypted_network_asks_for_a_node_that_can() -> None:
         tables = Tables()
         for row in (web, Network(id=NetworkId("n"), name="back", spec=of)):
             tables.put(row)
-        demand = Demands(tables).of(task())
+        demand = RequirementsReader(tables).read(task())
         assert demand is not None
         assert demand.is_encrypted is is_encrypted
 
@@ -98,10 +98,10 @@ def test_tasks_of_one_revision_are_looked_up_once() -> None:
     web = service(spec=service_spec(ports=(HOST,)))
     tables = Tables()
     tables.put(web)
-    demands = Demands(tables)
-    first = demands.of(task("a"))
+    demands = RequirementsReader(tables)
+    first = demands.read(task("a"))
     tables.remove(type(web), web.id)
-    second = demands.of(task("b"))
+    second = demands.read(task("b"))
     assert first is not None
     assert second is not None
     assert (second.task.id, second.host_ports) == ("b", first.host_ports)

@@ -11,10 +11,10 @@ from skep.domain.base import NodeId, ServiceId, pairs, replace
 from skep.domain.rows.nodes import Availability
 from skep.domain.rows.objects import Task
 from skep.domain.rows.states import DesiredState
-from skep.manager.scheduler.core.filters import Demand, first_refusal, loads_by_node
+from skep.manager.scheduler.core.filters import TaskRequirements, first_failed_filter, loads_by_node
 from skep.manager.scheduler.core.place import count_loads, place
 from skep.manager.scheduler.core.spread import rank
-from skep.manager.scheduler.core.volumes import VolumePlaces
+from skep.manager.scheduler.core.volumes import VolumeLocations
 from tests.unit.manager.build import GIB, node
 from tests.unit.manager.scheduler.support import (
     NOW_NS,
@@ -92,7 +92,7 @@ def test_a_handed_over_slot_may_go_to_its_full_node_in_a_branch() -> None:
     there = [in_slot(1, "n1"), in_slot(2, "n2")]
     spec = placed_by(max_replicas_per_node=1, preferences=("node.labels.zone",))
     placed = scheduled(
-        [*waiting("x", slot=3), *waiting("a", "b", created_ns=5)], nodes, there, spec
+        [*waiting("x", slot=3), *waiting("a", "b", created_at_ns=5)], nodes, there, spec
     )
     full = "no suitable node (max replicas per node limit exceed)"
     assert placed == {"x": full, "a": "n1", "b": "n2"}
@@ -158,24 +158,24 @@ def test_no_other_order_of_looking_would_have_found_a_better_node(
         if each.service_id == "s1"
     ]
 
-    def demand_of(task: Task) -> Demand:
-        return Demand(task, spec)
+    def demand_of(task: Task) -> TaskRequirements:
+        return TaskRequirements(task, spec)
 
     loads = loads_by_node({row.id: row for row in nodes})
     count_loads(loads, there, demand_of, NOW_NS)
     shadow = loads_by_node({row.id: row for row in nodes})
     count_loads(shadow, there, demand_of, NOW_NS)
     zones = {NodeId(row.id): dict(row.labels)["zone"] for row in nodes}
-    for placed in place(pending, loads, demand_of, VolumePlaces((), loads)):
+    for placed in place(pending, loads, demand_of, VolumeLocations((), loads)):
         demand = demand_of(placed.task)
         slot = placed.task.run_slot
-        fitting = [load for load in shadow.values() if first_refusal(load, demand) is None]
+        fitting = [load for load in shadow.values() if first_failed_filter(load, demand) is None]
         assert (placed.node_id is None) == (not fitting)
         if placed.node_id is None:
             continue
         used: Counter[str] = Counter()
         for load in shadow.values():
-            used[zones[load.node.id]] += load.active(ServiceId("s1")).others(slot)
+            used[zones[load.node.id]] += load.active(ServiceId("s1")).excluding(slot)
         chosen = zones[placed.node_id]
         assert used[chosen] == min(used[zones[load.node.id]] for load in fitting)
         beside = [load for load in fitting if zones[load.node.id] == chosen]

@@ -12,13 +12,13 @@ from skep.domain.messages.control import RemoveNodeRequest
 from skep.domain.messages.files import RenewVolumeRequest
 from skep.domain.rows.nodes import Availability, Node, NodeState
 from skep.domain.rows.objects import (
-    LostPlace,
+    LostVolume,
     Object,
     Service,
     Task,
     TaskStatus,
     Volume,
-    VolumePlace,
+    VolumeLocation,
 )
 from skep.domain.rows.states import TaskState
 from skep.domain.spec.service import Placement, RunSpec, ServiceMode, ServiceSpec, TaskSpec
@@ -50,7 +50,7 @@ def spec_of(*mounts: Mount, name: str = "web", **changes: Any) -> ServiceSpec:
 def storing(name: str, said: str) -> Node:
     of = node(name)
     notes = pairs({"storage.shared": said} if said else {})
-    return replace(of, description=replace(of.description, notes=notes))
+    return replace(of, description=replace(of.description, attributes=notes))
 
 
 def test_tasks_with_shared_volumes_need_storage_and_no_certain_node() -> None:
@@ -66,8 +66,8 @@ def test_tasks_with_shared_volumes_need_storage_and_no_certain_node() -> None:
 
 
 def placed_at(name: str, *where: tuple[str, int, str]) -> Volume:
-    places = tuple(VolumePlace(service_name=s, slot=n, node_id=NodeId(at)) for s, n, at in where)
-    return Volume(id=VolumeId(f"v-{name}"), name=name, places=places)
+    places = tuple(VolumeLocation(service_name=s, slot=n, node_id=NodeId(at)) for s, n, at in where)
+    return Volume(id=VolumeId(f"v-{name}"), name=name, locations=places)
 
 
 def waiting(id_: str, slot: int = 1, of: str = "web") -> Task:
@@ -89,11 +89,11 @@ class Pass:
             for each in place_pending(tx, usage_of(self.tables), lambda: f"v{next(numbers)}")
         }
         self.volumes = {
-            volume.name: [(p.service_name, p.slot, p.node_id) for p in volume.places]
+            volume.name: [(p.service_name, p.slot, p.node_id) for p in volume.locations]
             for volume in tx.all(Volume)
         }
         self.left = {
-            volume.name: [place.node_id for place in volume.former_places]
+            volume.name: [place.node_id for place in volume.former_locations]
             for volume in tx.all(Volume)
         }
         self.owners = {volume.owner for volume in tx.all(Volume)}
@@ -134,7 +134,9 @@ def test_storage_that_is_named_after_its_node_pins_its_slot(kind: MountKind, pre
 
     used = placed_at(f"{prefix}n3", ("web", 1, "n3"))
     assert Pass(*NODES, db, used, waiting("a")).decided == {"a": "n3"}
-    lost = replace(used, places=(), lost=(LostPlace(service_name="web", slot=1, node_name="n3"),))
+    lost = replace(
+        used, locations=(), lost=(LostVolume(service_name="web", slot=1, node_name="n3"),)
+    )
     assert (
         f"skep volume restore {prefix}n3" in Pass(*NODES[:2], db, lost, waiting("a")).decided["a"]
     )
@@ -148,12 +150,14 @@ def test_a_volume_that_binds_a_host_path_goes_where_that_path_has_data() -> None
 
 def test_a_new_service_goes_to_the_writer_s_copy_and_not_to_a_reader_s() -> None:
     def place_reader(volume: Volume, node_id: str) -> Volume:
-        place = VolumePlace(service_name="all", slot=0, node_id=NodeId(node_id), is_read_only=True)
-        return replace(volume, places=(*volume.places, place))
+        place = VolumeLocation(
+            service_name="all", slot=0, node_id=NodeId(node_id), is_read_only=True
+        )
+        return replace(volume, locations=(*volume.locations, place))
 
     data = place_reader(placed_at("data", ("old", 1, "n3")), "n1")
     assert Pass(*NODES, web(mounting()), data, waiting("a")).decided == {"a": "n3"}
-    lost = (LostPlace(service_name="old", slot=1, node_name="n3"),)
+    lost = (LostVolume(service_name="old", slot=1, node_name="n3"),)
     data = place_reader(replace(placed_at("data"), lost=lost), "n1")
     assert "was lost" in Pass(*NODES[:2], web(mounting()), data, waiting("a")).decided["a"]
 
@@ -284,7 +288,7 @@ def named(tx: Transaction) -> Volume:
 
 def removed(tables: Tables, ref: str = "n2", *, is_forced: bool = False) -> Transaction:
     tx = Transaction(tables, 1)
-    remove_node(tx, RemoveNodeRequest(request_id="r", ref=ref, is_forced=is_forced))
+    remove_node(tx, RemoveNodeRequest(request_id="r", ref=ref, force=is_forced))
     return tx
 
 
@@ -294,7 +298,7 @@ def test_a_removed_node_leaves_a_note_of_what_was_lost_with_it() -> None:
     for row in (NODES[0], down, placed_at("data", ("web", 1, "n2"), ("web", 2, "n1"))):
         tables.put(row)
     [volume] = removed(tables, is_forced=True).all(Volume)
-    assert [place.node_id for place in volume.places] == ["n1"]
+    assert [place.node_id for place in volume.locations] == ["n1"]
     assert [(lost.service_name, lost.slot, lost.node_name) for lost in volume.lost] == [
         ("web", 1, "n2")
     ]
@@ -339,7 +343,7 @@ def test_a_node_with_the_only_content_of_a_volume_is_not_removed_by_mistake(
 
 
 def test_a_task_waits_for_a_lost_volume_until_somebody_decides() -> None:
-    lost = LostPlace(service_name="web", slot=1, node_name="n9")
+    lost = LostVolume(service_name="web", slot=1, node_name="n9")
     volume = replace(placed_at("data"), lost=(lost,))
     why = (
         "no suitable node (volume data was lost with node n9: restore a backup with 'skep volume "
@@ -359,7 +363,7 @@ def test_a_task_waits_for_a_lost_volume_until_somebody_decides() -> None:
 
 def test_a_lost_volume_is_restored_beside_the_other_volumes_of_its_slot() -> None:
     tables = Tables()
-    lost = (LostPlace(service_name="web", slot=1, node_name="n9"),)
+    lost = (LostVolume(service_name="web", slot=1, node_name="n9"),)
     there = web(mounting(), mounting("logs"))
     for row in (*NODES, there, replace(placed_at("data"), lost=lost)):
         tables.put(row)
@@ -370,7 +374,7 @@ def test_a_lost_volume_is_restored_beside_the_other_volumes_of_its_slot() -> Non
 
 @pytest.mark.parametrize(("node", "where"), [("", "n1"), ("n3", "n3")])
 def test_a_lost_volume_begins_again(node: str, where: str) -> None:
-    lost = LostPlace(service_name="web", slot=1, node_name="n9")
+    lost = LostVolume(service_name="web", slot=1, node_name="n9")
     tables = Tables()
     for row in (*NODES, web(mounting()), replace(placed_at("data"), lost=(lost,))):
         tables.put(row)

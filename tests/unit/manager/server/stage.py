@@ -22,7 +22,7 @@ from skep.identity.certificates import read_caller
 from skep.manager.identity.permissions import SERVICES
 from skep.manager.leader.bootstrap import ManagerConfig
 from skep.manager.raft.core.codec import FRAME_LIMIT_BYTES
-from skep.manager.raft.core.members import Member, in_order
+from skep.manager.raft.core.members import Member, sorted_members
 from skep.manager.server.node import ManagerNode
 from skep.rpc.tcp import TcpTransport
 from skep.rpc.transport import GrpcTransport
@@ -73,7 +73,7 @@ class Stage:
             return f"{error.code.name}: {error.message}"
         return "done"
 
-    async def begun(self) -> None:
+    async def base(self) -> None:
         """Wait until the manager leads and has founded its cluster."""
         store, founded = self.node.store, asyncio.Event()
         store.subscribe(lambda _: founded.set(), (Cluster,))
@@ -83,11 +83,11 @@ class Stage:
 
     async def record(self, who: Credentials) -> Credentials:
         """Write to the database whose key it is, as when a node joins or a user is created."""
-        caller = read_caller(who.present.chain)
+        caller = read_caller(who.tls_material.chain)
         row = Certificate(
             id=identity_id(caller.identity.role, caller.identity.name),
             key=caller.key,
-            expires_ns=caller.expires_ns,
+            expires_at_ns=caller.expires_at_ns,
             authority_serial=1,
         )
         # Not in a database that an earlier manager has left.
@@ -107,7 +107,7 @@ class Stage:
         )
         data = await self.call(self.admin, f"{PEOPLE}/CreateUser", request)
         folder = self.made.folder / f"user-{name}"
-        write_identity(folder, codec.decode(UserCertificate, data).issued(), key)
+        write_identity(folder, codec.decode(UserCertificate, data).to_issued_identity(), key)
         return Credentials(folder)
 
 
@@ -118,7 +118,7 @@ async def staged(folder: Path, sandbox: Sandbox | None = None) -> AsyncIterator[
     credentials = made.credentials(Role.MANAGER, "n1")
     disk = RealDisk(folder / "raft")
     problems: list[BaseException] = []
-    founding = in_order((Member(1, raft, True, "n1", "m1", control),))
+    founding = sorted_members((Member(1, raft, True, "n1", "m1", control),))
     env = real_env("m1", GrpcTransport(SERVICES, credentials), disk)
     node = ManagerNode(
         dataclasses.replace(env, sandbox=sandbox or NoSandbox()),
@@ -131,7 +131,7 @@ async def staged(folder: Path, sandbox: Sandbox | None = None) -> AsyncIterator[
     await node.start()
     stage = Stage(node, made, control)
     try:
-        await stage.begun()
+        await stage.base()
         yield stage
     finally:
         await node.stop()

@@ -14,7 +14,7 @@ from skep.domain.base import encode as encode_struct
 from skep.domain.base import replace
 from skep.domain.identity import FORWARDED, Role, manager_host
 from skep.domain.messages.calls import METHOD as CALLS
-from skep.domain.messages.calls import AnswerBatch, Call, CallBatch, CallFailure
+from skep.domain.messages.calls import Call, CallBatch, CallFailure, ResponseBatch
 from skep.domain.messages.control import (
     CreateServiceRequest,
     GetClusterRequest,
@@ -62,10 +62,10 @@ def test_each_kind_of_caller_gets_what_is_its_own(tmp_path: Path) -> None:
             made = stage.made
             others = Identities(tmp_path / "others", made.cluster_id)
             forged = others.credentials(Role.ADMIN, "admin")
-            (forged.folder / "ca.pem").write_bytes(made.authority.roots)
+            (forged.directory / "ca.pem").write_bytes(made.authority.roots)
             assert forged.refresh()
             id_ = identity_id(Role.WORKER, "w9")
-            revocation = Revocation(id=id_, expires_ns=1 << 62, reason="it was removed")
+            revocation = Revocation(id=id_, expires_at_ns=1 << 62, reason="it was removed")
             await stage.node.store.update(lambda tx: tx.create(revocation))
             token = made.authority.worker_join
             public = made.authority.worker_join.certificate
@@ -153,7 +153,7 @@ def test_users_come_are_renewed_rotated_and_go_and_the_log_has_it_all(tmp_path: 
         async with staged(tmp_path) as stage:
             get = GetClusterRequest()
             vera = await stage.user("vera", UserRole.VIEWER)
-            public = certificates.public_key(vera.present.key)
+            public = certificates.public_key(vera.tls_material.key)
             other = certificates.public_key(certificates.new_key())
             renew = RenewUserRequest(request_id="1", public_key=other)
             assert "does not match the client certificate" in await stage.said(
@@ -164,14 +164,14 @@ def test_users_come_are_renewed_rotated_and_go_and_the_log_has_it_all(tmp_path: 
                 vera, f"{PEOPLE}/RenewUser", RenewUserRequest(request_id="2", public_key=public)
             )
             assert await stage.said(vera, GET, get) == "done"
-            write_identity(vera.folder, codec.decode(UserCertificate, data).issued())
+            write_identity(vera.directory, codec.decode(UserCertificate, data).to_issued_identity())
             assert vera.refresh()
             assert await stage.said(vera, GET, get) == "done"
             # Rotated by an admin: neither is.
             rotate = RotateUserRequest(request_id="3", ref="vera", public_key=public)
             data = await stage.call(stage.admin, f"{PEOPLE}/RotateUser", rotate)
             assert "newer certificate" in await stage.said(vera, GET, get)
-            write_identity(vera.folder, codec.decode(UserCertificate, data).issued())
+            write_identity(vera.directory, codec.decode(UserCertificate, data).to_issued_identity())
             assert vera.refresh()
             channel = GrpcTransport((), vera).channel(stage.control)
             watch = await channel.open("skep.v1.Control/Watch", deadline_s=DEADLINE_S)
@@ -239,7 +239,7 @@ def test_a_removed_manager_s_files_open_no_link_of_raft(tmp_path: Path) -> None:
                 return answer
 
             id_ = identity_id(Role.MANAGER, "n9")
-            revocation = Revocation(id=id_, expires_ns=1 << 62, reason="it was demoted")
+            revocation = Revocation(id=id_, expires_at_ns=1 << 62, reason="it was demoted")
             await stage.node.store.update(lambda tx: tx.create(revocation))
             refused = await greeted(made.credentials(Role.MANAGER, "n9"))
             assert isinstance(refused, Refused)
@@ -270,7 +270,7 @@ def test_managers_forward_calls_on_raft_s_port_with_the_rights_of_their_callers(
             ]
 
             async def answered(sender: Credentials, who: Credentials) -> list[str]:
-                caller = encode_struct(read_caller(who.present[1]))
+                caller = encode_struct(read_caller(who.tls_material[1]))
                 channel = TcpTransport(FRAME_LIMIT_BYTES, sender).channel(stage.node.raft.address)
                 stream = await channel.open(CALLS, deadline_s=DEADLINE_S)
                 batch = CallBatch(calls=tuple(replace(call, caller=caller) for call in calls))
@@ -278,7 +278,7 @@ def test_managers_forward_calls_on_raft_s_port_with_the_rights_of_their_callers(
                 failures: dict[int, CallFailure | None] = {}
                 while len(failures) < len(calls):
                     frame = await stream.receive() or b""
-                    answers = codec.decode(AnswerBatch, frame).answers
+                    answers = codec.decode(ResponseBatch, frame).responses
                     failures |= {answer.id: answer.failure for answer in answers}
                 await stream.close()
                 found = [failures[call.id] for call in calls]

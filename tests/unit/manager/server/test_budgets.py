@@ -38,13 +38,13 @@ from skep.domain.spec.storage import ConfigSpec
 from skep.errors import BudgetExceeded, CallError, Code
 from skep.identity.certificates import read_caller
 from skep.manager.control.core import planning
-from skep.manager.dockerapi.messages import Answer, Request
+from skep.manager.dockerapi.messages import Request, Response
 from skep.manager.identity import budgets, meter
 from skep.manager.identity.meter import UserMeter
 from skep.manager.identity.permissions import BUDGETS, PERMISSIONS
 from skep.manager.webui import accounts
 from skep.rpc.errors import grpc
-from skep.rpc.server import FOREIGN_LIMIT_BYTES
+from skep.rpc.server import CONVERSION_LIMIT_BYTES
 from skep.runtime.env import Sandbox
 from skep.runtime.sandbox import ProcessSandbox
 from skep.ui import changes, reads
@@ -67,7 +67,7 @@ def deployment(request_id: str, services: int = 1, **fields: Any) -> DeployStack
 
 def test_every_call_and_action_declares_a_permission_and_a_budget(tmp_path: Path) -> None:
     async def script(browser: Browser) -> None:
-        served = browser.stage.node.page(browser.stage.admin.identity).service
+        served = browser.stage.node.web_ui_context(browser.stage.admin.identity).service
         methods = {name.removeprefix(FORWARDED) for name in (*served.calls, *served.streams)}
         assert methods <= PERMISSIONS.keys() == BUDGETS.keys()
 
@@ -112,16 +112,16 @@ def test_oversized_requests_are_rejected_in_every_encoding(tmp_path: Path) -> No
             for request, problem in (
                 (long, "the GetNode request is too large"),
                 (
-                    GetRequest(ref="x" * FOREIGN_LIMIT_BYTES),
+                    GetRequest(ref="x" * CONVERSION_LIMIT_BYTES),
                     "exceeds the limit of .* for protobuf and JSON",
                 ),
             ):
                 with pytest.raises(grpc.aio.AioRpcError, match=problem):
                     await foreign.call(channel, f"{CONTROL}GetNode", request)
-        current_caller.set(read_caller(dora.present.chain))
+        current_caller.set(read_caller(dora.tls_material.chain))
         body = json.dumps({"Name": [0] * 200_000}).encode()
-        response = await stage.node.gateway.answer(Request("POST", "/services/create", body=body))
-        assert isinstance(response, Answer)
+        response = await stage.node.gateway.serve(Request("POST", "/services/create", body=body))
+        assert isinstance(response, Response)
         assert (response.status, b"150000 values" in response.body) == (400, True)
 
     foreign.run(tmp_path, test)
@@ -232,9 +232,9 @@ def test_every_entry_point_waits_for_a_user_in_debt(
         async with foreign.channel(stage, vera) as channel:
             with pytest.raises(grpc.aio.AioRpcError, match="in debt"):
                 await foreign.call(channel, GET, GetClusterRequest())
-        current_caller.set(read_caller(vera.present.chain))
-        response = await stage.node.gateway.answer(Request("GET", "/_ping"))
-        assert isinstance(response, Answer)
+        current_caller.set(read_caller(vera.tls_material.chain))
+        response = await stage.node.gateway.serve(Request("GET", "/_ping"))
+        assert isinstance(response, Response)
         assert b"in debt" in response.body
 
     visit(tmp_path, script)

@@ -49,7 +49,7 @@ from skep.domain.messages.logs import LogsRequest
 from skep.domain.messages.planning import PlanStackRequest
 from skep.domain.messages.showing import ShowRequest
 from skep.domain.rows.images import Image
-from skep.domain.rows.objects import LostPlace, Service, Volume
+from skep.domain.rows.objects import LostVolume, Service, Volume
 from skep.domain.rows.people import UserRole
 from skep.domain.spec.jobs import Schedule
 from skep.domain.spec.service import (
@@ -213,7 +213,7 @@ def test_no_call_changes_or_reads_what_is_of_another_stack(tmp_path: Path) -> No
             await stage.call(stage.admin, f"{CONTROL}DeployStack", again)
             dora = await stage.user("dora", UserRole.DEPLOYER, "dora*")
             tables = stage.node.store.tables
-            place = LostPlace(service_name="bank_web", slot=1, node_name="w1")
+            place = LostVolume(service_name="bank_web", slot=1, node_name="w1")
             (volume,) = tables.all(Volume)
             await stage.node.store.update(lambda tx: tx.update(replace(volume, lost=(place,))))
             await stage.node.store.update(lambda tx: tx.create(IMAGE))

@@ -15,7 +15,7 @@ from skep.api.methods import METHODS
 from skep.domain.base import Struct
 from skep.domain.identity import manager_host
 from skep.domain.messages.calls import METHOD as CALLS
-from skep.domain.messages.calls import AnswerBatch, Call, CallAnswer, CallBatch
+from skep.domain.messages.calls import Call, CallBatch, CallResponse, ResponseBatch
 from skep.domain.messages.control import (
     CreateServiceRequest,
     GetClusterRequest,
@@ -37,7 +37,7 @@ WATCH = "skep.v1.Control/Watch"
 @asynccontextmanager
 async def channel(stage: Stage, who: Credentials) -> AsyncIterator[Any]:
     """As a program in any language opens it: with the files of an identity."""
-    key, chain, roots = who.present
+    key, chain, roots = who.tls_material
     credentials = grpc.ssl_channel_credentials(roots, key, chain)
     host = ("grpc.ssl_target_name_override", manager_host(stage.made.cluster_id))
     async with grpc.aio.secure_channel(stage.control, credentials, options=[host]) as found:
@@ -46,7 +46,7 @@ async def channel(stage: Stage, who: Credentials) -> AsyncIterator[Any]:
 
 async def call(on: Any, method: str, request: Struct) -> Any:
     data = await on.unary_unary(f"/{method}")(protobuf_convert.encode(request), timeout=DEADLINE_S)
-    return protobuf_convert.decode(METHODS[method].answer, data)
+    return protobuf_convert.decode(METHODS[method].response, data)
 
 
 def run(tmp_path: Path, test: Callable[[Stage], Awaitable[None]]) -> None:
@@ -134,9 +134,9 @@ def test_calls_within_a_stream_are_protobuf_too(tmp_path: Path) -> None:
         async with channel(stage, stage.admin) as admin:
             stream = admin.stream_stream(f"/{CALLS}")()
             await stream.write(protobuf_convert.encode(CallBatch(calls=calls)))
-            found: dict[int, CallAnswer] = {}
+            found: dict[int, CallResponse] = {}
             while len(found) < len(calls):
-                answers = protobuf_convert.decode(AnswerBatch, await stream.read()).answers
+                answers = protobuf_convert.decode(ResponseBatch, await stream.read()).responses
                 found |= {answer.id: answer for answer in answers}
             stream.cancel()
         assert protobuf_convert.decode(GetClusterResponse, found[1].data).release == "7.8"

@@ -33,9 +33,9 @@ PATIENCE_MS = 50_000
 
 async def ask(stage: Stage, who: Credentials, *refs: str, command: str = "service.ls") -> Any:
     """What `skep` gets, once it has been at the cluster."""
-    fastpath.remember(TARGET, Access((stage.control,), str(who.folder)))
+    fastpath.cache_connection(TARGET, Access((stage.control,), str(who.directory)))
     request = {"command": command, "refs": refs}
-    return await asyncio.to_thread(fastpath.ask, request, TARGET, PATIENCE_MS)
+    return await asyncio.to_thread(fastpath.query, request, TARGET, PATIENCE_MS)
 
 
 def run(
@@ -69,7 +69,7 @@ def test_lists_documents_and_names(tmp_path: Path, monkeypatch: pytest.MonkeyPat
 
 
 def test_managers_know_the_commands_that_are_left_to_them() -> None:
-    assert {*options._QUICK, "names"} == set(READS)
+    assert {*options._FAST_PATH_COMMANDS, "names"} == set(READS)
 
 
 def test_what_is_refused_is_left_to_the_client(
@@ -100,10 +100,10 @@ def test_the_way_to_a_cluster_is_kept_until_something_changes(
     async def test(stage: Stage) -> None:
         assert await ask(stage, stage.admin) is not None
         request = {"command": "service.ls"}
-        assert fastpath.ask(request, ClusterOptions(context="lab")) is None
+        assert fastpath.query(request, ClusterOptions(context="lab")) is None
         (tmp_path / "home/default").mkdir(parents=True)
         (tmp_path / "home/default/cluster.json").write_text(json.dumps({}))
-        assert await asyncio.to_thread(fastpath.ask, request, TARGET, PATIENCE_MS) is None
+        assert await asyncio.to_thread(fastpath.query, request, TARGET, PATIENCE_MS) is None
 
     run(tmp_path, monkeypatch, test)
 
@@ -112,9 +112,9 @@ def test_managers_that_are_away_are_passed_over(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def test(stage: Stage) -> None:
-        access = Access(("127.0.0.1:1", stage.control), str(stage.admin.folder))
-        fastpath.remember(TARGET, access)
+        access = Access(("127.0.0.1:1", stage.control), str(stage.admin.directory))
+        fastpath.cache_connection(TARGET, access)
         request = {"command": "service.ls"}
-        assert await asyncio.to_thread(fastpath.ask, request, TARGET, PATIENCE_MS) is not None
+        assert await asyncio.to_thread(fastpath.query, request, TARGET, PATIENCE_MS) is not None
 
     run(tmp_path, monkeypatch, test)

@@ -26,8 +26,8 @@ from skep.domain.spec.service import (
 )
 from skep.errors import CallError, Code
 from skep.manager.control.core.services import rollback_service
-from skep.manager.services.revisions import base_of, spec_of, specs_needed
 from skep.manager.services.revisions import roll_back as go_back
+from skep.manager.services.revisions import rollback_target, spec_of, specs_needed
 from tests.unit.manager.build import service_spec
 from tests.unit.manager.control.memorystore import MemoryStore
 
@@ -126,13 +126,13 @@ def test_an_update_goes_back_to_the_last_spec_that_was_not_on_trial() -> None:
 def test_there_is_nothing_to_go_back_to_when_the_tasks_are_the_same() -> None:
     store = MemoryStore()
     store.create(V1)
-    assert store.do(lambda tx: base_of(tx, store.service())) is None
+    assert store.do(lambda tx: rollback_target(tx, store.service())) is None
     store.update(release("v2"))
-    base = store.do(lambda tx: base_of(tx, store.service()))
+    base = store.do(lambda tx: rollback_target(tx, store.service()))
     assert base is not None
     assert base.number == 1
     store.update(V1)
-    assert store.do(lambda tx: base_of(tx, store.service())) is None
+    assert store.do(lambda tx: rollback_target(tx, store.service())) is None
 
 
 def test_scaling_lets_an_update_be_as_it_is() -> None:
@@ -156,7 +156,7 @@ def test_saying_the_same_again_resumes_what_is_paused(state: UpdateState) -> Non
     service = store.update(release("v2"))
     assert service.revision == 2
     assert status_of(store).state is UpdateState.UPDATING
-    assert status_of(store).started_ns > paused.started_ns
+    assert status_of(store).started_at_ns > paused.started_at_ns
     # Anything but the number of replicas is a word on it, too.
     set_state(store, state)
     store.update(release("v2", labels=(("a", "b"),)))
@@ -239,11 +239,9 @@ def test_a_rollback_takes_no_time_to_stop_from_what_it_gives_up() -> None:
 
 def test_an_automatic_rollback_keeps_the_time_to_stop_that_was_given_during_the_update() -> None:
     def give_up(store: MemoryStore) -> Service:
-        base = store.do(lambda tx: base_of(tx, store.service()))
+        base = store.do(lambda tx: rollback_target(tx, store.service()))
         assert base is not None
-        return store.do(
-            lambda tx: go_back(tx, store.service(), base, "it failed", is_automatic=True)
-        )
+        return store.do(lambda tx: go_back(tx, store.service(), base, "it failed", automatic=True))
 
     store = MemoryStore()
     store.create(stopping(V1, stop_grace_ns=SECOND_NS))
@@ -269,7 +267,7 @@ def test_going_back_by_hand_swaps_the_present_spec_and_the_one_before() -> None:
         policy=UpdatePolicy(
             parallelism=3, failure_action=FailureAction.PAUSE, order=UpdateOrder.STOP_FIRST
         ),
-        started_ns=status_of(store).started_ns,
+        started_at_ns=status_of(store).started_at_ns,
         message="manually requested rollback",
         reason="manually requested rollback",
         is_requested=True,
@@ -347,7 +345,7 @@ def test_a_service_remembers_since_when_it_wants_a_host() -> None:
     store.create(V1)
     routed = replace(V1, routes=(HttpRoute(host="shop.org"),))
     store.update(routed)
-    claims = (Claim(requests="Host(`shop.org`)", since_ns=store.service().updated_ns),)
+    claims = (Claim(requests="Host(`shop.org`)", since_ns=store.service().updated_at_ns),)
     assert store.service().claims == claims
     assert store.update(replace(routed, replicas=3)).claims == claims
     store.update(V1)

@@ -30,13 +30,13 @@ from skep.manager.control.core.stacks import deploy_stack, remove_stack
 from skep.manager.resources.core.files import create_config, create_secret
 from skep.manager.resources.core.networks import create_network
 from skep.manager.store.core.transaction import Transaction
-from skep.stackfile import Reading, StackText, read, read_preview
+from skep.stackfile import ReadOptions, StackText, read, read_preview
 from tests.unit.manager.control.deployers import named, spec, updated
 from tests.unit.manager.control.memorystore import MemoryStore
 
 WEB = "shop-pr-7_web"
 LIFETIME_NS = 10**15
-READING = Reading(environ={}, fallback_name="shop", default_engine=DOCKER)
+READING = ReadOptions(environ={}, fallback_name="shop", default_engine=DOCKER)
 DEFINITIONS = """
 networks: {proxy: {external: true}}
 configs: {rules: {external: true}}

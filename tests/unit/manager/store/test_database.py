@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from skep.domain.base import NodeId, ServiceId, replace
 from skep.domain.messages.control import WatchAction
 from skep.domain.rows.nodes import Node
-from skep.domain.rows.objects import Object, Request, Revision, Service, Task
+from skep.domain.rows.objects import IdempotencyRecord, Object, Revision, Service, Task
 from skep.domain.rows.people import AuditEntry
 from skep.domain.rows.stacks import Stack
 from skep.manager.store.core import command as module
@@ -29,7 +29,7 @@ from skep.manager.store.core.command import (
     encode_row,
     wire_size,
 )
-from skep.manager.store.core.snapshot import PIECE_BYTES, Loader, pieces
+from skep.manager.store.core.snapshot import CHUNK_BYTES, Loader, snapshot_chunks
 from skep.manager.store.core.tables import KINDS, TABLES, Tables
 from tests.support.domain import any_of
 from tests.unit.manager.build import node, service, task
@@ -50,7 +50,7 @@ def content(database: Database) -> list[Object]:
 
 
 def stampless(row: Object) -> Object:
-    return replace(row, version=0, created_ns=0, updated_ns=0)
+    return replace(row, version=0, created_at_ns=0, updated_at_ns=0)
 
 
 def test_a_change_has_its_commits_version_and_the_replaced_object() -> None:
@@ -59,14 +59,14 @@ def test_a_change_has_its_commits_version_and_the_replaced_object() -> None:
     assert created == Change(
         5,
         WatchAction.CREATE,
-        node(version=5, created_ns=100, updated_ns=100),
+        node(version=5, created_at_ns=100, updated_at_ns=100),
         None,
     )
     [updated] = database.apply(9, write(node(message="x"), wall_ns=200))
     assert updated == Change(
         9,
         WatchAction.UPDATE,
-        node(message="x", version=9, created_ns=100, updated_ns=200),
+        node(message="x", version=9, created_at_ns=100, updated_at_ns=200),
         created.row,
     )
     [removed] = database.apply(10, remove("node", "n1", wall_ns=300))
@@ -83,7 +83,7 @@ def test_stamps_never_go_back_where_a_new_leader_s_clock_is_behind() -> None:
     database = Database()
     database.apply(1, write(node("n1"), wall_ns=500))
     [change] = database.apply(2, write(node("n2"), wall_ns=100))
-    assert change.row.created_ns == 500
+    assert change.row.created_at_ns == 500
 
 
 def test_a_commit_below_the_present_version_is_a_programming_error() -> None:
@@ -178,13 +178,13 @@ def test_indexes_follow_every_write_and_a_snapshot_holds_everything(
     # Later commands must have the same effect.
     more = write(node("z"), task("z"), wall_ns=10_000)
     assert copy.apply(100, more) == database.apply(100, more)
-    assert list(pieces(copy)) == list(pieces(database))
+    assert list(snapshot_chunks(copy)) == list(snapshot_chunks(database))
 
 
 def copied(database: Database) -> Database:
     """An empty database with its snapshot loaded."""
     loader = Loader()
-    for piece in pieces(database):
+    for piece in snapshot_chunks(database):
         loader.add(piece)
     return loader.finish(database.version)
 
@@ -194,7 +194,7 @@ def test_a_snapshot_has_small_pieces_and_the_state_when_it_was_taken() -> None:
     for number in range(500):
         database.apply(number + 1, write(node(f"n{number}", message="x" * 1000)))
     before = content(database)
-    taken = pieces(database)
+    taken = snapshot_chunks(database)
     first = next(taken)
     database.apply(600, write(node("n0"), node("late")))
     database.apply(601, remove("node", "n499"))
@@ -205,7 +205,7 @@ def test_a_snapshot_has_small_pieces_and_the_state_when_it_was_taken() -> None:
         sizes.append(len(piece))
     assert content(loader.finish(500)) == before
     assert len(sizes) > 10
-    assert max(sizes) < 2 * PIECE_BYTES
+    assert max(sizes) < 2 * CHUNK_BYTES
 
 
 def test_a_snapshot_of_format_1_is_one_piece() -> None:
@@ -246,8 +246,8 @@ def test_names_of_two_namespaces_do_not_meet() -> None:
 # ----------------------------------------------------------------------------------- requests
 
 
-def request(number: int) -> Request:
-    return Request(id=f"r{number}", method="m", answer=b"a")
+def request(number: int) -> IdempotencyRecord:
+    return IdempotencyRecord(id=f"r{number}", method="m", answer=b"a")
 
 
 def test_answers_for_retries_are_kept_up_to_their_number() -> None:
@@ -255,18 +255,18 @@ def test_answers_for_retries_are_kept_up_to_their_number() -> None:
     for start in range(0, REQUESTS_LIMIT + 1000, 1000):
         rows = [request(start + number) for number in range(1000)]
         database.apply(start + 1, write(*rows))
-    assert database.tables.count(Request) == REQUESTS_LIMIT
-    assert database.tables.get(Request, "r999") is None
-    assert database.tables.get(Request, "r1000") is not None
+    assert database.tables.count(IdempotencyRecord) == REQUESTS_LIMIT
+    assert database.tables.get(IdempotencyRecord, "r999") is None
+    assert database.tables.get(IdempotencyRecord, "r1000") is not None
 
 
 def test_answers_for_retries_are_kept_up_to_their_size() -> None:
     database = Database()
     answer = b"a" * (REQUESTS_BYTES_LIMIT // 4)
     for number in range(6):
-        large = Request(id=f"r{number}", method="m", answer=answer)
+        large = IdempotencyRecord(id=f"r{number}", method="m", answer=answer)
         database.apply(number + 1, write(large))
-    assert [row.id for row in database.tables.all(Request)] == ["r2", "r3", "r4", "r5"]
+    assert [row.id for row in database.tables.all(IdempotencyRecord)] == ["r2", "r3", "r4", "r5"]
     database.tables.check_invariants()
 
 
@@ -277,15 +277,15 @@ def test_answers_for_retries_are_kept_up_to_their_age() -> None:
         database.apply(place + 1, write(*old[start : start + 500], wall_ns=1))
     database.apply(10, write(request(REQUESTS_FLOOR), wall_ns=2))
     database.apply(11, write(node(), wall_ns=2 + REQUESTS_AGE_LIMIT_NS))
-    assert database.tables.get(Request, "r0") is None
-    assert database.tables.get(Request, "r1") is not None
+    assert database.tables.get(IdempotencyRecord, "r0") is None
+    assert database.tables.get(IdempotencyRecord, "r1") is not None
 
 
 def test_a_clock_that_jumps_ahead_forgets_no_recent_requests() -> None:
     database = Database()
     database.apply(1, write(request(1), wall_ns=1))
     database.apply(2, write(node(), wall_ns=10 * REQUESTS_AGE_LIMIT_NS))
-    assert [row.id for row in database.tables.all(Request)] == ["r1"]
+    assert [row.id for row in database.tables.all(IdempotencyRecord)] == ["r1"]
 
 
 def test_a_user_who_changes_much_pushes_no_other_out_of_the_audit_log(
@@ -296,7 +296,7 @@ def test_a_user_who_changes_much_pushes_no_other_out_of_the_audit_log(
     database = Database()
     callers = ["adam", "adam", *["dora"] * 30, "eve", *["dora"] * 30]
     for number, caller in enumerate(callers):
-        row = Request(id=f"r{number}", method="m", answer=b"", caller=caller)
+        row = IdempotencyRecord(id=f"r{number}", method="m", answer=b"", caller=caller)
         database.apply(number + 1, write(row))
     kept = [(row.caller, row.version) for row in database.tables.all(AuditEntry)]
     assert kept[:2] == [("adam", 1), ("adam", 2)]

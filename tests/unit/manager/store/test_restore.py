@@ -19,16 +19,16 @@ from skep.domain.rows.objects import (
     Task,
     TaskUser,
     Volume,
-    VolumePlace,
+    VolumeLocation,
 )
 from skep.domain.rows.people import User
 from skep.domain.spec.service import RunSpec, ServiceSpec, TaskSpec
 from skep.errors import Rejected
-from skep.manager.raft.core.model import LEAP
+from skep.manager.raft.core.model import RECOVERY_BUMP
 from skep.manager.raft.offline import bootstrap
 from skep.manager.store.core.command import Database
 from skep.manager.store.core.restore import renewed
-from skep.manager.store.core.snapshot import pieces
+from skep.manager.store.core.snapshot import snapshot_chunks
 from skep.runtime.disk import RealDisk
 from tests.unit.manager.build import node
 
@@ -38,15 +38,15 @@ SPEC = ServiceSpec(name="web", task=TaskSpec(run=RunSpec(command=("serve",))))
 def old() -> Database:
     database = Database()
     database.version, database.wall_ns = 40, 7
-    place = VolumePlace(service_name="web", slot=1, node_id=NodeId("n1"))
+    place = VolumeLocation(service_name="web", slot=1, node_id=NodeId("n1"))
     for row in (
         Cluster(id=ClusterId("old"), block=32, task_history_limit=2),
         node(id=NodeId("n1"), name="w1"),
         Service(id=ServiceId("s1"), name="web", spec=SPEC),
         Task(id=TaskId("t1"), service_id=ServiceId("s1"), service_name="web", revision=1, slot=1),
-        Volume(id=VolumeId("v1"), name="data", places=(place,)),
+        Volume(id=VolumeId("v1"), name="data", locations=(place,)),
         # The new cluster has an admin as well, with another key.
-        Certificate(id="admin/admin", key="old", expires_ns=9, authority_serial=1),
+        Certificate(id="admin/admin", key="old", expires_at_ns=9, authority_serial=1),
     ):
         database.tables.put(row)
     return database
@@ -54,11 +54,11 @@ def old() -> Database:
 
 def test_objects_of_the_old_machines_are_left_out() -> None:
     new = renewed(old(), ClusterId("new"), 64, 9)
-    assert (new.version, new.wall_ns) == (40 + LEAP, 7)
+    assert (new.version, new.wall_ns) == (40 + RECOVERY_BUMP, 7)
     assert [*new.tables.all(Cluster)] == [
         Cluster(id=ClusterId("new"), block=64, task_history_limit=2)
     ]
-    assert [(user.id, user.created_ns) for user in new.tables.all(User)] == [("admin", 9)]
+    assert [(user.id, user.created_at_ns) for user in new.tables.all(User)] == [("admin", 9)]
     assert [service.name for service in new.tables.all(Service)] == ["web"]
     assert [*new.tables.all(Node), *new.tables.all(Task), *new.tables.all(Certificate)] == []
     assert [*new.tables.all(Volume)] == [Volume(id=VolumeId("v1"), name="data")]
@@ -81,8 +81,8 @@ def test_no_new_stack_gets_the_user_id_of_one_that_the_backup_lacks() -> None:
 def test_only_a_new_manager_can_be_bootstrapped(tmp_path: Path) -> None:
     disk = RealDisk(tmp_path)
     try:
-        asyncio.run(bootstrap(disk, random.Random(), 40, pieces(old())))
+        asyncio.run(bootstrap(disk, random.Random(), 40, snapshot_chunks(old())))
         with pytest.raises(Rejected, match=f"{tmp_path} already contains a database"):
-            asyncio.run(bootstrap(disk, random.Random(), 41, pieces(old())))
+            asyncio.run(bootstrap(disk, random.Random(), 41, snapshot_chunks(old())))
     finally:
         disk.close()

@@ -23,10 +23,10 @@ from skep.manager.store.core.command import (
     Database,
     encode_command,
 )
-from skep.manager.store.core.snapshot import pieces
+from skep.manager.store.core.snapshot import snapshot_chunks
 from skep.manager.store.core.transaction import Transaction
 from skep.manager.store.store import (
-    MANY,
+    LARGE_BATCH,
     WAIT_LIMIT_S,
     WRITERS_LIMIT,
     NotLeading,
@@ -117,7 +117,7 @@ def test_writes_that_can_wait_share_commands_while_the_manager_is_busy() -> None
         raft.pause_s = 0.1
         assert await write("first", 0.0) < 0.2
         assert await write("second", 0.0) < 0.2, "few don't wait"
-        some = [env.spawn("waiting", write(f"s{number}", 0.0)) for number in range(MANY)]
+        some = [env.spawn("waiting", write(f"s{number}", 0.0)) for number in range(LARGE_BATCH)]
         later = [env.spawn("waiting", write(f"n{number}", number / 50)) for number in range(20)]
         assert max(await asyncio.gather(*some)) < 0.2
         assert 0.2 < max(await asyncio.gather(*later)) < WAIT_LIMIT_S + 0.2
@@ -381,7 +381,7 @@ def test_versions_and_times_strictly_grow() -> None:
         FakeRaft(store)
         seen: list[tuple[int, int]] = []
         store.subscribe(
-            lambda changes: seen.append((changes[0].version, changes[0].row.created_ns))
+            lambda changes: seen.append((changes[0].version, changes[0].row.created_at_ns))
         )
         for number in range(20):
             await store.update(add(node(f"n{number}")))
@@ -393,7 +393,7 @@ def test_versions_and_times_strictly_grow() -> None:
 
 def load(store: Store, index: int, snapshot: Iterable[bytes]) -> None:
     """Load a snapshot as Raft does."""
-    loading = store.loading()
+    loading = store.start_loading()
     before = store.tables
     for piece in snapshot:
         loading.add(piece)
@@ -405,7 +405,7 @@ def test_time_goes_on_from_the_last_stamp_where_the_clock_is_behind_it() -> None
     async def body(env: Env, store: Store, raft: FakeRaft) -> None:
         ahead = Database()
         ahead.apply(5, encode_command(env.wall() + 3600 * SECOND_NS, []))
-        load(store, 5, pieces(ahead))
+        load(store, 5, snapshot_chunks(ahead))
         before = store.wall_ns
         await asyncio.sleep(2.0)
         assert before + 2 * SECOND_NS == pytest.approx(store.wall_ns, abs=SECOND_NS // 100)

@@ -52,7 +52,7 @@ def reads(view: View) -> Any:
     """The results of all reads, in any order and without stamps."""
 
     def plain(rows: Any) -> list[Object]:
-        found = [replace(row, version=0, created_ns=0, updated_ns=0) for row in rows if row]
+        found = [replace(row, version=0, created_at_ns=0, updated_at_ns=0) for row in rows if row]
         return sorted(found, key=lambda row: row.id)
 
     return (
@@ -102,7 +102,7 @@ def test_what_a_transaction_shows_is_what_its_command_makes(
 def test_a_write_has_no_version_before_its_commit_and_its_stamps_already() -> None:
     tx = Transaction(Database().tables, 70)
     tx.create(node())
-    assert tx.get(Node, "n1") == node(version=PENDING_VERSION, created_ns=70, updated_ns=70)
+    assert tx.get(Node, "n1") == node(version=PENDING_VERSION, created_at_ns=70, updated_at_ns=70)
 
 
 def test_writes_of_a_failed_function_are_never_seen() -> None:

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from skep.domain.base import ConfigId, SecretId, replace
 from skep.domain.messages.control import WatchAction
-from skep.domain.rows.objects import Config, Request, Secret
+from skep.domain.rows.objects import Config, IdempotencyRecord, Secret
 from skep.domain.spec.storage import ConfigSpec, SecretSpec
 from skep.manager.store.core import window as module
 from skep.manager.store.core.command import Change
@@ -45,10 +45,10 @@ def test_a_snapshot_empties_the_window() -> None:
 def test_answers_for_retries_take_no_room() -> None:
     window = ChangeWindow()
     window.add(1, commit(1))
-    answer = Request(id="r", method="m", answer=b"x" * 2000)
+    answer = IdempotencyRecord(id="r", method="m", answer=b"x" * 2000)
     for version in (2, 3):
         window.add(version, [Change(version, WatchAction.CREATE, answer, None)])
-    assert window.kept() == window.since(0) == commit(1)
+    assert window.retained() == window.since(0) == commit(1)
     assert window.since(2) == []
 
 

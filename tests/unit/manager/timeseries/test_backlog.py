@@ -6,7 +6,7 @@ import pytest
 
 from skep.domain.messages.history import HistoryReport
 from skep.manager.timeseries.core import backlog
-from skep.manager.timeseries.core.backlog import KEPT_S, SOURCES_LIMIT, Backlog
+from skep.manager.timeseries.core.backlog import RETENTION_S, SOURCES_LIMIT, Backlog
 
 
 def report(at_s: int) -> HistoryReport:
@@ -15,7 +15,7 @@ def report(at_s: int) -> HistoryReport:
 
 def copied(source: Backlog, target: Backlog) -> list[int]:
     """The times of the reports that one call brings."""
-    new = target.copy(source.answer(target.request()), now=0.0)
+    new = target.merge(source.respond(target.request()), now=0.0)
     return [each.now_s for _, each in new]
 
 
@@ -28,34 +28,34 @@ def test_a_report_comes_once_also_after_another_manager_leads() -> None:
     second.add("n1", report(15), now=0.0)
     assert (copied(second, third), copied(third, second)) == ([15], [10])
     assert copied(second, first) == [15]
-    assert third.answer(first.request()).reports == ()
+    assert third.respond(first.request()).reports == ()
 
 
 def test_an_answer_that_comes_twice_brings_nothing() -> None:
     leader, other = Backlog("m1"), Backlog("m2")
     leader.add("n1", report(5), now=0.0)
-    answer = leader.answer(other.request())
-    assert [len(other.copy(answer, now=0.0)) for _ in range(2)] == [1, 0]
+    answer = leader.respond(other.request())
+    assert [len(other.merge(answer, now=0.0)) for _ in range(2)] == [1, 0]
 
 
 def test_much_comes_in_several_answers(monkeypatch: pytest.MonkeyPatch) -> None:
     leader, other = Backlog("m1"), Backlog("m2")
     for at_s in range(3):
         leader.add("n1", report(at_s), now=0.0)
-    monkeypatch.setattr(backlog, "ANSWER_BYTES", leader.size_bytes // 2)
-    assert leader.answer(other.request()).has_more
+    monkeypatch.setattr(backlog, "RESPONSE_BYTES", leader.size_bytes // 2)
+    assert leader.respond(other.request()).has_more
     assert copied(leader, other) == [0, 1]
-    assert not leader.answer(other.request()).has_more
+    assert not leader.respond(other.request()).has_more
     assert copied(leader, other) == [2]
 
 
 def test_the_oldest_reports_go_by_age_and_by_size(monkeypatch: pytest.MonkeyPatch) -> None:
     leader = Backlog("m1")
-    for at_s, now in enumerate((0.0, 2.0, KEPT_S + 1.0)):
+    for at_s, now in enumerate((0.0, 2.0, RETENTION_S + 1.0)):
         leader.add("n1", report(at_s), now)
     assert copied(leader, Backlog("m2")) == [1, 2]
-    monkeypatch.setattr(backlog, "KEPT_BYTES", leader.size_bytes)
-    leader.add("n1", report(3), KEPT_S + 1.0)
+    monkeypatch.setattr(backlog, "MAX_BYTES", leader.size_bytes)
+    leader.add("n1", report(3), RETENTION_S + 1.0)
     assert copied(leader, Backlog("m2")) == [2, 3]
 
 

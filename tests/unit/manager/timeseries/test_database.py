@@ -9,33 +9,40 @@ from pathlib import Path
 import pytest
 
 from skep.domain.base import replace
-from skep.domain.messages.history import MEASURES, HistoryOf, Mark, Moment, Reading, Subject
+from skep.domain.messages.history import (
+    MEASURES,
+    Annotation,
+    HistoryOf,
+    Sample,
+    SampleBatch,
+    Subject,
+)
 from skep.manager.timeseries.adapters import database as module
 from skep.manager.timeseries.adapters.database import Database
-from skep.manager.timeseries.core.minutes import LATE_S, MINUTE_S, Minute, Minutes, Series
-from skep.manager.timeseries.core.retention import HOUR_S, KEPT_S, QUARTER_S, Question
+from skep.manager.timeseries.core.minutes import LATE_S, MINUTE_S, Minute, MinuteBuffer, SeriesKey
+from skep.manager.timeseries.core.retention import HOUR_S, QUARTER_S, RETENTION_S, RangeQuery
 
 # The beginning of a quarter of an hour.
 START_S = 1_800_000_000 // QUARTER_S * QUARTER_S
 CPU, MEMORY = 0, 1
 
 
-def reading(service: str, slot: str, cpu: float) -> Reading:
+def reading(service: str, slot: str, cpu: float) -> Sample:
     values = (cpu, 100.0, *(0.0,) * (len(MEASURES[Subject.TASK]) - 2))
-    return Reading(subject=Subject.TASK, service=service, name=slot, values=values)
+    return Sample(subject=Subject.TASK, service=service, name=slot, values=values)
 
 
 def minutes(
-    *readings: Reading, node: str = "n1", first_s: int = START_S, last_s: int = START_S + MINUTE_S
+    *readings: Sample, node: str = "n1", first_s: int = START_S, last_s: int = START_S + MINUTE_S
 ) -> list[Minute]:
     """The same readings at each moment from the first until before the last time."""
-    found = Minutes()
-    found.take(node, (Moment(at_s=at, readings=readings) for at in range(first_s, last_s, 5)))
+    found = MinuteBuffer()
+    found.ingest(node, (SampleBatch(at_s=at, samples=readings) for at in range(first_s, last_s, 5)))
     return list(found.all())
 
 
-def ask(of: HistoryOf, *names: str, steps: int = 1, step_s: int = MINUTE_S) -> Question:
-    return Question(of, names, START_S, steps, step_s)
+def ask(of: HistoryOf, *names: str, steps: int = 1, step_s: int = MINUTE_S) -> RangeQuery:
+    return RangeQuery(of, names, START_S, steps, step_s)
 
 
 @pytest.fixture
@@ -95,15 +102,15 @@ def test_old_minutes_live_on_as_quarters_and_those_for_two_weeks(history: Databa
         first_s = START_S + number * MINUTE_S
         cpu = float(number % 3)
         history.write(minutes(reading("web", "1", cpu), first_s=first_s, last_s=first_s + MINUTE_S))
-    history.sum_up(START_S + QUARTER_S)
+    history.downsample(START_S + QUARTER_S)
     quarter = ask(HistoryOf.SERVICES, step_s=QUARTER_S)
     assert history.read(quarter)["web"][CPU] == pytest.approx([1.0])
-    history.sum_up(START_S + 3 * HOUR_S)
+    history.downsample(START_S + 3 * HOUR_S)
     assert history.read(ask(HistoryOf.SERVICES)) == {}
     assert history.read(quarter)["web"][CPU] == pytest.approx([1.0])
     tasks = history.read(ask(HistoryOf.TASKS, step_s=QUARTER_S))
     assert tasks["web.1"][CPU] == pytest.approx([1.0])
-    history.sum_up(START_S + KEPT_S + HOUR_S)
+    history.downsample(START_S + RETENTION_S + HOUR_S)
     assert history.read(quarter) == {}
 
 
@@ -113,10 +120,10 @@ def test_a_large_history_loses_its_oldest_days(
     now_s = START_S + 10 * 24 * HOUR_S
     for at_s in (START_S, now_s - HOUR_S):
         history.write(minutes(reading("web", "1", 1.0), first_s=at_s, last_s=at_s + MINUTE_S))
-        history.sum_up(at_s + HOUR_S)
+        history.downsample(at_s + HOUR_S)
     monkeypatch.setattr(module, "SIZE_LIMIT_BYTES", 1)
-    history.sum_up(now_s)
-    question = Question(HistoryOf.SERVICES, (), START_S, 960, QUARTER_S)
+    history.downsample(now_s)
+    question = RangeQuery(HistoryOf.SERVICES, (), START_S, 960, QUARTER_S)
     points = history.read(question)["web"][CPU]
     assert [place for place, each in enumerate(points) if each == each] == [956]
 
@@ -125,24 +132,26 @@ def test_a_damaged_file_is_set_aside(tmp_path: Path) -> None:
     path = tmp_path / "history.db"
     path.write_bytes(b"not a database, and longer than its header" * 100)
     history = Database(path)
-    history.write(minutes(reading("web", "1", 1.0)), [Mark(at_s=1, what="crash", text="exit 1")])
-    assert history.marks(0) == (Mark(at_s=1, what="crash", text="exit 1"),)
+    history.write(
+        minutes(reading("web", "1", 1.0)), [Annotation(at_s=1, what="crash", text="exit 1")]
+    )
+    assert history.marks(0) == (Annotation(at_s=1, what="crash", text="exit 1"),)
     assert (tmp_path / "history.db.damaged").exists()
 
 
 def test_minutes_end_when_all_nodes_have_reported() -> None:
-    found = Minutes()
-    found.take("n1", [Moment(at_s=START_S, readings=(reading("web", "1", 1.0),))])
-    assert found.over(START_S + MINUTE_S + LATE_S - 1) == []
-    [minute] = found.over(START_S + MINUTE_S + LATE_S)
-    assert minute.series == Series(Subject.TASK, "n1", "web", "1")
-    assert found.over(START_S + HOUR_S) == []
+    found = MinuteBuffer()
+    found.ingest("n1", [SampleBatch(at_s=START_S, samples=(reading("web", "1", 1.0),))])
+    assert found.pop_complete(START_S + MINUTE_S + LATE_S - 1) == []
+    [minute] = found.pop_complete(START_S + MINUTE_S + LATE_S)
+    assert minute.series == SeriesKey(Subject.TASK, "n1", "web", "1")
+    assert found.pop_complete(START_S + HOUR_S) == []
 
 
 def test_readings_of_another_release_are_left_out() -> None:
-    found = Minutes()
-    odd = Reading(subject=Subject.TASK, service="web", name="1", values=(1.0, 2.0))
-    found.take("n1", [Moment(at_s=START_S, readings=(odd,))])
+    found = MinuteBuffer()
+    odd = Sample(subject=Subject.TASK, service="web", name="1", values=(1.0, 2.0))
+    found.ingest("n1", [SampleBatch(at_s=START_S, samples=(odd,))])
     assert not list(found.all())
 
 

@@ -7,63 +7,68 @@ import pytest
 from skep.api import codec
 from skep.domain.messages.history import (
     MEASURES,
-    REPORT_READINGS_LIMIT,
+    REPORT_SAMPLES_LIMIT,
     FollowHistoryRequest,
     HistoryReport,
-    Moment,
-    Reading,
+    Sample,
+    SampleBatch,
     Subject,
 )
 from skep.manager.timeseries.core import minutes
 from skep.manager.timeseries.core.backlog import Backlog
-from skep.manager.timeseries.core.minutes import MINUTE_S, SERIES_LIMITS, SERIES_PERIOD_S, Minutes
+from skep.manager.timeseries.core.minutes import (
+    MINUTE_S,
+    SERIES_LIMITS,
+    SERIES_PERIOD_S,
+    MinuteBuffer,
+)
 from skep.worker.adapters.recorder import select_batch
 
 VALUES = (0.0,) * len(MEASURES[Subject.HOST])
 
 
-def hosts(at_s: int, count: int, prefix: str = "") -> Moment:
+def hosts(at_s: int, count: int, prefix: str = "") -> SampleBatch:
     names = (f"{prefix}{number}" for number in range(count))
-    readings = (Reading(subject=Subject.HOST, values=VALUES, name=name) for name in names)
-    return Moment(at_s=at_s, readings=tuple(readings))
+    readings = (Sample(subject=Subject.HOST, values=VALUES, name=name) for name in names)
+    return SampleBatch(at_s=at_s, samples=tuple(readings))
 
 
-def count_readings(moments: tuple[Moment, ...]) -> int:
-    return sum(len(moment.readings) for moment in moments)
+def count_readings(moments: tuple[SampleBatch, ...]) -> int:
+    return sum(len(moment.samples) for moment in moments)
 
 
 def test_a_long_report_is_cut_and_agents_send_none() -> None:
     moments = (hosts(0, 3000),) * 5
 
-    def receive(sent: tuple[Moment, ...]) -> tuple[Moment, ...]:
-        data = codec.encode(HistoryReport(now_s=0, moments=sent))
-        return codec.decode(HistoryReport, data).moments
+    def receive(sent: tuple[SampleBatch, ...]) -> tuple[SampleBatch, ...]:
+        data = codec.encode(HistoryReport(now_s=0, batches=sent))
+        return codec.decode(HistoryReport, data).batches
 
-    assert count_readings(receive(moments)) == REPORT_READINGS_LIMIT
+    assert count_readings(receive(moments)) == REPORT_SAMPLES_LIMIT
     assert receive(select_batch(moments)) == moments[:3]
 
 
 def test_a_node_has_a_limited_number_of_series_per_period() -> None:
-    kept, limit = Minutes(), SERIES_LIMITS[Subject.HOST]
-    assert count_readings(kept.take("n1", [hosts(0, limit + 1)])) == limit
-    assert len(kept.over(2 * MINUTE_S)) == limit
-    assert count_readings(kept.take("n1", [hosts(120, 5, "new"), hosts(120, 3)])) == 3
-    assert count_readings(kept.take("n2", [hosts(120, 5, "new")])) == 5
-    kept.over(SERIES_PERIOD_S)
-    assert count_readings(kept.take("n1", [hosts(SERIES_PERIOD_S, 5, "new")])) == 5
+    kept, limit = MinuteBuffer(), SERIES_LIMITS[Subject.HOST]
+    assert count_readings(kept.ingest("n1", [hosts(0, limit + 1)])) == limit
+    assert len(kept.pop_complete(2 * MINUTE_S)) == limit
+    assert count_readings(kept.ingest("n1", [hosts(120, 5, "new"), hosts(120, 3)])) == 3
+    assert count_readings(kept.ingest("n2", [hosts(120, 5, "new")])) == 5
+    kept.pop_complete(SERIES_PERIOD_S)
+    assert count_readings(kept.ingest("n1", [hosts(SERIES_PERIOD_S, 5, "new")])) == 5
 
 
 def test_a_node_has_a_limited_number_of_minutes_in_memory(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(minutes, "MINUTES_LIMIT", 25)
-    kept, moments = Minutes(), [hosts(minute * MINUTE_S, 10) for minute in range(5)]
+    kept, moments = MinuteBuffer(), [hosts(minute * MINUTE_S, 10) for minute in range(5)]
     for _ in range(2):
-        kept.take("n1", moments)
-        assert len(kept.over(10 * MINUTE_S)) == 25
+        kept.ingest("n1", moments)
+        assert len(kept.pop_complete(10 * MINUTE_S)) == 25
 
 
 def test_reports_that_compress_well_are_copied_in_small_parts() -> None:
     backlog = Backlog("m1")
     for _ in range(5):
-        backlog.add("n1", HistoryReport(now_s=0, moments=(hosts(0, 1),) * 5000), 0.0)
-    response = backlog.answer(FollowHistoryRequest())
+        backlog.add("n1", HistoryReport(now_s=0, batches=(hosts(0, 1),) * 5000), 0.0)
+    response = backlog.respond(FollowHistoryRequest())
     assert (len(response.reports), response.has_more) == (1, True)

@@ -21,8 +21,8 @@ from skep.domain.messages.history import (
     GetHistoryResponse,
     HistoryOf,
     HistoryReport,
-    Moment,
-    Reading,
+    Sample,
+    SampleBatch,
     Subject,
 )
 from skep.domain.rows.nodes import Availability, Node, NodeState
@@ -33,10 +33,16 @@ from skep.domain.spec.service import StackSpec
 from skep.errors import CallError, Code, Rejected
 from skep.manager.leader.client import LeaderClient
 from skep.manager.store.store import Store
-from skep.manager.timeseries.adapters.database import HistoryFile
-from skep.manager.timeseries.core.marks import mark_of
+from skep.manager.timeseries.adapters.database import ThreadedDatabase
+from skep.manager.timeseries.core.marks import annotation_for
 from skep.manager.timeseries.core.quantiles import quantile
-from skep.manager.timeseries.service import GET, LAG_S, REPORT, REPORT_LIMIT_BYTES, History
+from skep.manager.timeseries.service import (
+    GET,
+    LAG_S,
+    REPORT,
+    REPORT_LIMIT_BYTES,
+    TimeSeriesService,
+)
 from skep.runtime.env import Env, real_env
 from tests.unit.manager.build import node, service, service_spec, task
 from tests.unit.manager.fake_raft import FakeRaft
@@ -49,19 +55,19 @@ class Manager:
         self.env = env
         self.store = Store(env)
         FakeRaft(self.store)
-        self.leader = LeaderClient(env, is_here=True)
-        disk = None if path is None else HistoryFile(path)
-        self.history = History(env, self.store, self.leader, "m1", disk)
+        self.leader = LeaderClient(env, is_leader=True)
+        disk = None if path is None else ThreadedDatabase(path)
+        self.history = TimeSeriesService(env, self.store, self.leader, "m1", disk)
         self.calls = self.history.handlers()
 
-    async def report(self, node_id: str, *readings: Reading, ahead_s: int = 0) -> None:
+    async def report(self, node_id: str, *readings: Sample, ahead_s: int = 0) -> None:
         """What a node reports about the last moment that is complete."""
         now_s = self.env.wall() // SECOND_NS + ahead_s
         at_s = (now_s - LAG_S) // STEP_S * STEP_S - STEP_S
         identity = Identity(cluster_id=ClusterId("c1"), role=Role.WORKER, name=node_id)
-        current_caller.set(Caller(identity=identity, serial="1", expires_ns=1 << 62))
-        moment = Moment(at_s=at_s, readings=readings)
-        await self.calls[REPORT](codec.encode(HistoryReport(now_s=now_s, moments=(moment,))))
+        current_caller.set(Caller(identity=identity, serial="1", expires_at_ns=1 << 62))
+        moment = SampleBatch(at_s=at_s, samples=readings)
+        await self.calls[REPORT](codec.encode(HistoryReport(now_s=now_s, batches=(moment,))))
 
     async def ask(self, of: HistoryOf, *names: str, **more: Any) -> GetHistoryResponse:
         more = {"since_s": 60, "step_s": 5} | more
@@ -73,7 +79,7 @@ class Manager:
         answer = await self.ask(of)
         return {
             curve.name: max(each for each in curve.points if each == each)
-            for curve in answer.curves
+            for curve in answer.series
             if curve.measure == measure
         }
 
@@ -93,9 +99,9 @@ def run(folder: Path, *bodies: Callable[[Manager], Coroutine[Any, Any, None]]) -
         asyncio.run(whole(body))
 
 
-def used(name: str, slot: str, cpu: float) -> Reading:
+def used(name: str, slot: str, cpu: float) -> Sample:
     rest = (0.0,) * (len(MEASURES[Subject.TASK]) - 1)
-    return Reading(subject=Subject.TASK, service=name, name=slot, values=(cpu, *rest))
+    return Sample(subject=Subject.TASK, service=name, name=slot, values=(cpu, *rest))
 
 
 def test_questions_about_services_stacks_tasks_and_nodes(tmp_path: Path) -> None:
@@ -112,7 +118,7 @@ def test_questions_about_services_stacks_tasks_and_nodes(tmp_path: Path) -> None
 
         await manager.store.update(write)
         machine = (4.0,) + (0.0,) * (len(MEASURES[Subject.NODE]) - 1)
-        about = Reading(subject=Subject.NODE, values=machine)
+        about = Sample(subject=Subject.NODE, values=machine)
         await manager.report("n1", used("shop_web", "1", 1.0), used("shop_db", "1", 0.5), about)
         # A clock that is an hour ahead.
         await manager.report(
@@ -121,11 +127,11 @@ def test_questions_about_services_stacks_tasks_and_nodes(tmp_path: Path) -> None
         assert await manager.highest(HistoryOf.STACKS, "cpu") == pytest.approx({"shop": 3.5})
         assert await manager.highest(HistoryOf.NODES, "cpu") == pytest.approx({"w1": 4.0})
         tasks = await manager.ask(HistoryOf.TASKS, "shop_web.2")
-        assert {curve.name for curve in tasks.curves} == {"shop_web.2"}
-        assert {mark.service for mark in (await manager.ask(HistoryOf.SERVICES)).marks} == {
+        assert {curve.name for curve in tasks.series} == {"shop_web.2"}
+        assert {mark.service for mark in (await manager.ask(HistoryOf.SERVICES)).annotations} == {
             *("shop_web", "shop_db", "alone")
         }
-        [mark] = (await manager.ask(HistoryOf.SERVICES, "alone")).marks
+        [mark] = (await manager.ask(HistoryOf.SERVICES, "alone")).annotations
         assert (mark.what, mark.text) == ("release", "revision 1")
 
     async def after(manager: Manager) -> None:
@@ -150,7 +156,7 @@ def test_a_manager_copies_from_all_others_that_answer(tmp_path: Path) -> None:
             return await others[address].calls[method](data)
 
         manager.leader.call = call  # type: ignore[method-assign, assignment]
-        await manager.history._follow()
+        await manager.history._replicate()
         assert await manager.highest(HistoryOf.SERVICES, "cpu") == {"at_m3": 1.0, "at_m4": 1.0}
 
     run(tmp_path, body)
@@ -161,7 +167,7 @@ def test_releases_in_quick_succession_each_have_a_mark(tmp_path: Path) -> None:
         await manager.store.update(lambda tx: tx.create(service()))
         [web] = manager.store.tables.all(Service)
         await manager.store.update(lambda tx: tx.update(replace(web, revision=2, task_revision=2)))
-        marks = (await manager.ask(HistoryOf.SERVICES)).marks
+        marks = (await manager.ask(HistoryOf.SERVICES)).annotations
         assert [mark.text for mark in marks] == ["revision 1", "revision 2"]
 
     run(tmp_path, body)
@@ -194,7 +200,7 @@ def test_an_oversized_report_is_acknowledged_without_being_decoded(tmp_path: Pat
 
 def test_marks() -> None:
     def mark(old: Any, new: Any) -> tuple[str, str] | None:
-        found = mark_of(old, new, 1, lambda node_id: f"name of {node_id}")
+        found = annotation_for(old, new, 1, lambda node_id: f"name of {node_id}")
         return None if found is None else (found.what, found.text)
 
     web = service(spec=service_spec(replicas=2))

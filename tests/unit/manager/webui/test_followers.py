@@ -44,7 +44,9 @@ async def fail_task(browser: Browser, stack: str, error: str) -> None:
         row = task(node_id="n1")
         status = replace(row.status, state=TaskState.FAILED, error=error)
         names = {"service_id": service.id, "service_name": service.name}
-        tx.create(replace(row, id=f"t{tx.now_ns}", status=status, ended_ns=tx.now_ns, **names))
+        tx.create(
+            replace(row, id=f"t{tx.now_ns}", status=status, finished_at_ns=tx.now_ns, **names)
+        )
 
     await browser.stage.node.store.update(create)
 

@@ -2,23 +2,23 @@
 
 from __future__ import annotations
 
-from skep.domain.rows.people import PageLogin
-from skep.manager.webui.login import LIFE_NS, new_key, read_key, secret_of
+from skep.domain.rows.people import WebLogin
+from skep.manager.webui.login import SESSION_LIFETIME_NS, derive_secret, new_key, read_key
 
-LOGIN = PageLogin(uri="spiffe://c1/viewer/vera", serial="a1", key="b2", expires_ns=5)
-SECRET = secret_of(b"the authority's key")
+LOGIN = WebLogin(uri="spiffe://c1/viewer/vera", serial="a1", key="b2", expires_at_ns=5)
+SECRET = derive_secret(b"the authority's key")
 
 
 def test_all_managers_know_whose_a_key_is() -> None:
     key = new_key(LOGIN, SECRET, now_ns=1)
-    assert read_key(key, secret_of(b"the authority's key"), now_ns=2) == LOGIN
+    assert read_key(key, derive_secret(b"the authority's key"), now_ns=2) == LOGIN
     # It travels in a header, and as the name of a protocol.
     assert key.replace(".", "").replace("-", "").replace("_", "").isalnum()
 
 
 def test_no_other_key_is_taken() -> None:
     key = new_key(LOGIN, SECRET, now_ns=1)
-    other = new_key(PageLogin(uri="spiffe://c1/admin/admin"), secret_of(b"a guess"), now_ns=1)
+    other = new_key(WebLogin(uri="spiffe://c1/admin/admin"), derive_secret(b"a guess"), now_ns=1)
     mixed = f"{other.partition('.')[0]}.{key.partition('.')[2]}"
     for wrong in ("", ".", "x", key[:-1], f"{key}x", other, mixed, "ü.ü"):
         assert read_key(wrong, SECRET, now_ns=2) is None
@@ -26,5 +26,5 @@ def test_no_other_key_is_taken() -> None:
 
 def test_a_key_ends() -> None:
     key = new_key(LOGIN, SECRET, now_ns=1)
-    assert read_key(key, SECRET, now_ns=LIFE_NS) == LOGIN
-    assert read_key(key, SECRET, now_ns=LIFE_NS + 1) is None
+    assert read_key(key, SECRET, now_ns=SESSION_LIFETIME_NS) == LOGIN
+    assert read_key(key, SECRET, now_ns=SESSION_LIFETIME_NS + 1) is None

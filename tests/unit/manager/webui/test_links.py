@@ -7,9 +7,9 @@ import pytest
 from skep.api import codec
 from skep.domain.base import ClusterId, replace
 from skep.domain.identity import Caller, Identity, Role, current_caller
-from skep.domain.rows.people import CreatePageLinkRequest, PageLink, PageLogin, UsePageLinkRequest
+from skep.domain.rows.people import CreateLoginLinkRequest, LoginLink, UseLoginLinkRequest, WebLogin
 from skep.errors import CallError, Code
-from skep.manager.control.pagelinks import CREATE, LIFE_S, LINKS_LIMIT, USE, PageLinks
+from skep.manager.control.pagelinks import CREATE, LINKS_LIMIT, TTL_S, USE, LoginLinks
 from skep.manager.leader.client import LeaderClient
 from skep.runtime.env import Env
 from tests.support.simulated import in_simulation
@@ -18,7 +18,7 @@ VERA = Caller(
     identity=Identity(cluster_id=ClusterId("c1"), role=Role.VIEWER, name="vera"),
     serial="a1",
     key="b2",
-    expires_ns=7,
+    expires_at_ns=7,
 )
 
 
@@ -26,16 +26,16 @@ class Links:
     """The answers of a leader."""
 
     def __init__(self, env: Env) -> None:
-        self._calls = PageLinks(env, LeaderClient(env, is_here=True)).handlers()
+        self._calls = LoginLinks(env, LeaderClient(env, is_leader=True)).handlers()
 
-    async def create(self, caller: Caller = VERA) -> PageLink:
+    async def create(self, caller: Caller = VERA) -> LoginLink:
         current_caller.set(caller)
-        answer = await self._calls[CREATE](codec.encode(CreatePageLinkRequest()))
-        return codec.decode(PageLink, answer)
+        answer = await self._calls[CREATE](codec.encode(CreateLoginLinkRequest()))
+        return codec.decode(LoginLink, answer)
 
-    async def use(self, token: str) -> PageLogin:
-        answer = await self._calls[USE](codec.encode(UsePageLinkRequest(token=token)))
-        return codec.decode(PageLogin, answer)
+    async def use(self, token: str) -> WebLogin:
+        answer = await self._calls[USE](codec.encode(UseLoginLinkRequest(token=token)))
+        return codec.decode(WebLogin, answer)
 
     async def refuses(self, token: str) -> bool:
         with pytest.raises(CallError) as caught:
@@ -47,8 +47,8 @@ def test_a_link_is_for_who_has_made_it_and_is_good_once() -> None:
     async def run(env: Env) -> None:
         links = Links(env)
         token = (await links.create()).token
-        assert await links.use(token) == PageLogin(
-            uri="spiffe://c1/viewer/vera", serial="a1", key="b2", expires_ns=7
+        assert await links.use(token) == WebLogin(
+            uri="spiffe://c1/viewer/vera", serial="a1", key="b2", expires_at_ns=7
         )
         assert await links.refuses(token)
         assert await links.refuses("")
@@ -60,8 +60,8 @@ def test_a_link_that_was_found_later_is_of_no_use() -> None:
     async def run(env: Env) -> None:
         links = Links(env)
         first, second = await links.create(), await links.create()
-        assert first.life_s == LIFE_S
-        await env.clock.sleep(LIFE_S - 1)
+        assert first.life_s == TTL_S
+        await env.clock.sleep(TTL_S - 1)
         await links.use(first.token)
         await env.clock.sleep(1)
         assert await links.refuses(second.token)

@@ -22,10 +22,10 @@ from skep.domain.messages.control import CreateServiceRequest, RemoveRequest
 from skep.domain.messages.files import CreateSecretRequest
 from skep.domain.messages.joining import RotateRootRequest
 from skep.domain.rows.people import (
-    CreatePageLinkRequest,
+    CreateLoginLinkRequest,
     ListAuditRequest,
     ListAuditResponse,
-    PageLink,
+    LoginLink,
     RotateUserRequest,
     UserRole,
 )
@@ -34,7 +34,7 @@ from skep.identity import authority, certificates
 from skep.identity.adapters.credentials import Credentials
 from skep.identity.adapters.tls import browser_context
 from skep.manager.dockerapi.adapters.tls import ServerCertificate
-from skep.manager.webui.adapters.listener import OwnCertificates, PageListener
+from skep.manager.webui.adapters.listener import CustomCertificates, WebUiListener
 from skep.runtime.env import Env, Sandbox
 from skep.ui.adapters.server import LOGGED_OUT, SUBPROTOCOL
 from tests.support.identities import Identities
@@ -53,8 +53,8 @@ class Browser:
         self.stage, self.http, self.base, self.key = stage, http, base, ""
 
     async def link(self, who: Credentials) -> str:
-        data = await self.stage.call(who, f"{PEOPLE}/CreatePageLink", CreatePageLinkRequest())
-        return codec.decode(PageLink, data).token
+        data = await self.stage.call(who, f"{PEOPLE}/CreatePageLink", CreateLoginLinkRequest())
+        return codec.decode(LoginLink, data).token
 
     async def log_in(self, token: str) -> int:
         status, answer = await self.post("/login", {"token": token})
@@ -93,7 +93,7 @@ def visit(
             create = CreateServiceRequest(request_id="1", spec=service_spec(name="web"))
             await stage.call(stage.admin, "skep.v1.Control/CreateService", create)
             own = stage.made.credentials(Role.MANAGER, "n1")
-            listener = PageListener(stage.node.page(own.identity), own)
+            listener = WebUiListener(stage.node.web_ui_context(own.identity), own)
             port = listener.listen((HOST, 0), None)
             try:
                 async with aiohttp.ClientSession() as http:
@@ -184,11 +184,11 @@ def test_browsers_see_the_cluster_s_certificate_or_the_users_own(tmp_path: Path)
         async with staged(tmp_path) as stage:
             env, store = new_env(), stage.node.store
             credentials = stage.made.credentials(Role.MANAGER, "n1")
-            find = OwnCertificates(store, credentials).find
+            find = CustomCertificates(store, credentials).find
             certificate = ServerCertificate(
                 env, store, credentials, (HOST,), make=browser_context, find=find
             )
-            listener = PageListener(stage.node.page(credentials.identity), credentials)
+            listener = WebUiListener(stage.node.web_ui_context(credentials.identity), credentials)
             port = listener.listen((HOST, 0), certificate.context())
             roots = stage.made.authority.roots.decode()
             other = Identities(tmp_path / "other")

@@ -46,9 +46,9 @@ def needs(*programs: str) -> pytest.MarkDecorator:
     return pytest.mark.skipif(bool(missing), reason=f"needs {', '.join(missing)}")
 
 
-def eventually(condition: Callable[[], T], within_s: float = DEADLINE_S) -> T:
+def eventually(condition: Callable[[], T], timeout_s: float = DEADLINE_S) -> T:
     """Poll until `condition` is true and return its value."""
-    deadline = time.monotonic() + within_s
+    deadline = time.monotonic() + timeout_s
     while not (result := condition()):
         assert time.monotonic() < deadline, "timed out waiting for the condition"
         time.sleep(0.01)
@@ -58,7 +58,7 @@ def eventually(condition: Callable[[], T], within_s: float = DEADLINE_S) -> T:
 # ------------------------------------------------------------------------------------ messages
 
 
-def encoded(name: str) -> bytes:
+def encode_name(name: str) -> bytes:
     labels = [label.encode("latin-1") for label in name.split(".")] if name else []
     return b"".join(bytes((len(label),)) + label for label in labels) + b"\0"
 
@@ -68,7 +68,7 @@ def query(
 ) -> bytes:
     opt = struct.pack("!xHHIH", 41, udp, 0, 0) if udp else b""
     header = struct.pack("!6H", identifier, flags, 1, 0, 0, 1 if udp else 0)
-    return header + encoded(name) + struct.pack("!HH", kind, 1) + opt
+    return header + encode_name(name) + struct.pack("!HH", kind, 1) + opt
 
 
 @dataclass(frozen=True)
@@ -86,7 +86,7 @@ class Message:
         return [value for _, kind, _, value in self.answers if kind == A]
 
 
-def read(data: bytes) -> Message:
+def parse_response(data: bytes) -> Message:
     """Parse a message strictly; any unexpected byte fails the test."""
     identifier, flags, questions, answers, authorities, additional = struct.unpack_from("!6H", data)
     assert flags & 0x8000, "not a response"
@@ -123,18 +123,18 @@ def read(data: bytes) -> Message:
     return Message(identifier, rcode, authoritative, truncated, question, tuple(records), has_opt)
 
 
-def _read_name(data: bytes, at: int) -> tuple[str, int]:
+def _read_name(data: bytes, offset: int) -> tuple[str, int]:
     labels: list[str] = []
-    while length := data[at]:
+    while length := data[offset]:
         if length >= 0xC0:
-            target = struct.unpack_from("!H", data, at)[0] & 0x3FFF
-            assert target < at, "forward compression pointer"
-            return ".".join([*labels, _read_name(data, target)[0]]), at + 2
+            target = struct.unpack_from("!H", data, offset)[0] & 0x3FFF
+            assert target < offset, "forward compression pointer"
+            return ".".join([*labels, _read_name(data, target)[0]]), offset + 2
         assert length < 64
-        assert len(data) > at + length
-        labels.append(data[at + 1 : at + 1 + length].decode("latin-1"))
-        at += 1 + length
-    return ".".join(labels).removesuffix("."), at + 1
+        assert len(data) > offset + length
+        labels.append(data[offset + 1 : offset + 1 + length].decode("latin-1"))
+        offset += 1 + length
+    return ".".join(labels).removesuffix("."), offset + 1
 
 
 # ----------------------------------------------------------------------------------- the process
@@ -157,25 +157,25 @@ def scope(
     return Scope(scope_id=scope_id, networks=ids, forwards=forwards)
 
 
-class Dns:
+class DnsProcess:
     """A DNS process that the test configures over its control socket."""
 
-    def __init__(self, folder: Path) -> None:
-        self.folder = folder
-        self.control = folder / "control.sock"
-        self.resolv_conf = folder / "resolv.conf"
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
+        self.control = directory / "control.sock"
+        self.resolv_conf = directory / "resolv.conf"
         if not self.resolv_conf.exists():
             self.resolv_conf.write_text("")
         self.process = subprocess.Popen(
             [
                 *(sys.executable, "-m", "skep.netproxy.dns.main", "--control", str(self.control)),
-                *("--state-dir", str(folder / "state"), "--resolv-conf", str(self.resolv_conf)),
+                *("--state-dir", str(directory / "state"), "--resolv-conf", str(self.resolv_conf)),
             ]
         )
         connected = eventually(self._connect)
         assert connected is not None
         self.socket = connected
-        welcome = self.ask(Hello(protocol.FORMAT))
+        welcome = self.request(Hello(protocol.FORMAT))
         assert welcome == Welcome(protocol.FORMAT, self.process.pid)
 
     def _connect(self) -> socket.socket | None:
@@ -189,7 +189,7 @@ class Dns:
             return None
         return sock
 
-    def ask(self, request: Request) -> protocol.Response:
+    def request(self, request: Request) -> protocol.Response:
         self.socket.sendall(pack(request))
         buffer = bytearray()
         while (response := next(unpack(buffer, protocol.RESPONSES), None)) is None:
@@ -199,8 +199,8 @@ class Dns:
         return response
 
     def set_networks(self, *zones: NetworkZone) -> None:
-        changed = tuple(protocol.whole(zone) for zone in zones)
-        response = self.ask(SetNetworks(version=1, changed=changed, is_whole=True))
+        changed = tuple(protocol.full_change(zone) for zone in zones)
+        response = self.request(SetNetworks(version=1, changed=changed, is_whole=True))
         assert isinstance(response, Applied), response
 
     def listen(
@@ -208,13 +208,13 @@ class Dns:
     ) -> int:
         """Make the process listen for a scope, and return the port."""
         listen = Listen(scope=scope, address=address, port=port, namespace=namespace)
-        response = self.ask(SetScopes(listen=(listen,)))
+        response = self.request(SetScopes(listen=(listen,)))
         assert isinstance(response, Applied)
         assert not response.errors, response
         return self.port(scope.scope_id)
 
     def status(self) -> Status:
-        status = self.ask(GetStatus())
+        status = self.request(GetStatus())
         assert isinstance(status, Status)
         return status
 
@@ -226,13 +226,13 @@ class Dns:
         self.process.terminate()
         assert self.process.wait(DEADLINE_S) == 0
         assert not self.control.exists()
-        assert "level=ERROR" not in (self.folder / "state" / "dns.log").read_text()
+        assert "level=ERROR" not in (self.directory / "state" / "dns.log").read_text()
 
 
 @contextlib.contextmanager
-def dns_process() -> Iterator[Dns]:
+def dns_process() -> Iterator[DnsProcess]:
     with tempfile.TemporaryDirectory() as directory:
-        dns = Dns(Path(directory))
+        dns = DnsProcess(Path(directory))
         try:
             yield dns
             dns.stop()
@@ -242,7 +242,7 @@ def dns_process() -> Iterator[Dns]:
             dns.process.wait()
 
 
-def bound_pair() -> tuple[socket.socket, socket.socket]:
+def bind_udp_and_tcp() -> tuple[socket.socket, socket.socket]:
     """Return a UDP and a listening TCP socket on one free loopback port."""
     for _ in range(100):
         udp = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
@@ -254,15 +254,15 @@ def bound_pair() -> tuple[socket.socket, socket.socket]:
     raise AssertionError("no port is free for both UDP and TCP")
 
 
-def over_udp(port: int, data: bytes, host: str = LOOPBACK, within_s: float = DEADLINE_S) -> bytes:
+def send_udp(port: int, data: bytes, host: str = LOOPBACK, timeout_s: float = DEADLINE_S) -> bytes:
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as client:
-        client.settimeout(within_s)
+        client.settimeout(timeout_s)
         client.connect((host, port))
         client.send(data)
         return client.recv(65535)
 
 
-def over_tcp(port: int, *messages: bytes, host: str = LOOPBACK) -> list[bytes]:
+def send_tcp(port: int, *messages: bytes, host: str = LOOPBACK) -> list[bytes]:
     """Pipeline the queries over one TCP connection and return the responses."""
     with socket.create_connection((host, port), timeout=DEADLINE_S) as client:
         client.sendall(b"".join(len(message).to_bytes(2, "big") + message for message in messages))
@@ -270,5 +270,5 @@ def over_tcp(port: int, *messages: bytes, host: str = LOOPBACK) -> list[bytes]:
             return [reader.read(int.from_bytes(reader.read(2), "big")) for _ in messages]
 
 
-def ask(port: int, name: str, kind: int = A, host: str = LOOPBACK) -> Message:
-    return read(over_udp(port, query(name, kind), host))
+def resolve(port: int, name: str, kind: int = A, host: str = LOOPBACK) -> Message:
+    return parse_response(send_udp(port, query(name, kind), host))

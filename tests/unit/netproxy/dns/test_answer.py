@@ -4,18 +4,18 @@ from __future__ import annotations
 
 import pytest
 
-from skep.netproxy.dns.core.answer import REFUSED, Answerer, reversed_address
-from skep.netproxy.dns.core.protocol import whole
+from skep.netproxy.dns.core.answer import REFUSED, LocalResolver, parse_reverse_name
+from skep.netproxy.dns.core.protocol import full_change
 from skep.netproxy.dns.core.wire import Query, Rcode
-from skep.netproxy.dns.core.zones import Names
+from skep.netproxy.dns.core.zones import ZoneStore
 from tests.unit.netproxy.dns.support import (
     AAAA,
     ANY,
     PTR,
     A,
     Message,
+    parse_response,
     query,
-    read,
     record,
     scope,
     zone,
@@ -32,15 +32,15 @@ LONG_NAME = "n" * 63 + "." + "m" * 63 + "." + "o" * 63
 
 
 def respond(data: bytes, *, network_name: str = "net", is_udp: bool = True) -> Message | Query:
-    names = Names()
-    names.change_networks(1, (whole(ZONE),), (), is_whole=True)
+    names = ZoneStore()
+    names.change_networks(1, (full_change(ZONE),), (), is_whole=True)
     names.zones["net-id"].name = network_name
     view = names.put_scope(scope("s", "net", forwards=True))
-    resolver = Answerer(names)
+    resolver = LocalResolver(names)
     response = resolver.respond(view, data, is_udp=is_udp)
     assert response is not None
     assert resolver.counts.total() == view.queries == 1
-    return response if isinstance(response, Query) else read(response)
+    return response if isinstance(response, Query) else parse_response(response)
 
 
 @pytest.mark.parametrize(
@@ -86,8 +86,8 @@ def test_name_too_long_for_dns_is_omitted() -> None:
 
 
 def test_bad_queries_are_counted_separately() -> None:
-    names = Names()
-    resolver = Answerer(names)
+    names = ZoneStore()
+    resolver = LocalResolver(names)
     view = names.put_scope(scope("s"))
     assert resolver.respond(view, b"x", is_udp=True) is None
     assert resolver.counts == {REFUSED: 1}
@@ -111,4 +111,4 @@ def test_bad_queries_are_counted_separately() -> None:
     ],
 )
 def test_reverse_name_is_parsed_into_address(name: str, address: str | None) -> None:
-    assert reversed_address(name) == address
+    assert parse_reverse_name(name) == address

@@ -29,11 +29,11 @@ from tests.support.suspended import suspend
 from tests.unit.netproxy.dns.support import (
     DEADLINE_S,
     LOOPBACK,
-    ask,
-    bound_pair,
+    bind_udp_and_tcp,
+    parse_response,
     query,
-    read,
     record,
+    resolve,
     scope,
     zone,
 )
@@ -76,7 +76,7 @@ def make_env(disk: Any = None) -> Env:
 
 
 @contextlib.asynccontextmanager
-async def folder() -> AsyncIterator[Path]:
+async def temp_state_dir() -> AsyncIterator[Path]:
     """Yield a temporary directory, and stop any DNS process left in it afterward."""
     with tempfile.TemporaryDirectory() as path:
         try:
@@ -92,7 +92,7 @@ def make_client(path: Path) -> DnsClient:
     return DnsClient(make_env(), path / "dns.sock", resolv_conf=path / "resolv.conf")
 
 
-def at(scope_: Scope, port: int = 0) -> Listen:
+def listen_on(scope_: Scope, port: int = 0) -> Listen:
     return Listen(scope=scope_, address=LOOPBACK, port=port)
 
 
@@ -107,23 +107,25 @@ async def eventually(condition: Callable[[], Coroutine[Any, Any, bool]]) -> None
             await asyncio.sleep(0.02)
 
 
-async def asked(port: int, name: str) -> list[str]:
-    return await asyncio.to_thread(lambda: ask(port, name).addresses)
+async def resolve_addresses(port: int, name: str) -> list[str]:
+    return await asyncio.to_thread(lambda: resolve(port, name).addresses)
 
 
 def test_starts_the_process_and_configures_it(run_on_loop: RunOnLoop) -> None:
     async def work() -> None:
-        async with folder() as path:
+        async with temp_state_dir() as path:
             client = make_client(path)
             await client.start()
-            assert await client.apply([NET], [at(scope("s", "net"))]) == ()
+            assert await client.apply([NET], [listen_on(scope("s", "net"))]) == ()
             port = await port_of(client, "s")
-            assert await asked(port, "web") == ["10.0.0.2"]
-            assert await asked(port, "db") == ["10.0.0.3"]
-            await client.apply([LATER], [at(scope("s", "net")), at(scope("t", "net"))])
-            assert await asked(port, "web") == ["10.0.0.9"]
-            assert await asked(port, "db") == []
-            await client.apply([LATER], [at(scope("t", "net"))])
+            assert await resolve_addresses(port, "web") == ["10.0.0.2"]
+            assert await resolve_addresses(port, "db") == ["10.0.0.3"]
+            await client.apply(
+                [LATER], [listen_on(scope("s", "net")), listen_on(scope("t", "net"))]
+            )
+            assert await resolve_addresses(port, "web") == ["10.0.0.9"]
+            assert await resolve_addresses(port, "db") == []
+            await client.apply([LATER], [listen_on(scope("t", "net"))])
             assert [entry.scope_id for entry in (await client.status()).scopes] == ["t"]
             await client.close()
 
@@ -134,21 +136,23 @@ def test_process_keeps_serving_without_client_and_is_adopted_by_the_next(
     run_on_loop: RunOnLoop,
 ) -> None:
     async def work() -> None:
-        async with folder() as path:
+        async with temp_state_dir() as path:
             first = make_client(path)
             await first.start()
-            await first.apply([NET], [at(scope("s", "net")), at(scope("gone", "net"))])
+            await first.apply(
+                [NET], [listen_on(scope("s", "net")), listen_on(scope("gone", "net"))]
+            )
             port, gone = await port_of(first, "s"), await port_of(first, "gone")
             pid = (await first.status()).pid
             connection = socket.create_connection((LOOPBACK, port), timeout=DEADLINE_S)
             with connection:
                 await first.close()
-                assert await asked(port, "web") == ["10.0.0.2"]
+                assert await resolve_addresses(port, "web") == ["10.0.0.2"]
                 second = make_client(path)
                 await second.start()
                 # Adopting the process does not change its configuration.
-                assert await asked(gone, "web") == ["10.0.0.2"]
-                await second.apply([LATER], [at(scope("s", "net"))])
+                assert await resolve_addresses(gone, "web") == ["10.0.0.2"]
+                await second.apply([LATER], [listen_on(scope("s", "net"))])
                 status = await second.status()
                 assert (status.pid, await port_of(second, "s")) == (pid, port)
                 assert [entry.scope_id for entry in status.scopes] == ["s"]
@@ -157,7 +161,7 @@ def test_process_keeps_serving_without_client_and_is_adopted_by_the_next(
                 data = query("web")
                 connection.sendall(len(data).to_bytes(2, "big") + data)
                 response = await asyncio.to_thread(connection.recv, 512)
-                assert read(response[2:]).addresses == ["10.0.0.9"]
+                assert parse_response(response[2:]).addresses == ["10.0.0.9"]
             await second.close()
 
     run_on_loop(work())
@@ -176,7 +180,7 @@ def test_process_keeps_serving_after_client_is_killed() -> None:
     )
 
     async def work() -> None:
-        async with folder() as path:
+        async with temp_state_dir() as path:
             control = await asyncio.create_subprocess_exec(
                 *(sys.executable, "-c", script, str(path)),
                 stdout=asyncio.subprocess.PIPE,
@@ -186,21 +190,21 @@ def test_process_keeps_serving_after_client_is_killed() -> None:
             port = int(await control.stdout.readline())
             os.killpg(control.pid, signal.SIGKILL)
             await control.wait()
-            assert await asked(port, "web") == ["10.0.0.2"]
+            assert await resolve_addresses(port, "web") == ["10.0.0.2"]
 
     asyncio.run(work())
 
 
 def test_dead_process_is_restarted_with_the_full_configuration(run_on_loop: RunOnLoop) -> None:
     async def work() -> None:
-        async with folder() as path:
+        async with temp_state_dir() as path:
             client = make_client(path)
             await client.start()
-            udp, tcp = bound_pair()
+            udp, tcp = bind_udp_and_tcp()
             port = udp.getsockname()[1]
             udp.close()
             tcp.close()
-            await client.apply([NET], [at(scope("s", "net"), port)])
+            await client.apply([NET], [listen_on(scope("s", "net"), port)])
             pid = (await client.status()).pid
             os.kill(pid, signal.SIGKILL)
 
@@ -215,7 +219,7 @@ def test_dead_process_is_restarted_with_the_full_configuration(run_on_loop: RunO
                     sock.settimeout(0.5)
                     sock.connect((LOOPBACK, port))
                     sock.send(query("web"))
-                    return read(sock.recv(512)).addresses
+                    return parse_response(sock.recv(512)).addresses
 
             await eventually(is_serving)
             status = await client.status()
@@ -231,18 +235,18 @@ def test_process_whose_socket_was_deleted_is_replaced(
     run_on_loop: RunOnLoop, *, replace_with_directory: bool
 ) -> None:
     async def work() -> None:
-        async with folder() as path:
+        async with temp_state_dir() as path:
             first = make_client(path)
-            await first.apply([NET], [at(scope("s", "net"))])
+            await first.apply([NET], [listen_on(scope("s", "net"))])
             pid = (await first.status()).pid
             await first.close()
             (path / "dns.sock").unlink()
             if replace_with_directory:
                 (path / "dns.sock").mkdir()
             second = make_client(path)
-            await second.apply([NET], [at(scope("s", "net"))])
+            await second.apply([NET], [listen_on(scope("s", "net"))])
             assert (await second.status()).pid != pid
-            assert await asked(await port_of(second, "s"), "web") == ["10.0.0.2"]
+            assert await resolve_addresses(await port_of(second, "s"), "web") == ["10.0.0.2"]
             await second.close()
 
     run_on_loop(work())
@@ -254,14 +258,14 @@ def test_hanging_process_is_killed_and_replaced(
     monkeypatch.setattr("skep.netproxy.dns.adapters.connection.REQUEST_DEADLINE_S", 0.5)
 
     async def work() -> None:
-        async with folder() as path:
+        async with temp_state_dir() as path:
             client = make_client(path)
             await client.start()
-            await client.apply([NET], [at(scope("s", "net"))])
+            await client.apply([NET], [listen_on(scope("s", "net"))])
             pid = (await client.status()).pid
             suspend(pid)
             with pytest.raises(Retryable, match="did not respond"):
-                await client.apply([LATER], [at(scope("s", "net"))])
+                await client.apply([LATER], [listen_on(scope("s", "net"))])
 
             async def is_replaced() -> bool:
                 try:
@@ -271,7 +275,7 @@ def test_hanging_process_is_killed_and_replaced(
                 return status.pid != pid and bool(status.scopes)
 
             await eventually(is_replaced)
-            assert await asked(await port_of(client, "s"), "web") == ["10.0.0.9"]
+            assert await resolve_addresses(await port_of(client, "s"), "web") == ["10.0.0.9"]
             await client.close()
 
     run_on_loop(work())
@@ -281,13 +285,13 @@ def test_failed_bind_is_retried(run_on_loop: RunOnLoop, monkeypatch: pytest.Monk
     monkeypatch.setattr("skep.netproxy.dns.adapters.client.RETRY_S", 0.05)
 
     async def work() -> None:
-        async with folder() as path:
+        async with temp_state_dir() as path:
             client = make_client(path)
             await client.start()
-            udp, tcp = bound_pair()
+            udp, tcp = bind_udp_and_tcp()
             port = udp.getsockname()[1]
             tcp.close()
-            listens = [at(scope("taken", "net"), port), at(scope("fine", "net"))]
+            listens = [listen_on(scope("taken", "net"), port), listen_on(scope("fine", "net"))]
             [error] = await client.apply([NET], listens)
             assert error.scope_id == "taken"
             assert "Address already in use" in error.why
@@ -298,7 +302,7 @@ def test_failed_bind_is_retried(run_on_loop: RunOnLoop, monkeypatch: pytest.Monk
                 return not client.errors
 
             await eventually(has_no_errors)
-            assert await asked(port, "web") == ["10.0.0.2"]
+            assert await resolve_addresses(port, "web") == ["10.0.0.2"]
             await client.close()
 
     run_on_loop(work())
@@ -306,16 +310,20 @@ def test_failed_bind_is_retried(run_on_loop: RunOnLoop, monkeypatch: pytest.Monk
 
 def test_invalid_configuration_is_rejected_and_changes_nothing(run_on_loop: RunOnLoop) -> None:
     async def work() -> None:
-        async with folder() as path:
+        async with temp_state_dir() as path:
             client = make_client(path)
             await client.start()
-            await client.apply([NET], [at(scope("s", "net"))])
+            await client.apply([NET], [listen_on(scope("s", "net"))])
             version = (await client.status()).version
             for zones, scopes, text in (
                 ([zone("net", record("web", "10.0.0"))], [], "record 'web': invalid IPv4"),
                 ([zone("net", subnets=("10/8/8",))], [], "invalid IPv4 subnet '10/8/8'"),
                 ([NET, NET], [], "duplicate network ID or scope ID"),
-                ([NET], [at(scope("s")), at(scope("s"))], "duplicate network ID or scope ID"),
+                (
+                    [NET],
+                    [listen_on(scope("s")), listen_on(scope("s"))],
+                    "duplicate network ID or scope ID",
+                ),
             ):
                 with pytest.raises(Rejected, match=text):
                     await client.apply(zones, scopes)
@@ -338,13 +346,13 @@ def test_only_changes_are_sent(run_on_loop: RunOnLoop, monkeypatch: pytest.Monke
     changed = zone("net", *many[:-1], record("s999", "10.9.9.9"))
 
     async def work() -> None:
-        async with folder() as path:
+        async with temp_state_dir() as path:
             client = make_client(path)
             await client.start()
-            scopes = [at(scope("s", "net"))]
+            scopes = [listen_on(scope("s", "net"))]
             await client.apply([zone("net", *many)], scopes)
             sent.clear()
-            await client.apply([zone("net", *many)], [at(scope("s", "net"))])
+            await client.apply([zone("net", *many)], [listen_on(scope("s", "net"))])
             assert sent == []
             await client.apply([changed], scopes)
             [request] = sent
@@ -352,13 +360,13 @@ def test_only_changes_are_sent(run_on_loop: RunOnLoop, monkeypatch: pytest.Monke
             assert change.changed == (record("s999", "10.9.9.9"),)
             assert (change.removed, change.is_whole) == ((), False)
             assert len(pack(request)) < 300
-            assert await asked(await port_of(client, "s"), "s999") == ["10.9.9.9"]
+            assert await resolve_addresses(await port_of(client, "s"), "s999") == ["10.9.9.9"]
             await client.close()
 
     run_on_loop(work())
 
 
-async def foreign(path: Path, format_: int) -> tuple[asyncio.Server, asyncio.Event]:
+async def start_other_version(path: Path, format_: int) -> tuple[asyncio.Server, asyncio.Event]:
     """Simulate a DNS process from another release that runs until it is told to exit."""
     exited = asyncio.Event()
 
@@ -377,8 +385,8 @@ async def foreign(path: Path, format_: int) -> tuple[asyncio.Server, asyncio.Eve
 
 def test_process_with_another_format_is_asked_to_exit(run_on_loop: RunOnLoop) -> None:
     async def work() -> None:
-        async with folder() as path:
-            server, exited = await foreign(path / "dns.sock", protocol.FORMAT + 1)
+        async with temp_state_dir() as path:
+            server, exited = await start_other_version(path / "dns.sock", protocol.FORMAT + 1)
             client = make_client(path)
             await client.start()
             assert exited.is_set()
@@ -393,7 +401,7 @@ def test_process_with_another_format_is_asked_to_exit(run_on_loop: RunOnLoop) ->
 
 def test_two_simultaneous_clients_share_one_process(run_on_loop: RunOnLoop) -> None:
     async def work() -> None:
-        async with folder() as path:
+        async with temp_state_dir() as path:
             clients = [make_client(path) for _ in range(2)]
             await asyncio.gather(*(client.start() for client in clients))
             pids = {(await client.status()).pid for client in clients}
@@ -427,14 +435,14 @@ def test_too_long_path_is_rejected() -> None:
 
 def test_queries_are_refused_after_process_is_stopped(run_on_loop: RunOnLoop) -> None:
     async def work() -> None:
-        async with folder() as path:
+        async with temp_state_dir() as path:
             client = make_client(path)
             await client.start()
-            await client.apply([NET], [at(scope("s", "net"))])
+            await client.apply([NET], [listen_on(scope("s", "net"))])
             port = await port_of(client, "s")
             await client.close(leave=False)
             with pytest.raises(ConnectionRefusedError):
-                await asked(port, "web")
+                await resolve_addresses(port, "web")
             assert not (path / "dns.sock").exists()
 
     run_on_loop(work())

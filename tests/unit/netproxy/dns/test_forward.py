@@ -11,47 +11,47 @@ from hypothesis import strategies as st
 
 from skep.netproxy.dns.core import forward, wire
 from skep.netproxy.dns.core.forward import (
-    Asked,
     DeadlineReached,
     Effect,
     Event,
     Finished,
-    Forwarding,
+    Forwarder,
+    QueryReceived,
     ReplyReceived,
     Send,
     SetDeadline,
 )
 from skep.netproxy.dns.core.resolv import Resolver
 from skep.netproxy.dns.core.wire import Rcode
-from tests.unit.netproxy.dns.support import query, read
+from tests.unit.netproxy.dns.support import parse_response, query
 
 FIRST, SECOND = Resolver("10.0.0.1", 53), Resolver("10.0.0.2", 53)
-ASKED = query("example.org", identifier=77, udp=1232)
+QUERY = query("example.org", identifier=77, udp=1232)
 
 
-class Forwarded:
+class ForwardedQuery:
     """A single query (key 1) that is being forwarded."""
 
     def __init__(self, *resolvers: Resolver, is_udp: bool = True) -> None:
-        self.core = Forwarding(random.Random(1))
-        parsed = wire.parse_query(ASKED)
-        self.effects = self.step(Asked(100.0, 1, "s", parsed, is_udp, resolvers))
+        self.core = Forwarder(random.Random(1))
+        parsed = wire.parse_query(QUERY)
+        self.effects = self.step(QueryReceived(100.0, 1, "s", parsed, is_udp, resolvers))
         self.sends: list[Send] = []
-        self._note(self.effects)
+        self._record_sends(self.effects)
 
     def step(self, event: Event) -> list[Effect]:
         effects = self.core.step(event)
         self.core.check_invariants()
         return effects
 
-    def _note(self, effects: list[Effect]) -> None:
+    def _record_sends(self, effects: list[Effect]) -> None:
         self.sends += [effect for effect in effects if isinstance(effect, Send)]
 
-    def then(self, event: Event) -> list[tuple[object, ...]]:
+    def feed(self, event: Event) -> list[tuple[object, ...]]:
         """Feed an event and return a summary of the effects."""
         effects = self.step(event)
-        self._note(effects)
-        return [short(effect) for effect in effects]
+        self._record_sends(effects)
+        return [summarize(effect) for effect in effects]
 
     def reply(self, number: int, flags: int = 0x8180, extra: bytes = b"") -> bytes:
         """Return a response to the n-th message sent."""
@@ -59,30 +59,33 @@ class Forwarded:
         return sent[:2] + struct.pack("!H", flags) + sent[4:] + extra
 
 
-def short(effect: Effect) -> tuple[object, ...]:
+def summarize(effect: Effect) -> tuple[object, ...]:
     match effect:
         case Send():
             return "send", effect.attempt, effect.resolver, "tcp" if effect.is_tcp else "udp"
         case SetDeadline():
             return "deadline", effect.at
         case Finished():
-            return "finished", read(effect.answer).rcode
+            return "finished", parse_response(effect.response).rcode
 
 
 def test_response_has_client_query_id() -> None:
-    forwarded = Forwarded(FIRST)
+    forwarded = ForwardedQuery(FIRST)
     [send] = forwarded.sends
-    assert send.message[2:] == ASKED[2:]
+    assert send.message[2:] == QUERY[2:]
     assert wire.id_of(send.message) != 77
     [effect] = forwarded.step(ReplyReceived(100.1, 1, 0, forwarded.reply(0)))
-    assert effect == Finished(1, ASKED[:2] + forwarded.reply(0)[2:])
+    assert effect == Finished(1, QUERY[:2] + forwarded.reply(0)[2:])
     assert forwarded.core.outstanding == 0
 
 
 def test_unresponsive_resolvers_are_tried_twice_and_query_fails_within_4_s() -> None:
-    forwarded = Forwarded(FIRST, SECOND)
-    assert list(map(short, forwarded.effects)) == [("send", 0, FIRST, "udp"), ("deadline", 101.0)]
-    reached = [forwarded.then(DeadlineReached(now, 1)) for now in (101.0, 102.0, 103.0, 104.0)]
+    forwarded = ForwardedQuery(FIRST, SECOND)
+    assert list(map(summarize, forwarded.effects)) == [
+        ("send", 0, FIRST, "udp"),
+        ("deadline", 101.0),
+    ]
+    reached = [forwarded.feed(DeadlineReached(now, 1)) for now in (101.0, 102.0, 103.0, 104.0)]
     assert reached == [
         [("send", 1, SECOND, "udp"), ("deadline", 102.0)],
         [("send", 2, FIRST, "udp"), ("deadline", 103.0)],
@@ -93,105 +96,105 @@ def test_unresponsive_resolvers_are_tried_twice_and_query_fails_within_4_s() -> 
 
 
 def test_single_resolver_is_tried_twice_2_s_apart() -> None:
-    forwarded = Forwarded(FIRST)
-    assert forwarded.then(DeadlineReached(101.0, 1)) == [("deadline", 102.0)]  # too early
-    assert forwarded.then(DeadlineReached(102.0, 1)) == [
+    forwarded = ForwardedQuery(FIRST)
+    assert forwarded.feed(DeadlineReached(101.0, 1)) == [("deadline", 102.0)]  # too early
+    assert forwarded.feed(DeadlineReached(102.0, 1)) == [
         ("send", 1, FIRST, "udp"),
         ("deadline", 104.0),
     ]
-    assert forwarded.then(DeadlineReached(104.0, 1)) == [("finished", Rcode.SERVFAIL)]
+    assert forwarded.feed(DeadlineReached(104.0, 1)) == [("finished", Rcode.SERVFAIL)]
 
 
 def test_late_response_is_used() -> None:
-    forwarded = Forwarded(FIRST, SECOND)
-    forwarded.then(DeadlineReached(101.0, 1))
-    assert forwarded.then(ReplyReceived(101.5, 1, 0, forwarded.reply(0))) == [
+    forwarded = ForwardedQuery(FIRST, SECOND)
+    forwarded.feed(DeadlineReached(101.0, 1))
+    assert forwarded.feed(ReplyReceived(101.5, 1, 0, forwarded.reply(0))) == [
         ("finished", Rcode.NOERROR)
     ]
     # Subsequent responses are ignored.
-    assert forwarded.then(ReplyReceived(101.6, 1, 1, forwarded.reply(1))) == []
-    assert forwarded.then(DeadlineReached(102.0, 1)) == []
+    assert forwarded.feed(ReplyReceived(101.6, 1, 1, forwarded.reply(1))) == []
+    assert forwarded.feed(DeadlineReached(102.0, 1)) == []
 
 
 def test_invalid_responses_are_ignored() -> None:
-    forwarded = Forwarded(FIRST)
+    forwarded = ForwardedQuery(FIRST)
     good = forwarded.reply(0)
-    for bad in (b"", wire.with_id(good, wire.id_of(good) ^ 1), ASKED, good[:12] + b"\1x\0\0\1\0\1"):
-        assert forwarded.then(ReplyReceived(100.1, 1, 0, bad)) == []
-    assert forwarded.then(ReplyReceived(100.2, 1, 7, good)) == []  # unknown attempt
-    assert forwarded.then(ReplyReceived(100.2, 1, 0, good)) == [("finished", Rcode.NOERROR)]
+    for bad in (b"", wire.with_id(good, wire.id_of(good) ^ 1), QUERY, good[:12] + b"\1x\0\0\1\0\1"):
+        assert forwarded.feed(ReplyReceived(100.1, 1, 0, bad)) == []
+    assert forwarded.feed(ReplyReceived(100.2, 1, 7, good)) == []  # unknown attempt
+    assert forwarded.feed(ReplyReceived(100.2, 1, 0, good)) == [("finished", Rcode.NOERROR)]
 
 
 def test_query_fails_immediately_without_resolvers() -> None:
-    assert list(map(short, Forwarded().effects)) == [("finished", Rcode.SERVFAIL)]
+    assert list(map(summarize, ForwardedQuery().effects)) == [("finished", Rcode.SERVFAIL)]
 
 
 def test_failure_moves_to_next_resolver_immediately() -> None:
-    forwarded = Forwarded(FIRST, SECOND)
-    assert forwarded.then(ReplyReceived(100.1, 1, 0, None)) == [
+    forwarded = ForwardedQuery(FIRST, SECOND)
+    assert forwarded.feed(ReplyReceived(100.1, 1, 0, None)) == [
         ("send", 1, SECOND, "udp"),
         ("deadline", 101.1),
     ]
-    failing = forwarded.then(ReplyReceived(100.2, 1, 1, forwarded.reply(1, 0x8185)))
+    failing = forwarded.feed(ReplyReceived(100.2, 1, 1, forwarded.reply(1, 0x8185)))
     assert failing == [("send", 2, FIRST, "udp"), ("deadline", 101.2)]
-    assert forwarded.then(ReplyReceived(100.3, 1, 2, None)) == [
+    assert forwarded.feed(ReplyReceived(100.3, 1, 2, None)) == [
         ("send", 3, SECOND, "udp"),
         ("deadline", 101.3),
     ]
     # Once all resolvers have failed, the client gets an upstream response rather than a locally
     # generated one.
-    assert forwarded.then(ReplyReceived(100.4, 1, 3, None)) == [("finished", Rcode.REFUSED)]
+    assert forwarded.feed(ReplyReceived(100.4, 1, 3, None)) == [("finished", Rcode.REFUSED)]
 
 
 def test_nxdomain_is_a_final_response() -> None:
-    forwarded = Forwarded(FIRST, SECOND)
-    assert forwarded.then(ReplyReceived(100.1, 1, 0, forwarded.reply(0, 0x8183))) == [
+    forwarded = ForwardedQuery(FIRST, SECOND)
+    assert forwarded.feed(ReplyReceived(100.1, 1, 0, forwarded.reply(0, 0x8183))) == [
         ("finished", Rcode.NXDOMAIN)
     ]
 
 
 def test_truncated_response_is_passed_through_over_udp() -> None:
-    forwarded = Forwarded(FIRST)
+    forwarded = ForwardedQuery(FIRST)
     [effect] = forwarded.step(ReplyReceived(100.1, 1, 0, forwarded.reply(0, 0x8380)))
     assert isinstance(effect, Finished)
-    assert read(effect.answer).is_truncated
+    assert parse_response(effect.response).is_truncated
 
 
 def test_truncated_response_for_tcp_client_is_retried_over_tcp() -> None:
-    forwarded = Forwarded(FIRST, SECOND, is_udp=False)
-    retry = forwarded.then(ReplyReceived(100.1, 1, 0, forwarded.reply(0, 0x8380)))
+    forwarded = ForwardedQuery(FIRST, SECOND, is_udp=False)
+    retry = forwarded.feed(ReplyReceived(100.1, 1, 0, forwarded.reply(0, 0x8380)))
     assert retry == [("send", 1, FIRST, "tcp"), ("deadline", 102.1)]
-    assert forwarded.then(ReplyReceived(100.2, 1, 1, forwarded.reply(1))) == [
+    assert forwarded.feed(ReplyReceived(100.2, 1, 1, forwarded.reply(1))) == [
         ("finished", Rcode.NOERROR)
     ]
 
 
 def test_resolver_that_fails_over_tcp_is_skipped() -> None:
-    forwarded = Forwarded(FIRST, SECOND, is_udp=False)
-    forwarded.then(ReplyReceived(100.1, 1, 0, forwarded.reply(0, 0x8380)))
-    assert forwarded.then(ReplyReceived(100.2, 1, 1, None)) == [
+    forwarded = ForwardedQuery(FIRST, SECOND, is_udp=False)
+    forwarded.feed(ReplyReceived(100.1, 1, 0, forwarded.reply(0, 0x8380)))
+    assert forwarded.feed(ReplyReceived(100.2, 1, 1, None)) == [
         ("send", 2, SECOND, "udp"),
         ("deadline", 101.2),
     ]
 
 
 def test_response_too_large_for_client_is_truncated() -> None:
-    forwarded = Forwarded(FIRST)
+    forwarded = ForwardedQuery(FIRST)
     [effect] = forwarded.step(ReplyReceived(100.1, 1, 0, forwarded.reply(0, extra=bytes(1300))))
     assert isinstance(effect, Finished)
-    message = read(effect.answer)
+    message = parse_response(effect.response)
     assert (message.is_truncated, message.identifier, message.answers) == (True, 77, ())
 
 
 def test_number_of_pending_queries_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(forward, "OUTSTANDING_LIMIT", 5)
     monkeypatch.setattr(forward, "SCOPE_LIMIT", 3)
-    core = Forwarding(random.Random(1))
-    parsed = wire.parse_query(ASKED)
+    core = Forwarder(random.Random(1))
+    parsed = wire.parse_query(QUERY)
     keys = iter(range(100))
 
     def is_accepted(scope_id: str) -> bool:
-        effects = core.step(Asked(100.0, next(keys), scope_id, parsed, True, (FIRST,)))
+        effects = core.step(QueryReceived(100.0, next(keys), scope_id, parsed, True, (FIRST,)))
         core.check_invariants()
         return isinstance(effects[0], Send)
 
@@ -215,11 +218,11 @@ class Simulation:
     """Drives any number of queries through arbitrary events."""
 
     def __init__(self, resolvers: tuple[Resolver, ...], is_udp: bool) -> None:
-        self.core = Forwarding(random.Random(2))
+        self.core = Forwarder(random.Random(2))
         self.resolvers = resolvers
         self.is_udp = is_udp
         self.now = 0.0
-        self.asked = 0
+        self.query_count = 0
         self.open: list[int] = []
         self.due: dict[int, float] = {}
         self.sent: dict[tuple[int, int], bytes] = {}
@@ -234,15 +237,15 @@ class Simulation:
                     self.due[effect.key] = effect.at
                 case Finished():
                     self.open.remove(effect.key)
-                    read(effect.answer)
+                    parse_response(effect.response)
         self.core.check_invariants()
         assert self.core.outstanding == len(self.open)
 
-    def ask(self, scope_id: str) -> None:
-        key, self.asked = self.asked, self.asked + 1
+    def start_query(self, scope_id: str) -> None:
+        key, self.query_count = self.query_count, self.query_count + 1
         self.open.append(key)
-        parsed = wire.parse_query(ASKED)
-        self.perform(Asked(self.now, key, scope_id, parsed, self.is_udp, self.resolvers))
+        parsed = wire.parse_query(QUERY)
+        self.perform(QueryReceived(self.now, key, scope_id, parsed, self.is_udp, self.resolvers))
 
     def drop(self, key: int) -> None:
         if key in self.open:
@@ -250,18 +253,18 @@ class Simulation:
             self.core.drop(key)
             self.core.check_invariants()
 
-    def feed(self, what: str, which: int, attempt: int, flags: int) -> None:
+    def feed(self, action: str, index: int, attempt: int, flags: int) -> None:
         self.now += 0.1
-        key = self.open[which % len(self.open)] if self.open else 99
-        match what:
+        key = self.open[index % len(self.open)] if self.open else 99
+        match action:
             case "ask":
-                self.ask(f"s{which}")
+                self.start_query(f"s{index}")
             case "receive":
-                sent = self.sent.get((key, attempt), ASKED)
+                sent = self.sent.get((key, attempt), QUERY)
                 reply = sent[:2] + struct.pack("!H", flags) + sent[4:]
                 self.perform(ReplyReceived(self.now, key, attempt, reply))
             case "noise":
-                self.perform(ReplyReceived(self.now, key, attempt, bytes((which,)) * 20))
+                self.perform(ReplyReceived(self.now, key, attempt, bytes((index,)) * 20))
             case "fail":
                 self.perform(ReplyReceived(self.now, key, attempt, None))
             case "drop":

@@ -17,21 +17,21 @@ from tests.unit.netproxy.dns.support import (
     DEADLINE_S,
     LOOPBACK,
     A,
-    Dns,
-    ask,
-    bound_pair,
+    DnsProcess,
+    bind_udp_and_tcp,
     dns_process,
     eventually,
-    over_tcp,
-    over_udp,
+    parse_response,
     query,
-    read,
     record,
+    resolve,
     scope,
+    send_tcp,
+    send_udp,
     zone,
 )
 
-Answers = Callable[[bytes, bool], list[bytes]]
+Responder = Callable[[bytes, bool], list[bytes]]
 
 
 def reply(data: bytes, *records: bytes, flags: int = 0x8180) -> bytes:
@@ -70,17 +70,17 @@ def failing(data: bytes, is_tcp: bool) -> list[bytes]:
 class Upstream:
     """A name server on a loopback port. Its behavior can be changed while it runs."""
 
-    def __init__(self, responder: Answers) -> None:
-        self.answers = responder
+    def __init__(self, responder: Responder) -> None:
+        self.responder = responder
         self.received: list[tuple[int, int, bytes]] = []  # client port, query ID, message
-        self.udp, self.tcp = bound_pair()
+        self.udp, self.tcp = bind_udp_and_tcp()
         self.port = self.udp.getsockname()[1]
         self.threads = [threading.Thread(target=target) for target in (self._udp, self._tcp)]
         for thread in self.threads:
             thread.start()
 
     @property
-    def line(self) -> str:
+    def resolv_conf_line(self) -> str:
         return f"nameserver [{LOOPBACK}]:{self.port}\n"
 
     def _udp(self) -> None:
@@ -89,7 +89,7 @@ class Upstream:
             if data == b"stop":
                 return
             self.received.append((client[1], int.from_bytes(data[:2], "big"), data))
-            for response in self.answers(data, False):
+            for response in self.responder(data, False):
                 self.udp.sendto(response, client)
 
     def _tcp(self) -> None:
@@ -99,7 +99,7 @@ class Upstream:
                 length = int.from_bytes(reader.read(2), "big")
                 if not length:
                     return
-                for response in self.answers(reader.read(length), True):
+                for response in self.responder(reader.read(length), True):
                     client.sendall(len(response).to_bytes(2, "big") + response)
 
     def stop(self) -> None:
@@ -114,7 +114,7 @@ class Upstream:
 
 
 @pytest.fixture(scope="module")
-def dns() -> Iterator[Dns]:
+def dns() -> Iterator[DnsProcess]:
     with dns_process() as process:
         process.set_networks(zone("net", record("web", "10.0.0.2"), subnets=("10.0.0.0/16",)))
         process.listen(scope("s", "net", forwards=True))
@@ -123,13 +123,13 @@ def dns() -> Iterator[Dns]:
 
 
 @pytest.fixture
-def upstreams(dns: Dns) -> Iterator[Callable[..., list[Upstream]]]:
+def upstreams(dns: DnsProcess) -> Iterator[Callable[..., list[Upstream]]]:
     """Return a factory that starts name servers and lists them in the node's resolv.conf."""
     servers: list[Upstream] = []
 
-    def make(*responders: Answers) -> list[Upstream]:
+    def make(*responders: Responder) -> list[Upstream]:
         servers.extend(map(Upstream, responders))
-        dns.resolv_conf.write_text("".join(server.line for server in servers))
+        dns.resolv_conf.write_text("".join(server.resolv_conf_line for server in servers))
         return servers
 
     yield make
@@ -137,134 +137,142 @@ def upstreams(dns: Dns) -> Iterator[Callable[..., list[Upstream]]]:
         server.stop()
 
 
-Make = Callable[..., list[Upstream]]
+UpstreamFactory = Callable[..., list[Upstream]]
 
 
-def test_external_names_are_forwarded(dns: Dns, upstreams: Make) -> None:
+def test_external_names_are_forwarded(dns: DnsProcess, upstreams: UpstreamFactory) -> None:
     [server] = upstreams(good)
-    message = ask(dns.port("s"), "example.org")
+    message = resolve(dns.port("s"), "example.org")
     assert (message.identifier, message.addresses) == (0x1234, ["192.0.2.1"])
     assert not message.is_authoritative
     # The query is forwarded unchanged except for its ID.
     assert server.received[0][2][2:] == query("example.org")[2:]
 
 
-def test_cluster_names_are_never_forwarded(dns: Dns, upstreams: Make) -> None:
+def test_cluster_names_are_never_forwarded(dns: DnsProcess, upstreams: UpstreamFactory) -> None:
     [server] = upstreams(good)
     for name in ("web", "unknown", "web.net"):
-        ask(dns.port("s"), name)
-    assert ask(dns.port("s"), "9.0.0.10.in-addr.arpa", 12).rcode == Rcode.NXDOMAIN
-    assert ask(dns.port("inside"), "example.org").rcode == Rcode.NXDOMAIN
+        resolve(dns.port("s"), name)
+    assert resolve(dns.port("s"), "9.0.0.10.in-addr.arpa", 12).rcode == Rcode.NXDOMAIN
+    assert resolve(dns.port("inside"), "example.org").rcode == Rcode.NXDOMAIN
     assert not server.received
 
 
-def test_ids_and_ports_are_unpredictable(dns: Dns, upstreams: Make) -> None:
+def test_ids_and_ports_are_unpredictable(dns: DnsProcess, upstreams: UpstreamFactory) -> None:
     [server] = upstreams(good)
     for _ in range(30):
-        ask(dns.port("s"), "example.org")
+        resolve(dns.port("s"), "example.org")
     ports, ids = zip(*((port, identifier) for port, identifier, _ in server.received), strict=True)
     assert min(len(set(ports)), len(set(ids))) > 15
     steps = {after - before for before, after in itertools.pairwise(ids)}
     assert len(steps) > 15
 
 
-def test_forged_response_is_ignored(dns: Dns, upstreams: Make) -> None:
+def test_forged_response_is_ignored(dns: DnsProcess, upstreams: UpstreamFactory) -> None:
     upstreams(forged_first)
-    assert ask(dns.port("s"), "example.org").addresses == ["192.0.2.1"]
+    assert resolve(dns.port("s"), "example.org").addresses == ["192.0.2.1"]
 
 
-def test_truncated_response_is_retried_over_tcp(dns: Dns, upstreams: Make) -> None:
+def test_truncated_response_is_retried_over_tcp(
+    dns: DnsProcess, upstreams: UpstreamFactory
+) -> None:
     upstreams(truncating)
-    assert ask(dns.port("s"), "example.org").is_truncated
-    [response] = over_tcp(dns.port("s"), query("example.org"))
-    assert read(response).addresses == ["192.0.2.2"]
+    assert resolve(dns.port("s"), "example.org").is_truncated
+    [response] = send_tcp(dns.port("s"), query("example.org"))
+    assert parse_response(response).addresses == ["192.0.2.2"]
 
 
-def test_unresponsive_resolver_is_skipped(dns: Dns, upstreams: Make) -> None:
+def test_unresponsive_resolver_is_skipped(dns: DnsProcess, upstreams: UpstreamFactory) -> None:
     upstreams(silent, good)
     started_at = time.monotonic()
-    assert ask(dns.port("s"), "example.org").addresses == ["192.0.2.1"]
+    assert resolve(dns.port("s"), "example.org").addresses == ["192.0.2.1"]
     assert time.monotonic() - started_at >= 0.9
 
 
-def test_missing_or_failing_resolver_is_skipped_without_delay(dns: Dns, upstreams: Make) -> None:
+def test_missing_or_failing_resolver_is_skipped_without_delay(
+    dns: DnsProcess, upstreams: UpstreamFactory
+) -> None:
     [bad, fine] = upstreams(failing, good)
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as closed:
         closed.bind((LOOPBACK, 0))
         port = closed.getsockname()[1]
-    dns.resolv_conf.write_text(f"nameserver [{LOOPBACK}]:{port}\n{bad.line}{fine.line}")
-    assert ask(dns.port("s"), "example.org").addresses == ["192.0.2.1"]
+    dns.resolv_conf.write_text(
+        f"nameserver [{LOOPBACK}]:{port}\n{bad.resolv_conf_line}{fine.resolv_conf_line}"
+    )
+    assert resolve(dns.port("s"), "example.org").addresses == ["192.0.2.1"]
     assert len(bad.received) == 1
 
 
 def test_query_fails_before_client_timeout_when_no_resolver_responds(
-    dns: Dns, upstreams: Make
+    dns: DnsProcess, upstreams: UpstreamFactory
 ) -> None:
     [server] = upstreams(silent)
     started_at = time.monotonic()
-    assert ask(dns.port("s"), "example.org").rcode == Rcode.SERVFAIL
+    assert resolve(dns.port("s"), "example.org").rcode == Rcode.SERVFAIL
     assert time.monotonic() - started_at >= 3.9
     assert len(server.received) == 2
     assert dns.status().outstanding == 0
 
 
-def test_queries_fail_immediately_without_resolvers(dns: Dns) -> None:
+def test_queries_fail_immediately_without_resolvers(dns: DnsProcess) -> None:
     for text in ("", "search example.org\n", None):
         if text is None:
             dns.resolv_conf.unlink()
         else:
             dns.resolv_conf.write_text(text)
-        assert ask(dns.port("s"), "example.org").rcode == Rcode.SERVFAIL
+        assert resolve(dns.port("s"), "example.org").rcode == Rcode.SERVFAIL
 
 
-def test_changed_resolv_conf_is_reloaded(dns: Dns, upstreams: Make) -> None:
+def test_changed_resolv_conf_is_reloaded(dns: DnsProcess, upstreams: UpstreamFactory) -> None:
     [first] = upstreams(good)
-    assert ask(dns.port("s"), "example.org").addresses
+    assert resolve(dns.port("s"), "example.org").addresses
     second = Upstream(good)
     try:
-        replacement = dns.folder / "resolv.conf.new"
-        replacement.write_text(second.line)
+        replacement = dns.directory / "resolv.conf.new"
+        replacement.write_text(second.resolv_conf_line)
         replacement.rename(dns.resolv_conf)
         received = len(first.received)
-        assert ask(dns.port("s"), "example.org").addresses
+        assert resolve(dns.port("s"), "example.org").addresses
         assert (len(first.received), len(second.received)) == (received, 1)
     finally:
         second.stop()
 
 
-def test_client_disconnect_drops_its_pending_queries(dns: Dns, upstreams: Make) -> None:
+def test_client_disconnect_drops_its_pending_queries(
+    dns: DnsProcess, upstreams: UpstreamFactory
+) -> None:
     upstreams(silent)
     data = query("example.org")
     with socket.create_connection((LOOPBACK, dns.port("s")), timeout=DEADLINE_S) as client:
         client.sendall((len(data).to_bytes(2, "big") + data) * 3)
         eventually(lambda: dns.status().outstanding == 3)
-    eventually(lambda: dns.status().outstanding == 0, within_s=2.0)
+    eventually(lambda: dns.status().outstanding == 0, timeout_s=2.0)
 
 
-def test_scope_may_close_with_pending_queries(dns: Dns, upstreams: Make) -> None:
+def test_scope_may_close_with_pending_queries(dns: DnsProcess, upstreams: UpstreamFactory) -> None:
     [server] = upstreams(silent)
     port = dns.listen(scope("brief", "net", forwards=True))
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as client:
         client.sendto(query("example.org"), (LOOPBACK, port))
         eventually(lambda: dns.status().outstanding == 1)
-        dns.ask(SetScopes(unlisten=("brief",)))
-        server.answers = good
+        dns.request(SetScopes(unlisten=("brief",)))
+        server.responder = good
         eventually(lambda: dns.status().outstanding == 0)
-    assert ask(dns.port("s"), "example.org", A).addresses == ["192.0.2.1"]
+    assert resolve(dns.port("s"), "example.org", A).addresses == ["192.0.2.1"]
 
 
-def test_long_response_is_truncated_over_udp(dns: Dns, upstreams: Make) -> None:
+def test_long_response_is_truncated_over_udp(dns: DnsProcess, upstreams: UpstreamFactory) -> None:
     def long(data: bytes, is_tcp: bool) -> list[bytes]:
         return [reply(data, *(a_record(bytes((192, 0, 2, n))) for n in range(100)))]
 
     upstreams(long)
-    assert read(over_udp(dns.port("s"), query("example.org"))).is_truncated
-    [response] = over_tcp(dns.port("s"), query("example.org"))
-    assert len(read(response).addresses) == 100
+    assert parse_response(send_udp(dns.port("s"), query("example.org"))).is_truncated
+    [response] = send_tcp(dns.port("s"), query("example.org"))
+    assert len(parse_response(response).addresses) == 100
 
 
 def test_cluster_names_resolve_while_scope_is_at_its_forwarding_limit(
-    dns: Dns, upstreams: Make
+    dns: DnsProcess, upstreams: UpstreamFactory
 ) -> None:
     upstreams(silent)
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as client:
@@ -272,8 +280,8 @@ def test_cluster_names_resolve_while_scope_is_at_its_forwarding_limit(
             client.sendto(query(f"n{number}.example"), (LOOPBACK, dns.port("s")))
         # A scope can have 256 pending queries; additional queries fail.
         client.settimeout(DEADLINE_S)
-        codes = [read(client.recv(512)).rcode for _ in range(300 - 256)]
+        codes = [parse_response(client.recv(512)).rcode for _ in range(300 - 256)]
         assert set(codes) == {Rcode.SERVFAIL}
         assert dns.status().outstanding == 256
-        assert ask(dns.port("s"), "web").addresses == ["10.0.0.2"]
+        assert resolve(dns.port("s"), "web").addresses == ["10.0.0.2"]
     # The process is stopped while those queries are still pending.

@@ -15,18 +15,18 @@ import pytest
 from skep.netproxy.dns.adapters import server as server_module
 from skep.netproxy.dns.adapters.server import Server
 from skep.netproxy.dns.adapters.upstream import ResolvConf, Upstream
-from skep.netproxy.dns.core.protocol import Listen, SetScopes, whole
-from skep.netproxy.dns.core.zones import Names
+from skep.netproxy.dns.core.protocol import Listen, SetScopes, full_change
+from skep.netproxy.dns.core.zones import ZoneStore
 from skep.netproxy.ipc.adapters import loop as loop_module
 from skep.netproxy.ipc.adapters.loop import Loop
 from skep.netproxy.ipc.adapters.stream import Stream
 from tests.unit.netproxy.dns.support import (
     DEADLINE_S,
     LOOPBACK,
-    ask,
+    parse_response,
     query,
-    read,
     record,
+    resolve,
     scope,
     zone,
 )
@@ -112,12 +112,12 @@ def test_stream_sends_more_than_the_socket_buffer_holds(loop: Loop) -> None:
 
 
 @contextlib.contextmanager
-def served(tmp_path: Path) -> Iterator[tuple[Server, int]]:
+def running_server(tmp_path: Path) -> Iterator[tuple[Server, int]]:
     """Run the DNS server in a thread of this process."""
-    loop, names = Loop(), Names()
+    loop, names = Loop(), ZoneStore()
     server = Server(loop, names, Upstream(loop, ResolvConf(tmp_path / "none")))
     many = record("many", *(f"10.0.7.{n}" for n in range(200)))
-    names.change_networks(1, (whole(zone("net", many)),), (), is_whole=True)
+    names.change_networks(1, (full_change(zone("net", many)),), (), is_whole=True)
     listen = Listen(scope=scope("s", "net"), address=LOOPBACK, port=0)
     server.apply(SetScopes(listen=(listen,)))
     thread = threading.Thread(target=loop.run)
@@ -136,21 +136,21 @@ def served(tmp_path: Path) -> Iterator[tuple[Server, int]]:
 
 def test_idle_connection_is_closed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(server_module, "CONNECTION_IDLE_S", 0.3)
-    with served(tmp_path) as (server, port):
+    with running_server(tmp_path) as (server, port):
         with socket.create_connection((LOOPBACK, port), timeout=DEADLINE_S) as client:
             started_at = time.monotonic()
             data = query("many")
             for _ in range(4):
                 client.sendall(len(data).to_bytes(2, "big") + data)
                 response = client.recv(2 + 4096, socket.MSG_PEEK)
-                assert read(client.recv(len(response), socket.MSG_WAITALL)[2:]).addresses
+                assert parse_response(client.recv(len(response), socket.MSG_WAITALL)[2:]).addresses
             assert client.recv(1) == b""
             assert time.monotonic() - started_at >= 0.3
         assert not server.connections
 
 
 def test_client_that_does_not_read_is_disconnected(tmp_path: Path) -> None:
-    with served(tmp_path) as (server, port):
+    with running_server(tmp_path) as (server, port):
         with socket.socket(socket.AF_INET, socket.SOCK_STREAM) as client:
             client.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
             client.settimeout(DEADLINE_S)
@@ -162,5 +162,5 @@ def test_client_that_does_not_read_is_disconnected(tmp_path: Path) -> None:
             with contextlib.suppress(ConnectionError):
                 while client.recv(1 << 16):
                     pass
-        assert len(ask(port, "many").addresses) == 30
+        assert len(resolve(port, "many").addresses) == 30
         assert not server.connections

@@ -31,16 +31,16 @@ from tests.unit.netproxy.dns.support import (
     AAAA,
     DEADLINE_S,
     LOOPBACK,
-    Dns,
-    ask,
+    DnsProcess,
     dns_process,
     needs,
-    over_tcp,
-    over_udp,
+    parse_response,
     query,
-    read,
     record,
+    resolve,
     scope,
+    send_tcp,
+    send_udp,
     zone,
 )
 
@@ -57,7 +57,7 @@ BACK = zone("back", record("db", "10.1.0.5"))
 
 
 @pytest.fixture(scope="module")
-def dns() -> Iterator[Dns]:
+def dns() -> Iterator[DnsProcess]:
     with dns_process() as process:
         process.set_networks(FRONT, BACK)
         process.listen(scope("a", "front"))
@@ -105,75 +105,75 @@ def dig(port: int, *arguments: str) -> tuple[str, list[str]]:
     ],
 )
 def test_dig_reports_expected_status_and_records(
-    dns: Dns, arguments: list[str], status: str, values: list[str]
+    dns: DnsProcess, arguments: list[str], status: str, values: list[str]
 ) -> None:
     assert dig(dns.port("a"), *arguments) == (status, values)
 
 
 @needs("dig")
-def test_dig_gets_200_addresses_by_falling_back_to_tcp(dns: Dns) -> None:
+def test_dig_gets_200_addresses_by_falling_back_to_tcp(dns: DnsProcess) -> None:
     status, values = dig(dns.port("a"), "many")
     assert status == "NOERROR"
     assert sorted(values) == sorted(MANY)
     # The truncated response still contains addresses.
-    short = ask(dns.port("a"), "many")
+    short = resolve(dns.port("a"), "many")
     assert short.is_truncated
     assert len(short.addresses) == 30
 
 
-def test_scopes_see_only_their_networks(dns: Dns) -> None:
+def test_scopes_see_only_their_networks(dns: DnsProcess) -> None:
     a, b = dns.port("a"), dns.port("b")
-    assert ask(b, "db").addresses == ["10.1.0.5"]
-    assert ask(b, "web").rcode == Rcode.NXDOMAIN
-    assert ask(a, "db").rcode == Rcode.NXDOMAIN
+    assert resolve(b, "db").addresses == ["10.1.0.5"]
+    assert resolve(b, "web").rcode == Rcode.NXDOMAIN
+    assert resolve(a, "db").rcode == Rcode.NXDOMAIN
 
 
-def test_order_of_addresses_rotates(dns: Dns) -> None:
-    firsts = [ask(dns.port("a"), "tasks.web").addresses[0] for _ in range(10)]
+def test_order_of_addresses_rotates(dns: DnsProcess) -> None:
+    firsts = [resolve(dns.port("a"), "tasks.web").addresses[0] for _ in range(10)]
     assert firsts.count("10.0.0.3") == firsts.count("10.0.0.4") == 5
 
 
-def test_one_tcp_connection_carries_many_queries(dns: Dns) -> None:
+def test_one_tcp_connection_carries_many_queries(dns: DnsProcess) -> None:
     queries = [query("many", identifier=n) for n in range(32)]
-    responses = [read(response) for response in over_tcp(dns.port("a"), *queries)]
+    responses = [parse_response(response) for response in send_tcp(dns.port("a"), *queries)]
     assert [response.identifier for response in responses] == list(range(32))
     assert all(
         len(response.addresses) == 200 and not response.is_truncated for response in responses
     )
 
 
-def test_tcp_query_may_arrive_byte_by_byte(dns: Dns) -> None:
+def test_tcp_query_may_arrive_byte_by_byte(dns: DnsProcess) -> None:
     data = query("web")
     with socket.create_connection((LOOPBACK, dns.port("a")), timeout=DEADLINE_S) as client:
         client.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         for byte in len(data).to_bytes(2, "big") + data:
             client.sendall(bytes((byte,)))
         length = int.from_bytes(client.recv(2), "big")
-        assert read(client.recv(length, socket.MSG_WAITALL)).addresses == ["10.0.0.2"]
+        assert parse_response(client.recv(length, socket.MSG_WAITALL)).addresses == ["10.0.0.2"]
 
 
-def test_tcp_client_that_sends_invalid_data_is_disconnected(dns: Dns) -> None:
+def test_tcp_client_that_sends_invalid_data_is_disconnected(dns: DnsProcess) -> None:
     with socket.create_connection((LOOPBACK, dns.port("a")), timeout=DEADLINE_S) as client:
         client.sendall(b"\xff\xff" + b"x" * 100)
         with contextlib.suppress(ConnectionResetError):
             assert client.recv(1) == b""
-    assert ask(dns.port("a"), "web").addresses == ["10.0.0.2"]
+    assert resolve(dns.port("a"), "web").addresses == ["10.0.0.2"]
 
 
-def test_scope_cannot_use_all_connections(dns: Dns) -> None:
+def test_scope_cannot_use_all_connections(dns: DnsProcess) -> None:
     port = dns.port("a")
     connections = [
         socket.create_connection((LOOPBACK, port), timeout=DEADLINE_S) for _ in range(65)
     ]
     try:
         assert connections[-1].recv(1) == b""
-        assert len(over_tcp(dns.port("b"), query("db"))) == 1
+        assert len(send_tcp(dns.port("b"), query("db"))) == 1
     finally:
         for connection in connections:
             connection.close()
 
 
-def test_invalid_queries_are_dropped_or_rejected(dns: Dns) -> None:
+def test_invalid_queries_are_dropped_or_rejected(dns: DnsProcess) -> None:
     port = dns.port("a")
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as client:
         client.settimeout(DEADLINE_S)
@@ -181,25 +181,25 @@ def test_invalid_queries_are_dropped_or_rejected(dns: Dns) -> None:
         for data in (b"", b"x", query("web", flags=0x8180), query("web")[:20], bytes(5000)):
             client.send(data)
         # The first three are dropped; the last two get an error response.
-        assert [read(client.recv(512)).rcode for _ in range(2)] == [Rcode.FORMERR] * 2
-    assert ask(port, "web").rcode == Rcode.NOERROR
+        assert [parse_response(client.recv(512)).rcode for _ in range(2)] == [Rcode.FORMERR] * 2
+    assert resolve(port, "web").rcode == Rcode.NOERROR
 
 
-def test_names_can_be_updated(dns: Dns) -> None:
+def test_names_can_be_updated(dns: DnsProcess) -> None:
     port = dns.port("b")
     change = NetworkChange(
         network_id="back-id", name="back", changed=(record("cache", "10.1.0.6"),)
     )
-    assert dns.ask(SetNetworks(version=2, changed=(change,))) == Applied(touched=1)
-    assert ask(port, "cache").addresses == ["10.1.0.6"]
-    assert ask(port, "db").addresses == ["10.1.0.5"]
+    assert dns.request(SetNetworks(version=2, changed=(change,))) == Applied(touched=1)
+    assert resolve(port, "cache").addresses == ["10.1.0.6"]
+    assert resolve(port, "db").addresses == ["10.1.0.5"]
     change = NetworkChange(network_id="back-id", name="back", removed=("cache",))
-    assert dns.ask(SetNetworks(version=3, changed=(change,))) == Applied(touched=1)
-    assert ask(port, "cache").rcode == Rcode.NXDOMAIN
+    assert dns.request(SetNetworks(version=3, changed=(change,))) == Applied(touched=1)
+    assert resolve(port, "cache").rcode == Rcode.NXDOMAIN
     assert dns.status().version == 3
 
 
-def test_failed_bind_is_reported_and_the_other_scopes_work(dns: Dns) -> None:
+def test_failed_bind_is_reported_and_the_other_scopes_work(dns: DnsProcess) -> None:
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as squatter:
         squatter.bind((LOOPBACK, 0))
         taken = squatter.getsockname()[1]
@@ -209,17 +209,17 @@ def test_failed_bind_is_reported_and_the_other_scopes_work(dns: Dns) -> None:
             Listen(scope=scope("nowhere", "back"), address=LOOPBACK, namespace="/no/such"),
             Listen(scope=scope("fine", "back"), address=LOOPBACK, port=0),
         )
-        response = dns.ask(SetScopes(listen=listens))
+        response = dns.request(SetScopes(listen=listens))
     assert isinstance(response, Applied)
     assert {error.scope_id for error in response.errors} == {"taken", "elsewhere", "nowhere"}
     assert f"{LOOPBACK}:{taken}" in next(e.why for e in response.errors if e.scope_id == "taken")
-    assert ask(dns.port("fine"), "db").addresses == ["10.1.0.5"]
+    assert resolve(dns.port("fine"), "db").addresses == ["10.1.0.5"]
     names = ("taken", "elsewhere", "nowhere", "fine")
-    assert dns.ask(SetScopes(unlisten=names)) == Applied(touched=1)
+    assert dns.request(SetScopes(unlisten=names)) == Applied(touched=1)
     assert {entry.scope_id for entry in dns.status().scopes} == {"a", "b"}
 
 
-def test_scope_keeps_its_sockets_until_its_address_changes(dns: Dns) -> None:
+def test_scope_keeps_its_sockets_until_its_address_changes(dns: DnsProcess) -> None:
     port = dns.listen(scope("c", "back"))
     files = set(os.listdir(f"/proc/{dns.process.pid}/fd"))
     with socket.create_connection((LOOPBACK, port), timeout=DEADLINE_S) as connection:
@@ -227,17 +227,17 @@ def test_scope_keeps_its_sockets_until_its_address_changes(dns: Dns) -> None:
         assert dns.listen(scope("c", "back", "front")) == port
         data = query("web")
         connection.sendall(len(data).to_bytes(2, "big") + data)
-        assert read(connection.recv(512)[2:]).addresses == ["10.0.0.2"]
+        assert parse_response(connection.recv(512)[2:]).addresses == ["10.0.0.2"]
         moved = Listen(scope=scope("c", "back"), address="127.0.0.2", port=0)
-        assert dns.ask(SetScopes(listen=(moved,))) == Applied(touched=2)
+        assert dns.request(SetScopes(listen=(moved,))) == Applied(touched=2)
         # Well below the idle timeout.
         connection.settimeout(5.0)
         assert connection.recv(1) == b""
-    dns.ask(SetScopes(unlisten=("c",)))
+    dns.request(SetScopes(unlisten=("c",)))
     assert set(os.listdir(f"/proc/{dns.process.pid}/fd")) <= files
 
 
-def test_control_socket_is_private_and_rejects_invalid_data(dns: Dns) -> None:
+def test_control_socket_is_private_and_rejects_invalid_data(dns: DnsProcess) -> None:
     assert stat.S_IMODE(dns.control.stat().st_mode) == 0o600
     for noise in (b"\0\0\0\1\xc1", b"\xff" * 8, b"\0\0\0\0"):
         with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as client:
@@ -249,31 +249,31 @@ def test_control_socket_is_private_and_rejects_invalid_data(dns: Dns) -> None:
                 buffer += data
             [response] = unpack(buffer, protocol.RESPONSES)
             assert isinstance(response, Refused)
-    assert ask(dns.port("a"), "web").rcode == Rcode.NOERROR
+    assert resolve(dns.port("a"), "web").rcode == Rcode.NOERROR
 
 
-def test_invalid_change_is_rejected(dns: Dns) -> None:
+def test_invalid_change_is_rejected(dns: DnsProcess) -> None:
     change = NetworkChange(network_id="x", name="x", changed=(record("web", "10.0.0.999"),))
-    response = dns.ask(SetNetworks(version=9, changed=(change,)))
+    response = dns.request(SetNetworks(version=9, changed=(change,)))
     assert isinstance(response, Refused)
     assert "10.0.0.999" in response.why
 
 
-def test_unknown_names_get_nxdomain_immediately(dns: Dns) -> None:
+def test_unknown_names_get_nxdomain_immediately(dns: DnsProcess) -> None:
     port = dns.port("a")
     for _ in range(20):
-        assert ask(port, "unknown").rcode == Rcode.NXDOMAIN
-        assert ask(port, "unknown", AAAA).rcode == Rcode.NXDOMAIN
+        assert resolve(port, "unknown").rcode == Rcode.NXDOMAIN
+        assert resolve(port, "unknown", AAAA).rcode == Rcode.NXDOMAIN
 
 
-def test_memory_usage_is_low(dns: Dns) -> None:
+def test_memory_usage_is_low(dns: DnsProcess) -> None:
     status = Path(f"/proc/{dns.process.pid}/status").read_text()
     [kb] = [int(line.split()[1]) for line in status.splitlines() if line.startswith("VmRSS")]
     assert kb < 24_000
 
 
 def test_state_directory_is_locked_until_process_exits_or_is_killed(tmp_path: Path) -> None:
-    first = Dns(tmp_path)
+    first = DnsProcess(tmp_path)
     command = [sys.executable, "-m", "skep.netproxy.dns.main", "--control", str(tmp_path / "x")]
     command += ["--state-dir", str(tmp_path / "state")]
     second = subprocess.run(command, capture_output=True, text=True, timeout=DEADLINE_S)
@@ -284,12 +284,12 @@ def test_state_directory_is_locked_until_process_exits_or_is_killed(tmp_path: Pa
     assert not first.control.exists()
     first.socket.close()
     # A killed process leaves its socket file, which the next one replaces.
-    third = Dns(tmp_path)
+    third = DnsProcess(tmp_path)
     third.process.send_signal(signal.SIGKILL)
     third.process.wait()
     third.socket.close()
     assert third.control.exists()
-    fourth = Dns(tmp_path)
+    fourth = DnsProcess(tmp_path)
     fourth.stop()
     assert "state=stopped" in (tmp_path / "state" / "dns.log").read_text()
 
@@ -316,7 +316,7 @@ def test_detached_process_is_ready_when_the_command_returns(tmp_path: Path) -> N
         assert control.recv(1) == b""
 
 
-def test_udp_responses_come_from_the_queried_address(dns: Dns) -> None:
+def test_udp_responses_come_from_the_queried_address(dns: DnsProcess) -> None:
     port = dns.listen(scope("d", "back"), address="127.0.0.9")
-    assert read(over_udp(port, query("db"), "127.0.0.9")).addresses == ["10.1.0.5"]
-    dns.ask(SetScopes(unlisten=("d",)))
+    assert parse_response(send_udp(port, query("db"), "127.0.0.9")).addresses == ["10.1.0.5"]
+    dns.request(SetScopes(unlisten=("d",)))

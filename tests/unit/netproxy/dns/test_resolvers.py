@@ -20,13 +20,13 @@ from skep.netproxy.dns.core.resolv import resolv_conf
 from skep.netproxy.dns.core.wire import Rcode
 from tests.unit.netproxy.dns.support import (
     DEADLINE_S,
-    Dns,
-    ask,
+    DnsProcess,
     dns_process,
     eventually,
     needs,
     needs_root,
     record,
+    resolve,
     scope,
     zone,
 )
@@ -100,7 +100,7 @@ def task(directory: Path, *, has_loopback: bool = True) -> Iterator[Task]:
 
 
 @pytest.fixture(scope="module")
-def dns_and_task(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Dns, Task]]:
+def dns_and_task(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[DnsProcess, Task]]:
     with dns_process() as dns, task(tmp_path_factory.mktemp("task")) as client_task:
         records = (
             record("web", "10.0.0.2"),
@@ -112,17 +112,17 @@ def dns_and_task(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Dns
         dns.set_networks(zone("net", *records, subnets=("10.0.0.0/16",)))
         assert dns.listen(scope("t", "net"), TASK_DNS, 53, client_task.namespace) == 53
         yield dns, client_task
-        dns.ask(SetScopes(unlisten=("t",)))
+        dns.request(SetScopes(unlisten=("t",)))
 
 
 @pytest.fixture(params=["ndots:0", "ndots:1"])
-def client_task(dns_and_task: tuple[Dns, Task], request: pytest.FixtureRequest) -> Task:
+def client_task(dns_and_task: tuple[DnsProcess, Task], request: pytest.FixtureRequest) -> Task:
     """Return a task with either the generated resolv.conf or a custom one."""
     dns_and_task[1].resolv_conf.write_text(resolv_conf(TASK_DNS).replace("ndots:0", request.param))
     return dns_and_task[1]
 
 
-FOUND = [
+RESOLVABLE_NAMES = [
     ("web", ["10.0.0.2"]),
     ("WEB", ["10.0.0.2"]),
     ("www", ["10.0.0.2"]),
@@ -132,7 +132,7 @@ FOUND = [
 
 
 @needs("getent")
-@pytest.mark.parametrize(("name", "addresses"), FOUND)
+@pytest.mark.parametrize(("name", "addresses"), RESOLVABLE_NAMES)
 def test_glibc_resolves_cluster_names(client_task: Task, name: str, addresses: list[str]) -> None:
     status, output = client_task.run("getent", "ahosts", name)
     assert status == 0
@@ -155,7 +155,7 @@ def test_glibc_handles_long_responses_and_reverse_lookups(client_task: Task) -> 
 
 
 @needs("busybox")
-@pytest.mark.parametrize(("name", "addresses"), FOUND)
+@pytest.mark.parametrize(("name", "addresses"), RESOLVABLE_NAMES)
 def test_busybox_resolves_cluster_names(client_task: Task, name: str, addresses: list[str]) -> None:
     status, output = client_task.run("busybox", "nslookup", name)
     assert status == 0, output
@@ -180,7 +180,7 @@ def musl_client(tmp_path_factory: pytest.TempPathFactory) -> str:
     return str(directory / "resolve")
 
 
-@pytest.mark.parametrize(("name", "addresses"), FOUND)
+@pytest.mark.parametrize(("name", "addresses"), RESOLVABLE_NAMES)
 def test_musl_resolves_cluster_names(
     client_task: Task, musl_client: str, name: str, addresses: list[str]
 ) -> None:
@@ -213,7 +213,7 @@ def test_socket_in_a_dead_namespace_is_kept_until_the_scope_is_removed(tmp_path:
         dns.listen(scope("near", "net", forwards=True), TASK_DNS, 53, near.namespace)
         dns.listen(scope("far", "net", forwards=True), TASK_DNS, 53, path)
         assert near.run("ip", "link", "show", "here")[0] == 0
-        dns.ask(SetScopes(unlisten=("far",)))
+        dns.request(SetScopes(unlisten=("far",)))
         eventually(lambda: near.run("ip", "link", "show", "here")[0] != 0)
         assert [entry.scope_id for entry in dns.status().scopes] == ["near"]
 
@@ -226,7 +226,7 @@ def test_listen_fails_until_loopback_is_up(tmp_path: Path) -> None:
             scope=scope("t", "net"), address=TASK_DNS, port=53, namespace=sandbox.namespace
         )
         # A socket bound now would always respond from 127.0.0.1.
-        response = dns.ask(SetScopes(listen=(listen,)))
+        response = dns.request(SetScopes(listen=(listen,)))
         assert isinstance(response, Applied)
         assert [error.why for error in response.errors] == [
             f"{TASK_DNS}:53: [Errno 101] Network is unreachable"
@@ -267,4 +267,4 @@ def test_relay_plane_listen_address_does_not_cause_forwarding_loop(tmp_path: Pat
         assert dns.listen(scope("t", "net", forwards=True), host, 53) == 53
         # The node's resolv.conf may list this process, which must not cause a loop.
         assert dns.status().resolvers == ()
-        assert ask(53, "example.org", host=host).rcode == Rcode.SERVFAIL
+        assert resolve(53, "example.org", host=host).rcode == Rcode.SERVFAIL

@@ -9,29 +9,29 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from skep.netproxy.dns.core import protocol
-from skep.netproxy.dns.core.protocol import Listen, whole
+from skep.netproxy.dns.core.protocol import Listen, full_change
 from skep.netproxy.dns.core.zones import (
-    Names,
     NetworkChange,
     NetworkZone,
     Outcome,
     Record,
     Scope,
-    check,
+    ZoneStore,
     merge,
+    validate_zone,
 )
 from tests.unit.netproxy.dns.support import record, scope, zone
 
 
-def names_of(*zones: NetworkZone) -> Names:
-    names = Names()
-    names.change_networks(1, map(whole, zones), (), is_whole=True)
+def make_names(*zones: NetworkZone) -> ZoneStore:
+    names = ZoneStore()
+    names.change_networks(1, map(full_change, zones), (), is_whole=True)
     names.check_invariants()
     return names
 
 
-def find(names: Names, asker: Scope, name: str) -> tuple[str, ...] | Outcome:
-    outcome, entry = names.find(names.put_scope(asker), name)
+def find(names: ZoneStore, client_scope: Scope, name: str) -> tuple[str, ...] | Outcome:
+    outcome, entry = names.find(names.put_scope(client_scope), name)
     assert (entry is not None) == (outcome is Outcome.FOUND)
     return outcome if entry is None else entry.record.addresses
 
@@ -60,21 +60,21 @@ UNKNOWN, FORWARD = Outcome.UNKNOWN, Outcome.FORWARD
 )
 def test_lookup_order(name: str, expected: tuple[str, ...] | Outcome) -> None:
     client_scope = scope("s", "front", "back", forwards=True)
-    assert find(names_of(FRONT, BACK), client_scope, name) == expected
+    assert find(make_names(FRONT, BACK), client_scope, name) == expected
     inside = scope("t", "front", "back")
     # Without forwarding, external names do not exist.
-    assert find(names_of(FRONT, BACK), inside, name) == (
+    assert find(make_names(FRONT, BACK), inside, name) == (
         UNKNOWN if expected is FORWARD else expected
     )
 
 
 def test_first_network_takes_precedence() -> None:
-    names = names_of(FRONT, BACK)
+    names = make_names(FRONT, BACK)
     assert find(names, scope("s", "back", "front"), "web") == ("10.1.0.2",)
 
 
 def test_scope_sees_only_its_networks() -> None:
-    names = names_of(FRONT, BACK)
+    names = make_names(FRONT, BACK)
     assert find(names, scope("s", "front"), "db") is UNKNOWN
     assert find(names, scope("s", "front"), "db.back") is UNKNOWN
     assert find(names, scope("s", "unheard-of"), "web") is UNKNOWN
@@ -83,14 +83,14 @@ def test_scope_sees_only_its_networks() -> None:
 
 
 def test_name_without_addresses_exists() -> None:
-    assert find(names_of(zone("net", record("web"))), scope("s", "net"), "web") == ()
+    assert find(make_names(zone("net", record("web"))), scope("s", "net"), "web") == ()
 
 
 def test_records_of_one_name_are_merged() -> None:
     both = zone(
         "net", record("API", "10.0.0.1", "10.0.0.1"), record("api.", "10.0.0.2", "10.0.0.1")
     )
-    assert find(names_of(both), scope("s", "net"), "api") == ("10.0.0.1", "10.0.0.2")
+    assert find(make_names(both), scope("s", "net"), "api") == ("10.0.0.1", "10.0.0.2")
 
 
 def test_address_resolves_to_its_most_specific_name() -> None:
@@ -102,7 +102,7 @@ def test_address_resolves_to_its_most_specific_name() -> None:
         record("web.1", "10.0.0.3"),
         subnets=("10.0.0.0/24",),
     )
-    names = names_of(net)
+    names = make_names(net)
     view = names.put_scope(scope("s", "Net", forwards=True))
     results = {n: names.find_address(view, f"10.0.0.{n}") for n in (2, 3, 4, 5)}
     assert results == {
@@ -116,51 +116,55 @@ def test_address_resolves_to_its_most_specific_name() -> None:
     assert names.find_address(inside, "8.8.8.8") == (UNKNOWN, None)
 
 
-def firsts(names: Names, asker: Scope, name: str, times: int, is_udp: bool = True) -> list[bytes]:
-    view = names.put_scope(asker)
+def first_addresses(
+    names: ZoneStore, client_scope: Scope, name: str, times: int, is_udp: bool = True
+) -> list[bytes]:
+    view = names.put_scope(client_scope)
     _, entry = names.find(view, name)
     assert entry is not None
-    return [names.turn(view, entry, is_udp)[12:16] for _ in range(times)]
+    return [names.next_rotation(view, entry, is_udp)[12:16] for _ in range(times)]
 
 
 @pytest.mark.parametrize("count", [1, 2, 3, 7])
 def test_each_address_comes_first_equally_often(count: int) -> None:
-    names = names_of(zone("net", record("web", *(f"10.0.0.{n}" for n in range(count)))))
+    names = make_names(zone("net", record("web", *(f"10.0.0.{n}" for n in range(count)))))
     # When clients or protocols alternate, each must still see every address first.
     seen: Counter[tuple[str, bool, bytes]] = Counter()
     for _ in range(5 * count):
         for scope_id in ("a", "b"):
             for is_udp in (True, False):
-                [first] = firsts(names, scope(scope_id, "net"), "web", 1, is_udp)
+                [first] = first_addresses(names, scope(scope_id, "net"), "web", 1, is_udp)
                 seen[scope_id, is_udp, first] += 1
     assert len(seen) == 4 * count
     assert set(seen.values()) == {5}
 
 
 def test_first_queries_of_scopes_are_spread() -> None:
-    names = names_of(zone("net", record("web", *(f"10.0.0.{n}" for n in range(4)))))
-    seen = Counter(firsts(names, scope(f"task-{n}", "net"), "web", 1)[0] for n in range(400))
+    names = make_names(zone("net", record("web", *(f"10.0.0.{n}" for n in range(4)))))
+    seen = Counter(
+        first_addresses(names, scope(f"task-{n}", "net"), "web", 1)[0] for n in range(400)
+    )
     assert len(seen) == 4
     assert min(seen.values()) > 60
 
 
 def test_rotation_continues_when_scopes_and_records_change() -> None:
-    names = names_of(zone("net", record("web", "10.0.0.1", "10.0.0.2")))
-    first = firsts(names, scope("s", "net"), "web", 1)
-    assert firsts(names, scope("s", "net", forwards=True), "web", 2)[1] == first[0]
+    names = make_names(zone("net", record("web", "10.0.0.1", "10.0.0.2")))
+    first = first_addresses(names, scope("s", "net"), "web", 1)
+    assert first_addresses(names, scope("s", "net", forwards=True), "web", 2)[1] == first[0]
 
 
 def test_number_of_rotations_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("skep.netproxy.dns.core.zones.ROTATION_LIMIT", 3)
-    names = names_of(zone("net", *(record(f"s{n}", "10.0.0.1", "10.0.0.2") for n in range(9))))
+    names = make_names(zone("net", *(record(f"s{n}", "10.0.0.1", "10.0.0.2") for n in range(9))))
     for n in range(9):
-        firsts(names, scope("s", "net"), f"s{n}", 1)
-        assert len(names.views["s"].turns) <= 3
+        first_addresses(names, scope("s", "net"), f"s{n}", 1)
+        assert len(names.views["s"].positions) <= 3
 
 
 def test_change_affects_only_its_records() -> None:
     many = zone("net", *(record(f"s{n}", f"10.0.{n // 250}.{n % 250}") for n in range(1000)))
-    names = names_of(many)
+    names = make_names(many)
     before = dict(names.zones["net-id"].entries)
     changed = record("s7", "10.0.0.8")
     change = NetworkChange(network_id="net-id", name="net", changed=(changed,), removed=("s9",))
@@ -179,7 +183,7 @@ def test_change_affects_only_its_records() -> None:
 
 
 def test_network_can_be_renamed() -> None:
-    names = names_of(FRONT)
+    names = make_names(FRONT)
     change = NetworkChange(network_id="front-id", name="Edge")
     names.change_networks(2, (change,), (), is_whole=False)
     assert find(names, scope("s", "front"), "web.edge") == ("10.0.0.2",)
@@ -198,10 +202,10 @@ def test_invalid_address_is_reported_with_its_record_and_changes_nothing(
     bad: NetworkZone, text: str
 ) -> None:
     with pytest.raises(ValueError, match=text):
-        check(bad)
-    names = names_of(zone("net", record("web", "10.0.0.1")))
+        validate_zone(bad)
+    names = make_names(zone("net", record("web", "10.0.0.1")))
     with pytest.raises(ValueError):
-        names.change_networks(2, (whole(bad),), (), is_whole=True)
+        names.change_networks(2, (full_change(bad),), (), is_whole=True)
     names.check_invariants()
     assert find(names, scope("s", "net"), "web") == ("10.0.0.1",)
 
@@ -227,7 +231,7 @@ WORLDS = st.dictionaries(
 def test_diffs_transform_any_configuration_into_any_other(
     worlds: list[dict[str, tuple[str, tuple[Record, ...], tuple[str, ...]]]], always_send_full: bool
 ) -> None:
-    names = Names()
+    names = ZoneStore()
     before: dict[str, NetworkZone] = {}
     for version, snapshot in enumerate(worlds):
         after = {

@@ -11,15 +11,15 @@ from skep.netproxy.endpoint_watcher.actor import RootDropped
 from skep.netproxy.endpoint_watcher.core.selector import SILENCE_LIMIT_S
 from tests.unit.netproxy.support import (
     LOOPS,
-    Conversation,
     FakeManager,
     FakeTask,
     MemoryDisk,
     Netproxy,
+    WatchSession,
     cluster,
-    complete,
     eventually,
     fresh_host,
+    full_snapshot,
     publish,
     request_name,
     run,
@@ -33,7 +33,7 @@ def test_version_is_acknowledged_once_applied(loop: str) -> None:
     async def scenario() -> None:
         async with cluster("a") as (manager, [a]):
             task = await FakeTask("t1", "a").start()
-            conversation = await manager.follower("a")
+            conversation = await manager.wait_for_watcher("a")
             assert conversation.hello == 0
             seen: list[tuple[int, int]] = []
             apply = a.plane.apply
@@ -46,13 +46,13 @@ def test_version_is_acknowledged_once_applied(loop: str) -> None:
                 return await apply(snapshot)  # type: ignore[arg-type]
 
             a.plane.apply = slow  # type: ignore[method-assign]
-            await conversation.send(complete(5, service(task), nodes=(a,)))
-            await conversation.acknowledged(5)
+            await conversation.send(full_snapshot(5, service(task), nodes=(a,)))
+            await conversation.wait_for_ack(5)
             assert seen == []
             assert conversation.applied == [NetproxyApplied(version=5)]
             assert await request_name(a.ingress()) == "t1"
             await conversation.send(EndpointUpdate(from_version=5, version=8))
-            await conversation.acknowledged(8)
+            await conversation.wait_for_ack(8)
             await task.stop()
 
     run(loop, scenario())
@@ -62,14 +62,14 @@ def test_gap_opens_a_new_stream_that_requests_a_full_snapshot(loop: str) -> None
     async def scenario() -> None:
         async with cluster("a") as (manager, [a]):
             task = await FakeTask("t1", "a").start()
-            await publish(manager, [a], complete(5, service(), nodes=(a,)))
-            first = await manager.follower("a")
+            await publish(manager, [a], full_snapshot(5, service(), nodes=(a,)))
+            first = await manager.wait_for_watcher("a")
             await first.send(EndpointUpdate(from_version=7, version=8))
-            second = await manager.follower("a", 1)
+            second = await manager.wait_for_watcher("a", 1)
             assert second.hello == 0
-            await eventually(lambda: first.is_over)
-            await second.send(complete(8, service(task), nodes=(a,)))
-            await second.acknowledged(8)
+            await eventually(lambda: first.is_closed)
+            await second.send(full_snapshot(8, service(task), nodes=(a,)))
+            await second.wait_for_ack(8)
             assert await request_name(a.ingress()) == "t1"
             await task.stop()
 
@@ -79,10 +79,10 @@ def test_gap_opens_a_new_stream_that_requests_a_full_snapshot(loop: str) -> None
 def test_unreadable_frame_opens_a_new_stream(loop: str) -> None:
     async def scenario() -> None:
         async with cluster("a") as (manager, [a]):
-            await publish(manager, [a], complete(5, service(), nodes=(a,)))
-            first = await manager.follower("a")
+            await publish(manager, [a], full_snapshot(5, service(), nodes=(a,)))
+            first = await manager.wait_for_watcher("a")
             await first.stream.send(b"\xff\xff\xff")
-            second = await manager.follower("a", 1)
+            second = await manager.wait_for_watcher("a", 1)
             assert second.hello == 5
 
     run(loop, scenario())
@@ -92,9 +92,9 @@ def test_fails_over_to_another_manager(loop: str) -> None:
     async def scenario() -> None:
         managers = {"m:1": FakeManager(), "m:2": FakeManager()}
 
-        async def greet(conversation: Conversation) -> None:
+        async def greet(conversation: WatchSession) -> None:
             if not conversation.hello:
-                await conversation.send(complete(5, service()))
+                await conversation.send(full_snapshot(5, service()))
 
         for manager in managers.values():
             manager.greeting = greet
@@ -104,10 +104,10 @@ def test_fails_over_to_another_manager(loop: str) -> None:
             [other] = [m for m in managers.values() if m is not first]
             first.is_up = False
             await first.conversations[0].stream.close()
-            second = await other.follower("a")
+            second = await other.wait_for_watcher("a")
             assert second.hello == 5
             await second.send(EndpointUpdate(from_version=5, version=6))
-            await second.acknowledged(6)
+            await second.wait_for_ack(6)
 
     run(loop, scenario())
 
@@ -115,12 +115,12 @@ def test_fails_over_to_another_manager(loop: str) -> None:
 def test_reconnects_when_a_root_ca_is_no_longer_trusted(loop: str) -> None:
     async def scenario() -> None:
         async with cluster("a") as (manager, [a]):
-            await publish(manager, [a], complete(5, service(), nodes=(a,)))
-            first = await manager.follower("a")
+            await publish(manager, [a], full_snapshot(5, service(), nodes=(a,)))
+            first = await manager.wait_for_watcher("a")
             await a.mailbox.put(RootDropped())
-            second = await manager.follower("a", 1)
+            second = await manager.wait_for_watcher("a", 1)
             assert second.hello == 5
-            await eventually(lambda: first.is_over)
+            await eventually(lambda: first.is_closed)
 
     run(loop, scenario())
 
@@ -129,13 +129,13 @@ def test_disconnects_from_unresponsive_manager(loop: str) -> None:
     async def scenario() -> None:
         manager = FakeManager()
         async with Netproxy("a", {"m:1": manager}) as a:
-            first = await manager.follower("a")
-            await first.send(complete(5, service()))
-            await first.acknowledged(5)
+            first = await manager.wait_for_watcher("a")
+            await first.send(full_snapshot(5, service()))
+            await first.wait_for_ack(5)
             a.clock.skip(SILENCE_LIMIT_S)
-            second = await manager.follower("a", 1)
+            second = await manager.wait_for_watcher("a", 1)
             assert second.hello == 5
-            assert first.is_over
+            assert first.is_closed
 
     run(loop, scenario())
 
@@ -144,9 +144,9 @@ def test_stays_connected_to_manager_that_sends_keepalives(loop: str) -> None:
     async def scenario() -> None:
         manager = FakeManager()
         async with Netproxy("a", {"m:1": manager}) as a:
-            first = await manager.follower("a")
-            await first.send(complete(5, service()))
-            await first.acknowledged(5)
+            first = await manager.wait_for_watcher("a")
+            await first.send(full_snapshot(5, service()))
+            await first.wait_for_ack(5)
             for _ in range(10):
                 await first.send(EndpointUpdate(from_version=5, version=5))
                 await first.stream.until_read()
@@ -162,16 +162,16 @@ def test_restart_without_managers_serves_from_disk(loop: str) -> None:
         disk, host, manager = MemoryDisk(), fresh_host(), FakeManager()
         task = await FakeTask("t1", "a").start()
         async with Netproxy("a", {"m:1": manager}, disk, host) as a:
-            await publish(manager, [a], complete(5, service(), nodes=(a,)))
+            await publish(manager, [a], full_snapshot(5, service(), nodes=(a,)))
             # Two updates in quick succession: the second must not be lost in the interval between
             # saves.
-            await publish(manager, [a], complete(6, service(task), nodes=(a,)))
+            await publish(manager, [a], full_snapshot(6, service(task), nodes=(a,)))
         manager.is_up = False
         async with Netproxy("a", {"m:1": manager}, disk, host) as a:
             await eventually(lambda: a.progress.applied_version == 6)
             assert await request_name(a.ingress()) == "t1"
             manager.is_up = True
-            conversation = await manager.follower("a", 1)
+            conversation = await manager.wait_for_watcher("a", 1)
             assert conversation.hello == 6
         await task.stop()
 
@@ -183,14 +183,14 @@ def test_discovers_managers_added_after_initial_configuration(loop: str) -> None
         disk, old, new = MemoryDisk(), FakeManager(), FakeManager()
         managers = {"m:1": old}
         async with Netproxy("a", managers, disk) as a:
-            await publish(old, [a], complete(5, service(), nodes=(a,)))
+            await publish(old, [a], full_snapshot(5, service(), nodes=(a,)))
             update = EndpointUpdate(from_version=5, version=5, managers=("m:2",))
-            await (await old.follower("a")).send(update)
-            await publish(old, [a], complete(6, service(), nodes=(a,)))
+            await (await old.wait_for_watcher("a")).send(update)
+            await publish(old, [a], full_snapshot(6, service(), nodes=(a,)))
         old.is_up = False
         async with Netproxy("a", managers, disk) as a:
             a.managers["m:2"] = new
-            assert (await new.follower("a")).hello == 6
+            assert (await new.wait_for_watcher("a")).hello == 6
 
     run(loop, scenario())
 
@@ -203,11 +203,11 @@ def test_unusable_saved_state_is_ignored(loop: str, node_id: str) -> None:
             disk.files["endpoints"] = b"\xc1 not msgpack"
         else:
             async with Netproxy("a", {"m:1": manager}, disk) as a:
-                await publish(manager, [a], complete(5, service(), nodes=(a,)))
+                await publish(manager, [a], full_snapshot(5, service(), nodes=(a,)))
         async with Netproxy(node_id, {"m:1": manager}, disk) as fresh:
-            conversation = await manager.follower(node_id)
+            conversation = await manager.wait_for_watcher(node_id)
             assert conversation.hello == 0
-            await publish(manager, [fresh], complete(6, service(), nodes=(fresh,)))
+            await publish(manager, [fresh], full_snapshot(6, service(), nodes=(fresh,)))
 
     run(loop, scenario())
 
@@ -216,7 +216,7 @@ def test_crashed_actor_restarts_from_disk_without_dropping_connections(loop: str
     async def scenario() -> None:
         async with cluster("a") as (manager, [a]):
             task = await FakeTask("t1", "a").start()
-            await publish(manager, [a], complete(5, service(task), nodes=(a,)))
+            await publish(manager, [a], full_snapshot(5, service(task), nodes=(a,)))
             reader, writer = await asyncio.open_connection(*a.ingress())
             assert await reader.readline() == b"t1\n"
             await eventually(lambda: a.disk.files)
@@ -227,13 +227,13 @@ def test_crashed_actor_restarts_from_disk_without_dropping_connections(loop: str
                 raise RuntimeError("a bug")
 
             a.plane.apply = fail  # type: ignore[method-assign, assignment]
-            first = await manager.follower("a")
-            await first.send(complete(6, nodes=(a,)))
-            second = await manager.follower("a", 1)
+            first = await manager.wait_for_watcher("a")
+            await first.send(full_snapshot(6, nodes=(a,)))
+            second = await manager.wait_for_watcher("a", 1)
             # The actor had received version 6 and may or may not have saved it before crashing.
             assert second.hello in (5, 6)
-            await second.send(complete(7, service(task), nodes=(a,)))
-            await second.acknowledged(7)
+            await second.send(full_snapshot(7, service(task), nodes=(a,)))
+            await second.wait_for_ack(7)
             writer.write(b"still here\n")
             assert await reader.readline() == b"still here\n"
             writer.close()

@@ -21,11 +21,11 @@ from skep.netproxy.endpoint_watcher.core.endpoints import (
     LONGEST_RETRY_S,
     UPDATE_LIMIT_BYTES,
     Apply,
-    Cut,
     Effect,
     EndpointTable,
     Event,
     PlaneApplied,
+    Reconnect,
     RetryReached,
     Save,
     SendApplied,
@@ -51,16 +51,16 @@ def web(*task_ids: str, name: str = "web", published: int = 80) -> ServiceEndpoi
     )
 
 
-def whole(version: int, *services: ServiceEndpoints, **more: Any) -> EndpointUpdate:
+def full_update(version: int, *services: ServiceEndpoints, **fields: Any) -> EndpointUpdate:
     return EndpointUpdate(
-        from_version=0, version=version, is_complete=True, services=services, **more
+        from_version=0, version=version, is_complete=True, services=services, **fields
     )
 
 
-def step(
-    from_version: int, version: int, *services: ServiceEndpoints, **more: Any
+def incremental_update(
+    from_version: int, version: int, *services: ServiceEndpoints, **fields: Any
 ) -> EndpointUpdate:
-    return EndpointUpdate(from_version=from_version, version=version, services=services, **more)
+    return EndpointUpdate(from_version=from_version, version=version, services=services, **fields)
 
 
 def received(update: EndpointUpdate, now: float = 0.0, size_bytes: int = 100) -> UpdateReceived:
@@ -84,7 +84,7 @@ class Driver:
         return effects
 
 
-def started(*services: ServiceEndpoints, version: int = 0) -> Driver:
+def loaded_driver(*services: ServiceEndpoints, version: int = 0) -> Driver:
     """Return a table that has loaded and applied its saved state but has no manager yet."""
     driver = Driver()
     if not version:
@@ -95,121 +95,127 @@ def started(*services: ServiceEndpoints, version: int = 0) -> Driver:
     return driver
 
 
-def following(*services: ServiceEndpoints, version: int = 0) -> Driver:
-    driver = started(*services, version=version)
+def connected_driver(*services: ServiceEndpoints, version: int = 0) -> Driver:
+    driver = loaded_driver(*services, version=version)
     assert driver(StreamOpened()) == [SendFollow(version)]
     return driver
 
 
 def test_first_full_snapshot_is_applied_saved_and_then_acknowledged() -> None:
-    driver = following()
-    assert driver(received(whole(7, web("t1")))) == [apply(7, web("t1")), Save()]
+    driver = connected_driver()
+    assert driver(received(full_update(7, web("t1")))) == [apply(7, web("t1")), Save()]
     assert driver(PlaneApplied(0.0, 7)) == [SendApplied(7)]
 
 
 def test_saved_state_is_applied_before_any_manager_responds() -> None:
-    driver = started(web("t1"), version=7)
+    driver = loaded_driver(web("t1"), version=7)
     assert driver.table.applied_version == 7
     assert driver(StreamOpened()) == [SendFollow(7)]
 
 
 def test_increment_replaces_adds_and_removes() -> None:
     db = web("d1", name="db", published=81)
-    driver = following(web("t1"), db, version=7)
+    driver = connected_driver(web("t1"), db, version=7)
     nodes = (NodeEntry(node_id=NodeId("n2")),)
-    update = step(7, 9, web("t2"), removed_services=(db.service_id,), nodes=nodes)
+    update = incremental_update(7, 9, web("t2"), removed_services=(db.service_id,), nodes=nodes)
     assert driver(received(update)) == [apply(9, web("t2"), nodes=nodes), Save()]
     assert set(driver.table.held.nodes) == {"n2"}
     assert driver(PlaneApplied(0.0, 9)) == [SendApplied(9)]
-    assert driver(received(step(9, 10, removed_nodes=(NodeId("n2"),)))) == [
+    assert driver(received(incremental_update(9, 10, removed_nodes=(NodeId("n2"),)))) == [
         apply(10, web("t2")),
         Save(),
     ]
 
 
 def test_version_without_changes_is_acknowledged_immediately() -> None:
-    driver = following(web("t1"), version=7)
-    assert driver(received(step(7, 12))) == [SendApplied(12)]
+    driver = connected_driver(web("t1"), version=7)
+    assert driver(received(incremental_update(7, 12))) == [SendApplied(12)]
 
 
 def test_keepalive_changes_nothing() -> None:
-    driver = following(web("t1"), version=7)
-    assert driver(received(step(7, 7))) == []
+    driver = connected_driver(web("t1"), version=7)
+    assert driver(received(incremental_update(7, 7))) == []
 
 
 @pytest.mark.parametrize(
     ("update", "reason"),
     [
-        (step(8, 9, web("t2")), "update starts at version 8, but the local version is 7"),
-        (step(6, 9, web("t2")), "update starts at version 6, but the local version is 7"),
-        (step(8, 9), "update starts at version 8, but the local version is 7"),
-        (step(7, 6), "update goes backward, from version 7 to 6"),
+        (
+            incremental_update(8, 9, web("t2")),
+            "update starts at version 8, but the local version is 7",
+        ),
+        (
+            incremental_update(6, 9, web("t2")),
+            "update starts at version 6, but the local version is 7",
+        ),
+        (incremental_update(8, 9), "update starts at version 8, but the local version is 7"),
+        (incremental_update(7, 6), "update goes backward, from version 7 to 6"),
     ],
 )
 def test_gap_requests_a_full_snapshot(update: EndpointUpdate, reason: str) -> None:
-    driver = following(web("t1"), version=7)
-    assert driver(received(update)) == [Cut(reason)]
+    driver = connected_driver(web("t1"), version=7)
+    assert driver(received(update)) == [Reconnect(reason)]
     assert driver.table.held.services == {"id-web": web("t1")}
 
 
 def test_after_a_gap_a_full_snapshot_is_requested_until_received() -> None:
-    driver = following(web("t1"), version=7)
-    driver(received(step(8, 9, web("t2"))))
+    driver = connected_driver(web("t1"), version=7)
+    driver(received(incremental_update(8, 9, web("t2"))))
     assert driver(StreamOpened()) == [SendFollow(0)]
     driver(StreamLost())
     assert driver(StreamOpened()) == [SendFollow(0)]
-    assert driver(received(whole(9, web("t2")))) == [apply(9, web("t2")), Save()]
+    assert driver(received(full_update(9, web("t2")))) == [apply(9, web("t2")), Save()]
     driver(PlaneApplied(0.0, 9))
     driver(StreamLost())
     assert driver(StreamOpened()) == [SendFollow(9)]
 
 
 def test_frames_after_a_disconnect_are_ignored() -> None:
-    driver = following(web("t1"), version=7)
-    driver(received(step(8, 9)))
-    assert driver(received(whole(9, web("t2")))) == []
+    driver = connected_driver(web("t1"), version=7)
+    driver(received(incremental_update(8, 9)))
+    assert driver(received(full_update(9, web("t2")))) == []
 
 
 def test_version_in_several_frames_is_applied_once_complete() -> None:
-    driver = following()
+    driver = connected_driver()
     db = web("d1", name="db", published=81)
-    assert driver(received(whole(7, web("t1"), is_partial=True))) == []
+    assert driver(received(full_update(7, web("t1"), is_partial=True))) == []
     assert driver.table.held.services == {}
-    assert driver(received(whole(7, db))) == [apply(7, web("t1"), db), Save()]
+    assert driver(received(full_update(7, db))) == [apply(7, web("t1"), db), Save()]
 
 
 def test_incomplete_version_is_dropped() -> None:
-    driver = following()
-    driver(received(whole(7, web("t1"), is_partial=True)))
+    driver = connected_driver()
+    driver(received(full_update(7, web("t1"), is_partial=True)))
     driver(StreamLost())
     assert driver(StreamOpened()) == [SendFollow(0)]
-    assert driver(received(whole(8, web("t2")))) == [apply(8, web("t2")), Save()]
+    assert driver(received(full_update(8, web("t2")))) == [apply(8, web("t2")), Save()]
 
 
 def test_interleaved_frame_of_another_version_is_rejected() -> None:
-    driver = following()
-    driver(received(whole(7, web("t1"), is_partial=True)))
-    assert driver(received(whole(8, web("t2")))) == [
-        Cut("received a frame of version 8 in the middle of another update")
+    driver = connected_driver()
+    driver(received(full_update(7, web("t1"), is_partial=True)))
+    assert driver(received(full_update(8, web("t2")))) == [
+        Reconnect("received a frame of version 8 in the middle of another update")
     ]
 
 
 def test_version_with_too_many_frames_is_rejected() -> None:
-    driver = following()
-    part = whole(7, web("t1"), is_partial=True)
+    driver = connected_driver()
+    part = full_update(7, web("t1"), is_partial=True)
     assert driver(received(part, size_bytes=UPDATE_LIMIT_BYTES)) == []
     assert driver(received(part, size_bytes=1)) == [
-        Cut(f"update to version 7 exceeds {UPDATE_LIMIT_BYTES} bytes")
+        Reconnect(f"update to version 7 exceeds {UPDATE_LIMIT_BYTES} bytes")
     ]
 
 
 def test_updates_during_an_apply_are_merged_and_only_applied_ones_acknowledged() -> None:
-    driver = following()
-    assert driver(received(whole(7, web("t1")))) == [apply(7, web("t1")), Save()]
-    assert driver(received(step(7, 8, web("t2")))) == [Save()]
-    assert driver(received(step(8, 9, web("t3")))) == [Save()]
+    driver = connected_driver()
+    assert driver(received(full_update(7, web("t1")))) == [apply(7, web("t1")), Save()]
+    assert driver(received(incremental_update(7, 8, web("t2")))) == [Save()]
+    assert driver(received(incremental_update(8, 9, web("t3")))) == [Save()]
     assert driver(PlaneApplied(0.0, 7)) == [SendApplied(7), apply(9, web("t3"))]
-    assert driver(received(step(9, 10))) == []  # no changes, but 9 is not applied yet
+    assert driver(received(incremental_update(9, 10))) == []  # no changes, but 9 is not applied yet
     assert driver(PlaneApplied(0.0, 9)) == [SendApplied(10)]
 
 
@@ -217,25 +223,25 @@ def test_hello_during_an_apply_requests_a_full_snapshot() -> None:
     """A hello can only claim an applied version, but increments must start at the latest
     received.
     """
-    driver = following(web("t1"), version=7)
-    driver(received(step(7, 8, web("t2"))))
+    driver = connected_driver(web("t1"), version=7)
+    driver(received(incremental_update(7, 8, web("t2"))))
     driver(StreamLost())
     assert driver(StreamOpened()) == [SendFollow(0)]
     assert driver(PlaneApplied(0.0, 8)) == [SendApplied(8)]
-    assert driver(received(whole(8, web("t2")))) == []
+    assert driver(received(full_update(8, web("t2")))) == []
 
 
 def test_repeated_full_snapshot_is_acknowledged_again() -> None:
-    driver = following(web("t1"), version=7)
-    driver(received(step(9, 10)))
+    driver = connected_driver(web("t1"), version=7)
+    driver(received(incremental_update(9, 10)))
     assert driver(StreamOpened()) == [SendFollow(0)]
-    assert driver(received(whole(7, web("t1")))) == [SendApplied(7)]
+    assert driver(received(full_update(7, web("t1")))) == [SendApplied(7)]
 
 
 def test_failures_are_reported_and_retried_with_backoff() -> None:
-    driver = following()
+    driver = connected_driver()
     errors = ("port 80 (web): address already in use",)
-    driver(received(whole(7, web("t1"))))
+    driver(received(full_update(7, web("t1"))))
     waits = []
     assert driver(PlaneApplied(0.0, 7, errors)) == [
         SendApplied(7, errors),
@@ -259,15 +265,15 @@ def test_new_manager_gets_the_current_errors() -> None:
 
 
 def test_lagging_manager_is_rejected_at_first_and_accepted_later() -> None:
-    driver = following(web("t1"), version=7)
-    old = whole(5, web("t0"))
+    driver = connected_driver(web("t1"), version=7)
+    old = full_update(5, web("t0"))
     assert driver(received(old, now=100.0)) == [
-        Cut("manager is at version 5, behind local version 7")
+        Reconnect("manager is at version 5, behind local version 7")
     ]
     driver(StreamOpened())
     late = 100.0 + BEHIND_LIMIT_S
     assert driver(received(old, now=late - 0.1)) == [
-        Cut("manager is at version 5, behind local version 7")
+        Reconnect("manager is at version 5, behind local version 7")
     ]
     driver(StreamOpened())
     assert driver(received(old, now=late)) == [apply(5, web("t0")), Save()]
@@ -275,12 +281,12 @@ def test_lagging_manager_is_rejected_at_first_and_accepted_later() -> None:
 
 
 def test_up_to_date_manager_resets_the_lag_check() -> None:
-    driver = following(web("t1"), version=7)
-    driver(received(whole(5), now=100.0))
+    driver = connected_driver(web("t1"), version=7)
+    driver(received(full_update(5), now=100.0))
     driver(StreamOpened())
-    driver(received(whole(8, web("t1")), now=101.0))
-    assert driver(received(whole(6), now=200.0)) == [
-        Cut("manager is at version 6, behind local version 8")
+    driver(received(full_update(8, web("t1")), now=101.0))
+    assert driver(received(full_update(6), now=200.0)) == [
+        Reconnect("manager is at version 6, behind local version 8")
     ]
 
 
@@ -307,7 +313,7 @@ class Simulation:
                 case SendApplied(version):
                     assert self.is_open
                     assert self.applied == HISTORY[version]
-                case Cut():
+                case Reconnect():
                     self.is_open = False
                 case _:
                     pass
@@ -316,7 +322,7 @@ class Simulation:
         self.is_open = True
         self.feed(StreamOpened())
 
-    def lose(self) -> None:
+    def set_lost_nodes(self) -> None:
         self.is_open = False
         self.feed(StreamLost())
 
@@ -333,9 +339,9 @@ def test_full_snapshot_preserves_identity_of_unchanged_services() -> None:
     table = EndpointTable()
     table.step(StateLoaded(0, (), ()))
     table.step(StreamOpened())
-    table.step(received(whole(4, web("t1"), web("t2", name="other"))))
+    table.step(received(full_update(4, web("t1"), web("t2", name="other"))))
     before = dict(table.held.services)
-    table.step(received(whole(5, web("t1"), web("t3", name="other"))))
+    table.step(received(full_update(5, web("t1"), web("t3", name="other"))))
     same, other = ServiceId("id-web"), ServiceId("id-other")
     assert table.held.services[same] is before[same]
     assert table.held.services[other] is not before[other]
@@ -350,16 +356,16 @@ def test_only_applied_versions_are_ever_acknowledged(data: st.DataObject) -> Non
             case "open":
                 simulation.open()
             case "lose":
-                simulation.lose()
+                simulation.set_lost_nodes()
             case "whole":
                 version = data.draw(VERSIONS)
-                simulation.feed(received(whole(version, *HISTORY[version])))
+                simulation.feed(received(full_update(version, *HISTORY[version])))
             case "step":
                 version = data.draw(VERSIONS)
                 start = data.draw(
                     st.sampled_from([simulation.driver.table.held.version, version - 1])
                 )
-                simulation.feed(received(step(start, version, *HISTORY[version])))
+                simulation.feed(received(incremental_update(start, version, *HISTORY[version])))
             case "apply":
                 simulation.apply()
             case _:
@@ -389,7 +395,7 @@ def test_failure_before_the_first_apply_is_reported() -> None:
 
 
 def test_version_that_may_still_route_to_old_tasks_is_not_acknowledged() -> None:
-    driver = following(web("t1"), version=7)
+    driver = connected_driver(web("t1"), version=7)
     gone = EndpointUpdate(from_version=7, version=8, services=(web(),))
     assert driver(received(gone)) == [apply(8, web()), Save()]
     failed = PlaneApplied(1.0, 8, ("rules: no memory",), is_applied=False)

@@ -13,12 +13,12 @@ from skep.netproxy.endpoint_watcher.core.selector import (
     FIRST_BACKOFF_S,
     LONGEST_BACKOFF_S,
     SILENCE_LIMIT_S,
+    CloseStream,
     DeadlineReached,
     Dial,
     Effect,
     Event,
     FrameReceived,
-    Leave,
     ManagerSelector,
     SetDeadline,
     StreamFailed,
@@ -33,9 +33,9 @@ class Driver:
         return self.core.step(event)
 
 
-def waited(effects: list[Effect], now: float) -> float:
+def backoff_delay(effects: list[Effect], now: float) -> float:
     [leave, deadline] = effects
-    assert isinstance(leave, Leave)
+    assert isinstance(leave, CloseStream)
     assert isinstance(deadline, SetDeadline)
     return deadline.at - now
 
@@ -48,7 +48,7 @@ def test_fails_over_after_a_jittered_delay() -> None:
     driver = Driver("m1", "m2", "m3")
     [first, _] = driver(DeadlineReached(10.0))
     assert isinstance(first, Dial)
-    delay_s = waited(driver(StreamFailed(11.0, 1, "gone")), 11.0)
+    delay_s = backoff_delay(driver(StreamFailed(11.0, 1, "gone")), 11.0)
     assert FIRST_BACKOFF_S / 2 <= delay_s <= FIRST_BACKOFF_S
     assert driver(DeadlineReached(11.0)) == [SetDeadline(11.0 + delay_s)]  # too early
     [second, _] = driver(DeadlineReached(11.0 + delay_s))
@@ -62,13 +62,13 @@ def test_delay_grows_and_resets_after_a_useful_message() -> None:
     driver(DeadlineReached(0.0))
     delays = []
     for number in range(1, 12):
-        delays.append(waited(driver(StreamFailed(0.0, number, "refused")), 0.0))
+        delays.append(backoff_delay(driver(StreamFailed(0.0, number, "refused")), 0.0))
         driver(DeadlineReached(100.0))
     for attempt, delay_s in enumerate(delays):
         longest_s = min(FIRST_BACKOFF_S * 2**attempt, LONGEST_BACKOFF_S)
         assert longest_s / 2 <= delay_s <= longest_s
     driver(FrameReceived(100.0, 12))
-    assert waited(driver(StreamFailed(101.0, 12, "gone")), 101.0) <= FIRST_BACKOFF_S
+    assert backoff_delay(driver(StreamFailed(101.0, 12, "gone")), 101.0) <= FIRST_BACKOFF_S
 
 
 def test_idle_stream_is_closed_unless_a_frame_arrives_before_the_deadline() -> None:
@@ -77,7 +77,7 @@ def test_idle_stream_is_closed_unless_a_frame_arrives_before_the_deadline() -> N
     driver(FrameReceived(4.0, 1))
     assert driver(DeadlineReached(6.0)) == [SetDeadline(10.0)]
     [leave, wait] = driver(DeadlineReached(10.0))
-    assert leave == Leave(1, "no frame received for 6.0 s")
+    assert leave == CloseStream(1, "no frame received for 6.0 s")
     assert isinstance(wait, SetDeadline)
 
 
@@ -85,7 +85,7 @@ def test_failed_stream_is_closed() -> None:
     driver = Driver("m1", "m2")
     driver(DeadlineReached(0.0))
     [leave, _] = driver(StreamFailed(1.0, 1, "a gap"))
-    assert leave == Leave(1, "a gap")
+    assert leave == CloseStream(1, "a gap")
 
 
 @pytest.mark.parametrize("event", [StreamFailed(3.0, 1, "x"), FrameReceived(3.0, 1)])
@@ -136,7 +136,7 @@ def test_follows_announced_managers_and_falls_back_to_the_configured_ones() -> N
     driver(FrameReceived(1.0, 1, ("m4", "m5")))
     now, tried = 1.0, []
     for number in range(1, 12):
-        now += waited(driver(StreamFailed(now, number, "gone")), now)
+        now += backoff_delay(driver(StreamFailed(now, number, "gone")), now)
         [dial, _] = driver(DeadlineReached(now))
         assert isinstance(dial, Dial)
         tried.append(dial.address)

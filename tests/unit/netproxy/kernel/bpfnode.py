@@ -24,7 +24,7 @@ class BpfNode:
     def __init__(self, node: str, **options: Any) -> None:
         self.node = node
         self.mode = BpfVips(node, **options)
-        self.cgroup = self.mode.folder
+        self.cgroup = self.mode.directory
         self._services, self._scopes = dict(self.mode.backends()), self.mode.scopes()
 
     def apply(self, services: Backends, scopes: Mapping[int, Networks]) -> tuple[str, ...]:

@@ -9,7 +9,7 @@ import pytest
 from skep.netproxy.kernel.ingress.adapters import mode
 from skep.netproxy.kernel.ingress.core.table import IngressPort
 from tests.support.netns import run_in
-from tests.unit.netproxy.kernel.ingress_cluster import PORT, Cluster, forget_connections
+from tests.unit.netproxy.kernel.ingress_cluster import PORT, Cluster, flush_conntrack
 from tests.unit.netproxy.kernel.ingress_echo import ECHO_PORT, Echo
 from tests.unit.netproxy.kernel.ingress_lab import CLIENT, NODES, IngressLab, ingress_lab
 
@@ -22,7 +22,7 @@ def shared_lab() -> Iterator[IngressLab]:
 
 @pytest.fixture(scope="session")
 def fast_path_skip_reason() -> str | None:
-    return mode.supported()
+    return mode.unsupported_reason()
 
 
 @pytest.fixture(params=["rules", "shortcut"])
@@ -35,10 +35,10 @@ def cluster(
         pytest.skip(fast_path_skip_reason)
     cluster = Cluster(shared_lab, has_shortcut=has_shortcut)
     yield cluster
-    for node, ingress in cluster.restarted().items():
-        assert ingress.clean(cluster.wanted(node).tasks) == ()
+    for node, ingress in cluster.restart().items():
+        assert ingress.clean(cluster.desired_state(node).tasks) == ()
     for name in (*NODES, CLIENT, *shared_lab.addresses):
-        run_in(shared_lab.path(name), forget_connections)
+        run_in(shared_lab.path(name), flush_conntrack)
         shared_lab.lab.command(shared_lab.path(name), "nft", "flush", "ruleset")
 
 

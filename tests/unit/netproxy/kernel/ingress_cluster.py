@@ -6,7 +6,7 @@ from pathlib import Path
 
 from pyroute2.netlink.nfnetlink.nfctsocket import NFCTSocket
 
-from skep.netproxy.kernel.ingress.adapters.ingress import Ingress, IngressWanted
+from skep.netproxy.kernel.ingress.adapters.ingress import DesiredIngress, Ingress
 from skep.netproxy.kernel.ingress.core.table import Egress, IngressPort
 from tests.unit.netproxy.kernel.ingress_lab import (
     CLIENT,
@@ -25,15 +25,15 @@ class Cluster:
     def __init__(self, lab: IngressLab, *, has_shortcut: bool) -> None:
         self.lab = lab
         self.has_shortcut = has_shortcut
-        self.homes: dict[str, str] = {}
+        self.task_nodes: dict[str, str] = {}
         self.ingresses: dict[str, Ingress] = {}
-        self.ingresses = self.restarted()
+        self.ingresses = self.restart()
 
-    def restarted(self) -> dict[str, Ingress]:
+    def restart(self) -> dict[str, Ingress]:
         for ingress in self.ingresses.values():
             ingress.close()
         self.ingresses = {
-            n: Ingress(n, self.lab.node(n), INTERFACE, has_shortcut=self.has_shortcut)
+            n: Ingress(n, self.lab.node(n), INTERFACE, use_fastpath=self.has_shortcut)
             for n in NODES
         }
         return self.ingresses
@@ -42,7 +42,7 @@ class Cluster:
         """Add a task to a node and return its address, reusing an earlier test's task if
         possible.
         """
-        self.homes[task] = node
+        self.task_nodes[task] = node
         if task not in self.lab.addresses:
             self.lab.add_task(task, node)
         assert self.lab.addresses[task].startswith(f"10.255.0.{node[1]}"), (
@@ -50,15 +50,15 @@ class Cluster:
         )
         return self.lab.addresses[task]
 
-    def wanted(self, node: str, *ports: IngressPort) -> IngressWanted:
+    def desired_state(self, node: str, *ports: IngressPort) -> DesiredIngress:
         tasks = self.lab.tasks(
-            *(task for task, task_node in self.homes.items() if task_node == node)
+            *(task for task, task_node in self.task_nodes.items() if task_node == node)
         )
-        return IngressWanted(ports, Egress((), OVERLAYS, (4789,)), self.lab.routes(), tasks)
+        return DesiredIngress(ports, Egress((), OVERLAYS, (4789,)), self.lab.routes(), tasks)
 
     def apply(self, *ports: IngressPort) -> None:
         for node, ingress in self.ingresses.items():
-            assert ingress.apply(self.wanted(node, *ports)) == ()
+            assert ingress.apply(self.desired_state(node, *ports)) == ()
 
     @property
     def client(self) -> Path:
@@ -70,10 +70,10 @@ class Cluster:
     def port(self, *tasks: str, protocol: str = "tcp") -> IngressPort:
         return IngressPort(protocol, PORT, 80, tuple(self.lab.addresses[task] for task in tasks))
 
-    def kernel(self) -> dict[str, str]:
+    def kernel_state(self) -> dict[str, str]:
         """Return all rules and routes in the kernel, including handles but not counters."""
         state = {}
-        for name in (*NODES, *self.homes):
+        for name in (*NODES, *self.task_nodes):
             path = self.lab.path(name)
             nft = self.lab.lab.command(path, "nft", "--stateless", "--handle", "list", "ruleset")
             rules = self.lab.lab.command(path, "ip", "rule")
@@ -82,6 +82,6 @@ class Cluster:
         return state
 
 
-def forget_connections() -> None:
+def flush_conntrack() -> None:
     with NFCTSocket() as connections:
         connections.flush()

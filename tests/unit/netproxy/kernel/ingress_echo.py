@@ -13,7 +13,7 @@ from tests.unit.netproxy.kernel.ingress_lab import CLIENT, DEADLINE_S
 
 LARGE = 100_000
 ECHO_PORT = 81
-NO_ANSWER_S = 0.3
+NO_RESPONSE_TIMEOUT_S = 0.3
 
 
 class Echo:
@@ -23,7 +23,7 @@ class Echo:
         self._listener = run_in(namespace, socket.create_server, ("0.0.0.0", ECHO_PORT))
         self._datagrams = run_in(namespace, socket.socket, socket.AF_INET, socket.SOCK_DGRAM)
         self._datagrams.bind(("0.0.0.0", ECHO_PORT))
-        self._threads = [threading.Thread(target=w) for w in (self._accept, self._answer)]
+        self._threads = [threading.Thread(target=w) for w in (self._accept, self._echo_datagrams)]
         for thread in self._threads:
             thread.start()
 
@@ -48,7 +48,7 @@ class Echo:
             while data := connection.recv(LARGE):
                 connection.sendall(data)
 
-    def _answer(self) -> None:
+    def _echo_datagrams(self) -> None:
         with contextlib.suppress(OSError):
             while True:
                 data, peer = self._datagrams.recvfrom(LARGE)
@@ -57,21 +57,21 @@ class Echo:
                 self._datagrams.sendto(data, peer)
 
 
-def connect(cluster: Cluster, node: str = "n1", own_port: int = 0) -> socket.socket:
+def connect(cluster: Cluster, node: str = "n1", source_port: int = 0) -> socket.socket:
     """Connect the client to the published port through the given node."""
 
     def work() -> socket.socket:
         sock = socket.socket()
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         sock.settimeout(DEADLINE_S)
-        sock.bind((cluster.address(CLIENT), own_port))
+        sock.bind((cluster.address(CLIENT), source_port))
         sock.connect((cluster.address(node), PORT))
         return sock
 
     return run_in(cluster.client, work)
 
 
-def says(connection: socket.socket, text: bytes = b"some text") -> bool:
+def echoes(connection: socket.socket, text: bytes = b"some text") -> bool:
     """Return whether the connection echoes the text."""
     try:
         connection.sendall(text)

@@ -27,22 +27,22 @@ CLIENT = "n4"
 INTERFACE = "ingress"
 OVERLAYS = ("10.255.0.0/24",)
 DEADLINE_S = 10.0
-BY_RESET = struct.pack("ii", 1, 0)
+LINGER_RESET = struct.pack("ii", 1, 0)
 
 
-def let_bridges_alone() -> None:
+def disable_bridge_netfilter() -> None:
     """Keep bridged frames from passing through netfilter; see `Lab`."""
     for path in Path("/proc/sys/net/bridge").glob("bridge-nf-call-*"):
         path.write_text("0")
 
 
-def be_strict_about_sources() -> None:
+def enable_strict_rp_filter() -> None:
     """Enable strict reverse path filtering, as many distributions do."""
     for path in Path("/proc/sys/net/ipv4/conf").glob("*/rp_filter"):
         path.write_text("1")
 
 
-class Answerer:
+class NameEchoServer:
     """A server in a task that responds with the task's name and the client's address."""
 
     def __init__(self, name: str, namespace: Path, port: int) -> None:
@@ -66,7 +66,7 @@ class Answerer:
         listener = socket.create_server(("0.0.0.0", port), backlog=1024)
         datagrams = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
         datagrams.bind(("0.0.0.0", port))
-        for sock, handle in ((listener, self._accept), (datagrams, self._answer)):
+        for sock, handle in ((listener, self._accept), (datagrams, self._respond_udp)):
             sock.setblocking(False)
             self._selector.register(sock, selectors.EVENT_READ, handle)
 
@@ -80,9 +80,9 @@ class Answerer:
 
     def _accept(self, listener: socket.socket) -> None:
         connection, _ = listener.accept()
-        self._selector.register(connection, selectors.EVENT_READ, self._talk)
+        self._selector.register(connection, selectors.EVENT_READ, self._respond_tcp)
 
-    def _talk(self, connection: socket.socket) -> None:
+    def _respond_tcp(self, connection: socket.socket) -> None:
         try:
             if connection.recv(100):
                 connection.send(f"{self._name} {connection.getpeername()[0]}".encode())
@@ -92,7 +92,7 @@ class Answerer:
         self._selector.unregister(connection)
         connection.close()
 
-    def _answer(self, datagrams: socket.socket) -> None:
+    def _respond_udp(self, datagrams: socket.socket) -> None:
         _, peer = datagrams.recvfrom(100)
         datagrams.sendto(f"{self._name} {peer[0]}".encode(), peer)
 
@@ -100,13 +100,13 @@ class Answerer:
 class IngressLab:
     """The ingress network and its tasks. Everything created here is removed with the lab."""
 
-    def __init__(self, made: Lab) -> None:
-        self.lab = made
+    def __init__(self, base_lab: Lab) -> None:
+        self.lab = base_lab
         self.addresses: dict[str, str] = {}
-        self._answerers: list[Answerer] = []
-        self._overlay = f"{made.name}-overlay"
+        self._servers: list[NameEchoServer] = []
+        self._overlay = f"{base_lab.name}-overlay"
 
-    def make(self) -> None:
+    def create(self) -> None:
         self._ip("netns", "add", self._overlay)
         self._ip("-n", self._overlay, "link", "add", "br0", "type", "bridge")
         self.lab.command(
@@ -118,7 +118,7 @@ class IngressLab:
         self._ip("-n", self._overlay, "link", "set", "br0", "up")
         for number, node in enumerate(NODES, 1):
             self._link(self.lab.path(node), f"10.255.0.{number}")
-            run_in(self.lab.path(node), be_strict_about_sources)
+            run_in(self.lab.path(node), enable_strict_rp_filter)
 
     def routes(self, *nodes: str) -> tuple[SourceRoute, ...]:
         """Return the source routes for the given nodes, or for all nodes."""
@@ -158,14 +158,14 @@ class IngressLab:
         self._ip("-n", self.path(task).name, "addr", "add", f"{theirs}/24", "dev", "gateway")
         self._ip("-n", self.path(task).name, "link", "set", "gateway", "up")
         self._ip("-n", self.path(task).name, "route", "add", "default", "via", ours)
-        run_in(self.path(task), be_strict_about_sources)
+        run_in(self.path(task), enable_strict_rp_filter)
         # Connections from earlier tests have lost their routes and send through the gateway. The
         # node would not respond to ARP requests from their addresses, which would break new
         # connections too.
         announce = Path("/proc/sys/net/ipv4/conf/gateway/arp_announce")
         run_in(self.path(task), announce.write_text, "2")
         self.addresses[task] = address
-        self._answerers.append(Answerer(task, self.path(task), port))
+        self._servers.append(NameEchoServer(task, self.path(task), port))
         return address
 
     def gateways(self, task: str) -> tuple[str, ...]:
@@ -173,7 +173,7 @@ class IngressLab:
         return (f"172.31.{self.addresses[task].rpartition('.')[2]}.0/24",)
 
     def close(self) -> None:
-        for server in self._answerers:
+        for server in self._servers:
             server.close()
 
     def _link(self, namespace: Path, address: str) -> None:
@@ -196,27 +196,29 @@ def ingress_lab() -> Iterator[IngressLab]:
     with lab(nodes=4) as base_lab:
         ingress = IngressLab(base_lab)
         try:
-            ingress.make()
+            ingress.create()
             yield ingress
         finally:
             ingress.close()
 
 
-def ask(namespace: Path, address: str, port: int, count: int = 1) -> collections.Counter[str]:
+def count_responses(
+    namespace: Path, address: str, port: int, count: int = 1
+) -> collections.Counter[str]:
     """Open `count` TCP connections and tally their responses and errors."""
 
     def work() -> collections.Counter[str]:
-        return collections.Counter(answer_of(address, port) for _ in range(count))
+        return collections.Counter(fetch_response(address, port) for _ in range(count))
 
     return run_in(namespace, work)
 
 
-def answer_of(address: str, port: int, timeout_s: float = 2.0) -> str:
+def fetch_response(address: str, port: int, timeout_s: float = 2.0) -> str:
     """Connect from the calling thread's namespace and return the response or the error."""
     try:
         with socket.create_connection((address, port), timeout=timeout_s) as connection:
             # Close with a reset, so that thousands of old connections do not exhaust the ports.
-            connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, BY_RESET)
+            connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, LINGER_RESET)
             connection.send(b"?")
             return connection.recv(100).decode() or "closed"
     except OSError as error:
@@ -282,7 +284,7 @@ class Load:
 
     def _work(self, address: str, port: int) -> None:
         while not self._end.is_set():
-            response = answer_of(address, port)
+            response = fetch_response(address, port)
             if "(" in response:
                 self.errors[response] += 1
             else:

@@ -32,18 +32,18 @@ class Task:
             text=True,
         )
 
-    def do(self, name: str, *arguments: Any) -> Any:
+    def call(self, name: str, *arguments: Any) -> Any:
         """Call a function in task.py and return its result."""
-        self.begin(name, *arguments)
-        return self.finish()
+        self.start_call(name, *arguments)
+        return self.wait_for_result()
 
-    def begin(self, name: str, *arguments: Any) -> None:
+    def start_call(self, name: str, *arguments: Any) -> None:
         """Call a function in task.py without waiting for the result."""
         assert self._process.stdin is not None
         self._process.stdin.write(json.dumps([name, *arguments]) + "\n")
         self._process.stdin.flush()
 
-    def finish(self) -> Any:
+    def wait_for_result(self) -> Any:
         """Wait for the pending call and return its result."""
         assert self._process.stdout is not None
         assert select.select([self._process.stdout], [], [], DEADLINE_S)[0], (
@@ -70,18 +70,18 @@ class Network:
         self.client_namespace, self.server_namespace = f"{prefix}-c", f"{prefix}-s"
         self._tasks: list[Task] = []
         try:
-            self._fill(cgroup)
+            self._set_up(cgroup)
         except BaseException:
             self.close()
             raise
 
-    def _fill(self, cgroup: Path) -> None:
+    def _set_up(self, cgroup: Path) -> None:
         self._build()
         self.client = self.start(cgroup)
         self.servers = Task(self.server_namespace, None)
         self._tasks.append(self.servers)
-        self.servers.do("serve", (*SERVERS, ELSEWHERE), PORT)
-        self.cookie: int = self.client.do("cookie")
+        self.servers.call("serve", (*SERVERS, ELSEWHERE), PORT)
+        self.cookie: int = self.client.call("cookie")
 
     def start(self, cgroup: Path | None) -> Task:
         """Start another task in the client namespace."""

@@ -10,12 +10,15 @@ import struct
 from tests.unit.netproxy.kernel.support import checksum
 
 TEST_RUN, SYSTEM_CALL = 10, {"x86_64": 321, "aarch64": 280}
-ROOM = 4096
+BUFFER_BYTES = 4096
 
 
 def run_on(program: int, packet: bytes) -> tuple[int, bytes]:
     """Run the program and return its signed result and the resulting packet."""
-    packet_in, packet_out = ctypes.create_string_buffer(packet), ctypes.create_string_buffer(ROOM)
+    packet_in, packet_out = (
+        ctypes.create_string_buffer(packet),
+        ctypes.create_string_buffer(BUFFER_BYTES),
+    )
     request = ctypes.create_string_buffer(
         struct.pack(
             "<4I2Q2I",
@@ -23,7 +26,7 @@ def run_on(program: int, packet: bytes) -> tuple[int, bytes]:
                 program,
                 0,
                 len(packet),
-                ROOM,
+                BUFFER_BYTES,
                 ctypes.addressof(packet_in),
                 ctypes.addressof(packet_out),
             ),

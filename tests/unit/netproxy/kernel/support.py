@@ -29,16 +29,21 @@ from tests.support.netns import Lab, run_in
 T = TypeVar("T")
 
 DEADLINE_S = 10.0
-NO_ANSWER_S = 0.3  # how long to wait for a response that must not arrive
+NO_RESPONSE_TIMEOUT_S = 0.3  # how long to wait for a response that must not arrive
 IP_MTU_DISCOVER, IP_PMTUDISC_DO = 10, 2
 
 
-def do(work: Coroutine[Any, Any, T]) -> T:
+def run_sync(work: Coroutine[Any, Any, T]) -> T:
     return asyncio.run(work)
 
 
 def network(
-    name: str, vni: int, subnet: str = "10.0.1.0/24", *, internal: bool = True, secret: bool = False
+    name: str,
+    vni: int,
+    subnet: str = "10.0.1.0/24",
+    *,
+    internal: bool = True,
+    encrypted: bool = False,
 ) -> NetworkEntry:
     return NetworkEntry(
         network_id=NetworkId(name),
@@ -46,7 +51,7 @@ def network(
         vni=vni,
         subnet=subnet,
         is_internal=internal,
-        is_encrypted=secret,
+        is_encrypted=encrypted,
     )
 
 
@@ -64,10 +69,10 @@ class Node:
         self.name = name
         self.address = lab.address(name)
         self.config = NodeConfig(
-            f"{lab.name}-{name}", self.address, folder=directory, namespace=lab.path(name)
+            f"{lab.name}-{name}", self.address, directory=directory, namespace=lab.path(name)
         )
         self.encryption = encryption
-        self.links: Links = do(Links.open(self.config, encryption))
+        self.links: Links = run_sync(Links.open(self.config, encryption))
         self.networks: list[NetworkEntry] = []
         self.peers: dict[str, list[Peer]] = {}
         self.tunnel: Tunnel | None = None
@@ -82,26 +87,26 @@ class Node:
         return KernelPlan(networks=tuple(self.networks), peers=peers, tunnel=self.tunnel)
 
     def apply(self) -> tuple[str, ...]:
-        return do(self.links.apply(self.plan))
+        return run_sync(self.links.apply(self.plan))
 
     def differences(self) -> tuple[str, ...]:
-        return do(self.links.differences(self.plan, self.attached))
+        return run_sync(self.links.differences(self.plan, self.attached))
 
     def attach(self, task_id: str, *links: TaskLink) -> Path:
         network_ids = {link.network_id for link in links}
         has_egress = any(n.network_id in network_ids and not n.is_internal for n in self.networks)
-        namespace = do(self.links.attach(task_id, links, has_egress=has_egress))
+        namespace = run_sync(self.links.attach(task_id, links, has_egress=has_egress))
         self.tasks[task_id] = namespace
         self.attached[task_id] = links
         return Path(namespace.path)
 
     def restart(self) -> None:
         """Recreate the link layer, as if its process had died."""
-        do(self.links.close())
-        self.links = do(Links.open(self.config, self.encryption))
+        run_sync(self.links.close())
+        self.links = run_sync(Links.open(self.config, self.encryption))
 
     def remove(self) -> None:
-        do(self.links.close())
+        run_sync(self.links.close())
         clean_links(self.config)
 
     def interfaces(self) -> set[str]:
@@ -113,7 +118,7 @@ class Node:
 
 
 @contextlib.contextmanager
-def running(machine: Lab, directory: Path) -> Iterator[list[Node]]:
+def running_nodes(machine: Lab, directory: Path) -> Iterator[list[Node]]:
     """Open the link layer of every node in a lab, and clean up on exit."""
     nodes: list[Node] = []
     try:
@@ -148,7 +153,7 @@ def interfaces(namespace: Path) -> set[str]:
 
 
 def ping(
-    namespace: Path, address: str, size: int = 56, within_s: float = DEADLINE_S
+    namespace: Path, address: str, size: int = 56, timeout_s: float = DEADLINE_S
 ) -> float | None:
     """Send an ICMP echo request of `size` bytes with fragmentation disabled.
 
@@ -167,7 +172,7 @@ def ping(
             request = request[:2] + struct.pack("!H", checksum(request)) + request[4:]
             started = time.monotonic()
             sock.sendto(request, (address, 0))
-            while (remaining_s := started + within_s - time.monotonic()) > 0:
+            while (remaining_s := started + timeout_s - time.monotonic()) > 0:
                 sock.settimeout(remaining_s)
                 try:
                     reply, (sender, _) = sock.recvfrom(65536)

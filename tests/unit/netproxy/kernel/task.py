@@ -51,7 +51,7 @@ def _serve(listeners: dict[int, str]) -> None:
         for fd, _ in poll.poll():
             try:
                 if fd in connections:
-                    _answer(connections, fd)
+                    _acknowledge(connections, fd)
                 elif sockets[fd].type == socket.SOCK_DGRAM:
                     _, peer = sockets[fd].recvfrom(100)
                     sockets[fd].sendto(listeners[fd].encode(), peer)
@@ -64,7 +64,7 @@ def _serve(listeners: dict[int, str]) -> None:
                 pass  # the peer disconnected
 
 
-def _answer(connections: dict[int, socket.socket], fd: int) -> None:
+def _acknowledge(connections: dict[int, socket.socket], fd: int) -> None:
     try:
         data = connections[fd].recv(100)
     except OSError:
@@ -83,11 +83,11 @@ def connect(address: str, port: int, times: int = 1, family: int = socket.AF_INE
     results = []
     for _ in range(times):
         with socket.socket(family) as sock:
-            results.append(_connected(sock, address, port))
+            results.append(_try_connect(sock, address, port))
     return results
 
 
-def _connected(sock: socket.socket, address: str, port: int) -> list[str] | str:
+def _try_connect(sock: socket.socket, address: str, port: int) -> list[str] | str:
     sock.settimeout(TIMEOUT_S)
     try:
         sock.connect((address, port))
@@ -128,7 +128,7 @@ def loop(address: str, port: int, times: int) -> list[list[Any]]:
         with socket.socket() as sock:
             # Close with a reset; otherwise TIME_WAIT would exhaust the ports.
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
-            result = _connected(sock, address, port)
+            result = _try_connect(sock, address, port)
         server = result if isinstance(result, str) else result[0]
         results.append([started_at_ns, time.monotonic_ns(), server])
         if server == result:

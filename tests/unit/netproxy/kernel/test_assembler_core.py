@@ -11,7 +11,7 @@ from skep.netproxy.kernel.bpf.core import Assembler, Helper, Register
 R0, R1, R2, R3, R4, R5, R6, R7, R8, R9, FP = Register
 
 
-def hexed(a: Assembler, **maps: int) -> str:
+def assemble_hex(a: Assembler, **maps: int) -> str:
     return a.assemble(maps).hex(" ", 8)
 
 
@@ -26,7 +26,7 @@ def test_moves_and_arithmetic() -> None:
     a.compute(R2, "|=", 4)
     a.compute(R1, ">>=", 16)
     a.compute(R1, "<<=", R2)
-    assert hexed(a) == (
+    assert assemble_hex(a) == (
         "bf16000000000000 b700000091ffffff 07020000f8ffffff 0f21000000000000 "
         "5f72000000000000 9f21000000000000 4702000004000000 7701000010000000 "
         "6f21000000000000"
@@ -45,7 +45,7 @@ def test_loads_and_stores_of_all_widths() -> None:
     a.load(R1, R7, 20, 2)
     a.store(R7, 36, R2, 2)
     a.store(FP, -1, 7, 1)
-    assert hexed(a) == (
+    assert assemble_hex(a) == (
         "6162040000000000 79a0f8ff00000000 637af4ff00000000 7b0af0ff00000000 "
         "620ac4ff00000000 db10080001000000 7171170000000000 6971140000000000 "
         "6b27240000000000 720affff07000000"
@@ -63,7 +63,7 @@ def test_jumps_are_relative_to_next_instruction_and_map_loads_take_two_slots() -
     a.label("end")
     a.call(Helper.GET_NETNS_COOKIE)
     a.exit()
-    assert hexed(a, m=9) == (
+    assert assemble_hex(a, m=9) == (
         "1811000009000000 0000000000000000 1500030000000000 5d32fcff00000000 "
         "560201000000ffff 0500faff00000000 850000007a000000 9500000000000000"
     )
@@ -76,7 +76,7 @@ def test_ordering_and_bit_test_jumps() -> None:
     a.jump_if(R1, "&", 7, "end")
     a.jump_if(R1, ">", 9, "end", bits=32)
     a.label("end")
-    assert hexed(a) == (
+    assert assemble_hex(a) == (
         "2d21060000000000 3d21050000000000 ad21040000000000 bd21030000000000 "
         "4d21020000000000 4501010007000000 2601000009000000"
     )

@@ -9,11 +9,11 @@ import pytest
 
 from skep.netproxy.kernel.bpf.adapters import bpf
 from skep.netproxy.kernel.bpf.core import Assembler, MapSpec, MapType, Register
-from skep.netproxy.kernel.vips.adapters.bpf_vips import supported
+from skep.netproxy.kernel.vips.adapters.bpf_vips import unsupported_reason
 from skep.netproxy.kernel.vips.core.programs import ATTACH_TYPES, Kind
 
 pytestmark = pytest.mark.skipif(
-    supported() is not None, reason=f"BPF VIPs are not supported: {supported()}"
+    unsupported_reason() is not None, reason=f"BPF VIPs are not supported: {unsupported_reason()}"
 )
 
 SPEC = MapSpec(MapType.HASH, 4, 8, 20_000, 1)
@@ -61,7 +61,7 @@ def test_rejected_program_error_includes_verifier_log() -> None:
     a = Assembler()
     a.load(Register.R0, Register.R3, 0, 8)
     a.exit()
-    with pytest.raises(bpf.VerifierRefused, match=r"program skt_bad: [^$]*R3 !read_ok"):
+    with pytest.raises(bpf.VerifierError, match=r"program skt_bad: [^$]*R3 !read_ok"):
         bpf.load_program("skt_bad", a.assemble({}), ATTACH_TYPES[Kind.CONNECT4])
 
 

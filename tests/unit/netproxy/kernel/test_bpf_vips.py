@@ -18,11 +18,11 @@ from skep.netproxy.core.stats import VipStats
 from skep.netproxy.kernel.bpf.adapters import bpf
 from skep.netproxy.kernel.bpf.adapters import cgroup as cgroups
 from skep.netproxy.kernel.vips.adapters import bpf_vips
-from skep.netproxy.kernel.vips.adapters.bpf_vips import BpfVips, supported
+from skep.netproxy.kernel.vips.adapters.bpf_vips import BpfVips, unsupported_reason
 from skep.netproxy.kernel.vips.core import programs
-from skep.netproxy.kernel.vips.core.maps import parse_key, read_place
+from skep.netproxy.kernel.vips.core.maps import parse_key, read_slot_range
 from skep.netproxy.kernel.vips.core.programs import ATTACH_TYPES
-from skep.netproxy.kernel.vips.core.slots import REST_NS
+from skep.netproxy.kernel.vips.core.slots import GRACE_PERIOD_NS
 from tests.support.effort import measured
 from tests.unit.netproxy.kernel.bpfnode import BpfNode, node_name
 from tests.unit.netproxy.kernel.lab import CLIENT, DEADLINE_S, ELSEWHERE, PORT, SERVERS, Network
@@ -30,7 +30,8 @@ from tests.unit.netproxy.kernel.lab import CLIENT, DEADLINE_S, ELSEWHERE, PORT, 
 pytestmark = [
     pytest.mark.process,
     pytest.mark.skipif(
-        supported() is not None, reason=f"BPF VIPs are not supported: {supported()}"
+        unsupported_reason() is not None,
+        reason=f"BPF VIPs are not supported: {unsupported_reason()}",
     ),
 ]
 
@@ -92,7 +93,7 @@ def kernel_map(vips: BpfNode, name: str) -> Iterator[bpf.Map]:
         table.close()
 
 
-def answers(results: list[list[str]]) -> dict[str, int]:
+def count_by_server(results: list[list[str]]) -> dict[str, int]:
     return dict(collections.Counter(responder for responder, _ in results))
 
 
@@ -100,63 +101,65 @@ def answers(results: list[list[str]]) -> dict[str, int]:
 
 
 def test_round_robin_is_exact_and_getpeername_returns_vip(vips: BpfNode, network: Network) -> None:
-    results = network.client.do("connect", VIP, PORT, 30)
+    results = network.client.call("connect", VIP, PORT, 30)
     assert [responder for responder, _ in results] == list(SERVERS) * 10
     assert {peer for _, peer in results} == {VIP}
     assert vips.counters()[7, VIP] == VipStats(connections=30, refused=0, flows=0)
 
 
 def test_round_robin_continues_across_updates(vips: BpfNode, network: Network) -> None:
-    assert answers(network.client.do("connect", VIP, PORT)) == {SERVERS[0]: 1}
+    assert count_by_server(network.client.call("connect", VIP, PORT)) == {SERVERS[0]: 1}
     vips.set_service(7, VIP, SERVERS)
     vips.set_service(7, VIP, SERVERS[:2])
-    assert answers(network.client.do("connect", VIP, PORT)) == {SERVERS[1]: 1}
+    assert count_by_server(network.client.call("connect", VIP, PORT)) == {SERVERS[1]: 1}
 
 
 def test_vips_work_with_ipv4_mapped_addresses(network: Network) -> None:
-    results = network.client.do("connect", f"::ffff:{VIP}", PORT, 6, INET6)
+    results = network.client.call("connect", f"::ffff:{VIP}", PORT, 6, INET6)
     assert [responder for responder, _ in results] == list(SERVERS) * 2
     assert {peer for _, peer in results} == {f"::ffff:{VIP}"}
-    assert network.client.do("connect", f"::ffff:{EMPTY}", PORT, 1, INET6) == [REFUSED]
+    assert network.client.call("connect", f"::ffff:{EMPTY}", PORT, 1, INET6) == [REFUSED]
 
 
 def test_service_without_backends_refuses_immediately(vips: BpfNode, network: Network) -> None:
-    assert network.client.do("connect", EMPTY, PORT, 10) == [REFUSED] * 10
+    assert network.client.call("connect", EMPTY, PORT, 10) == [REFUSED] * 10
     assert vips.counters()[7, EMPTY] == VipStats(connections=0, refused=10, flows=0)
 
 
 def test_destination_port_is_preserved(network: Network) -> None:
     # Nothing listens on this port, so the backend refuses the connection, not the VIP.
-    assert network.client.do("connect", VIP, PORT + 1) == [REFUSED]
-    network.servers.do("serve", SERVERS, PORT + 2)
-    assert answers(network.client.do("connect", VIP, PORT + 2, 3)) == dict.fromkeys(SERVERS, 1)
+    assert network.client.call("connect", VIP, PORT + 1) == [REFUSED]
+    network.servers.call("serve", SERVERS, PORT + 2)
+    assert count_by_server(network.client.call("connect", VIP, PORT + 2, 3)) == dict.fromkeys(
+        SERVERS, 1
+    )
 
 
 def test_other_addresses_are_not_translated(vips: BpfNode, network: Network) -> None:
     for address in (*SERVERS, ELSEWHERE):
-        assert network.client.do("connect", address, PORT) == [[address, address]]
-        assert network.client.do("udp", address, address, PORT) == [address, address]
+        assert network.client.call("connect", address, PORT) == [[address, address]]
+        assert network.client.call("udp", address, address, PORT) == [address, address]
     assert vips.counters()[7, VIP] == VipStats(0, 0, 0)
 
 
 def test_processes_outside_the_cgroup_are_unaffected(network: Network) -> None:
     outside = network.start(None)
-    assert network.client.do("probe", EMPTY, PORT) == REFUSED
+    assert network.client.call("probe", EMPTY, PORT) == REFUSED
     # Outside the cgroup the address does not exist, so the connect stays in progress.
-    assert outside.do("probe", EMPTY, PORT) == "BlockingIOError"
+    assert outside.call("probe", EMPTY, PORT) == "BlockingIOError"
 
 
 def test_task_reaches_itself_through_its_vip(vips: BpfNode, network: Network) -> None:
-    network.client.do("serve", [CLIENT], PORT)
+    network.client.call("serve", [CLIENT], PORT)
     vips.set_service(7, VIP, (CLIENT,))
-    assert network.client.do("connect", VIP, PORT, 2) == [[CLIENT, VIP]] * 2
+    assert network.client.call("connect", VIP, PORT, 2) == [[CLIENT, VIP]] * 2
 
 
 def test_vips_apply_to_child_cgroups(vips: BpfNode, network: Network) -> None:
     child_cgroup = vips.cgroup / "task-1"
     child_cgroup.mkdir()
     task = network.start(child_cgroup)
-    assert answers(task.do("connect", VIP, PORT, 3)) == dict.fromkeys(SERVERS, 1)
+    assert count_by_server(task.call("connect", VIP, PORT, 3)) == dict.fromkeys(SERVERS, 1)
 
 
 # --------------------------------------------------------------------------------- networks
@@ -168,12 +171,16 @@ def test_networks_with_same_subnet_and_vip_are_isolated(vips: BpfNode, network: 
         vips.set_scope(other.cookie, ((8, SUBNET),))
         vips.set_service(8, VIP, SERVERS[:1])
         vips.set_service(8, EMPTY, SERVERS[1:2])
-        assert answers(other.client.do("connect", VIP, PORT, 3)) == {SERVERS[0]: 3}
-        assert answers(other.client.do("connect", EMPTY, PORT, 3)) == {SERVERS[1]: 3}
-        assert answers(network.client.do("connect", VIP, PORT, 3)) == dict.fromkeys(SERVERS, 1)
-        assert network.client.do("connect", EMPTY, PORT) == [REFUSED]
+        assert count_by_server(other.client.call("connect", VIP, PORT, 3)) == {SERVERS[0]: 3}
+        assert count_by_server(other.client.call("connect", EMPTY, PORT, 3)) == {SERVERS[1]: 3}
+        assert count_by_server(network.client.call("connect", VIP, PORT, 3)) == dict.fromkeys(
+            SERVERS, 1
+        )
+        assert network.client.call("connect", EMPTY, PORT) == [REFUSED]
         vips.drop_service(8, VIP)
-        assert answers(network.client.do("connect", VIP, PORT, 3)) == dict.fromkeys(SERVERS, 1)
+        assert count_by_server(network.client.call("connect", VIP, PORT, 3)) == dict.fromkeys(
+            SERVERS, 1
+        )
         assert vips.counters().keys() == {(7, VIP), (7, EMPTY), (8, EMPTY)}
     finally:
         other.close()
@@ -182,8 +189,10 @@ def test_networks_with_same_subnet_and_vip_are_isolated(vips: BpfNode, network: 
 def test_namespace_with_maximum_number_of_networks(vips: BpfNode, network: Network) -> None:
     other_networks = tuple((100 + n, f"10.50.{n}.0/24") for n in range(63))
     vips.set_scope(network.cookie, (*other_networks, (7, SUBNET)))
-    assert answers(network.client.do("connect", VIP, PORT, 3)) == dict.fromkeys(SERVERS, 1)
-    assert network.client.do("connect", ELSEWHERE, PORT) == [[ELSEWHERE, ELSEWHERE]]
+    assert count_by_server(network.client.call("connect", VIP, PORT, 3)) == dict.fromkeys(
+        SERVERS, 1
+    )
+    assert network.client.call("connect", ELSEWHERE, PORT) == [[ELSEWHERE, ELSEWHERE]]
     (problem,) = vips.set_scope(network.cookie, (*other_networks, (7, SUBNET), (8, "10.51.0.0/24")))
     assert "at most 64" in problem
 
@@ -191,7 +200,7 @@ def test_namespace_with_maximum_number_of_networks(vips: BpfNode, network: Netwo
 def test_namespace_without_scope_has_no_vips(vips: BpfNode, network: Network) -> None:
     vips.drop_scope(network.cookie)
     vips.drop_scope(network.cookie)
-    assert network.client.do("probe", EMPTY, PORT) == "BlockingIOError"
+    assert network.client.call("probe", EMPTY, PORT) == "BlockingIOError"
 
 
 # ---------------------------------------------------------------------------------- updates
@@ -201,7 +210,7 @@ def test_updates_under_load_take_effect_immediately_and_drop_nothing(
     vips: BpfNode, network: Network
 ) -> None:
     times = 2000
-    network.client.begin("loop", VIP, PORT, times)
+    network.client.start_call("loop", VIP, PORT, times)
     # (call time, return time, backends from then on)
     updates: list[tuple[int, int, frozenset[str]]] = [(0, 0, frozenset(SERVERS))]
     while (done := vips.counters()[7, VIP].connections) < times:
@@ -213,7 +222,7 @@ def test_updates_under_load_take_effect_immediately_and_drop_nothing(
         deadline = time.monotonic() + DEADLINE_S
         while vips.counters()[7, VIP].connections < min(done + 20, times):
             assert time.monotonic() < deadline, "the load has stopped"
-    results = network.client.finish()
+    results = network.client.wait_for_result()
     assert len(results) == times, results[-1]
     assert len(updates) > 5
     ends = [returned for _, returned, _ in updates[1:]] + [2**63]
@@ -231,11 +240,11 @@ def test_updates_under_load_take_effect_immediately_and_drop_nothing(
 
 def test_open_connections_survive_backend_removal(vips: BpfNode, network: Network) -> None:
     task = network.start(vips.cgroup)
-    assert {task.do("keep", VIP, PORT) for _ in range(3)} == set(SERVERS)
+    assert {task.call("keep", VIP, PORT) for _ in range(3)} == set(SERVERS)
     vips.set_service(7, VIP, SERVERS[:1])
-    assert task.do("talk") == ["ok"] * 3
+    assert task.call("talk") == ["ok"] * 3
     vips.drop_service(7, VIP)
-    assert task.do("talk") == ["ok"] * 3
+    assert task.call("talk") == ["ok"] * 3
 
 
 def test_apply_changes_only_what_differs(vips: BpfNode, network: Network) -> None:
@@ -271,17 +280,17 @@ def test_udp_sticks_to_one_backend_and_responses_come_from_the_vip(
     task, destination = network.start(vips.cgroup), prefix + VIP
     first_servers = set()
     for name in ("a", "b", "c"):
-        responder, source = task.do("udp", name, destination, PORT, False, family)
+        responder, source = task.call("udp", name, destination, PORT, False, family)
         assert source == destination
         first_servers.add(responder)
         for _ in range(3):
-            assert task.do("udp", name, destination, PORT, False, family) == [
+            assert task.call("udp", name, destination, PORT, False, family) == [
                 responder,
                 destination,
             ]
     assert first_servers == set(SERVERS)
     assert vips.counters()[7, VIP] == VipStats(connections=0, refused=0, flows=3)
-    assert task.do("udp", "d", prefix + EMPTY, PORT, False, family) == REFUSED
+    assert task.call("udp", "d", prefix + EMPTY, PORT, False, family) == REFUSED
 
 
 @pytest.mark.parametrize(("prefix", "family"), [("", 2), ("::ffff:", INET6)])
@@ -289,35 +298,35 @@ def test_connected_udp_sticks_to_one_backend(
     vips: BpfNode, network: Network, prefix: str, family: int
 ) -> None:
     task, destination = network.start(vips.cgroup), prefix + VIP
-    responder, source = task.do("udp", "a", destination, PORT, True, family)
+    responder, source = task.call("udp", "a", destination, PORT, True, family)
     assert (responder in SERVERS, source) == (True, destination)
-    assert [task.do("udp", "a", destination, PORT, True, family) for _ in range(3)] == [
+    assert [task.call("udp", "a", destination, PORT, True, family) for _ in range(3)] == [
         [responder, destination]
     ] * 3
-    assert task.do("udp", "b", prefix + EMPTY, PORT, True, family) == REFUSED
+    assert task.call("udp", "b", prefix + EMPTY, PORT, True, family) == REFUSED
 
 
 def test_udp_moves_only_when_its_backend_is_removed(vips: BpfNode, network: Network) -> None:
     task = network.start(vips.cgroup)
-    responder, _ = task.do("udp", "a", VIP, PORT)
+    responder, _ = task.call("udp", "a", VIP, PORT)
     other_servers = tuple(server for server in SERVERS if server != responder)
     vips.set_service(7, VIP, (responder, other_servers[0]))
-    assert task.do("udp", "a", VIP, PORT) == [responder, VIP]
+    assert task.call("udp", "a", VIP, PORT) == [responder, VIP]
     vips.set_service(7, VIP, other_servers)
-    new_server, source = task.do("udp", "a", VIP, PORT)
+    new_server, source = task.call("udp", "a", VIP, PORT)
     assert (new_server in other_servers, source) == (True, VIP)
     vips.set_service(7, VIP, SERVERS)
-    assert task.do("udp", "a", VIP, PORT) == [new_server, VIP]
+    assert task.call("udp", "a", VIP, PORT) == [new_server, VIP]
     vips.set_service(7, VIP, ())
-    assert task.do("udp", "a", VIP, PORT) == REFUSED
+    assert task.call("udp", "a", VIP, PORT) == REFUSED
 
 
 def test_udp_keeps_its_vip_after_origin_entry_is_evicted(vips: BpfNode, network: Network) -> None:
     task = network.start(vips.cgroup)
-    responder, _ = task.do("udp", "a", VIP, PORT)
+    responder, _ = task.call("udp", "a", VIP, PORT)
     with kernel_map(vips, "skep_origins") as origins:
         origins.delete([key for key, _ in origins.items()])
-    assert task.do("udp", "a", VIP, PORT) == [responder, VIP]
+    assert task.call("udp", "a", VIP, PORT) == [responder, VIP]
 
 
 def test_udp_probe_does_not_advance_tcp_round_robin(vips: BpfNode, network: Network) -> None:
@@ -325,9 +334,9 @@ def test_udp_probe_does_not_advance_tcp_round_robin(vips: BpfNode, network: Netw
     vips.set_service(7, VIP, SERVERS[:2])
     reached = []
     for n in range(4):
-        task.do("udp", f"probe-{n}", VIP, PORT, True)
-        reached += task.do("connect", VIP, PORT)
-    assert answers(reached) == dict.fromkeys(SERVERS[:2], 2)
+        task.call("udp", f"probe-{n}", VIP, PORT, True)
+        reached += task.call("connect", VIP, PORT)
+    assert count_by_server(reached) == dict.fromkeys(SERVERS[:2], 2)
 
 
 # ------------------------------------------------------------------------------- corruption
@@ -338,17 +347,19 @@ def test_slot_of_another_service_is_never_used_and_is_repaired(
 ) -> None:
     with kernel_map(vips, "skep_backends") as backends:
         with kernel_map(vips, "skep_services") as services:
-            (first, count), _ = read_place(services.lookup(parse_key(7, VIP)) or b"")
+            (first, count), _ = read_slot_range(services.lookup(parse_key(7, VIP)) or b"")
         for slot in range(first, first + count):
             key = slot.to_bytes(4, "little")
             value = backends.lookup(key)
             assert value is not None
             backends.update([(key, value[:8] + parse_key(8, VIP))])
-    assert network.client.do("connect", VIP, PORT) == [REFUSED]
-    assert network.client.do("udp", "damaged", VIP, PORT) == REFUSED
+    assert network.client.call("connect", VIP, PORT) == [REFUSED]
+    assert network.client.call("udp", "damaged", VIP, PORT) == REFUSED
     vips.mode.forget()
     vips.apply({(7, VIP): SERVERS, (7, EMPTY): ()}, {network.cookie: ((7, SUBNET),)})
-    assert answers(network.client.do("connect", VIP, PORT, 3)) == dict.fromkeys(SERVERS, 1)
+    assert count_by_server(network.client.call("connect", VIP, PORT, 3)) == dict.fromkeys(
+        SERVERS, 1
+    )
 
 
 # -------------------------------------------------------------------------------- lifecycle
@@ -365,7 +376,9 @@ def test_new_process_recovers_state_of_previous_one(
         scopes = first.mode.scopes()
         first.close()
         # VIPs keep working while no netproxy is running.
-        assert answers(network.client.do("connect", VIP, PORT, 3)) == dict.fromkeys(SERVERS, 1)
+        assert count_by_server(network.client.call("connect", VIP, PORT, 3)) == dict.fromkeys(
+            SERVERS, 1
+        )
         second = make_node(node)
         assert second.programs() == list(map(programs.name, programs.Kind))
         assert second.mode.scopes() == scopes
@@ -373,9 +386,11 @@ def test_new_process_recovers_state_of_previous_one(
         assert second.counters()[7, VIP] == VipStats(3, 0, 0)
         # The new process knows which slots are in use.
         second.set_service(7, EMPTY, SERVERS[:1])
-        assert answers(network.client.do("connect", VIP, PORT, 3)) == dict.fromkeys(SERVERS, 1)
+        assert count_by_server(network.client.call("connect", VIP, PORT, 3)) == dict.fromkeys(
+            SERVERS, 1
+        )
         second.set_service(7, VIP, SERVERS[2:])
-        assert answers(network.client.do("connect", VIP, PORT, 3)) == {SERVERS[2]: 3}
+        assert count_by_server(network.client.call("connect", VIP, PORT, 3)) == {SERVERS[2]: 3}
     finally:
         network.close()
 
@@ -412,11 +427,13 @@ def test_programs_of_another_version_are_replaced_without_a_gap(
         second = make_node(node)
         # The new maps are empty, so the old programs still handle the traffic.
         assert len(second.programs()) == 2 * len(programs.Kind)
-        assert answers(network.client.do("connect", VIP, PORT, 3)) == dict.fromkeys(SERVERS, 1)
+        assert count_by_server(network.client.call("connect", VIP, PORT, 3)) == dict.fromkeys(
+            SERVERS, 1
+        )
         assert second.counters() == {}
         second.apply(*state)
         assert second.programs() == list(map(programs.name, programs.Kind))
-        results = network.client.do("connect", VIP, PORT, 3)
+        results = network.client.call("connect", VIP, PORT, 3)
         assert results == [[server, VIP] for server in SERVERS]
         assert second.counters()[7, VIP] == VipStats(3, 0, 0)
     finally:
@@ -432,7 +449,7 @@ def test_clean_removes_everything_but_running_tasks(make_node: Callable[[str], B
         cgroup = os.open(vips.cgroup, os.O_RDONLY)
         assert [bpf.attached(cgroup, t) for t in ATTACH_TYPES.values()] == [()] * 7
         os.close(cgroup)
-        assert network.client.do("connect", SERVERS[0], PORT) == [[SERVERS[0], SERVERS[0]]]
+        assert network.client.call("connect", SERVERS[0], PORT) == [[SERVERS[0], SERVERS[0]]]
     finally:
         network.close()
     vips.clean()
@@ -450,14 +467,14 @@ def test_slots_are_reused_after_cooldown_and_never_leak(
         for _ in range(20):
             vips.set_service(7, VIP, SERVERS)
             vips.set_service(7, VIP, ())
-            now += REST_NS + 1000
+            now += GRACE_PERIOD_NS + 1000
         vips.set_service(7, VIP, SERVERS)
         vips.set_service(7, EMPTY, SERVERS[:2])
         with pytest.raises(AssertionError, match="cannot allocate 3 contiguous slots"):
             vips.set_service(7, EMPTY, SERVERS)
         assert vips.mode.backends()[7, EMPTY] == SERVERS[:2]
         vips.set_service(7, VIP, ())
-        now += REST_NS + 1000
+        now += GRACE_PERIOD_NS + 1000
         vips.set_service(7, EMPTY, SERVERS)
     finally:
         vips.clean()
@@ -482,7 +499,7 @@ def test_changing_one_of_a_thousand_services_is_cheap(
 
 
 def test_missing_support_is_explained(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    assert supported() is None
+    assert unsupported_reason() is None
     for number, text in (
         (errno.EPERM, "not permitted"),
         (errno.ENOSYS, "does not support bpf"),
@@ -494,9 +511,9 @@ def test_missing_support_is_explained(monkeypatch: pytest.MonkeyPatch, tmp_path:
             raise OSError(number, os.strerror(number))
 
         monkeypatch.setattr(bpf, "load_program", refuse)
-        assert text in (supported() or "")
+        assert text in (unsupported_reason() or "")
     monkeypatch.setattr(cgroups, "ROOTS", (tmp_path,))
-    assert "cgroup v2 is not mounted" in (supported() or "")
+    assert "cgroup v2 is not mounted" in (unsupported_reason() or "")
     with pytest.raises(Rejected, match="cgroup v2 is not mounted"):
         BpfVips("n1")
 

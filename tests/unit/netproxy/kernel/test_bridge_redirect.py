@@ -17,15 +17,15 @@ from tests.unit.netproxy.kernel.support import (
     Node,
     connect,
     dial,
-    do,
     exchange,
     link,
     network,
-    running,
+    run_sync,
+    running_nodes,
     serve,
 )
 
-SKIP_REASON = mode.supported()
+SKIP_REASON = mode.unsupported_reason()
 pytestmark = [
     needs_namespaces(),
     pytest.mark.skipif(SKIP_REASON is not None, reason=f"BPF is not supported: {SKIP_REASON}"),
@@ -36,19 +36,19 @@ NET = network("net-a", 4097, internal=False)
 @pytest.fixture
 def nodes(tmp_path: Path) -> Iterator[list[Node]]:
     """Yield two nodes that are attached to the network, with one task on each."""
-    with lab(2) as machine, running(machine, tmp_path) as lab_nodes:
+    with lab(2) as machine, running_nodes(machine, tmp_path) as lab_nodes:
         node_locations = {"net-a 10.0.1.1": "n1", "net-a 10.0.1.2": "n2"}
         connect(
             lab_nodes, [NET], {**node_locations, "net-a 10.0.1.11": "n1", "net-a 10.0.1.12": "n2"}
         )
         for number, node in enumerate(lab_nodes, 1):
-            do(node.links.ensure_ingress(link("net-a", f"10.0.1.{number}", HOST_INGRESS)))
+            run_sync(node.links.ensure_ingress(link("net-a", f"10.0.1.{number}", HOST_INGRESS)))
             node.attach("t", link("net-a", f"10.0.1.1{number}"))
             run_inside(node.config.sandbox, bridge_redirect.ensure)
         yield lab_nodes
 
 
-def noted(node: Node) -> int:
+def count_redirected_macs(node: Node) -> int:
     """Return the number of MAC addresses that are reached without going through the bridge."""
 
     def count() -> int:
@@ -70,8 +70,8 @@ def test_nodes_and_tasks_reach_each_other_bypassing_the_bridge(nodes: list[Node]
                     with accepted:
                         for _ in range(50):
                             exchange(client, accepted, b"hello")
-    assert noted(node1) >= 3
-    assert noted(node2) >= 3
+    assert count_redirected_macs(node1) >= 3
+    assert count_redirected_macs(node2) >= 3
 
 
 def test_redirect_can_be_reapplied_and_removed_with_open_connections(nodes: list[Node]) -> None:

@@ -36,11 +36,11 @@ def test_machine_is_alive_if_any_of_its_addresses_responds(
         monkeypatch.setattr(connections, "is_alive", is_alive)
         plan = KernelPlan(ingress=NETWORKS[INGRESS])
         task_connections = connections.TaskConnections(env, lambda: (plan, {}))
-        assert await task_connections.answers(LOST, 2.5) == (responding is not None)
+        assert await task_connections.is_reachable(LOST, 2.5) == (responding is not None)
         assert tried == TARGETS
         # A node may not have reported its address yet. "" would be this machine.
         tried.clear()
-        await task_connections.answers(LostNode(replace(NODE, address=""), LOST.tasks), 2.5)
+        await task_connections.is_reachable(LostNode(replace(NODE, address=""), LOST.tasks), 2.5)
         assert ("", 7415) not in tried
 
     in_simulation(run)

@@ -40,91 +40,91 @@ PLAN = KernelPlan(
 ALL = ["links", "egress", "end"]
 
 
-class Asked:
+class CallRecorder:
     """A fake for both the links and the relay that records the calls it receives."""
 
     def __init__(self) -> None:
-        self.notes: list[str] = []
+        self.calls: list[str] = []
         self.problems: tuple[str, ...] = ()
         self.worker_count, self.worker_pids = 2, [1, 2]
 
     async def apply(self, *_: object) -> tuple[str, ...]:
-        self.notes.append("links")
+        self.calls.append("links")
         return self.problems
 
     async def ensure_ingress(self, *_: object) -> None:
-        self.notes.append("end")
+        self.calls.append("end")
 
     async def repair_egress(self) -> None:
-        self.notes.append("egress")
+        self.calls.append("egress")
 
     async def serve(self, listeners: tuple[Listener, ...]) -> tuple[str, ...]:
-        self.notes.append("relay")
+        self.calls.append("relay")
         return self.problems
 
 
-class Stage:
+class Harness:
     """A `Connectivity` with fake links and relay. Each step returns the calls that it caused."""
 
     def __init__(self) -> None:
-        self.asked = Asked()
-        self.connectivity = Connectivity(cast("Links", self.asked), cast("Relay", self.asked))
+        self.recorder = CallRecorder()
+        self.connectivity = Connectivity(cast("Links", self.recorder), cast("Relay", self.recorder))
 
     def connect(self, plan: KernelPlan = PLAN) -> list[str]:
-        self.asked.notes.clear()
+        self.recorder.calls.clear()
         asyncio.run(self.connectivity.connect(plan))
-        return list(self.asked.notes)
+        return list(self.recorder.calls)
 
     def serve(self, plan: KernelPlan = PLAN) -> list[str]:
-        self.asked.notes.clear()
+        self.recorder.calls.clear()
         asyncio.run(self.connectivity.serve(plan))
-        return list(self.asked.notes)
+        return list(self.recorder.calls)
 
 
 @pytest.fixture
-def harness() -> Stage:
-    result = Stage()
+def harness() -> Harness:
+    result = Harness()
     assert result.connect() == ALL
     assert result.serve() == ["relay"]
     return result
 
 
-def test_unchanged_plan_is_not_reapplied(harness: Stage) -> None:
+def test_unchanged_plan_is_not_reapplied(harness: Harness) -> None:
     again = replace(PLAN, version=2)
     assert harness.connect(again) == []
     assert harness.serve(again) == []
 
 
-def test_changed_parts_are_reapplied(harness: Stage) -> None:
+def test_changed_parts_are_reapplied(harness: Harness) -> None:
     assert harness.connect(replace(PLAN, peers={"a": ()})) == ["links"]
     assert harness.connect(replace(PLAN, peers={"a": ()}, ingress_address="10.255.0.3")) == ALL[1:]
     assert harness.serve(replace(PLAN, listeners=(cast("Listener", None),))) == ["relay"]
 
 
-def test_failed_parts_are_retried(harness: Stage) -> None:
-    harness.asked.problems = ("no",)
+def test_failed_parts_are_retried(harness: Harness) -> None:
+    harness.recorder.problems = ("no",)
     changed_plan = replace(PLAN, networks=(), listeners=(cast("Listener", None),))
     for _ in range(2):
         assert harness.connect(changed_plan) == ["links"]
         assert harness.serve(changed_plan) == ["relay"]
-    harness.asked.problems = ()
+    harness.recorder.problems = ()
     assert (harness.connect(changed_plan), harness.serve(changed_plan)) == (["links"], ["relay"])
     assert (harness.connect(changed_plan), harness.serve(changed_plan)) == ([], [])
 
 
-def test_external_changes_trigger_reapply(harness: Stage) -> None:
+def test_external_changes_trigger_reapply(harness: Harness) -> None:
     harness.connectivity.forget()
     assert (harness.connect(), harness.serve()) == (ALL, ["relay"])
     harness.connectivity.invalidate()
     assert (harness.connect(), harness.serve()) == (["links"], [])
 
 
-def test_relay_with_missing_worker_is_reapplied(harness: Stage) -> None:
-    harness.asked.worker_pids.pop()
+def test_relay_with_missing_worker_is_reapplied(harness: Harness) -> None:
+    harness.recorder.worker_pids.pop()
     assert harness.serve() == ["relay"]
 
 
-def test_tunnel_is_checked_every_time(harness: Stage) -> None:
+def test_tunnel_is_checked_every_time(harness: Harness) -> None:
     encrypted = replace(PLAN, tunnel=Tunnel("10.255.0.2", 16))
     assert harness.connect(encrypted) == ["links"]
     assert harness.connect(encrypted) == ["links"]

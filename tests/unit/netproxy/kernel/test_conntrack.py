@@ -9,10 +9,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from skep.netproxy.kernel.ingress.adapters.ingress import Ingress, IngressWanted
+from skep.netproxy.kernel.ingress.adapters.ingress import DesiredIngress, Ingress
 from skep.netproxy.kernel.ingress.core.table import Egress, IngressPort
 from skep.netproxy.kernel.nft.adapters import conntrack
-from skep.netproxy.kernel.vips.adapters.nft_vips import NftVips, supported
+from skep.netproxy.kernel.vips.adapters.nft_vips import NftVips, unsupported_reason
 from skep.netproxy.kernel.vips.core.scopes import TaskScope
 from skep.netproxy.linux.netlink import Message, message
 from tests.support.netns import needs_namespaces, run_in, why_not
@@ -27,7 +27,7 @@ from tests.unit.netproxy.kernel.ingress_lab import (
     ingress_lab,
 )
 
-SKIP_REASON = why_not() or supported() or ""
+SKIP_REASON = why_not() or unsupported_reason() or ""
 pytestmark = [
     needs_namespaces(),
     pytest.mark.skipif(bool(SKIP_REASON), reason=SKIP_REASON),
@@ -48,12 +48,12 @@ def lab() -> Iterator[IngressLab]:
         yield new_lab
 
 
-def silence(lab: IngressLab) -> None:
+def blackhole_task(lab: IngressLab) -> None:
     """Make task "a" drop all packets, like a task on a lost node."""
     lab.lab.command(lab.path("a"), "nft", DROP_ALL)
 
 
-class Published:
+class PublishedPort:
     """Port 8000, published on all nodes."""
 
     def __init__(self, lab: IngressLab) -> None:
@@ -63,17 +63,17 @@ class Published:
         self.address = lab.lab.address("n1")
         self.client_address = lab.lab.address(CLIENT)
 
-    def lead_to(self, *tasks: str) -> None:
+    def route_to(self, *tasks: str) -> None:
         port = IngressPort("tcp", PORT, 80, tuple(self._lab.addresses[task] for task in tasks))
         egress, routes = Egress((), OVERLAYS, (4789,)), self._lab.routes()
         for node, ingress in self._ingresses.items():
             local_tasks = self._lab.tasks(
                 *(task for task, task_node in TASK_NODES.items() if task_node == node)
             )
-            assert ingress.apply(IngressWanted((port,), egress, routes, local_tasks)) == ()
+            assert ingress.apply(DesiredIngress((port,), egress, routes, local_tasks)) == ()
 
 
-class Virtual:
+class VirtualAddress:
     """A virtual IP in the namespace of task "c"."""
 
     def __init__(self, lab: IngressLab) -> None:
@@ -82,13 +82,13 @@ class Virtual:
         self.client = lab.path("c")
         self.client_address = lab.addresses["c"]
 
-    def lead_to(self, *tasks: str) -> None:
+    def route_to(self, *tasks: str) -> None:
         backends = {(1, VIP): tuple(self._lab.addresses[task] for task in tasks)}
         scope = TaskScope(str(self.client), 0, ((1, "10.255.0.0/24"),))
         assert self._vips.apply(backends, {"c": scope}, is_all=False) == ()
 
 
-def begun(namespace: Path, address: str, port: int) -> socket.socket:
+def start_connecting(namespace: Path, address: str, port: int) -> socket.socket:
     """Start a non-blocking connect and return the socket once its SYN has been sent."""
 
     def begin() -> socket.socket:
@@ -104,38 +104,38 @@ def begun(namespace: Path, address: str, port: int) -> socket.socket:
 def test_pending_connection_to_published_port_moves_when_task_is_removed(
     lab: IngressLab,
 ) -> None:
-    port = Published(lab)
-    port.lead_to("a")
-    silence(lab)
-    with begun(port.client, port.address, PORT) as attempt:
-        port.lead_to("b")
+    port = PublishedPort(lab)
+    port.route_to("a")
+    blackhole_task(lab)
+    with start_connecting(port.client, port.address, PORT) as attempt:
+        port.route_to("b")
         assert exchange(attempt) == f"b {port.client_address}"
 
 
 def test_pending_connection_to_vip_moves_when_task_is_removed(
     lab: IngressLab,
 ) -> None:
-    vip = Virtual(lab)
-    vip.lead_to("a")
-    silence(lab)
-    with begun(vip.client, VIP, 80) as attempt:
-        vip.lead_to("b")
+    vip = VirtualAddress(lab)
+    vip.route_to("a")
+    blackhole_task(lab)
+    with start_connecting(vip.client, VIP, 80) as attempt:
+        vip.route_to("b")
         assert exchange(attempt) == f"b {vip.client_address}"
 
 
 def test_response_in_flight_is_waited_for(lab: IngressLab, monkeypatch: pytest.MonkeyPatch) -> None:
-    port = Published(lab)
-    port.lead_to("a")
-    silence(lab)
+    port = PublishedPort(lab)
+    port.route_to("a")
+    blackhole_task(lab)
     responses = []
-    with begun(port.client, port.address, PORT) as attempt:
+    with start_connecting(port.client, port.address, PORT) as attempt:
 
         def respond(_: float) -> None:
             lab.lab.command(lab.path("a"), "nft", "delete table ip silence")
             responses.append(exchange(attempt))
 
         monkeypatch.setattr(conntrack, "time", SimpleNamespace(sleep=respond))
-        port.lead_to("b")
+        port.route_to("b")
         responses.append(exchange(attempt))
     assert responses == [f"a {port.client_address}"] * 2
 
@@ -147,13 +147,13 @@ def test_established_connections_survive_when_kernel_ignores_dump_filter(
         return message(conntrack._GET, 0, conntrack._FAMILY)
 
     monkeypatch.setattr(conntrack, "_request", list_all)
-    port = Published(lab)
-    port.lead_to("a")
-    with begun(port.client, port.address, PORT) as old:
+    port = PublishedPort(lab)
+    port.route_to("a")
+    with start_connecting(port.client, port.address, PORT) as old:
         assert exchange(old) == f"a {port.client_address}"
-        silence(lab)
-        with begun(port.client, port.address, PORT) as attempt:
-            port.lead_to("b")
+        blackhole_task(lab)
+        with start_connecting(port.client, port.address, PORT) as attempt:
+            port.route_to("b")
             assert exchange(attempt) == f"b {port.client_address}"
         lab.lab.command(lab.path("a"), "nft", "delete table ip silence")
         assert exchange(old) == f"a {port.client_address}"

@@ -12,13 +12,13 @@ import pytest
 from skep.domain.rows.nodes import can_encrypt
 from skep.netproxy.kernel.wireguard.adapters import device
 from skep.netproxy.kernel.wireguard.adapters.device import Encryption
-from skep.netproxy.kernel.wireguard.core import public_key, text_of
+from skep.netproxy.kernel.wireguard.core import encode_key, public_key
 from skep.netproxy.linux import netns
 
 KEY = b"\x08" * 31 + b"\x40"
 
 
-def trying(
+def detect_encryption(
     monkeypatch: pytest.MonkeyPatch, *, kernel: int = 0, tun: int = 0, program: str | None = None
 ) -> Encryption:
     """Return the detection result when the two probes fail with these errno values (0: success)."""
@@ -30,19 +30,21 @@ def trying(
 
     monkeypatch.setattr(netns, "run_in_new", run_in_new)
     monkeypatch.setattr(shutil, "which", lambda _: program)
-    driver, reason = device.tried()
+    driver, reason = device.detect_driver()
     return Encryption(driver, KEY, reason)
 
 
 def test_kernel_wireguard_is_preferred(monkeypatch: pytest.MonkeyPatch) -> None:
-    encryption = trying(monkeypatch, program="/usr/bin/wireguard-go")
-    key = ("network.wireguard-key", text_of(public_key(KEY)))
+    encryption = detect_encryption(monkeypatch, program="/usr/bin/wireguard-go")
+    key = ("network.wireguard-key", encode_key(public_key(KEY)))
     assert encryption.notes() == (("network.encryption", "wireguard by the kernel"), key)
     assert can_encrypt(encryption.notes())
 
 
 def test_wireguard_go_is_used_without_kernel_support(monkeypatch: pytest.MonkeyPatch) -> None:
-    encryption = trying(monkeypatch, kernel=errno.EOPNOTSUPP, program="/usr/bin/wireguard-go")
+    encryption = detect_encryption(
+        monkeypatch, kernel=errno.EOPNOTSUPP, program="/usr/bin/wireguard-go"
+    )
     assert encryption.note == "wireguard by wireguard-go"
 
 
@@ -69,7 +71,7 @@ def test_wireguard_go_is_used_without_kernel_support(monkeypatch: pytest.MonkeyP
 def test_node_without_encryption_reports_reason_and_remedy(
     monkeypatch: pytest.MonkeyPatch, kernel: int, tun: int, program: str | None, reason: str
 ) -> None:
-    encryption = trying(monkeypatch, kernel=kernel, tun=tun, program=program)
+    encryption = detect_encryption(monkeypatch, kernel=kernel, tun=tun, program=program)
     assert encryption.notes() == (("network.encryption", f"none: {reason}"),)
     assert encryption.public_key is None
     assert not can_encrypt(encryption.notes())

@@ -14,11 +14,11 @@ from unittest import mock
 import pytest
 
 from skep.netproxy.kernel.bpf.adapters import bpf, classifier
-from skep.netproxy.kernel.bpf.adapters.classifier import Way
+from skep.netproxy.kernel.bpf.adapters.classifier import Direction
 from skep.netproxy.kernel.ingress.adapters import mode
 from skep.netproxy.kernel.ingress.adapters import notrack as handover
 from skep.netproxy.kernel.ingress.core import notrack, packets
-from skep.netproxy.kernel.ingress.core.fastpath import MAPS, Place, build, name, read_traffic
+from skep.netproxy.kernel.ingress.core.fastpath import MAPS, AttachPoint, build, name, read_traffic
 from skep.netproxy.kernel.ingress.core.table import IngressPort
 from skep.netproxy.kernel.nft.adapters import conntrack
 from skep.netproxy.linux.netlink import Netlink
@@ -26,7 +26,7 @@ from tests.support.netns import lab, needs_namespaces, run_in
 from tests.unit.netproxy.kernel.ingress_lab import eventually
 from tests.unit.netproxy.kernel.packets import run_on, tcp
 
-SKIP_REASON = mode.supported()
+SKIP_REASON = mode.unsupported_reason()
 pytestmark = pytest.mark.skipif(
     SKIP_REASON is not None, reason=f"the fast path is not supported: {SKIP_REASON}"
 )
@@ -49,14 +49,14 @@ class Programs:
             attach_point: bpf.load_program(
                 name(attach_point), build(attach_point, descriptors), bpf.PACKETS
             )
-            for attach_point in Place
+            for attach_point in AttachPoint
         }
         for fd in self.loaded.values():
             stack.callback(os.close, fd)
 
-    def note(self, size: int = 1500, lasts_ns: int = 10**12) -> None:
+    def add_flow(self, size: int = 1500, ttl_ns: int = 10**12) -> None:
         """Cache a flow that translates the connection from CLIENT to NODE to TASK."""
-        expires_at_ns = time.monotonic_ns() + lasts_ns
+        expires_at_ns = time.monotonic_ns() + ttl_ns
         value = socket.inet_aton(TASK[0]) + struct.pack("!HH", CLIENT[1], TASK[1]) + MACS
         value += struct.pack("<I", 1) + struct.pack("!HH", NODE[1], 0)
         self.maps["skep_passing"].update([(KEY, value + struct.pack("<IQ", size, expires_at_ns))])
@@ -72,14 +72,14 @@ def programs() -> Iterator[Programs]:
         yield Programs(stack)
 
 
-def enter(programs: Programs, packet: bytes) -> tuple[int, bytes]:
-    return run_on(programs.loaded[Place.CLIENT_IN], packet)
+def run_client_ingress(programs: Programs, packet: bytes) -> tuple[int, bytes]:
+    return run_on(programs.loaded[AttachPoint.CLIENT_IN], packet)
 
 
 def test_cached_flow_is_translated_and_redirected(programs: Programs) -> None:
-    programs.note()
+    programs.add_flow()
     for _ in range(2):
-        result, after = enter(programs, tcp(CLIENT, NODE))
+        result, after = run_client_ingress(programs, tcp(CLIENT, NODE))
         assert result == REDIRECT
         assert after == tcp(CLIENT, TASK, macs=MACS)
     with programs.maps["skep_passed"].memory() as memory:
@@ -88,7 +88,7 @@ def test_cached_flow_is_translated_and_redirected(programs: Programs) -> None:
 
 
 def test_other_packets_take_the_slow_path_unchanged(programs: Programs) -> None:
-    programs.note()
+    programs.add_flow()
     frame = tcp(CLIENT, NODE)
     cases = {
         "another client": tcp(("192.0.2.8", 50_000), NODE),
@@ -101,27 +101,27 @@ def test_other_packets_take_the_slow_path_unchanged(programs: Programs) -> None:
         "for another machine": b"\x02" + frame[1:],
     }
     for case, packet in cases.items():
-        assert enter(programs, packet) == (NEXT_FILTER, packet), case
-    assert enter(programs, frame)[0] == REDIRECT
+        assert run_client_ingress(programs, packet) == (NEXT_FILTER, packet), case
+    assert run_client_ingress(programs, frame)[0] == REDIRECT
 
 
 def test_cached_flow_expires_and_covers_only_known_packet_sizes(programs: Programs) -> None:
-    programs.note(lasts_ns=-(10**9))
+    programs.add_flow(ttl_ns=-(10**9))
     packet = tcp(CLIENT, NODE, text=bytes(100))
-    assert enter(programs, packet) == (NEXT_FILTER, packet)
-    programs.note(size=len(packet) - 1)
-    assert enter(programs, packet) == (NEXT_FILTER, packet)
-    programs.note(size=len(packet))
-    assert enter(programs, packet)[0] == REDIRECT
+    assert run_client_ingress(programs, packet) == (NEXT_FILTER, packet)
+    programs.add_flow(size=len(packet) - 1)
+    assert run_client_ingress(programs, packet) == (NEXT_FILTER, packet)
+    programs.add_flow(size=len(packet))
+    assert run_client_ingress(programs, packet)[0] == REDIRECT
 
 
 @pytest.mark.parametrize("flags", [FIN | ACK, SYN, RST])
 def test_syn_fin_and_rst_evict_the_cached_flow(programs: Programs, flags: int) -> None:
-    programs.note()
+    programs.add_flow()
     packet = tcp(CLIENT, NODE, flags=flags)
-    assert enter(programs, packet) == (NEXT_FILTER, packet)
+    assert run_client_ingress(programs, packet) == (NEXT_FILTER, packet)
     assert programs.maps["skep_passing"].lookup(KEY) is None
-    assert enter(programs, tcp(CLIENT, NODE))[0] == NEXT_FILTER
+    assert run_client_ingress(programs, tcp(CLIENT, NODE))[0] == NEXT_FILTER
 
 
 @needs_namespaces()
@@ -132,12 +132,14 @@ def test_headers_outside_the_linear_area_are_found(programs: Programs) -> None:
 
     def send() -> None:
         with Netlink() as netlink:
-            classifier.attach(netlink, LOOPBACK, Way.IN, programs.loaded[Place.CLIENT_IN], "test")
+            classifier.attach(
+                netlink, LOOPBACK, Direction.IN, programs.loaded[AttachPoint.CLIENT_IN], "test"
+            )
         with socket.socket(socket.AF_PACKET, socket.SOCK_RAW) as raw:
             frame = tcp(CLIENT, NODE, flags=RST, text=bytes(2 * mmap.PAGESIZE))
             raw.sendto(frame, ("lo", 0))
 
-    programs.note()
+    programs.add_flow()
     with lab(1) as machine:
         run_in(machine.path("n1"), send)
         eventually(lambda: programs.maps["skep_passing"].lookup(KEY) is None)
@@ -150,7 +152,7 @@ def test_responses_are_translated_back(programs: Programs) -> None:
     value += struct.pack("<I", 1) + struct.pack("!HH", NODE[1], 0)
     value += struct.pack("<IQ", 1500, 2**63)
     programs.maps["skep_passing"].update([(key, value)])
-    result, after = run_on(programs.loaded[Place.TASK_IN], tcp(TASK, CLIENT))
+    result, after = run_on(programs.loaded[AttachPoint.TASK_IN], tcp(TASK, CLIENT))
     assert (result, after) == (REDIRECT, tcp(NODE, CLIENT, macs=MACS))
 
 
@@ -166,7 +168,7 @@ def make_busy(programs: Programs, **changes: int) -> None:
     """Mark CLIENT as having just opened many connections on the interface that test runs use."""
     fields = {
         "until": FAR_NS,
-        "count": notrack.BUSY_FROM,
+        "count": notrack.BUSY_THRESHOLD,
         "link": LOOPBACK,
         "answered": 1,
     } | changes
@@ -183,7 +185,9 @@ def from_client(
 ) -> int:
     """Send a client packet with relative sequence numbers and return the program's result."""
     numbers = ((CLIENT_ISN + client_seq) % 2**32, TASK_ISN + task_seq)
-    return enter(programs, tcp(CLIENT, NODE, flags=flags, numbers=numbers, text=text))[0]
+    return run_client_ingress(programs, tcp(CLIENT, NODE, flags=flags, numbers=numbers, text=text))[
+        0
+    ]
 
 
 def from_task(programs: Programs, flags: int, task_seq: int, client_seq: int) -> int:
@@ -194,14 +198,14 @@ def from_task(programs: Programs, flags: int, task_seq: int, client_seq: int) ->
         numbers=(TASK_ISN + task_seq, (CLIENT_ISN + client_seq) % 2**32),
         text=b"",
     )
-    return run_on(programs.loaded[Place.TASK_IN], packet)[0]
+    return run_on(programs.loaded[AttachPoint.TASK_IN], packet)[0]
 
 
 def connections(programs: Programs) -> list[notrack.Connection]:
     return [notrack.read_connection(*item) for item in programs.maps["skep_untracked"].items()]
 
 
-def shake_hands(programs: Programs) -> None:
+def complete_handshake(programs: Programs) -> None:
     make_busy(programs)
     assert from_client(programs, SYN, 0, 0) == REDIRECT
     assert from_task(programs, SYN | ACK, 0, 1) == REDIRECT
@@ -232,17 +236,23 @@ def test_busy_client_is_balanced_round_robin(programs: Programs) -> None:
         client = (CLIENT[0], CLIENT[1] + number)
         macs = MACS[:2] + socket.inet_aton(task[0]) + MACS[6:]
         sent = tcp(client, task, flags=SYN, macs=macs)
-        assert enter(programs, tcp(client, NODE, flags=SYN)) == (REDIRECT, sent)
+        assert run_client_ingress(programs, tcp(client, NODE, flags=SYN)) == (REDIRECT, sent)
     response = tcp(TASK, CLIENT, flags=SYN | ACK, numbers=(1, 8))
     sent = tcp(NODE, CLIENT, flags=SYN | ACK, numbers=(1, 8), macs=bytes(range(12)))
-    assert run_on(programs.loaded[Place.TASK_IN], response) == (REDIRECT, sent)
+    assert run_on(programs.loaded[AttachPoint.TASK_IN], response) == (REDIRECT, sent)
     with programs.maps["skep_passed"].memory() as memory:
         assert read_traffic(memory, NODE[1])[::2] == (4, 3)
 
 
 @pytest.mark.parametrize(
     "change",
-    [{"until": 1}, {"count": notrack.BUSY_FROM - 1}, {"link": 2}, {"answered": 0}, {"permit": 1}],
+    [
+        {"until": 1},
+        {"count": notrack.BUSY_THRESHOLD - 1},
+        {"link": 2},
+        {"answered": 0},
+        {"permit": 1},
+    ],
     ids=str,
 )
 def test_rules_choose_the_task_unless_all_conditions_hold(
@@ -254,13 +264,13 @@ def test_rules_choose_the_task_unless_all_conditions_hold(
 
 
 def test_connection_is_kept_until_both_fins_are_acknowledged(programs: Programs) -> None:
-    shake_hands(programs)
+    complete_handshake(programs)
     assert from_client(programs, FIN | ACK, 1, 1, b"12345") == REDIRECT
     # The task has not received all of that data.
     assert from_task(programs, FIN | ACK, 1, 3) == REDIRECT
     assert from_client(programs, ACK, 7, 2) == REDIRECT
     (connection,) = connections(programs)
-    assert (connection.client, connection.node, connection.task, connection.ended_sides) == (
+    assert (connection.client, connection.node, connection.task, connection.closed_sides) == (
         CLIENT,
         NODE,
         TASK,
@@ -271,7 +281,7 @@ def test_connection_is_kept_until_both_fins_are_acknowledged(programs: Programs)
 
 
 def test_reset_ends_connection_or_handshake(programs: Programs) -> None:
-    shake_hands(programs)
+    complete_handshake(programs)
     assert from_client(programs, RST, 1, 0) == REDIRECT
     make_busy(programs)
     assert from_client(programs, SYN, 0, 0) == REDIRECT
@@ -280,15 +290,15 @@ def test_reset_ends_connection_or_handshake(programs: Programs) -> None:
 
 
 def test_out_of_window_reset_is_ignored(programs: Programs) -> None:
-    shake_hands(programs)
+    complete_handshake(programs)
     assert from_client(programs, RST, 2**30, 0) == REDIRECT
     assert len(connections(programs)) == 1
 
 
 def test_packets_from_another_interface_take_the_slow_path(programs: Programs) -> None:
-    shake_hands(programs)
+    complete_handshake(programs)
     ((key, value),) = programs.maps["skep_untracked"].items()
-    offset = notrack.TO_CLIENT + packets.SEND_BY
+    offset = notrack.TO_CLIENT + packets.OUTPUT_IFINDEX
     moved = value[:offset] + struct.pack("<I", LOOPBACK + 1) + value[offset + 4 :]
     programs.maps["skep_untracked"].update([(key, moved)])
     assert from_client(programs, RST, 1, 0) == NEXT_FILTER
@@ -308,7 +318,7 @@ def test_syn_does_not_capture_packets_of_open_connection_with_same_tuple(
     assert from_client(programs, RST, far, 0) == NEXT_FILTER
     (attempt,) = connections(programs)
     assert not attempt.is_due(FAR_NS)
-    assert attempt.is_abandoned(attempt.opened_ns + notrack.HANDSHAKE_NS)
+    assert attempt.is_abandoned(attempt.opened_at_ns + notrack.HANDSHAKE_NS)
 
 
 def test_retransmitted_syn_keeps_its_task_only_if_the_task_responded(programs: Programs) -> None:
@@ -325,19 +335,22 @@ def test_retransmitted_syn_keeps_its_task_only_if_the_task_responded(programs: P
 def test_full_map_keeps_connections_and_leaves_new_ones_to_the_rules(
     programs: Programs,
 ) -> None:
-    shake_hands(programs)
+    complete_handshake(programs)
     free_entries = MAPS["skep_untracked"].max_entries - 1
     empty = bytes(notrack.CONNECTION_BYTES)
     programs.maps["skep_untracked"].update([(n.to_bytes(8), empty) for n in range(free_entries)])
     packet = tcp((CLIENT[0], CLIENT[1] + 1), NODE, flags=SYN)
-    assert enter(programs, packet) == (NEXT_FILTER, packet)
+    assert run_client_ingress(programs, packet) == (NEXT_FILTER, packet)
     assert from_client(programs, ACK, 1, 1) == REDIRECT
 
 
 def test_fragments_are_dropped_and_their_client_falls_back_to_the_rules(
     programs: Programs,
 ) -> None:
-    shake_hands(programs)
-    assert enter(programs, tcp(CLIENT, NODE, fragment=0x2000))[0] == DROP
-    assert enter(programs, tcp((CLIENT[0], CLIENT[1] + 1), NODE, flags=SYN))[0] == NEXT_FILTER
+    complete_handshake(programs)
+    assert run_client_ingress(programs, tcp(CLIENT, NODE, fragment=0x2000))[0] == DROP
+    assert (
+        run_client_ingress(programs, tcp((CLIENT[0], CLIENT[1] + 1), NODE, flags=SYN))[0]
+        == NEXT_FILTER
+    )
     assert from_client(programs, ACK, 1, 1) == REDIRECT

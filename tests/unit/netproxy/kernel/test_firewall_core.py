@@ -6,12 +6,12 @@ import json
 
 import pytest
 
-from skep.netproxy.kernel.nft.core.firewall import foreign_tables, rule_that_needs_all
+from skep.netproxy.kernel.nft.core.firewall import find_nonuniform_rule, foreign_tables
 
 FROM = {"match": {"op": "==", "left": {"payload": {"field": "saddr"}}, "right": "192.0.2.1"}}
 
 
-def listed(hook: str, *statements: object) -> str:
+def nft_listing(hook: str, *statements: object) -> str:
     table = {"family": "ip", "table": "filter"}
     chain = {"chain": {**table, "name": "C", "hook": hook}}
     return json.dumps({"nftables": [chain, {"rule": {**table, "chain": "C", "expr": statements}}]})
@@ -20,7 +20,8 @@ def listed(hook: str, *statements: object) -> str:
 def test_rules_that_treat_all_connections_of_a_client_alike_are_ignored() -> None:
     state = {"xt": {"type": "match", "name": "conntrack"}}
     assert (
-        rule_that_needs_all(listed("forward", FROM, state, {"counter": {}}, {"drop": None})) == ""
+        find_nonuniform_rule(nft_listing("forward", FROM, state, {"counter": {}}, {"drop": None}))
+        == ""
     )
 
 
@@ -41,9 +42,9 @@ def test_rules_that_treat_all_connections_of_a_client_alike_are_ignored() -> Non
 def test_per_connection_rules_are_detected_except_in_input_chains(
     statement: object, word: str
 ) -> None:
-    reason = rule_that_needs_all(listed("forward", FROM, statement))
+    reason = find_nonuniform_rule(nft_listing("forward", FROM, statement))
     assert reason == f"table ip filter, chain C uses {word}"
-    assert rule_that_needs_all(listed("input", FROM, statement)) == ""
+    assert find_nonuniform_rule(nft_listing("input", FROM, statement)) == ""
 
 
 def test_only_third_party_ipv4_tables_are_considered() -> None:

@@ -11,12 +11,12 @@ from pathlib import Path
 import pytest
 
 from skep.errors import Rejected
-from skep.netproxy.kernel.ingress.adapters.ingress import Ingress, IngressWanted
+from skep.netproxy.kernel.ingress.adapters.ingress import DesiredIngress, Ingress
 from skep.netproxy.kernel.ingress.core import table as ingress
 from skep.netproxy.kernel.ingress.core.return_routes import IngressLink, SourceRoute
 from skep.netproxy.kernel.ingress.core.table import Egress, IngressPort
 from skep.netproxy.kernel.nft.adapters.nft import Nft
-from skep.netproxy.kernel.vips.adapters.nft_vips import supported
+from skep.netproxy.kernel.vips.adapters.nft_vips import unsupported_reason
 from skep.netproxy.linux import netns
 from tests.support.netns import needs_namespaces, run_in, why_not
 from tests.unit.netproxy.kernel.ingress_cluster import PORT, Cluster
@@ -27,14 +27,14 @@ from tests.unit.netproxy.kernel.ingress_lab import (
     NODES,
     OVERLAYS,
     Load,
-    answer_of,
-    ask,
+    count_responses,
     datagram_socket,
     eventually,
     exchange,
+    fetch_response,
 )
 
-SKIP_REASON = why_not() or supported() or ""
+SKIP_REASON = why_not() or unsupported_reason() or ""
 pytestmark = [
     needs_namespaces(),
     pytest.mark.skipif(bool(SKIP_REASON), reason=SKIP_REASON),
@@ -49,7 +49,7 @@ def test_every_node_routes_to_every_task_and_preserves_client_address(
     cluster.apply(cluster.port("a", "b"))
     client_ip = cluster.address(CLIENT)
     for node in NODES:
-        assert ask(cluster.client, cluster.address(node), PORT, 10) == {
+        assert count_responses(cluster.client, cluster.address(node), PORT, 10) == {
             f"a {client_ip}": 5,
             f"b {client_ip}": 5,
         }
@@ -74,7 +74,9 @@ def test_node_reaches_published_port_at_its_own_address(cluster: Cluster) -> Non
     cluster.apply(cluster.port("a"), cluster.port("a", protocol="udp"))
     for node in NODES:
         node_address = cluster.address(node)
-        assert ask(cluster.lab.path(node), node_address, PORT, 3) == {f"a {node_address}": 3}
+        assert count_responses(cluster.lab.path(node), node_address, PORT, 3) == {
+            f"a {node_address}": 3
+        }
         with datagram_socket(cluster.lab.path(node), node_address, PORT) as flow:
             assert exchange(flow) == f"a {node_address}"
 
@@ -114,7 +116,7 @@ def test_source_port_exhaustion_lasts_only_a_second(cluster: Cluster) -> None:
 def test_port_without_tasks_refuses_immediately(cluster: Cluster) -> None:
     cluster.apply(cluster.port(), cluster.port(protocol="udp"))
     for origin in (cluster.client, cluster.lab.path("n1")):
-        (error,) = ask(origin, cluster.address("n1"), PORT)
+        (error,) = count_responses(origin, cluster.address("n1"), PORT)
         assert "ConnectionRefused" in error
         with datagram_socket(origin, cluster.address("n1"), PORT) as flow:
             assert "ConnectionRefused" in exchange(flow)
@@ -128,7 +130,7 @@ def test_port_is_served_again_once_it_has_a_task(cluster: Cluster) -> None:
     cluster.apply(cluster.port("a"), cluster.port("a", protocol="udp"))
     client_ip = cluster.address(CLIENT)
     assert exchange(flow) == f"a {client_ip}"
-    assert ask(cluster.client, cluster.address("n1"), PORT) == {f"a {client_ip}": 1}
+    assert count_responses(cluster.client, cluster.address("n1"), PORT) == {f"a {client_ip}": 1}
     cluster.apply(cluster.port(), cluster.port(protocol="udp"))
     assert "ConnectionRefused" in exchange(flow)
     flow.close()
@@ -145,9 +147,9 @@ def test_loopback_listeners_are_unaffected(cluster: Cluster) -> None:
 def test_host_mode_port_is_open_only_on_nodes_with_a_task(cluster: Cluster) -> None:
     cluster.add_task("a", "n2")
     for node, ports in (("n1", ()), ("n2", (cluster.port("a"),))):
-        assert cluster.ingresses[node].apply(cluster.wanted(node, *ports)) == ()
+        assert cluster.ingresses[node].apply(cluster.desired_state(node, *ports)) == ()
     client_ip = cluster.address(CLIENT)
-    assert ask(cluster.client, cluster.address("n2"), PORT) == {f"a {client_ip}": 1}
+    assert count_responses(cluster.client, cluster.address("n2"), PORT) == {f"a {client_ip}": 1}
     # On other nodes, host processes can use the port.
     with run_in(cluster.lab.path("n1"), socket.create_server, ("0.0.0.0", PORT)):
         target = (cluster.address("n1"), PORT)
@@ -162,7 +164,7 @@ def test_no_connection_fails_while_tasks_are_added_and_removed(cluster: Cluster)
     with Load(cluster.client, cluster.address("n1"), PORT) as load:
         for step in range(60):
             tasks = (("c",), ("a",), ("c", "a"))[step % 3]
-            assert node_ingress.apply(cluster.wanted("n1", cluster.port(*tasks))) == ()
+            assert node_ingress.apply(cluster.desired_state("n1", cluster.port(*tasks))) == ()
     assert not load.errors
     assert set(load.seen) == {"a", "c"}
 
@@ -226,10 +228,10 @@ def test_restart_changes_nothing_in_the_kernel(cluster: Cluster) -> None:
     cluster.apply(*ports)
     cluster.apply(cluster.port(), ports[1])
     cluster.apply(*ports)
-    before = cluster.kernel()
-    cluster.restarted()
+    before = cluster.kernel_state()
+    cluster.restart()
     cluster.apply(*ports)
-    assert cluster.kernel() == before
+    assert cluster.kernel_state() == before
     observed = cluster.ingresses["n2"].observe(cluster.lab.tasks("a"))
     assert observed.ports == ports
     assert observed.tasks == {str(cluster.lab.path("a")): cluster.lab.routes()}
@@ -239,9 +241,9 @@ def test_change_touches_only_what_differs(cluster: Cluster) -> None:
     cluster.add_task("c", "n1")
     other_port = IngressPort("tcp", 9000, 80, (cluster.lab.addresses["c"],))
     cluster.apply(cluster.port("c"), other_port)
-    before = cluster.kernel()["n1"]
+    before = cluster.kernel_state()["n1"]
     cluster.apply(IngressPort("tcp", PORT, 81, (cluster.lab.addresses["c"],)), other_port)
-    after = cluster.kernel()["n1"]
+    after = cluster.kernel_state()["n1"]
     removed = [line.strip() for line in before.splitlines() if line not in after.splitlines()]
     # The port's rule, plus the backend list if nft prints it on one line.
     assert 1 <= len(removed) <= 2, removed
@@ -257,16 +259,16 @@ def test_deleted_table_is_recreated(cluster: Cluster) -> None:
         cluster.lab.lab.command(cluster.lab.path(name), "nft", "flush", "ruleset")
     for node, node_ingress in cluster.ingresses.items():
         node_ingress.forget()
-        assert node_ingress.apply(cluster.wanted(node, cluster.port("a"))) == ()
+        assert node_ingress.apply(cluster.desired_state(node, cluster.port("a"))) == ()
     expected = {f"a {cluster.address(CLIENT)}": 1}
-    assert ask(cluster.client, cluster.address("n1"), PORT) == expected
+    assert count_responses(cluster.client, cluster.address("n1"), PORT) == expected
     old.settimeout(30.0)
     assert exchange(old) == f"a {cluster.address(CLIENT)}"
     old.close()
     # The table is also recreated when a failed update reveals that it is missing.
     cluster.lab.lab.command(cluster.lab.path("n1"), "nft", "flush", "ruleset")
     cluster.apply(cluster.port("a"), IngressPort("tcp", 9000, 80, ()))
-    assert ask(cluster.client, cluster.address("n1"), PORT) == expected
+    assert count_responses(cluster.client, cluster.address("n1"), PORT) == expected
 
 
 def test_return_routes_in_task_namespaces_follow_node_changes(cluster: Cluster) -> None:
@@ -281,7 +283,7 @@ def test_return_routes_in_task_namespaces_follow_node_changes(cluster: Cluster) 
         (*base_routes, SourceRoute(153, "10.255.0.9")),
         base_routes,
     ):
-        assert node_ingress.apply(IngressWanted(nodes=nodes, tasks=tasks)) == ()
+        assert node_ingress.apply(DesiredIngress(nodes=nodes, tasks=tasks)) == ()
         assert node_ingress.observe(tasks).tasks == {str(path): nodes}
         rules = cluster.lab.lab.command(path, "ip", "rule").count("fwmark")
         routes = cluster.lab.lab.command(path, "ip", "-4", "route", "show", "table", "all")
@@ -289,7 +291,7 @@ def test_return_routes_in_task_namespaces_follow_node_changes(cluster: Cluster) 
         for node in nodes:
             assert f"via {node.address} dev {INTERFACE} table {10_000 + node.number} " in routes
         assert routes.count("table 10") == len(nodes) + 1
-    assert node_ingress.apply(IngressWanted(nodes=base_routes)) == ()
+    assert node_ingress.apply(DesiredIngress(nodes=base_routes)) == ()
     assert node_ingress.observe(tasks).tasks == {str(path): None}
 
 
@@ -298,7 +300,7 @@ def test_recreated_namespace_with_same_name_is_configured_again(
 ) -> None:
     node_ingress, path = cluster.ingresses["n2"], tmp_path / "task"
     link = IngressLink(INTERFACE, "10.255.0.77", "10.255.0.2")
-    desired = IngressWanted(nodes=cluster.lab.routes("n1", "n2"), tasks={str(path): link})
+    desired = DesiredIngress(nodes=cluster.lab.routes("n1", "n2"), tasks={str(path): link})
     for _ in range(2):
         netns.run_in_new(lambda: None, path)
         try:
@@ -318,15 +320,17 @@ def test_missing_task_namespace_is_reported_and_blocks_nothing_else(
     cluster: Cluster,
 ) -> None:
     cluster.add_task("a", "n2")
-    desired = cluster.wanted("n2", cluster.port("a"))
+    desired = cluster.desired_state("n2", cluster.port("a"))
     tasks = {"/run/netns/skt-none": IngressLink(INTERFACE, "10.255.0.99", "10.255.0.2")}
     tasks |= desired.tasks
     node_ingress = cluster.ingresses["n2"]
     (problem,) = node_ingress.apply(
-        IngressWanted(desired.ports, desired.egress, desired.nodes, tasks)
+        DesiredIngress(desired.ports, desired.egress, desired.nodes, tasks)
     )
     assert "/run/netns/skt-none" in problem
-    assert ask(cluster.client, cluster.address("n2"), PORT) == {f"a {cluster.address(CLIENT)}": 1}
+    assert count_responses(cluster.client, cluster.address("n2"), PORT) == {
+        f"a {cluster.address(CLIENT)}": 1
+    }
     assert node_ingress.apply(desired) == ()
 
 
@@ -346,7 +350,7 @@ def test_task_egress_uses_the_node_address(cluster: Cluster) -> None:
     cluster.add_task("a", "n2")
     node_ingress = cluster.ingresses["n2"]
     egress = Egress(cluster.lab.gateways("a"), OVERLAYS)
-    assert node_ingress.apply(IngressWanted(egress=egress)) == ()
+    assert node_ingress.apply(DesiredIngress(egress=egress)) == ()
     with run_in(cluster.client, socket.create_server, ("0.0.0.0", 9000)) as listener:
         target = (cluster.address(CLIENT), 9000)
         with run_in(cluster.lab.path("a"), lambda: socket.create_connection(target, timeout=2)):
@@ -361,14 +365,14 @@ def test_tasks_reach_published_ports_including_their_own_from_the_node_address(
 ) -> None:
     cluster.add_task("a", "n2")
     cluster.add_task("b", "n3")
-    desired = cluster.wanted("n2", cluster.port("a", "b"))
+    desired = cluster.desired_state("n2", cluster.port("a", "b"))
     egress = Egress(cluster.lab.gateways("a"), OVERLAYS)
     cluster.apply(*desired.ports)
-    desired = IngressWanted(desired.ports, egress, desired.nodes, desired.tasks)
+    desired = DesiredIngress(desired.ports, egress, desired.nodes, desired.tasks)
     assert cluster.ingresses["n2"].apply(desired) == ()
     (node,) = cluster.lab.routes("n2")
     expected = {f"a {node.address}": 2, f"b {node.address}": 2}
-    assert ask(cluster.lab.path("a"), cluster.address("n2"), PORT, 4) == expected
+    assert count_responses(cluster.lab.path("a"), cluster.address("n2"), PORT, 4) == expected
 
 
 def test_task_without_default_route_still_responds(cluster: Cluster) -> None:
@@ -378,7 +382,7 @@ def test_task_without_default_route_still_responds(cluster: Cluster) -> None:
     try:
         cluster.apply(cluster.port("a"), cluster.port("a", protocol="udp"))
         client_ip = cluster.address(CLIENT)
-        assert ask(cluster.client, cluster.address("n1"), PORT) == {f"a {client_ip}": 1}
+        assert count_responses(cluster.client, cluster.address("n1"), PORT) == {f"a {client_ip}": 1}
         with datagram_socket(cluster.client, cluster.address("n1"), PORT) as flow:
             assert exchange(flow) == f"a {client_ip}"
     finally:
@@ -388,8 +392,8 @@ def test_task_without_default_route_still_responds(cluster: Cluster) -> None:
 def test_traffic_is_counted_by_port(cluster: Cluster) -> None:
     cluster.add_task("a", "n2")
     cluster.apply(cluster.port("a"), cluster.port("a", protocol="udp"))
-    ask(cluster.client, cluster.address("n1"), PORT, 3)
-    ask(cluster.lab.path("n1"), cluster.address("n1"), PORT, 2)
+    count_responses(cluster.client, cluster.address("n1"), PORT, 3)
+    count_responses(cluster.lab.path("n1"), cluster.address("n1"), PORT, 2)
     counters, strays = cluster.ingresses["n1"].counters()
     tcp, udp = counters
     assert strays == 0
@@ -410,17 +414,17 @@ def test_chain_that_drops_forwarded_packets_is_reported(cluster: Cluster) -> Non
     path, lab = cluster.lab.path("n1"), cluster.lab.lab
     lab.command(path, "nft", f"table ip filter {{ chain FORWARD {{ {chain} }}; }}")
     node_ingress = cluster.ingresses["n1"]
-    (problem,) = node_ingress.apply(IngressWanted())
+    (problem,) = node_ingress.apply(DesiredIngress())
     assert "table ip filter, chain FORWARD" in problem
     # A chain added later is detected when the next port is published.
     lab.command(path, "nft", "flush ruleset")
     node_ingress.forget()
-    assert node_ingress.apply(IngressWanted()) == ()
+    assert node_ingress.apply(DesiredIngress()) == ()
     lab.command(path, "nft", f"table ip filter {{ chain FORWARD {{ {chain} }}; }}")
-    assert node_ingress.apply(IngressWanted((IngressPort("tcp", PORT, 80, ()),))) == (problem,)
+    assert node_ingress.apply(DesiredIngress((IngressPort("tcp", PORT, 80, ()),))) == (problem,)
     lab.command(path, "nft", f'add rule ip filter FORWARD iifname "{INTERFACE}" accept')
     node_ingress.forget()
-    assert node_ingress.apply(IngressWanted()) == ()
+    assert node_ingress.apply(DesiredIngress()) == ()
 
 
 def test_thousand_ports_load_in_one_batch_and_update_incrementally(cluster: Cluster) -> None:
@@ -430,17 +434,17 @@ def test_thousand_ports_load_in_one_batch_and_update_incrementally(cluster: Clus
         for number in range(1000)
     ]
     started = time.monotonic()
-    assert node_ingress.apply(IngressWanted(tuple(ports))) == ()
+    assert node_ingress.apply(DesiredIngress(tuple(ports))) == ()
     loaded = time.monotonic()
     ports[5] = IngressPort("tcp", 10_005, 80, ("10.255.0.7",))
-    assert node_ingress.apply(IngressWanted(tuple(ports))) == ()
+    assert node_ingress.apply(DesiredIngress(tuple(ports))) == ()
     changed = time.monotonic()
-    assert node_ingress.apply(IngressWanted(tuple(ports))) == ()
+    assert node_ingress.apply(DesiredIngress(tuple(ports))) == ()
     unchanged = time.monotonic()
     restarted = Ingress("n1", cluster.lab.node("n1"), INTERFACE)
-    before = cluster.kernel()
-    assert restarted.apply(IngressWanted(tuple(ports))) == ()
-    assert cluster.kernel() == before
+    before = cluster.kernel_state()
+    assert restarted.apply(DesiredIngress(tuple(ports))) == ()
+    assert cluster.kernel_state() == before
     print(
         f"1000 ports: {loaded - started:.3f} s; one more change {changed - loaded:.3f} s; "
         f"none {unchanged - changed:.3f} s"
@@ -452,14 +456,14 @@ def test_thousand_ports_load_in_one_batch_and_update_incrementally(cluster: Clus
 
 def test_clean_removes_everything_and_is_idempotent(cluster: Cluster) -> None:
     cluster.add_task("c", "n1")
-    before = cluster.kernel()
+    before = cluster.kernel_state()
     cluster.apply(cluster.port("c"))
-    assert cluster.kernel() != before
-    for node, node_ingress in cluster.restarted().items():
+    assert cluster.kernel_state() != before
+    for node, node_ingress in cluster.restart().items():
         tasks = cluster.lab.tasks("c") if node == "n1" else {}
         for _ in range(2):
             assert node_ingress.clean(tasks) == ()
-    assert cluster.kernel() == before
+    assert cluster.kernel_state() == before
 
 
 def test_no_file_descriptors_leak(cluster: Cluster) -> None:
@@ -474,24 +478,24 @@ def test_no_file_descriptors_leak(cluster: Cluster) -> None:
 
 
 def test_invalid_input_is_rejected_before_any_change(cluster: Cluster) -> None:
-    before = cluster.kernel()
+    before = cluster.kernel_state()
     node = SourceRoute(1, "10.255.0.1")
     for desired, message in (
-        (IngressWanted((IngressPort("sctp", 1, 1, ()),)), "tcp or udp"),
-        (IngressWanted((IngressPort("tcp", 0, 1, ()),)), "invalid published port 0"),
-        (IngressWanted((IngressPort("tcp", 1, 70000, ()),)), "invalid target port 70000"),
-        (IngressWanted((IngressPort("tcp", 1, 1, ("fd00::1",)),)), "fd00::1"),
-        (IngressWanted((IngressPort("tcp", 1, 1, ()),) * 2), "more than once"),
-        (IngressWanted(egress=Egress(("10.0.0.1/8",))), "subnet"),
-        (IngressWanted(nodes=(SourceRoute(0, "10.255.0.1"),)), "node number 0"),
-        (IngressWanted(nodes=(node, SourceRoute(2, "10.255.0.1"))), "duplicate ingress address"),
+        (DesiredIngress((IngressPort("sctp", 1, 1, ()),)), "tcp or udp"),
+        (DesiredIngress((IngressPort("tcp", 0, 1, ()),)), "invalid published port 0"),
+        (DesiredIngress((IngressPort("tcp", 1, 70000, ()),)), "invalid target port 70000"),
+        (DesiredIngress((IngressPort("tcp", 1, 1, ("fd00::1",)),)), "fd00::1"),
+        (DesiredIngress((IngressPort("tcp", 1, 1, ()),) * 2), "more than once"),
+        (DesiredIngress(egress=Egress(("10.0.0.1/8",))), "subnet"),
+        (DesiredIngress(nodes=(SourceRoute(0, "10.255.0.1"),)), "node number 0"),
+        (DesiredIngress(nodes=(node, SourceRoute(2, "10.255.0.1"))), "duplicate ingress address"),
     ):
         with pytest.raises(Rejected, match=message):
             cluster.ingresses["n1"].apply(desired)
-    assert cluster.kernel() == before
+    assert cluster.kernel_state() == before
 
 
-def retried_attempt(cluster: Cluster) -> str:
+def connect_while_rule_is_missing(cluster: Cluster) -> str:
     """Return the result of a connection that starts while its port's rule is missing."""
     nft, path = Nft(), cluster.lab.path("n1")
     chain = f"{ingress.table_of('n1')} {ingress.chain_of((6, PORT))}"
@@ -500,7 +504,7 @@ def retried_attempt(cluster: Cluster) -> str:
     responses: list[str] = []
 
     def attempt() -> None:
-        responses.append(answer_of(cluster.address("n1"), PORT, DEADLINE_S))
+        responses.append(fetch_response(cluster.address("n1"), PORT, DEADLINE_S))
 
     thread = threading.Thread(target=run_in, args=(cluster.client, attempt))
     thread.start()
@@ -516,7 +520,7 @@ def test_untranslated_connection_is_dropped_and_succeeds_on_retry(
 ) -> None:
     cluster.add_task("a", "n2")
     cluster.apply(cluster.port("a"))
-    assert retried_attempt(cluster) == f"a {cluster.address(CLIENT)}"
+    assert connect_while_rule_is_missing(cluster) == f"a {cluster.address(CLIENT)}"
     assert cluster.ingresses["n1"].counters()[1] == 1
 
 
@@ -525,21 +529,21 @@ def test_untranslated_connection_is_refused_without_the_guard(cluster: Cluster) 
     cluster.apply(cluster.port("a"))
     chain = f"{ingress.table_of('n1')} input"
     run_in(cluster.lab.path("n1"), Nft().run, f"flush chain ip {chain}")
-    assert "ConnectionRefused" in retried_attempt(cluster)
+    assert "ConnectionRefused" in connect_while_rule_is_missing(cluster)
 
 
 def test_tasks_cannot_reach_each_other_over_the_ingress_network(cluster: Cluster) -> None:
     address1, address2 = cluster.add_task("t1", "n1"), cluster.add_task("t2", "n2")
     path = cluster.lab.path("t1")
-    assert run_in(path, lambda: answer_of(address2, 80, 0.5)).startswith("t2"), (
+    assert run_in(path, lambda: fetch_response(address2, 80, 0.5)).startswith("t2"), (
         "no rules are applied yet"
     )
     cluster.apply(cluster.port("t1", "t2"))
-    assert "timed out" in run_in(path, lambda: answer_of(address2, 80, 0.5))
-    assert "timed out" in run_in(cluster.lab.path("t2"), lambda: answer_of(address1, 80, 0.5))
+    assert "timed out" in run_in(path, lambda: fetch_response(address2, 80, 0.5))
+    assert "timed out" in run_in(cluster.lab.path("t2"), lambda: fetch_response(address1, 80, 0.5))
     # Clients can still connect through the nodes.
-    assert set(ask(cluster.client, cluster.address("n3"), PORT, 4)) == set(
-        ask(cluster.client, cluster.address("n1"), PORT, 4)
+    assert set(count_responses(cluster.client, cluster.address("n3"), PORT, 4)) == set(
+        count_responses(cluster.client, cluster.address("n1"), PORT, 4)
     )
 
 
@@ -565,7 +569,7 @@ def test_docker_firewall_passes_connections_unless_user_rules_drop_them(
     try:
         cluster.apply(cluster.port("t1"))
         response = f"t1 {cluster.address(CLIENT)}"
-        assert ask(cluster.client, cluster.address("n2"), PORT) == {response: 1}
+        assert count_responses(cluster.client, cluster.address("n2"), PORT) == {response: 1}
         skep_rules = [
             f'{key} "{name}" accept'
             for name in (INTERFACE, "skep-gw")

@@ -13,7 +13,7 @@ from skep.netproxy.kernel.ingress.core.reader import forward_problems, read_coun
 from skep.netproxy.kernel.ingress.core.table import Egress, IngressPort, IngressTable
 from skep.netproxy.kernel.nft.core import docker, writer
 from skep.netproxy.kernel.nft.core.reader import (
-    DropsForwarded,
+    DropChain,
     Listing,
     read_forward_drops,
     read_listing,
@@ -225,7 +225,7 @@ def test_chain_that_drops_forwarded_packets_is_reported() -> None:
         '{"chain": {"family": "ip", "table": "filter", "name": "plain"}}',
     ]
     drops = read_forward_drops(f'{{"nftables": [{", ".join(chains)}]}}')
-    assert drops == (DropsForwarded("ip", "filter", "F"),)
+    assert drops == (DropChain("ip", "filter", "F"),)
     (problem,) = forward_problems(drops, "ing0")
     assert "table ip filter, chain F" in problem
     assert "add rules there that accept traffic to and from ing0 and skep-gw" in problem
@@ -245,12 +245,14 @@ def test_rules_in_docker_user_chain_follow_user_rules() -> None:
         [match_on("oifname"), drop],
         [counter, {"return": None}],
     )
-    assert docker.passing(rules, ["a"]) == (
+    assert docker.accept_script(rules, ["a"]) == (
         'insert rule ip filter DOCKER-USER position 5 oifname "a" accept\n'
     )
-    assert docker.removing(rules, ["a", "b"]) == "delete rule ip filter DOCKER-USER handle 3\n"
+    assert (
+        docker.removal_script(rules, ["a", "b"]) == "delete rule ip filter DOCKER-USER handle 3\n"
+    )
     # Newer Docker releases leave the chain empty.
-    assert docker.passing(nft_listing(), ["a"]) == (
+    assert docker.accept_script(nft_listing(), ["a"]) == (
         'add rule ip filter DOCKER-USER iifname "a" accept\n'
         'add rule ip filter DOCKER-USER oifname "a" accept\n'
     )

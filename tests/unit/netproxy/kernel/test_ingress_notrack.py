@@ -12,29 +12,41 @@ from skep.netproxy.kernel.ingress.adapters.ingress import Ingress
 from skep.netproxy.kernel.ingress.core import notrack
 from skep.netproxy.kernel.ingress.core.table import IngressPort, table_of
 from skep.netproxy.kernel.nft.adapters import conntrack
-from skep.netproxy.kernel.vips.adapters.nft_vips import supported
+from skep.netproxy.kernel.vips.adapters.nft_vips import unsupported_reason
 from tests.support.netns import needs_namespaces, run_in, why_not
 from tests.unit.netproxy.kernel.ingress_cluster import PORT, Cluster
-from tests.unit.netproxy.kernel.ingress_echo import ECHO_PORT, LARGE, NO_ANSWER_S, connect, says
-from tests.unit.netproxy.kernel.ingress_lab import CLIENT, INTERFACE, answer_of, ask, eventually
+from tests.unit.netproxy.kernel.ingress_echo import (
+    ECHO_PORT,
+    LARGE,
+    NO_RESPONSE_TIMEOUT_S,
+    connect,
+    echoes,
+)
+from tests.unit.netproxy.kernel.ingress_lab import (
+    CLIENT,
+    INTERFACE,
+    count_responses,
+    eventually,
+    fetch_response,
+)
 
-SKIP_REASON = why_not() or supported() or ""
+SKIP_REASON = why_not() or unsupported_reason() or ""
 pytestmark = [
     needs_namespaces(),
     pytest.mark.skipif(bool(SKIP_REASON), reason=SKIP_REASON),
     pytest.mark.parametrize("cluster", ["shortcut"], indirect=True),
 ]
 
-MANY = 4 * notrack.BUSY_FROM
+MANY = 4 * notrack.BUSY_THRESHOLD
 FORWARD = "table ip filter {{ chain FORWARD {{ type filter hook forward priority 0; {}; }}; }}"
 
 
-def chosen(cluster: Cluster, node: str = "n1") -> int:
+def count_bpf_balanced(cluster: Cluster, node: str = "n1") -> int:
     """Return the number of connections for which BPF has chosen the task."""
     return run_in(cluster.lab.path(node), fastpath.traffic, INTERFACE, [PORT])[PORT].connections
 
 
-def known_to_bpf(cluster: Cluster) -> int:
+def count_untracked(cluster: Cluster) -> int:
     with contextlib.ExitStack() as stack:
         maps = run_in(cluster.lab.path("n1"), fastpath.maps_at, INTERFACE, stack)
         assert maps is not None
@@ -42,7 +54,7 @@ def known_to_bpf(cluster: Cluster) -> int:
 
 
 def is_tracked(cluster: Cluster, connection: socket.socket) -> bool:
-    flows = run_in(cluster.lab.path("n1"), conntrack.translated, [cluster.lab.addresses["a"]])
+    flows = run_in(cluster.lab.path("n1"), conntrack.translated_flows, [cluster.lab.addresses["a"]])
     return connection.getsockname()[1] in {flow.client.port for flow in flows}
 
 
@@ -51,11 +63,11 @@ def open_untracked(cluster: Cluster) -> socket.socket:
     untracked: list[socket.socket] = []
 
     def try_open() -> bool:
-        cluster.ingresses["n1"].look()
-        for _ in range(notrack.BUSY_FROM):
+        cluster.ingresses["n1"].scan()
+        for _ in range(notrack.BUSY_THRESHOLD):
             connect(cluster).close()
-        before, connection = chosen(cluster), connect(cluster)
-        if chosen(cluster) > before and not is_tracked(cluster, connection):
+        before, connection = count_bpf_balanced(cluster), connect(cluster)
+        if count_bpf_balanced(cluster) > before and not is_tracked(cluster, connection):
             untracked.append(connection)
         else:
             connection.close()
@@ -65,14 +77,14 @@ def open_untracked(cluster: Cluster) -> socket.socket:
     return untracked[0]
 
 
-def ask_many(cluster: Cluster) -> set[str]:
+def connect_until_bpf_balances(cluster: Cluster) -> set[str]:
     """Connect until BPF has balanced many connections, and return the distinct responses."""
-    before, responses = chosen(cluster), set[str]()
+    before, responses = count_bpf_balanced(cluster), set[str]()
 
     def has_enough() -> bool:
-        cluster.ingresses["n1"].look()
-        responses.update(ask(cluster.client, cluster.address("n1"), PORT, MANY))
-        return chosen(cluster) >= before + MANY
+        cluster.ingresses["n1"].scan()
+        responses.update(count_responses(cluster.client, cluster.address("n1"), PORT, MANY))
+        return count_bpf_balanced(cluster) >= before + MANY
 
     eventually(has_enough)
     return responses
@@ -84,30 +96,30 @@ def test_tasks_see_client_address_and_get_no_connections_after_removal(cluster: 
     client_ip = cluster.address(CLIENT)
     for tasks in (("a", "b"), ("b",), ("a",)):
         cluster.apply(cluster.port(*tasks))
-        assert ask_many(cluster) == {f"{task} {client_ip}" for task in tasks}
+        assert connect_until_bpf_balances(cluster) == {f"{task} {client_ip}" for task in tasks}
     (counted,), _ = cluster.ingresses["n1"].counters()
     assert counted.connections % MANY == 0, "each was counted once"
-    assert counted.connections > chosen(cluster)
+    assert counted.connections > count_bpf_balanced(cluster)
     cluster.apply(cluster.port())
-    assert "Refused" in run_in(cluster.client, answer_of, cluster.address("n1"), PORT)
+    assert "Refused" in run_in(cluster.client, fetch_response, cluster.address("n1"), PORT)
 
 
 def test_new_process_balances_only_across_its_own_tasks(cluster: Cluster) -> None:
     cluster.add_task("a", "n2")
     cluster.apply(cluster.port("a"))
-    ask_many(cluster)
+    connect_until_bpf_balances(cluster)
     # Simulate a crash, which leaves the permit in place.
-    restarted = Ingress("n1", cluster.lab.node("n1"), INTERFACE, has_shortcut=True)
-    assert restarted.apply(cluster.wanted("n1", cluster.port())) == ()
-    assert "Refused" in run_in(cluster.client, answer_of, cluster.address("n1"), PORT)
+    restarted = Ingress("n1", cluster.lab.node("n1"), INTERFACE, use_fastpath=True)
+    assert restarted.apply(cluster.desired_state("n1", cluster.port())) == ()
+    assert "Refused" in run_in(cluster.client, fetch_response, cluster.address("n1"), PORT)
 
 
 def test_short_connection_leaves_no_state(echo: Cluster) -> None:
     with open_untracked(echo) as connection:
-        assert says(connection, bytes(LARGE))
+        assert echoes(connection, bytes(LARGE))
         connection.shutdown(socket.SHUT_WR)
         assert connection.recv(1) == b""
-        eventually(lambda: known_to_bpf(echo) == 0)
+        eventually(lambda: count_untracked(echo) == 0)
         assert not is_tracked(echo, connection)
 
 
@@ -118,14 +130,14 @@ def test_long_lived_connection_is_handed_to_conntrack_and_adapts_to_lower_mtu(
     with open_untracked(echo) as idle:
 
         def is_handed_over() -> bool:
-            echo.ingresses["n1"].look()
-            return known_to_bpf(echo) == 0
+            echo.ingresses["n1"].scan()
+            return count_untracked(echo) == 0
 
         eventually(is_handed_over)
         assert is_tracked(echo, idle)
         echo.lab.lab.command(path, "ip", "route", "add", client_prefix, "dev", "eth0", "mtu", "600")
         try:
-            assert says(idle, bytes(LARGE))
+            assert echoes(idle, bytes(LARGE))
         finally:
             echo.lab.lab.command(path, "ip", "route", "del", client_prefix)
 
@@ -137,14 +149,14 @@ def test_rules_take_over_after_many_handovers(
         monkeypatch.setattr(notrack, "HANDOVERS_LIMIT", 0)
 
         def is_handed_over() -> bool:
-            echo.ingresses["n1"].look()
-            return known_to_bpf(echo) == 0
+            echo.ingresses["n1"].scan()
+            return count_untracked(echo) == 0
 
         eventually(is_handed_over)
-    before = chosen(echo)
+    before = count_bpf_balanced(echo)
     for _ in range(MANY):
         connect(echo).close()
-    assert chosen(echo) == before
+    assert count_bpf_balanced(echo) == before
 
 
 def test_half_closed_handover_frees_its_port_for_other_tasks(echo: Cluster) -> None:
@@ -168,41 +180,43 @@ def test_untracked_connection_survives_switch_to_nftables(echo: Cluster) -> None
     port = IngressPort("tcp", PORT, ECHO_PORT, (echo.lab.addresses["a"],))
     with open_untracked(echo) as connection:
         restarted = Ingress("n1", echo.lab.node("n1"), INTERFACE)
-        assert restarted.apply(echo.wanted("n1", port)) == ()
+        assert restarted.apply(echo.desired_state("n1", port)) == ()
         assert run_in(echo.lab.path("n1"), fastpath.interfaces) == ()
         assert is_tracked(echo, connection)
-        assert says(connection, bytes(LARGE))
+        assert echoes(connection, bytes(LARGE))
 
 
 def test_untracked_connection_is_handed_over_when_netproxy_stops(echo: Cluster) -> None:
     with open_untracked(echo) as connection:
         echo.ingresses["n1"].close()
         assert is_tracked(echo, connection)
-        assert says(connection)
+        assert echoes(connection)
 
 
 def test_same_source_port_works_through_another_node_concurrently(echo: Cluster) -> None:
     with open_untracked(echo) as first, connect(echo, "n3", first.getsockname()[1]) as second:
         for step in range(3):
-            assert says(first, f"one {step}".encode())
-            assert says(second, f"other {step}".encode())
+            assert echoes(first, f"one {step}".encode())
+            assert echoes(second, f"other {step}".encode())
 
 
 def test_rule_on_state_and_original_port_blocks_a_busy_client(cluster: Cluster) -> None:
     cluster.add_task("a", "n2")
     cluster.apply(cluster.port("a"))
-    ask_many(cluster)
+    connect_until_bpf_balances(cluster)
     rule = f"meta l4proto tcp ct state new ct original proto-dst {PORT} drop"
     cluster.lab.lab.command(cluster.lab.path("n1"), "nft", FORWARD.format(rule))
 
     def is_blocked() -> bool:
-        cluster.ingresses["n1"].look()
-        response = run_in(cluster.client, answer_of, cluster.address("n1"), PORT, NO_ANSWER_S)
+        cluster.ingresses["n1"].scan()
+        response = run_in(
+            cluster.client, fetch_response, cluster.address("n1"), PORT, NO_RESPONSE_TIMEOUT_S
+        )
         return "timed out" in response
 
     eventually(is_blocked)
     assert is_blocked()
-    assert cluster.ingresses["n1"].why_tracked == ""
+    assert cluster.ingresses["n1"].tracking_reason == ""
 
 
 def test_only_connections_marked_as_new_make_a_client_busy(cluster: Cluster) -> None:
@@ -210,24 +224,24 @@ def test_only_connections_marked_as_new_make_a_client_busy(cluster: Cluster) -> 
     cluster.apply(cluster.port("a"))
     unmark = f"flush chain ip {table_of('n1')} masquerading"
     cluster.lab.lab.command(cluster.lab.path("n1"), "nft", unmark)
-    cluster.ingresses["n1"].look()
-    responses = ask(cluster.client, cluster.address("n1"), PORT, MANY)
+    cluster.ingresses["n1"].scan()
+    responses = count_responses(cluster.client, cluster.address("n1"), PORT, MANY)
     assert responses == {f"a {cluster.address(CLIENT)}": MANY}
-    assert chosen(cluster) == 0
+    assert count_bpf_balanced(cluster) == 0
 
 
 def test_rate_limit_rule_sees_every_connection(cluster: Cluster) -> None:
     cluster.add_task("a", "n2")
     cluster.apply(cluster.port("a"))
-    ask_many(cluster)
+    connect_until_bpf_balances(cluster)
     node_ingress, path = cluster.ingresses["n1"], cluster.lab.path("n1")
     rule = "ct state new limit rate over 100000/second drop"
     cluster.lab.lab.command(path, "nft", FORWARD.format(rule))
-    node_ingress.look()
-    assert node_ingress.why_tracked == "table ip filter, chain FORWARD uses limit"
-    before = chosen(cluster)
-    ask(cluster.client, cluster.address("n1"), PORT, MANY)
-    assert chosen(cluster) == before
+    node_ingress.scan()
+    assert node_ingress.tracking_reason == "table ip filter, chain FORWARD uses limit"
+    before = count_bpf_balanced(cluster)
+    count_responses(cluster.client, cluster.address("n1"), PORT, MANY)
+    assert count_bpf_balanced(cluster) == before
     cluster.lab.lab.command(path, "nft", "delete table ip filter")
-    ask_many(cluster)
-    assert node_ingress.why_tracked == ""
+    connect_until_bpf_balances(cluster)
+    assert node_ingress.tracking_reason == ""

@@ -11,30 +11,36 @@ import pytest
 from skep.netproxy.kernel.ingress.adapters import fastpath
 from skep.netproxy.kernel.ingress.adapters.ingress import Ingress
 from skep.netproxy.kernel.ingress.core.table import IngressPort
-from skep.netproxy.kernel.vips.adapters.nft_vips import supported
+from skep.netproxy.kernel.vips.adapters.nft_vips import unsupported_reason
 from tests.support.netns import needs_namespaces, run_in, why_not
 from tests.unit.netproxy.kernel.ingress_cluster import PORT, Cluster
-from tests.unit.netproxy.kernel.ingress_echo import ECHO_PORT, LARGE, NO_ANSWER_S, connect, says
+from tests.unit.netproxy.kernel.ingress_echo import (
+    ECHO_PORT,
+    LARGE,
+    NO_RESPONSE_TIMEOUT_S,
+    connect,
+    echoes,
+)
 from tests.unit.netproxy.kernel.ingress_lab import (
-    BY_RESET,
     CLIENT,
     DEADLINE_S,
     INTERFACE,
+    LINGER_RESET,
     NODES,
-    answer_of,
-    ask,
+    count_responses,
     eventually,
+    fetch_response,
 )
 from tests.unit.netproxy.kernel.support import checksum
 
-SKIP_REASON = why_not() or supported() or ""
+SKIP_REASON = why_not() or unsupported_reason() or ""
 pytestmark = [
     needs_namespaces(),
     pytest.mark.skipif(bool(SKIP_REASON), reason=SKIP_REASON),
 ]
 
 
-def use(cluster: Cluster, *connections: socket.socket, node: str = "n1") -> None:
+def warm_up(cluster: Cluster, *connections: socket.socket, node: str = "n1") -> None:
     """Send data on each connection until it uses the fast path, if that is enabled."""
 
     def fast_path_packets() -> int:
@@ -45,7 +51,7 @@ def use(cluster: Cluster, *connections: socket.socket, node: str = "n1") -> None
         before = fast_path_packets()
 
         def is_used(connection: socket.socket = connection, before: int = before) -> bool:
-            assert says(connection)
+            assert echoes(connection)
             return not cluster.has_shortcut or fast_path_packets() > before + 10
 
         eventually(is_used)
@@ -54,9 +60,9 @@ def use(cluster: Cluster, *connections: socket.socket, node: str = "n1") -> None
 def test_large_and_small_payloads_arrive_intact(echo: Cluster) -> None:
     for node in NODES:
         with connect(echo, node) as connection:
-            use(echo, connection, node=node)
+            warm_up(echo, connection, node=node)
             for text in (bytes(range(256)) * 400, b"x", bytes(1448), bytes(1449), bytes(LARGE)):
-                assert says(connection, text)
+                assert echoes(connection, text)
 
 
 @pytest.mark.parametrize("chain", ["FORWARD", "DOCKER-USER"])
@@ -68,25 +74,27 @@ def test_host_firewall_rule_blocks_a_client(echo: Cluster, chain: str) -> None:
     chains = f"{jump}chain FORWARD {{ {hook}; {jumps}}}; "
     echo.lab.lab.command(path, "nft", f"table ip filter {{ {chains}}}")
     connection = connect(echo)
-    use(echo, connection)
+    warm_up(echo, connection)
     echo.lab.lab.command(path, "nft", f"insert rule ip filter {chain} ip saddr {client_ip} drop")
-    connection.settimeout(NO_ANSWER_S)
+    connection.settimeout(NO_RESPONSE_TIMEOUT_S)
     # An open connection may keep working briefly.
-    eventually(lambda: not says(connection))
-    assert not says(connection)
-    assert "timed out" in run_in(echo.client, answer_of, echo.address("n1"), PORT, NO_ANSWER_S)
+    eventually(lambda: not echoes(connection))
+    assert not echoes(connection)
+    assert "timed out" in run_in(
+        echo.client, fetch_response, echo.address("n1"), PORT, NO_RESPONSE_TIMEOUT_S
+    )
     echo.lab.lab.command(path, "nft", "delete table ip filter")
     connection.settimeout(DEADLINE_S)
-    eventually(lambda: ask(echo.client, echo.address("n1"), PORT) == {"?": 1})
+    eventually(lambda: count_responses(echo.client, echo.address("n1"), PORT) == {"?": 1})
     connection.close()
 
 
 def test_client_uses_one_source_port_through_several_nodes_concurrently(echo: Cluster) -> None:
-    connections = {node: connect(echo, node, own_port=41_000) for node in NODES}
+    connections = {node: connect(echo, node, source_port=41_000) for node in NODES}
     for step in range(3):
         for node, connection in connections.items():
-            use(echo, connection, node=node)
-            assert says(connection, f"{node} {step}".encode())
+            warm_up(echo, connection, node=node)
+            assert echoes(connection, f"{node} {step}".encode())
     for connection in connections.values():
         connection.close()
 
@@ -99,22 +107,22 @@ def test_many_connections_of_one_client_share_source_ports(echo: Cluster) -> Non
         ]
         for _ in range(2):
             for number, connection in enumerate(connections):
-                assert says(connection, f"this is {number}".encode())
+                assert echoes(connection, f"this is {number}".encode())
         for connection in connections:
             # Close with a reset, so that the ports can be reused immediately.
-            connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, BY_RESET)
+            connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, LINGER_RESET)
             connection.close()
 
 
 def test_idle_connection_survives_syn_flood_and_cache_eviction(echo: Cluster) -> None:
     idle, busy = connect(echo), connect(echo)
-    use(echo, idle, busy)
+    warm_up(echo, idle, busy)
     flood(echo, 3000)
     if echo.has_shortcut:
-        run_in(echo.lab.path("n1"), forget_all)
-    assert says(busy)
-    assert says(idle)
-    use(echo, idle)
+        run_in(echo.lab.path("n1"), evict_all_flows)
+    assert echoes(busy)
+    assert echoes(idle)
+    warm_up(echo, idle)
     idle.close()
     busy.close()
 
@@ -138,7 +146,7 @@ def flood(cluster: Cluster, count: int) -> None:
     run_in(cluster.client, work)
 
 
-def forget_all() -> None:
+def evict_all_flows() -> None:
     """Empty the fast path's flow cache, as if other connections had filled it."""
     fastpath.remove()
     fastpath.ensure(INTERFACE)
@@ -160,9 +168,9 @@ def test_large_datagrams_are_fragmented_in_both_directions(echo: Cluster) -> Non
         for size in (10, 1472, 4000, 20_000):
             assert run_in(echo.client, work, node, size) == bytes(size)
     # TCP keeps working when the task gains UDP rules, and when it loses them.
-    use(echo, connection)
+    warm_up(echo, connection)
     echo.apply(IngressPort("tcp", PORT, ECHO_PORT, (address,)))
-    use(echo, connection)
+    warm_up(echo, connection)
     connection.close()
 
 
@@ -170,13 +178,13 @@ def test_lower_mtu_toward_the_client_is_detected(echo: Cluster) -> None:
     """The node itself rejects packets that exceed the MTU."""
     client_prefix = f"{echo.address(CLIENT)}/32"
     with connect(echo) as connection:
-        use(echo, connection)
+        warm_up(echo, connection)
         route = ("ip", "route", "add", client_prefix, "dev", "eth0", "mtu", "600")
         echo.lab.lab.command(echo.lab.path("n1"), *route)
         try:
-            assert says(connection, bytes(LARGE))
-            use(echo, connection)
-            assert says(connection, bytes(LARGE))
+            assert echoes(connection, bytes(LARGE))
+            warm_up(echo, connection)
+            assert echoes(connection, bytes(LARGE))
         finally:
             echo.lab.lab.command(echo.lab.path("n1"), "ip", "route", "del", client_prefix)
 
@@ -191,12 +199,14 @@ def test_icmp_fragmentation_needed_reaches_the_task(
         if shares_source_port:
             stack.enter_context(connect(echo, "n3", own_port))
         connection = stack.enter_context(connect(echo, "n1", own_port))
-        use(echo, connection)
+        warm_up(echo, connection)
         node, client_ip = echo.address("n1"), echo.address(CLIENT)
         hosts = socket.inet_aton(node) + socket.inet_aton(client_ip)
         quoted = struct.pack("!BBHHHBBH", 0x45, 0, 1500, 1, 0x4000, 64, 6, 0) + hosts
         # TCP accepts the message only if it refers to data in flight.
-        quoted += struct.pack("!HHI", PORT, connection.getsockname()[1], expected(echo, connection))
+        quoted += struct.pack(
+            "!HHI", PORT, connection.getsockname()[1], next_sequence_number(echo, connection)
+        )
         message = struct.pack("!BBHHH", 3, 4, 0, 0, 700) + quoted
         message = message[:2] + struct.pack("!H", checksum(message)) + message[4:]
 
@@ -215,12 +225,12 @@ def test_icmp_fragmentation_needed_reaches_the_task(
         eventually(lambda: run_in(echo.client, send) or is_known())
 
 
-def expected(cluster: Cluster, connection: socket.socket) -> int:
+def next_sequence_number(cluster: Cluster, connection: socket.socket) -> int:
     """Return the sequence number of the next byte from the task."""
     socket_args = (socket.AF_INET, socket.SOCK_RAW, socket.IPPROTO_TCP)
     with run_in(cluster.client, socket.socket, *socket_args) as raw:
         raw.settimeout(DEADLINE_S)
-        assert says(connection)
+        assert echoes(connection)
         while True:
             packet = raw.recv(LARGE)
             _, port, sequence = struct.unpack_from("!HHI", packet, 20)
@@ -241,27 +251,27 @@ def test_new_interface_works_immediately(echo: Cluster) -> None:
         target = ("192.0.2.2", PORT)
         with run_in(client, socket.create_connection, target, DEADLINE_S) as connection:
             for _ in range(100):
-                assert says(connection)
+                assert echoes(connection)
             # The periodic drift check discovers the interface.
             echo.ingresses["n1"].observe({})
             assert ("late" in run_in(node, fastpath.interfaces)) is echo.has_shortcut
-            use(echo, connection)
-            assert says(connection, bytes(LARGE))
+            warm_up(echo, connection)
+            assert echoes(connection, bytes(LARGE))
     finally:
         echo.lab.lab.command(client, "ip", "link", "del", "late")
 
 
 def test_connections_survive_switching_modes(echo: Cluster) -> None:
     with connect(echo) as connection:
-        use(echo, connection)
+        warm_up(echo, connection)
         for has_shortcut in (not echo.has_shortcut, echo.has_shortcut):
-            restarted = Ingress("n1", echo.lab.node("n1"), INTERFACE, has_shortcut=has_shortcut)
+            restarted = Ingress("n1", echo.lab.node("n1"), INTERFACE, use_fastpath=has_shortcut)
             ports = echo.ingresses["n2"].observe({}).ports
             assert ports is not None
-            assert restarted.apply(echo.wanted("n1", *ports)) == ()
+            assert restarted.apply(echo.desired_state("n1", *ports)) == ()
             for _ in range(100):
-                assert says(connection)
-            assert says(connection, bytes(LARGE))
+                assert echoes(connection)
+            assert echoes(connection, bytes(LARGE))
 
 
 def test_task_keeps_the_mode_it_started_with(echo: Cluster) -> None:
@@ -270,11 +280,11 @@ def test_task_keeps_the_mode_it_started_with(echo: Cluster) -> None:
 
     ports = echo.ingresses["n2"].observe({}).ports or ()
     assert has_rules() is not echo.has_shortcut
-    connections = [connect(echo, node, own_port=43_000) for node in NODES]
-    restarted = Ingress("n2", echo.lab.node("n2"), INTERFACE, has_shortcut=not echo.has_shortcut)
-    assert restarted.apply(echo.wanted("n2", *ports)) == ()
+    connections = [connect(echo, node, source_port=43_000) for node in NODES]
+    restarted = Ingress("n2", echo.lab.node("n2"), INTERFACE, use_fastpath=not echo.has_shortcut)
+    assert restarted.apply(echo.desired_state("n2", *ports)) == ()
     restarted.close()
     assert has_rules() is not echo.has_shortcut
     for number, connection in enumerate(connections):
-        assert says(connection, f"this is {number}".encode())
+        assert echoes(connection, f"this is {number}".encode())
         connection.close()

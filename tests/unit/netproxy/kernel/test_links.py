@@ -15,16 +15,16 @@ from skep.netproxy.kernel.links.core.names import HOST_INGRESS
 from skep.netproxy.kernel.links.core.overlays import Peer, TaskLink
 from tests.support.netns import Lab, lab, needs_namespaces, run_in
 from tests.unit.netproxy.kernel.support import (
-    NO_ANSWER_S,
+    NO_RESPONSE_TIMEOUT_S,
     Node,
     connect,
     dial,
-    do,
     exchange,
     link,
     network,
     ping,
-    running,
+    run_sync,
+    running_nodes,
     serve,
 )
 
@@ -41,14 +41,14 @@ def machine() -> Iterator[Lab]:
 
 @pytest.fixture
 def nodes(machine: Lab, tmp_path: Path) -> Iterator[list[Node]]:
-    with running(machine, tmp_path) as lab_nodes:
+    with running_nodes(machine, tmp_path) as lab_nodes:
         yield lab_nodes
 
 
 @pytest.fixture
 def single_node(tmp_path: Path) -> Iterator[Node]:
     """Yield the only node of a single-node lab."""
-    with lab(1) as machine, running(machine, tmp_path) as lab_nodes:
+    with lab(1) as machine, running_nodes(machine, tmp_path) as lab_nodes:
         yield lab_nodes[0]
 
 
@@ -61,7 +61,7 @@ def test_tasks_reach_each_other_within_and_across_nodes(nodes: list[Node]) -> No
     node3.attach("t3", link("net-a", "10.0.1.13"))
     for address in ("10.0.1.11", "10.0.1.12", "10.0.1.13", "10.0.1.14"):
         assert ping(first, address) is not None
-    assert ping(colocated, "10.0.1.12", within_s=NO_ANSWER_S) is None, (
+    assert ping(colocated, "10.0.1.12", timeout_s=NO_RESPONSE_TIMEOUT_S) is None, (
         "other nodes do not know this task"
     )
     with serve(second, "10.0.1.12") as server, dial(first, "10.0.1.12") as client:
@@ -79,7 +79,9 @@ def test_networks_with_the_same_subnet_are_isolated(nodes: list[Node]) -> None:
     in_b = node1.attach("b1", link("net-b", "10.0.1.11"))
     with serve(node2.attach("a2", link("net-a", "10.0.1.12")), "10.0.1.12") as server_a:
         assert ping(in_a, "10.0.1.12") is not None
-        assert ping(in_b, "10.0.1.12", within_s=NO_ANSWER_S) is None, "net-b has no such task"
+        assert ping(in_b, "10.0.1.12", timeout_s=NO_RESPONSE_TIMEOUT_S) is None, (
+            "net-b has no such task"
+        )
         with serve(node2.attach("b2", link("net-b", "10.0.1.12")), "10.0.1.12") as server_b:
             with dial(in_b, "10.0.1.12") as client, server_b.accept()[0] as accepted:
                 exchange(client, accepted, b"to b")
@@ -97,7 +99,7 @@ def test_task_on_two_networks_does_not_route_between_them(single_node: Node) -> 
     assert ping(both, "10.0.2.13") is not None
     single_node.lab.command(inside, "ip", "route", "add", "10.0.2.0/24", "via", "10.0.1.12")
     single_node.lab.command(beyond, "ip", "route", "add", "10.0.1.0/24", "via", "10.0.2.12")
-    assert ping(inside, "10.0.2.13", within_s=NO_ANSWER_S) is None
+    assert ping(inside, "10.0.2.13", timeout_s=NO_RESPONSE_TIMEOUT_S) is None
 
 
 def send_and_close(client: socket.socket, data: bytes) -> None:
@@ -127,7 +129,7 @@ def test_large_packets_pass_or_are_rejected_immediately(nodes: list[Node]) -> No
 
 
 def test_overlay_mtu_is_derived_from_underlay(tmp_path: Path) -> None:
-    with lab(2, mtu=1400) as machine, running(machine, tmp_path) as nodes:
+    with lab(2, mtu=1400) as machine, running_nodes(machine, tmp_path) as nodes:
         connect(nodes, [A], {"net-a 10.0.1.11": "n1", "net-a 10.0.1.12": "n2"})
         first = nodes[0].attach("t1", link("net-a", "10.0.1.11"))
         nodes[1].attach("t2", link("net-a", "10.0.1.12"))
@@ -143,31 +145,33 @@ def test_peers_are_added_moved_and_removed(nodes: list[Node]) -> None:
     colocated = node1.attach("t4", link("net-a", "10.0.1.14"))
     node2.attach("t2", link("net-a", "10.0.1.12"))
     node3.attach("t3", link("net-a", "10.0.1.13"))
-    assert ping(colocated, "10.0.1.12", within_s=NO_ANSWER_S) is None
+    assert ping(colocated, "10.0.1.12", timeout_s=NO_RESPONSE_TIMEOUT_S) is None
     node1.peers = {"net-a": [Peer("10.0.1.12", node2.address), Peer("10.0.1.13", node3.address)]}
     assert node1.apply() == ()
     assert ping(first, "10.0.1.12") is not None
-    do(node2.links.detach("t2"))
+    run_sync(node2.links.detach("t2"))
     node3.attach("t2", link("net-a", "10.0.1.12"))
     node1.peers = {"net-a": [Peer("10.0.1.12", node3.address)]}
     assert node1.apply() == ()
     assert ping(first, "10.0.1.12") is not None
-    assert ping(first, "10.0.1.13", within_s=NO_ANSWER_S) is None
-    assert do(node1.links.observe()).overlays["net-a"].peers == {"10.0.1.12": node3.address}
+    assert ping(first, "10.0.1.13", timeout_s=NO_RESPONSE_TIMEOUT_S) is None
+    assert run_sync(node1.links.observe()).overlays["net-a"].peers == {"10.0.1.12": node3.address}
 
 
 def test_node_is_attached_to_the_ingress_network(nodes: list[Node]) -> None:
     node1, node2, _ = nodes
     connect(nodes, [A], {"net-a 10.0.1.1": "n1", "net-a 10.0.1.2": "n2", "net-a 10.0.1.12": "n2"})
     for node, address in ((node1, "10.0.1.7"), (node1, "10.0.1.1"), (node2, "10.0.1.2")):
-        do(node.links.ensure_ingress(TaskLink("net-a", address, 24, HOST_INGRESS)))
+        run_sync(node.links.ensure_ingress(TaskLink("net-a", address, 24, HOST_INGRESS)))
     second = node2.attach("t2", link("net-a", "10.0.1.12"))
     host = node1.config.namespace
     assert host is not None
     assert ping(host, "10.0.1.2") is not None
     assert ping(host, "10.0.1.12") is not None
     assert ping(second, "10.0.1.1") is not None
-    assert ping(second, "10.0.1.7", within_s=NO_ANSWER_S) is None, "the address was replaced"
+    assert ping(second, "10.0.1.7", timeout_s=NO_RESPONSE_TIMEOUT_S) is None, (
+        "the address was replaced"
+    )
 
 
 def test_gateway_allows_egress_but_not_traffic_between_tasks(
@@ -193,11 +197,11 @@ def test_gateway_allows_egress_but_not_traffic_between_tasks(
     assert ping(second, node2.address) is not None
     with pytest.raises(OSError, match="unreachable"):
         ping(internal, node2.address)
-    assert ping(first, "172.29.0.3", within_s=NO_ANSWER_S) is None, "the second task"
+    assert ping(first, "172.29.0.3", timeout_s=NO_RESPONSE_TIMEOUT_S) is None, "the second task"
     node1.restart()
     assert node1.apply() == ()
     third = node1.attach("t4", link("net-a", "10.0.1.14"))
-    assert do(node1.links.observe()).egress == {
+    assert run_sync(node1.links.observe()).egress == {
         "t1": "172.29.0.2",
         "t2": "172.29.0.3",
         "t4": "172.29.0.4",

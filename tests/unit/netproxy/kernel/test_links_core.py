@@ -27,7 +27,7 @@ from skep.netproxy.kernel.links.core.observed import (
     Records,
     assemble,
 )
-from skep.netproxy.kernel.links.core.overlay_plan import Underlay, wanted_overlays
+from skep.netproxy.kernel.links.core.overlay_plan import Underlay, desired_overlays
 from skep.netproxy.kernel.links.core.overlays import (
     Bridge,
     ChangeBridge,
@@ -43,7 +43,7 @@ from skep.netproxy.kernel.links.core.overlays import (
     RemoveNetwork,
     SetPeer,
     Vxlan,
-    applied,
+    apply_steps,
     check_invariants,
     diff,
     reason,
@@ -57,20 +57,20 @@ B = Overlay("b", Bridge(1450), Vxlan(2, HERE, 4789, 1450))
 PORT = Port("skt-x", "a", "10.0.1.5", "t1")
 
 
-def of(*overlays: Overlay) -> dict[str, Overlay]:
+def by_id(*overlays: Overlay) -> dict[str, Overlay]:
     return {overlay.network_id: overlay for overlay in overlays}
 
 
 def test_diff_is_empty_when_state_matches() -> None:
-    assert diff(of(A, B), of(B, A)) == []
+    assert diff(by_id(A, B), by_id(B, A)) == []
 
 
 def test_additions_come_before_removals() -> None:
     old = replace(B, peers={"10.0.1.7": THERE})
-    changed = replace(A, peers={"10.0.1.9": ELSEWHERE, "10.0.1.8": THERE}, loose=(PORT,))
+    changed = replace(A, peers={"10.0.1.9": ELSEWHERE, "10.0.1.8": THERE}, detached_ports=(PORT,))
     obsolete = Overlay("z", Bridge(1450), Vxlan(9, HERE, 4789, 1450), {"10.0.1.1": THERE})
     new = Overlay("c", Bridge(1450), Vxlan(3, HERE, 4789, 1450), {"10.0.1.3": THERE})
-    assert diff(of(A, B, new), of(old, changed, obsolete)) == [
+    assert diff(by_id(A, B, new), by_id(old, changed, obsolete)) == [
         SetPeer("a", "10.0.1.9", THERE),
         SetPeer("a", "10.0.1.10", THERE),
         Join("a", PORT),
@@ -86,8 +86,8 @@ def test_additions_come_before_removals() -> None:
 def test_vni_is_released_before_it_is_reused() -> None:
     """Cover two networks that swap VNIs, and a new network that takes over an old one's VNI."""
     vxlan1, vxlan2 = Vxlan(1, HERE, 4789, 1450), Vxlan(2, HERE, 4789, 1450)
-    swapped = of(replace(A, vxlan=vxlan2), replace(B, vxlan=vxlan1))
-    assert diff(swapped, of(A, B)) == [
+    swapped = by_id(replace(A, vxlan=vxlan2), replace(B, vxlan=vxlan1))
+    assert diff(swapped, by_id(A, B)) == [
         DropVxlan("a"),
         DropVxlan("b"),
         MakeVxlan("a", vxlan2),
@@ -96,7 +96,7 @@ def test_vni_is_released_before_it_is_reused() -> None:
         MakeVxlan("b", vxlan1),
     ]
     successor = Overlay("h", Bridge(1450), vxlan1)
-    assert diff(of(successor), of(replace(A, peers={}))) == [
+    assert diff(by_id(successor), by_id(replace(A, peers={}))) == [
         DropVxlan("a"),
         MakeBridge("h", Bridge(1450)),
         MakeVxlan("h", vxlan1),
@@ -108,14 +108,14 @@ def test_devices_are_changed_rather_than_replaced() -> None:
     assert A.vxlan is not None
     tunnel = replace(A.vxlan, mtu=1350)
     desired = replace(A, bridge=Bridge(1350), vxlan=tunnel)
-    assert diff(of(desired), of(A)) == [
+    assert diff(by_id(desired), by_id(A)) == [
         ChangeBridge("a", Bridge(1350)),
         ChangeVxlan("a", tunnel),
     ]
     down = replace(A, vxlan=replace(A.vxlan, is_ready=False))
-    assert diff(of(A), of(down)) == [ChangeVxlan("a", A.vxlan)]
+    assert diff(by_id(A), by_id(down)) == [ChangeVxlan("a", A.vxlan)]
     moved = replace(A, vxlan=replace(A.vxlan, local=ELSEWHERE), peers={})
-    assert diff(of(moved), of(A))[:2] == [DropVxlan("a"), MakeVxlan("a", moved.vxlan)]  # type: ignore[arg-type]
+    assert diff(by_id(moved), by_id(A))[:2] == [DropVxlan("a"), MakeVxlan("a", moved.vxlan)]  # type: ignore[arg-type]
 
 
 ADDRESSES = st.sampled_from(["10.0.1.2", "10.0.1.3", "10.0.1.20"])
@@ -123,7 +123,7 @@ PEERS = st.dictionaries(ADDRESSES, st.sampled_from([THERE, ELSEWHERE]))
 
 
 @st.composite
-def worlds(draw: st.DrawFn, *, is_found: bool) -> dict[str, Overlay]:
+def overlay_states(draw: st.DrawFn, *, observed_state: bool) -> dict[str, Overlay]:
     overlays = []
     vnis = draw(st.permutations([1, 2, 3]))
     for name, vni in zip("abc", vnis, strict=True):
@@ -132,26 +132,26 @@ def worlds(draw: st.DrawFn, *, is_found: bool) -> dict[str, Overlay]:
         mtu = draw(st.sampled_from([1450, 1350]))
         bridge: Bridge | None = Bridge(mtu)
         vxlan: Vxlan | None = Vxlan(vni, HERE, 4789, mtu)
-        if is_found and draw(st.booleans()):
+        if observed_state and draw(st.booleans()):
             bridge = draw(st.none() | st.just(bridge))
             vxlan = draw(st.none() | st.just(vxlan))
         peers = draw(PEERS) if vxlan else {}
-        loose = (replace(PORT, network_id=name),) if is_found and draw(st.booleans()) else ()
+        loose = (replace(PORT, network_id=name),) if observed_state and draw(st.booleans()) else ()
         overlays.append(Overlay(name, bridge, vxlan, peers, loose))
-    return of(*overlays)
+    return by_id(*overlays)
 
 
-@given(worlds(is_found=False), worlds(is_found=True))
+@given(overlay_states(observed_state=False), overlay_states(observed_state=True))
 def test_operations_converge_to_desired_state(
     desired: dict[str, Overlay], observed: dict[str, Overlay]
 ) -> None:
     ops = diff(desired, observed)
     current = observed
     for op in ops:
-        current = applied(current, [op])
+        current = apply_steps(current, [op])
         check_invariants(current)  # after every step, so the kernel would accept each one
         assert reason(op)
-    assert current == desired == applied(observed, ops)
+    assert current == desired == apply_steps(observed, ops)
     assert diff(desired, current) == []
 
 
@@ -161,8 +161,8 @@ def test_operations_converge_to_desired_state(
 def test_networks_and_peers_are_translated_to_overlays() -> None:
     networks = [network("a", 7), network("b", 8)]
     peers = {"a": [Peer("10.0.1.9", THERE), Peer("10.0.1.5", HERE)], "x": [Peer("1.2.3.4", THERE)]}
-    assert wanted_overlays(networks, peers, UNDERLAY, {}) == (
-        of(
+    assert desired_overlays(networks, peers, UNDERLAY, {}) == (
+        by_id(
             Overlay(
                 "a",
                 Bridge(1450),
@@ -187,7 +187,7 @@ def test_networks_and_peers_are_translated_to_overlays() -> None:
 )
 def test_invalid_network_is_left_unchanged(bad: NetworkEntry) -> None:
     good = network("b", 8)
-    desired, problems = wanted_overlays([bad, good], {}, UNDERLAY, of(A))
+    desired, problems = desired_overlays([bad, good], {}, UNDERLAY, by_id(A))
     assert desired["a"] == A
     assert problems[0].startswith("network a: ")
     assert ("b" in desired) == (bad.vni != good.vni)
@@ -195,7 +195,7 @@ def test_invalid_network_is_left_unchanged(bad: NetworkEntry) -> None:
 
 # -------------------------------------------------------------------------------------- encryption
 
-ENCRYPTED = network("s", 9, secret=True)
+ENCRYPTED = network("s", 9, encrypted=True)
 TUNNELED = replace(UNDERLAY, tunnel="10.255.0.2")
 TUNNEL_PEERS = {"s": [Peer("10.0.1.9", "10.255.0.3"), Peer("10.0.1.5", "10.255.0.2")]}
 # Overhead: 60 bytes for WireGuard, up to 15 for its padding, and 50 for VXLAN.
@@ -209,7 +209,7 @@ ENCRYPTED_OVERLAY = Overlay(
 
 def test_encrypted_network_uses_tunnel_addresses() -> None:
     networks = [ENCRYPTED, network("a", 7, "10.0.2.0/24")]
-    desired, problems = wanted_overlays(networks, TUNNEL_PEERS, TUNNELED, {})
+    desired, problems = desired_overlays(networks, TUNNEL_PEERS, TUNNELED, {})
     assert problems == []
     assert desired["s"] == ENCRYPTED_OVERLAY
     assert desired["a"].vxlan == Vxlan(7, HERE, 4789, 1450)
@@ -217,25 +217,25 @@ def test_encrypted_network_uses_tunnel_addresses() -> None:
 
 
 def test_encrypted_network_without_tunnel_is_rejected_or_left_unchanged() -> None:
-    no_wireguard = replace(UNDERLAY, hindrance="no WireGuard")
+    no_wireguard = replace(UNDERLAY, no_tunnel_reason="no WireGuard")
     errors = ["network s: encryption is not available on this node: no WireGuard"]
-    assert wanted_overlays([ENCRYPTED], TUNNEL_PEERS, no_wireguard, {}) == ({}, errors)
-    result = wanted_overlays([ENCRYPTED], TUNNEL_PEERS, no_wireguard, of(ENCRYPTED_OVERLAY))
-    assert result == (of(ENCRYPTED_OVERLAY), errors)
+    assert desired_overlays([ENCRYPTED], TUNNEL_PEERS, no_wireguard, {}) == ({}, errors)
+    result = desired_overlays([ENCRYPTED], TUNNEL_PEERS, no_wireguard, by_id(ENCRYPTED_OVERLAY))
+    assert result == (by_id(ENCRYPTED_OVERLAY), errors)
 
 
 def test_encrypted_network_never_keeps_a_plaintext_device() -> None:
     clear = Overlay("s", Bridge(1450), Vxlan(9, HERE, 4789, 1450), {"10.0.1.9": THERE})
-    without_tunnel, _ = wanted_overlays([ENCRYPTED], TUNNEL_PEERS, UNDERLAY, of(clear))
-    assert diff(without_tunnel, of(clear)) == [DropVxlan("s")]
-    desired, _ = wanted_overlays([ENCRYPTED], TUNNEL_PEERS, TUNNELED, of(clear))
-    assert diff(desired, of(clear))[0] == DropVxlan("s")
+    without_tunnel, _ = desired_overlays([ENCRYPTED], TUNNEL_PEERS, UNDERLAY, by_id(clear))
+    assert diff(without_tunnel, by_id(clear)) == [DropVxlan("s")]
+    desired, _ = desired_overlays([ENCRYPTED], TUNNEL_PEERS, TUNNELED, by_id(clear))
+    assert diff(desired, by_id(clear))[0] == DropVxlan("s")
     # The device is replaced even if it differs only in encryption.
     assert ENCRYPTED_OVERLAY.vxlan is not None
     unencrypted = replace(
         ENCRYPTED_OVERLAY, vxlan=replace(ENCRYPTED_OVERLAY.vxlan, is_encrypted=False)
     )
-    assert diff(of(ENCRYPTED_OVERLAY), of(unencrypted))[:2] == [
+    assert diff(by_id(ENCRYPTED_OVERLAY), by_id(unencrypted))[:2] == [
         DropVxlan("s"),
         MakeVxlan("s", ENCRYPTED_OVERLAY.vxlan),
     ]
@@ -243,8 +243,8 @@ def test_encrypted_network_never_keeps_a_plaintext_device() -> None:
 
 def test_encrypted_network_stays_encrypted_if_managers_report_otherwise() -> None:
     clear, peers = network("s", 9), {"s": [Peer("10.0.1.9", THERE)]}
-    overlays, problems = wanted_overlays([clear], peers, TUNNELED, of(ENCRYPTED_OVERLAY))
-    assert diff(overlays, of(ENCRYPTED_OVERLAY)) == []
+    overlays, problems = desired_overlays([clear], peers, TUNNELED, by_id(ENCRYPTED_OVERLAY))
+    assert diff(overlays, by_id(ENCRYPTED_OVERLAY)) == []
     assert ["reports this encrypted network as unencrypted" in text for text in problems] == [True]
 
 
@@ -292,14 +292,14 @@ def records() -> Records:
         ),
         entries={(4, "10.0.1.5"), (3, "10.0.1.9")},
         vteps={(3, "10.0.1.9"): THERE},
-        neighbours={(3, "10.0.1.9")},
+        neighbors={(3, "10.0.1.9")},
     )
 
 
 def test_sandbox_state_is_assembled_from_records() -> None:
     observed = assemble("n1", records())
     expected = Overlay("a", Bridge(1450), Vxlan(7, HERE, 4789, 1450), {"10.0.1.9": THERE})
-    assert observed.overlays == of(expected)
+    assert observed.overlays == by_id(expected)
     assert observed.ports == {PORT.interface: PORT}
     assert observed.egress == {"t1": "172.29.0.2"}
 
@@ -335,7 +335,7 @@ def test_misconfigured_port_is_reported_as_loose(change: dict[str, int]) -> None
         for record in parts.links
     ]
     observed = assemble("n1", replace(parts, links=tuple(links)))
-    assert observed.overlays["a"].loose == (PORT,)
+    assert observed.overlays["a"].detached_ports == (PORT,)
 
 
 # ----------------------------------------------------------------------------------------- gateway

@@ -14,24 +14,24 @@ from skep.domain.base import replace
 from skep.errors import Rejected, Retryable
 from skep.netproxy.kernel.adapters.cleanup import clean_links
 from skep.netproxy.kernel.links.core.names import GATEWAY_BRIDGE, HOST_INGRESS
-from skep.netproxy.kernel.links.core.overlay_plan import wanted_overlays
+from skep.netproxy.kernel.links.core.overlay_plan import desired_overlays
 from skep.netproxy.kernel.links.core.overlays import Bridge, Peer, TaskLink, Vxlan, diff
 from skep.netproxy.linux import netns
 from tests.support.local_cluster import eventually
 from tests.support.netns import Lab, lab, needs_namespaces
 from tests.unit.netproxy.kernel.support import (
     DEADLINE_S,
-    NO_ANSWER_S,
+    NO_RESPONSE_TIMEOUT_S,
     Node,
     connect,
     dial,
-    do,
     exchange,
     interfaces,
     link,
     network,
     ping,
-    running,
+    run_sync,
+    running_nodes,
     serve,
 )
 
@@ -48,14 +48,14 @@ def machine() -> Iterator[Lab]:
 
 @pytest.fixture
 def nodes(machine: Lab, tmp_path: Path) -> Iterator[list[Node]]:
-    with running(machine, tmp_path) as lab_nodes:
+    with running_nodes(machine, tmp_path) as lab_nodes:
         yield lab_nodes
 
 
 @pytest.fixture
 def single_node(tmp_path: Path) -> Iterator[Node]:
     """Yield the only node of a single-node lab."""
-    with lab(1) as machine, running(machine, tmp_path) as lab_nodes:
+    with lab(1) as machine, running_nodes(machine, tmp_path) as lab_nodes:
         yield lab_nodes[0]
 
 
@@ -74,22 +74,22 @@ def test_restart_changes_nothing_and_interrupts_nothing(nodes: list[Node]) -> No
     first = node1.attach("t1", link("net-a", "10.0.1.11"))
     second = node2.attach("t2", link("net-a", "10.0.1.12"))
     cookies = [node1.tasks["t1"]]
-    do(node1.links.ensure_ingress(TaskLink("net-a", "10.0.1.250", 24, HOST_INGRESS)))
+    run_sync(node1.links.ensure_ingress(TaskLink("net-a", "10.0.1.250", 24, HOST_INGRESS)))
     before = node1.sandbox()
     server = serve(second, "10.0.1.12")
     with server, dial(first, "10.0.1.12") as client, server.accept()[0] as accepted:
         exchange(client, accepted, b"before")
         node1.restart()
-        observed = do(node1.links.observe()).overlays
+        observed = run_sync(node1.links.observe()).overlays
         underlay = node1.links._parts[0].underlay
-        desired, _ = wanted_overlays(node1.networks, node1.peers, underlay, observed)
+        desired, _ = desired_overlays(node1.networks, node1.peers, underlay, observed)
         assert diff(desired, observed) == []
-        assert list(do(node1.links.attached())) == cookies
+        assert list(run_sync(node1.links.attached())) == cookies
         assert node1.differences() == ()
         assert node1.apply() == ()
-        do(node1.links.ensure_ingress(TaskLink("net-a", "10.0.1.250", 24, HOST_INGRESS)))
+        run_sync(node1.links.ensure_ingress(TaskLink("net-a", "10.0.1.250", 24, HOST_INGRESS)))
         assert (
-            do(node1.links.attach("t1", [link("net-a", "10.0.1.11")], has_egress=True))
+            run_sync(node1.links.attach("t1", [link("net-a", "10.0.1.11")], has_egress=True))
             == cookies[0]
         )
         assert node1.sandbox() == before
@@ -104,7 +104,7 @@ def test_drift_is_reported_and_repaired(nodes: list[Node], machine: Lab) -> None
     bridge = next(name for name in node1.sandbox() if name.startswith("skb-"))
     machine.command(node1.config.sandbox, "ip", "link", "delete", bridge)
     tasks = {"t1": [link("net-a", "10.0.1.11")], "t9": [link("net-a", "10.0.1.19")]}
-    problems = do(node1.links.differences(node1.plan, tasks))
+    problems = run_sync(node1.links.differences(node1.plan, tasks))
     assert "network net-a: bridge is missing" in problems
     assert "task t9: network namespace is missing" in problems
     assert node1.apply() == ()
@@ -118,7 +118,7 @@ def test_egress_is_repaired(single_node: Node) -> None:
     assert host is not None
     single_node.lab.command(host, "ip", "link", "delete", "skep-gw")
     assert single_node.differences() == ("networks: interface skep-gw is missing on this node",)
-    do(single_node.links.repair_egress())
+    run_sync(single_node.links.repair_egress())
     assert single_node.differences() == ()
     assert ping(path, single_node.links.gateway.address) is not None
 
@@ -130,11 +130,11 @@ def test_detached_task_is_cleaned_up(single_node: Node, tmp_path: Path) -> None:
     path = single_node.attach("t1", *links)
     assert interfaces(path) == {"lo", "eth0", "eth1", "gw0"}
     with serve(path, "10.0.1.11"):  # the socket keeps the namespace alive
-        do(single_node.links.detach("t1"))
+        run_sync(single_node.links.detach("t1"))
         assert single_node.sandbox() - baseline == {GATEWAY_BRIDGE, "skg-host"}
         assert not path.exists()
         assert not [line for line in mounts_below(tmp_path) if "netns" in line]
-        do(single_node.links.detach("t1"))
+        run_sync(single_node.links.detach("t1"))
         # Its addresses and names can be reused immediately.
         new_path = single_node.attach("t1", *links)
         assert ping(new_path, "10.0.1.11") is not None
@@ -153,7 +153,7 @@ def test_concurrent_detaches_with_an_interleaved_attach(single_node: Node) -> No
             *(single_node.links.detach(f"t{number}") for number in range(10)),
         )
 
-    do(detach_all())
+    run_sync(detach_all())
     assert single_node.sandbox() == baseline
     assert single_node.config.task_ids() == []
 
@@ -164,7 +164,7 @@ def test_recreated_network_reconnects_its_tasks(single_node: Node) -> None:
     single_node.attach("t2", link("net-a", "10.0.1.12"))
     single_node.networks = []
     assert single_node.apply() == ()
-    assert ping(first, "10.0.1.12", within_s=NO_ANSWER_S) is None
+    assert ping(first, "10.0.1.12", timeout_s=NO_RESPONSE_TIMEOUT_S) is None
     single_node.networks = [A]
     assert single_node.apply() == ()
     assert ping(first, "10.0.1.12") is not None
@@ -179,12 +179,12 @@ def test_underlay_and_network_changes_are_applied(single_node: Node) -> None:
     )
     assert "network net-a: bridge should be up with MTU 1350" in single_node.differences()
     assert single_node.apply() == ()
-    overlay = do(single_node.links.observe()).overlays["net-a"]
+    overlay = run_sync(single_node.links.observe()).overlays["net-a"]
     assert overlay.bridge == Bridge(1350)
     assert overlay.vxlan == Vxlan(4097, single_node.address, 4789, 1350)
     single_node.networks = [replace(A, vni=4099), B]
     assert single_node.apply() == ()
-    overlay = do(single_node.links.observe()).overlays["net-a"]
+    overlay = run_sync(single_node.links.observe()).overlays["net-a"]
     assert overlay.bridge == Bridge(1350)
     assert overlay.vxlan == Vxlan(4099, single_node.address, 4789, 1350)
 
@@ -192,7 +192,7 @@ def test_underlay_and_network_changes_are_applied(single_node: Node) -> None:
 def test_no_thread_is_left_in_another_namespace(single_node: Node) -> None:
     connect([single_node], [A], {})
     single_node.attach("t1", link("net-a", "10.0.1.11"))
-    do(single_node.links.observe())
+    run_sync(single_node.links.observe())
     assert single_node.config.namespace is not None
     allowed = {os.stat(path).st_ino for path in (netns.OWN, single_node.config.namespace)}
 
@@ -235,7 +235,7 @@ def test_undetected_drift_is_revealed_by_a_failure_and_repaired(single_node: Nod
     (problem,) = single_node.apply()
     assert problem.startswith("network net-a: 10.0.1.12 should be forwarded to 10.200.0.2: ")
     assert single_node.apply() == ()
-    observed = do(single_node.links.observe()).overlays["net-a"]
+    observed = run_sync(single_node.links.observe()).overlays["net-a"]
     assert observed.peers == {"10.0.1.12": "10.200.0.2"}
     assert observed.bridge is not None
 
@@ -258,7 +258,7 @@ def test_partially_created_tasks_are_completed_or_removed(single_node: Node, lef
         assert single_node.apply() == ()
 
     create_partially()
-    do(single_node.links.detach("t1"))
+    run_sync(single_node.links.detach("t1"))
     assert single_node.sandbox() == baseline
     assert single_node.config.task_ids() == []
     create_partially()
@@ -279,11 +279,11 @@ def test_clean_removes_only_the_nodes_own_resources(
     machine.command(host, "ip", "link", "add", "foreign0", "type", "bridge")
     path = node1.attach("t1", link("net-a", "10.0.1.11"))
     node2.attach("t2", link("net-a", "10.0.1.12"))
-    do(node1.links.ensure_ingress(TaskLink("net-a", "10.0.1.250", 24, HOST_INGRESS)))
+    run_sync(node1.links.ensure_ingress(TaskLink("net-a", "10.0.1.250", 24, HOST_INGRESS)))
     assert {"skep-ing", "skep-gw"} <= node1.interfaces()
     node2_interfaces = node2.sandbox()
     sleeper = machine.start(path, "sleep", "100")
-    do(node1.links.close())
+    run_sync(node1.links.close())
     # Now only the process in the namespace keeps it alive.
     netns.remove(path)
     clean_links(node1.config)
@@ -307,10 +307,10 @@ def test_invalid_settings_are_reported_and_affect_nothing_else(single_node: Node
         "network net-b",
         "network net-c",
     ]
-    observed = do(single_node.links.observe())
+    observed = run_sync(single_node.links.observe())
     assert sorted(observed.overlays) == ["net-a", "net-b"]
     assert observed.overlays["net-b"].peers == {"10.0.1.12": "10.200.0.2"}
-    assert observed.overlays["net-a"].loose == ()
+    assert observed.overlays["net-a"].detached_ports == ()
     assert ping(path, "10.0.1.11") is not None
     with pytest.raises(Retryable, match="net-c is not set up"):
         single_node.attach("t2", link("net-c", "10.0.1.11"))
@@ -342,7 +342,9 @@ def test_kernel_failure_is_reported_and_retried(single_node: Node) -> None:
     (problem,) = single_node.apply()
     assert problem.startswith("network net-a: VXLAN device for VNI 4097")
     assert "exists" in problem
-    assert do(single_node.links.observe()).overlays["net-b"].vxlan is not None
+    assert run_sync(single_node.links.observe()).overlays["net-b"].vxlan is not None
     single_node.lab.command(host, "ip", "link", "delete", "theirs")
     assert single_node.apply() == ()
-    assert do(single_node.links.observe()).overlays["net-a"].peers == {"10.0.1.12": "10.200.0.2"}
+    assert run_sync(single_node.links.observe()).overlays["net-a"].peers == {
+        "10.0.1.12": "10.200.0.2"
+    }

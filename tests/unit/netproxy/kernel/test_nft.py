@@ -10,12 +10,12 @@ import pytest
 from skep.errors import Rejected
 from skep.netproxy.kernel.nft.adapters.map_type import map_type
 from skep.netproxy.kernel.nft.adapters.nft import Nft, NftFailed
-from skep.netproxy.kernel.vips.adapters.nft_vips import supported
+from skep.netproxy.kernel.vips.adapters.nft_vips import unsupported_reason
 from skep.netproxy.kernel.vips.core import nft_table
 from skep.netproxy.linux.netns import run_each, run_in_new, run_inside
 from tests.support.netns import needs_namespaces
 
-SKIP_REASON = supported() or ""
+SKIP_REASON = unsupported_reason() or ""
 pytestmark = [
     needs_namespaces(),
     pytest.mark.skipif(bool(SKIP_REASON), reason=SKIP_REASON),

@@ -11,8 +11,8 @@ from hypothesis import strategies as st
 from skep.domain.base import NetworkId, NodeId, ServiceId, TaskId, replace
 from skep.domain.messages.endpoints import (
     Endpoint,
+    NetworkAttachment,
     NetworkEntry,
-    NetworkPlace,
     NodeEntry,
     ServiceEndpoints,
 )
@@ -21,11 +21,11 @@ from skep.domain.spec.service import Port, PortMode, Protocol, ProxyProtocol
 from skep.errors import Retryable
 from skep.netproxy.core.snapshot import ClusterSnapshot
 from skep.netproxy.kernel.core.plan import KernelPlan, Planner
-from skep.netproxy.kernel.core.subnets import check_apart
+from skep.netproxy.kernel.core.subnets import check_no_overlap
 from skep.netproxy.kernel.ingress.core.return_routes import SourceRoute
 from skep.netproxy.kernel.ingress.core.table import IngressPort
 from skep.netproxy.kernel.links.core.overlays import Peer
-from skep.netproxy.kernel.wireguard.core import Tunnel, TunnelPeer, text_of
+from skep.netproxy.kernel.wireguard.core import Tunnel, TunnelPeer, encode_key
 
 HERE, THERE = NodeId("here"), NodeId("there")
 APP, INGRESS = NetworkId("app"), NetworkId("ingress")
@@ -75,7 +75,7 @@ WEB = ServiceEndpoints(
     name="web",
     ports=(Port(target=80, published=8080),),
     endpoints=(task(11, HERE), task(12, THERE)),
-    networks=(NetworkPlace(network_id=APP),),
+    networks=(NetworkAttachment(network_id=APP),),
     vips=(Vip(network_id=APP, index=1, address="10.0.1.2"),),
 )
 
@@ -284,19 +284,19 @@ def test_node_with_out_of_range_ingress_address_is_omitted() -> None:
 
 
 def test_network_overlapping_node_addresses_is_reported() -> None:
-    check_apart(NETWORKS.values(), "172.29.0.0/16", "192.0.2.2")
+    check_no_overlap(NETWORKS.values(), "172.29.0.0/16", "192.0.2.2")
     with pytest.raises(Retryable, match=r"network app .* contains this node's address 10\.0\.1\.9"):
-        check_apart(NETWORKS.values(), "172.29.0.0/16", "10.0.1.9")
+        check_no_overlap(NETWORKS.values(), "172.29.0.0/16", "10.0.1.9")
     with pytest.raises(Retryable, match=r"network app .* overlaps with .* 10\.0\.0\.0/8"):
-        check_apart(NETWORKS.values(), "10.0.0.0/8", "192.0.2.2")
+        check_no_overlap(NETWORKS.values(), "10.0.0.0/8", "192.0.2.2")
 
 
 # -------------------------------------------------------------------------------- encryption
 
 OWN_KEY, THEIR_KEY = bytes([1]) * 32, bytes([2]) * 32
 KEYED = {
-    HERE: replace(NODES[HERE], wireguard_key=text_of(OWN_KEY)),
-    THERE: replace(NODES[THERE], wireguard_key=text_of(THEIR_KEY), name="n3"),
+    HERE: replace(NODES[HERE], wireguard_key=encode_key(OWN_KEY)),
+    THERE: replace(NODES[THERE], wireguard_key=encode_key(THEIR_KEY), name="n3"),
 }
 REMOTE_TASK = Endpoint(
     task_id=TaskId("t12"),
@@ -309,7 +309,7 @@ REMOTE_TASK = Endpoint(
 )
 
 
-def secret_plan(
+def encrypted_plan(
     nodes: Mapping[NodeId, NodeEntry] = KEYED, *, here: NetworkId = SECRET.network_id
 ) -> KernelPlan:
     vault = replace(WEB, service_id=ServiceId("vault"), name="vault", ports=(), vips=())
@@ -321,7 +321,7 @@ def secret_plan(
 
 
 def test_encrypted_network_is_reached_through_the_tunnel() -> None:
-    result = secret_plan()
+    result = encrypted_plan()
     assert result.problems == ()
     assert result.networks[2] == SECRET
     # Its peers use tunnel addresses, while other networks keep using node addresses.
@@ -332,14 +332,14 @@ def test_encrypted_network_is_reached_through_the_tunnel() -> None:
 
 
 def test_tunnel_exists_only_with_an_encrypted_network() -> None:
-    assert secret_plan(here=APP).tunnel is None
+    assert encrypted_plan(here=APP).tunnel is None
     no_address = {**KEYED, HERE: replace(KEYED[HERE], ingress_address="")}
-    assert secret_plan(no_address).tunnel is None
+    assert encrypted_plan(no_address).tunnel is None
 
 
 @pytest.mark.parametrize("missing_field", ["wireguard_key", "ingress_address"])
 def test_node_without_key_is_never_reached_in_plaintext(missing_field: str) -> None:
-    result = secret_plan({**KEYED, THERE: replace(KEYED[THERE], **{missing_field: ""})})
+    result = encrypted_plan({**KEYED, THERE: replace(KEYED[THERE], **{missing_field: ""})})
     assert result.peers["secret"] == ()
     assert result.peers["app"] == (Peer("10.0.1.12", "192.0.2.3"),)
     assert result.tunnel == Tunnel("10.255.0.2", 16, {})
@@ -358,7 +358,7 @@ def test_node_without_key_is_never_reached_in_plaintext(missing_field: str) -> N
     ],
 )
 def test_node_with_invalid_address_is_omitted_and_reported(changes: dict[str, str]) -> None:
-    result = secret_plan({**KEYED, THERE: replace(KEYED[THERE], **changes)})
+    result = encrypted_plan({**KEYED, THERE: replace(KEYED[THERE], **changes)})
     assert result.tunnel == Tunnel("10.255.0.2", 16, {})
     (problem,) = (text for text in result.problems if "not an IPv4 address" in text)
     assert problem.startswith("encrypted networks: node n3 is unreachable: ")
@@ -383,15 +383,15 @@ def test_invalid_keys_are_reported(
 ) -> None:
     keys = {HERE: local_key, THERE: remote_key}
     nodes = {
-        node_id: replace(KEYED[node_id], wireguard_key="" if key is None else text_of(key))
+        node_id: replace(KEYED[node_id], wireguard_key="" if key is None else encode_key(key))
         for node_id, key in keys.items()
     }
-    assert any(problem in text for text in secret_plan(nodes).problems)
+    assert any(problem in text for text in encrypted_plan(nodes).problems)
 
 
 def test_two_nodes_with_the_same_key_are_reported() -> None:
     twin = replace(KEYED[THERE], node_id=NodeId("twin"), name="n4", ingress_address="10.255.0.4")
-    result = secret_plan({**KEYED, twin.node_id: twin})
+    result = encrypted_plan({**KEYED, twin.node_id: twin})
     assert any(
         "node n4 is unreachable because it has the same WireGuard key as n3" in text
         for text in result.problems

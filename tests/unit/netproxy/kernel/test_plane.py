@@ -50,7 +50,9 @@ from tests.unit.netproxy.kernel.test_plan_core import (
 )
 
 pytestmark = [pytest.mark.process, needs_namespaces()]
-needs_bpf = pytest.mark.skipif(bpf_vips.supported() is not None, reason=f"{bpf_vips.supported()}")
+needs_bpf = pytest.mark.skipif(
+    bpf_vips.unsupported_reason() is not None, reason=f"{bpf_vips.unsupported_reason()}"
+)
 
 VIP, PORT, PUBLISHED = "10.0.1.2", 80, 8080
 BACKENDS = ("10.0.1.11", "10.0.1.12")
@@ -83,8 +85,8 @@ class Node:
     def __init__(self, machine: Lab, directory: Path) -> None:
         self.machine = machine
         self.name = f"{machine.name}-n1"
-        self.config = NodeConfig(self.name, machine.address("n1"), folder=directory / "run")
-        self.folder = directory
+        self.config = NodeConfig(self.name, machine.address("n1"), directory=directory / "run")
+        self.directory = directory
         self.snapshot = _snapshot(machine, WEB)
         self.servers: list[Task] = []
         self.clients: list[Task] = []
@@ -95,12 +97,12 @@ class Node:
 
         self.machine.run("n1", lambda: asyncio.run(asyncio.wait_for(scenario(), DEADLINE_S)))
 
-    async def plane(self, mode: str, *, counts_traffic: bool = False) -> KernelPlane:
-        disk = RealDisk(self.folder / "disk")
+    async def open_plane(self, mode: str, *, counts_traffic: bool = False) -> KernelPlane:
+        disk = RealDisk(self.directory / "disk")
         env: Env = real_env(self.name, GrpcTransport(), disk)
         disk.close()
         plane = KernelPlane(env, self.config, HERE, cast(Relay, _NoRelay()))
-        await plane.open(mode, counts_traffic=counts_traffic)
+        await plane.open(mode, count_traffic=counts_traffic)
         return plane
 
     async def apply(self, plane: KernelPlane, *services: ServiceEndpoints) -> None:
@@ -125,7 +127,7 @@ class Node:
         for number in numbers:
             self.servers.append(self._start(number, None))
             addresses = (f"10.0.1.{number}", f"10.255.1.{number}")
-            self.servers[-1].do("serve", addresses, PORT)
+            self.servers[-1].call("serve", addresses, PORT)
 
     def client(self, number: int, *, is_in_cgroup: bool) -> Task:
         self.clients.append(self._start(number, self.cgroup if is_in_cgroup else None))
@@ -135,7 +137,7 @@ class Node:
         # The path is relative to the directory of named namespaces.
         return Task(f"../..{self.path(number)}", directory)
 
-    def end(self) -> None:
+    def close(self) -> None:
         for process in (*self.clients, *self.servers):
             process.close()
         assert self.machine.run("n1", lambda: asyncio.run(clean(self.config))) == ()
@@ -172,7 +174,7 @@ def node(tmp_path: Path) -> Iterator[Node]:
         try:
             yield test_node
         finally:
-            test_node.end()
+            test_node.close()
 
 
 @contextlib.contextmanager
@@ -187,7 +189,7 @@ def connecting(client: Task, address: str) -> Iterator[Callable[[], None]]:
 
     def connect() -> None:
         while not stop.is_set() and not failures:
-            results = client.do("loop", address, PORT, 10)
+            results = client.call("loop", address, PORT, 10)
             failures.extend(server for *_, server in results if server not in BACKENDS)
             count[0] += len(results)
 
@@ -209,10 +211,10 @@ def connecting(client: Task, address: str) -> Iterator[Callable[[], None]]:
     assert failures == []
 
 
-def answers(client: Task, address: str, times: int = 8) -> set[str]:
+def responders(client: Task, address: str, times: int = 8) -> set[str]:
     return {
         result if isinstance(result, str) else result[0]
-        for result in client.do("connect", address, PORT, times)
+        for result in client.call("connect", address, PORT, times)
     }
 
 
@@ -222,16 +224,16 @@ MODES = [pytest.param("bpf", marks=needs_bpf), "nft"]
 @pytest.mark.parametrize("mode", MODES)
 def test_restart_does_not_disrupt_tasks_that_are_not_reattached_yet(node: Node, mode: str) -> None:
     async def scenario() -> None:
-        plane = await node.plane(mode)
+        plane = await node.open_plane(mode)
         await node.apply(plane)
         await node.attach(plane, 11, 12)
         await node.apply(plane)
         node.serve(11, 12)
         client = node.client(12, is_in_cgroup=mode == "bpf")
-        assert answers(client, VIP) == set(BACKENDS)
+        assert responders(client, VIP) == set(BACKENDS)
         with connecting(client, VIP) as wait_for_more:
             await plane.close(0)
-            new_plane = await node.plane(mode)
+            new_plane = await node.open_plane(mode)
             tasks = frozenset((TaskId("t11"), TaskId("t12")))
             node.snapshot = dataclasses.replace(node.snapshot, tasks=tasks)
             # First attach a task without networks, then a task other than the client.
@@ -242,7 +244,7 @@ def test_restart_does_not_disrupt_tasks_that_are_not_reattached_yet(node: Node, 
             await asyncio.to_thread(wait_for_more)
             await node.attach(new_plane, 11)
             await asyncio.to_thread(wait_for_more)
-            assert _published(node) in {b"10.255.1.11", b"10.255.1.12"}
+            assert _published_port_responder(node) in {b"10.255.1.11", b"10.255.1.12"}
             await node.attach(new_plane, 12)
             await node.apply(new_plane)
             await asyncio.to_thread(wait_for_more)
@@ -267,7 +269,7 @@ def test_running_tasks_reach_subnets_added_to_their_networks(node: Node, mode: s
     far = replace(WEB, service_id=ServiceId("far"), name="far", endpoints=(late,), vips=vips)
 
     async def scenario() -> None:
-        plane = await node.plane(mode)
+        plane = await node.open_plane(mode)
         await node.apply(plane)
         await node.attach(plane, 11, 12)
         await node.apply(plane)
@@ -285,10 +287,10 @@ def test_running_tasks_reach_subnets_added_to_their_networks(node: Node, mode: s
             await node.apply(plane)
         server = node.client(50, is_in_cgroup=mode == "bpf")
         node.servers.append(node.client(50, is_in_cgroup=False))
-        node.servers[-1].do("serve", ("10.9.16.50", "10.8.0.50"), PORT)
-        assert answers(client, "10.9.16.2") == {"10.9.16.50"}
-        assert answers(server, VIP) == set(BACKENDS)
-        assert _published(node) == b"10.8.0.50"
+        node.servers[-1].call("serve", ("10.9.16.50", "10.8.0.50"), PORT)
+        assert responders(client, "10.9.16.2") == {"10.9.16.50"}
+        assert responders(server, VIP) == set(BACKENDS)
+        assert _published_port_responder(node) == b"10.8.0.50"
         assert await plane.differences() == ()
         await plane.close(0)
 
@@ -297,7 +299,7 @@ def test_running_tasks_reach_subnets_added_to_their_networks(node: Node, mode: s
 
 def test_task_on_encrypted_network_waits_for_encryption_support(node: Node) -> None:
     async def scenario() -> None:
-        plane = await node.plane("nft")
+        plane = await node.open_plane("nft")
         node.snapshot = dataclasses.replace(
             node.snapshot, networks={**NETWORKS, SECRET.network_id: SECRET}
         )
@@ -313,7 +315,7 @@ def test_task_on_encrypted_network_waits_for_encryption_support(node: Node) -> N
     node.run(scenario)
 
 
-def _published(node: Node) -> bytes:
+def _published_port_responder(node: Node) -> bytes:
     """Return the address of the task that responds on the node's published port."""
 
     def ask() -> bytes:
@@ -328,13 +330,13 @@ def _published(node: Node) -> bytes:
 def test_modes_are_switched_without_a_gap(node: Node) -> None:
     async def restarted(plane: KernelPlane, mode: str, *numbers: int) -> KernelPlane:
         await plane.close(0)
-        new_plane = await node.plane(mode)
+        new_plane = await node.open_plane(mode)
         await node.attach(new_plane, *numbers)
         await node.apply(new_plane)
         return new_plane
 
     async def scenario() -> None:
-        plane = await node.plane("bpf")
+        plane = await node.open_plane("bpf")
         await node.apply(plane)
         await node.attach(plane, 11, 12)
         await node.apply(plane)
@@ -343,7 +345,7 @@ def test_modes_are_switched_without_a_gap(node: Node) -> None:
         with connecting(first, VIP) as wait_for_more:
             plane = await restarted(plane, "nft", 11, 12)
             await asyncio.to_thread(wait_for_more)
-            assert f"cgroup {node.cgroup} (0 BPF programs)" in cleanup.look(node.config)
+            assert f"cgroup {node.cgroup} (0 BPF programs)" in cleanup.list_resources(node.config)
             # A task started in nft mode is not in the cgroup, and never will be.
             await node.attach(plane, 13)
             await node.apply(plane)
@@ -361,17 +363,17 @@ def test_modes_are_switched_without_a_gap(node: Node) -> None:
                 )
                 await node.apply(plane, WEB, other)
                 in_cgroup = node.client(12, is_in_cgroup=True)
-                assert answers(in_cgroup, OTHER) == set(BACKENDS)
+                assert responders(in_cgroup, OTHER) == set(BACKENDS)
                 outside = node.client(13, is_in_cgroup=False)
-                assert answers(outside, OTHER) == set(BACKENDS)
+                assert responders(outside, OTHER) == set(BACKENDS)
         await node.attach(plane, 14)
         await node.apply(plane)
         third = node.client(14, is_in_cgroup=True)
-        assert answers(third, VIP) == set(BACKENDS)
+        assert responders(third, VIP) == set(BACKENDS)
         assert _tables(node, 14) == set()
         assert _tables(node, 13) != set()
         plane = await restarted(plane, "nft", 11, 12, 13, 14)
-        assert answers(third, VIP) == set(BACKENDS)
+        assert responders(third, VIP) == set(BACKENDS)
         await plane.close(0)
 
     node.run(scenario)
@@ -388,7 +390,7 @@ def test_published_udp_server_can_send_queries_from_its_own_port(node: Node) -> 
     """DNS servers do this. The queries leave through the ingress network, as responses do."""
 
     async def scenario() -> None:
-        plane = await node.plane("nft")
+        plane = await node.open_plane("nft")
         port = Port(target=53, published=5353, protocol=Protocol.UDP)
         await node.apply(plane, replace(WEB, ports=(port,), endpoints=(task(11, HERE),)))
         await node.attach(plane, 11)
@@ -416,7 +418,7 @@ def test_published_udp_server_can_send_queries_from_its_own_port(node: Node) -> 
 
 def test_published_port_gives_internal_networks_no_egress(node: Node) -> None:
     async def scenario() -> None:
-        plane = await node.plane("nft")
+        plane = await node.open_plane("nft")
         await node.apply(plane)
         networks = {**NETWORKS, APP: replace(NETWORKS[APP], is_internal=True)}
         previous = node.snapshot
@@ -427,7 +429,7 @@ def test_published_port_gives_internal_networks_no_egress(node: Node) -> None:
         await node.attach(plane, 11, 12)
         await node.apply(plane)
         node.serve(11, 12)
-        assert _published(node) in {b"10.255.1.11", b"10.255.1.12"}
+        assert _published_port_responder(node) in {b"10.255.1.11", b"10.255.1.12"}
         with node.machine.run(
             "n2", socket.create_server, (node.machine.address("n2"), 0)
         ) as remote:
@@ -447,7 +449,7 @@ def test_subnet_of_one_network_does_not_block_egress_from_another(node: Node) ->
     """Deployers choose subnets, and one may contain a server that other tasks need."""
 
     async def scenario() -> None:
-        plane = await node.plane("nft")
+        plane = await node.open_plane("nft")
         await node.apply(plane)
         remote_address = node.machine.address("n2")
         overlapping = replace(SECRET, subnet=f"{remote_address}/31", is_encrypted=False)
@@ -480,7 +482,7 @@ def _datagram_socket(host: str, port: int) -> socket.socket:
 @needs_bpf
 def test_counters_are_reported_by_service(node: Node) -> None:
     async def scenario() -> None:
-        plane = await node.plane("bpf", counts_traffic=True)
+        plane = await node.open_plane("bpf", counts_traffic=True)
         await node.apply(plane)
         await node.attach(plane, 11, 12)
         empty = replace(
@@ -498,10 +500,10 @@ def test_counters_are_reported_by_service(node: Node) -> None:
         client = node.client(12, is_in_cgroup=True)
         before = plane.stats()
         assert before.vips["web"].connections == before.vips["empty"].refused == 0
-        assert answers(client, VIP, 5) <= set(BACKENDS)
-        assert answers(client, OTHER, 3) == {"ConnectionRefusedError"}
-        assert _published(node)
-        stats = await asyncio.to_thread(_told, plane, 5)
+        assert responders(client, VIP, 5) <= set(BACKENDS)
+        assert responders(client, OTHER, 3) == {"ConnectionRefusedError"}
+        assert _published_port_responder(node)
+        stats = await asyncio.to_thread(_wait_for_stats, plane, 5)
         assert stats.vips["web"].connections == 5
         assert stats.vips["empty"].refused == 3
         traffic = stats.traffic["web"]
@@ -521,7 +523,7 @@ def test_counters_are_reported_by_service(node: Node) -> None:
     node.run(scenario)
 
 
-def _told(plane: KernelPlane, closed: int) -> Stats:
+def _wait_for_stats(plane: KernelPlane, closed: int) -> Stats:
     """Return the counters once the kernel has seen `closed` connections close."""
     deadline = time.monotonic() + DEADLINE_S
     while True:
@@ -534,20 +536,20 @@ def _told(plane: KernelPlane, closed: int) -> Stats:
 
 def test_only_one_netproxy_runs_per_node(node: Node) -> None:
     async def scenario() -> None:
-        plane = await node.plane("auto")
+        plane = await node.open_plane("auto")
         with pytest.raises(
             Rejected, match=f"another netproxy for node {node.name} is already running"
         ):
-            await node.plane("auto")
+            await node.open_plane("auto")
         await plane.close(0)
-        await (await node.plane("auto")).close(0)
+        await (await node.open_plane("auto")).close(0)
 
     node.run(scenario)
 
 
 def test_nft_mode_disables_per_destination_tcp_timestamp_offsets(node: Node) -> None:
     async def scenario() -> None:
-        plane = await node.plane("nft")
+        plane = await node.open_plane("nft")
         await node.apply(plane)
         await node.attach(plane, 11)
         await node.apply(plane)
@@ -564,12 +566,12 @@ def test_partially_created_sandbox_is_completed(node: Node) -> None:
         node.config.tasks.mkdir(parents=True)
         node.config.sandbox.touch()
         node.path(11).touch()
-        plane = await node.plane("nft")
+        plane = await node.open_plane("nft")
         await node.apply(plane)
         await node.attach(plane, 11, 12)
         await node.apply(plane)
         node.serve(11, 12)
-        assert answers(node.client(12, is_in_cgroup=False), VIP) == set(BACKENDS)
+        assert responders(node.client(12, is_in_cgroup=False), VIP) == set(BACKENDS)
         assert await plane.differences() == ()
         await plane.close(0)
 
@@ -583,16 +585,19 @@ def test_missing_library_is_reported_before_anything_is_created(
 
     async def scenario() -> None:
         with pytest.raises(Rejected, match="apt-get install libnftables1"):
-            await node.plane("auto")
+            await node.open_plane("auto")
         assert not node.config.home.exists()
 
     node.run(scenario)
 
 
 def test_reason_for_not_using_bpf_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(bpf_vips, "supported", lambda: "this kernel is too old")
+    monkeypatch.setattr(bpf_vips, "unsupported_reason", lambda: "this kernel is too old")
     chosen = vipmodes.choose("skt-x", "auto")
-    assert (chosen.name, chosen.hindrance) == ("nft", "BPF unavailable: this kernel is too old")
-    assert vipmodes.choose("skt-x", "nft").hindrance is None
+    assert (chosen.name, chosen.fallback_reason) == (
+        "nft",
+        "BPF unavailable: this kernel is too old",
+    )
+    assert vipmodes.choose("skt-x", "nft").fallback_reason is None
     with pytest.raises(Rejected, match="too old; use --vip nft instead"):
         vipmodes.choose("skt-x", "bpf")

@@ -62,7 +62,7 @@ def test_sandbox_without_its_file_stays_open_until_next_start(
     kernel: Kernel, tmp_path: Path
 ) -> None:
     """A namespace is destroyed when its last holder closes, taking all task networks with it."""
-    config = NodeConfig("n1", "192.0.2.1", folder=tmp_path)
+    config = NodeConfig("n1", "192.0.2.1", directory=tmp_path)
     node_sandbox = Sandbox(config)
     node_sandbox.read()
     assert [sock.is_open for sock in kernel.opened] == [False, True]
@@ -81,12 +81,12 @@ def test_uncertain_sandbox_is_reread_for_task_without_networks(
 ) -> None:
     """In the kernel data plane every task has a namespace, even if it only has egress."""
     monkeypatch.setattr(netns, "run_in_new", lambda *_: pytest.fail("the sandbox was not read"))
-    node_sandbox = Sandbox(NodeConfig("n1", "192.0.2.1", folder=tmp_path))
+    node_sandbox = Sandbox(NodeConfig("n1", "192.0.2.1", directory=tmp_path))
     node_sandbox.invalidate()
     kernel.has_file = False
     with pytest.raises(OSError, match="is no longer a network namespace"):
         Tasks(node_sandbox, cast("Egress", None)).attach(
-            "t1", [], has_egress=True, takes_any_source=False
+            "t1", [], has_egress=True, allow_any_source=False
         )
 
 

@@ -8,7 +8,12 @@ from skep.domain.base import NetworkId, replace
 from skep.domain.messages.endpoints import NetworkEntry
 from skep.domain.rows.objects import Attachment
 from skep.errors import Retryable
-from skep.netproxy.kernel.core.subnets import common_prefix, have_grown, link_to, number_on
+from skep.netproxy.kernel.core.subnets import (
+    address_offset,
+    common_prefix,
+    has_new_subnets,
+    link_to,
+)
 from skep.netproxy.kernel.links.core.overlays import TaskLink
 
 SMALL = NetworkEntry(network_id=NetworkId("n"), name="app", vni=1, subnet="10.0.1.0/24")
@@ -27,9 +32,9 @@ def test_address_is_in_one_subnet_and_has_routes_to_the_others() -> None:
 
 
 def test_nodes_keep_their_numbers_when_the_ingress_network_grows() -> None:
-    assert number_on(SMALL, "10.0.1.7") == number_on(GROWN, "10.0.1.7") == 7
-    assert number_on(GROWN, "10.0.16.7") == 256 + 7
-    assert number_on(SMALL, "10.0.16.7") == 0
+    assert address_offset(SMALL, "10.0.1.7") == address_offset(GROWN, "10.0.1.7") == 7
+    assert address_offset(GROWN, "10.0.16.7") == 256 + 7
+    assert address_offset(SMALL, "10.0.16.7") == 0
 
 
 def test_the_tunnel_reaches_the_nodes_in_all_subnets() -> None:
@@ -40,5 +45,5 @@ def test_the_tunnel_reaches_the_nodes_in_all_subnets() -> None:
 def test_removed_network_does_not_count_as_grown() -> None:
     links = (link_to(SMALL, "10.0.1.7", "eth0"),)
     attachments = [Attachment(network_id=SMALL.network_id, address="10.0.1.7")]
-    assert have_grown(links, attachments, {SMALL.network_id: GROWN})
-    assert not have_grown(links, attachments, {})
+    assert has_new_subnets(links, attachments, {SMALL.network_id: GROWN})
+    assert not has_new_subnets(links, attachments, {})

@@ -12,10 +12,10 @@ from hypothesis import strategies as st
 from skep.errors import Rejected, Retryable
 from skep.netproxy.kernel.bpf.adapters.cgroup import PROGRAM_NAME
 from skep.netproxy.kernel.vips.core import maps, programs
-from skep.netproxy.kernel.vips.core.maps import Entry, Held, Writes
+from skep.netproxy.kernel.vips.core.maps import Entry, MapContents, Writes
 from skep.netproxy.kernel.vips.core.programs import Kind
 from skep.netproxy.kernel.vips.core.scopes import Networks
-from skep.netproxy.kernel.vips.core.slots import REST_NS, Slots
+from skep.netproxy.kernel.vips.core.slots import GRACE_PERIOD_NS, SlotAllocator
 
 WEB, API = maps.parse_key(7, "10.0.1.2"), maps.parse_key(7, "10.0.1.3")
 ONE, TWO, THREE = (bytes((10, 0, 1, last)) for last in (21, 22, 23))
@@ -25,35 +25,35 @@ ONE, TWO, THREE = (bytes((10, 0, 1, last)) for last in (21, 22, 23))
 
 
 def test_released_slots_cool_down_before_reuse() -> None:
-    slots = Slots(4)
-    assert slots.take(2, 0) == 0
-    assert slots.take(2, 0) == 2
-    slots.give(0, 2, 100)
+    slots = SlotAllocator(4)
+    assert slots.allocate(2, 0) == 0
+    assert slots.allocate(2, 0) == 2
+    slots.release(0, 2, 100)
     with pytest.raises(
         Retryable, match=r"cannot allocate 1 contiguous slots in the backend table \(0 free, 2 more"
     ):
-        slots.take(1, 99 + REST_NS)
-    assert slots.take(2, 100 + REST_NS) == 0
+        slots.allocate(1, 99 + GRACE_PERIOD_NS)
+    assert slots.allocate(2, 100 + GRACE_PERIOD_NS) == 0
 
 
 def test_adjacent_free_slots_are_merged() -> None:
-    slots = Slots(6, used=[(0, 2), (2, 2), (4, 2)])
+    slots = SlotAllocator(6, used=[(0, 2), (2, 2), (4, 2)])
     for first in (0, 4, 2):
-        slots.give(first, 2, 0)
-    assert slots.take(6, REST_NS) == 0
+        slots.release(first, 2, 0)
+    assert slots.allocate(6, GRACE_PERIOD_NS) == 0
 
 
 @given(st.lists(st.integers(0, 9), max_size=60))
 def test_no_slot_is_allocated_twice(draws: list[int]) -> None:
-    slots, allocated, now = Slots(40), list[tuple[int, int]](), 0
+    slots, allocated, now = SlotAllocator(40), list[tuple[int, int]](), 0
     for draw in draws:
-        now += REST_NS // 3
+        now += GRACE_PERIOD_NS // 3
         if draw < 3 and allocated:
             first, count = allocated.pop(draw % len(allocated))
-            slots.give(first, count, now)
+            slots.release(first, count, now)
         else:
             try:
-                first = slots.take(draw, now)
+                first = slots.allocate(draw, now)
             except Retryable:
                 continue
             new_slots = set(range(first, first + draw))
@@ -121,14 +121,14 @@ class Kernel:
     def services(self) -> dict[bytes, bytes]:
         return self.maps["skep_services"]
 
-    def held(self) -> Held:
+    def held(self) -> MapContents:
         entries = {}
         for key, value in self.services.items():
-            (first, count), _ = maps.read_place(value)
+            (first, count), _ = maps.read_slot_range(value)
             contents = b"".join(self.slots[first + n] for n in range(count))
             entries[key] = Entry(first, count, maps.read_slots(key, contents))
         members, counters = (set(self.maps[f"skep_{name}"]) for name in ("members", "counters"))
-        return Held(entries, members, counters)
+        return MapContents(entries, members, counters)
 
     def write(self, writes: Writes, steps: int = 9) -> None:
         size = maps.SLOT_BYTES
@@ -145,7 +145,7 @@ class Kernel:
 
 
 def test_update_allocates_new_slots_and_releases_old_ones() -> None:
-    kernel, slots = Kernel(), Slots(100)
+    kernel, slots = Kernel(), SlotAllocator(100)
     kernel.write(maps.plan(kernel.held(), {WEB: (ONE, TWO)}, slots, 1))
     writes = maps.plan(kernel.held(), {WEB: (TWO, THREE)}, slots, 2)
     assert [first for first, _ in writes.slots] == [2]
@@ -154,20 +154,20 @@ def test_update_allocates_new_slots_and_releases_old_ones() -> None:
     ((added, _),) = members[2]
     assert (members[0], members[1], added) == ("skep_members", (WEB + ONE,), WEB + THREE)
     ((_, value),) = services[2]
-    assert (services[0], maps.read_place(value)) == ("skep_services", ((2, 2), 2))
+    assert (services[0], maps.read_slot_range(value)) == ("skep_services", ((2, 2), 2))
 
 
 def test_unchanged_services_are_not_written() -> None:
-    kernel, slots = Kernel(), Slots(100)
+    kernel, slots = Kernel(), SlotAllocator(100)
     desired: dict[bytes, tuple[bytes, ...] | None] = {WEB: (ONE,), API: ()}
     kernel.write(maps.plan(kernel.held(), desired, slots, 1))
     assert maps.plan(kernel.held(), desired, slots, 2) == Writes()
 
 
 def test_removed_service_leaves_no_entries() -> None:
-    kernel, slots = Kernel(), Slots(100)
+    kernel, slots = Kernel(), SlotAllocator(100)
     kernel.write(maps.plan(kernel.held(), {WEB: (ONE,), API: (TWO,)}, slots, 1))
-    desired = maps.with_gone({API: (TWO,)}, kernel.held())
+    desired = maps.with_removals({API: (TWO,)}, kernel.held())
     writes = maps.plan(kernel.held(), desired, slots, 2)
     kernel.write(writes)
     assert writes.slots_freed == ((0, 1),)
@@ -191,9 +191,11 @@ def test_pass_repairs_state_left_by_interrupted_passes(
     kernel = Kernel()
     for now, (desired, steps) in enumerate([*interrupted, (last, 9)]):
         # Start from the contents of the maps, as a new process would.
-        ranges = [maps.read_place(value)[0] for value in kernel.services.values()]
+        ranges = [maps.read_slot_range(value)[0] for value in kernel.services.values()]
         map_state = kernel.held()
-        writes = maps.plan(map_state, maps.with_gone(desired, map_state), Slots(100, ranges), now)
+        writes = maps.plan(
+            map_state, maps.with_removals(desired, map_state), SlotAllocator(100, ranges), now
+        )
         kernel.write(writes, steps)
     map_state = kernel.held()
     assert {key: entry.backends for key, entry in map_state.services.items()} == last
@@ -208,8 +210,8 @@ def test_pass_repairs_state_left_by_interrupted_passes(
 
 def test_layouts_match_map_sizes() -> None:
     specs = programs.MAPS
-    map_state = Held({}, set(), set())
-    writes = maps.plan(map_state, {WEB: (ONE,)}, Slots(10), 1)
+    map_state = MapContents({}, set(), set())
+    writes = maps.plan(map_state, {WEB: (ONE,)}, SlotAllocator(10), 1)
     assert len(writes.slots[0][1]) == maps.SLOT_BYTES == specs["skep_backends"].value_bytes
     assert len(writes.maps) == 3
     for name, _, entries in writes.maps:

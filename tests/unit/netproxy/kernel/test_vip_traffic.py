@@ -10,7 +10,7 @@ import pytest
 from skep.errors import Retryable
 from skep.netproxy.core.stats import TrafficStats
 from skep.netproxy.kernel.bpf.adapters import cgroup
-from skep.netproxy.kernel.vips.adapters.bpf_vips import supported
+from skep.netproxy.kernel.vips.adapters.bpf_vips import unsupported_reason
 from skep.netproxy.kernel.vips.adapters.traffic import open_traffic, stop_traffic
 from skep.netproxy.kernel.vips.core import programs
 from skep.netproxy.kernel.vips.core.scopes import VipKey
@@ -21,7 +21,8 @@ from tests.unit.netproxy.kernel.lab import DEADLINE_S, ELSEWHERE, PORT, SERVERS,
 pytestmark = [
     pytest.mark.process,
     pytest.mark.skipif(
-        supported() is not None, reason=f"BPF VIPs are not supported: {supported()}"
+        unsupported_reason() is not None,
+        reason=f"BPF VIPs are not supported: {unsupported_reason()}",
     ),
 ]
 
@@ -31,7 +32,7 @@ INET6 = 10
 
 @pytest.fixture
 def vips() -> Iterator[BpfNode]:
-    vips = BpfNode(node_name(), counts_traffic=True)
+    vips = BpfNode(node_name(), count_traffic=True)
     yield vips
     vips.clean()
 
@@ -62,11 +63,11 @@ def counting_programs(vips: BpfNode) -> int:
 def test_connections_bytes_and_round_trips_are_counted_by_vip(
     vips: BpfNode, network: Network
 ) -> None:
-    network.client.do("connect", VIP, PORT, 6)
-    network.client.do("connect", f"::ffff:{VIP}", PORT, 3, INET6)
-    network.client.do("connect", OTHER, PORT, 1)
-    network.client.do("connect", ELSEWHERE, PORT, 5)
-    network.client.do("connect", SERVERS[0], PORT, 5)
+    network.client.call("connect", VIP, PORT, 6)
+    network.client.call("connect", f"::ffff:{VIP}", PORT, 3, INET6)
+    network.client.call("connect", OTHER, PORT, 1)
+    network.client.call("connect", ELSEWHERE, PORT, 5)
+    network.client.call("connect", SERVERS[0], PORT, 5)
     # Each response is the server's address. The client sends only a SYN and eventually a FIN. The
     # server's FIN is counted only if it arrived before the client's socket was closed.
     response_bytes = len(SERVERS[0])
@@ -86,10 +87,10 @@ def test_bytes_are_counted_for_connection_that_outlives_its_service(
     vips: BpfNode, network: Network
 ) -> None:
     task = network.start(vips.cgroup)
-    task.do("keep", OTHER, PORT)
+    task.call("keep", OTHER, PORT)
     vips.drop_service(7, OTHER)
     for _ in range(10):
-        task.do("talk")
+        task.call("talk")
     assert vips.mode.counters().traffic[7, OTHER].from_task_bytes == 0
     task.close()
     stats = eventually(vips, lambda traffic: traffic[7, OTHER].from_task_bytes > 0)[7, OTHER]
@@ -98,10 +99,10 @@ def test_bytes_are_counted_for_connection_that_outlives_its_service(
 
 
 def test_new_process_continues_counting(vips: BpfNode, network: Network) -> None:
-    network.client.do("connect", VIP, PORT, 3)
+    network.client.call("connect", VIP, PORT, 3)
     vips.close()
-    network.client.do("connect", VIP, PORT, 3)
-    later = BpfNode(vips.node, counts_traffic=True)
+    network.client.call("connect", VIP, PORT, 3)
+    later = BpfNode(vips.node, count_traffic=True)
     assert later.mode.counters().traffic[7, VIP].established == 6
     assert counting_programs(vips) == 1
     later.close()
@@ -110,11 +111,11 @@ def test_new_process_continues_counting(vips: BpfNode, network: Network) -> None
 def test_counting_program_is_replaced_along_with_vip_programs(
     vips: BpfNode, network: Network, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    network.client.do("connect", VIP, PORT, 3)
+    network.client.call("connect", VIP, PORT, 3)
     monkeypatch.setattr(programs, "program_format", lambda: "0000000")
-    newer = BpfNode(vips.node, counts_traffic=True)
+    newer = BpfNode(vips.node, count_traffic=True)
     newer.apply({(7, VIP): SERVERS}, {network.cookie: ((7, "10.0.1.0/24"),)})
-    network.client.do("connect", VIP, PORT, 2)
+    network.client.call("connect", VIP, PORT, 2)
     assert newer.mode.counters().traffic[7, VIP].established == 2
     assert counting_programs(vips) == 1
     newer.close()
@@ -128,7 +129,7 @@ def test_process_with_counting_disabled_detaches_the_program(vips: BpfNode) -> N
     without.close()
     stop_traffic(vips.cgroup)
     vips.clean()
-    cgroup.make(vips.cgroup)
+    cgroup.create(vips.cgroup)
     with (
         pytest.raises(Retryable, match="the VIP programs are not attached"),
         open_traffic(vips.cgroup),

@@ -25,9 +25,9 @@ from skep.netproxy.kernel.links.adapters.sandbox import Sandbox
 from skep.netproxy.kernel.links.core.names import BRIDGE, VXLAN, WIREGUARD, interface_name, tag
 from skep.netproxy.kernel.links.core.overlays import Peer, Vxlan
 from skep.netproxy.kernel.wireguard.adapters import device as wireguard
-from skep.netproxy.kernel.wireguard.adapters.device import KEY_FILE, Encryption, prepared
-from skep.netproxy.kernel.wireguard.adapters.program import PROGRAM, SOCKETS, ProgramDriver
-from skep.netproxy.kernel.wireguard.core import Change, Tunnel, TunnelPeer, public_key, text_of
+from skep.netproxy.kernel.wireguard.adapters.device import KEY_FILE, Encryption, prepare_encryption
+from skep.netproxy.kernel.wireguard.adapters.program import PROGRAM, SOCKETS, UserspaceDriver
+from skep.netproxy.kernel.wireguard.core import Change, Tunnel, TunnelPeer, encode_key, public_key
 from skep.netproxy.linux import netns
 from skep.netproxy.linux.netlink import Netlink
 from skep.rpc.transport import GrpcTransport
@@ -37,27 +37,27 @@ from tests.support.netns import Lab, lab, needs_namespaces, run_in
 from tests.support.packets import VNI, Wire, packet_socket
 from tests.support.suspended import suspend
 from tests.unit.netproxy.kernel.support import (
-    NO_ANSWER_S,
+    NO_RESPONSE_TIMEOUT_S,
     Node,
     checksum,
     dial,
-    do,
     exchange,
     interfaces,
     link,
     network,
     ping,
+    run_sync,
     serve,
 )
 
-DRIVER, SKIP_REASON = wireguard.tried() if os.geteuid() == 0 else (None, "needs root")
+DRIVER, SKIP_REASON = wireguard.detect_driver() if os.geteuid() == 0 else (None, "needs root")
 pytestmark = [
     pytest.mark.process,
     needs_namespaces(),
     pytest.mark.skipif(DRIVER is None, reason=SKIP_REASON),
 ]
 needs_wireguard_go = pytest.mark.skipif(
-    not isinstance(DRIVER, ProgramDriver), reason="this machine uses the kernel's WireGuard"
+    not isinstance(DRIVER, UserspaceDriver), reason="this machine uses the kernel's WireGuard"
 )
 
 SECRET = b"nobody else may read this"
@@ -66,21 +66,21 @@ CLEAR = 5002
 DEADLINE_S = 15.0
 
 
-def eventually(is_so: Callable[[], bool], within_s: float = DEADLINE_S) -> None:
-    deadline = time.monotonic() + within_s
-    while not is_so():
+def eventually(condition: Callable[[], bool], timeout_s: float = DEADLINE_S) -> None:
+    deadline = time.monotonic() + timeout_s
+    while not condition():
         assert time.monotonic() < deadline
 
 
 def _make_device(name: str, vxlan: Vxlan, namespace_fd: int) -> None:
     """Create a VXLAN device that uses the calling thread's namespace as its underlay."""
     with Netlink() as netlink:
-        netlink.ask(messages.make_vxlan(name, vxlan, namespace_fd))
+        netlink.execute(messages.make_vxlan(name, vxlan, namespace_fd))
 
 
 def _move(name: str, namespace_fd: int) -> None:
     with Netlink() as netlink:
-        netlink.ask([messages.move_link(messages.index_named(netlink, name), namespace_fd)])
+        netlink.execute([messages.move_link(messages.index_named(netlink, name), namespace_fd)])
 
 
 def _send(address: str, data: bytes) -> None:
@@ -105,17 +105,17 @@ def _in_vxlan(vni: int, frame: bytes) -> bytes:
     return b"\x08\0\0\0" + vni.to_bytes(3, "big") + b"\0" + frame
 
 
-def in_sandbox(pair: Two, *command: str) -> str:
+def in_sandbox(pair: NodePair, *command: str) -> str:
     """Run a command in the sandbox of n1 and return its output."""
     return pair.nodes[0].lab.command(pair.nodes[0].config.sandbox, *command)
 
 
-def in_tunnel(pair: Two, *command: str) -> str:
+def in_tunnel(pair: NodePair, *command: str) -> str:
     """Run a command in the tunnel namespace of n1 and return its output."""
     return pair.nodes[0].lab.command(pair.nodes[0].config.tunnel, *command)
 
 
-class Two:
+class NodePair:
     """Two nodes on an encrypted network, with a task on each and a packet capture between them."""
 
     def __init__(self, machine: Lab, directory: Path) -> None:
@@ -129,7 +129,7 @@ class Two:
         self.wire = Wire(machine.path("n1"), "eth0")
 
     def start(self) -> None:
-        secret = network("secret", 5001, secret=True)
+        secret = network("secret", 5001, encrypted=True)
         for number, node in enumerate(self.nodes):
             other = 1 - number
             node.networks = [secret]
@@ -138,10 +138,10 @@ class Two:
             assert node.apply() == ()
             self.paths.append(node.attach(f"t{number}", link("secret", (FIRST, SECOND)[number])))
 
-    def tunnel(self, number: int, *, knows: bool = True) -> Tunnel:
+    def tunnel(self, number: int, *, with_peer: bool = True) -> Tunnel:
         other = 1 - number
         peer = TunnelPeer(f"10.255.0.{other + 2}", self.nodes[other].address)
-        peers = {public_key(self.keys[other]): peer} if knows else {}
+        peers = {public_key(self.keys[other]): peer} if with_peer else {}
         return Tunnel(f"10.255.0.{number + 2}", 16, peers)
 
     def device(self, number: int) -> str:
@@ -160,7 +160,7 @@ class Two:
         assert len(pids) < 2
         return pids[0] if pids else 0
 
-    def add_clear(self) -> list[Path]:
+    def add_plaintext_network(self) -> list[Path]:
         """Add an unencrypted network with a task on each node."""
         clear = network("clear", CLEAR, "10.0.2.0/24")
         paths = []
@@ -171,8 +171,8 @@ class Two:
             paths.append(node.attach(f"c{number}", link("clear", f"10.0.2.{number + 2}")))
         return paths
 
-    def can_talk(self) -> bool:
-        return ping(self.paths[0], SECOND, within_s=NO_ANSWER_S) is not None
+    def can_ping(self) -> bool:
+        return ping(self.paths[0], SECOND, timeout_s=NO_RESPONSE_TIMEOUT_S) is not None
 
     def remove(self) -> None:
         self.wire.close()
@@ -182,10 +182,10 @@ class Two:
 
 
 @pytest.fixture
-def pair(tmp_path: Path) -> Iterator[Two]:
+def pair(tmp_path: Path) -> Iterator[NodePair]:
     # The third machine is not a cluster node.
     with lab(3) as machine:
-        node_pair = Two(machine, tmp_path)
+        node_pair = NodePair(machine, tmp_path)
         try:
             node_pair.start()
             yield node_pair
@@ -193,8 +193,8 @@ def pair(tmp_path: Path) -> Iterator[Two]:
             node_pair.remove()
 
 
-def test_traffic_between_nodes_is_encrypted(pair: Two) -> None:
-    eventually(pair.can_talk)
+def test_traffic_between_nodes_is_encrypted(pair: NodePair) -> None:
+    eventually(pair.can_ping)
     with serve(pair.paths[1], SECOND) as server, dial(pair.paths[0], SECOND) as client:
         accepted, _ = server.accept()
         with accepted:
@@ -218,23 +218,23 @@ def test_traffic_between_nodes_is_encrypted(pair: Two) -> None:
     assert pair.nodes[0].differences() == ()
 
 
-def test_nothing_is_sent_without_the_peers_key(pair: Two) -> None:
-    eventually(pair.can_talk)
-    pair.nodes[0].tunnel = pair.tunnel(0, knows=False)
+def test_nothing_is_sent_without_the_peers_key(pair: NodePair) -> None:
+    eventually(pair.can_ping)
+    pair.nodes[0].tunnel = pair.tunnel(0, with_peer=False)
     assert pair.nodes[0].apply() == ()
     pair.wire.forget()
-    assert not pair.can_talk()
+    assert not pair.can_ping()
     assert pair.wire.udp(4789) == pair.wire.udp(51820) == []
     pair.nodes[0].tunnel = pair.tunnel(0)
     assert pair.nodes[0].apply() == ()
-    eventually(pair.can_talk)
+    eventually(pair.can_ping)
 
 
-def test_plaintext_packets_for_encrypted_network_are_dropped(pair: Two) -> None:
+def test_plaintext_packets_for_encrypted_network_are_dropped(pair: NodePair) -> None:
     """A machine that can reach a node's VXLAN port can reach only its unencrypted networks."""
-    eventually(pair.can_talk)
+    eventually(pair.can_ping)
     pair.wire.forget()
-    paths = pair.add_clear()
+    paths = pair.add_plaintext_network()
     assert ping(paths[0], "10.0.2.3") is not None
     sent = next(f for f in pair.wire.udp(4789) if f[VNI] == CLEAR.to_bytes(3, "big"))
     # Send the same packet with the VNI of each network, and capture what arrives.
@@ -247,7 +247,7 @@ def test_plaintext_packets_for_encrypted_network_are_dropped(pair: Two) -> None:
         assert not captured.has((5001).to_bytes(4, "big") * 16)
 
 
-def test_packets_from_task_to_local_tunnel_address_are_dropped(pair: Two) -> None:
+def test_packets_from_task_to_local_tunnel_address_are_dropped(pair: NodePair) -> None:
     """A task can send frames to its network's bridge."""
     bridge = interface_name(BRIDGE, "secret")
     output = in_sandbox(pair, "ip", "-o", "link", "show", bridge)
@@ -280,11 +280,11 @@ BROADCASTS = [
 @pytest.mark.parametrize("sender", ["a task of the node", "a machine that is no node"])
 @pytest.mark.parametrize(("source", "target", "mac"), BROADCASTS)
 def test_broadcast_on_another_network_does_not_reach_encrypted_network(
-    pair: Two, sender: str, source: str, target: str, mac: bytes
+    pair: NodePair, sender: str, source: str, target: str, mac: bytes
 ) -> None:
     """Bridges deliver broadcasts to their own namespace, whatever the claimed source address."""
-    eventually(pair.can_talk)
-    task, node = pair.add_clear()[0], pair.nodes[0]
+    eventually(pair.can_ping)
+    task, node = pair.add_plaintext_network()[0], pair.nodes[0]
     forged = _udp(source, target, _in_vxlan(5001, _broadcast(b"forged")))
     frame = mac + b"\x02\x42\x0a\0\2\3" + b"\x08\0" + forged
 
@@ -313,111 +313,111 @@ def test_broadcast_on_another_network_does_not_reach_encrypted_network(
 
 
 def test_sandbox_has_no_listeners_and_tunnel_has_only_wireguard(
-    pair: Two,
+    pair: NodePair,
 ) -> None:
-    pair.add_clear()
+    pair.add_plaintext_network()
     assert in_sandbox(pair, "ss", "-Hlnu") == ""
     assert ":4789 " in in_tunnel(pair, "ss", "-Hlnu")
     assert interfaces(pair.nodes[0].config.tunnel) == {"lo", pair.device(0)}
 
 
 @pytest.mark.parametrize("location", ["sandbox", "node"])
-def test_encrypted_device_with_wrong_underlay_is_replaced(pair: Two, location: str) -> None:
-    eventually(pair.can_talk)
+def test_encrypted_device_with_wrong_underlay_is_replaced(pair: NodePair, location: str) -> None:
+    eventually(pair.can_ping)
     node, name = pair.nodes[0], interface_name(VXLAN, "secret")
     underlay = node.config.sandbox if location == "sandbox" else node.lab.path("n1")
     wrong = Vxlan(5001, "10.255.0.2", 4789, 1375, is_encrypted=True)
     in_sandbox(pair, "ip", "link", "delete", name)
-    with netns.opened(node.config.sandbox) as fd:
+    with netns.open_namespace(node.config.sandbox) as fd:
         run_in(underlay, _make_device, name, wrong, fd)
     in_sandbox(pair, "ip", "link", "set", name, "alias", tag(node.config.node, net="secret"))
     in_sandbox(pair, "ip", "link", "set", name, "master", interface_name(BRIDGE, "secret"), "up")
     pair.wire.forget()
-    assert not pair.can_talk()
+    assert not pair.can_ping()
     assert pair.wire.udp(4789) == []
     assert "network secret: conflicting VXLAN device" in node.differences()
     assert node.apply() == ()
     assert node.differences() == ()
-    eventually(pair.can_talk)
+    eventually(pair.can_ping)
 
 
-def test_missing_tunnel_is_recreated(pair: Two) -> None:
-    eventually(pair.can_talk)
+def test_missing_tunnel_is_recreated(pair: NodePair) -> None:
+    eventually(pair.can_ping)
     node = pair.nodes[0]
     run_in(node.lab.path("n1"), netns.remove, node.config.tunnel)
     eventually(lambda: "WireGuard: device is missing" in node.differences())
     # The kernel takes a while to destroy an unused namespace.
-    eventually(lambda: not pair.can_talk())
+    eventually(lambda: not pair.can_ping())
     assert pair.wire.udp(4789) == []
     assert node.apply() == ()
-    eventually(pair.can_talk)
+    eventually(pair.can_ping)
     assert node.differences() == ()
 
 
 @needs_wireguard_go
-def test_dead_wireguard_go_is_detected_and_restarted(pair: Two) -> None:
-    eventually(pair.can_talk)
+def test_dead_wireguard_go_is_detected_and_restarted(pair: NodePair) -> None:
+    eventually(pair.can_ping)
     os.kill(pair.pid(0), signal.SIGKILL)
     eventually(lambda: pair.nodes[0].differences() == ("WireGuard: device is missing",))
     pair.wire.forget()
-    assert not pair.can_talk()
+    assert not pair.can_ping()
     assert pair.wire.udp(4789) == []
     assert pair.nodes[0].apply() == ()
-    eventually(pair.can_talk)
+    eventually(pair.can_ping)
     assert pair.nodes[0].differences() == ()
 
 
-def is_unanswered(text: str) -> bool:
+def reports_unresponsive(text: str) -> bool:
     return "is not responding" in text
 
 
 @needs_wireguard_go
-def test_hung_wireguard_go_is_replaced_quickly(pair: Two) -> None:
-    eventually(pair.can_talk)
+def test_hung_wireguard_go_is_replaced_quickly(pair: NodePair) -> None:
+    eventually(pair.can_ping)
     node, pid = pair.nodes[0], pair.pid(0)
     suspend(pid)
-    assert any(map(is_unanswered, node.differences()))
+    assert any(map(reports_unresponsive, node.differences()))
     assert node.apply() == ()
     assert pair.pid(0) not in (0, pid)
-    eventually(pair.can_talk)
+    eventually(pair.can_ping)
     assert node.differences() == ()
 
 
 @needs_wireguard_go
-def test_wireguard_go_without_its_socket_is_replaced(pair: Two) -> None:
-    eventually(pair.can_talk)
+def test_wireguard_go_without_its_socket_is_replaced(pair: NodePair) -> None:
+    eventually(pair.can_ping)
     node, pid = pair.nodes[0], pair.pid(0)
     suspend(pid)
     (SOCKETS / f"{pair.device(0)}.sock").unlink()
-    assert any(map(is_unanswered, node.differences()))
+    assert any(map(reports_unresponsive, node.differences()))
     assert node.apply() == ()
     assert pair.pid(0) not in (0, pid)
-    eventually(pair.can_talk)
+    eventually(pair.can_ping)
 
 
 @needs_wireguard_go
-def test_hung_wireguard_go_is_cleaned_up(pair: Two) -> None:
+def test_hung_wireguard_go_is_cleaned_up(pair: NodePair) -> None:
     node, pid = pair.nodes[0], pair.pid(0)
     suspend(pid)
-    do(node.links.close())
+    run_sync(node.links.close())
     clean_links(node.config)
     assert not pair.pid(0)
     assert not (SOCKETS / f"{pair.device(0)}.sock").exists()
     pair.paths.clear()
-    node.links = do(Links.open(node.config, node.encryption))
+    node.links = run_sync(Links.open(node.config, node.encryption))
 
 
 @needs_wireguard_go
 @pytest.mark.parametrize("location", ["node", "sandbox"])
-def test_leftover_device_is_removed(pair: Two, location: str) -> None:
+def test_leftover_device_is_removed(pair: NodePair, location: str) -> None:
     """It may be left by a netproxy that crashed before moving it, or by an earlier release."""
     node, name = pair.nodes[0], pair.device(0)
-    do(node.links.detach("t0"))
+    run_sync(node.links.detach("t0"))
     node.networks, node.peers, node.tunnel = [], {}, None
     assert node.apply() == ()
     node.lab.command(node.lab.path("n1"), PROGRAM, name)
     if location == "sandbox":
-        with netns.opened(node.config.sandbox) as fd:
+        with netns.open_namespace(node.config.sandbox) as fd:
             node.lab.run("n1", _move, name, fd)
     node.restart()
     assert node.apply() == ()
@@ -427,36 +427,40 @@ def test_leftover_device_is_removed(pair: Two, location: str) -> None:
 
 @needs_wireguard_go
 @pytest.mark.parametrize("location", ["node", "sandbox"])
-def test_leftover_device_is_replaced(pair: Two, location: str) -> None:
+def test_leftover_device_is_replaced(pair: NodePair, location: str) -> None:
     node, name = pair.nodes[0], pair.device(0)
     source = node.config.tunnel
-    with netns.opened(node.config.sandbox if location == "sandbox" else node.lab.path("n1")) as fd:
+    with netns.open_namespace(
+        node.config.sandbox if location == "sandbox" else node.lab.path("n1")
+    ) as fd:
         run_in(source, _move, name, fd)
     node.restart()
     assert node.apply() == ()
     assert name not in node.interfaces() | node.sandbox()
-    eventually(pair.can_talk)
+    eventually(pair.can_ping)
     assert node.differences() == ()
 
 
-def test_partially_created_device_is_removed(pair: Two, monkeypatch: pytest.MonkeyPatch) -> None:
-    eventually(pair.can_talk)
+def test_partially_created_device_is_removed(
+    pair: NodePair, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    eventually(pair.can_ping)
     node = pair.nodes[0]
     in_tunnel(pair, "ip", "link", "delete", pair.device(0))
     assert "WireGuard: device is missing" in node.differences()
 
     def fail(sandbox: Sandbox, name: str) -> None:
-        if isinstance(DRIVER, ProgramDriver):
+        if isinstance(DRIVER, UserspaceDriver):
             node.lab.command(node.lab.path("n1"), PROGRAM, name)
         raise OSError("no more of it")
 
     with monkeypatch.context() as patch:
-        patch.setattr(type(DRIVER), "make", lambda _, *args: fail(*args))
+        patch.setattr(type(DRIVER), "create", lambda _, *args: fail(*args))
         assert any("no more of it" in text for text in node.apply())
     assert pair.device(0) not in node.interfaces()
     assert not pair.pid(0)
     assert node.apply() == ()
-    eventually(pair.can_talk)
+    eventually(pair.can_ping)
 
 
 @needs_wireguard_go
@@ -467,28 +471,28 @@ def test_wireguard_go_starts_regardless_of_environment(
     monkeypatch.setenv("LOG_LEVEL", "debug")
     monkeypatch.setenv("WG_PROCESS_FOREGROUND", "1")
     with lab(2) as machine:
-        pair = Two(machine, tmp_path)
+        pair = NodePair(machine, tmp_path)
         try:
             pair.start()
-            eventually(pair.can_talk)
+            eventually(pair.can_ping)
         finally:
             pair.remove()
 
 
 @needs_wireguard_go
-def test_wireguard_go_outlives_its_parent(pair: Two) -> None:
-    eventually(pair.can_talk)
+def test_wireguard_go_outlives_its_parent(pair: NodePair) -> None:
+    eventually(pair.can_ping)
     pid = pair.pid(0)
     pair.nodes[0].restart()
-    assert pair.can_talk()
+    assert pair.can_ping()
     assert pair.nodes[0].apply() == ()
-    assert pair.can_talk()
+    assert pair.can_ping()
     assert pair.pid(0) == pid
     assert os.getsid(pid) not in (os.getsid(0), 0)
 
 
-def test_external_changes_are_detected_and_reverted(pair: Two) -> None:
-    eventually(pair.can_talk)
+def test_external_changes_are_detected_and_reverted(pair: NodePair) -> None:
+    eventually(pair.can_ping)
     node, key = pair.nodes[0], public_key(pair.keys[1])
     unknown_key = public_key(b"\x08" * 31 + b"\x41")
     driver, sandbox = DRIVER, node.links._parts[0]
@@ -498,7 +502,7 @@ def test_external_changes_are_detected_and_reverted(pair: Two) -> None:
     )
     driver.configure(sandbox, pair.device(0), step)
     differences = node.differences()
-    assert f"WireGuard: peer {text_of(unknown_key)} does not belong to any node" in differences
+    assert f"WireGuard: peer {encode_key(unknown_key)} does not belong to any node" in differences
     assert "WireGuard: listening on port 1 instead of 51820" in differences
     assert any("peer 10.200.0.2 is missing" in text for text in differences)
     in_tunnel(pair, "ip", "link", "set", pair.device(0), "mtu", "1300")
@@ -507,11 +511,11 @@ def test_external_changes_are_detected_and_reverted(pair: Two) -> None:
     assert any("and address 10.255.0.2" in text for text in node.differences())
     assert node.apply() == ()
     assert node.differences() == ()
-    eventually(pair.can_talk)
+    eventually(pair.can_ping)
 
 
-def test_tunnel_address_of_a_node_can_change(pair: Two) -> None:
-    eventually(pair.can_talk)
+def test_tunnel_address_of_a_node_can_change(pair: NodePair) -> None:
+    eventually(pair.can_ping)
     first, second = pair.nodes
     first_tunnel, second_tunnel = pair.tunnel(0), pair.tunnel(1)
     first.tunnel = dataclasses.replace(first_tunnel, address="10.255.0.9")
@@ -522,45 +526,45 @@ def test_tunnel_address_of_a_node_can_change(pair: Two) -> None:
     for node in pair.nodes:
         assert node.apply() == ()
         assert node.differences() == ()
-    eventually(pair.can_talk)
+    eventually(pair.can_ping)
 
 
-def test_device_is_removed_with_the_last_encrypted_network(pair: Two) -> None:
+def test_device_is_removed_with_the_last_encrypted_network(pair: NodePair) -> None:
     node = pair.nodes[0]
     assert pair.device(0) in interfaces(node.config.tunnel)
-    do(node.links.detach("t0"))
+    run_sync(node.links.detach("t0"))
     node.networks, node.peers, node.tunnel = [], {}, None
     assert node.apply() == ()
     assert interfaces(node.config.tunnel) == {"lo"}
     eventually(lambda: not pair.pid(0) and not (SOCKETS / f"{pair.device(0)}.sock").exists())
 
 
-def test_cleanup_lists_and_removes_the_device(pair: Two) -> None:
+def test_cleanup_lists_and_removes_the_device(pair: NodePair) -> None:
     node = pair.nodes[0]
-    resources = node.lab.run("n1", cleanup.look, node.config)
+    resources = node.lab.run("n1", cleanup.list_resources, node.config)
     assert f"network namespace {node.config.tunnel} (1 WireGuard device" in resources[1]
     pair.paths.clear()
-    do(node.links.close())
+    run_sync(node.links.close())
     clean_links(node.config)
-    assert node.lab.run("n1", cleanup.look, node.config) == ()
+    assert node.lab.run("n1", cleanup.list_resources, node.config) == ()
     assert not node.config.tunnel.exists()
     eventually(lambda: not pair.pid(0))
-    node.links = do(Links.open(node.config, node.encryption))
+    node.links = run_sync(Links.open(node.config, node.encryption))
 
 
-def test_node_without_encryption_support_rejects_encrypted_networks(pair: Two) -> None:
+def test_node_without_encryption_support_rejects_encrypted_networks(pair: NodePair) -> None:
     node = pair.nodes[0]
-    do(node.links.close())
-    unsupported = Encryption(hindrance="it has no means")
-    node.links = do(Links.open(node.config, unsupported))
+    run_sync(node.links.close())
+    unsupported = Encryption(unavailable_reason="it has no means")
+    node.links = run_sync(Links.open(node.config, unsupported))
     node.networks = [
         *node.networks,
-        network("other", 5003, "10.0.3.0/24", internal=False, secret=True),
+        network("other", 5003, "10.0.3.0/24", internal=False, encrypted=True),
     ]
     reason = "encryption is not available on this node: it has no means"
     assert node.apply() == (f"network secret: {reason}", f"network other: {reason}")
     # The existing network is left in place, so its tasks keep working.
-    assert pair.can_talk()
+    assert pair.can_ping()
     with pytest.raises(Retryable):
         node.attach("late", link("other", "10.0.3.2"))
 
@@ -569,7 +573,7 @@ def test_key_is_generated_once_and_is_private(tmp_path: Path) -> None:
     async def prepare() -> Encryption:
         disk = RealDisk(tmp_path)
         try:
-            return await prepared(real_env("n1", GrpcTransport(), disk))
+            return await prepare_encryption(real_env("n1", GrpcTransport(), disk))
         finally:
             disk.close()
 
@@ -578,8 +582,8 @@ def test_key_is_generated_once_and_is_private(tmp_path: Path) -> None:
     assert (tmp_path / KEY_FILE).stat().st_mode & 0o777 == 0o600
     assert first.public_key is not None
     assert dict(first.notes()) == {
-        "network.encryption": f"wireguard by {first.driver.means if first.driver else ''}",
-        "network.wireguard-key": text_of(first.public_key),
+        "network.encryption": f"wireguard by {first.driver.description if first.driver else ''}",
+        "network.wireguard-key": encode_key(first.public_key),
     }
     (tmp_path / KEY_FILE).write_bytes(b"torn")
     assert asyncio.run(prepare()).private_key != first.private_key

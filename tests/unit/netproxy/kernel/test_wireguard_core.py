@@ -13,13 +13,13 @@ from skep.netproxy.kernel.wireguard.core import (
     Device,
     TunnelPeer,
     change,
-    clamped,
+    clamp,
     differences,
+    encode_key,
     parse_device,
     parse_key,
     public_key,
     request_of,
-    text_of,
 )
 from tests.unit.netproxy.kernel.test_plan_core import APP, INGRESS, NETWORKS, SECRET
 
@@ -98,7 +98,7 @@ def test_differences_are_explained() -> None:
     assert list(differences(DESIRED, observed)) == [
         "WireGuard: the private key does not match this node's key",
         "WireGuard: listening on port 7 instead of 51820",
-        f"WireGuard: peer {text_of(OWN_KEY)} does not belong to any node",
+        f"WireGuard: peer {encode_key(OWN_KEY)} does not belong to any node",
         "WireGuard: peer 192.0.2.3 is missing or has the wrong address",
         "WireGuard: peer 192.0.2.4 is missing or has the wrong address",
     ]
@@ -121,22 +121,22 @@ PUBLIC = "de9edb7d7b7dc1b4d35b61c2ece435373f8343c85b78674dadfc7e146f882b4f"
 
 def test_public_key_matches_rfc_test_vector() -> None:
     assert public_key(PRIVATE).hex() == PUBLIC
-    assert public_key(clamped(PRIVATE)).hex() == PUBLIC
+    assert public_key(clamp(PRIVATE)).hex() == PUBLIC
 
 
 def test_private_key_is_clamped_as_devices_report_it() -> None:
-    assert clamped(b"\xff" * 32) == b"\xf8" + b"\xff" * 30 + b"\x7f"
-    assert clamped(bytes(32)) == bytes(31) + b"\x40"
-    assert clamped(clamped(PRIVATE)) == clamped(PRIVATE)
+    assert clamp(b"\xff" * 32) == b"\xf8" + b"\xff" * 30 + b"\x7f"
+    assert clamp(bytes(32)) == bytes(31) + b"\x40"
+    assert clamp(clamp(PRIVATE)) == clamp(PRIVATE)
 
 
 @pytest.mark.parametrize(
-    "text", ["", "abc", "?" * 44, text_of(b"short"), text_of(bytes(33)), "\N{SNOWMAN}"]
+    "text", ["", "abc", "?" * 44, encode_key(b"short"), encode_key(bytes(33)), "\N{SNOWMAN}"]
 )
 def test_invalid_key_is_not_parsed(text: str) -> None:
     assert parse_key(text) is None
 
 
 def test_keys_are_written_in_base64() -> None:
-    assert len(text_of(PRIVATE)) == 44
-    assert parse_key(text_of(PRIVATE)) == PRIVATE
+    assert len(encode_key(PRIVATE)) == 44
+    assert parse_key(encode_key(PRIVATE)) == PRIVATE

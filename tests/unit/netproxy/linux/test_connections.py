@@ -32,11 +32,11 @@ class Pair:
         self.client = socket.create_connection(server.getsockname()[:2])
         self.task, _ = server.accept()
 
-    def ask(self) -> None:
+    def request(self) -> None:
         self.client.sendall(b"?")
         assert self.task.recv(1) == b"?"
 
-    def answer(self) -> None:
+    def respond(self) -> None:
         self.task.sendall(b"!")
         assert self.client.recv(1) == b"!"
 
@@ -56,12 +56,12 @@ def pair(request: pytest.FixtureRequest) -> Iterator[Pair]:
     with closing(server):
         port = server.getsockname()[1]
         if family == socket.AF_INET6:
-            server = _At(server, (TASK, port))  # type: ignore[assignment]
+            server = _ServerAtAddress(server, (TASK, port))  # type: ignore[assignment]
         with closing(Pair(server)) as connection:
             yield connection
 
 
-class _At:
+class _ServerAtAddress:
     """A wrapper that reports one specific address for a wildcard server socket."""
 
     def __init__(self, server: socket.socket, address: tuple[str, int]) -> None:
@@ -76,21 +76,21 @@ class _At:
 
 
 def test_request_is_pending_until_response(pair: Pair) -> None:
-    pair.ask()
+    pair.request()
     deadline = time.monotonic() + 1.5 * RECENT_MS / 1000
     while time.monotonic() < deadline:
         assert busy()
     assert not busy(OTHER)
-    pair.answer()
+    pair.respond()
     eventually(lambda: not busy(), TIMEOUT_S)
 
 
 def test_request_right_after_a_response_is_pending(pair: Pair) -> None:
     """All of this happens within one tick of the kernel's clock (a few milliseconds)."""
     for _ in range(5):
-        pair.ask()
-        pair.answer()
-    pair.ask()
+        pair.request()
+        pair.respond()
+    pair.request()
     deadline = time.monotonic() + 1.5 * RECENT_MS / 1000
     while time.monotonic() < deadline:
         assert busy()

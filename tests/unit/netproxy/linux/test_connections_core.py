@@ -11,7 +11,7 @@ from skep.netproxy.linux.connections import (
     IPV4,
     Connection,
     has_work,
-    unanswered,
+    unanswered_inode,
 )
 
 LINE = (
@@ -73,10 +73,13 @@ def test_pending_work_depends_on_which_end_sent_last(
 
 def test_request_is_pending_if_its_ack_carried_no_data() -> None:
     # The lowest bit is the kernel's ping-pong mode; the higher bits count pending quick ACKs.
-    assert unanswered(LINE.format(inode=7, mode=28)) == 7
-    assert unanswered(LINE.format(inode=7, mode=29)) is None
+    assert unanswered_inode(LINE.format(inode=7, mode=28)) == 7
+    assert unanswered_inode(LINE.format(inode=7, mode=29)) is None
 
 
 def test_lines_without_a_socket_are_skipped() -> None:
-    assert unanswered("  sl  local_address rem_address   st tx_queue rx_queue tr tm->when") is None
-    assert unanswered(LINE.format(inode=0, mode=0).partition(" 2 ")[0]) is None
+    assert (
+        unanswered_inode("  sl  local_address rem_address   st tx_queue rx_queue tr tm->when")
+        is None
+    )
+    assert unanswered_inode(LINE.format(inode=0, mode=0).partition(" 2 ")[0]) is None

@@ -10,7 +10,7 @@ from contextlib import closing
 import pytest
 
 from skep.netproxy.linux import resets
-from skep.netproxy.linux.resets import Ends
+from skep.netproxy.linux.resets import ConnectionTuple
 from tests.support.netns import Lab, lab, needs_namespaces
 
 pytestmark = [pytest.mark.process, needs_namespaces()]
@@ -23,7 +23,7 @@ def machines() -> Iterator[Lab]:
         yield new_lab
 
 
-def connected(machines: Lab) -> tuple[socket.socket, socket.socket]:
+def open_connection(machines: Lab) -> tuple[socket.socket, socket.socket]:
     """Return a client socket on n1 and the accepted socket on n2."""
     address = machines.address("n2"), 80
     with machines.run("n2", socket.create_server, address) as server:
@@ -34,20 +34,20 @@ def connected(machines: Lab) -> tuple[socket.socket, socket.socket]:
 
 
 def test_both_ends_learn_that_the_connection_was_lost(machines: Lab) -> None:
-    client, accepted = connected(machines)
+    client, accepted = open_connection(machines)
     with closing(client), closing(accepted):
         accepted.sendall(b"!")
         assert client.recv(1) == b"!"
         machines.cut("n2")
 
-        def is_lost(ends: Ends) -> bool:
+        def is_lost(ends: ConnectionTuple) -> bool:
             return ends.peer_host == machines.address("n2")
 
         # The connection was just used, so it is not idle long enough.
         assert machines.run("n1", resets.destroy, is_lost, 60_000) == []
         assert machines.run("n1", resets.destroy, lambda ends: not is_lost(ends), 0) == []
         ends = machines.run("n1", resets.destroy, is_lost, 0)
-        assert ends == [Ends(*client_ends(machines, accepted))]
+        assert ends == [ConnectionTuple(*client_ends(machines, accepted))]
         with pytest.raises(ConnectionAbortedError):
             client.recv(1)
 
@@ -70,9 +70,9 @@ def peer_port(accepted: socket.socket) -> int:
 
 
 def test_challenge_does_not_harm_a_live_connection(machines: Lab) -> None:
-    client, accepted = connected(machines)
+    client, accepted = open_connection(machines)
     with closing(client), closing(accepted):
-        machines.run("n1", resets.challenge, [Ends(*client_ends(machines, accepted))])
+        machines.run("n1", resets.challenge, [ConnectionTuple(*client_ends(machines, accepted))])
         for sender, receiver in ((client, accepted), (accepted, client)):
             sender.sendall(b"?")
             assert receiver.recv(1) == b"?"

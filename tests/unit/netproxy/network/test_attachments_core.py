@@ -82,7 +82,7 @@ def test_attached_tasks_outside_a_given_set_are_listed() -> None:
     attachments = Attachments()
     for task in ("t2", "t1", "t3"):
         attachments.add(request(task, "a"))
-    assert attachments.beside({TaskId("t3")}) == ("t1", "t2")
+    assert attachments.all_except({TaskId("t3")}) == ("t1", "t2")
 
 
 @given(

@@ -12,7 +12,7 @@ from skep.domain.rows.objects import Attachment
 from skep.netproxy.core.dataplane import Dataplane
 from skep.netproxy.core.snapshot import ClusterSnapshot, LostNode
 from skep.netproxy.network.core.dead_nodes import PERIOD_S
-from skep.netproxy.network.dead_nodes import ANSWER_S, LossWatch
+from skep.netproxy.network.dead_nodes import PROBE_TIMEOUT_S, DeadNodeProber
 from skep.runtime.env import Env
 from tests.support.simulated import in_simulation
 from tests.unit.netproxy.network.test_network import APP, BACK
@@ -21,9 +21,11 @@ ME, N2, N3 = NodeId("n1"), NodeId("n2"), NodeId("n3")
 NODES = {node_id: NodeEntry(node_id=node_id) for node_id in (ME, N2, N3)}
 
 
-def task(name: str, node_id: NodeId, **places: str) -> Endpoint:
+def task(name: str, node_id: NodeId, **addresses: str) -> Endpoint:
     network_ids = {"app": APP, "back": BACK}
-    attachments = tuple(Attachment(network_id=network_ids[n], address=a) for n, a in places.items())
+    attachments = tuple(
+        Attachment(network_id=network_ids[n], address=a) for n, a in addresses.items()
+    )
     return Endpoint(task_id=TaskId(name), node_id=node_id, address="", attachments=attachments)
 
 
@@ -36,18 +38,18 @@ WEB = ServiceEndpoints(
 SNAPSHOT = ClusterSnapshot(1, {WEB.service_id: WEB}, NODES)
 
 
-class Plane:
+class FakeDataplane:
     """A fake data plane that records its calls. Nodes in `unresponsive` do not respond."""
 
     def __init__(self) -> None:
         self.connections = self
-        self.silent: set[NodeId] = set()
+        self.unresponsive: set[NodeId] = set()
         self.calls: list[tuple[object, ...]] = []
 
-    async def answers(self, node: LostNode, deadline_s: float) -> bool:
-        if node.node.node_id in self.silent:
+    async def is_reachable(self, node: LostNode, deadline_s: float) -> bool:
+        if node.node.node_id in self.unresponsive:
             await asyncio.sleep(deadline_s)
-        return node.node.node_id not in self.silent
+        return node.node.node_id not in self.unresponsive
 
     async def reset(self, node: LostNode, silent_s: float) -> None:
         addresses = sorted(
@@ -61,19 +63,19 @@ class Plane:
 
 def test_connections_to_unresponsive_node_are_reset_and_finished_when_it_returns() -> None:
     async def run(env: Env) -> None:
-        plane = Plane()
-        prober = LossWatch(env, ME, cast("Dataplane", plane))
-        prober.follow(SNAPSHOT)
+        plane = FakeDataplane()
+        prober = DeadNodeProber(env, ME, cast("Dataplane", plane))
+        prober.set_snapshot(SNAPSHOT)
         running = env.spawn("losses", prober.run())
         # This node's own agent can be reported as lost too.
         prober.report((ME, N2))
         await asyncio.sleep(1.0)
-        plane.silent = {N2, N3}
-        await asyncio.sleep(PERIOD_S + ANSWER_S)
+        plane.unresponsive = {N2, N3}
+        await asyncio.sleep(PERIOD_S + PROBE_TIMEOUT_S)
         assert plane.calls == []
-        plane.silent = {N2}
-        await asyncio.sleep(PERIOD_S + ANSWER_S)
-        reset = ("reset", N2, ANSWER_S, "10.0.1.4", "10.0.1.6", "10.0.2.6")
+        plane.unresponsive = {N2}
+        await asyncio.sleep(PERIOD_S + PROBE_TIMEOUT_S)
+        reset = ("reset", N2, PROBE_TIMEOUT_S, "10.0.1.4", "10.0.1.6", "10.0.2.6")
         assert plane.calls == [reset]
         prober.report((ME,))
         await asyncio.sleep(0.1)
@@ -85,12 +87,12 @@ def test_connections_to_unresponsive_node_are_reset_and_finished_when_it_returns
 
 def test_connections_to_removed_node_are_reset_immediately() -> None:
     async def run(env: Env) -> None:
-        plane = Plane()
-        prober = LossWatch(env, ME, cast("Dataplane", plane))
-        prober.follow(SNAPSHOT)
+        plane = FakeDataplane()
+        prober = DeadNodeProber(env, ME, cast("Dataplane", plane))
+        prober.set_snapshot(SNAPSHOT)
         running = env.spawn("losses", prober.run())
         remaining = {node_id: node for node_id, node in NODES.items() if node_id != N3}
-        prober.follow(replace(SNAPSHOT, nodes=remaining))
+        prober.set_snapshot(replace(SNAPSHOT, nodes=remaining))
         await asyncio.sleep(0.1)
         assert plane.calls == [("reset", N3, 0.0, "10.0.1.5"), ("finish", N3)]
         running.cancel()

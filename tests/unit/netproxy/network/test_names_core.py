@@ -8,17 +8,22 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from skep.domain.base import NetworkId, NodeId, ServiceId, TaskId, replace
-from skep.domain.messages.endpoints import Endpoint, NetworkEntry, NetworkPlace, ServiceEndpoints
+from skep.domain.messages.endpoints import (
+    Endpoint,
+    NetworkAttachment,
+    NetworkEntry,
+    ServiceEndpoints,
+)
 from skep.domain.rows.objects import Attachment, Vip
 from skep.domain.spec.service import EndpointMode
 from skep.netproxy.core.addressing import KernelAddressing, RelayAddressing
 from skep.netproxy.core.deltamap import DeltaMap
 from skep.netproxy.core.snapshot import ClusterSnapshot
 from skep.netproxy.dns.core.protocol import network_changes
-from skep.netproxy.dns.core.zones import Names as ZoneNames
 from skep.netproxy.dns.core.zones import NetworkZone
+from skep.netproxy.dns.core.zones import ZoneStore as ZoneNames
 from skep.netproxy.network.core.names import (
-    Names,
+    ZoneBuilder,
     lookup,
     lookup_order,
     owners,
@@ -58,7 +63,7 @@ def service(
         name=name,
         endpoints=endpoints,
         networks=tuple(
-            NetworkPlace(network_id=NetworkId(n), aliases=aliases)
+            NetworkAttachment(network_id=NetworkId(n), aliases=aliases)
             for n, aliases in by_network.items()
         ),
         vips=tuple(
@@ -86,60 +91,60 @@ WEB = service(
 DB = service("db", 2, task("db", 1, back="10.0.1.21"), back=(), front=("store",))
 
 
-def said(
+def resolve(
     snapshot: ClusterSnapshot, networks: str, name: str, *, in_kernel: bool = True, stack: str = ""
 ) -> tuple[str, ...] | None:
     """Return the addresses of a name, as seen by a task of `stack` on these networks."""
     addressing = KernelAddressing() if in_kernel else RelayAddressing(32, 4)
     ids = [NetworkId(network) for network in networks.split()]
     stacks = [(network, stack) for network in ids if stack]
-    match = lookup(Names(addressing).zones(snapshot, stacks), lookup_order(ids, stack), name)
+    match = lookup(ZoneBuilder(addressing).zones(snapshot, stacks), lookup_order(ids, stack), name)
     return None if match is None else match[1].addresses
 
 
 def test_service_name_resolves_to_the_vip_and_tasks_name_to_the_tasks() -> None:
     state = snapshot(WEB, DB)
-    assert said(state, "front", "web") == ("10.0.1.101",)
-    assert said(state, "front", "WEB") == ("10.0.1.101",)
-    assert said(state, "front", "www") == ("10.0.1.101",)
-    assert said(state, "front", "tasks.web") == ("10.0.1.11", "10.0.1.12")
-    assert said(state, "front", "tasks.www") == ("10.0.1.11", "10.0.1.12")
-    assert said(state, "front", "web.2") == ("10.0.1.12",)
+    assert resolve(state, "front", "web") == ("10.0.1.101",)
+    assert resolve(state, "front", "WEB") == ("10.0.1.101",)
+    assert resolve(state, "front", "www") == ("10.0.1.101",)
+    assert resolve(state, "front", "tasks.web") == ("10.0.1.11", "10.0.1.12")
+    assert resolve(state, "front", "tasks.www") == ("10.0.1.11", "10.0.1.12")
+    assert resolve(state, "front", "web.2") == ("10.0.1.12",)
 
 
 def test_names_are_scoped_to_their_network() -> None:
     state = snapshot(WEB, DB)
-    assert said(state, "back", "web") is None
-    assert said(state, "back", "store") is None
-    assert said(state, "front", "store") == ("10.0.1.102",)
-    assert said(state, "back", "db") == ("10.0.1.102",)
+    assert resolve(state, "back", "web") is None
+    assert resolve(state, "back", "store") is None
+    assert resolve(state, "front", "store") == ("10.0.1.102",)
+    assert resolve(state, "back", "db") == ("10.0.1.102",)
     # None of its tasks is on that network, but the name exists there.
-    assert said(state, "front", "tasks.db") == ()
-    assert NetworkId("ingress") not in Names(KernelAddressing()).zones(state)
+    assert resolve(state, "front", "tasks.db") == ()
+    assert NetworkId("ingress") not in ZoneBuilder(KernelAddressing()).zones(state)
 
 
 def test_relay_plane_resolves_names_to_addresses_of_this_node() -> None:
     state = snapshot(WEB)
-    assert said(state, "front", "web", in_kernel=False) == ("127.36.0.1",)
-    assert said(state, "front", "tasks.web", in_kernel=False) == ("127.32.16.1", "127.32.16.2")
+    assert resolve(state, "front", "web", in_kernel=False) == ("127.36.0.1",)
+    assert resolve(state, "front", "tasks.web", in_kernel=False) == ("127.32.16.1", "127.32.16.2")
 
 
 def test_without_a_vip_a_name_resolves_to_the_tasks() -> None:
     direct = replace(WEB, endpoint_mode=EndpointMode.DNSRR, vips=())
-    assert said(snapshot(direct), "front", "web") == ("10.0.1.11", "10.0.1.12")
-    assert said(snapshot(replace(direct, endpoints=())), "front", "web") == ()
+    assert resolve(snapshot(direct), "front", "web") == ("10.0.1.11", "10.0.1.12")
+    assert resolve(snapshot(replace(direct, endpoints=())), "front", "web") == ()
     # A name without addresses exists as well, so that it isn't forwarded.
-    assert said(snapshot(replace(WEB, vips=())), "front", "web") == ()
+    assert resolve(snapshot(replace(WEB, vips=())), "front", "web") == ()
 
 
 def test_services_share_an_alias_but_a_service_name_takes_precedence() -> None:
     api = service("api", 3, front=("www", "web"))
     state = snapshot(WEB, api)
-    assert set(said(state, "front", "www") or ()) == {"10.0.1.101", "10.0.1.103"}
-    assert said(state, "front", "web") == ("10.0.1.101",)
+    assert set(resolve(state, "front", "www") or ()) == {"10.0.1.101", "10.0.1.103"}
+    assert resolve(state, "front", "web") == ("10.0.1.101",)
 
 
-def of_stack(stack: str, index: int, **by_network: tuple[str, ...]) -> ServiceEndpoints:
+def stack_db(stack: str, index: int, **by_network: tuple[str, ...]) -> ServiceEndpoints:
     """Return a stack's database service. Its only task is at 10.0.1.(10 * index) on each
     network.
     """
@@ -149,49 +154,51 @@ def of_stack(stack: str, index: int, **by_network: tuple[str, ...]) -> ServiceEn
 
 
 # Like `db: {networks: [default, front]}` in two stack files. Zeta's own network comes last.
-ALPHA = of_stack("alpha", 1, front=("db",))
-ZETA = of_stack("zeta", 2, front=("db",), ingress=(), zeta_default=("db",))
+ALPHA = stack_db("alpha", 1, front=("db",))
+ZETA = stack_db("zeta", 2, front=("db",), ingress=(), zeta_default=("db",))
 TWO_STACKS = snapshot(ALPHA, ZETA)
 
 
 def test_name_resolves_to_own_stacks_service_first() -> None:
     for stack, index in (("alpha", 1), ("zeta", 2)):
-        assert said(TWO_STACKS, "front", "db", stack=stack) == (f"10.0.1.10{index}",)
-        assert said(TWO_STACKS, "front", "tasks.db", stack=stack) == (f"10.0.1.{index}0",)
-        assert said(TWO_STACKS, "front", "DB.front.", stack=stack) == (f"10.0.1.10{index}",)
-        assert said(TWO_STACKS, "front", "db", stack=stack, in_kernel=False) == (
+        assert resolve(TWO_STACKS, "front", "db", stack=stack) == (f"10.0.1.10{index}",)
+        assert resolve(TWO_STACKS, "front", "tasks.db", stack=stack) == (f"10.0.1.{index}0",)
+        assert resolve(TWO_STACKS, "front", "DB.front.", stack=stack) == (f"10.0.1.10{index}",)
+        assert resolve(TWO_STACKS, "front", "db", stack=stack, in_kernel=False) == (
             f"127.36.0.{index}",
         )
     # The other stack's service is reachable by its full name, and by aliases that this stack does
     # not use.
-    assert said(TWO_STACKS, "front", "alpha_db", stack="zeta") == ("10.0.1.101",)
-    named = replace(ALPHA, networks=(NetworkPlace(network_id=FRONT.network_id, aliases=("sql",)),))
-    assert said(snapshot(named, ZETA), "front", "sql", stack="zeta") == ("10.0.1.101",)
+    assert resolve(TWO_STACKS, "front", "alpha_db", stack="zeta") == ("10.0.1.101",)
+    named = replace(
+        ALPHA, networks=(NetworkAttachment(network_id=FRONT.network_id, aliases=("sql",)),)
+    )
+    assert resolve(snapshot(named, ZETA), "front", "sql", stack="zeta") == ("10.0.1.101",)
     # Tasks in neither stack get both services.
-    assert said(TWO_STACKS, "front", "db") == ("10.0.1.101", "10.0.1.102")
-    assert said(TWO_STACKS, "front", "db", stack="other") == ("10.0.1.101", "10.0.1.102")
+    assert resolve(TWO_STACKS, "front", "db") == ("10.0.1.101", "10.0.1.102")
+    assert resolve(TWO_STACKS, "front", "db", stack="other") == ("10.0.1.101", "10.0.1.102")
 
 
 def test_own_stacks_service_comes_first_on_any_network() -> None:
-    inside = of_stack("zeta", 2, front=("db",))
-    foreign = of_stack("alpha", 1, back=("db",))
-    assert said(snapshot(foreign, inside), "back front", "db", stack="zeta") == ("10.0.1.102",)
+    inside = stack_db("zeta", 2, front=("db",))
+    foreign = stack_db("alpha", 1, back=("db",))
+    assert resolve(snapshot(foreign, inside), "back front", "db", stack="zeta") == ("10.0.1.102",)
     # Even a service with exactly that name does not take precedence.
     named = replace(service("db", 3, back=()), stack="")
-    assert said(snapshot(named, inside), "back front", "db", stack="zeta") == ("10.0.1.102",)
+    assert resolve(snapshot(named, inside), "back front", "db", stack="zeta") == ("10.0.1.102",)
 
 
 def test_own_stacks_service_comes_first_even_without_healthy_tasks() -> None:
     unhealthy = replace(ZETA, endpoints=(), endpoint_mode=EndpointMode.DNSRR, vips=())
     state = snapshot(ALPHA, unhealthy)
-    assert said(state, "front", "db", stack="zeta") == said(
+    assert resolve(state, "front", "db", stack="zeta") == resolve(
         state, "front", "tasks.db", stack="zeta"
     )
-    assert said(state, "front", "db", stack="zeta") == ()
+    assert resolve(state, "front", "db", stack="zeta") == ()
 
 
 def test_last_tasks_of_removed_stack_never_resolve_to_another_stack() -> None:
-    names, front = Names(KernelAddressing()), FRONT.network_id
+    names, front = ZoneBuilder(KernelAddressing()), FRONT.network_id
     stacks = [(front, "zeta")]
 
     def resolve_db(state: ClusterSnapshot) -> tuple[str, ...]:
@@ -210,7 +217,7 @@ def test_last_tasks_of_removed_stack_never_resolve_to_another_stack() -> None:
 
 
 def test_names_are_kept_while_an_older_manager_sends_no_stacks() -> None:
-    names, front = Names(KernelAddressing()), FRONT.network_id
+    names, front = ZoneBuilder(KernelAddressing()), FRONT.network_id
     stacks = [(front, "zeta")]
     old = [replace(entry, stack="") for entry in (ALPHA, ZETA)]
     for state, addresses in (
@@ -228,12 +235,12 @@ def test_hostname_and_full_name_resolve_to_the_task() -> None:
     first = task("web", 1, front="10.0.1.11")
     second = replace(task("web", 2, front="10.0.1.12"), hostname="Rabbit-2")
     state = snapshot(replace(WEB, endpoints=(first, second)))
-    assert said(state, "front", "rabbit-2") == ("10.0.1.12",)
-    assert said(state, "front", "web.2.web2") == ("10.0.1.12",)
+    assert resolve(state, "front", "rabbit-2") == ("10.0.1.12",)
+    assert resolve(state, "front", "web.2.web2") == ("10.0.1.12",)
     # If the service sets no hostname, a container is named after a prefix of its task ID.
-    assert said(state, "front", "web1") == ("10.0.1.11",)
-    assert said(state, "back", "rabbit-2") is None
-    assert said(state, "front", "rabbit-2", in_kernel=False) == ("127.32.16.2",)
+    assert resolve(state, "front", "web1") == ("10.0.1.11",)
+    assert resolve(state, "back", "rabbit-2") is None
+    assert resolve(state, "front", "rabbit-2", in_kernel=False) == ("127.32.16.2",)
 
 
 def test_hostname_never_hides_a_service_or_an_alias() -> None:
@@ -242,13 +249,13 @@ def test_hostname_never_hides_a_service_or_an_alias() -> None:
         for n, name in enumerate(("web", "www", "tasks.web", "both", "both"))
     ]
     state = snapshot(WEB, replace(service("db", 2, front=()), endpoints=tuple(named)))
-    assert said(state, "front", "web") == said(state, "front", "www") == ("10.0.1.101",)
-    assert said(state, "front", "tasks.web") == ("10.0.1.11", "10.0.1.12")
-    assert said(state, "front", "both") == ("10.0.1.23", "10.0.1.24")
+    assert resolve(state, "front", "web") == resolve(state, "front", "www") == ("10.0.1.101",)
+    assert resolve(state, "front", "tasks.web") == ("10.0.1.11", "10.0.1.12")
+    assert resolve(state, "front", "both") == ("10.0.1.23", "10.0.1.24")
 
 
 def test_unchanged_zones_keep_their_identity() -> None:
-    names = Names(KernelAddressing())
+    names = ZoneBuilder(KernelAddressing())
     before = names.zones(snapshot(WEB, DB))
     after = names.zones(snapshot(WEB, replace(DB, endpoints=())))
     assert after[NetworkId("front")] is before[NetworkId("front")]
@@ -276,7 +283,7 @@ ServiceSpecs = dict[str, tuple[set[str], set[str], dict[int, str], bool]]
 def test_incrementally_built_names_equal_freshly_built_names(
     steps: list[tuple[bool, ServiceSpecs]],
 ) -> None:
-    names, store = Names(KernelAddressing()), ZoneNames()
+    names, store = ZoneBuilder(KernelAddressing()), ZoneNames()
     previous: dict[str, ServiceEndpoints] = {}
     sent: dict[str, NetworkZone] = {}
     for is_on_back, specs in steps:
@@ -302,7 +309,7 @@ def test_incrementally_built_names_equal_freshly_built_names(
             state = dataclasses.replace(state, networks=networks)
         zones = names.zones(state, STACKS)
         names.check_invariants()
-        fresh = Names(KernelAddressing()).zones(state, STACKS)
+        fresh = ZoneBuilder(KernelAddressing()).zones(state, STACKS)
         assert zones.keys() == fresh.keys()
         for key, zone in zones.items():
             # The names of a removed stack are kept, without addresses.

@@ -13,10 +13,10 @@ from skep.domain.base import ClusterId, NetworkId, NodeId, ServiceId, TaskId, re
 from skep.domain.messages.attach import AttachRequest, BusyRequest, BusyResponse
 from skep.domain.messages.endpoints import (
     Endpoint,
-    NameAnswer,
+    NameResolution,
+    NetworkAttachment,
     NetworkEntry,
-    NetworkPlace,
-    NetworkQuestion,
+    NetworkQuery,
     NodeEntry,
     ServiceEndpoints,
 )
@@ -26,9 +26,9 @@ from skep.errors import CallError, Code, Retryable
 from skep.netproxy.core.addressing import KernelAddressing, RelayAddressing
 from skep.netproxy.core.dataplane import AttachResult, Connections
 from skep.netproxy.core.snapshot import ClusterSnapshot
-from skep.netproxy.dns.core.protocol import Listen, ScopeError, whole
-from skep.netproxy.dns.core.zones import Names as ZoneNames
+from skep.netproxy.dns.core.protocol import Listen, ScopeError, full_change
 from skep.netproxy.dns.core.zones import NetworkZone
+from skep.netproxy.dns.core.zones import ZoneStore as ZoneNames
 from skep.netproxy.network.calls import worker_calls
 from skep.netproxy.network.node import NodeNetwork
 from skep.rpc.transport import GrpcTransport
@@ -61,12 +61,12 @@ DB = ServiceEndpoints(
             name="db.1",
         ),
     ),
-    networks=(NetworkPlace(network_id=APP),),
+    networks=(NetworkAttachment(network_id=APP),),
     vips=(Vip(network_id=APP, index=7, address="10.0.1.7"),),
 )
 
 
-class Plane:
+class FakeDataplane:
     """A fake data plane that records its calls."""
 
     name = "kernel"
@@ -75,10 +75,10 @@ class Plane:
     def __init__(self, *, has_namespaces: bool = True) -> None:
         self.has_namespaces = has_namespaces
         self.addressing = KernelAddressing() if has_namespaces else RelayAddressing(32, 4)
-        self.there: set[TaskId] = set()
+        self.attached_ids: set[TaskId] = set()
         self.applied: list[ClusterSnapshot] = []
-        self.trouble: str | None = None
-        self.wrong: tuple[str, ...] = ()
+        self.error: str | None = None
+        self.drift: tuple[str, ...] = ()
         self.blocked: set[str] = set()
 
     async def apply(self, snapshot: ClusterSnapshot) -> tuple[str, ...]:
@@ -86,9 +86,9 @@ class Plane:
         return ()
 
     async def attach(self, request: AttachRequest, snapshot: ClusterSnapshot) -> AttachResult:
-        if self.trouble:
-            raise Retryable(self.trouble)
-        self.there.add(request.task_id)
+        if self.error:
+            raise Retryable(self.error)
+        self.attached_ids.add(request.task_id)
         return (
             AttachResult(f"/ns/{request.task_id}", "/group")
             if self.has_namespaces
@@ -96,27 +96,27 @@ class Plane:
         )
 
     async def detach(self, task_ids: Iterable[TaskId]) -> None:
-        if self.trouble:
-            raise Retryable(self.trouble)
-        self.there -= set(task_ids)
+        if self.error:
+            raise Retryable(self.error)
+        self.attached_ids -= set(task_ids)
 
     async def attached(self) -> frozenset[TaskId]:
-        return frozenset(self.there)
+        return frozenset(self.attached_ids)
 
     async def is_busy(self, task_id: TaskId, address: str) -> bool:
-        return task_id in self.there
+        return task_id in self.attached_ids
 
     async def probe(
         self, task_id: TaskId | None, address: str, port: int, deadline_s: float
     ) -> int:
         if address in self.blocked:
             raise TimeoutError
-        if self.trouble:
+        if self.error:
             raise ConnectionRefusedError(111, "Connection refused")
         return 1000
 
     async def differences(self) -> tuple[str, ...]:
-        return self.wrong
+        return self.drift
 
     def facts(self) -> tuple[str, ...]:
         return ("a fact",)
@@ -124,23 +124,25 @@ class Plane:
     async def close(self, drain_s: float) -> None: ...
 
 
-class Server:
+class FakeDnsServer:
     """A fake DNS process that records its calls."""
 
     def __init__(self) -> None:
-        self.trouble: str | None = None
-        self.refused: dict[str, str] = {}
+        self.error: str | None = None
+        self.scope_errors: dict[str, str] = {}
         self.zones: dict[NetworkId, NetworkZone] = {}
         self.listens: dict[str, Listen] = {}
 
     async def apply(
         self, zones: Iterable[NetworkZone], scopes: Iterable[Listen]
     ) -> tuple[ScopeError, ...]:
-        if self.trouble:
-            raise Retryable(self.trouble)
+        if self.error:
+            raise Retryable(self.error)
         self.zones = {NetworkId(zone.network_id): zone for zone in zones}
         self.listens = {listen.scope.scope_id: listen for listen in scopes}
-        return tuple(ScopeError(*item) for item in self.refused.items() if item[0] in self.listens)
+        return tuple(
+            ScopeError(*item) for item in self.scope_errors.items() if item[0] in self.listens
+        )
 
 
 DnsAddress = Callable[[int], tuple[str, int]]
@@ -158,15 +160,17 @@ class Process:
     """One run of a netproxy process. Its state directory persists across runs."""
 
     def __init__(
-        self, state_dir: Path, plane: Plane, dns_address: DnsAddress | None = None
+        self, state_dir: Path, plane: FakeDataplane, dns_address: DnsAddress | None = None
     ) -> None:
         self.plane = plane
-        self.server = Server()
+        self.server = FakeDnsServer()
         self.disk = RealDisk(state_dir)
         env = real_env("n1", GrpcTransport(), self.disk)
         self.network = NodeNetwork(env, OWN, plane, self.server, dns_address)
 
-    async def know(self, *services: ServiceEndpoints, version: int = 1) -> tuple[str, ...]:
+    async def apply_services(
+        self, *services: ServiceEndpoints, version: int = 1
+    ) -> tuple[str, ...]:
         by_id = {service.service_id: service for service in services}
         snapshot = ClusterSnapshot(version, by_id, {}, NETWORKS)
         return await self.network.apply(snapshot)
@@ -190,7 +194,7 @@ def request(task: str, *networks: NetworkId, names: tuple[str, ...] = ()) -> Att
 def run(state_dir: Path, steps: Callable[[Process], Awaitable[None]], **plane: bool) -> None:
     async def main() -> None:
         dns_address = None if plane.get("has_namespaces", True) else shared_dns
-        process = Process(state_dir, Plane(**plane), dns_address)
+        process = Process(state_dir, FakeDataplane(**plane), dns_address)
         try:
             async with asyncio.timeout(20):
                 await steps(process)
@@ -202,7 +206,7 @@ def run(state_dir: Path, steps: Callable[[Process], Awaitable[None]], **plane: b
 
 def test_task_with_a_namespace_has_dns_in_its_namespace(tmp_path: Path) -> None:
     async def steps(process: Process) -> None:
-        await process.know(DB)
+        await process.apply_services(DB)
         response = await process.network.attach(request("t1", INGRESS, APP, names=("db",)))
         assert response.namespace == "/ns/t1"
         assert response.cgroup == "/group"
@@ -224,7 +228,7 @@ def test_task_with_a_namespace_has_dns_in_its_namespace(tmp_path: Path) -> None:
 
 def test_without_namespaces_tasks_on_the_same_networks_share_a_dns_address(tmp_path: Path) -> None:
     async def steps(process: Process) -> None:
-        await process.know(DB)
+        await process.apply_services(DB)
         first = await process.network.attach(request("t1", APP, names=("db",)))
         assert first.dns == "127.36.255.0:53"
         assert (first.namespace, first.address) == ("", "")
@@ -239,7 +243,7 @@ def test_without_namespaces_tasks_on_the_same_networks_share_a_dns_address(tmp_p
     run(tmp_path, steps, has_namespaces=False)
 
 
-def of_stack(stack: str, number: int) -> ServiceEndpoints:
+def stack_db(stack: str, number: int) -> ServiceEndpoints:
     """Return a stack's `db` service on the shared network."""
     endpoint = replace(
         DB.endpoints[0],
@@ -253,7 +257,7 @@ def of_stack(stack: str, number: int) -> ServiceEndpoints:
         name=f"{stack}_db",
         stack=stack,
         endpoints=(endpoint,),
-        networks=(NetworkPlace(network_id=APP, aliases=("db",)),),
+        networks=(NetworkAttachment(network_id=APP, aliases=("db",)),),
         vips=(Vip(network_id=APP, index=number, address=f"10.0.1.{100 + number}"),),
     )
 
@@ -261,7 +265,7 @@ def of_stack(stack: str, number: int) -> ServiceEndpoints:
 @pytest.mark.parametrize("has_namespaces", [True, False])
 def test_task_resolves_the_service_of_its_own_stack(tmp_path: Path, has_namespaces: bool) -> None:
     async def steps(process: Process) -> None:
-        await process.know(of_stack("alpha", 1), of_stack("zeta", 2))
+        await process.apply_services(stack_db("alpha", 1), stack_db("zeta", 2))
         vips, dns = [], set()
         for task, stack in (("t1", "alpha"), ("t2", "zeta"), ("t3", "zeta")):
             attach_request = replace(request(task, INGRESS, APP, names=("db",)), stack=stack)
@@ -272,7 +276,7 @@ def test_task_resolves_the_service_of_its_own_stack(tmp_path: Path, has_namespac
         assert vips == [first, second, second]
         assert len(dns) == (1 if has_namespaces else 2)
         names = ZoneNames()
-        changes = tuple(whole(zone) for zone in process.server.zones.values())
+        changes = tuple(full_change(zone) for zone in process.server.zones.values())
         names.change_networks(1, changes, (), is_whole=True)
         for scope, address in (("t2", second),) if has_namespaces else (("set-1", second),):
             view = names.put_scope(process.server.listens[scope].scope)
@@ -280,7 +284,7 @@ def test_task_resolves_the_service_of_its_own_stack(tmp_path: Path, has_namespac
             assert entry is not None
             assert entry.record.addresses == (address,)
 
-        question = NetworkQuestion(id="q", name="db", task_id=TaskId("t2"))
+        question = NetworkQuery(id="q", name="db", task_id=TaskId("t2"))
         diagnosis = (await process.network.diagnose(question)).answer
         assert diagnosis is not None
         assert (diagnosis.service, diagnosis.network, diagnosis.addresses) == (
@@ -289,7 +293,7 @@ def test_task_resolves_the_service_of_its_own_stack(tmp_path: Path, has_namespac
             (second,),
         )
         assert (
-            diagnosis.why
+            diagnosis.reason
             == "the task's own stack takes precedence over alpha_db, which also has this name"
         )
         assert len(diagnosis.probes) == 1
@@ -301,10 +305,10 @@ def test_tasks_of_an_earlier_release_get_the_stack_of_their_service(tmp_path: Pa
     """Older agents did not send stacks. In the relay plane these tasks share a DNS address."""
 
     async def steps(process: Process) -> None:
-        await process.know()
+        await process.apply_services()
         await process.network.attach(request("t1", APP))
-        web = replace(of_stack("zeta", 3), service_id=ServiceId("web"), name="zeta_web")
-        await process.know(of_stack("alpha", 1), of_stack("zeta", 2), web, version=2)
+        web = replace(stack_db("zeta", 3), service_id=ServiceId("web"), name="zeta_web")
+        await process.apply_services(stack_db("alpha", 1), stack_db("zeta", 2), web, version=2)
         assert process.server.listens["t1"].scope.networks == ("app/zeta", APP)
 
     run(tmp_path, steps)
@@ -312,21 +316,21 @@ def test_tasks_of_an_earlier_release_get_the_stack_of_their_service(tmp_path: Pa
 
 def test_diagnosis_lists_all_services_that_share_a_name(tmp_path: Path) -> None:
     async def steps(process: Process) -> None:
-        await process.know(of_stack("alpha", 1), of_stack("zeta", 2))
+        await process.apply_services(stack_db("alpha", 1), stack_db("zeta", 2))
         await process.network.attach(request("t1", APP))
-        question = NetworkQuestion(id="q", name="db", task_id=TaskId("t1"))
+        question = NetworkQuery(id="q", name="db", task_id=TaskId("t1"))
         diagnosis = (await process.network.diagnose(question)).answer
         assert diagnosis is not None
         assert (diagnosis.service, diagnosis.sharing) == ("alpha_db", ("zeta_db",))
         assert [probe.address for probe in diagnosis.probes] == ["10.0.1.1", "10.0.1.2"]
-        assert "use a full service name to select one" in diagnosis.why
+        assert "use a full service name to select one" in diagnosis.reason
 
     run(tmp_path, steps)
 
 
 def test_task_on_internal_networks_only_has_no_forwarding(tmp_path: Path) -> None:
     async def steps(process: Process) -> None:
-        await process.know()
+        await process.apply_services()
         for task, networks, forwards in (
             ("t1", (BACK,), False),
             ("t2", (BACK, APP), True),
@@ -345,39 +349,39 @@ def test_task_waits_for_networks_that_are_not_known_yet(tmp_path: Path) -> None:
         with pytest.raises(CallError, match="network app is not known on this node yet") as caught:
             await process.network.attach(request("t1", APP))
         assert caught.value.code is Code.UNAVAILABLE
-        await process.know()
+        await process.apply_services()
         with pytest.raises(CallError, match="service 'db' not found on the task's networks"):
             await process.network.attach(request("t1", APP, names=("db",)))
-        assert process.plane.there == set()
-        await process.know(replace(DB, vips=()))
+        assert process.plane.attached_ids == set()
+        await process.apply_services(replace(DB, vips=()))
         with pytest.raises(CallError, match="service 'db' not found"):
             await process.network.attach(request("t1", APP, names=("db",)))
-        await process.know(DB)
+        await process.apply_services(DB)
         await process.network.attach(request("t1", APP, names=("db",)))
-        assert process.plane.there == {"t1"}
+        assert process.plane.attached_ids == {"t1"}
 
     run(tmp_path, steps)
 
 
 def test_attachments_survive_a_restart(tmp_path: Path) -> None:
     async def first(process: Process) -> None:
-        await process.know(DB)
+        await process.apply_services(DB)
         await process.network.attach(request("t1", APP))
         await process.network.attach(request("t2", APP))
 
     async def second(process: Process) -> None:
         assert process.server.listens == {}
-        await process.know(DB)
-        assert process.plane.there == {"t1", "t2"}
+        await process.apply_services(DB)
+        assert process.plane.attached_ids == {"t1", "t2"}
         assert set(process.server.listens) == {"t1", "t2"}
         await process.network.detach((TaskId("t1"),))
 
     async def third(process: Process) -> None:
-        process.plane.trouble = "no memory"
-        problems = await process.know(DB)
+        process.plane.error = "no memory"
+        problems = await process.apply_services(DB)
         assert problems == ("web: failed to attach task t2: no memory",)
-        process.plane.trouble = None
-        assert await process.know(DB, version=2) == ()
+        process.plane.error = None
+        assert await process.apply_services(DB, version=2) == ()
         assert set(process.server.listens) == {"t2"}
 
     for process in (first, second, third):
@@ -391,28 +395,28 @@ def test_running_tasks_keep_their_networks_when_saved_attachments_are_unreadable
     t1, t2, without_network = TaskId("t1"), TaskId("t2"), TaskId("needs no network")
 
     async def first(process: Process) -> None:
-        await process.know(DB)
+        await process.apply_services(DB)
         for task_id in (t1, t2):
             await process.network.attach(request(task_id, APP))
 
     async def second(process: Process) -> None:
-        process.plane.there = {t1, t2}
+        process.plane.attached_ids = {t1, t2}
         with pytest.raises(Retryable, match="waiting for the worker to reattach"):
-            await process.know(DB)
-        await process.network._detach_left_over()
-        assert process.plane.there == {t1, t2}
+            await process.apply_services(DB)
+        await process.network._detach_orphans()
+        assert process.plane.attached_ids == {t1, t2}
         # The worker reports these tasks; t2 has exited in the meantime.
         assert await process.network.hold((t1, without_network)) == (without_network, t1)
         await process.network.attach(request("t1", APP))
 
     async def third(process: Process) -> None:
-        process.plane.there = {t1}
+        process.plane.attached_ids = {t1}
         with pytest.raises(Retryable, match="waiting for the worker to reattach"):
-            await process.know(DB)
+            await process.apply_services(DB)
         assert await process.network.hold((t1, without_network)) == (without_network,)
         assert await process.network.hold((t1, without_network)) == ()
-        await process.know(DB)
-        assert set(process.server.listens) == process.plane.there == {"t1"}
+        await process.apply_services(DB)
+        assert set(process.server.listens) == process.plane.attached_ids == {"t1"}
 
     run(tmp_path, first)
     [path] = tmp_path.rglob("attachments")
@@ -428,12 +432,12 @@ def test_running_tasks_keep_their_networks_when_saved_attachments_are_unreadable
 
 def test_leftovers_are_removed_even_if_unrecorded(tmp_path: Path) -> None:
     async def steps(process: Process) -> None:
-        await process.know()
+        await process.apply_services()
         for task in ("t1", "t2"):
             await process.network.attach(request(task, APP))
-        process.plane.there.add(TaskId("stray"))
+        process.plane.attached_ids.add(TaskId("stray"))
         await process.network.hold((TaskId("t2"), TaskId("never attached")))
-        assert process.plane.there == {"t2"}
+        assert process.plane.attached_ids == {"t2"}
         assert set(process.server.listens) == {"t2"}
         assert set(process.network.attached.by_task) == {"t2"}
 
@@ -447,7 +451,7 @@ def test_attachment_that_failed_to_save_is_saved_on_retry(
         async def full(name: str, data: bytes) -> None:
             raise OSError("no space left on device")
 
-        await process.know()
+        await process.apply_services()
         with monkeypatch.context() as patch:
             patch.setattr(process.disk, "replace", full)
             with pytest.raises(Retryable, match="no space left"):
@@ -455,17 +459,17 @@ def test_attachment_that_failed_to_save_is_saved_on_retry(
         await process.network.attach(request("t1", APP))
 
     async def second(process: Process) -> None:
-        await process.know()
-        assert process.plane.there == {"t1"}
-        process.plane.trouble = "busy"
+        await process.apply_services()
+        assert process.plane.attached_ids == {"t1"}
+        process.plane.error = "busy"
         with pytest.raises(Retryable, match="busy"):
             await process.network.detach((TaskId("t1"),))
-        process.plane.trouble = None
+        process.plane.error = None
         await process.network.detach((TaskId("t1"),))
 
     async def third(process: Process) -> None:
-        await process.know()
-        assert process.plane.there == set()
+        await process.apply_services()
+        assert process.plane.attached_ids == set()
 
     for process in (first, second, third):
         run(tmp_path, process)
@@ -473,20 +477,20 @@ def test_attachment_that_failed_to_save_is_saved_on_retry(
 
 def test_attachment_whose_address_was_reassigned_is_removed(tmp_path: Path) -> None:
     async def steps(process: Process) -> None:
-        await process.know()
+        await process.apply_services()
         for task in ("t1", "t2"):
             await process.network.attach(request(task, APP))
         successor = replace(request("t3", APP), attachments=request("t1", APP).attachments)
-        process.plane.trouble = "busy"
+        process.plane.error = "busy"
         with pytest.raises(Retryable, match="busy"):
             await process.network.attach(successor)
-        process.plane.trouble = None
+        process.plane.error = None
         await process.network.attach(successor)
-        assert process.plane.there == {"t2", "t3"}
+        assert process.plane.attached_ids == {"t2", "t3"}
         # The same address on another network does not conflict.
         on_back = replace(successor.attachments[0], network_id=BACK)
         await process.network.attach(replace(request("t4", BACK), attachments=(on_back,)))
-        assert process.plane.there == {"t2", "t3", "t4"}
+        assert process.plane.attached_ids == {"t2", "t3", "t4"}
 
     run(tmp_path, steps)
 
@@ -495,9 +499,9 @@ def test_names_are_applied_before_a_version_is_reported(tmp_path: Path) -> None:
     """Once a version without a task is acknowledged, no name may resolve to the task."""
 
     async def steps(process: Process) -> None:
-        await process.know(DB)
+        await process.apply_services(DB)
         gone = replace(DB, endpoints=())
-        await process.know(gone, version=2)
+        await process.apply_services(gone, version=2)
         tasks = [r for r in process.server.zones[APP].records.values() if r.name == "tasks.db"]
         assert [record.addresses for record in tasks] == [()]
         assert [snapshot.version for snapshot in process.plane.applied] == [1, 2]
@@ -507,12 +511,12 @@ def test_names_are_applied_before_a_version_is_reported(tmp_path: Path) -> None:
 
 def test_diagnosis_explains_a_name(tmp_path: Path) -> None:
     async def steps(process: Process) -> None:
-        await process.know(DB)
+        await process.apply_services(DB)
         await process.network.attach(request("t1", APP))
         await process.network.attach(request("t2", BACK))
 
-        async def ask(name: str, task: str) -> NameAnswer:
-            question = NetworkQuestion(id="q", name=name, task_id=TaskId(task))
+        async def ask(name: str, task: str) -> NameResolution:
+            question = NetworkQuery(id="q", name=name, task_id=TaskId(task))
             response = (await process.network.diagnose(question)).answer
             assert response is not None
             return response
@@ -522,17 +526,17 @@ def test_diagnosis_explains_a_name(tmp_path: Path) -> None:
         assert response.addresses == ("10.0.1.7",)
         [probe] = response.probes
         assert (probe.address, probe.latency_ns, probe.error) == ("10.0.1.9", 1000, "")
-        process.plane.trouble = "down"
+        process.plane.error = "down"
         [probe] = (await ask("tasks.db", "t1")).probes
         assert (probe.latency_ns, probe.error) == (None, "Connection refused on port 5432")
         unknown = await ask("db", "t2")
         assert unknown.kind == "unknown"
-        assert unknown.why == "no service with this name exists on the task's networks"
-        assert "has no networks" in (await ask("db", "t9")).why
-        process.plane.wrong = ("a bridge is missing",)
-        report = await process.network.diagnose(NetworkQuestion(id="q"))
+        assert unknown.reason == "no service with this name exists on the task's networks"
+        assert "has no networks" in (await ask("db", "t9")).reason
+        process.plane.drift = ("a bridge is missing",)
+        report = await process.network.diagnose(NetworkQuery(id="q"))
         assert report.differences == ("a bridge is missing",)
-        assert report.facts == ("2 attached tasks", "a fact")
+        assert report.details == ("2 attached tasks", "a fact")
 
     run(tmp_path, steps)
 
@@ -554,9 +558,9 @@ def test_firewall_between_two_nodes_is_detected(tmp_path: Path) -> None:
     async def steps(process: Process) -> None:
         services = {web.service_id: web}
         await process.network.apply(ClusterSnapshot(1, services, {node.node_id: node}, NETWORKS))
-        assert not (await process.network.diagnose(NetworkQuestion(id="q"))).differences
+        assert not (await process.network.diagnose(NetworkQuery(id="q"))).differences
         process.plane.blocked = {address}
-        [difference] = (await process.network.diagnose(NetworkQuestion(id="q"))).differences
+        [difference] = (await process.network.diagnose(NetworkQuery(id="q"))).differences
         assert "cannot reach db.1 on w2" in difference
         assert "a firewall blocks UDP port 4789" in difference
 
@@ -567,7 +571,7 @@ def test_first_apply_has_the_networks_of_all_attached_tasks(tmp_path: Path) -> N
     """A restart must not remove a task's network because another task is handled first."""
 
     async def first(process: Process) -> None:
-        await process.know(DB)
+        await process.apply_services(DB)
         await process.network.attach(request("t1", APP))
         await process.network.attach(request("t2", BACK))
 
@@ -585,35 +589,35 @@ def test_first_apply_has_the_networks_of_all_attached_tasks(tmp_path: Path) -> N
 
 def test_version_counts_as_applied_only_with_its_names(tmp_path: Path) -> None:
     async def steps(process: Process) -> None:
-        await process.know(DB)
-        process.server.trouble = "no answer"
+        await process.apply_services(DB)
+        process.server.error = "no answer"
         with pytest.raises(Retryable, match="no answer"):
-            await process.know(DB, version=2)
+            await process.apply_services(DB, version=2)
         assert [d.version for d in process.plane.applied] == [1, 2], (
             "the data plane does not wait for DNS"
         )
-        process.server.trouble = None
-        process.server.refused = {"t9": "port 53 is taken"}
-        assert await process.know(DB, version=3) == ()
+        process.server.error = None
+        process.server.scope_errors = {"t9": "port 53 is taken"}
+        assert await process.apply_services(DB, version=3) == ()
 
     run(tmp_path, steps)
 
 
 def test_dns_problem_of_another_task_does_not_fail_an_attach(tmp_path: Path) -> None:
     async def steps(process: Process) -> None:
-        await process.know(DB)
-        process.server.refused = {"t1": "no such namespace"}
+        await process.apply_services(DB)
+        process.server.scope_errors = {"t1": "no such namespace"}
         with pytest.raises(Retryable, match="no such namespace"):
             await process.network.attach(request("t1", APP))
         await process.network.attach(request("t2", APP))
-        assert await process.know(DB) == ("names: t1: no such namespace",)
+        assert await process.apply_services(DB) == ("names: t1: no such namespace",)
 
     run(tmp_path, steps)
 
 
 def test_detached_task_is_dropped_from_disk_before_its_cleanup(tmp_path: Path) -> None:
     async def first(process: Process) -> None:
-        await process.know(DB)
+        await process.apply_services(DB)
         await process.network.attach(request("t1", APP))
 
         async def killed(task_ids: Iterable[TaskId]) -> None:
@@ -624,11 +628,11 @@ def test_detached_task_is_dropped_from_disk_before_its_cleanup(tmp_path: Path) -
             await process.network.detach((TaskId("t1"),))
 
     async def second(process: Process) -> None:
-        process.plane.there = {TaskId("t1")}
-        await process.know(DB)
+        process.plane.attached_ids = {TaskId("t1")}
+        await process.apply_services(DB)
         assert process.network.attached.by_task == {}
         await process.network.hold(())
-        assert process.plane.there == set()
+        assert process.plane.attached_ids == set()
 
     for process in (first, second):
         run(tmp_path, process)
@@ -638,7 +642,7 @@ def test_busy_check_responds_during_an_apply(tmp_path: Path) -> None:
     """Stopping a task must not wait for a change to be applied."""
 
     async def steps(process: Process) -> None:
-        await process.know()
+        await process.apply_services()
         await process.network.attach(request("t1", APP))
         call_busy = worker_calls(process.network, OWN[1], process.plane).calls[
             "skep.v1.Attach/Busy"
@@ -653,14 +657,14 @@ def test_busy_check_responds_during_an_apply(tmp_path: Path) -> None:
 
 def test_leftovers_are_removed_despite_frequent_changes() -> None:
     async def body(env: Env) -> None:
-        plane = Plane()
-        network = NodeNetwork(env, OWN, plane, Server(), None)
+        plane = FakeDataplane()
+        network = NodeNetwork(env, OWN, plane, FakeDnsServer(), None)
         audit = env.spawn("audit", network.audit())
-        plane.there = {TaskId("t9")}
+        plane.attached_ids = {TaskId("t9")}
         for version in range(1, 15):
             await network.apply(ClusterSnapshot(version))
             await asyncio.sleep(5.0)
-        assert plane.there == set()
+        assert plane.attached_ids == set()
         audit.cancel()
 
     in_simulation(body, range(1))
@@ -670,7 +674,7 @@ def test_task_is_attached_as_soon_as_managers_have_sent_its_network() -> None:
     """Managers send a network when its first task is assigned, but the worker may be faster."""
 
     async def body(env: Env) -> None:
-        network = NodeNetwork(env, OWN, Plane(), Server(), None)
+        network = NodeNetwork(env, OWN, FakeDataplane(), FakeDnsServer(), None)
         await network.apply(ClusterSnapshot(1, {}, {}, NETWORKS))
         await network.attach(request("t1", APP))
         # The managers consider the task finished, so this node no longer has the network's names.
@@ -690,8 +694,8 @@ def test_network_is_removed_with_its_last_task_without_a_manager_update() -> Non
     """After a reboot, a node removes tasks that its managers already know have exited."""
 
     async def body(env: Env) -> None:
-        plane = Plane()
-        network = NodeNetwork(env, OWN, plane, Server(), None)
+        plane = FakeDataplane()
+        network = NodeNetwork(env, OWN, plane, FakeDnsServer(), None)
         audit = env.spawn("audit", network.audit())
         await network.apply(ClusterSnapshot(1, {}, {}, NETWORKS))
         for task in ("t1", "t2"):
@@ -714,20 +718,20 @@ def test_unrepairable_drift_is_reported_until_it_is_gone() -> None:
 
     async def body(env: Env) -> None:
         reports.clear()
-        plane, snapshot = Plane(), ClusterSnapshot(1)
-        network = NodeNetwork(env, OWN, plane, Server(), None)
-        network.checks.on_new = lambda: reports.append(None)
+        plane, snapshot = FakeDataplane(), ClusterSnapshot(1)
+        network = NodeNetwork(env, OWN, plane, FakeDnsServer(), None)
+        network.checks.on_drift_changed = lambda: reports.append(None)
         audit = env.spawn("audit", network.audit())
         assert await network.apply(snapshot) == ()
         await asyncio.sleep(5.0)
         assert reports == []
         assert await network.apply(snapshot) == ()
-        plane.wrong = (missing,)
+        plane.drift = (missing,)
         # Soon after the change, not after a full period.
         await asyncio.sleep(2.0)
         assert len(reports) == 1
         assert await network.apply(snapshot) == (missing,)
-        plane.wrong = ()
+        plane.drift = ()
         await asyncio.sleep(2.0)
         assert len(reports) == 2
         assert await network.apply(snapshot) == ()

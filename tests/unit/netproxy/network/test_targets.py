@@ -11,7 +11,7 @@ from skep.domain.rows.objects import Attachment
 from skep.domain.spec.service import Port
 from skep.netproxy.core.addressing import KernelAddressing
 from skep.netproxy.core.snapshot import ClusterSnapshot
-from skep.netproxy.network.checks import NODES_LIMIT, targets
+from skep.netproxy.network.checks import NODES_LIMIT, select_targets
 
 INGRESS = NetworkId("ingress")
 
@@ -39,6 +39,8 @@ def test_probes_are_spread_evenly_over_many_nodes() -> None:
     )
     snapshot = ClusterSnapshot(1, {web.service_id: web}, nodes, {INGRESS: ingress})
     plane: Any = SimpleNamespace(name="kernel", addressing=KernelAddressing())
-    tried = [{target.node for target in targets(snapshot, node_id, plane)} for node_id in nodes]
+    tried = [
+        {target.node for target in select_targets(snapshot, node_id, plane)} for node_id in nodes
+    ]
     assert {len(probed) for probed in tried} == {NODES_LIMIT}
     assert {sum(f"w{number}" in probed for probed in tried) for number in numbers} == {NODES_LIMIT}

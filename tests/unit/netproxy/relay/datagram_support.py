@@ -14,7 +14,7 @@ from typing import Any
 
 from skep.domain.base import ServiceId, TaskId
 from skep.domain.spec.service import Balance
-from skep.netproxy.relay.adapters.datagrams import BUFFER_BYTES, Datagrams
+from skep.netproxy.relay.adapters.datagrams import BUFFER_BYTES, DatagramRelay
 from skep.netproxy.relay.core.balance import Balancer
 from skep.netproxy.relay.core.counts import AllCounts
 from skep.netproxy.relay.core.protocol import UDP, Candidate, Count, Key, Listener
@@ -71,7 +71,7 @@ class EpollLoop:
         self._timers.append(timer)
         return timer
 
-    def turn(self, wait_s: float = 0.0) -> bool:
+    def run_once(self, wait_s: float = 0.0) -> bool:
         """Run one iteration and return whether there was anything to do."""
         events = self._epoll.poll(wait_s)
         # A socket closed by an earlier handler still gets its event, which must be harmless.
@@ -84,16 +84,16 @@ class EpollLoop:
                 timer.fn()
         return bool(events) or bool(due)
 
-    def until(self, condition: Callable[[], object]) -> None:
+    def run_until(self, condition: Callable[[], object]) -> None:
         """Run the loop until the condition holds."""
         deadline = time.monotonic() + DEADLINE_S
         while not condition():
             assert time.monotonic() < deadline, "timed out waiting for the condition"
-            self.turn(0.005)
+            self.run_once(0.005)
 
     def settle(self) -> None:
         """Run the loop until it is idle. On loopback, datagrams arrive immediately."""
-        while self.turn():
+        while self.run_once():
             pass
 
     def advance(self, seconds: float) -> None:
@@ -106,7 +106,7 @@ class EpollLoop:
         self._epoll.close()
 
 
-def bound(host: str, port: int = 0) -> socket.socket:
+def bind_udp(host: str, port: int = 0) -> socket.socket:
     sock = socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET, socket.SOCK_DGRAM)
     sock.setblocking(False)
     sock.bind((host, port))
@@ -123,10 +123,10 @@ class Task:
         self.peers: list[tuple[str, int]] = []
         self.is_silent = False
         self._loop = lab.loop
-        self.socket = bound(host, port)
-        self._loop.watch(self.socket.fileno(), self._readable)
+        self.socket = bind_udp(host, port)
+        self._loop.watch(self.socket.fileno(), self._on_readable)
 
-    def _readable(self, _: int) -> None:
+    def _on_readable(self, _: int) -> None:
         data, peer = self.socket.recvfrom(65536)
         self.seen.append(data)
         self.peers.append(peer[:2])
@@ -142,7 +142,7 @@ class Task:
 class Client:
     def __init__(self, lab: Lab, to: tuple[str, int], host: str | None = None) -> None:
         self._loop = lab.loop
-        self.socket = bound(host or ("::1" if ":" in to[0] else "127.0.0.1"))
+        self.socket = bind_udp(host or ("::1" if ":" in to[0] else "127.0.0.1"))
         self.to = to
 
     def send(self, data: bytes) -> None:
@@ -157,12 +157,12 @@ class Client:
                 received.append(self.socket.recvfrom(65536))
             return bool(received)
 
-        self._loop.until(arrived)
+        self._loop.run_until(arrived)
         data, peer = received[0]
         assert peer[:2] == self.to
         return data
 
-    def ask(self, data: bytes) -> bytes:
+    def request(self, data: bytes) -> bytes:
         self.send(data)
         return self.receive()
 
@@ -215,8 +215,8 @@ class Node:
         self._seen: dict[tuple[str, str], Count] = {}
         fakes: tuple[Any, Any] = lab.loop, self.tables
         loop, tables = fakes
-        self.datagrams = Datagrams(loop, self.host, tables, self.counts, flow_limit)
-        self.listener = bound(listen or self.host)
+        self.datagrams = DatagramRelay(loop, self.host, tables, self.counts, flow_limit)
+        self.listener = bind_udp(listen or self.host)
         self.ingress: tuple[str, int] = self.listener.getsockname()[:2]
         self.datagrams.configure({WEB: self.listener})
 
@@ -233,7 +233,7 @@ class Node:
             before.balancer.update(Balance.ROUND_ROBIN, candidates)
         self.datagrams.tables_changed()
 
-    def seen(self) -> list[Count]:
+    def all_counts(self) -> list[Count]:
         """Return all counters."""
         for count in self.counts.changed():
             self._seen[count.service_name, count.way] = count
@@ -242,7 +242,7 @@ class Node:
     def errors(self) -> Counter[str]:
         """Return the number of lost datagrams by reason."""
         total: Counter[str] = Counter()
-        for count in self.seen():
+        for count in self.all_counts():
             total += Counter(count.errors)
         return total
 
@@ -274,7 +274,7 @@ class Lab:
         return self.clients[-1]
 
 
-def here(task: Task) -> Candidate:
+def candidate_for(task: Task) -> Candidate:
     return Candidate(task_id=TaskId(task.name), address=task.host)
 
 
@@ -289,7 +289,7 @@ def lab() -> Iterator[Lab]:
         node.datagrams.close()
         assert node.flow_count == 0
         assert node.datagrams.buffered_bytes() == BUFFER_BYTES
-        assert all(item.active == 0 for item in node.seen())
+        assert all(item.active == 0 for item in node.all_counts())
         for balancer in (item.balancer for item in node.tables.listeners.values()):
             balancer.check_invariants()
             assert not any(balancer.active(TaskId(task.name)) for task in new_lab.tasks)

@@ -21,7 +21,7 @@ class FakeLoop:
 
     def __init__(self) -> None:
         self.handlers: dict[int, Callable[[int], object]] = {}
-        self.put_off: list[Callable[[], object]] = []
+        self.deferred: list[Callable[[], object]] = []
 
     def now(self) -> float:
         return 7.0
@@ -33,13 +33,13 @@ class FakeLoop:
     def forget(self, fd: int) -> None:
         del self.handlers[fd]
 
-    def soon(self, run: Callable[[], object]) -> None:
-        self.put_off.append(run)
+    def call_soon(self, run: Callable[[], object]) -> None:
+        self.deferred.append(run)
 
     def turn(self, ready: dict[int, int] | None = None) -> None:
         for fd, events in (ready or {}).items():
             self.handlers[fd](events)
-        deferred, self.put_off = self.put_off, []
+        deferred, self.deferred = self.deferred, []
         for run in deferred:
             run()
 
@@ -81,7 +81,7 @@ def test_silent_client_is_served_after_two_iterations(harness: Harness) -> None:
     assert [served.client for served in harness.served] == [first, second]
     assert len(harness.queue) == 0
     harness.loop.turn()
-    assert not harness.loop.put_off
+    assert not harness.loop.deferred
 
 
 def test_client_that_sends_is_served_immediately_with_its_data(harness: Harness) -> None:
@@ -139,7 +139,7 @@ def test_reset_client_raises_on_read(harness: Harness) -> None:
 
 def test_cut_closes_all_waiting_clients(harness: Harness) -> None:
     client, accepted = harness.arrive()
-    harness.queue.cut()
+    harness.queue.abort()
     assert (accepted.fileno(), client.recv(1), len(harness.queue)) == (-1, b"", 0)
     harness.loop.turn()
     harness.loop.turn()

@@ -50,7 +50,7 @@ def test_least_connections_picks_the_lowest() -> None:
 
 def test_endpoint_that_refused_is_skipped_for_a_while() -> None:
     balancer = Balancer(Balance.ROUND_ROBIN, candidates(3))
-    assert balancer.refuse(10.0, TaskId("t1"))
+    assert balancer.record_failure(10.0, TaskId("t1"))
     assert picks(balancer, 4, now=10.0) == ["t2", "t3", "t2", "t3"]
     assert picks(balancer, 3, now=10.0 + FIRST_EJECTION_S) == ["t1", "t2", "t3"]
 
@@ -58,7 +58,7 @@ def test_endpoint_that_refused_is_skipped_for_a_while() -> None:
 def test_repeated_failures_double_the_ejection_time() -> None:
     balancer, now, waits = Balancer(Balance.ROUND_ROBIN, candidates(2)), 10.0, []
     for _ in range(6):
-        assert balancer.refuse(now, TaskId("t1"))
+        assert balancer.record_failure(now, TaskId("t1"))
         started_at = now
         while balancer.pick(now, [TaskId("t2")]) and "t1" not in picks(balancer, 2, now):
             now += 1.0
@@ -66,28 +66,28 @@ def test_repeated_failures_double_the_ejection_time() -> None:
         balancer.check_invariants()
     assert waits == [FIRST_EJECTION_S, 4.0, 8.0, 16.0, LONGEST_EJECTION_S, LONGEST_EJECTION_S]
     # One success resets it.
-    balancer.succeed(TaskId("t1"))
-    assert balancer.refuse(now, TaskId("t1"))
+    balancer.record_success(TaskId("t1"))
+    assert balancer.record_failure(now, TaskId("t1"))
     assert "t1" in picks(balancer, 2, now + FIRST_EJECTION_S)
 
 
 def test_failures_during_ejection_do_not_extend_it() -> None:
     balancer = Balancer(Balance.ROUND_ROBIN, candidates(2))
-    assert balancer.refuse(10.0, TaskId("t1"))
-    assert not balancer.refuse(10.1, TaskId("t1"))
+    assert balancer.record_failure(10.0, TaskId("t1"))
+    assert not balancer.record_failure(10.1, TaskId("t1"))
     assert "t1" in picks(balancer, 2, now=10.0 + FIRST_EJECTION_S)
 
 
 def test_endpoint_that_refused_is_tried_when_no_other_is_left() -> None:
     balancer = Balancer(Balance.LEAST_CONNECTIONS, candidates(2))
     for task_id in ("t1", "t2"):
-        assert balancer.refuse(10.0, TaskId(task_id))
+        assert balancer.record_failure(10.0, TaskId(task_id))
     assert picks(balancer, 2, now=10.0) == ["t1", "t2"]
 
 
 def test_only_endpoint_is_never_skipped() -> None:
     balancer = Balancer(Balance.ROUND_ROBIN, candidates(1))
-    assert not balancer.refuse(10.0, TaskId("t1"))
+    assert not balancer.record_failure(10.0, TaskId("t1"))
     balancer.update(Balance.ROUND_ROBIN, candidates(2))
     assert picks(balancer, 2, now=10.0) == ["t1", "t2"]
 
@@ -110,7 +110,7 @@ def test_dial_succeeds_on_first_attempt() -> None:
     [first] = candidates(1)
     balancer = Balancer(Balance.ROUND_ROBIN, (first,))
     dial = Dial(balancer)
-    assert (dial.begin(0.0), dial.candidate, dial.within_s) == (CONNECT, first, ATTEMPT_S)
+    assert (dial.start(0.0), dial.candidate, dial.within_s) == (CONNECT, first, ATTEMPT_S)
     assert (dial.connected(), dial.candidate) == (FLOW, first)
     assert balancer.active(first.task_id) == 1
 
@@ -119,10 +119,10 @@ def test_refused_connection_tries_each_endpoint_at_most_once() -> None:
     first, second = candidates(2)
     balancer = Balancer(Balance.ROUND_ROBIN, (first, second))
     dial = Dial(balancer)
-    assert (dial.begin(0.0), dial.candidate) == (CONNECT, first)
+    assert (dial.start(0.0), dial.candidate) == (CONNECT, first)
     assert (dial.refused(0.1, "refused"), dial.candidate) == (CONNECT, second)
     assert dial.refused(0.2, "late") == GIVE_UP
-    assert (dial.kind, dial.why()) == ("refused", "t1 refused, t2 late")
+    assert (dial.kind, dial.describe_attempts()) == ("refused", "t1 refused, t2 late")
     assert dial.ejections == 2
     assert balancer.active(first.task_id) == balancer.active(second.task_id) == 0
 
@@ -130,35 +130,38 @@ def test_refused_connection_tries_each_endpoint_at_most_once() -> None:
 def test_slow_tasks_are_retried_until_the_deadline() -> None:
     first, second, third = candidates(3)
     dial = Dial(Balancer(Balance.ROUND_ROBIN, (first, second, third)))
-    dial.begin(0.0)
-    assert (dial.late(ATTEMPT_S), dial.candidate) == (CONNECT, second)
+    dial.start(0.0)
+    assert (dial.timed_out(ATTEMPT_S), dial.candidate) == (CONNECT, second)
     assert (dial.refused(3.0, "refused"), dial.candidate) == (CONNECT, third)
-    assert (dial.late(5.0), dial.candidate, dial.within_s) == (CONNECT, first, TOTAL_S - 5.0)
-    assert dial.late(TOTAL_S) == GIVE_UP
-    assert (dial.kind, dial.why()) == ("timeout", "t2 refused, t1 timed out after 3.0 s")
+    assert (dial.timed_out(5.0), dial.candidate, dial.within_s) == (CONNECT, first, TOTAL_S - 5.0)
+    assert dial.timed_out(TOTAL_S) == GIVE_UP
+    assert (dial.kind, dial.describe_attempts()) == (
+        "timeout",
+        "t2 refused, t1 timed out after 3.0 s",
+    )
 
 
 def test_dial_without_endpoints_fails_immediately() -> None:
     dial = Dial(Balancer(Balance.ROUND_ROBIN))
-    assert dial.begin(0.0) == GIVE_UP
-    assert (dial.kind, dial.why()) == ("no_endpoints", "no healthy task")
+    assert dial.start(0.0) == GIVE_UP
+    assert (dial.kind, dial.describe_attempts()) == ("no_endpoints", "no healthy task")
 
 
 def test_total_time_of_all_attempts_is_limited() -> None:
     endpoints = candidates(9)
     dial = Dial(Balancer(Balance.ROUND_ROBIN, endpoints))
-    assert (dial.begin(0.0), dial.within_s) == (CONNECT, ATTEMPT_S)
+    assert (dial.start(0.0), dial.within_s) == (CONNECT, ATTEMPT_S)
     assert dial.refused(TOTAL_S - 0.5, "slow") == CONNECT
     assert (dial.candidate, dial.within_s) == (endpoints[1], 0.5)
     assert dial.refused(TOTAL_S, "slow") == GIVE_UP
-    assert (dial.kind, dial.why()) == ("timeout", "t1 slow, t2 slow")
+    assert (dial.kind, dial.describe_attempts()) == ("timeout", "t1 slow, t2 slow")
 
 
 def test_withdrawn_candidate_does_not_count_as_a_failure() -> None:
     first, second = candidates(2)
     balancer = Balancer(Balance.ROUND_ROBIN, (first, second))
     dial = Dial(balancer)
-    dial.begin(0.0)
+    dial.start(0.0)
     assert (dial.withdrawn(0.1), dial.candidate) == (CONNECT, second)
     assert picks(balancer, 1) == ["t1"]
 
@@ -166,7 +169,7 @@ def test_withdrawn_candidate_does_not_count_as_a_failure() -> None:
 def test_abandoned_dial_releases_its_endpoint() -> None:
     balancer = Balancer(Balance.ROUND_ROBIN, candidates(1))
     dial = Dial(balancer)
-    dial.begin(0.0)
+    dial.start(0.0)
     dial.abandon()
     dial.abandon()
     assert balancer.active(TaskId("t1")) == 0
@@ -188,7 +191,7 @@ def test_connection_counts_are_always_correct(
             case 0:
                 balancer.update(balance, candidates(number))
             case 1:
-                balancer.refuse(float(index), TaskId(f"t{number}"))
+                balancer.record_failure(float(index), TaskId(f"t{number}"))
             case 2 if opened:
                 balancer.release(opened.pop(number % len(opened)))
             case _:

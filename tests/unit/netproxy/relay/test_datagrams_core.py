@@ -11,7 +11,7 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, 
 from skep.domain.base import ServiceId, TaskId
 from skep.domain.spec.service import Balance
 from skep.netproxy.relay.core.balance import FIRST_EJECTION_S, Balancer
-from skep.netproxy.relay.core.datagrams import FLOW_IDLE_S, Flow, Flows, Kept
+from skep.netproxy.relay.core.datagrams import FLOW_IDLE_S, Flow, Flows, RetryBuffer
 from skep.netproxy.relay.core.protocol import Candidate, Listener
 from skep.netproxy.relay.core.tables import Entry
 
@@ -37,7 +37,7 @@ def ids(*names: str) -> tuple[TaskId, ...]:
     return tuple(map(TaskId, names))
 
 
-def opened(flows: Flows[str], now: float, client: str, target: Entry) -> Flow[str]:
+def open_flow(flows: Flows[str], now: float, client: str, target: Entry) -> Flow[str]:
     flow = flows.open(now, client, target, ())
     flows.check_invariants()
     assert flow is not None
@@ -47,7 +47,7 @@ def opened(flows: Flows[str], now: float, client: str, target: Entry) -> Flow[st
 def test_clients_are_spread_and_stay_with_their_task() -> None:
     flows: Flows[str] = Flows()
     target = entry("t1", "t2")
-    first, second = opened(flows, 0.0, "a", target), opened(flows, 0.0, "b", target)
+    first, second = open_flow(flows, 0.0, "a", target), open_flow(flows, 0.0, "b", target)
     assert (first.candidate.task_id, second.candidate.task_id) == ("t1", "t2")
     assert flows.find(1.0, "a") is first
     assert flows.find(1.0, "b") is second
@@ -57,7 +57,7 @@ def test_clients_are_spread_and_stay_with_their_task() -> None:
 def test_flow_without_datagrams_in_either_direction_expires() -> None:
     flows: Flows[str] = Flows()
     target = entry("t1")
-    first, second = opened(flows, 0.0, "a", target), opened(flows, 1.0, "b", target)
+    first, second = open_flow(flows, 0.0, "a", target), open_flow(flows, 1.0, "b", target)
     assert flows.next_expiry() == FLOW_IDLE_S
     flows.touch(2.0, first)
     flows.check_invariants()
@@ -74,12 +74,12 @@ def test_flow_without_datagrams_in_either_direction_expires() -> None:
 def test_retired_flow_takes_no_datagrams_but_still_relays_responses() -> None:
     flows: Flows[str] = Flows()
     target = entry("t1", "t2")
-    old = opened(flows, 0.0, "a", target)
+    old = open_flow(flows, 0.0, "a", target)
     flows.retire(lambda flow: flow.candidate.task_id != "t1")
     flows.check_invariants()
     assert old in flows
     assert flows.find(1.0, "a") is None
-    new = opened(flows, 1.0, "a", target)
+    new = open_flow(flows, 1.0, "a", target)
     assert new.candidate.task_id == "t2"
     flows.touch(2.0, old)
     flows.end(old)
@@ -90,31 +90,31 @@ def test_retired_flow_takes_no_datagrams_but_still_relays_responses() -> None:
 def test_task_that_refused_is_tried_last() -> None:
     flows: Flows[str] = Flows()
     target = entry("t1", "t2")
-    flow = opened(flows, 0.0, "a", target)
+    flow = open_flow(flows, 0.0, "a", target)
     flows.refuse(0.0, flow)
-    assert [opened(flows, 0.0, c, target).candidate.task_id for c in "abc"] == ["t2"] * 3
+    assert [open_flow(flows, 0.0, c, target).candidate.task_id for c in "abc"] == ["t2"] * 3
 
 
 def test_only_a_response_resets_the_ejection_time() -> None:
     flows: Flows[str] = Flows()
     target = entry("t1", "t2")
-    flows.refuse(0.0, opened(flows, 0.0, "a", target))
+    flows.refuse(0.0, open_flow(flows, 0.0, "a", target))
     ejected_for_s = []
     for now in (10.0, 100.0):
         flow = flows.open(now, "b", target, ids("t2"))
         assert flow is not None
         if now == 100.0:
-            flows.answered(now, flow)
+            flows.record_response(now, flow)
         assert flows.refuse(now, flow)
         waited_s = 0.0
-        while taken(target, now + waited_s) != "t1":
+        while first_eligible_task(target, now + waited_s) != "t1":
             waited_s += 1.0
         ejected_for_s.append(waited_s)
     # The ejection time grows until the task responds.
     assert ejected_for_s == [2 * FIRST_EJECTION_S, FIRST_EJECTION_S]
 
 
-def taken(target: Entry, now: float) -> str:
+def first_eligible_task(target: Entry, now: float) -> str:
     """Return "t1" if both tasks are picked, or "t2" while t1 is ejected."""
     chosen = [target.balancer.pick(now, ()) for _ in range(2)]
     for candidate in chosen:
@@ -133,7 +133,7 @@ def test_no_task_is_left_when_all_were_tried() -> None:
 def test_longest_idle_flow_is_evicted() -> None:
     flows: Flows[str] = Flows(limit=2)
     target = entry("t1")
-    first, second = opened(flows, 0.0, "a", target), opened(flows, 1.0, "b", target)
+    first, second = open_flow(flows, 0.0, "a", target), open_flow(flows, 1.0, "b", target)
     assert flows.is_full
     flows.find(2.0, "a")
     assert flows.oldest() is second
@@ -143,7 +143,7 @@ def test_longest_idle_flow_is_evicted() -> None:
 
 
 def test_retry_buffer_keeps_only_the_latest_datagrams() -> None:
-    buffer = Kept(limit_bytes=10)
+    buffer = RetryBuffer(limit_bytes=10)
     buffer.put("a", b"12345")
     buffer.put("b", b"12345")
     buffer.put("a", b"123")
@@ -157,7 +157,7 @@ def test_retry_buffer_keeps_only_the_latest_datagrams() -> None:
 
 @given(st.lists(st.tuples(st.sampled_from("abcd"), st.binary(max_size=6) | st.none())))
 def test_retry_buffer_matches_a_simple_model(steps: list[tuple[str, bytes | None]]) -> None:
-    buffer, model = Kept(limit_bytes=10), OrderedDict[str, bytes]()
+    buffer, model = RetryBuffer(limit_bytes=10), OrderedDict[str, bytes]()
     for flow, data in steps:
         if data is None:
             assert buffer.take(flow) == model.pop(flow, None)

@@ -18,8 +18,8 @@ from tests.unit.netproxy.support import (
     FakeTask,
     Netproxy,
     cluster,
-    complete,
     fresh_host,
+    full_snapshot,
     publish,
     request_name,
     run,
@@ -60,7 +60,7 @@ def test_nodes_route_to_their_own_tasks_and_refuse_without_one(loop: str) -> Non
                 await FakeTask(name, node).start()
                 for name, node in (("t1", "a"), ("t2", "b"), ("t3", "b"))
             ]
-            await publish(manager, nodes, complete(5, on_host(*tasks), nodes=(a, b, c)))
+            await publish(manager, nodes, full_snapshot(5, on_host(*tasks), nodes=(a, b, c)))
             assert [await request_name(a.ingress()) for _ in range(4)] == ["t1"] * 4
             assert [await request_name(b.ingress()) for _ in range(4)] == ["t2", "t3", "t2", "t3"]
             assert await is_refused(c)
@@ -78,7 +78,7 @@ def test_port_with_an_address_is_open_only_there(loop: str, mode: PortMode) -> N
             host_ip = fresh_host()
             port = Port(target=TARGET, published=PORT, mode=mode, host_ip=host_ip)
             web = replace(service(task), ports=(port,))
-            await publish(manager, nodes, complete(5, web, nodes=tuple(nodes)))
+            await publish(manager, nodes, full_snapshot(5, web, nodes=tuple(nodes)))
             # Both nodes are on this machine, and in ingress mode either may be used.
             assert {await request_name((host_ip, PORT)) for _ in range(8)} == {"t1"}
             assert [await is_refused(node) for node in nodes] == [True, True]
@@ -99,7 +99,7 @@ def test_services_may_share_a_port_number_on_different_addresses(loop: str) -> N
                 )
                 for task, host in zip(tasks, hosts, strict=True)
             ]
-            await publish(manager, [a], complete(5, *services, nodes=(a,)))
+            await publish(manager, [a], full_snapshot(5, *services, nodes=(a,)))
             assert [await request_name((host, PORT)) for host in hosts] == ["t1", "t2"]
             for task in tasks:
                 await task.stop()
@@ -111,7 +111,7 @@ def test_port_is_open_while_its_node_has_tasks(loop: str) -> None:
     async def scenario() -> None:
         async with cluster("a", "b") as (manager, [a, b]):
             first, second = await FakeTask("t1", "a").start(), await FakeTask("t2", "b").start()
-            await publish(manager, [a, b], complete(5, on_host(first), nodes=(a, b)))
+            await publish(manager, [a, b], full_snapshot(5, on_host(first), nodes=(a, b)))
             assert await is_refused(b)
             await publish(manager, [a, b], step(6, on_host(second)))
             # A node acknowledges a version once it is applied, including closed ports.
@@ -129,7 +129,7 @@ def test_open_connection_outlives_its_port(loop: str) -> None:
     async def scenario() -> None:
         async with cluster("a") as (manager, [a]):
             task = await FakeTask("t1", "a").start()
-            await publish(manager, [a], complete(5, on_host(task), nodes=(a,)))
+            await publish(manager, [a], full_snapshot(5, on_host(task), nodes=(a,)))
             reader, writer = await asyncio.open_connection(*a.ingress())
             assert await reader.readline() == b"t1\n"
             await publish(manager, [a], step(6, on_host()))
@@ -148,11 +148,11 @@ def test_service_takes_over_the_port_of_another(loop: str) -> None:
         async with cluster("a") as (manager, [a]):
             old, new = await FakeTask("t1", "a").start(), await FakeTask("t2", "a").start()
             incoming = on_host(new, name="other")
-            await publish(manager, [a], complete(5, on_host(old), nodes=(a,)))
+            await publish(manager, [a], full_snapshot(5, on_host(old), nodes=(a,)))
             await publish(manager, [a], step(6, *between(incoming)))
             await publish(manager, [a], step(7, on_host(), incoming))
             assert await request_name(a.ingress()) == "t2"
-            conversation = await manager.follower("a")
+            conversation = await manager.wait_for_watcher("a")
             assert conversation.applied[-1].errors == ()
             await old.stop()
             await new.stop()
@@ -171,8 +171,8 @@ def test_port_in_use_is_reported_with_its_service(loop: str) -> None:
         async with cluster("a") as (manager, [a]):
             squatter = socket.create_server(a.ingress())
             task = await FakeTask("t1", "a").start()
-            conversation = await manager.follower("a")
-            await publish(manager, [a], complete(5, on_host(task), nodes=(a,)))
+            conversation = await manager.wait_for_watcher("a")
+            await publish(manager, [a], full_snapshot(5, on_host(task), nodes=(a,)))
             assert conversation.applied[-1].errors == (f"web: port {PORT}: Address already in use",)
             squatter.close()
             await task.stop()

@@ -16,7 +16,7 @@ from skep.domain.base import TaskId
 from skep.domain.spec.service import Balance
 from skep.netproxy.relay.adapters import connection as connection_module
 from skep.netproxy.relay.adapters import sockets
-from skep.netproxy.relay.adapters.connection import Connection, Shared
+from skep.netproxy.relay.adapters.connection import Connection, SharedState
 from skep.netproxy.relay.core.balance import Balancer
 from skep.netproxy.relay.core.counts import Counts
 from skep.netproxy.relay.core.pipe import (
@@ -37,7 +37,7 @@ Step = Callable[[Pipe], object]
 
 
 def stuck(to: int, rest: bytes) -> Step:
-    return lambda pipe: pipe.stuck(to, rest)
+    return lambda pipe: pipe.buffer_unsent(to, rest)
 
 
 def sent(to: int, count: int) -> Step:
@@ -53,14 +53,14 @@ def held(to: int) -> Step:
 
 
 def passed(to: int) -> Step:
-    return lambda pipe: pipe.passed(to)
+    return lambda pipe: pipe.drained(to)
 
 
 def broken(pipe: Pipe) -> object:
     return pipe.broken()
 
 
-def after(pipe: Pipe, *steps: Step) -> object:
+def feed(pipe: Pipe, *steps: Step) -> object:
     """Feed the steps and return the last result."""
     result: object = None
     for step in steps:
@@ -71,36 +71,36 @@ def after(pipe: Pipe, *steps: Step) -> object:
 
 def test_unsent_data_pauses_the_other_side() -> None:
     pipe = Pipe()
-    after(pipe, stuck(TASK, b"abc"))
-    assert pipe.deaf == 1 << CLIENT
-    assert after(pipe, sent(TASK, 2)) == NOTHING
+    feed(pipe, stuck(TASK, b"abc"))
+    assert pipe.paused == 1 << CLIENT
+    assert feed(pipe, sent(TASK, 2)) == NOTHING
     assert bytes(pipe.waiting(TASK) or b"") == b"c"
-    assert after(pipe, sent(TASK, 1)) == READ
-    assert pipe.deaf == 0
+    assert feed(pipe, sent(TASK, 1)) == READ
+    assert pipe.paused == 0
     assert pipe.buffered_bytes() == 0
 
 
 def test_data_held_by_the_kernel_pauses_the_other_side() -> None:
     pipe = Pipe()
-    after(pipe, held(CLIENT))
-    assert (pipe.deaf, pipe.is_held(CLIENT), pipe.buffered_bytes()) == (1 << TASK, True, 0)
-    assert after(pipe, passed(CLIENT)) == READ
-    assert (pipe.deaf, pipe.is_held(CLIENT)) == (0, False)
+    feed(pipe, held(CLIENT))
+    assert (pipe.paused, pipe.is_held(CLIENT), pipe.buffered_bytes()) == (1 << TASK, True, 0)
+    assert feed(pipe, passed(CLIENT)) == READ
+    assert (pipe.paused, pipe.is_held(CLIENT)) == (0, False)
 
 
 def test_half_close_is_propagated_and_response_still_arrives() -> None:
     pipe = Pipe()
-    assert after(pipe, ended(CLIENT)) == END_WRITING
-    assert after(pipe, stuck(CLIENT, b"answer"), sent(CLIENT, 6)) == READ
-    assert pipe.deaf == 1 << CLIENT
-    assert after(pipe, ended(TASK)) == CLOSE
+    assert feed(pipe, ended(CLIENT)) == END_WRITING
+    assert feed(pipe, stuck(CLIENT, b"answer"), sent(CLIENT, 6)) == READ
+    assert pipe.paused == 1 << CLIENT
+    assert feed(pipe, ended(TASK)) == CLOSE
     assert pipe.is_closed
 
 
 @pytest.mark.parametrize("before", [(), (ended(CLIENT),), (stuck(CLIENT, b"x"),), (held(TASK),)])
 def test_error_resets_both_sides(before: tuple[Step, ...]) -> None:
     pipe = Pipe()
-    assert after(pipe, *before, broken) == RESET
+    assert feed(pipe, *before, broken) == RESET
     assert pipe.is_closed
 
 
@@ -125,7 +125,7 @@ def test_error_resets_both_sides(before: tuple[Step, ...]) -> None:
 )
 def test_impossible_events_raise(steps: tuple[Step, ...]) -> None:
     with pytest.raises(IllegalEvent):
-        after(Pipe(), *steps)
+        feed(Pipe(), *steps)
 
 
 # ---------------------------------------------------------------- a connection on simulated sockets
@@ -139,10 +139,10 @@ class FakeSocket:
         self.inbox = bytearray()
         self.peer_has_ended = False
         self.is_broken = False
-        self.room = 0
-        self.taken = b""
+        self.capacity = 0
+        self.written = b""
         self.sends: list[tuple[int, int]] = []  # bytes written, flags
-        self.keeps_back = False
+        self.is_corked = False
         self.write_ended = False
         self.is_closed = False
         self.was_reset = False
@@ -168,22 +168,22 @@ class FakeSocket:
         assert not self.write_ended
         if self.is_broken:
             raise BrokenPipeError
-        if not self.room:
+        if not self.capacity:
             raise BlockingIOError
-        part = bytes(data[: self.room])
-        self.room -= len(part)
-        self.taken += part
+        part = bytes(data[: self.capacity])
+        self.capacity -= len(part)
+        self.written += part
         self.sends.append((len(part), flags))
-        self.keeps_back = bool(flags & socket.MSG_MORE) and len(part) == len(data)
+        self.is_corked = bool(flags & socket.MSG_MORE) and len(part) == len(data)
         return len(part)
 
     def shutdown(self, how: int) -> None:
         assert how == socket.SHUT_WR
         self.write_ended = True
-        self.keeps_back = False
+        self.is_corked = False
 
     def push(self) -> None:
-        self.keeps_back = False
+        self.is_corked = False
 
     def close(self) -> None:
         """Close with a reset, because linger is set from the start."""
@@ -193,7 +193,7 @@ class FakeSocket:
     def close_orderly(self) -> None:
         self.is_closed = True
         self.write_ended = True
-        self.keeps_back = False
+        self.is_corked = False
 
 
 class FakeLoop:
@@ -202,7 +202,7 @@ class FakeLoop:
     def __init__(self) -> None:
         self.handlers: dict[int, Callable[[int], object]] = {}
         self.masks: dict[int, int] = {}
-        self.put_off: list[Callable[[], object]] = []
+        self.deferred: list[Callable[[], object]] = []
 
     def watch(self, number: int, handler: Callable[[int], object], mask: int) -> None:
         assert mask & select.EPOLLET
@@ -216,8 +216,8 @@ class FakeLoop:
     def forget(self, number: int) -> None:
         del self.handlers[number]
 
-    def soon(self, run: Callable[[], object]) -> None:
-        self.put_off.append(run)
+    def call_soon(self, run: Callable[[], object]) -> None:
+        self.deferred.append(run)
 
 
 class Simulation:
@@ -227,17 +227,17 @@ class Simulation:
         self.loop = FakeLoop()
         self.ends = (FakeSocket(1), FakeSocket(2))
         self.sent = [b"", b""]
-        self.ended_times = 0
+        self.close_count = 0
         self.pending = [0, 0]
         self.counts = Counts("web", "ingress")
         balancer = Balancer(Balance.ROUND_ROBIN)
-        shared = Shared(cast(Any, self.loop), lambda _: self.end())
+        shared = SharedState(cast(Any, self.loop), lambda _: self.end())
         client, task = (cast(Any, end) for end in self.ends)
         self.connection = Connection(shared, client, task, self.counts, (balancer, TaskId("t")))
         self.connection.start(b"", is_watched=False)
 
     def end(self) -> None:
-        self.ended_times += 1
+        self.close_count += 1
 
     def notify(self, side: int, events: int) -> None:
         """Report these events in the next iteration if they are watched."""
@@ -245,15 +245,15 @@ class Simulation:
 
     def run(self) -> None:
         for _ in range(10_000):
-            for run in self.loop.put_off:
+            for run in self.loop.deferred:
                 run()
-            self.loop.put_off.clear()
+            self.loop.deferred.clear()
             for side, end in enumerate(self.ends):
                 events, self.pending[side] = self.pending[side], 0
                 handler = self.loop.handlers.get(end.number)
                 if handler is not None and (events := events & self._watched(end)):
                     handler(events)
-            if not any(self.pending) and not self.loop.put_off:
+            if not any(self.pending) and not self.loop.deferred:
                 return
         raise AssertionError("the loop never becomes idle")
 
@@ -270,7 +270,7 @@ class Simulation:
                 end.inbox += data
                 self.notify(side, select.EPOLLIN)
             case "take":
-                end.room += amount
+                end.capacity += amount
                 self.notify(side, select.EPOLLOUT)
             case "end" if not end.peer_has_ended:
                 end.peer_has_ended = True
@@ -288,15 +288,15 @@ class Simulation:
 
     def check(self) -> None:
         for side, end in enumerate(self.ends):
-            assert self.sent[side ^ 1].startswith(end.taken), "output must be a prefix of input"
-            assert end.is_closed or not end.keeps_back, "data must not stay corked"
+            assert self.sent[side ^ 1].startswith(end.written), "output must be a prefix of input"
+            assert end.is_closed or not end.is_corked, "data must not stay corked"
             if end.write_ended:
                 assert self.ends[side ^ 1].peer_has_ended
-                assert end.taken == self.sent[side ^ 1]
+                assert end.written == self.sent[side ^ 1]
         self.connection.pipe.check_invariants()
         assert self.connection.pipe.buffered_bytes() <= 2 * CHUNK_BYTES
         closed = [end.is_closed for end in self.ends]
-        assert closed[0] == closed[1] == (self.ended_times == 1)
+        assert closed[0] == closed[1] == (self.close_count == 1)
         if closed[0]:
             assert not self.loop.handlers
             reset = [end.was_reset for end in self.ends]
@@ -335,10 +335,10 @@ def test_connection_handles_any_socket_behavior(moves: list[tuple[str, int, int,
         simulation.act("end", side, 0)
     simulation.run()
     simulation.check()
-    assert simulation.ended_times == 1
+    assert simulation.close_count == 1
     if not any(end.is_broken for end in simulation.ends):
         for side, end in enumerate(simulation.ends):
-            assert end.taken == simulation.sent[side ^ 1]
+            assert end.written == simulation.sent[side ^ 1]
             assert not end.was_reset
         assert simulation.counts.received == [len(sent) for sent in simulation.sent]
 
@@ -353,7 +353,7 @@ def test_slow_reader_pauses_the_sender_after_one_chunk() -> None:
     simulation.act("take", TASK, 10_000)
     simulation.run()
     simulation.check()
-    assert simulation.ends[TASK].taken == simulation.sent[CLIENT]
+    assert simulation.ends[TASK].written == simulation.sent[CLIENT]
 
 
 def test_response_is_corked_only_until_the_following_fin() -> None:
@@ -378,7 +378,7 @@ def test_reset_after_half_close_is_propagated() -> None:
     simulation = Simulation()
     simulation.act("end", CLIENT, 0)
     simulation.run()
-    assert simulation.ended_times == 0
+    assert simulation.close_count == 0
     simulation.act("break", CLIENT, 0)
     simulation.run()
     simulation.check()
@@ -392,7 +392,7 @@ def test_linger_option_distinguishes_orderly_close_from_reset(
     monkeypatch.undo()
     listener = socket.create_server(("127.0.0.1", 0))
     for is_orderly in (True, False):
-        client, _ = sockets.begin_connect(listener.getsockname(), "127.0.0.1")
+        client, _ = sockets.start_connect(listener.getsockname(), "127.0.0.1")
         linger = client.getsockopt(socket.SOL_SOCKET, socket.SO_LINGER, 8)
         assert linger == struct.pack("ii", 1, 0)
         accepted, _ = listener.accept()
@@ -425,7 +425,7 @@ def test_first_data_is_sent_with_the_connect(monkeypatch: pytest.MonkeyPatch) ->
 def test_nothing_is_sent_to_an_unresponsive_task(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.undo()
     with socket.create_server(("127.0.0.1", 0), backlog=0) as listener:
-        filling = [sockets.begin_connect(listener.getsockname(), "127.0.0.1") for _ in range(3)]
+        filling = [sockets.start_connect(listener.getsockname(), "127.0.0.1") for _ in range(3)]
         waiting, sent = sockets.connect_with(listener.getsockname(), "127.0.0.1", b"hello")
         assert sent is None
         assert not sockets.is_connected(waiting, listener.getsockname())

@@ -10,9 +10,9 @@ from skep.domain.base import ServiceId, TaskId, replace
 from skep.netproxy.ipc.adapters.stream import FRAME_LIMIT_BYTES, FrameError, pack, unpack
 from skep.netproxy.relay.core.counts import AllCounts, Totals
 from skep.netproxy.relay.core.protocol import (
-    ANSWERS,
     COMMANDS,
     UDP,
+    WORKER_MESSAGES,
     Applied,
     Apply,
     Candidate,
@@ -26,7 +26,7 @@ from skep.netproxy.relay.core.protocol import (
     Report,
     Start,
 )
-from tests.unit.netproxy.support import of_web
+from tests.unit.netproxy.support import web_counts
 
 WEB = Listener(
     host="127.33.0.7",
@@ -64,14 +64,14 @@ def test_frames_are_reassembled_from_any_chunks(size: int) -> None:
 def test_responses_round_trip() -> None:
     count = Count(service_name="web", way="ingress", active=1, latencies=(1, 2), errors={"x": 1})
     for response in (Applied(), Report(counts=(count,), connections=2)):
-        assert list(unpack(bytearray(pack(response)), ANSWERS)) == [response]
+        assert list(unpack(bytearray(pack(response)), WORKER_MESSAGES)) == [response]
 
 
 def test_invalid_frame_is_rejected() -> None:
     with pytest.raises(FrameError, match="exceeds the limit"):
         list(unpack(bytearray((FRAME_LIMIT_BYTES + 1).to_bytes(4, "big")), COMMANDS))
     with pytest.raises(FrameError):
-        list(unpack(bytearray(b"\0\0\0\1\xc1"), ANSWERS))
+        list(unpack(bytearray(b"\0\0\0\1\xc1"), WORKER_MESSAGES))
 
 
 def test_workers_get_only_changes() -> None:
@@ -81,7 +81,7 @@ def test_workers_get_only_changes() -> None:
     assert plan.update((WEB, second)) == Apply()
     moved = replace(WEB, target=9)
     assert plan.update((moved,)) == Apply(changed=(moved,), removed=(second.key,))
-    assert plan.whole() == Apply(changed=(moved,))
+    assert plan.full_state() == Apply(changed=(moved,))
 
 
 # -------------------------------------------------------------------------------------- counting
@@ -89,7 +89,7 @@ def test_workers_get_only_changes() -> None:
 
 def test_only_changed_counts_are_reported_and_removed_ones_dropped() -> None:
     counts = AllCounts()
-    web = counts.of("web", "ingress")
+    web = counts.get("web", "ingress")
     web.connections = web.active = 1
     web.connected(0.000_2)
     web.connected(99.0)
@@ -100,14 +100,14 @@ def test_only_changed_counts_are_reported_and_removed_ones_dropped() -> None:
     assert counts.forgotten() == ()  # one connection is still open
     web.active = 0
     counts.forget(("web",))
-    assert counts.of("web", "ingress") is web
+    assert counts.get("web", "ingress") is web
     counts.forget(())
     assert counts.forgotten() == (("web", "ingress"),)
     assert counts.changed() == ()
 
 
-def reported(**numbers: int) -> Report:
-    counts = AllCounts().of("web", "ingress")
+def make_report(**numbers: int) -> Report:
+    counts = AllCounts().get("web", "ingress")
     for name, number in numbers.items():
         setattr(counts, name, number)
     return Report(counts=(counts.snapshot(),), connections=numbers.get("active", 0))
@@ -115,18 +115,18 @@ def reported(**numbers: int) -> Report:
 
 def test_totals_outlive_their_workers() -> None:
     totals = Totals()
-    totals.reported(0, reported(connections=5, active=2))
-    totals.reported(1, reported(connections=7, active=1))
-    assert (of_web(totals).connections, totals.connections) == (12, 3)
-    totals.lost(0)
-    assert of_web(totals).active == 1
-    totals.reported(0, reported(connections=1, active=1))
-    web = of_web(totals)
+    totals.add_report(0, make_report(connections=5, active=2))
+    totals.add_report(1, make_report(connections=7, active=1))
+    assert (web_counts(totals).connections, totals.connections) == (12, 3)
+    totals.remove_worker(0)
+    assert web_counts(totals).active == 1
+    totals.add_report(0, make_report(connections=1, active=1))
+    web = web_counts(totals)
     assert (web.connections, web.active, totals.connections) == (13, 2, 2)
     totals.forget(frozenset())
-    assert of_web(totals).connections == 13  # it has open connections
-    totals.reported(1, Report(forgotten=(("web", "ingress"),)))
-    totals.reported(0, Report(forgotten=(("web", "ingress"),)))
-    totals.lost(1)
+    assert web_counts(totals).connections == 13  # it has open connections
+    totals.add_report(1, Report(forgotten=(("web", "ingress"),)))
+    totals.add_report(0, Report(forgotten=(("web", "ingress"),)))
+    totals.remove_worker(1)
     totals.forget(frozenset(("web",)))
-    assert of_web(totals).connections == 13
+    assert web_counts(totals).connections == 13

@@ -101,11 +101,13 @@ def test_headers_are_parsed(data: bytes, parsed: tuple[Address | None, Address |
         header = parse(data + rest)
         assert header is not None
         assert header.length == len(data)
-        assert tuple(map(normal, (header.source, header.destination))) == tuple(map(normal, parsed))
+        assert tuple(map(normalize, (header.source, header.destination))) == tuple(
+            map(normalize, parsed)
+        )
     check_prefixes(data)
 
 
-def normal(
+def normalize(
     address: Address | None,
 ) -> tuple[ipaddress.IPv4Address | ipaddress.IPv6Address, int] | None:
     """Parse the address, because Python versions format IPv4-mapped addresses differently."""
@@ -174,7 +176,7 @@ families = st.sampled_from((st.ip_addresses(v=4), st.ip_addresses(v=6)))
 
 
 @st.composite
-def ends(draw: st.DrawFn) -> tuple[Address, Address]:
+def address_pairs(draw: st.DrawFn) -> tuple[Address, Address]:
     addresses = draw(families)
     return (str(draw(addresses)), draw(ports)), (str(draw(addresses)), draw(ports))
 
@@ -184,7 +186,7 @@ def check_prefixes(data: bytes) -> None:
         assert parse(data[:count]) is None
 
 
-@given(st.sampled_from(VERSIONS), ends(), st.binary(max_size=40))
+@given(st.sampled_from(VERSIONS), address_pairs(), st.binary(max_size=40))
 def test_round_trip(version: ProxyVersion, pair: tuple[Address, Address], rest: bytes) -> None:
     source, destination = pair
     data = encode(version, source, destination)
@@ -200,23 +202,23 @@ def test_round_trip(version: ProxyVersion, pair: tuple[Address, Address], rest: 
 
 @given(st.binary(max_size=200))
 def test_any_bytes_are_parsed_or_rejected(data: bytes) -> None:
-    read_or_refuse(data)
+    check_parse(data)
     for start in (b"PROXY TCP4 ", b"PROXY TCP6 ", b"PROXY UNKNOWN", V2_SIGNATURE + b"\x21"):
-        read_or_refuse(start + data)
-        read_or_refuse(start + data + b"\r\n")
+        check_parse(start + data)
+        check_parse(start + data + b"\r\n")
 
 
-@given(st.sampled_from(VERSIONS), ends(), st.data())
+@given(st.sampled_from(VERSIONS), address_pairs(), st.data())
 def test_corrupt_header_is_parsed_or_rejected(
     version: ProxyVersion, pair: tuple[Address, Address], data: st.DataObject
 ) -> None:
     corrupt = bytearray(encode(version, *pair))
     for _ in range(data.draw(st.integers(1, 3))):
         corrupt[data.draw(st.integers(0, len(corrupt) - 1))] = data.draw(st.integers(0, 255))
-    read_or_refuse(bytes(corrupt))
+    check_parse(bytes(corrupt))
 
 
-def read_or_refuse(data: bytes) -> None:
+def check_parse(data: bytes) -> None:
     """Check that a parsed header has valid addresses, ends within the data, and ignores the
     rest.
     """

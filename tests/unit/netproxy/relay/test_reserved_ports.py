@@ -15,19 +15,19 @@ from skep.domain.spec.service import PortMode, Protocol
 from skep.domain.wire_text import PORT_IN_USE, PORT_KEPT
 from skep.netproxy.core.snapshot import ClusterSnapshot
 from skep.netproxy.relay.core.protocol import Key
-from skep.netproxy.relay.core.reserved_ports import HELD_LIMIT, HeldPort, HeldPorts
+from skep.netproxy.relay.core.reserved_ports import RESERVED_LIMIT, HeldPort, ReservedPorts
 from tests.unit.netproxy.support import PORT, MemoryDisk, Netproxy, fresh_host, service
 
 IN_USE, KEPT = (f"web: port {PORT}: {reason}" for reason in (PORT_IN_USE, PORT_KEPT))
 
 
 def state(
-    node: Netproxy, *services: ServiceEndpoints, given: tuple[int, ...] = ()
+    node: Netproxy, *services: ServiceEndpoints, service_ports: tuple[int, ...] = ()
 ) -> ClusterSnapshot:
     return ClusterSnapshot(
         version=5,
         services={entry.service_id: entry for entry in services},
-        nodes={node.node_id: replace(node.entry, service_ports=given)},
+        nodes={node.node_id: replace(node.entry, service_ports=service_ports)},
     )
 
 
@@ -51,8 +51,8 @@ def listening(host: str, protocol: Protocol = Protocol.TCP) -> socket.socket:
 
 
 @contextlib.asynccontextmanager
-async def restarted(of: Netproxy) -> AsyncIterator[Netproxy]:
-    async with Netproxy(of.node_id, disk=of.disk, host=of.host) as node:
+async def restarted(previous: Netproxy) -> AsyncIterator[Netproxy]:
+    async with Netproxy(previous.node_id, disk=previous.disk, host=previous.host) as node:
         yield node
 
 
@@ -72,7 +72,7 @@ def test_port_is_not_taken_while_its_host_process_restarts(protocol: Protocol, h
             with listening(host or node.host, protocol):
                 assert await node.apply(state(node, web)) == (IN_USE,)
             # An operator has released the port to services.
-            assert await node.apply(state(node, web, given=(PORT,))) == ()
+            assert await node.apply(state(node, web, service_ports=(PORT,))) == ()
             assert await node.apply(state(node, web)) == ()
 
     asyncio.run(scenario())
@@ -134,11 +134,11 @@ def test_corrupt_reservation_file_is_reset(data: bytes) -> None:
 
 
 def test_number_of_reservations_is_bounded() -> None:
-    reserved = HeldPorts(
-        HeldPort(host="", port=port, protocol="tcp") for port in range(1, HELD_LIMIT + 1)
+    reserved = ReservedPorts(
+        HeldPort(host="", port=port, protocol="tcp") for port in range(1, RESERVED_LIMIT + 1)
     )
     reserved.add(Key("10.0.0.1", 5000), ["0.0.0.0"])
-    assert len(reserved.ports) == HELD_LIMIT
-    assert reserved.is_held(Key("10.0.0.2", 5000))
-    assert not reserved.is_held(Key("10.0.0.2", 1))
-    assert not reserved.is_held(Key("::", 5000))
+    assert len(reserved.ports) == RESERVED_LIMIT
+    assert reserved.is_reserved(Key("10.0.0.2", 5000))
+    assert not reserved.is_reserved(Key("10.0.0.2", 1))
+    assert not reserved.is_reserved(Key("::", 5000))

@@ -26,14 +26,14 @@ from tests.unit.netproxy.support import (
     FakeTask,
     Netproxy,
     cluster,
-    complete,
     eventually,
-    of_web,
+    full_snapshot,
     publish,
     request_name,
     reset_on_close,
     run,
     service,
+    web_counts,
 )
 
 pytestmark = [
@@ -58,7 +58,7 @@ async def connected(node: Netproxy) -> AsyncIterator[Pair]:
 
 
 def errors(node: Netproxy) -> dict[str, int]:
-    return of_web(node.traffic).errors
+    return web_counts(node.traffic).errors
 
 
 async def read_all(client: socket.socket) -> bytes:
@@ -82,7 +82,7 @@ async def is_refused(node: Netproxy) -> bool:
 def test_service_without_tasks_resets_immediately(loop: str) -> None:
     async def scenario() -> None:
         async with cluster("a") as (manager, [a]):
-            await publish(manager, [a], complete(5, service(), nodes=(a,)))
+            await publish(manager, [a], full_snapshot(5, service(), nodes=(a,)))
             assert await request_name(a.ingress()) == ""
             await eventually(lambda: errors(a) == {"no_endpoints": 1})
 
@@ -93,7 +93,7 @@ def test_task_that_refuses_is_skipped(loop: str) -> None:
     async def scenario() -> None:
         async with cluster("a") as (manager, [a]):
             dead, alive = FakeTask("t1", "a"), await FakeTask("t2", "a").start()
-            await publish(manager, [a], complete(5, service(dead, alive), nodes=(a,)))
+            await publish(manager, [a], full_snapshot(5, service(dead, alive), nodes=(a,)))
             assert [await request_name(a.ingress()) for _ in range(10)] == ["t2"] * 10
             await alive.stop()
             assert await request_name(a.ingress()) == ""
@@ -111,7 +111,7 @@ def test_early_data_reaches_the_task_that_accepts(loop: str) -> None:
     async def scenario() -> None:
         async with cluster("a") as (manager, [a]):
             dead, alive = FakeTask("t1", "a"), await FakeTask("t2", "a").start(count_bytes)
-            await publish(manager, [a], complete(5, service(dead, alive), nodes=(a,)))
+            await publish(manager, [a], full_snapshot(5, service(dead, alive), nodes=(a,)))
             # Sizes around FIRST_BYTES, the amount that the relay reads before it connects to the
             # task.
             sizes = (0, 1, FIRST_BYTES - 1, FIRST_BYTES, FIRST_BYTES + 1, 300_000) * 2
@@ -122,7 +122,7 @@ def test_early_data_reaches_the_task_that_accepts(loop: str) -> None:
                     await asyncio.get_running_loop().sock_sendall(client, b"x" * amount)
                     client.shutdown(socket.SHUT_WR)
                     assert await read_all(client) == b"%d" % amount
-            traffic = functools.partial(of_web, a.traffic)
+            traffic = functools.partial(web_counts, a.traffic)
             await eventually(lambda: traffic().received[CLIENT] == sum(sizes))
             await eventually(lambda: a.relay.totals.connections == 0)
             assert errors(a) == {}
@@ -135,15 +135,15 @@ def test_client_that_closes_before_task_is_connected_leaks_nothing(loop: str) ->
     async def scenario() -> None:
         async with cluster("a") as (manager, [a]):
             task = await FakeTask("t1", "a").start()
-            await publish(manager, [a], complete(5, service(task), nodes=(a,)))
+            await publish(manager, [a], full_snapshot(5, service(task), nodes=(a,)))
             for number in range(50):
                 with socket.create_connection(a.ingress()) as client:
                     if number % 2:
                         client.send(b"hello")
                     linger = struct.pack("ii", 1, 0)
                     client.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, linger)
-            await eventually(lambda: of_web(a.traffic).connections == 50)
-            await eventually(lambda: of_web(a.traffic).active == 0)
+            await eventually(lambda: web_counts(a.traffic).connections == 50)
+            await eventually(lambda: web_counts(a.traffic).active == 0)
             assert set(errors(a)) <= {"client_reset"}
             assert await request_name(a.ingress()) == "t1"
             await task.stop()
@@ -159,7 +159,7 @@ def test_client_may_half_close_and_read_the_response(loop: str) -> None:
     async def scenario() -> None:
         async with cluster("a") as (manager, [a]):
             task = await FakeTask("t1", "a").start(respond)
-            await publish(manager, [a], complete(5, service(task), nodes=(a,)))
+            await publish(manager, [a], full_snapshot(5, service(task), nodes=(a,)))
             async with connected(a) as (reader, writer):
                 writer.write(b"x" * 100_000)
                 writer.write_eof()
@@ -182,7 +182,7 @@ def test_task_may_half_close_and_read_the_rest(loop: str) -> None:
     async def scenario() -> None:
         async with cluster("a") as (manager, [a]):
             task = await FakeTask("t1", "a").start(respond)
-            await publish(manager, [a], complete(5, service(task), nodes=(a,)))
+            await publish(manager, [a], full_snapshot(5, service(task), nodes=(a,)))
             async with connected(a) as (reader, writer):
                 assert await reader.read() == b"bye"
                 writer.write(b"y" * 100_000)
@@ -203,7 +203,7 @@ def test_dying_task_resets_the_client(loop: str) -> None:
     async def scenario() -> None:
         async with cluster("a") as (manager, [a]):
             task = await FakeTask("t1", "a").start(die)
-            await publish(manager, [a], complete(5, service(task), nodes=(a,)))
+            await publish(manager, [a], full_snapshot(5, service(task), nodes=(a,)))
             async with connected(a) as (reader, writer):
                 writer.write(b"hello\n")
                 with pytest.raises(ConnectionResetError):
@@ -227,7 +227,7 @@ def test_dying_client_resets_the_task(loop: str) -> None:
                     observed.append("reset")
 
             task = await FakeTask("t1", "a").start(wait)
-            await publish(manager, [a], complete(5, service(task), nodes=(a,)))
+            await publish(manager, [a], full_snapshot(5, service(task), nodes=(a,)))
             async with connected(a) as (reader, writer):
                 assert await reader.readline() == b"ready\n"
                 reset_on_close(writer)
@@ -251,7 +251,7 @@ def test_slow_reader_needs_limited_memory_and_loses_nothing(loop: str) -> None:
     async def scenario() -> None:
         async with cluster("a") as (manager, [a]):
             task = await FakeTask("t1", "a").start(send_blocks)
-            await publish(manager, [a], complete(5, service(task), nodes=(a,)))
+            await publish(manager, [a], full_snapshot(5, service(task), nodes=(a,)))
             observed = hashlib.sha256()
             await eventually(lambda: a.traffic.buffered_bytes)
             peak, idle = 0, a.traffic.buffered_bytes
@@ -274,7 +274,7 @@ def test_least_connections_picks_the_task_with_the_fewest(loop: str) -> None:
         async with cluster("a") as (manager, [a]), contextlib.AsyncExitStack() as stack:
             tasks = [await FakeTask(f"t{n}", "a").start() for n in range(1, 4)]
             web = service(*tasks, balance=Balance.LEAST_CONNECTIONS)
-            await publish(manager, [a], complete(5, web, nodes=(a,)))
+            await publish(manager, [a], full_snapshot(5, web, nodes=(a,)))
             connections = []
             for _ in range(6):
                 reader, writer = await stack.enter_async_context(connected(a))
@@ -302,10 +302,10 @@ def test_removed_task_keeps_its_connections_and_gets_no_new_ones(loop: str) -> N
     async def scenario() -> None:
         async with cluster("a") as (manager, [a]):
             old, new = await FakeTask("t1", "a").start(), await FakeTask("t2", "a").start()
-            await publish(manager, [a], complete(5, service(old), nodes=(a,)))
+            await publish(manager, [a], full_snapshot(5, service(old), nodes=(a,)))
             async with connected(a) as (reader, writer):
                 assert await reader.readline() == b"t1\n"
-                await publish(manager, [a], complete(6, service(new), nodes=(a,)))
+                await publish(manager, [a], full_snapshot(6, service(new), nodes=(a,)))
                 assert [await request_name(a.ingress()) for _ in range(5)] == ["t2"] * 5
                 writer.write(b"still here\n")
                 assert await reader.readline() == b"still here\n"
@@ -320,10 +320,10 @@ def test_removed_service_refuses_but_keeps_open_connections(loop: str) -> None:
     async def scenario() -> None:
         async with cluster("a") as (manager, [a]):
             task = await FakeTask("t1", "a").start()
-            await publish(manager, [a], complete(5, service(task), nodes=(a,)))
+            await publish(manager, [a], full_snapshot(5, service(task), nodes=(a,)))
             async with connected(a) as (reader, writer):
                 assert await reader.readline() == b"t1\n"
-                await publish(manager, [a], complete(6, nodes=(a,)))
+                await publish(manager, [a], full_snapshot(6, nodes=(a,)))
                 assert await is_refused(a)
                 writer.write(b"still here\n")
                 assert await reader.readline() == b"still here\n"
@@ -331,13 +331,13 @@ def test_removed_service_refuses_but_keeps_open_connections(loop: str) -> None:
                 assert await reader.read() == b""
             await eventually(lambda: a.relay.totals.connections == 0)
             new_node = NodeEntry(node_id=NodeId("x"))
-            await publish(manager, [a], complete(7, nodes=(a,), entries=(new_node,)))
+            await publish(manager, [a], full_snapshot(7, nodes=(a,), entries=(new_node,)))
             assert ("web", "ingress") not in a.traffic.services
 
     run(loop, scenario())
 
 
-class DeafTask(FakeTask):
+class UnresponsiveTask(FakeTask):
     """A server whose accept queue is full, so that a connect to it hangs."""
 
     def __init__(self, task_id: str, node_id: str) -> None:
@@ -355,13 +355,13 @@ class DeafTask(FakeTask):
             sock.close()
 
 
-async def connecting_is_moved_on(
+async def check_pending_connect_moves(
     manager: FakeManager, a: Netproxy, before: EndpointUpdate, after: EndpointUpdate
 ) -> None:
     """Check that a client whose connect to the first task hangs gets the second after an update."""
     await publish(manager, [a], before)
     async with connected(a) as (reader, _):
-        await eventually(lambda: of_web(a.traffic).active == 1)
+        await eventually(lambda: web_counts(a.traffic).active == 1)
         started_at = asyncio.get_running_loop().time()
         await publish(manager, [a], after)
         assert await reader.readline() == b"t2\n"
@@ -372,10 +372,10 @@ async def connecting_is_moved_on(
 def test_pending_connect_to_a_removed_task_moves_to_another(loop: str) -> None:
     async def scenario() -> None:
         async with cluster("a") as (manager, [a]):
-            unresponsive, alive = DeafTask("t1", "a"), await FakeTask("t2", "a").start()
-            before = complete(5, service(unresponsive), nodes=(a,))
-            await connecting_is_moved_on(
-                manager, a, before, complete(6, service(alive), nodes=(a,))
+            unresponsive, alive = UnresponsiveTask("t1", "a"), await FakeTask("t2", "a").start()
+            before = full_snapshot(5, service(unresponsive), nodes=(a,))
+            await check_pending_connect_moves(
+                manager, a, before, full_snapshot(6, service(alive), nodes=(a,))
             )
             await unresponsive.stop()
             await alive.stop()
@@ -388,11 +388,11 @@ def test_port_in_use_is_reported_and_opened_once_released_to_services(loop: str)
         async with cluster("a") as (manager, [a]):
             task = await FakeTask("t1", "a").start()
             host_process = socket.create_server((a.host, PORT))
-            await publish(manager, [a], complete(5, service(task), nodes=(a,)))
-            conversation = await manager.follower("a")
+            await publish(manager, [a], full_snapshot(5, service(task), nodes=(a,)))
+            conversation = await manager.wait_for_watcher("a")
             assert conversation.applied[-1].errors == (f"web: port {PORT}: Address already in use",)
             entry = replace(a.entry, service_ports=(PORT,))
-            await publish(manager, [a], complete(6, service(task), entries=(entry,)))
+            await publish(manager, [a], full_snapshot(6, service(task), entries=(entry,)))
             host_process.close()
             await eventually(lambda: conversation.applied[-1].errors == ())
             assert conversation.applied[-1].version == 6
@@ -406,10 +406,10 @@ def test_listeners_follow_the_published_ports(loop: str) -> None:
     async def scenario() -> None:
         async with cluster("a") as (manager, [a]):
             other = service(name="other", published=PORT + 1)
-            await publish(manager, [a], complete(5, service(), other, nodes=(a,)))
+            await publish(manager, [a], full_snapshot(5, service(), other, nodes=(a,)))
             ports = [f"{a.host}:{port}" for port in (PORT, PORT + 1)]
             assert list(a.relay.listeners) == ports
-            await publish(manager, [a], complete(6, other, nodes=(a,)))
+            await publish(manager, [a], full_snapshot(6, other, nodes=(a,)))
             assert list(a.relay.listeners) == ports[1:]
 
     run(loop, scenario())
@@ -419,7 +419,7 @@ def test_closing_waits_for_short_connections_and_resets_the_rest(loop: str) -> N
     async def scenario() -> None:
         async with cluster("a") as (manager, [a]):
             task = await FakeTask("t1", "a").start()
-            await publish(manager, [a], complete(5, service(task), nodes=(a,)))
+            await publish(manager, [a], full_snapshot(5, service(task), nodes=(a,)))
             async with connected(a) as (short, short_writer), connected(a) as (long, _):
                 await short.readline()
                 await long.readline()
@@ -441,14 +441,14 @@ def test_many_simultaneous_connections_succeed(loop: str) -> None:
     async def scenario() -> None:
         async with cluster("a", "b") as (manager, [a, b]):
             tasks = [await FakeTask("t1", "a").start(), await FakeTask("t2", "b").start()]
-            await publish(manager, [a, b], complete(5, service(*tasks), nodes=(a, b)))
+            await publish(manager, [a, b], full_snapshot(5, service(*tasks), nodes=(a, b)))
             names = await asyncio.gather(*(request_name(a.ingress()) for _ in range(100)))
             # About half each, except for attempts that timed out on a busy machine.
             assert names.count("t1") + names.count("t2") == 100
             assert names.count("t2") >= 25
             await eventually(lambda: a.relay.totals.connections == 0)
             await eventually(lambda: b.relay.totals.connections == 0)
-            await eventually(lambda: of_web(a.traffic).active == 0)
+            await eventually(lambda: web_counts(a.traffic).active == 0)
             for task in tasks:
                 await task.stop()
 
@@ -459,14 +459,14 @@ def test_client_that_resets_before_it_is_served_leaks_nothing(loop: str) -> None
     async def scenario() -> None:
         async with cluster("a") as (manager, [a]):
             task = await FakeTask("t1", "a").start()
-            await publish(manager, [a], complete(5, service(task), nodes=(a,)))
+            await publish(manager, [a], full_snapshot(5, service(task), nodes=(a,)))
             for _ in range(50):
                 client = socket.create_connection(a.ingress())
                 client.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
                 client.close()
-            await eventually(lambda: of_web(a.traffic).connections == 50)
+            await eventually(lambda: web_counts(a.traffic).connections == 50)
             await eventually(lambda: a.relay.totals.connections == 0)
-            await eventually(lambda: of_web(a.traffic).active == 0)
+            await eventually(lambda: web_counts(a.traffic).active == 0)
             await task.stop()
 
     run(loop, scenario())

@@ -71,7 +71,7 @@ class Client:
         self._socket.setblocking(False)
         self._socket.connect((host, PORT))
 
-    async def ask(self, data: bytes) -> bytes:
+    async def request(self, data: bytes) -> bytes:
         loop = asyncio.get_running_loop()
         await loop.sock_sendall(self._socket, data)
         async with asyncio.timeout(DEADLINE_S):
@@ -110,7 +110,7 @@ class Node:
         )
         assert await self.relay.serve(listeners) == ()
 
-    def counted(self, way: str) -> tuple[int, int]:
+    def flow_counts(self, way: str) -> tuple[int, int]:
         """Return the total number of flows and the number of active flows."""
         total = self.relay.totals.services.get(("dns", way))
         return (total.connections, total.active) if total is not None else (0, 0)
@@ -130,7 +130,7 @@ async def relayed(*tasks: str) -> AsyncIterator[tuple[Node, list[Task]]]:
             task.stop()
 
 
-def here(task: Task) -> Candidate:
+def candidate_for(task: Task) -> Candidate:
     return Candidate(task_id=TaskId(task.name), address=task.host)
 
 
@@ -143,28 +143,28 @@ def clients_of(node: Node, count: int) -> Iterator[list[Client]]:
         yield clients
 
 
-async def ask_all(clients: list[Client], data: bytes) -> list[bytes]:
-    return [await client.ask(data) for client in clients]
+async def request_all(clients: list[Client], data: bytes) -> list[bytes]:
+    return [await client.request(data) for client in clients]
 
 
-def names(answers: list[bytes]) -> list[bytes]:
-    return [response.partition(b":")[0] for response in answers]
+def names(responses: list[bytes]) -> list[bytes]:
+    return [response.partition(b":")[0] for response in responses]
 
 
 def test_flows_stay_with_their_worker_and_task() -> None:
     async def scenario() -> None:
         async with relayed("t1", "t2") as (node, [task1, task2]):
-            await node.serve(1, here(task1), here(task2))
+            await node.serve(1, candidate_for(task1), candidate_for(task2))
             with clients_of(node, CLIENTS) as clients:
-                first = names(await ask_all(clients, b"1"))
+                first = names(await request_all(clients, b"1"))
                 for _ in range(5):
-                    assert names(await ask_all(clients, b"2")) == first
-                await eventually(lambda: node.counted("ingress_udp") == (CLIENTS, CLIENTS))
+                    assert names(await request_all(clients, b"2")) == first
+                await eventually(lambda: node.flow_counts("ingress_udp") == (CLIENTS, CLIENTS))
                 # Each worker balances over the tasks on its own.
                 assert set(first) == {b"t1", b"t2"}
                 # Every worker has the new candidates when `serve` returns.
-                await node.serve(2, here(task2))
-                assert set(names(await ask_all(clients, b"3"))) == {b"t2"}
+                await node.serve(2, candidate_for(task2))
+                assert set(names(await request_all(clients, b"3"))) == {b"t2"}
                 seen = Counter(task1.seen)
                 assert b"3" not in seen
 
@@ -174,17 +174,17 @@ def test_flows_stay_with_their_worker_and_task() -> None:
 def test_all_workers_get_flows() -> None:
     async def scenario() -> None:
         async with relayed("t1") as (node, [task]):
-            await node.serve(1, here(task))
+            await node.serve(1, candidate_for(task))
             with clients_of(node, CLIENTS) as clients:
-                await ask_all(clients, b"1")
-                await eventually(lambda: node.counted("ingress_udp")[1] == CLIENTS)
+                await request_all(clients, b"1")
+                await eventually(lambda: node.flow_counts("ingress_udp")[1] == CLIENTS)
                 victim = node.relay.worker_pids[0]
                 os.kill(victim, signal.SIGKILL)
-                await eventually(lambda: 0 < node.counted("ingress_udp")[1] < CLIENTS)
+                await eventually(lambda: 0 < node.flow_counts("ingress_udp")[1] < CLIENTS)
                 await eventually(lambda: victim not in node.relay.worker_pids)
                 # The replacement serves the same clients. In the meantime, their datagrams wait in
                 # the socket, which outlives the worker.
-                assert set(names(await ask_all(clients, b"2"))) == {b"t1"}
+                assert set(names(await request_all(clients, b"2"))) == {b"t1"}
 
     run("asyncio", scenario())
 
@@ -206,18 +206,18 @@ def test_tcp_and_udp_ports_are_separate() -> None:
         async with relayed("t1") as (node, [task]):
             server = await asyncio.start_server(respond, task.host, TARGET)
             with clients_of(node, 1) as [client]:
-                await node.serve(1, here(task))
+                await node.serve(1, candidate_for(task))
                 assert f"{node.host}:{PORT}/udp" in node.relay.listeners
-                assert await client.ask(b"1") == b"t1:1"
+                assert await client.request(b"1") == b"t1:1"
                 with pytest.raises(ConnectionRefusedError):
                     await request_over_tcp(node.host)
-                await node.serve(2, here(task), protocols=("tcp", "udp"))
+                await node.serve(2, candidate_for(task), protocols=("tcp", "udp"))
                 assert await request_over_tcp(node.host) == b"by tcp\n"
-                assert await client.ask(b"2") == b"t1:2"
-                await node.serve(3, here(task), protocols=("tcp",))
+                assert await client.request(b"2") == b"t1:2"
+                await node.serve(3, candidate_for(task), protocols=("tcp",))
                 assert await request_over_tcp(node.host) == b"by tcp\n"
                 with pytest.raises(ConnectionRefusedError):
-                    await client.ask(b"3")
+                    await client.request(b"3")
             server.close()
             await server.wait_closed()
 
@@ -231,10 +231,10 @@ def test_port_in_use_is_an_error_and_not_shared() -> None:
                 foreign_socket.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
                 foreign_socket.bind((node.host, PORT))
                 with pytest.raises(AssertionError, match="Address already in use"):
-                    await node.serve(1, here(task))
+                    await node.serve(1, candidate_for(task))
             # No service publishes the port for a moment.
             node.relay.set_services(ClusterSnapshot())
-            await node.serve(2, here(task))
+            await node.serve(2, candidate_for(task))
             with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as foreign_socket:
                 foreign_socket.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
                 with pytest.raises(OSError, match="Address already in use"):

@@ -30,9 +30,9 @@ from tests.unit.netproxy.support import (
     eventually,
     fresh_host,
     make_env,
-    of_web,
     request_name,
     run,
+    web_counts,
 )
 
 
@@ -98,7 +98,7 @@ def test_killed_worker_is_replaced_and_no_waiting_client_is_lost() -> None:
             assert await serve(relay, web(task)) == ()
             reader, writer = await asyncio.open_connection(*ingress(relay))
             assert await reader.readline() == b"t1\n"
-            await eventually(lambda: of_web(relay.totals).connections == 1)
+            await eventually(lambda: web_counts(relay.totals).connections == 1)
             [pid] = relay.worker_pids
             suspend(pid)  # so that the dying worker doesn't accept these
             waiting = [socket.create_connection(ingress(relay)) for _ in range(20)]
@@ -111,8 +111,8 @@ def test_killed_worker_is_replaced_and_no_waiting_client_is_lost() -> None:
             assert not is_running(pid)
             assert relay.restarts == 1
             assert await serve(relay, web(task)) == ()
-            await eventually(lambda: of_web(relay.totals).connections == 21)
-            await eventually(lambda: of_web(relay.totals).active == 0)
+            await eventually(lambda: web_counts(relay.totals).connections == 21)
+            await eventually(lambda: web_counts(relay.totals).active == 0)
             writer.close()
         await task.stop()
 
@@ -120,7 +120,7 @@ def test_killed_worker_is_replaced_and_no_waiting_client_is_lost() -> None:
 
 
 def test_hanging_worker_is_reported_killed_and_replaced(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(relay_module, "ANSWER_S", 0.3)
+    monkeypatch.setattr(relay_module, "RESPONSE_TIMEOUT_S", 0.3)
 
     async def scenario() -> None:
         old, new = await FakeTask("t1", "a").start(), await FakeTask("t2", "a").start()
@@ -150,11 +150,11 @@ def test_workers_share_a_port_and_their_counts_are_summed() -> None:
                 await asyncio.gather(*(request_name(ingress(relay)) for _ in range(90)))
                 == ["t1"] * 90
             )
-            await eventually(lambda: of_web(relay.totals).connections == 90)
-            await eventually(lambda: of_web(relay.totals).active == 0)
+            await eventually(lambda: web_counts(relay.totals).connections == 90)
+            await eventually(lambda: web_counts(relay.totals).active == 0)
             shares = [held.counts for held in relay.totals._workers.values()]
             assert all(counts[("web", "ingress")].connections > 5 for counts in shares)
-            assert sum(of_web(relay.totals).latencies) == 90
+            assert sum(web_counts(relay.totals).latencies) == 90
             # No worker uses a removed task, and all close a removed port.
             assert await serve(relay, web()) == ()
             assert {await request_name(ingress(relay)) for _ in range(20)} == {""}
@@ -198,8 +198,8 @@ def test_nodes_of_a_machine_share_an_explicit_address(protocol: str) -> None:
     for host in (fresh_host(), "192.0.2.7", "2001:db8::7"):
         address = Key(host, PORT, protocol)
         ours, theirs = ListenerSockets(2), ListenerSockets(1)
-        ours.open(address, is_shared=True)
-        theirs.open(address, is_shared=True)
+        ours.open(address, shared=True)
+        theirs.open(address, shared=True)
         with pytest.raises(OSError, match=r"in use|assign"):
             ListenerSockets(1).open(address)
         ours.close(address)
@@ -210,7 +210,7 @@ def test_ipv6_listener_accepts_only_ipv6() -> None:
     listeners = ListenerSockets(2)
     any_port = Key("::1", 0)
     listeners.open(any_port)
-    port = listeners.of(0, any_port).getsockname()[1]
+    port = listeners.get(0, any_port).getsockname()[1]
     listeners.close(any_port)
     listeners.open(Key("::", port))
     listeners.open(Key("0.0.0.0", port))
@@ -253,7 +253,7 @@ def test_fifty_megabytes_each_way_arrive_unchanged() -> None:
             await eventually(lambda: received)
             assert [digest, *received] == [expected_digest] * 2
             await eventually(lambda: relay.totals.connections == 0)
-            counts = of_web(relay.totals)
+            counts = web_counts(relay.totals)
             assert (counts.received, counts.errors) == ([len(block) * blocks] * 2, {})
         await task.stop()
 
@@ -274,7 +274,7 @@ def test_connections_over_the_limit_are_rejected_and_counted() -> None:
                 writer.close()
             await eventually(lambda: relay.totals.connections == 0)
             assert await request_name(ingress(relay)) == "t1"
-            await eventually(lambda: of_web(relay.totals).errors == {"too_many": 1})
+            await eventually(lambda: web_counts(relay.totals).errors == {"too_many": 1})
         await task.stop()
 
     run("uvloop", scenario())
@@ -286,8 +286,8 @@ def test_failing_task_is_skipped_and_counted() -> None:
         async with running_relay() as relay, asyncio.timeout(DEADLINE_S):
             await serve(relay, web(dead, alive))
             assert [await request_name(ingress(relay)) for _ in range(10)] == ["t2"] * 10
-            await eventually(lambda: of_web(relay.totals).connections == 10)
-            assert of_web(relay.totals).ejections == 1
+            await eventually(lambda: web_counts(relay.totals).connections == 10)
+            assert web_counts(relay.totals).ejections == 1
         await alive.stop()
 
     run("uvloop", scenario())
@@ -310,13 +310,13 @@ class ProxyHeaderTask(FakeTask):
         writer.write_eof()
 
 
-async def add(relay: Relay, listener: protocol.Listener) -> None:
+async def add_listener(relay: Relay, listener: protocol.Listener) -> None:
     """Open an additional listener."""
     relay._sockets.open(listener.key)
     for worker in relay._workers.values():
-        worker.send_listeners([(listener.key, relay._sockets.of(worker.number, listener.key))])
+        worker.send_listeners([(listener.key, relay._sockets.get(worker.number, listener.key))])
         change = Apply(changed=(listener,))
-        assert await relay._answer(worker, worker.ask(change)) == ()
+        assert await relay._wait_for_ack(worker, worker.send_apply(change)) == ()
 
 
 def proxying(task: FakeTask, host: str, **settings: object) -> protocol.Listener:
@@ -338,7 +338,7 @@ def test_task_gets_the_addresses_of_the_client(version: str) -> None:
         async with running_relay() as relay, asyncio.timeout(DEADLINE_S):
             await serve(relay)
             host, _ = ingress(relay)
-            await add(relay, proxying(task, host, sends_proxy=version))
+            await add_listener(relay, proxying(task, host, sends_proxy=version))
             reader, writer = await asyncio.open_connection(host, PORT)
             writer.write(b"hello\n")
             ours = writer.get_extra_info("sockname")
@@ -356,7 +356,7 @@ def test_proxy_header_of_a_client_is_forwarded() -> None:
         async with running_relay() as relay, asyncio.timeout(DEADLINE_S):
             await serve(relay)
             host, _ = ingress(relay)
-            await add(relay, proxying(task, host, sends_proxy="v2", accepts_proxy=True))
+            await add_listener(relay, proxying(task, host, sends_proxy="v2", accepts_proxy=True))
             source, destination = ("10.1.2.3", 5), ("10.9.9.9", 443)
             reader, writer = await asyncio.open_connection(host, PORT)
             writer.write(proxy_protocol.encode("v1", source, destination) + b"hello\n")
@@ -370,7 +370,7 @@ def test_proxy_header_of_a_client_is_forwarded() -> None:
                 await reader.read()
             writer.close()
             assert len(task.peers) == 1
-            await eventually(lambda: of_web(relay.totals).errors == {"no_header": 1})
+            await eventually(lambda: web_counts(relay.totals).errors == {"no_header": 1})
         await task.stop()
 
     run("asyncio", scenario())

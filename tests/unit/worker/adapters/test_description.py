@@ -9,19 +9,19 @@ from pathlib import Path
 import pytest
 
 from skep.domain.base import Pairs
-from skep.netproxy.adapters.workercalls import answering_facts
+from skep.netproxy.adapters.workercalls import add_facts_handler
 from skep.rpc.transport import GrpcTransport
 from skep.runtime.disk import RealDisk
 from skep.runtime.env import Env, Service, real_env
 from skep.worker.adapters import description
-from skep.worker.adapters.description import follow_network, network_notes
+from skep.worker.adapters.description import network_notes, watch_network
 
 DEADLINE_S = 30.0
 NOTES = (("network.encryption", "none: not here"), ("network.plane", "in user space"))
 
 
-def _env(folder: Path) -> Env:
-    return real_env("w1", GrpcTransport(), RealDisk(folder / "disk"))
+def _env(directory: Path) -> Env:
+    return real_env("w1", GrpcTransport(), RealDisk(directory / "disk"))
 
 
 def _address() -> str:
@@ -31,7 +31,7 @@ def _address() -> str:
 def test_description_includes_netproxy_attributes(tmp_path: Path) -> None:
     async def go() -> None:
         address = _address()
-        listener = await GrpcTransport().listen(address, answering_facts(Service(), NOTES))
+        listener = await GrpcTransport().listen(address, add_facts_handler(Service(), NOTES))
         try:
             assert await network_notes(_env(tmp_path), address) == NOTES
         finally:
@@ -46,7 +46,7 @@ def test_waits_for_netproxy_that_starts_late(tmp_path: Path) -> None:
         request = asyncio.create_task(network_notes(_env(tmp_path), address))
         await asyncio.sleep(0)
         assert not request.done()
-        listener = await GrpcTransport().listen(address, answering_facts(Service(), NOTES))
+        listener = await GrpcTransport().listen(address, add_facts_handler(Service(), NOTES))
         try:
             assert await request == NOTES
         finally:
@@ -58,7 +58,7 @@ def test_waits_for_netproxy_that_starts_late(tmp_path: Path) -> None:
 def test_attributes_report_unresponsive_netproxy(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(description, "PATIENCE_S", 0.15)
+    monkeypatch.setattr(description, "NETPROXY_TIMEOUT_S", 0.15)
     [(name, text)] = asyncio.run(network_notes(_env(tmp_path), _address()))
     assert (name, "did not respond" in text) == ("network.plane", True)
 
@@ -72,7 +72,7 @@ def test_older_netproxy_has_no_attributes(tmp_path: Path) -> None:
         finally:
             await listener.close()
 
-    asyncio.run(asyncio.wait_for(go(), description.PATIENCE_S))
+    asyncio.run(asyncio.wait_for(go(), description.NETPROXY_TIMEOUT_S))
     assert asyncio.run(network_notes(_env(tmp_path / "2"), "")) == ()
 
 
@@ -84,11 +84,11 @@ def test_changed_attributes_are_reported_once_and_survive_outage(
     async def go() -> None:
         address, env = _address(), _env(tmp_path)
         updates: asyncio.Queue[Pairs] = asyncio.Queue()
-        watcher = asyncio.create_task(follow_network(env, address, (), updates.put_nowait))
+        watcher = asyncio.create_task(watch_network(env, address, (), updates.put_nowait))
         try:
             for notes in (NOTES, (("network.encryption", "wireguard"),)):
                 requests: asyncio.Queue[None] = asyncio.Queue()
-                calls = _noting(answering_facts(Service(), notes), requests)
+                calls = _record_requests(add_facts_handler(Service(), notes), requests)
                 listener = await GrpcTransport().listen(address, calls)
                 async with asyncio.timeout(DEADLINE_S):
                     assert await updates.get() == notes
@@ -103,16 +103,16 @@ def test_changed_attributes_are_reported_once_and_survive_outage(
     asyncio.run(go())
 
 
-def _noting(calls: Service, asked: asyncio.Queue[None]) -> Service:
+def _record_requests(calls: Service, requests: asyncio.Queue[None]) -> Service:
     """Wrap a service so that it puts an item in the queue for each request."""
     ((name, handler),) = calls.calls.items()
 
     async def recording_handler(data: bytes) -> bytes:
-        asked.put_nowait(None)
+        requests.put_nowait(None)
         return await handler(data)
 
     return Service({name: recording_handler})
 
 
 def test_watch_returns_immediately_without_address(tmp_path: Path) -> None:
-    asyncio.run(follow_network(_env(tmp_path), "", (), lambda _: None))
+    asyncio.run(watch_network(_env(tmp_path), "", (), lambda _: None))

@@ -19,7 +19,12 @@ from skep.domain.messages.session import Assignment
 from skep.domain.rows.objects import TaskStatus
 from skep.domain.rows.states import TaskState
 from skep.worker.adapters import metrics as metrics_module
-from skep.worker.adapters.metrics import Sessions, TaskMetrics, by_session, read_machine
+from skep.worker.adapters.metrics import (
+    SessionUsageReader,
+    TaskMetrics,
+    read_host_stats,
+    usage_by_session,
+)
 from skep.worker.core.agent import AgentCore
 from skep.worker.core.state import AgentState
 from skep.worker.engine.protocol import ExistingState
@@ -44,7 +49,7 @@ class Node:
     usages: dict[int, TaskUsage] = field(default_factory=dict)
     core: AgentCore | None = None
 
-    def hold(self, *assignments: Assignment) -> None:
+    def run_tasks(self, *assignments: Assignment) -> None:
         """Mark the tasks as running, with PIDs starting at 101."""
         state = AgentState()
         orphans = []
@@ -53,7 +58,7 @@ class Node:
             state.statuses[assigned.task.id] = TaskStatus(state=TaskState.RUNNING, pid=number)
             orphans.append(existing(assigned.task.id, ExistingState.RUNNING, pid=number))
         self.core = AgentCore(state)
-        self.core.begin(at(0.0), orphans)
+        self.core.start(at(0.0), orphans)
 
     def lines(self, engine: str = "process") -> list[str]:
         """Return the task metrics in the Prometheus text format, without comments."""
@@ -70,7 +75,7 @@ def test_no_metrics_before_agent_starts() -> None:
 
 def test_task_usage_is_labeled_by_service_task_and_slot() -> None:
     node = Node({101: USAGE})
-    node.hold(assignment("t1", slot=1))
+    node.run_tasks(assignment("t1", slot=1))
     labels = '{service="web",slot="1",task="t1"}'
     assert node.lines() == [
         f"skep_task_memory_bytes{labels} 10.0",
@@ -86,7 +91,7 @@ def test_task_usage_is_labeled_by_service_task_and_slot() -> None:
 
 def test_exited_tasks_and_tasks_of_other_engines_are_omitted() -> None:
     node = Node({101: USAGE})
-    node.hold(assignment("t1"), assignment("t2"))
+    node.run_tasks(assignment("t1"), assignment("t2"))
     assert {line.partition('task="')[2][:2] for line in node.lines()} == {"t1"}
     assert node.lines("docker") == []
 
@@ -94,7 +99,7 @@ def test_exited_tasks_and_tasks_of_other_engines_are_omitted() -> None:
 def test_the_number_of_tasks_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(metrics_module, "TASKS_LIMIT", 2)
     node = Node(dict.fromkeys((101, 102, 103), USAGE))
-    node.hold(assignment("t1"), assignment("t2"), assignment("t3"))
+    node.run_tasks(assignment("t1"), assignment("t2"), assignment("t3"))
     assert len([line for line in node.lines() if "_pids" in line]) == 2
 
 
@@ -104,23 +109,23 @@ def test_process_usage_is_summed_by_session() -> None:
         b"8 (a (b) c) S 7 8 7 0 -1 0 0 0 0 0 50 0 0 0 20 0 1 0 0 0 5",
         b"9 (other) S 1 9 9 0 -1 0 0 0 0 0 900 0 0 0 20 0 1 0 0 0 900",
     ]
-    usage = by_session(lines, page_bytes=4096, ticks_per_s=100)[7]
+    usage = usage_by_session(lines, page_bytes=4096, ticks_per_s=100)[7]
     assert usage == TaskUsage(cpu_ns=2_000_000_000, memory_bytes=15 * 4096, pids=2)
 
 
 def test_new_sessions_and_processes_are_found_without_full_scan(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(metrics_module, "FRESH_S", 0.0)
+    monkeypatch.setattr(metrics_module, "CACHE_TTL_S", 0.0)
     pids_read: list[str] = []
-    stat = metrics_module._stat
+    stat = metrics_module._read_stat
 
     def recording_stat(pid: str) -> bytes | None:
         pids_read.append(pid)
         return stat(pid)
 
-    monkeypatch.setattr(metrics_module, "_stat", recording_stat)
-    sessions = Sessions()
+    monkeypatch.setattr(metrics_module, "_read_stat", recording_stat)
+    sessions = SessionUsageReader()
 
     def pids(leader: subprocess.Popen[bytes]) -> int | None:
         usage = sessions.usage(leader.pid)
@@ -150,10 +155,10 @@ def test_new_sessions_and_processes_are_found_without_full_scan(
 
 
 def test_usage_is_none_for_exited_process() -> None:
-    assert Sessions().usage(0) is None
+    assert SessionUsageReader().usage(0) is None
 
 
 def test_read_machine_reports_free_disk_and_memory(tmp_path: Path) -> None:
-    machine = read_machine(tmp_path)
+    machine = read_host_stats(tmp_path)
     assert 0 < machine.disk_free_bytes <= machine.disk_bytes
     assert machine.memory_free_bytes > 0

@@ -88,7 +88,7 @@ def reclaim(disk: Disk, disk_percent: int = 85, *, is_out_of_space: bool = False
         state.statuses[TaskId(name)] = TaskStatus(state=task_state, since_ns=age)
     core = AgentCore(state)
     tasks = [existing("running", ExistingState.RUNNING), existing("orphan", ExistingState.ENDED)]
-    core.begin(at(0.0), tasks)
+    core.start(at(0.0), tasks)
     engines = {tasks[0].engine: disk}
     leftovers = Leftovers(("/state",), engines, lambda: core, (disk,))
     reclaimer = Reclaimer(new_env(), leftovers, disk.measure, disk_percent)
@@ -140,7 +140,7 @@ def test_volumes_are_scratch_only_once_the_leader_has_released_them(retains_volu
     status = TaskStatus(state=TaskState.FAILED, volumes=(("/data", "anonymous"),))
     machine = TaskMachine(assignment(), status)
     # The agent also stops tasks on its own when no leader responds.
-    machine.want(at(0.0), DesiredState.SHUTDOWN)
+    machine.set_desired(at(0.0), DesiredState.SHUTDOWN)
     assert finished_tasks([machine], [])[0].scratch_volumes == ()
     released = assignment(desired=DesiredState.SHUTDOWN)
     task = replace(released.task, retains_volumes=retains_volumes)

@@ -22,7 +22,7 @@ from skep.domain.rows.nodes import RemovedVolume
 from skep.domain.spec.service import DOCKER, PROCESS
 from skep.errors import Rejected, Retryable
 from skep.worker.adapters.removals import VolumeRemovals
-from skep.worker.adapters.volumes import _SCRIPTS, FileWork, VolumeWork
+from skep.worker.adapters.volumes import _SCRIPTS, VolumeOperations, VolumeProcess
 from skep.worker.engine.protocol import Execution
 from skep.worker.storage.adapters.storage import Storage
 from skep.worker.storage.core.driver import DriverPlaces
@@ -33,12 +33,12 @@ pytestmark = pytest.mark.process
 LARGE = os.urandom(3 << 20)
 
 
-def on_volumes(folder: Path, body: Callable[[VolumeWork], Awaitable[None]]) -> None:
-    (folder / "volumes/data").mkdir(parents=True)
+def run_with_volumes(directory: Path, body: Callable[[VolumeOperations], Awaitable[None]]) -> None:
+    (directory / "volumes/data").mkdir(parents=True)
 
     async def go() -> None:
-        storage = Storage(DriverPlaces(str(folder), str(folder)))
-        await body(VolumeWork(new_env(), storage, None, ""))
+        storage = Storage(DriverPlaces(str(directory), str(directory)))
+        await body(VolumeOperations(new_env(), storage, None, ""))
 
     asyncio.run(go())
 
@@ -47,7 +47,7 @@ def job(action: VolumeAction, name: str = "data", driver: str = "shared") -> Vol
     return VolumeJob(action=action, name=name, driver=driver)
 
 
-async def finished(work: Execution) -> tuple[bytes, ExecOutput]:
+async def read_until_exit(work: Execution) -> tuple[bytes, ExecOutput]:
     """Return all output and the final message, then close the execution."""
     data = b""
     try:
@@ -60,11 +60,11 @@ async def finished(work: Execution) -> tuple[bytes, ExecOutput]:
         await work.close()
 
 
-async def restore(volumes: VolumeWork, archive: bytes) -> ExecOutput:
-    restoring = await volumes.begin(job(VolumeAction.RESTORE))
+async def restore(volumes: VolumeOperations, archive: bytes) -> ExecOutput:
+    restoring = await volumes.start(job(VolumeAction.RESTORE))
     await restoring.send(archive)
     await restoring.end_input()
-    return (await finished(restoring))[1]
+    return (await read_until_exit(restoring))[1]
 
 
 def create_archive(directory: Path, *arguments: str) -> bytes:
@@ -75,29 +75,29 @@ def create_archive(directory: Path, *arguments: str) -> bytes:
 def test_backup_and_restore_preserve_contents_and_modes(tmp_path: Path) -> None:
     volume = tmp_path / "volumes/data"
 
-    async def body(volumes: VolumeWork) -> None:
+    async def body(volumes: VolumeOperations) -> None:
         (volume / "file").write_bytes(LARGE)
         (volume / "file").chmod(0o640)
         (volume / ".hidden").mkdir(0o711)
         volume.chmod(0o770)
-        archive, end = await finished(await volumes.begin(job(VolumeAction.BACKUP)))
+        archive, end = await read_until_exit(await volumes.start(job(VolumeAction.BACKUP)))
         assert end == ExecOutput(exit_code=0)
         (volume / "file").unlink()
         (volume / "newer").touch()
         volume.chmod(0o700)
 
-        restoring = await volumes.begin(job(VolumeAction.RESTORE))
+        restoring = await volumes.start(job(VolumeAction.RESTORE))
         await restoring.send(archive)
         await restoring.end_input()
-        assert (await finished(restoring))[1] == ExecOutput(exit_code=0)
+        assert (await read_until_exit(restoring))[1] == ExecOutput(exit_code=0)
         assert sorted(os.listdir(volume)) == [".hidden", "file"]
         assert (volume / "file").read_bytes() == LARGE
         modes = [path.stat().st_mode & 0o777 for path in (volume, volume / "file")]
         assert modes == [0o770, 0o640]
-        size, _ = await finished(await volumes.begin(job(VolumeAction.MEASURE)))
+        size, _ = await read_until_exit(await volumes.start(job(VolumeAction.MEASURE)))
         assert int(size) >= len(LARGE)
 
-    on_volumes(tmp_path, body)
+    run_with_volumes(tmp_path, body)
 
 
 def test_archive_without_root_entry_preserves_volume_owner_and_mode(tmp_path: Path) -> None:
@@ -105,7 +105,7 @@ def test_archive_without_root_entry_preserves_volume_owner_and_mode(tmp_path: Pa
     volume, file = tmp_path / "volumes/data", tmp_path / "file"
     file.write_text("restored")
 
-    async def body(volumes: VolumeWork) -> None:
+    async def body(volumes: VolumeOperations) -> None:
         volume.chmod(0o751)
         before = volume.stat()
         assert await restore(volumes, create_archive(tmp_path, "file")) == ExecOutput(exit_code=0)
@@ -113,7 +113,7 @@ def test_archive_without_root_entry_preserves_volume_owner_and_mode(tmp_path: Pa
         after = volume.stat()
         assert (after.st_mode, after.st_uid) == (before.st_mode, before.st_uid)
 
-    on_volumes(tmp_path, body)
+    run_with_volumes(tmp_path, body)
 
 
 @pytest.mark.parametrize("replaced", ["volumes", "volumes/data"])
@@ -122,49 +122,49 @@ def test_symlink_in_place_of_shared_volume_is_not_followed(tmp_path: Path, repla
     canary.parent.mkdir(parents=True)
     canary.touch()
 
-    async def body(volumes: VolumeWork) -> None:
+    async def body(volumes: VolumeOperations) -> None:
         (tmp_path / replaced).rename(tmp_path / "moved")
         (tmp_path / replaced).symlink_to(tmp_path / "host" / replaced)
         for action in (VolumeAction.BACKUP, VolumeAction.MEASURE, VolumeAction.RESTORE):
-            work = await volumes.begin(job(action))
+            work = await volumes.start(job(action))
             await work.send(archive_of("marker"))
             await work.end_input()
-            output, end = await finished(work)
+            output, end = await read_until_exit(work)
             assert output == b""
             assert "is reached through a symbolic link" in end.problem
         assert os.listdir(canary.parent) == ["canary"]
 
-    on_volumes(tmp_path, body)
+    run_with_volumes(tmp_path, body)
 
 
 def test_truncated_archive_leaves_volume_unchanged(tmp_path: Path) -> None:
     volume = tmp_path / "volumes/data"
 
-    async def body(volumes: VolumeWork) -> None:
+    async def body(volumes: VolumeOperations) -> None:
         (volume / "file").write_bytes(LARGE)
-        archive, _ = await finished(await volumes.begin(job(VolumeAction.BACKUP)))
+        archive, _ = await read_until_exit(await volumes.start(job(VolumeAction.BACKUP)))
         (volume / "file").write_text("newer")
-        truncated = await volumes.begin(job(VolumeAction.RESTORE))
+        truncated = await volumes.start(job(VolumeAction.RESTORE))
         await truncated.send(archive[: len(archive) // 2])
         await truncated.end_input()
-        assert "tar: " in (await finished(truncated))[1].problem
+        assert "tar: " in (await read_until_exit(truncated))[1].problem
         # A client disconnect must not be treated as the end of the archive.
-        abandoned = await volumes.begin(job(VolumeAction.RESTORE))
+        abandoned = await volumes.start(job(VolumeAction.RESTORE))
         await abandoned.send(archive[:-4096])
         await abandoned.close()
         assert (volume / "file").read_text() == "newer"
 
-    on_volumes(tmp_path, body)
+    run_with_volumes(tmp_path, body)
 
 
 def test_zeros_are_not_mistaken_for_end_of_archive(tmp_path: Path) -> None:
     volume = tmp_path / "volumes/data"
 
-    async def body(volumes: VolumeWork) -> None:
+    async def body(volumes: VolumeOperations) -> None:
         (volume / "a").write_bytes(b"x" * 512 + bytes(7168))
         (volume / "b").write_bytes(b"b" * 9000)
         foreign = create_archive(volume, "--format=gnu", "a", "b")
-        backup, _ = await finished(await volumes.begin(job(VolumeAction.BACKUP)))
+        backup, _ = await read_until_exit(await volumes.start(job(VolumeAction.BACKUP)))
         # The tar options that release 0.2.0 used.
         old_backup = create_archive(volume, "--xattrs", "--acls", "--sparse", ".")
         (volume / "newer").touch()
@@ -184,7 +184,7 @@ def test_zeros_are_not_mistaken_for_end_of_archive(tmp_path: Path) -> None:
         with tarfile.open(fileobj=io.BytesIO(backup)) as plain:
             assert set(plain.getnames()) == {".", "./a", "./b"}
 
-    on_volumes(tmp_path, body)
+    run_with_volumes(tmp_path, body)
 
 
 def archive_of(*names: str) -> bytes:
@@ -198,16 +198,16 @@ def test_archive_truncated_between_entries_leaves_volume_unchanged(
 ) -> None:
     volume = tmp_path / "volumes/data"
 
-    async def body(volumes: VolumeWork) -> None:
+    async def body(volumes: VolumeOperations) -> None:
         (volume / "old").touch()
-        restoring = await volumes.begin(job(VolumeAction.RESTORE))
+        restoring = await volumes.start(job(VolumeAction.RESTORE))
         await restoring.send(archive_of("one", "two")[:size])
         await restoring.end_input()
-        _, end = await finished(restoring)
+        _, end = await read_until_exit(restoring)
         assert (bool(end.problem), end.is_partial) == (True, False)
         assert os.listdir(volume) == ["old"]
 
-    on_volumes(tmp_path, body)
+    run_with_volumes(tmp_path, body)
 
 
 @pytest.mark.parametrize("size", [tarfile.BLOCKSIZE, None])
@@ -216,29 +216,29 @@ def test_restore_that_outlives_agent_leaves_volume_unchanged(
 ) -> None:
     volume = tmp_path / "volumes/data"
 
-    async def body(volumes: VolumeWork) -> None:
+    async def body(volumes: VolumeOperations) -> None:
         (volume / "old").touch()
-        restoring = await volumes.begin(job(VolumeAction.RESTORE))
+        restoring = await volumes.start(job(VolumeAction.RESTORE))
         await restoring.send(archive_of("one", "two")[:size])
         # When the agent dies, the script only sees its stdin close.
-        assert isinstance(restoring, FileWork)
+        assert isinstance(restoring, VolumeProcess)
         assert restoring._streams.stdin is not None
         restoring._streams.stdin.close()
-        await finished(restoring)
+        await read_until_exit(restoring)
         assert os.listdir(volume) == ["old"]
 
-    on_volumes(tmp_path, body)
+    run_with_volumes(tmp_path, body)
 
 
 def test_restore_skips_staging_directory_in_backup(tmp_path: Path) -> None:
-    async def body(volumes: VolumeWork) -> None:
-        restoring = await volumes.begin(job(VolumeAction.RESTORE))
+    async def body(volumes: VolumeOperations) -> None:
+        restoring = await volumes.start(job(VolumeAction.RESTORE))
         await restoring.send(archive_of(".skep-restoring/half", "one"))
         await restoring.end_input()
-        assert (await finished(restoring))[1] == ExecOutput(exit_code=0)
+        assert (await read_until_exit(restoring))[1] == ExecOutput(exit_code=0)
         assert os.listdir(tmp_path / "volumes/data") == ["one"]
 
-    on_volumes(tmp_path, body)
+    run_with_volumes(tmp_path, body)
 
 
 def test_a_failure_while_files_are_replaced_is_reported_as_partial(
@@ -247,33 +247,33 @@ def test_a_failure_while_files_are_replaced_is_reported_as_partial(
     failing = _SCRIPTS[VolumeAction.RESTORE].replace("-exec mv ", "-exec false ")
     monkeypatch.setitem(_SCRIPTS, VolumeAction.RESTORE, failing)
 
-    async def body(volumes: VolumeWork) -> None:
-        restoring = await volumes.begin(job(VolumeAction.RESTORE))
+    async def body(volumes: VolumeOperations) -> None:
+        restoring = await volumes.start(job(VolumeAction.RESTORE))
         await restoring.send(archive_of("one"))
         await restoring.end_input()
-        assert (await finished(restoring))[1].is_partial
+        assert (await read_until_exit(restoring))[1].is_partial
 
-    on_volumes(tmp_path, body)
+    run_with_volumes(tmp_path, body)
 
 
 def test_task_cannot_redirect_restore_with_symlink(tmp_path: Path) -> None:
     volume, outside = tmp_path / "volumes/data", tmp_path / "other"
     outside.mkdir()
 
-    async def body(volumes: VolumeWork) -> None:
+    async def body(volumes: VolumeOperations) -> None:
         (volume / "file").write_text("saved")
-        archive, _ = await finished(await volumes.begin(job(VolumeAction.BACKUP)))
-        restoring = await volumes.begin(job(VolumeAction.RESTORE))
+        archive, _ = await read_until_exit(await volumes.start(job(VolumeAction.BACKUP)))
+        restoring = await volumes.start(job(VolumeAction.RESTORE))
         await eventually((volume / ".skep-restoring").exists)
         # While the restore waits for input, a task replaces the staging directory with a symlink.
         (volume / ".skep-restoring").rename(volume / "moved")
         (volume / ".skep-restoring").symlink_to(outside)
         await restoring.send(archive)
         await restoring.end_input()
-        await finished(restoring)
+        await read_until_exit(restoring)
         assert list(outside.iterdir()) == []
 
-    on_volumes(tmp_path, body)
+    run_with_volumes(tmp_path, body)
 
 
 def test_removed_volume_is_deleted_by_engine_that_owned_it(
@@ -281,7 +281,7 @@ def test_removed_volume_is_deleted_by_engine_that_owned_it(
 ) -> None:
     volume = tmp_path / "volumes/data"
 
-    async def body(volumes: VolumeWork) -> None:
+    async def body(volumes: VolumeOperations) -> None:
         removed = RemovedVolume(id=VolumeId("v"), name="data", engine=DOCKER)
         # Docker is not available in this test.
         with pytest.raises(Retryable):
@@ -293,17 +293,17 @@ def test_removed_volume_is_deleted_by_engine_that_owned_it(
             assert not volume.exists()
             volume.mkdir()
 
-    on_volumes(tmp_path, body)
+    run_with_volumes(tmp_path, body)
 
 
-def replace_by_link(folder: Path, target: Path) -> None:
+def replace_with_symlink(directory: Path, target: Path) -> None:
     """Replace a directory with a symlink, retrying if it is recreated concurrently."""
     for number in range(1000):
-        folder.rename(folder.with_name(f"moved-{number}"))
+        directory.rename(directory.with_name(f"moved-{number}"))
         with contextlib.suppress(FileExistsError):
-            folder.symlink_to(target)
+            directory.symlink_to(target)
             return
-    raise AssertionError(f"{folder} was recreated on every attempt")
+    raise AssertionError(f"{directory} was recreated on every attempt")
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can access other users' files")
@@ -312,23 +312,23 @@ def test_symlink_inside_volume_cannot_escape_it(tmp_path: Path) -> None:
     volume, outside = tmp_path / "volumes/data", tmp_path / "other"
     outside.mkdir()
 
-    async def body(volumes: VolumeWork) -> None:
+    async def body(volumes: VolumeOperations) -> None:
         (volume / "folder").mkdir()
         for name in ("one", "two"):
             (volume / "folder" / name).write_bytes(LARGE)
-        archive, _ = await finished(await volumes.begin(job(VolumeAction.BACKUP)))
-        restoring = await volumes.begin(job(VolumeAction.RESTORE))
+        archive, _ = await read_until_exit(await volumes.start(job(VolumeAction.BACKUP)))
+        restoring = await volumes.start(job(VolumeAction.RESTORE))
         half = len(archive) // 2
         await restoring.send(archive[:half])
         staging = volume / ".skep-restoring"
         await eventually((staging / "folder").exists)
-        replace_by_link(staging / "folder", outside)
+        replace_with_symlink(staging / "folder", outside)
         await restoring.send(archive[half:])
         await restoring.end_input()
-        await finished(restoring)
+        await read_until_exit(restoring)
         assert list(outside.iterdir()) == []
 
-    on_volumes(tmp_path, body)
+    run_with_volumes(tmp_path, body)
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="mounting requires root")
@@ -339,43 +339,43 @@ def test_volume_commands_cannot_access_devices_or_host_files(
     volume = tmp_path / "volumes/data"
     probe = 'for name in file device link; do if head -c0 "$name"; then echo "$name"; fi; done'
 
-    async def body(volumes: VolumeWork) -> None:
+    async def body(volumes: VolumeOperations) -> None:
         (volume / "file").touch()
         os.mknod(volume / "device", stat.S_IFCHR | 0o600, os.stat("/dev/null").st_rdev)
         os.mkfifo(volume / "fifo")
         (volume / "link").symlink_to("/etc/debian_version")
-        _, end = await finished(await volumes.begin(job(VolumeAction.BACKUP)))
+        _, end = await read_until_exit(await volumes.start(job(VolumeAction.BACKUP)))
         assert end == ExecOutput(exit_code=0)
         monkeypatch.setitem(_SCRIPTS, VolumeAction.BACKUP, probe)
-        opened, _ = await finished(await volumes.begin(job(VolumeAction.BACKUP)))
+        opened, _ = await read_until_exit(await volumes.start(job(VolumeAction.BACKUP)))
         assert opened == b"file\n"
 
-    on_volumes(tmp_path, body)
+    run_with_volumes(tmp_path, body)
 
 
 def test_only_shared_volumes_are_deleted(tmp_path: Path) -> None:
-    async def body(volumes: VolumeWork) -> None:
+    async def body(volumes: VolumeOperations) -> None:
         with pytest.raises(Rejected, match="not a shared volume"):
-            await volumes.begin(job(VolumeAction.DELETE, driver=""))
-        done = await volumes.begin(job(VolumeAction.DELETE))
+            await volumes.start(job(VolumeAction.DELETE, driver=""))
+        done = await volumes.start(job(VolumeAction.DELETE))
         assert (await done.receive()).exit_code == 0
         assert not (tmp_path / "volumes/data").exists()
         with pytest.raises(Rejected, match="has no data on this node"):
-            await volumes.begin(job(VolumeAction.BACKUP))
+            await volumes.start(job(VolumeAction.BACKUP))
 
-    on_volumes(tmp_path, body)
+    run_with_volumes(tmp_path, body)
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="mounting requires root")
 def test_volume_with_device_is_mounted_temporarily(tmp_path: Path) -> None:
-    async def body(volumes: VolumeWork) -> None:
+    async def body(volumes: VolumeOperations) -> None:
         options = pairs({"type": "tmpfs", "device": "tmpfs", "o": "size=1m"})
         measured = VolumeJob(action=VolumeAction.MEASURE, name="a", driver_options=options)
-        size, end = await finished(await volumes.begin(measured))
+        size, end = await read_until_exit(await volumes.start(measured))
         assert (size, end.exit_code) == (b"0\n", 0)
         assert " /mnt " not in Path("/proc/mounts").read_text()
 
-    on_volumes(tmp_path, body)
+    run_with_volumes(tmp_path, body)
 
 
 @pytest.mark.parametrize("action", VolumeAction)
@@ -385,9 +385,9 @@ def test_request_with_invalid_name_never_reaches_engine(
     docker = mock.AsyncMock()
 
     async def go() -> None:
-        volumes = VolumeWork(new_env(), Storage(DriverPlaces(str(tmp_path))), docker, "")
+        volumes = VolumeOperations(new_env(), Storage(DriverPlaces(str(tmp_path))), docker, "")
         with pytest.raises(Rejected, match="not a valid volume name"):
-            await volumes.begin(job(action, "a/../data", driver=""))
+            await volumes.start(job(action, "a/../data", driver=""))
 
     asyncio.run(go())
     assert not docker.mock_calls
@@ -402,7 +402,7 @@ def test_removed_volume_with_invalid_name_is_confirmed_without_deletion() -> Non
             new_env(), remove, lambda: mock.Mock(tasks=()), reports.put_nowait
         )
         removed = RemovedVolume(id=VolumeId("v"), name="a/../data")
-        removals.directed(mock.Mock(NodeDirective, removed_volumes=(removed,)))
+        removals.apply_directive(mock.Mock(NodeDirective, removed_volumes=(removed,)))
         running = asyncio.create_task(removals.run())
         assert await reports.get() == VolumeDeleted(id=removed.id)
         running.cancel()
@@ -414,12 +414,12 @@ def test_removed_volume_with_invalid_name_is_confirmed_without_deletion() -> Non
 def test_agent_that_cannot_mount_rejects_volume_with_device(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("skep.worker.adapters.volumes.may_mount", lambda: False)
+    monkeypatch.setattr("skep.worker.adapters.volumes.can_mount", lambda: False)
     options = pairs({"type": "tmpfs", "device": str(tmp_path)})
 
-    async def body(volumes: VolumeWork) -> None:
+    async def body(volumes: VolumeOperations) -> None:
         for action in (VolumeAction.BACKUP, VolumeAction.RESTORE, VolumeAction.MEASURE):
             with pytest.raises(Rejected, match="must be mounted"):
-                await volumes.begin(replace(job(action, driver=""), driver_options=options))
+                await volumes.start(replace(job(action, driver=""), driver_options=options))
 
-    on_volumes(tmp_path, body)
+    run_with_volumes(tmp_path, body)

@@ -12,7 +12,7 @@ import pytest
 from skep.domain.base import SECOND_NS, replace
 from skep.domain.rows.objects import TaskStatus
 from skep.domain.rows.states import TaskState
-from skep.worker.adapters.watchdog import FOLDER, Guards
+from skep.worker.adapters.watchdog import LOCK_DIRECTORY, FencingWatchdogs
 from skep.worker.core.task import TaskMachine
 from skep.worker.session.leader_contact import PATH
 from tests.unit.worker.fakes import assignment
@@ -30,7 +30,7 @@ def program() -> Iterator[subprocess.Popen[bytes]]:
     process.wait()
 
 
-def exclusive(pid: int) -> TaskMachine:
+def exclusive_task(pid: int) -> TaskMachine:
     base = assignment("db")
     run = replace(base.spec.task.run, stop_grace_ns=SECOND_NS)
     task = replace(base.spec.task, run=run, stop_after_disconnect_ns=5 * SECOND_NS)
@@ -38,29 +38,29 @@ def exclusive(pid: int) -> TaskMachine:
     return TaskMachine(replace(base, spec=replace(base.spec, task=task)), status)
 
 
-def answered(folder: Path, seconds_ago: float) -> None:
+def record_leader_contact(directory: Path, seconds_ago: float) -> None:
     now = time.clock_gettime(time.CLOCK_BOOTTIME)
-    with (folder / PATH).open("a") as file:
+    with (directory / PATH).open("a") as file:
         file.write(f"\n{now - seconds_ago:.3f}\n")
 
 
 def test_task_is_killed_only_after_leader_stops_responding(
     tmp_path: Path, program: subprocess.Popen[bytes]
 ) -> None:
-    answered(tmp_path, 3600.0)
-    answered(tmp_path, 0.0)
-    watchdogs = Guards(tmp_path)
-    watchdogs.keep([exclusive(program.pid)])
+    record_leader_contact(tmp_path, 3600.0)
+    record_leader_contact(tmp_path, 0.0)
+    watchdogs = FencingWatchdogs(tmp_path)
+    watchdogs.reconcile([exclusive_task(program.pid)])
     # A restarted agent finds the existing watchdog.
-    Guards(tmp_path).keep([exclusive(program.pid)])
+    FencingWatchdogs(tmp_path).reconcile([exclusive_task(program.pid)])
     with pytest.raises(subprocess.TimeoutExpired):
         program.wait(timeout=2.5)
-    answered(tmp_path, 60.0)
+    record_leader_contact(tmp_path, 60.0)
     assert program.wait(timeout=20.0) == -9
     deadline = time.monotonic() + 20.0
     # The watchdog removes its lock and exits, and the agent then drops it.
-    while watchdogs._guards:
+    while watchdogs._watchdogs:
         assert time.monotonic() < deadline
         time.sleep(0.05)
-        watchdogs.keep([])
-    assert not (tmp_path / FOLDER / "db").exists()
+        watchdogs.reconcile([])
+    assert not (tmp_path / LOCK_DIRECTORY / "db").exists()

@@ -15,8 +15,8 @@ from skep.domain.messages.session import (
     LogMessage,
     LogsCancelled,
     LogStreamRequest,
-    LogWanted,
     ManagerAddresses,
+    TaskLogRequest,
 )
 from skep.domain.rows.nodes import NodeDescription
 from skep.domain.rows.states import DesiredState, TaskState
@@ -40,7 +40,7 @@ M1, M2 = "127.0.0.1:7000", "127.0.0.2:7000"
 
 
 @dataclass
-class Stage:
+class Harness:
     """A worker and its machine, with managers m1 (the leader) and m2."""
 
     world: World
@@ -50,8 +50,10 @@ class Stage:
     m2: FakeLeader
     agents: list[Agent]
 
-    async def until(self, what: str, is_true: Callable[[], bool], within_s: float = 20.0) -> float:
-        return await self.world.eventually(what, is_true, within_s=within_s)
+    async def until(
+        self, description: str, condition: Callable[[], bool], within_s: float = 20.0
+    ) -> float:
+        return await self.world.eventually(description, condition, within_s=within_s)
 
     async def until_state(self, task_id: str, state: TaskState) -> float:
         return await self.until(
@@ -59,7 +61,7 @@ class Stage:
         )
 
 
-def on_stage(body: Callable[[Stage], Awaitable[None]], seeds: range = SEEDS) -> None:
+def run_scenario(body: Callable[[Harness], Awaitable[None]], seeds: range = SEEDS) -> None:
     async def scenario(world: World) -> None:
         machine = FakeMachine()
         agents: list[Agent] = []
@@ -80,7 +82,7 @@ def on_stage(body: Callable[[Stage], Awaitable[None]], seeds: range = SEEDS) -> 
         m2.is_leading, m2.leader_hint = False, M1
         worker = world.node("w1", main)
         worker.boot()
-        await body(Stage(world, machine, worker, m1, m2, agents))
+        await body(Harness(world, machine, worker, m1, m2, agents))
         for problem in [*m1.problems, *m2.problems, *problems]:
             world.problem(problem)
 
@@ -89,19 +91,19 @@ def on_stage(body: Callable[[Stage], Awaitable[None]], seeds: range = SEEDS) -> 
 
 
 def test_task_runs_and_status_is_reported() -> None:
-    async def body(harness: Stage) -> None:
+    async def body(harness: Harness) -> None:
         harness.m1.assignments[TaskId("t1")] = assignment()
         await harness.until_state("t1", TaskState.RUNNING)
         assert harness.machine.running == {"t1"}
         assert harness.m1.stored[TaskId("t1")].pid == 101
 
-    on_stage(body)
+    run_scenario(body)
 
 
 def test_prepare_progress_is_reported_to_leader() -> None:
-    async def body(harness: Stage) -> None:
+    async def body(harness: Harness) -> None:
         harness.machine.reports["t1"] = ["pulling web"]
-        harness.machine.call_takes_s = 1.0
+        harness.machine.call_duration_s = 1.0
         harness.m1.assignments[TaskId("t1")] = assignment()
         await harness.until(
             "progress is reported",
@@ -112,11 +114,11 @@ def test_prepare_progress_is_reported_to_leader() -> None:
         )
         await harness.until_state("t1", TaskState.RUNNING)
 
-    on_stage(body)
+    run_scenario(body)
 
 
 def test_burst_of_assignments_is_saved_and_reported_in_batches() -> None:
-    async def body(harness: Stage) -> None:
+    async def body(harness: Harness) -> None:
         names = [f"t{number}" for number in range(50)]
         await harness.until("a session", lambda: harness.m1.has_session)
         await harness.m1.assign(*[assignment(name) for name in names])
@@ -127,13 +129,13 @@ def test_burst_of_assignments_is_saved_and_reported_in_batches() -> None:
         assert harness.agents[0].view.saves <= 10
         assert harness.m1.batches <= 10
 
-    on_stage(body)
+    run_scenario(body)
 
 
 def test_full_disk_is_logged_once_and_tasks_resume_afterward(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    async def body(harness: Stage) -> None:
+    async def body(harness: Harness) -> None:
         await harness.until("a session", lambda: harness.m1.has_session)
         harness.worker.disk.behavior.is_full = True
         await harness.m1.assign(assignment("t1"))
@@ -142,27 +144,27 @@ def test_full_disk_is_logged_once_and_tasks_resume_afterward(
         harness.worker.disk.behavior.is_full = False
         await harness.until_state("t1", TaskState.RUNNING)
 
-    on_stage(body, range(1))
+    run_scenario(body, range(1))
 
 
 def test_stopped_task_reports_shutdown_with_exit_code() -> None:
-    async def body(harness: Stage) -> None:
+    async def body(harness: Harness) -> None:
         harness.m1.assignments[TaskId("t1")] = assignment()
         await harness.until_state("t1", TaskState.RUNNING)
-        await harness.m1.want("t1", DesiredState.SHUTDOWN)
+        await harness.m1.set_desired_state("t1", DesiredState.SHUTDOWN)
         await harness.until_state("t1", TaskState.SHUTDOWN)
         assert harness.m1.stored[TaskId("t1")].exit_code == 143
         assert "t1" in harness.machine.tasks
-        await harness.m1.want("t1", DesiredState.REMOVE)
+        await harness.m1.set_desired_state("t1", DesiredState.REMOVE)
         await harness.until("removed", lambda: "t1" not in harness.machine.tasks)
 
-    on_stage(body)
+    run_scenario(body)
 
 
 def test_restarted_agent_uses_latest_stop_policy_without_leader() -> None:
     policy = StopPolicy(signal="SIGINT", grace_ns=20 * SECOND_NS)
 
-    async def body(harness: Stage) -> None:
+    async def body(harness: Harness) -> None:
         assigned = assignment(health=HEALTH)
         harness.m1.assignments[TaskId("t1")] = assigned
         await harness.until_state("t1", TaskState.RUNNING)
@@ -173,10 +175,10 @@ def test_restarted_agent_uses_latest_stop_policy_without_leader() -> None:
             harness.world.nodes[name].crash()
         harness.worker.crash()
         harness.worker.boot()
-        harness.machine.complaints["t1"] = "sick"
+        harness.machine.probe_failures["t1"] = "sick"
         await harness.until("the task is stopped", lambda: harness.machine.stops == {"t1": policy})
 
-    on_stage(body)
+    run_scenario(body)
 
 
 @pytest.mark.parametrize(
@@ -186,7 +188,7 @@ def test_restarted_agent_uses_latest_stop_policy_without_leader() -> None:
 def test_task_that_exits_on_its_own_reports_final_state(
     code: int, state: TaskState, error: str
 ) -> None:
-    async def body(harness: Stage) -> None:
+    async def body(harness: Harness) -> None:
         harness.m1.assignments[TaskId("t1")] = assignment()
         await harness.until_state("t1", TaskState.RUNNING)
         harness.machine.end("t1", code, "it broke")
@@ -194,23 +196,23 @@ def test_task_that_exits_on_its_own_reports_final_state(
         assert harness.m1.stored[TaskId("t1")].exit_code == code
         assert harness.m1.stored[TaskId("t1")].error == error
 
-    on_stage(body)
+    run_scenario(body)
 
 
 def test_ready_task_starts_only_when_desired_state_is_running() -> None:
-    async def body(harness: Stage) -> None:
+    async def body(harness: Harness) -> None:
         harness.m1.assignments[TaskId("t1")] = assignment(desired=DesiredState.READY)
         await harness.until_state("t1", TaskState.READY)
         await asyncio.sleep(5.0)
         assert not harness.machine.running
-        await harness.m1.want("t1", DesiredState.RUNNING)
+        await harness.m1.set_desired_state("t1", DesiredState.RUNNING)
         await harness.until_state("t1", TaskState.RUNNING)
 
-    on_stage(body)
+    run_scenario(body)
 
 
 def test_permanent_errors_reject_a_task_and_temporary_ones_are_retried() -> None:
-    async def body(harness: Stage) -> None:
+    async def body(harness: Harness) -> None:
         harness.machine.prepare_errors["t1"] = [Rejected("no such user")]
         harness.machine.prepare_errors["t2"] = [Retryable("busy"), Retryable("busy")]
         harness.machine.start_errors["t3"] = [Rejected("no such program")]
@@ -222,45 +224,45 @@ def test_permanent_errors_reject_a_task_and_temporary_ones_are_retried() -> None
         assert harness.m1.stored[TaskId("t1")].error == "no such user"
         assert harness.m1.stored[TaskId("t3")].error == "no such program"
 
-    on_stage(body)
+    run_scenario(body)
 
 
 def test_health_check_gates_running_and_fails_unhealthy_task() -> None:
-    async def body(harness: Stage) -> None:
-        harness.machine.complaints["t1"] = "not yet"
+    async def body(harness: Harness) -> None:
+        harness.machine.probe_failures["t1"] = "not yet"
         harness.m1.assignments[TaskId("t1")] = assignment(health=HEALTH)
         await harness.until_state("t1", TaskState.STARTING)
         await asyncio.sleep(1.5)
-        del harness.machine.complaints["t1"]
+        del harness.machine.probe_failures["t1"]
         await harness.until_state("t1", TaskState.RUNNING)
-        harness.machine.complaints["t1"] = "connection refused"
+        harness.machine.probe_failures["t1"] = "connection refused"
         await harness.until_state("t1", TaskState.FAILED)
         assert harness.m1.stored[TaskId("t1")].error == "unhealthy: connection refused"
         assert harness.m1.stored[TaskId("t1")].exit_code == 143
         assert not harness.machine.running
 
-    on_stage(body)
+    run_scenario(body)
 
 
 def test_published_task_keeps_running_until_drained() -> None:
-    async def body(harness: Stage) -> None:
+    async def body(harness: Harness) -> None:
         harness.m1.assignments[TaskId("t1")] = assignment(is_published=True)
         harness.m1.assignments[TaskId("t2")] = assignment("t2", is_published=True)
         for name in ("t1", "t2"):
             await harness.until_state(name, TaskState.RUNNING)
-            await harness.m1.want(name, DesiredState.SHUTDOWN)
+            await harness.m1.set_desired_state(name, DesiredState.SHUTDOWN)
         await asyncio.sleep(1.0)
         assert harness.machine.running == {"t1", "t2"}
-        await harness.m1.say_drained("t1")
+        await harness.m1.report_drained("t1")
         await harness.until_state("t1", TaskState.SHUTDOWN)
         assert harness.machine.running == {"t2"}
         assert 3.0 < await harness.until_state("t2", TaskState.SHUTDOWN) < 5.0
 
-    on_stage(body)
+    run_scenario(body)
 
 
 def test_worker_follows_leader_redirects() -> None:
-    async def body(harness: Stage) -> None:
+    async def body(harness: Harness) -> None:
         harness.m1.is_leading = False
         harness.m2.is_leading, harness.m2.term = True, 2
         harness.m1.leader_hint = M2
@@ -273,9 +275,9 @@ def test_worker_follows_leader_redirects() -> None:
         await harness.until("m1 is the leader", lambda: harness.m1.has_session, within_s=30.0)
         await asyncio.sleep(1.0)
         assert harness.machine.starts == {"t1": 1}
-        assert harness.m1.hellos[-1].highest_term == 2
+        assert harness.m1.registrations[-1].highest_term == 2
 
-    on_stage(body)
+    run_scenario(body)
 
 
 def test_at_most_once_task_has_watchdog_when_running() -> None:
@@ -283,34 +285,34 @@ def test_at_most_once_task_has_watchdog_when_running() -> None:
     assigned = assignment()
     exclusive = replace(assigned.spec.task, stop_after_disconnect_ns=5 * SECOND_NS)
 
-    async def body(harness: Stage) -> None:
+    async def body(harness: Harness) -> None:
         await harness.until("a session", lambda: harness.m1.has_session)
         await harness.m1.assign(replace(assigned, spec=replace(assigned.spec, task=exclusive)))
         await harness.until_state("t1", TaskState.RUNNING)
-        assert harness.machine.guarded == {"t1"}
+        assert harness.machine.wrap_handler == {"t1"}
 
-    on_stage(body)
+    run_scenario(body)
 
 
 def test_description_update_reaches_leader_without_restarting_tasks() -> None:
-    description = NodeDescription(hostname="w1", notes=(("network.encryption", "wireguard"),))
+    description = NodeDescription(hostname="w1", attributes=(("network.encryption", "wireguard"),))
 
-    async def body(harness: Stage) -> None:
+    async def body(harness: Harness) -> None:
         await harness.until("a session", lambda: harness.m1.has_session)
         await harness.m1.assign(assignment())
         await harness.until_state("t1", TaskState.RUNNING)
-        harness.agents[-1].describe(description)
-        await harness.until("news", lambda: harness.m1.hellos[-1].description == description)
+        harness.agents[-1].update_description(description)
+        await harness.until("news", lambda: harness.m1.registrations[-1].description == description)
         await harness.until("a session", lambda: harness.m1.has_session)
         await asyncio.sleep(1.0)
         assert harness.machine.starts == {"t1": 1}
         assert harness.m1.is_in("t1", TaskState.RUNNING)
 
-    on_stage(body)
+    run_scenario(body)
 
 
 def test_stale_leader_is_rejected() -> None:
-    async def body(harness: Stage) -> None:
+    async def body(harness: Harness) -> None:
         harness.m1.term = 5
         await harness.until("a session", lambda: harness.m1.has_session)
         await asyncio.sleep(1.0)
@@ -319,25 +321,25 @@ def test_stale_leader_is_rejected() -> None:
         harness.m2.assignments[TaskId("t1")] = assignment()
         harness.world.network.reset("m1", "w1")
         await asyncio.sleep(20.0)
-        assert harness.m2.hellos
+        assert harness.m2.registrations
         assert harness.machine.calls == []
 
-    on_stage(body)
+    run_scenario(body)
 
 
 def test_worker_reconnects_after_three_missed_heartbeats() -> None:
-    async def body(harness: Stage) -> None:
+    async def body(harness: Harness) -> None:
         await harness.until("a session", lambda: harness.m1.has_session)
-        harness.m1.is_answering = False
-        hellos = len(harness.m1.hellos)
-        elapsed_s = await harness.until("again", lambda: len(harness.m1.hellos) > hellos)
+        harness.m1.is_responding = False
+        hellos = len(harness.m1.registrations)
+        elapsed_s = await harness.until("again", lambda: len(harness.m1.registrations) > hellos)
         assert 4.0 < elapsed_s < 9.0
 
-    on_stage(body)
+    run_scenario(body)
 
 
 def test_without_managers_tasks_keep_running_and_are_not_restarted() -> None:
-    async def body(harness: Stage) -> None:
+    async def body(harness: Harness) -> None:
         for name in ("t1", "t2"):
             harness.m1.assignments[TaskId(name)] = assignment(name)
         await harness.until_state("t2", TaskState.RUNNING)
@@ -354,12 +356,12 @@ def test_without_managers_tasks_keep_running_and_are_not_restarted() -> None:
         await harness.until_state("t1", TaskState.FAILED)
         assert harness.machine.starts == {"t1": 1, "t2": 1}
 
-    on_stage(body)
+    run_scenario(body)
 
 
 @pytest.mark.parametrize("is_power_lost", [False, True])
 def test_restarted_agent_adopts_running_tasks_and_reports_exited_tasks(is_power_lost: bool) -> None:
-    async def body(harness: Stage) -> None:
+    async def body(harness: Harness) -> None:
         for name in ("t1", "t2"):
             harness.m1.assignments[TaskId(name)] = assignment(name, health=HEALTH)
         await harness.until_state("t1", TaskState.RUNNING)
@@ -379,11 +381,11 @@ def test_restarted_agent_adopts_running_tasks_and_reports_exited_tasks(is_power_
         harness.machine.end("t1", 8)
         await harness.until_state("t1", TaskState.FAILED)
 
-    on_stage(body)
+    run_scenario(body)
 
 
 def test_unassigned_tasks_are_stopped_and_forgotten() -> None:
-    async def body(harness: Stage) -> None:
+    async def body(harness: Harness) -> None:
         for name in ("t1", "t2", "t3"):
             harness.m1.assignments[TaskId(name)] = assignment(name)
         await harness.until_state("t3", TaskState.RUNNING)
@@ -402,11 +404,11 @@ def test_unassigned_tasks_are_stopped_and_forgotten() -> None:
         await asyncio.sleep(10.0)
         assert set(harness.machine.tasks) == {"t3"}
 
-    on_stage(body)
+    run_scenario(body)
 
 
 def test_orphaned_tasks_run_until_a_leader_is_known_and_are_then_removed() -> None:
-    async def body(harness: Stage) -> None:
+    async def body(harness: Harness) -> None:
         harness.m1.is_leading = False
         harness.worker.crash()
         helper = harness.world.node("helper").boot()
@@ -423,11 +425,11 @@ def test_orphaned_tasks_run_until_a_leader_is_known_and_are_then_removed() -> No
         await harness.until_state("new", TaskState.RUNNING)
         assert harness.machine.starts == {"old": 1, "new": 1}
 
-    on_stage(body)
+    run_scenario(body)
 
 
 def test_logs_use_separate_streams_until_canceled() -> None:
-    async def body(harness: Stage) -> None:
+    async def body(harness: Harness) -> None:
         pages: list[str] = []
 
         async def publish(stream: Stream) -> None:
@@ -441,9 +443,9 @@ def test_logs_use_separate_streams_until_canceled() -> None:
         harness.m1.extra_streams["skep.v1.Workers/PublishLogs"] = publish
         await harness.until("a session", lambda: harness.m1.has_session)
         harness.machine.write("t1", 1, "one")
-        tasks = (LogWanted(task_id=TaskId("t1")),)
+        tasks = (TaskLogRequest(task_id=TaskId("t1")),)
         for stream_id in ("o1", "o2"):
-            request = LogStreamRequest(stream_id=stream_id, tasks=tasks, is_follow=True)
+            request = LogStreamRequest(stream_id=stream_id, tasks=tasks, follow=True)
             await harness.m1.send(LeaderMessage(logs=request))
         await harness.until("both", lambda: pages.count("one") == 2)
         assert {"w1 o1", "w1 o2"} <= set(pages)
@@ -457,13 +459,13 @@ def test_logs_use_separate_streams_until_canceled() -> None:
         await harness.until("no readers remain", lambda: not harness.machine.readers)
         assert not harness.agents[0].logs.running
 
-    on_stage(body)
+    run_scenario(body)
 
 
 def test_worker_finds_managers_added_after_it_was_configured() -> None:
     address = "127.0.0.3:7000"
 
-    async def body(harness: Stage) -> None:
+    async def body(harness: Harness) -> None:
         await harness.until("m1 has a session", lambda: harness.m1.has_session)
         new_leader = FakeLeader(harness.world.node("m3").boot(), address)
         await new_leader.serve()
@@ -475,4 +477,4 @@ def test_worker_finds_managers_added_after_it_was_configured() -> None:
         harness.worker.boot()
         await harness.until("m3 has a session", lambda: new_leader.has_session)
 
-    on_stage(body)
+    run_scenario(body)

@@ -20,7 +20,7 @@ from skep.runtime.env import Disk, Env
 from skep.worker.agent.agent import Agent
 from skep.worker.agent.state_store import PATH, StateStore
 from skep.worker.core.agent import AgentCore
-from skep.worker.core.events import Moment
+from skep.worker.core.events import EventTime
 from skep.worker.core.reports import Reports
 from tests.sim.environment.world import SeedFailed, SimNode, World, simulate
 from tests.unit.worker.fakes import HEALTH, FakeLeader, FakeMachine, agent, assignment
@@ -71,7 +71,7 @@ class Chaos:
         for node in range(len(MANAGERS)):
             self.world.network.reset(f"m{node}", "w1")
 
-    async def disturb(self) -> None:
+    async def inject_fault(self) -> None:
         """Inject one random fault or request."""
         rng, machine, disk = self.rng, self.machine, self.worker.disk.behavior
         match rng.randrange(12):
@@ -88,12 +88,12 @@ class Chaos:
             case 4 if machine.running:
                 machine.end(rng.choice(sorted(machine.running)), rng.choice([0, 1]))
             case 5:
-                self.leader.is_answering = rng.random() < 0.5
+                self.leader.is_responding = rng.random() < 0.5
                 self.leader.is_acknowledging = rng.random() < 0.7
             case 6 | 7 | 8:
                 await self._assign()
             case 9 | 10:
-                await self._want_more()
+                await self._advance_desired_state()
             case 11:
                 self.worker.pause()
                 self.world.after(rng.uniform(0.1, 10.0), self.worker.resume)
@@ -108,7 +108,7 @@ class Chaos:
             errors = [Retryable("busy"), Retryable("busy"), Rejected("never")]
             self.machine.prepare_errors[name] = rng.sample(errors, rng.choice([0, 0, 1, 2]))
             self.machine.start_errors[name] = rng.sample(errors, rng.choice([0, 0, 0, 1]))
-            await self._tell(
+            await self._send_assignment(
                 assignment(
                     name,
                     desired=rng.choice([DesiredState.READY, DesiredState.RUNNING]),
@@ -117,7 +117,7 @@ class Chaos:
                 )
             )
 
-    async def _want_more(self) -> None:
+    async def _advance_desired_state(self) -> None:
         tasks = self.leader.assignments
         if not tasks:
             return
@@ -128,20 +128,20 @@ class Chaos:
         desired = self.rng.choice(list(DesiredState))
         if desired_order(desired) > desired_order(tasks[name].task.desired_state):
             try:
-                await self.leader.want(name, desired)
+                await self.leader.set_desired_state(name, desired)
             except Exception as error:
                 self.world.trace.note("chaos", f"not sent: {error}")
 
-    async def _tell(self, of: object) -> None:
+    async def _send_assignment(self, assigned: object) -> None:
         try:
-            await self.leader.assign(of)  # type: ignore[arg-type]
+            await self.leader.assign(assigned)  # type: ignore[arg-type]
         except Exception as error:
             self.world.trace.note("chaos", f"not sent: {error}")
 
     async def heal(self) -> None:
         self.worker.disk.behavior.sync_error, self.worker.disk.behavior.is_full = 0.0, False
         for leader in self.leaders:
-            leader.is_answering = leader.is_acknowledging = True
+            leader.is_responding = leader.is_acknowledging = True
         self.worker.resume()
         self.elect(0)
         await asyncio.sleep(CALM_S)
@@ -186,7 +186,7 @@ async def scenario(world: World) -> None:
     world.hesitation = world.rng("pace").choice([0.0, 0.1])
     chaos.worker.boot()
     for _ in range(STEPS):
-        await chaos.disturb()
+        await chaos.inject_fault()
     await chaos.heal()
     chaos.check()
     for problem in chaos.problems:
@@ -199,7 +199,7 @@ def test_an_agent_survives_random_faults(seed: int) -> None:
     simulate("worker-chaos", scenario, seed)
 
 
-def is_noticed(seeds: range) -> bool:
+def is_bug_detected(seeds: range) -> bool:
     """Return whether the scenario fails for any of the seeds."""
     for seed in seeds:
         try:
@@ -219,16 +219,16 @@ def test_ablation_reporting_unsaved_statuses(monkeypatch: pytest.MonkeyPatch) ->
 
     def take_as_saved(self: Reports) -> tuple[TaskReport, ...]:
         reports = take(self)
-        self.saved(reports)
+        self.mark_saved(reports)
         return reports
 
-    def save_and_send(self: AgentCore, at: Moment) -> None:
+    def save_and_send(self: AgentCore, at: EventTime) -> None:
         save(self, at)
         self._send()
 
     monkeypatch.setattr(Reports, "take_unsaved", take_as_saved)
     monkeypatch.setattr(AgentCore, "_save", save_and_send)
-    assert is_noticed(range(30))
+    assert is_bug_detected(range(30))
 
 
 @pytest.mark.sim
@@ -248,4 +248,4 @@ def test_ablation_appending_to_the_file_of_an_earlier_process(
         return store
 
     monkeypatch.setattr(StateStore, "open", open_for_append)
-    assert is_noticed(range(60))
+    assert is_bug_detected(range(60))

@@ -6,7 +6,7 @@ import asyncio
 from dataclasses import dataclass, field
 
 from skep.domain.base import TaskId, replace
-from skep.domain.messages.session import Assignment, FileDependency, FileKind, RegistryLogin
+from skep.domain.messages.session import Assignment, FileDependency, FileKind, RegistryCredentials
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.spec.storage import FileReference
 from skep.runtime.env import Env
@@ -18,29 +18,31 @@ M1 = "127.0.0.1:7000"
 SEEDS = range(5)
 SECRET = FileDependency(id="s", name="word", kind=FileKind.SECRET, data=b"hunter2-secret")
 CONFIG = FileDependency(id="c", name="conf", kind=FileKind.CONFIG, data=b"hunter2-config")
-LOGIN = RegistryLogin(server="r.io", username="u", password="hunter2-login")
+LOGIN = RegistryCredentials(server="r.io", username="u", password="hunter2-login")
 
 
 @dataclass
-class Stage:
+class Harness:
     """A worker, its leader, and the dependencies of each agent process."""
 
     world: World
     leader: FakeLeader
     worker: SimNode
     machine: FakeMachine = field(default_factory=FakeMachine)
-    lives: list[Dependencies] = field(default_factory=list)
-    found: list[tuple[str, FileDependency | None]] = field(default_factory=list)
+    dependencies: list[Dependencies] = field(default_factory=list)
+    secrets_seen: list[tuple[str, FileDependency | None]] = field(default_factory=list)
 
-    async def agent_lives(self, env: Env) -> None:
-        self.lives.append(Dependencies())
-        self.machine.on_prepare = self._prepared
-        agent(env, self.machine, (M1,), dependencies=self.lives[-1]).start()
+    async def run_agent(self, env: Env) -> None:
+        self.dependencies.append(Dependencies())
+        self.machine.on_prepare = self._on_prepare
+        agent(env, self.machine, (M1,), dependencies=self.dependencies[-1]).start()
         await asyncio.Event().wait()
 
-    def _prepared(self, of: Assignment) -> None:
-        for reference in of.spec.task.run.secrets:
-            self.found.append((of.task.id, self.lives[-1].files.get(reference.id)))
+    def _on_prepare(self, assigned: Assignment) -> None:
+        for reference in assigned.spec.task.run.secrets:
+            self.secrets_seen.append(
+                (assigned.task.id, self.dependencies[-1].files.get(reference.id))
+            )
 
     async def until_running(self, task_id: str) -> None:
         await self.world.eventually(
@@ -48,24 +50,24 @@ class Stage:
         )
 
 
-def using(task_id: str) -> Assignment:
+def assignment_with_secret(task_id: str) -> Assignment:
     assigned = assignment(task_id)
     run = replace(assigned.spec.task.run, secrets=(FileReference(name="word", id="s"),))
     return replace(assigned, spec=replace(assigned.spec, task=replace(assigned.spec.task, run=run)))
 
 
-async def a_worker_with_files(world: World) -> None:
+async def dependencies_scenario(world: World) -> None:
     manager = world.node("m1")
     leader = FakeLeader(manager.boot(), M1)
     manager.env.spawn("serve", leader.serve())
     leader.files = {"s": SECRET, "c": CONFIG}
     leader.logins = (LOGIN,)
-    leader.assignments[TaskId("t1")] = using("t1")
-    harness = Stage(world, leader, world.node("w1"))
-    harness.worker.main = harness.agent_lives
+    leader.assignments[TaskId("t1")] = assignment_with_secret("t1")
+    harness = Harness(world, leader, world.node("w1"))
+    harness.worker.main = harness.run_agent
     harness.worker.boot()
     await harness.until_running("t1")
-    [dependencies] = harness.lives
+    [dependencies] = harness.dependencies
     assert dependencies.files == {"s": SECRET, "c": CONFIG}
     assert dependencies.logins == {"r.io": LOGIN}
     await leader.change_dependencies(removed=["c"], logins=[])
@@ -76,16 +78,18 @@ async def a_worker_with_files(world: World) -> None:
 
     # The agent restarts while there is no leader. No task may be prepared without its files.
     leader.is_leading = False
-    leader.assignments[TaskId("t2")] = using("t2")
+    leader.assignments[TaskId("t2")] = assignment_with_secret("t2")
     harness.worker.crash()
     harness.worker.boot()
-    await world.eventually("the agent restarts", lambda: len(harness.lives) == 2, within_s=5.0)
+    await world.eventually(
+        "the agent restarts", lambda: len(harness.dependencies) == 2, within_s=5.0
+    )
     leader.is_leading = True
     await harness.until_running("t2")
-    assert set(harness.lives[1].files) == {"s"}
-    assert harness.found == [("t1", SECRET), ("t2", SECRET)]
+    assert set(harness.dependencies[1].files) == {"s"}
+    assert harness.secrets_seen == [("t1", SECRET), ("t2", SECRET)]
 
-    await leader.want("t1", DesiredState.SHUTDOWN)
+    await leader.set_desired_state("t1", DesiredState.SHUTDOWN)
     disk = harness.worker.disk
     assert disk.names()
     for name in disk.names():
@@ -96,4 +100,4 @@ async def a_worker_with_files(world: World) -> None:
 
 def test_dependencies_arrive_before_prepare_and_never_reach_disk() -> None:
     for seed in SEEDS:
-        simulate("dependencies", a_worker_with_files, seed)
+        simulate("dependencies", dependencies_scenario, seed)

@@ -40,7 +40,7 @@ def test_a_router_starts_when_its_ports_are_free() -> None:
         await engine.prepare(ROUTER, FACTS)
         calls = EngineCalls(env, {PROCESS: engine}, TaskNetwork(env, ADDRESS), FACTS, report)
         for count in (1, 2):
-            calls.begin(StartCall(Call.START, ROUTER))
+            calls.start(StartCall(Call.START, ROUTER))
             while len(events) < count:
                 await env.clock.sleep(0.1)
             assert sum(machine.starts.values()) == count - 1

@@ -20,7 +20,7 @@ from tests.unit.worker.fakes import assignment
 T1 = TaskId("t1")
 
 
-def opened(env: Env, cluster: str = "c", node: str = "w1") -> StateStore:
+def open_store(env: Env, cluster: str = "c", node: str = "w1") -> StateStore:
     return StateStore.open(env.disk, ClusterId(cluster), NodeId(node))
 
 
@@ -32,13 +32,13 @@ def status(counter: int) -> Change:
 def test_changes_accumulate() -> None:
     async def scenario(world: World) -> None:
         node = world.node("w1")
-        store = opened(node.boot())
+        store = open_store(node.boot())
         await store.save(Change(term=3, assignments=(assignment(), assignment("t2"))))
         await store.save(status(1))
         await store.save(status(2))
         await store.save(Change(term=2, removed=(TaskId("t2"),)))
         node.crash(is_power_lost=True)
-        state = opened(node.boot()).state
+        state = open_store(node.boot()).state
         assert state == store.state
         assert state.term == 3
         assert set(state.assignments) == {"t1"}
@@ -54,7 +54,7 @@ def test_a_power_failure_loses_no_saved_change(seed: int) -> None:
         rng = world.rng("test")
         acknowledged = 0
         for _ in range(20):
-            store = opened(node.boot())
+            store = open_store(node.boot())
             saved_counter = store.state.statuses.get(T1, TaskStatus()).counter
             assert saved_counter >= acknowledged
             counter = saved_counter
@@ -78,7 +78,7 @@ def test_a_power_failure_loses_no_saved_change(seed: int) -> None:
 def test_failed_save_is_not_applied() -> None:
     async def scenario(world: World) -> None:
         node = world.node("w1")
-        store = opened(node.boot())
+        store = open_store(node.boot())
         await store.save(status(1))
         node.disk.behavior.is_full = True
         with pytest.raises(OSError, match="full"):
@@ -87,7 +87,7 @@ def test_failed_save_is_not_applied() -> None:
         node.disk.behavior.is_full = False
         await store.save(status(3))
         node.crash(is_power_lost=True)
-        assert opened(node.boot()).state.statuses[T1].counter == 3
+        assert open_store(node.boot()).state.statuses[T1].counter == 3
 
     simulate("store", scenario, 0)
 
@@ -95,14 +95,14 @@ def test_failed_save_is_not_applied() -> None:
 def test_file_is_compacted() -> None:
     async def scenario(world: World) -> None:
         node = world.node("w1")
-        store = opened(node.boot())
+        store = open_store(node.boot())
         for counter in range(1, 8000):
             await store.save(status(counter))
         data = node.env.disk.read(PATH)
         assert data is not None
         assert len(data) <= COMPACT_ABOVE_BYTES + 1024
         node.crash()
-        assert opened(node.boot()).state.statuses[T1].counter == 7999
+        assert open_store(node.boot()).state.statuses[T1].counter == 7999
 
     simulate("store", scenario, 0)
 
@@ -112,7 +112,7 @@ def test_reading_writes_nothing() -> None:
         node = world.node("w1")
         env = node.boot()
         node.disk.behavior.is_full = True
-        assert opened(env).state == AgentState()
+        assert open_store(env).state == AgentState()
         assert env.disk.list("") == ()
 
     simulate("store", scenario, 0)
@@ -122,9 +122,9 @@ def test_reading_writes_nothing() -> None:
 def test_state_directory_of_another_node_is_rejected(cluster: str, node_id: str) -> None:
     async def scenario(world: World) -> None:
         env = world.node("w1").boot()
-        await opened(env).save(Change(term=1))
+        await open_store(env).save(Change(term=1))
         with pytest.raises(Rejected, match="belongs to node w1 of cluster c"):
-            opened(env, cluster, node_id)
+            open_store(env, cluster, node_id)
 
     simulate("store", scenario, 0)
 
@@ -145,15 +145,15 @@ def _last_record(data: bytes) -> int:
 def test_a_torn_record_is_ignored(cut: int) -> None:
     async def scenario(world: World) -> None:
         env = world.node("w1").boot()
-        store = opened(env)
+        store = open_store(env)
         await store.save(status(1))
         await store.save(status(2))
         data = env.disk.read(PATH)
         assert data is not None
         await env.disk.replace(PATH, data[:-cut])
-        assert opened(env).state.statuses[T1].counter == 1
+        assert open_store(env).state.statuses[T1].counter == 1
         await env.disk.replace(PATH, data[:-cut] + bytes(cut))
-        assert opened(env).state.statuses[T1].counter == 1
+        assert open_store(env).state.statuses[T1].counter == 1
 
     simulate("store", scenario, 0)
 
@@ -162,7 +162,7 @@ def test_corrupt_file_is_quarantined_and_term_is_recovered() -> None:
     async def scenario(world: World) -> None:
         node = world.node("w1")
         env = node.boot()
-        store = opened(env)
+        store = open_store(env)
         for counter in range(1, 5):
             await store.save(status(counter))
             await store.save(Change(term=counter))
@@ -175,7 +175,7 @@ def test_corrupt_file_is_quarantined_and_term_is_recovered() -> None:
             flipped = bytes(b ^ 1 if at == offset else b for at, b in enumerate(data))
             await env.disk.replace(PATH, data)
             node.disk.damage(PATH, partial(_replaced_by, flipped))
-            state = opened(env).state
+            state = open_store(env).state
             assert (state.assignments, state.statuses) == ({}, {})
             terms.add(state.term)
             assert env.disk.read(PATH) is None
@@ -190,12 +190,12 @@ def test_agent_starts_with_garbage_state_file(data: bytes) -> None:
     async def scenario(world: World) -> None:
         node = world.node("w1")
         env = node.boot()
-        await opened(env).save(status(1))
+        await open_store(env).save(status(1))
         node.disk.damage(PATH, lambda _: data)
-        store = opened(env)
+        store = open_store(env)
         assert store.state == AgentState()
         await store.save(status(2))
-        assert opened(env).state.statuses[T1].counter == 2
+        assert open_store(env).state.statuses[T1].counter == 2
 
     simulate("store", scenario, 0)
 
@@ -208,7 +208,7 @@ def test_file_from_newer_release_is_quarantined() -> None:
         await env.disk.replace(PATH, b"")
         frames = _frame(encode(header)) + _frame(encode(Change(term=7)))
         node.disk.damage(PATH, lambda _: frames)
-        assert opened(env).state == AgentState(term=7)
+        assert open_store(env).state == AgentState(term=7)
 
     simulate("store", scenario, 0)
 
@@ -217,13 +217,13 @@ def test_file_from_newer_release_is_quarantined() -> None:
 def test_torn_tail_is_ignored(tail: bytes) -> None:
     async def scenario(world: World) -> None:
         env = world.node("w1").boot()
-        await opened(env).save(status(1))
+        await open_store(env).save(status(1))
         data = env.disk.read(PATH)
         assert data is not None
         await env.disk.replace(PATH, data + tail)
-        store = opened(env)
+        store = open_store(env)
         assert store.state.statuses[T1].counter == 1
         await store.save(status(2))
-        assert opened(env).state.statuses[T1].counter == 2
+        assert open_store(env).state.statuses[T1].counter == 2
 
     simulate("store", scenario, 0)

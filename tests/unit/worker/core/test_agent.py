@@ -36,7 +36,7 @@ from skep.worker.core.events import (
 from skep.worker.core.state import AgentState, Change
 from skep.worker.engine.protocol import ExistingState, Started
 from tests.unit.worker.fakes import assignment
-from tests.unit.worker.play import Play, at, existing, wanted
+from tests.unit.worker.play import AgentDriver, at, existing, with_desired_state
 
 S1, S2 = SessionId("s1"), SessionId("s2")
 T1 = TaskId("t1")
@@ -45,19 +45,24 @@ T1 = TaskId("t1")
 def core_at_term(term: int) -> AgentCore:
     """Return a core with no tasks that has accepted a leader at `term`."""
     core = AgentCore(AgentState(term=term))
-    [save] = core.begin(at(0.0), [])
+    [save] = core.start(at(0.0), [])
     assert isinstance(save, SaveChange)
     core.step(at(0.0), ChangeSaved(save.number))
     return core
 
 
-def whole(
-    *of: object,
+def assignment_set(
+    *assignments: object,
     sequence: int = 1,
     kind: AssignmentKind = AssignmentKind.COMPLETE,
     is_partial: bool = False,
 ) -> AssignmentSet:
-    return AssignmentSet(kind=kind, sequence=sequence, assignments=of, is_partial=is_partial)  # type: ignore[arg-type]
+    return AssignmentSet(
+        kind=kind,
+        sequence=sequence,
+        assignments=assignments,  # type: ignore[arg-type]
+        is_partial=is_partial,
+    )
 
 
 def kinds(effects: list[AgentEffect]) -> list[type]:
@@ -69,10 +74,12 @@ def kinds(effects: list[AgentEffect]) -> list[type]:
 
 def test_nothing_is_applied_before_its_term_is_on_disk() -> None:
     core = AgentCore(AgentState())
-    core.begin(at(0.0), [])
+    core.start(at(0.0), [])
     assert core.step(at(0.0), SessionOpened(S1, 7)) == [SaveChange(1, Change(term=7))]
     assert (
-        core.step(at(0.1), MessageReceived(S1, LeaderMessage(assignments=whole(assignment()))))
+        core.step(
+            at(0.1), MessageReceived(S1, LeaderMessage(assignments=assignment_set(assignment())))
+        )
         == []
     )
     effects = core.step(at(0.2), ChangeSaved(1))
@@ -84,7 +91,7 @@ def test_a_known_term_is_accepted_at_once() -> None:
     core = core_at_term(7)
     core.step(at(0.0), SessionOpened(S1, 7))
     effects = core.step(
-        at(0.1), MessageReceived(S1, LeaderMessage(assignments=whole(assignment())))
+        at(0.1), MessageReceived(S1, LeaderMessage(assignments=assignment_set(assignment())))
     )
     assert StartCall(Call.PREPARE, assignment()) in effects
 
@@ -95,7 +102,9 @@ def test_session_with_lower_term_is_closed() -> None:
         LeaveSession(S1, "stale leader term 6: already accepted term 7")
     ]
     assert (
-        core.step(at(0.1), MessageReceived(S1, LeaderMessage(assignments=whole(assignment()))))
+        core.step(
+            at(0.1), MessageReceived(S1, LeaderMessage(assignments=assignment_set(assignment())))
+        )
         == []
     )
 
@@ -104,7 +113,7 @@ def test_a_full_disk_keeps_a_new_leader_waiting() -> None:
     core = core_at_term(7)
     [save] = core.step(at(0.0), SessionOpened(S1, 8))
     assert isinstance(save, SaveChange)
-    core.step(at(0.1), MessageReceived(S1, LeaderMessage(assignments=whole(assignment()))))
+    core.step(at(0.1), MessageReceived(S1, LeaderMessage(assignments=assignment_set(assignment()))))
     assert core.step(at(0.2), ChangeSaved(save.number, "full")) == [ScheduleSave(1.2)]
     [retry] = core.step(at(1.2), SaveDue())
     assert retry == SaveChange(save.number + 1, Change(term=8))
@@ -129,7 +138,7 @@ def test_loaded_state_is_saved_again_before_it_is_reported() -> None:
     state.assignments[T1] = assignment()
     state.statuses[T1] = TaskStatus(state=TaskState.RUNNING, counter=5, pid=101)
     core = AgentCore(state)
-    effects = core.begin(at(0.0), [existing("t1", ExistingState.RUNNING)])
+    effects = core.start(at(0.0), [existing("t1", ExistingState.RUNNING)])
     report = TaskReport(task_id=T1, status=state.statuses[T1])
     assert effects[-1] == SaveChange(1, Change(term=7, statuses=(report,)))
     assert core.step(at(0.0), SessionOpened(S1, 7)) == []
@@ -145,8 +154,8 @@ def test_loaded_state_is_saved_again_before_it_is_reported() -> None:
 def test_sequence_gap_closes_session() -> None:
     core = core_at_term(1)
     core.step(at(0.0), SessionOpened(S1, 1))
-    core.step(at(0.0), MessageReceived(S1, LeaderMessage(assignments=whole())))
-    late = whole(sequence=3, kind=AssignmentKind.INCREMENT)
+    core.step(at(0.0), MessageReceived(S1, LeaderMessage(assignments=assignment_set())))
+    late = assignment_set(sequence=3, kind=AssignmentKind.INCREMENT)
     assert core.step(at(0.1), MessageReceived(S1, LeaderMessage(assignments=late))) == [
         LeaveSession(S1, "expected assignment set 2, got 3")
     ]
@@ -155,10 +164,10 @@ def test_sequence_gap_closes_session() -> None:
 def test_a_set_is_applied_once_its_last_frame_has_arrived() -> None:
     core = core_at_term(1)
     core.step(at(0.0), SessionOpened(S1, 1))
-    first = whole(assignment("t1"), is_partial=True)
+    first = assignment_set(assignment("t1"), is_partial=True)
     assert core.step(at(0.0), MessageReceived(S1, LeaderMessage(assignments=first))) == []
     effects = core.step(
-        at(0.0), MessageReceived(S1, LeaderMessage(assignments=whole(assignment("t2"))))
+        at(0.0), MessageReceived(S1, LeaderMessage(assignments=assignment_set(assignment("t2"))))
     )
     assert [e.assignment.task.id for e in effects if isinstance(e, StartCall)] == ["t1", "t2"]
 
@@ -169,7 +178,9 @@ def test_frames_from_previous_session_are_ignored() -> None:
     core.step(at(0.0), SessionClosed())
     core.step(at(0.0), SessionOpened(S2, 1))
     assert (
-        core.step(at(0.1), MessageReceived(S1, LeaderMessage(assignments=whole(assignment()))))
+        core.step(
+            at(0.1), MessageReceived(S1, LeaderMessage(assignments=assignment_set(assignment())))
+        )
         == []
     )
     assert (
@@ -189,7 +200,8 @@ def test_finished_and_unscheduled_tasks_are_ignored() -> None:
     unscheduled = assignment("t2", state=TaskState.PENDING)
     assert (
         core.step(
-            at(0.0), MessageReceived(S1, LeaderMessage(assignments=whole(finished, unscheduled)))
+            at(0.0),
+            MessageReceived(S1, LeaderMessage(assignments=assignment_set(finished, unscheduled))),
         )
         == []
     )
@@ -202,7 +214,9 @@ def test_worker_that_lost_its_disk_does_not_restart_tasks() -> None:
     running = replace(
         running, task=replace(running.task, status=replace(running.task.status, counter=40))
     )
-    effects = core.step(at(0.0), MessageReceived(S1, LeaderMessage(assignments=whole(running))))
+    effects = core.step(
+        at(0.0), MessageReceived(S1, LeaderMessage(assignments=assignment_set(running)))
+    )
     assert effects == [
         LogTransition(T1, TaskState.RUNNING, TaskState.FAILED, "lost"),
         ScheduleSave(0.025),
@@ -213,7 +227,7 @@ def test_worker_that_lost_its_disk_does_not_restart_tasks() -> None:
 
 
 def test_unassigned_task_is_deleted_from_disk_after_engine_removes_it() -> None:
-    driver = Play()
+    driver = AgentDriver()
     driver.quickly_run(assignment())
     driver.change(removed=["t1"])
     driver.flush()
@@ -232,7 +246,7 @@ def test_unassigned_task_is_deleted_from_disk_after_engine_removes_it() -> None:
 
 
 def test_unassigned_tasks_are_not_reported() -> None:
-    driver = Play()
+    driver = AgentDriver()
     driver.quickly_run(assignment())
     driver.change(removed=["t1"])
     driver.ended("t1", 143)
@@ -246,11 +260,11 @@ def test_orphans_run_until_the_first_complete_set() -> None:
     core = core_at_term(1)
     core = AgentCore(AgentState())
     orphan = existing("old", ExistingState.RUNNING)
-    assert core.begin(at(0.0), [orphan]) == []
+    assert core.start(at(0.0), [orphan]) == []
     core.step(at(0.0), SessionOpened(S1, 1))
     effects = core.step(at(0.0), ChangeSaved(1))
     assert kinds(effects) == [RaiseTerm]
-    effects = core.step(at(0.0), MessageReceived(S1, LeaderMessage(assignments=whole())))
+    effects = core.step(at(0.0), MessageReceived(S1, LeaderMessage(assignments=assignment_set())))
     stops = [e.assignment.task.id for e in effects if isinstance(e, StartCall)]
     assert stops == ["old", "old"]  # a WAIT and a STOP
 
@@ -258,29 +272,29 @@ def test_orphans_run_until_the_first_complete_set() -> None:
 def test_restarted_agent_resumes_orphan_removal() -> None:
     core, disk = AgentCore(AgentState()), AgentState()
     orphan = existing("old", ExistingState.PREPARED)
-    core.begin(at(0.0), [orphan])
+    core.start(at(0.0), [orphan])
     core.step(at(0.0), SessionOpened(S1, 1))
     core.step(at(0.0), ChangeSaved(1))
-    core.step(at(0.0), MessageReceived(S1, LeaderMessage(assignments=whole())))
+    core.step(at(0.0), MessageReceived(S1, LeaderMessage(assignments=assignment_set())))
     [save] = core.step(at(0.0), SaveDue())
     assert isinstance(save, SaveChange)
     # A crash may persist only part of the last write.
     disk.apply(replace(save.change, statuses=()))
     core = AgentCore(disk)
-    core.begin(at(1.0), [orphan])
+    core.start(at(1.0), [orphan])
     core.step(at(1.0), CallSucceeded(TaskId("old"), Call.STOP))
-    assert [task.is_over for task in core.tasks] == [True]
+    assert [task.is_finished for task in core.tasks] == [True]
 
 
 # --------------------------------------------------------------------------- saving, reporting
 
 
 def test_statuses_are_saved_before_they_are_sent() -> None:
-    driver = Play()
+    driver = AgentDriver()
     driver.begin()
-    driver.welcome("s1", 1)
+    driver.open_session("s1", 1)
     driver.saved()
-    driver.whole(assignment())
+    driver.assign_all(assignment())
     driver.lines.clear()
     driver.flush()
     assert "report" not in driver.text
@@ -289,19 +303,19 @@ def test_statuses_are_saved_before_they_are_sent() -> None:
 
 
 def test_all_statuses_are_resent_in_new_session() -> None:
-    driver = Play()
+    driver = AgentDriver()
     driver.quickly_run(assignment("t1"), assignment("t2"))
     driver.lose_session()
-    driver.welcome("s2", 1)
+    driver.open_session("s2", 1)
     assert "report to s2: t1 running #5, t2 running #5" in driver.text
 
 
 def test_changes_during_a_save_wait_for_the_next_one() -> None:
-    driver = Play()
+    driver = AgentDriver()
     driver.begin()
-    driver.welcome("s1", 1)
+    driver.open_session("s1", 1)
     driver.saved()
-    driver.whole(assignment())
+    driver.assign_all(assignment())
     driver.flush()
     driver.done(Call.PREPARE, "t1")
     assert driver.core.step(at(0.0), SaveDue()) == []
@@ -315,11 +329,11 @@ def test_changes_during_a_save_wait_for_the_next_one() -> None:
 
 
 def test_intermediate_states_are_saved_lazily() -> None:
-    driver = Play()
+    driver = AgentDriver()
     driver.begin()
-    driver.welcome("s1", 1)
+    driver.open_session("s1", 1)
     driver.saved()
-    driver.whole(assignment())
+    driver.assign_all(assignment())
     driver.flush()
     driver.saved()
     driver.lines.clear()
@@ -342,11 +356,11 @@ def test_intermediate_states_are_saved_lazily() -> None:
 
 
 def test_failed_save_is_retried_with_latest_state() -> None:
-    driver = Play()
+    driver = AgentDriver()
     driver.begin()
-    driver.welcome("s1", 1)
+    driver.open_session("s1", 1)
     driver.saved()
-    driver.whole(assignment())
+    driver.assign_all(assignment())
     driver.flush()
     driver.done(Call.PREPARE, "t1")
     driver.save_failed()
@@ -356,12 +370,12 @@ def test_failed_save_is_retried_with_latest_state() -> None:
 
 
 def test_unacknowledged_batches_are_limited() -> None:
-    driver = Play()
+    driver = AgentDriver()
     driver.quickly_run(assignment())
     driver.change(assignment("t2"))
     for _ in range(10):
         driver.core.step(
-            at(0.0), CallSucceeded(T1, Call.START, Started(pid=driver.core_pid(), started_ns=0))
+            at(0.0), CallSucceeded(T1, Call.START, Started(pid=driver.new_pid(), started_at_ns=0))
         )
         driver.flush()
         driver.saved()
@@ -373,10 +387,10 @@ def test_unacknowledged_batches_are_limited() -> None:
 
 
 def test_task_is_removed_only_after_final_status_is_acknowledged() -> None:
-    driver = Play()
+    driver = AgentDriver()
     web = assignment()
     driver.quickly_run(web)
-    driver.change(wanted(web, DesiredState.REMOVE))
+    driver.change(with_desired_state(web, DesiredState.REMOVE))
     driver.ended("t1", 143)
     driver.done(Call.STOP, "t1")
     driver.flush()

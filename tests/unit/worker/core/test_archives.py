@@ -17,7 +17,7 @@ from skep.worker.core.archives import (
 )
 
 
-def why_incomplete(archive: bytes) -> str:
+def check_archive(archive: bytes) -> str:
     checker = ArchiveChecker()
     checker.feed(archive)
     return checker.why_incomplete()
@@ -67,9 +67,9 @@ def test_size_too_large_for_octal_field_is_parsed(format_: Literal[1, 2]) -> Non
 
 def test_zeros_in_place_of_entries_are_detected() -> None:
     entry = tarfile.TarInfo("file").tobuf()
-    assert not why_incomplete(entry + bytes(PADDING_LIMIT_BYTES))
-    assert "bytes of zeros" in why_incomplete(entry + bytes(2 * PADDING_LIMIT_BYTES))
+    assert not check_archive(entry + bytes(PADDING_LIMIT_BYTES))
+    assert "bytes of zeros" in check_archive(entry + bytes(2 * PADDING_LIMIT_BYTES))
     for format_ in (tarfile.GNU_FORMAT, tarfile.PAX_FORMAT):
         long_name = tarfile.TarInfo("long" * 50).tobuf(format_)[:-BLOCK_BYTES]
-        assert "truncated" in why_incomplete(entry + long_name + bytes(MARKER_BYTES))
-    assert "invalid header" in why_incomplete(b"not an archive" * 100)
+        assert "truncated" in check_archive(entry + long_name + bytes(MARKER_BYTES))
+    assert "invalid header" in check_archive(b"not an archive" * 100)

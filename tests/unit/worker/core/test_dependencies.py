@@ -13,19 +13,19 @@ from skep.domain.messages.session import (
     AssignmentSet,
     FileDependency,
     FileKind,
-    RegistryLogin,
+    RegistryCredentials,
 )
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.spec.storage import FileReference
-from skep.worker.core.assignment_sets import FILES_LIMIT_BYTES, SequenceBroken, SetSequence
-from skep.worker.core.dependencies import WithheldCalls
+from skep.worker.core.assignment_sets import FILES_LIMIT_BYTES, SequenceError, SetAssembler
+from skep.worker.core.dependencies import DeferredCalls
 from skep.worker.core.events import Call, UpdateDependencies
 from skep.worker.engine.dependencies import Dependencies
 from skep.worker.engine.protocol import ExistingState
 from tests.unit.worker.fakes import assignment
-from tests.unit.worker.play import Play, existing, wanted
+from tests.unit.worker.play import AgentDriver, existing, with_desired_state
 
-LOGIN = RegistryLogin(server="r.io", username="u", password="p")
+LOGIN = RegistryCredentials(server="r.io", username="u", password="p")
 
 
 def trace(text: str) -> str:
@@ -36,15 +36,18 @@ def secret(id_: str, data: bytes = b"") -> FileDependency:
     return FileDependency(id=id_, name=f"name-{id_}", kind=FileKind.SECRET, data=data)
 
 
-def using(of: Assignment, *ids: str, engine: str = "process") -> Assignment:
+def with_secrets(assigned: Assignment, *ids: str, engine: str = "process") -> Assignment:
     references = tuple(FileReference(name=f"name-{id_}", id=id_) for id_ in ids)
-    run = replace(of.spec.task.run, secrets=references)
-    return replace(of, spec=replace(of.spec, task=replace(of.spec.task, run=run, engine=engine)))
+    run = replace(assigned.spec.task.run, secrets=references)
+    return replace(
+        assigned,
+        spec=replace(assigned.spec, task=replace(assigned.spec.task, run=run, engine=engine)),
+    )
 
 
-def in_session(driver: Play) -> Play:
+def open_session(driver: AgentDriver) -> AgentDriver:
     driver.begin()
-    driver.welcome("s1", 3)
+    driver.open_session("s1", 3)
     driver.saved()
     driver.lines.clear()
     return driver
@@ -54,7 +57,7 @@ def in_session(driver: Play) -> Play:
 
 
 def test_frames_are_merged_into_one_set_of_files_and_credentials() -> None:
-    sequence = SetSequence()
+    sequence = SetAssembler()
     kind = AssignmentKind.COMPLETE
     first = AssignmentSet(
         kind=kind,
@@ -78,14 +81,14 @@ def test_frames_are_merged_into_one_set_of_files_and_credentials() -> None:
 
 
 def test_set_with_too_many_file_bytes_is_rejected() -> None:
-    sequence = SetSequence()
+    sequence = SetAssembler()
     data = bytes(FILES_LIMIT_BYTES // 16)  # All frames share this object, to save memory.
     frame = AssignmentSet(
         kind=AssignmentKind.COMPLETE, sequence=1, is_partial=True, files=(secret("a", data),)
     )
     for _ in range(16):
         assert sequence.add(frame) is None
-    with pytest.raises(SequenceBroken, match="bytes"):
+    with pytest.raises(SequenceError, match="bytes"):
         sequence.add(frame)
 
 
@@ -93,24 +96,24 @@ def test_set_with_too_many_file_bytes_is_rejected() -> None:
 
 
 def test_empty_complete_set_only_clears_existing_dependencies() -> None:
-    withheld = WithheldCalls()
+    withheld = DeferredCalls()
     empty = AssignmentSet(kind=AssignmentKind.COMPLETE, sequence=1)
     with_files = replace(empty, files=(secret("a"),))
-    assert withheld.updated(empty) == []
-    assert withheld.updated(with_files) == [UpdateDependencies(with_files)]
-    assert withheld.updated(empty) == [UpdateDependencies(empty)]
+    assert withheld.update(empty) == []
+    assert withheld.update(with_files) == [UpdateDependencies(with_files)]
+    assert withheld.update(empty) == [UpdateDependencies(empty)]
 
 
 def test_increment_without_dependencies_does_not_update_them() -> None:
-    withheld = WithheldCalls()
+    withheld = DeferredCalls()
     empty = AssignmentSet(kind=AssignmentKind.INCREMENT, sequence=2)
-    assert withheld.updated(empty) == []
+    assert withheld.update(empty) == []
     for change in (
         replace(empty, files=(secret("a"),), files_removed=("b",)),
         replace(empty, logins=(LOGIN,), has_logins=True),
         replace(empty, has_logins=True),
     ):
-        assert withheld.updated(change) == [UpdateDependencies(change)]
+        assert withheld.update(change) == [UpdateDependencies(change)]
 
 
 def test_increment_changes_files_and_complete_set_replaces_them() -> None:
@@ -139,11 +142,11 @@ def test_increment_changes_files_and_complete_set_replaces_them() -> None:
 
 
 def test_files_arrive_before_the_first_call_and_are_removed_after_the_last_task() -> None:
-    driver = in_session(Play())
-    task = using(assignment(), "a")
-    driver.whole(task, files=(secret("a"),), logins=(LOGIN,))
+    driver = open_session(AgentDriver())
+    task = with_secrets(assignment(), "a")
+    driver.assign_all(task, files=(secret("a"),), logins=(LOGIN,))
     driver.done(Call.PREPARE, "t1")
-    driver.change(wanted(task, DesiredState.SHUTDOWN), files_removed=("a",))
+    driver.change(with_desired_state(task, DesiredState.SHUTDOWN), files_removed=("a",))
     assert driver.text == trace(
         """
         0 the leader assigns t1 (wanted running)
@@ -164,17 +167,21 @@ def test_files_arrive_before_the_first_call_and_are_removed_after_the_last_task(
 
 
 def test_a_restarted_agent_withholds_calls_until_their_files_have_arrived() -> None:
-    first = in_session(Play())
-    assignments = (using(assignment("t1"), "a"), using(assignment("t2"), "a"), assignment("t3"))
-    first.whole(*assignments, files=(secret("a"),))
+    first = open_session(AgentDriver())
+    assignments = (
+        with_secrets(assignment("t1"), "a"),
+        with_secrets(assignment("t2"), "a"),
+        assignment("t3"),
+    )
+    first.assign_all(*assignments, files=(secret("a"),))
     first.done(Call.PREPARE, "t2")
     first.flush()
     first.saved()
-    driver = Play(first.disk)
+    driver = AgentDriver(first.disk)
     driver.begin(existing("t2", ExistingState.PREPARED))
     driver.saved()
-    driver.welcome("s2", 3)
-    driver.whole(*assignments, files=(secret("a"),))
+    driver.open_session("s2", 3)
+    driver.assign_all(*assignments, files=(secret("a"),))
     assert driver.text == trace(
         """
         0 the agent begins; its engine holds t2 prepared
@@ -194,28 +201,28 @@ def test_a_restarted_agent_withholds_calls_until_their_files_have_arrived() -> N
 
 @pytest.mark.parametrize(("engine", "is_withheld"), [("docker", True), ("process", False)])
 def test_tasks_that_may_need_credentials_wait_for_them(engine: str, is_withheld: bool) -> None:
-    first = in_session(Play())
-    first.whole(using(assignment(), engine=engine))
+    first = open_session(AgentDriver())
+    first.assign_all(with_secrets(assignment(), engine=engine))
     first.flush()
     first.saved()
-    driver = Play(first.disk)
+    driver = AgentDriver(first.disk)
     driver.begin()
     assert ("prepare t1" in driver.text) is not is_withheld
     assert "start t1" not in driver.text
 
 
 def test_withheld_call_is_dropped_when_task_is_stopped() -> None:
-    first = in_session(Play())
-    task = using(assignment(), "a")
-    first.whole(task, files=(secret("a"),))
+    first = open_session(AgentDriver())
+    task = with_secrets(assignment(), "a")
+    first.assign_all(task, files=(secret("a"),))
     first.flush()
     first.saved()
-    driver = Play(first.disk)
+    driver = AgentDriver(first.disk)
     driver.begin()
     driver.saved()
-    driver.welcome("s2", 3)
+    driver.open_session("s2", 3)
     driver.lines.clear()
-    driver.whole(wanted(task, DesiredState.SHUTDOWN))
+    driver.assign_all(with_desired_state(task, DesiredState.SHUTDOWN))
     assert driver.text == trace(
         """
         0 the leader assigns t1 (wanted shutdown)

@@ -6,7 +6,7 @@ import pytest
 
 from skep.domain.base import SECOND_NS, replace
 from skep.domain.spec.service import HealthCheck
-from skep.worker.core.health import Health, Verdict
+from skep.worker.core.health import HealthTracker, Verdict
 
 CHECK = HealthCheck(
     test=("CMD", "check"),
@@ -19,34 +19,34 @@ CHECK = HealthCheck(
 H, U, BAD = Verdict.HEALTHY, Verdict.UNDECIDED, Verdict.UNHEALTHY
 
 
-def probes(health: Health, *probes: tuple[float, str | None]) -> list[Verdict]:
+def probes(health: HealthTracker, *probes: tuple[float, str | None]) -> list[Verdict]:
     """Run probes given as (start time, failure message) pairs and return their verdicts."""
     verdicts = []
     for started_at, failure in probes:
-        health.began(started_at)
-        verdicts.append(health.probed(failure))
+        health.record_start(started_at)
+        verdicts.append(health.record_result(failure))
     return verdicts
 
 
-def fresh() -> Health:
-    return Health(CHECK, 100.0, is_known_healthy=False)
+def new_health() -> HealthTracker:
+    return HealthTracker(CHECK, 100.0, is_known_healthy=False)
 
 
 def test_failures_within_the_start_period_do_not_count() -> None:
-    health = fresh()
+    health = new_health()
     assert probes(health, *((101.0 + n, "no") for n in range(9))) == [U] * 9
     assert probes(health, (130.0, "no"), (160.0, "no"), (190.0, "no")) == [U, U, BAD]
 
 
 def test_probe_started_within_start_period_does_not_count() -> None:
-    health = fresh()
+    health = new_health()
     # The probe runs until its timeout, which is after the start period ends.
     assert probes(health, (109.9, "timed out after 5 s")) == [U]
     assert probes(health, (115.0, "no"), (145.0, "no")) == [U, U]
 
 
 def test_first_success_ends_start_period() -> None:
-    health = fresh()
+    health = new_health()
     assert health.delay_s(101.0) == 1.0
     assert probes(health, (101.0, None)) == [H]
     assert health.delay_s(101.5) == 30.0
@@ -54,15 +54,15 @@ def test_first_success_ends_start_period() -> None:
 
 
 def test_a_success_resets_earlier_failures() -> None:
-    health = Health(CHECK, 0.0, is_known_healthy=True)
+    health = HealthTracker(CHECK, 0.0, is_known_healthy=True)
     run = ((1.0, "no"), (2.0, "no"), (3.0, None), (4.0, "no"), (5.0, "no"), (6.0, "no"))
     assert probes(health, *run) == [U, U, H, U, U, BAD]
 
 
 def test_start_interval_applies_only_during_start_period() -> None:
-    health = fresh()
+    health = new_health()
     assert [health.delay_s(now) for now in (101.0, 109.9, 110.0)] == [1.0, 1.0, 10.0]
-    adopted = Health(CHECK, 100.0, is_known_healthy=True)
+    adopted = HealthTracker(CHECK, 100.0, is_known_healthy=True)
     assert adopted.delay_s(101.0) == 30.0
 
 
@@ -70,7 +70,7 @@ SLOW = HealthCheck(test=("CMD", "check"), interval_ns=600 * SECOND_NS, retries=1
 
 
 def test_first_probes_run_early_despite_long_interval() -> None:
-    health, now, probe_times = Health(SLOW, 0.0, is_known_healthy=False), 0.0, []
+    health, now, probe_times = HealthTracker(SLOW, 0.0, is_known_healthy=False), 0.0, []
     while now < 150.0:
         now += health.delay_s(now)
         assert probes(health, (now, "not up yet")) == [U]
@@ -81,7 +81,7 @@ def test_first_probes_run_early_despite_long_interval() -> None:
 
 
 def test_task_becomes_unhealthy_no_earlier_than_in_docker() -> None:
-    health = Health(SLOW, 0.0, is_known_healthy=False)
+    health = HealthTracker(SLOW, 0.0, is_known_healthy=False)
     assert probes(health, (599.9, "no"), (600.0, "no")) == [U, BAD]
 
 
@@ -90,23 +90,23 @@ def test_long_start_interval_does_not_delay_first_probe(start_period_s: int) -> 
     slow = replace(
         SLOW, start_interval_ns=600 * SECOND_NS, start_period_ns=start_period_s * SECOND_NS
     )
-    assert Health(slow, 0.0, is_known_healthy=False).delay_s(0.0) == 0.5
+    assert HealthTracker(slow, 0.0, is_known_healthy=False).delay_s(0.0) == 0.5
 
 
 def test_short_interval_applies_from_first_probe() -> None:
     quick = replace(SLOW, interval_ns=SECOND_NS // 10)
-    assert Health(quick, 0.0, is_known_healthy=False).delay_s(0.0) == 0.1
+    assert HealthTracker(quick, 0.0, is_known_healthy=False).delay_s(0.0) == 0.1
 
 
 def test_startup_time_doubles_after_each_consecutive_failure() -> None:
     check = replace(CHECK, interval_ns=SECOND_NS, start_period_ns=0, retries=2)
 
     def unhealthy_at(failures: int) -> float:
-        health = Health(check, 0.0, is_known_healthy=False, failures=failures)
+        health = HealthTracker(check, 0.0, is_known_healthy=False, failures=failures)
         return next(at + 0.5 for at in range(10**6) if probes(health, (at + 0.5, "no")) == [BAD])
 
     assert [unhealthy_at(failures) for failures in range(5)] == [2.5, 5.5, 11.5, 23.5, 47.5]
     assert unhealthy_at(10**6) == 299.5
     # After the first success, the normal retry limit applies.
-    health = Health(check, 0.0, is_known_healthy=False, failures=5)
+    health = HealthTracker(check, 0.0, is_known_healthy=False, failures=5)
     assert probes(health, (0.5, None), (1.5, "no"), (2.5, "no")) == [H, U, BAD]

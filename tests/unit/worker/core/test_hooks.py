@@ -11,9 +11,9 @@ from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.spec.hooks import Hook
 from skep.domain.spec.service import HealthCheck
 from skep.worker.core.events import Call, ScheduleCall
-from skep.worker.core.hooks import LATE
+from skep.worker.core.hooks import PRE_STOP_TIMEOUT_MESSAGE
 from skep.worker.engine.protocol import ExistingState
-from tests.unit.worker.core.test_task import T1, Driver, moves
+from tests.unit.worker.core.test_task import T1, Driver, transitions
 from tests.unit.worker.fakes import HEALTH, assignment
 from tests.unit.worker.play import at, existing
 
@@ -31,15 +31,15 @@ def task_with(
     return Driver(replace(assigned, task=task, spec=replace(assigned.spec, task=spec)), state)
 
 
-def ready(**more: Any) -> Driver:
-    task = task_with(**more)
+def ready_task(**kwargs: Any) -> Driver:
+    task = task_with(**kwargs)
     task.begin()
     task.done(Call.PREPARE)
     return task
 
 
-def running(**more: Any) -> Driver:
-    task = ready(**more)
+def running_task(**kwargs: Any) -> Driver:
+    task = ready_task(**kwargs)
     task.started()
     assert task.status.state is S.RUNNING
     return task
@@ -64,14 +64,14 @@ def test_per_revision_pre_start_hooks_are_not_run_by_task() -> None:
 
 
 def test_failed_pre_start_hook_fails_task_without_starting_it() -> None:
-    task = ready(pre_start=STEP)
+    task = ready_task(pre_start=STEP)
     assert task.failed(Call.PRE_START, "no space") == [task.call(Call.STOP)]
-    assert task.done(Call.STOP) == moves("a hook failed", S.STARTING, S.FAILED)
+    assert task.done(Call.STOP) == transitions("a hook failed", S.STARTING, S.FAILED)
     assert (task.status.error, task.status.cause) == ("no space", None)
 
 
 def test_retried_start_does_not_repeat_pre_start_hooks() -> None:
-    task = ready(pre_start=STEP)
+    task = ready_task(pre_start=STEP)
     task.done(Call.PRE_START)
     task.failed(Call.START, "busy", is_retryable=True)
     assert task.due(Call.START, 0.5) == [task.call(Call.START)]
@@ -79,26 +79,26 @@ def test_retried_start_does_not_repeat_pre_start_hooks() -> None:
 
 @pytest.mark.parametrize("health", [None, HEALTH])
 def test_a_task_is_healthy_only_after_its_hooks(health: HealthCheck | None) -> None:
-    task = ready(health=health, post_start=HOOK)
+    task = ready_task(health=health, post_start=HOOK)
     assert task.started() == [task.call(Call.WAIT), task.call(Call.POST_START)]
     assert (task.status.state, task.status.message) == (S.STARTING, "post_start is running")
     assert task.status.pid == 101
     effects = task.done(Call.POST_START, 5.0)
     if health is None:
-        assert effects == moves("started", S.STARTING, S.RUNNING)
+        assert effects == transitions("started", S.STARTING, S.RUNNING)
     else:
         # Health checks and the start period begin only now.
         assert effects == [ScheduleCall(Call.PROBE, T1, 5.5)]
         task.due(Call.PROBE, 5.5)
-        assert task.probed(None, 5.5)[0] == moves("healthy", S.STARTING, S.RUNNING)[0]
+        assert task.record_result(None, 5.5)[0] == transitions("healthy", S.STARTING, S.RUNNING)[0]
 
 
 def test_failed_post_start_hook_fails_task() -> None:
-    task = ready(post_start=HOOK)
+    task = ready_task(post_start=HOOK)
     task.started()
     assert task.failed(Call.POST_START, "post_start failed: exit code 5") == [task.call(Call.STOP)]
     task.ended(143)
-    assert task.done(Call.STOP) == moves("a hook failed", S.STARTING, S.FAILED)
+    assert task.done(Call.STOP) == transitions("a hook failed", S.STARTING, S.FAILED)
     assert task.status.error == "post_start failed: exit code 5"
 
 
@@ -109,7 +109,7 @@ def test_process_exits_before_post_start_hooks_finish(
     run: int, code: int, state: TaskState
 ) -> None:
     """A job completes when its process exits, but a service task fails: it was never healthy."""
-    task = ready(run=run, post_start=HOOK)
+    task = ready_task(run=run, post_start=HOOK)
     task.started()
     task.failed(Call.POST_START, "the task's main process has exited", is_retryable=True)
     task.ended(code)
@@ -118,7 +118,7 @@ def test_process_exits_before_post_start_hooks_finish(
 
 @pytest.mark.parametrize("is_failed", [True, False])
 def test_hook_result_after_process_exit_is_ignored(*, is_failed: bool) -> None:
-    task = ready(post_start=HOOK, health=HEALTH)
+    task = ready_task(post_start=HOOK, health=HEALTH)
     task.started()
     task.ended(1)
     before = task.status
@@ -134,7 +134,7 @@ def test_hook_result_after_process_exit_is_ignored(*, is_failed: bool) -> None:
 
 
 def test_stop_signal_is_sent_after_pre_stop_hooks() -> None:
-    task = running(pre_stop=HOOK)
+    task = running_task(pre_stop=HOOK)
     assert task.want(DesiredState.SHUTDOWN) == [
         task.call(Call.PRE_STOP),
         ScheduleCall(Call.STOP, T1, 10.0),
@@ -146,7 +146,7 @@ def test_stop_signal_is_sent_after_pre_stop_hooks() -> None:
 
 
 def test_failed_pre_stop_hook_is_only_a_warning() -> None:
-    task = running(pre_stop=HOOK)
+    task = running_task(pre_stop=HOOK)
     task.want(DesiredState.SHUTDOWN)
     assert task.failed(Call.PRE_STOP, "exit code 5", is_retryable=True) == [task.call(Call.STOP)]
     task.ended(0)
@@ -155,7 +155,7 @@ def test_failed_pre_stop_hook_is_only_a_warning() -> None:
 
 
 def test_pre_stop_hook_is_limited_to_grace_period() -> None:
-    task = running(pre_stop=HOOK)
+    task = running_task(pre_stop=HOOK)
     task.want(DesiredState.SHUTDOWN)
     old = task.machine.assignment
     run = replace(old.spec.task.run, stop_grace_ns=4 * SECOND_NS)
@@ -164,43 +164,43 @@ def test_pre_stop_hook_is_limited_to_grace_period() -> None:
     assert task.due(Call.STOP, 4.0) == [task.call(Call.STOP)]
     task.ended(0)
     task.done(Call.STOP)
-    assert (task.status.state, task.status.error) == (S.SHUTDOWN, LATE)
+    assert (task.status.state, task.status.error) == (S.SHUTDOWN, PRE_STOP_TIMEOUT_MESSAGE)
 
 
 def test_pre_stop_hooks_are_skipped_after_process_exits() -> None:
-    task = running(pre_stop=HOOK)
-    assert task.ended(0) == moves("process exited", S.RUNNING, S.COMPLETE)
+    task = running_task(pre_stop=HOOK)
+    assert task.ended(0) == transitions("process exited", S.RUNNING, S.COMPLETE)
     task.acknowledge()
     assert task.want(DesiredState.REMOVE) == [task.call(Call.REMOVE)]
 
 
 def test_process_may_exit_during_pre_stop_hook() -> None:
-    task = running(pre_stop=HOOK)
+    task = running_task(pre_stop=HOOK)
     task.want(DesiredState.SHUTDOWN)
-    assert task.ended(0) == moves("stopped", S.RUNNING, S.SHUTDOWN)
+    assert task.ended(0) == transitions("stopped", S.RUNNING, S.SHUTDOWN)
 
 
 def test_unhealthy_task_runs_pre_stop_hooks() -> None:
-    task = ready(health=HEALTH, pre_stop=HOOK)
+    task = ready_task(health=HEALTH, pre_stop=HOOK)
     task.started()
     for now in (2.0, 3.0):
         task.due(Call.PROBE, now)
-        effects = task.probed("sick", now)
+        effects = task.record_result("sick", now)
         task.machine._calls.due.pop(Call.PROBE, None)
         task.machine._calls.due[Call.PROBE] = now + 1.0
     assert effects[0] == task.call(Call.PRE_STOP)
 
 
 def test_urgent_stop_skips_pre_stop_hooks() -> None:
-    task = running(pre_stop=HOOK)
+    task = running_task(pre_stop=HOOK)
     task.want(DesiredState.SHUTDOWN)
-    assert task.machine.hurry(at(1.0)) == [task.call(Call.STOP)]
+    assert task.machine.stop_now(at(1.0)) == [task.call(Call.STOP)]
     task.failed(Call.STOP, "busy", 1.0, is_retryable=True)
     assert task.due(Call.STOP, 1.5) == [task.call(Call.STOP)]
 
 
 def test_task_that_may_have_been_replaced_skips_pre_stop_hooks() -> None:
-    task = running(pre_stop=HOOK)
+    task = running_task(pre_stop=HOOK)
     task.machine.stop_reason = "no response from a leader"
     assert task.want(DesiredState.SHUTDOWN) == [task.call(Call.STOP)]
 

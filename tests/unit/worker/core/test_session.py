@@ -26,13 +26,13 @@ from skep.worker.core.events import (
     SessionOpened,
 )
 from skep.worker.core.session import (
-    INVITED_WITHIN_S,
-    LONGEST_BACKOFF_S,
+    INVITATION_TIMEOUT_S,
+    MAX_BACKOFF_S,
     REGISTER_DEADLINE_S,
     AgentStarted,
     Connect,
     Connected,
-    DatagramAnswered,
+    DatagramAcknowledged,
     DescriptionChanged,
     Disconnect,
     Disconnected,
@@ -41,7 +41,7 @@ from skep.worker.core.session import (
     KeepStandby,
     Phase,
     Queued,
-    RecordAnswer,
+    RecordHeartbeatAck,
     SaveManagers,
     Send,
     SendDatagram,
@@ -78,7 +78,7 @@ def session(*managers: str) -> SessionCore:
     return SessionCore(HELLO, KnownManagers(managers or ("m1", "m2")), FirstManager())
 
 
-def welcome(term: int = 1, *, format_: int = SESSION_FORMAT) -> LeaderMessage:
+def register_response(term: int = 1, *, format_: int = SESSION_FORMAT) -> LeaderMessage:
     return LeaderMessage(
         registered=RegisterResponse(
             format=format_, session_id=S1, term=term, heartbeat_period_ns=int(BEAT_S * 1e9)
@@ -90,12 +90,12 @@ def in_session(term: int = 1) -> SessionCore:
     core = session()
     core.step(0.0, AgentStarted(0))
     core.step(0.0, Connected(core.connection))
-    core.step(0.0, FrameReceived(core.connection, welcome(term)))
+    core.step(0.0, FrameReceived(core.connection, register_response(term)))
     assert core.phase is Phase.IN_SESSION
     return core
 
 
-def beat(number: int) -> Send:
+def send_heartbeat(number: int) -> Send:
     return Send(WorkerMessage(heartbeat=Heartbeat(number=number)))
 
 
@@ -118,7 +118,7 @@ def test_worker_connects_and_registers() -> None:
     assert isinstance(send, Send)
     assert send.message.register is not None
     assert send.message.register.highest_term == 7
-    assert core.step(1.5, FrameReceived(connect.connection, welcome(7))) == [
+    assert core.step(1.5, FrameReceived(connect.connection, register_response(7))) == [
         SessionOpened(S1, 7),
         SetTimer(1.5),
     ]
@@ -127,14 +127,14 @@ def test_worker_connects_and_registers() -> None:
 
 def test_the_first_heartbeat_is_sent_at_once_and_then_one_per_period() -> None:
     core = in_session()
-    assert core.step(0.0, TimerFired(0.0)) == [beat(1), SetTimer(2.0)]
+    assert core.step(0.0, TimerFired(0.0)) == [send_heartbeat(1), SetTimer(2.0)]
     assert core.step(1.0, TimerFired(1.0)) == []
     core.step(1.0, FrameReceived(core.connection, LeaderMessage(heartbeat=Heartbeat(number=1))))
-    assert core.step(2.0, TimerFired(2.0)) == [beat(2), SetTimer(4.0)]
+    assert core.step(2.0, TimerFired(2.0)) == [send_heartbeat(2), SetTimer(4.0)]
 
 
 def test_description_change_opens_new_session_with_same_leader() -> None:
-    description = NodeDescription(hostname="w1", notes=(("a", "b"),))
+    description = NodeDescription(hostname="w1", attributes=(("a", "b"),))
     core = in_session()
     [disconnect, closed, connect, _] = core.step(3.0, DescriptionChanged(description))
     assert isinstance(disconnect, Disconnect)
@@ -149,7 +149,7 @@ def test_description_change_opens_new_session_with_same_leader() -> None:
 
 
 def test_description_change_before_registration_is_included() -> None:
-    description = NodeDescription(hostname="w1", notes=(("a", "b"),))
+    description = NodeDescription(hostname="w1", attributes=(("a", "b"),))
     core = session()
     assert core.step(0.0, DescriptionChanged(description)) == []
     [connect, _] = core.step(0.0, AgentStarted(0))
@@ -164,7 +164,7 @@ def test_description_change_before_registration_is_included() -> None:
 def test_two_missed_heartbeats_close_session() -> None:
     core = in_session()
     for now in (0.0, 2.0):
-        assert core.step(now, TimerFired(now))[0] == beat(int(now / 2) + 1)
+        assert core.step(now, TimerFired(now))[0] == send_heartbeat(int(now / 2) + 1)
     assert core.step(4.0, TimerFired(4.0)) == [
         Disconnect("m1 missed 2 heartbeats", is_lost=True),
         SessionClosed(),
@@ -187,7 +187,7 @@ def test_unresponsive_manager_is_not_retried_next() -> None:
 def test_a_suspended_worker_keeps_its_session() -> None:
     core = in_session()
     core.step(0.0, TimerFired(0.0))
-    assert core.step(60.0, TimerFired(60.0)) == [beat(2), SetTimer(62.0)]
+    assert core.step(60.0, TimerFired(60.0)) == [send_heartbeat(2), SetTimer(62.0)]
 
 
 def test_messages_go_to_the_agent() -> None:
@@ -201,7 +201,7 @@ def test_events_of_an_earlier_connection_are_ignored() -> None:
     old = core.connection
     core.step(1.0, Disconnected(old, "gone"))
     core.step(1.1, TimerFired(1.1))
-    assert core.step(1.2, FrameReceived(old, welcome())) == []
+    assert core.step(1.2, FrameReceived(old, register_response())) == []
     assert core.step(1.2, Connected(old)) == []
     assert core.step(1.2, Disconnected(old, "gone")) == []
 
@@ -241,7 +241,7 @@ def test_managers_are_tried_round_robin_with_backoff() -> None:
         now = tick.due
         tried += addresses(core.step(now, TimerFired(now)))
     assert tried == ["m1", "m2"] * 4
-    assert delays == [0.1, 0.2, 0.4, 0.8, 1.6, LONGEST_BACKOFF_S, LONGEST_BACKOFF_S]
+    assert delays == [0.1, 0.2, 0.4, 0.8, 1.6, MAX_BACKOFF_S, MAX_BACKOFF_S]
 
 
 def test_jittered_backoff_stays_within_bounds() -> None:
@@ -250,7 +250,7 @@ def test_jittered_backoff_stays_within_bounds() -> None:
     for _ in range(50):
         [_, tick] = core.step(0.0, Disconnected(core.connection, "refused"))
         assert isinstance(tick, SetTimer)
-        assert 0.05 <= tick.due <= LONGEST_BACKOFF_S
+        assert 0.05 <= tick.due <= MAX_BACKOFF_S
         core.step(tick.due, TimerFired(tick.due))
 
 
@@ -258,7 +258,7 @@ def test_leader_with_lower_term_is_rejected() -> None:
     core = session()
     core.step(0.0, AgentStarted(5))
     core.step(0.0, Connected(core.connection))
-    effects = core.step(0.0, FrameReceived(core.connection, welcome(4)))
+    effects = core.step(0.0, FrameReceived(core.connection, register_response(4)))
     assert effects == [Disconnect("stale leader term 4: already accepted term 5"), SetTimer(0.1)]
 
 
@@ -277,7 +277,7 @@ def test_unknown_session_format_is_rejected() -> None:
     core = session()
     core.step(0.0, AgentStarted(0))
     core.step(0.0, Connected(core.connection))
-    effects = core.step(0.0, FrameReceived(core.connection, welcome(format_=9)))
+    effects = core.step(0.0, FrameReceived(core.connection, register_response(format_=9)))
     assert effects == [
         Disconnect(f"m1 uses session format 9, but this node uses {SESSION_FORMAT}"),
         SetTimer(0.1),
@@ -322,7 +322,7 @@ def test_a_restarted_agent_drops_the_session() -> None:
     assert core.step(1.0, AgentStarted(2)) == []  # Nothing has been sent yet.
 
 
-def tried_in_turn(core: SessionCore, rounds: int) -> list[str]:
+def attempted_addresses(core: SessionCore, rounds: int) -> list[str]:
     """Fail `rounds` connection attempts and return the addresses that are tried next."""
     now, tried = 1000.0, []
     for _ in range(rounds):
@@ -340,7 +340,7 @@ def test_reported_managers_are_tried_first_and_configured_ones_after_failures() 
     )
     assert core.step(1.0, reported) == [SaveManagers(("m2", "m5"))]
     assert core.step(1.0, reported) == []
-    tried = tried_in_turn(core, 10)
+    tried = attempted_addresses(core, 10)
     assert set(tried[:1]) <= {"m2", "m5"}
     assert tried.count("m1") == 3, "a configured manager is retried when no other manager responds"
 
@@ -361,14 +361,14 @@ def test_saved_managers_are_tried_before_configured_ones() -> None:
     [connect, _] = core.step(0.0, AgentStarted(0))
     assert isinstance(connect, Connect)
     assert connect.address == "m4"
-    assert tried_in_turn(core, 2) == ["m5", "m1"]
+    assert attempted_addresses(core, 2) == ["m5", "m1"]
 
 
 def with_datagrams(*, return_within_s: float = 0.0) -> SessionCore:
     core = session()
     core.step(0.0, AgentStarted(0))
     core.step(0.0, Connected(core.connection))
-    registered = welcome().registered
+    registered = register_response().registered
     assert registered is not None
     response = replace(registered, heartbeat_key=b"k", return_within_ns=int(return_within_s * 1e9))
     effects = core.step(0.0, FrameReceived(core.connection, LeaderMessage(registered=response)))
@@ -378,12 +378,12 @@ def with_datagrams(*, return_within_s: float = 0.0) -> SessionCore:
 
 def test_heartbeats_use_only_datagrams_while_acknowledged() -> None:
     core = with_datagrams()
-    assert core.step(0.0, TimerFired(0.0)) == [SendDatagram(1), beat(1), SetTimer(BEAT_S)]
-    assert core.step(0.1, DatagramAnswered(1)) == [RecordAnswer(1)]
+    assert core.step(0.0, TimerFired(0.0)) == [SendDatagram(1), send_heartbeat(1), SetTimer(BEAT_S)]
+    assert core.step(0.1, DatagramAcknowledged(1)) == [RecordHeartbeatAck(1)]
     assert core.step(2.0, TimerFired(2.0)) == [SendDatagram(2), SetTimer(4.0)]
     # Heartbeat 2 or its response was lost, so the next one is also sent on the stream.
-    assert core.step(4.0, TimerFired(4.0)) == [SendDatagram(3), beat(3), SetTimer(6.0)]
-    core.step(4.1, DatagramAnswered(3))
+    assert core.step(4.0, TimerFired(4.0)) == [SendDatagram(3), send_heartbeat(3), SetTimer(6.0)]
+    core.step(4.1, DatagramAcknowledged(3))
     assert core.step(6.0, TimerFired(6.0)) == [SendDatagram(4), SetTimer(8.0)]
 
 
@@ -391,9 +391,11 @@ def test_heartbeat_responses_on_stream_keep_session_alive() -> None:
     core = with_datagrams()
     for number in range(1, 9):
         now = BEAT_S * (number - 1)
-        assert core.step(now, TimerFired(now))[:2] == [SendDatagram(number), beat(number)]
+        assert core.step(now, TimerFired(now))[:2] == [SendDatagram(number), send_heartbeat(number)]
         response = LeaderMessage(heartbeat=Heartbeat(number=number))
-        assert core.step(now, FrameReceived(core.connection, response)) == [RecordAnswer(number)]
+        assert core.step(now, FrameReceived(core.connection, response)) == [
+            RecordHeartbeatAck(number)
+        ]
 
 
 def test_large_cluster_workers_reconnect_within_window_set_by_leader() -> None:
@@ -405,7 +407,7 @@ def test_large_cluster_workers_reconnect_within_window_set_by_leader() -> None:
 def test_large_cluster_workers_reconnect_when_invited() -> None:
     core = with_datagrams(return_within_s=4.0)
     core.step(0.0, TimerFired(0.0))
-    core.step(0.1, DatagramAnswered(1))
+    core.step(0.1, DatagramAcknowledged(1))
     assert core.step(1.0, Invited("m2")) == [], "the worker already has a session"
     core.step(10.0, Disconnected(core.connection, "gone"))
     assert addresses(core.step(13.0, Invited("m2"))) == ["m2"]
@@ -414,8 +416,8 @@ def test_large_cluster_workers_reconnect_when_invited() -> None:
 def test_large_cluster_workers_open_standby_after_first_datagram_response() -> None:
     core = with_datagrams(return_within_s=4.0)
     others = tuple(address for address in core.managers if address != core.address)
-    assert core.step(0.1, DatagramAnswered(1)) == [RecordAnswer(1), KeepStandby(others)]
-    assert core.step(2.1, DatagramAnswered(2)) == [RecordAnswer(2)]
+    assert core.step(0.1, DatagramAcknowledged(1)) == [RecordHeartbeatAck(1), KeepStandby(others)]
+    assert core.step(2.1, DatagramAcknowledged(2)) == [RecordHeartbeatAck(2)]
     managers = LeaderMessage(managers=ManagerAddresses(addresses=(core.address, "m9")))
     assert core.step(3.0, FrameReceived(core.connection, managers))[-1] == KeepStandby(("m9",))
 
@@ -425,18 +427,18 @@ def test_after_an_invitation_the_first_heartbeat_is_only_a_datagram() -> None:
     core.step(10.0, Disconnected(core.connection, "gone"))
     core.step(11.0, Invited("m2"))
     core.step(11.0, Connected(core.connection))
-    registered = welcome().registered
+    registered = register_response().registered
     assert registered is not None
     response = LeaderMessage(registered=replace(registered, heartbeat_key=b"k"))
     core.step(11.0, FrameReceived(core.connection, response))
     assert core.step(11.0, TimerFired(11.0)) == [SendDatagram(1), SetTimer(13.0)]
-    assert core.step(13.0, TimerFired(13.0)) == [SendDatagram(2), beat(2), SetTimer(15.0)]
+    assert core.step(13.0, TimerFired(13.0)) == [SendDatagram(2), send_heartbeat(2), SetTimer(15.0)]
 
 
 def test_uninvited_workers_reconnect_before_grace_period_expires() -> None:
     core = with_datagrams(return_within_s=4.0)
     core.step(0.0, TimerFired(0.0))
-    core.step(0.1, DatagramAnswered(1))
+    core.step(0.1, DatagramAcknowledged(1))
     now, tries = 10.0, 0
     effects = core.step(now, Disconnected(core.connection, "gone"))
     while now < 10.0 + GRACE_S:
@@ -452,20 +454,22 @@ def test_uninvited_workers_reconnect_before_grace_period_expires() -> None:
 def test_duplicate_datagram_response_is_ignored() -> None:
     core = with_datagrams()
     core.step(0.0, TimerFired(0.0))
-    assert core.step(0.1, DatagramAnswered(1)) == [RecordAnswer(1)]
+    assert core.step(0.1, DatagramAcknowledged(1)) == [RecordHeartbeatAck(1)]
     # Simulate a replayed response.
-    assert core.step(0.2, DatagramAnswered(1)) == []
+    assert core.step(0.2, DatagramAcknowledged(1)) == []
 
 
 def test_worker_keeps_waiting_while_queued_by_leader() -> None:
     core = with_datagrams(return_within_s=4.0)
     core.step(0.0, TimerFired(0.0))
-    core.step(0.1, DatagramAnswered(1))
+    core.step(0.1, DatagramAcknowledged(1))
     core.step(10.0, Disconnected(core.connection, "gone"))
     for now in (14.0, 30.0, 50.0):
-        assert core.step(now, Queued()) == [SetTimer(now + INVITED_WITHIN_S)]
-        assert core.step(now + 1.0, TimerFired(10.0 + INVITED_WITHIN_S)) == []
-    assert addresses(core.step(50.0 + INVITED_WITHIN_S, TimerFired(50.0 + INVITED_WITHIN_S)))
+        assert core.step(now, Queued()) == [SetTimer(now + INVITATION_TIMEOUT_S)]
+        assert core.step(now + 1.0, TimerFired(10.0 + INVITATION_TIMEOUT_S)) == []
+    assert addresses(
+        core.step(50.0 + INVITATION_TIMEOUT_S, TimerFired(50.0 + INVITATION_TIMEOUT_S))
+    )
     assert core.step(71.0, Queued()) == [], "the worker is already connecting"
 
 
@@ -475,7 +479,7 @@ def test_deadlines_grow_while_managers_are_too_busy() -> None:
     deadlines, now = [], 0.0
     for _ in range(7):
         core.step(now, Disconnected(core.connection, "does not answer"))
-        now += LONGEST_BACKOFF_S
+        now += MAX_BACKOFF_S
         (connect, _) = core.step(now, TimerFired(now))
         assert isinstance(connect, Connect)
         deadlines.append(connect.deadline_s)
@@ -486,6 +490,6 @@ def test_deadlines_grow_while_managers_are_too_busy() -> None:
         (due,) = (e.due for e in core.step(now, Connected(core.connection)) if type(e) is SetTimer)
         waits.append(due - now)
         core.step(due, TimerFired(due))
-        now = due + LONGEST_BACKOFF_S
+        now = due + MAX_BACKOFF_S
         core.step(now, TimerFired(now))
     assert waits == [5.0, 10.0, 20.0, 20.0]

@@ -9,9 +9,9 @@ import pytest
 from skep.domain.base import SECOND_NS, NetworkId, TaskId, replace
 from skep.domain.messages.session import Assignment
 from skep.domain.rows.objects import Attachment, TaskStatus
-from skep.domain.rows.states import DesiredState, IllegalMove, TaskState
+from skep.domain.rows.states import DesiredState, IllegalTransition, TaskState
 from skep.domain.spec.service import HealthCheck
-from skep.worker.core.calls import TRIES_LIMIT
+from skep.worker.core.calls import MAX_ATTEMPTS
 from skep.worker.core.events import (
     Call,
     CallDue,
@@ -24,7 +24,7 @@ from skep.worker.core.events import (
     StartCall,
     TaskEffect,
 )
-from skep.worker.core.final_status import FORCED, gist
+from skep.worker.core.final_status import KILLED_MESSAGE, summarize_output
 from skep.worker.core.stopping import DRAIN_DEADLINE_S, DRAIN_WINDOW_S
 from skep.worker.core.task import TaskMachine
 from skep.worker.engine.protocol import ExistingState, ExistingTask, Exit, Healthy, Started
@@ -38,43 +38,45 @@ S = TaskState
 class Driver:
     """A wrapper around a task state machine with one method per event."""
 
-    def __init__(self, of: Assignment, state: TaskState = S.ASSIGNED, *, counter: int = 0) -> None:
-        self.machine = TaskMachine(of, TaskStatus(state=state, counter=counter))
+    def __init__(
+        self, assigned: Assignment, state: TaskState = S.ASSIGNED, *, counter: int = 0
+    ) -> None:
+        self.machine = TaskMachine(assigned, TaskStatus(state=state, counter=counter))
 
     @property
     def status(self) -> TaskStatus:
         return self.machine.status
 
     def begin(self, now: float = 0.0, existing: ExistingTask | None = None) -> list[TaskEffect]:
-        return self._checked(self.machine.begin(at(now), existing))
+        return self._checked(self.machine.start(at(now), existing))
 
     def done(self, call: Call, now: float = 0.0) -> list[TaskEffect]:
         return self._checked(self.machine.step(at(now), CallSucceeded(T1, call)))
 
     def failed(
-        self, call: Call, why: str, now: float = 0.0, *, is_retryable: bool = False
+        self, call: Call, error: str, now: float = 0.0, *, is_retryable: bool = False
     ) -> list[TaskEffect]:
-        return self._checked(self.machine.step(at(now), CallFailed(T1, call, why, is_retryable)))
+        return self._checked(self.machine.step(at(now), CallFailed(T1, call, error, is_retryable)))
 
-    def reported(self, call: Call, words: str, now: float = 0.0) -> list[TaskEffect]:
-        return self._checked(self.machine.step(at(now), PrepareProgressed(T1, words)))
+    def reported(self, call: Call, message: str, now: float = 0.0) -> list[TaskEffect]:
+        return self._checked(self.machine.step(at(now), PrepareProgressed(T1, message)))
 
     def started(self, now: float = 0.0, pid: int = 101) -> list[TaskEffect]:
-        event = CallSucceeded(T1, Call.START, Started(pid=pid, started_ns=at(now).wall_ns))
+        event = CallSucceeded(T1, Call.START, Started(pid=pid, started_at_ns=at(now).wall_ns))
         return self._checked(self.machine.step(at(now), event))
 
     def ended(self, code: int, now: float = 0.0, reason: str = "") -> list[TaskEffect]:
-        exit_ = Exit(exit_code=code, ended_ns=0, reason=reason)
+        exit_ = Exit(exit_code=code, finished_at_ns=0, reason=reason)
         return self._checked(self.machine.step(at(now), CallSucceeded(T1, Call.WAIT, exit_)))
 
-    def probed(self, complaint: str | None, now: float = 0.0) -> list[TaskEffect]:
-        return self._checked(self.machine.step(at(now), CallSucceeded(T1, Call.PROBE, complaint)))
+    def record_result(self, failure: str | None, now: float = 0.0) -> list[TaskEffect]:
+        return self._checked(self.machine.step(at(now), CallSucceeded(T1, Call.PROBE, failure)))
 
     def due(self, call: Call, now: float) -> list[TaskEffect]:
         return self._checked(self.machine.step(at(now), CallDue(T1, call, now)))
 
     def want(self, desired: DesiredState, now: float = 0.0) -> list[TaskEffect]:
-        return self._checked(self.machine.want(at(now), desired))
+        return self._checked(self.machine.set_desired(at(now), desired))
 
     def drain(self, now: float = 0.0) -> list[TaskEffect]:
         return self._checked(self.machine.drain(at(now)))
@@ -96,18 +98,18 @@ class Driver:
         return effects
 
 
-def moves(why: str, *states: TaskState) -> list[TaskEffect]:
-    return [LogTransition(T1, old, new, why) for old, new in pairwise(states)]
+def transitions(reason: str, *states: TaskState) -> list[TaskEffect]:
+    return [LogTransition(T1, old, new, reason) for old, new in pairwise(states)]
 
 
-def running(*, health: HealthCheck | None = None, is_published: bool = False) -> Driver:
+def running_task(*, health: HealthCheck | None = None, is_published: bool = False) -> Driver:
     task = Driver(assignment(health=health, is_published=is_published))
     task.begin()
     task.done(Call.PREPARE)
     task.started()
     if health is not None:
         task.due(Call.PROBE, 1.0)
-        task.probed(None, 1.0)
+        task.record_result(None, 1.0)
     assert task.status.state is S.RUNNING
     return task
 
@@ -118,7 +120,7 @@ def running(*, health: HealthCheck | None = None, is_published: bool = False) ->
 def test_an_assigned_task_is_accepted_and_prepared() -> None:
     task = Driver(assignment())
     assert task.begin() == [
-        *moves("assigned", S.ASSIGNED, S.ACCEPTED, S.PREPARING),
+        *transitions("assigned", S.ASSIGNED, S.ACCEPTED, S.PREPARING),
         task.call(Call.PREPARE),
     ]
 
@@ -127,8 +129,8 @@ def test_a_prepared_task_is_started() -> None:
     task = Driver(assignment())
     task.begin()
     assert task.done(Call.PREPARE) == [
-        *moves("prepared", S.PREPARING, S.READY),
-        *moves("start requested", S.READY, S.STARTING),
+        *transitions("prepared", S.PREPARING, S.READY),
+        *transitions("start requested", S.READY, S.STARTING),
         task.call(Call.START),
     ]
 
@@ -166,7 +168,7 @@ def test_task_without_health_check_is_running_once_started() -> None:
     task.done(Call.PREPARE)
     assert task.started(pid=7) == [
         task.call(Call.WAIT),
-        *moves("started", S.STARTING, S.RUNNING),
+        *transitions("started", S.STARTING, S.RUNNING),
     ]
     assert task.status.pid == 7
 
@@ -174,9 +176,9 @@ def test_task_without_health_check_is_running_once_started() -> None:
 @pytest.mark.parametrize("health", [None, HEALTH])
 def test_status_includes_container_id(health: HealthCheck | None) -> None:
     """The ID is also recorded for a container that an older agent started."""
-    task = running(health=health)
+    task = running_task(health=health)
     assert task.status.container_id == b""
-    started = Started(pid=101, started_ns=0, container_id=b"c1")
+    started = Started(pid=101, started_at_ns=0, container_id=b"c1")
     engine_task = ExistingTask(task_id=T1, engine="docker", started=started)
     task = Driver(task.machine.assignment, S.RUNNING, counter=task.status.counter)
     task.begin(existing=engine_task)
@@ -188,13 +190,13 @@ def test_status_includes_container_id(health: HealthCheck | None) -> None:
 def test_task_with_desired_state_ready_is_not_started() -> None:
     task = Driver(assignment(desired=DesiredState.READY))
     task.begin()
-    assert task.done(Call.PREPARE) == moves("prepared", S.PREPARING, S.READY)
+    assert task.done(Call.PREPARE) == transitions("prepared", S.PREPARING, S.READY)
     effects = task.want(DesiredState.RUNNING)
-    assert effects == [*moves("start requested", S.READY, S.STARTING), task.call(Call.START)]
+    assert effects == [*transitions("start requested", S.READY, S.STARTING), task.call(Call.START)]
 
 
 def test_the_desired_state_never_goes_backward() -> None:
-    task = running()
+    task = running_task()
     assert task.want(DesiredState.READY) == []
     assert task.machine.desired is DesiredState.RUNNING
 
@@ -216,7 +218,7 @@ def test_task_that_cannot_be_prepared_is_rejected() -> None:
     task.begin()
     # The task may be partially prepared, so it is cleaned up first.
     assert task.failed(Call.PREPARE, "no such user") == [task.call(Call.STOP)]
-    assert task.done(Call.STOP) == moves("can't be prepared here", S.PREPARING, S.REJECTED)
+    assert task.done(Call.STOP) == transitions("can't be prepared here", S.PREPARING, S.REJECTED)
     assert task.status.error == "no such user"
 
 
@@ -225,7 +227,7 @@ def test_task_that_cannot_start_fails_after_it_is_stopped() -> None:
     task.begin()
     task.done(Call.PREPARE)
     assert task.failed(Call.START, "no such program") == [task.call(Call.STOP)]
-    assert task.done(Call.STOP) == moves("broken", S.STARTING, S.FAILED)
+    assert task.done(Call.STOP) == transitions("broken", S.STARTING, S.FAILED)
     assert task.status.error == "no such program"
 
 
@@ -234,7 +236,7 @@ def test_temporary_errors_are_retried_up_to_limit() -> None:
     task.begin()
     now = 0.0
     delays, reported = [], []
-    for _ in range(TRIES_LIMIT - 1):
+    for _ in range(MAX_ATTEMPTS - 1):
         effects = task.failed(Call.PREPARE, "busy", now, is_retryable=True)
         [retry] = effects
         assert isinstance(retry, ScheduleCall)
@@ -273,7 +275,7 @@ def test_a_replaced_timer_has_no_effect() -> None:
 
 
 def test_stop_is_retried_until_it_succeeds() -> None:
-    task = running()
+    task = running_task()
     task.want(DesiredState.SHUTDOWN)
     now = 0.0
     for _ in range(20):
@@ -302,39 +304,39 @@ def test_stop_is_retried_until_it_succeeds() -> None:
 def test_task_that_exits_on_its_own_gets_final_state(
     code: int, reason: str, state: TaskState, error: str
 ) -> None:
-    task = running()
-    assert task.ended(code, reason=reason) == moves("process exited", S.RUNNING, state)
+    task = running_task()
+    assert task.ended(code, reason=reason) == transitions("process exited", S.RUNNING, state)
     assert (task.status.error, task.status.exit_code, task.status.pid) == (error, code, None)
 
 
 def test_externally_stopped_task_fails() -> None:
-    task, reason = running(), "the Docker engine sent it SIGTERM"
-    exit_ = Exit(exit_code=0, ended_ns=0, reason=reason, is_interrupted=True)
+    task, reason = running_task(), "the Docker engine sent it SIGTERM"
+    exit_ = Exit(exit_code=0, finished_at_ns=0, reason=reason, is_interrupted=True)
     task.machine.step(at(0.0), CallSucceeded(T1, Call.WAIT, exit_))
     assert (task.status.state, task.status.error) == (S.FAILED, f"exit code 0: {reason}")
 
 
 @pytest.mark.parametrize("code", [0, 1, 143])
 def test_requested_stop_is_shutdown_for_any_exit_code(code: int) -> None:
-    task = running()
+    task = running_task()
     assert task.want(DesiredState.SHUTDOWN) == [task.call(Call.STOP)]
     assert task.ended(code) == []
-    assert task.done(Call.STOP) == moves("stopped", S.RUNNING, S.SHUTDOWN)
+    assert task.done(Call.STOP) == transitions("stopped", S.RUNNING, S.SHUTDOWN)
     assert task.status.exit_code == code
 
 
 @pytest.mark.parametrize(("code", "is_forced"), [(0, False), (143, False), (137, True)])
 def test_status_message_reports_forced_kill(code: int, is_forced: bool) -> None:
-    task = running()
+    task = running_task()
     task.want(DesiredState.SHUTDOWN)
     task.ended(code)
     task.done(Call.STOP)
-    assert task.status.message == (FORCED if is_forced else "stopped")
+    assert task.status.message == (KILLED_MESSAGE if is_forced else "stopped")
     assert task.status.error == ""
 
 
 def test_stop_in_progress_picks_up_new_stop_policy() -> None:
-    task = running()
+    task = running_task()
     old, run = task.machine.assignment, task.machine.assignment.spec.task.run
 
     def with_grace(grace_ns: int) -> Assignment:
@@ -351,15 +353,15 @@ def test_stop_in_progress_picks_up_new_stop_policy() -> None:
 
 
 def test_the_stop_may_return_before_the_wait() -> None:
-    task = running()
+    task = running_task()
     task.want(DesiredState.SHUTDOWN)
     assert task.done(Call.STOP) == []
-    assert task.ended(143) == moves("stopped", S.RUNNING, S.SHUTDOWN)
+    assert task.ended(143) == transitions("stopped", S.RUNNING, S.SHUTDOWN)
 
 
 def test_a_task_that_never_started_is_shut_down_at_once() -> None:
     task = Driver(assignment(desired=DesiredState.SHUTDOWN))
-    assert task.begin() == moves("stop requested", S.ASSIGNED, S.SHUTDOWN)
+    assert task.begin() == transitions("stop requested", S.ASSIGNED, S.SHUTDOWN)
 
 
 def test_stop_cancels_prepare_in_progress() -> None:
@@ -367,7 +369,7 @@ def test_stop_cancels_prepare_in_progress() -> None:
     task.begin()
     assert task.want(DesiredState.SHUTDOWN) == [task.call(Call.STOP)]
     assert task.failed(Call.PREPARE, "too late", is_retryable=True) == []
-    assert task.done(Call.STOP) == moves("stop requested", S.PREPARING, S.SHUTDOWN)
+    assert task.done(Call.STOP) == transitions("stop requested", S.PREPARING, S.SHUTDOWN)
 
 
 def test_task_that_starts_while_stopping_reports_exit_code() -> None:
@@ -382,7 +384,7 @@ def test_task_that_starts_while_stopping_reports_exit_code() -> None:
 
 
 def test_finished_task_is_removed_after_final_status_is_acknowledged() -> None:
-    task = running()
+    task = running_task()
     task.want(DesiredState.SHUTDOWN)
     task.ended(143)
     task.done(Call.STOP)
@@ -393,11 +395,11 @@ def test_finished_task_is_removed_after_final_status_is_acknowledged() -> None:
 
 
 def test_an_unassigned_task_is_stopped_and_removed() -> None:
-    task = running(is_published=True)
+    task = running_task(is_published=True)
     assert task.drop() == [task.call(Call.STOP)]
     task.ended(143)
     assert task.done(Call.STOP) == [
-        *moves("stopped", S.RUNNING, S.SHUTDOWN),
+        *transitions("stopped", S.RUNNING, S.SHUTDOWN),
         task.call(Call.REMOVE),
     ]
 
@@ -409,7 +411,7 @@ def test_an_unstarted_task_is_removed_as_well() -> None:
     # The task may be attached to networks, and its addresses are reused once it has finished.
     assert task.drop() == [task.call(Call.STOP)]
     assert task.done(Call.STOP) == [
-        *moves("stop requested", S.READY, S.SHUTDOWN),
+        *transitions("stop requested", S.READY, S.SHUTDOWN),
         task.call(Call.REMOVE),
     ]
     assert task.status.message == "never started"
@@ -419,7 +421,7 @@ def test_an_unstarted_task_is_removed_as_well() -> None:
 
 
 def test_published_task_is_stopped_after_requests_drain() -> None:
-    task = running(is_published=True)
+    task = running_task(is_published=True)
     assert task.want(DesiredState.SHUTDOWN, 10.0) == [
         ScheduleCall(Call.DRAIN, T1, 10.0 + DRAIN_DEADLINE_S)
     ]
@@ -451,7 +453,7 @@ def test_the_drain_timeout_limits_the_wait_for_requests() -> None:
 
 
 def test_updated_drain_timeout_counts_from_start_of_wait() -> None:
-    task = running(is_published=True)
+    task = running_task(is_published=True)
     old = task.machine.assignment
     run = replace(old.spec.task.run, drain_timeout_ns=3 * SECOND_NS)
     latest = replace(old, spec=replace(old.spec, task=replace(old.spec.task, run=run)))
@@ -462,7 +464,7 @@ def test_updated_drain_timeout_counts_from_start_of_wait() -> None:
 
 
 def test_without_a_netproxy_a_task_is_stopped_at_once() -> None:
-    task = running(is_published=True)
+    task = running_task(is_published=True)
     task.drain(9.0)
     task.want(DesiredState.SHUTDOWN, 10.0)
     task.due(Call.DRAIN, 10.0)
@@ -471,11 +473,11 @@ def test_without_a_netproxy_a_task_is_stopped_at_once() -> None:
 
 
 def test_task_that_exits_while_waiting_for_requests_is_shut_down() -> None:
-    task = running(is_published=True)
+    task = running_task(is_published=True)
     task.drain(9.0)
     task.want(DesiredState.SHUTDOWN, 10.0)
     task.due(Call.DRAIN, 10.0)
-    assert task.ended(0) == moves("stopped", S.RUNNING, S.SHUTDOWN)
+    assert task.ended(0) == transitions("stopped", S.RUNNING, S.SHUTDOWN)
     assert task.done(Call.DRAIN) == []
 
 
@@ -493,7 +495,7 @@ def test_task_on_network_is_drained_without_published_port() -> None:
 
 
 def test_an_unacknowledged_drain_ends_at_its_deadline() -> None:
-    task = running(is_published=True)
+    task = running_task(is_published=True)
     task.want(DesiredState.SHUTDOWN, 10.0)
     assert task.due(Call.DRAIN, 10.0 + DRAIN_DEADLINE_S)[0] == task.call(Call.DRAIN)
     assert task.drain(20.0) == []
@@ -508,9 +510,9 @@ def test_published_task_that_was_never_healthy_is_stopped_immediately() -> None:
 
 
 def test_task_that_exits_while_draining_is_shut_down() -> None:
-    task = running(is_published=True)
+    task = running_task(is_published=True)
     task.want(DesiredState.SHUTDOWN)
-    assert task.ended(0) == moves("stopped", S.RUNNING, S.SHUTDOWN)
+    assert task.ended(0) == transitions("stopped", S.RUNNING, S.SHUTDOWN)
     assert task.due(Call.STOP, 5.0) == []
 
 
@@ -524,33 +526,33 @@ def test_task_is_running_only_once_healthy() -> None:
     assert task.started(10.0) == [task.call(Call.WAIT), ScheduleCall(Call.PROBE, T1, 10.5)]
     assert task.status.state is S.STARTING
     assert task.due(Call.PROBE, 11.0) == [task.call(Call.PROBE)]
-    assert task.probed(None, 11.5) == [
-        *moves("healthy", S.STARTING, S.RUNNING),
+    assert task.record_result(None, 11.5) == [
+        *transitions("healthy", S.STARTING, S.RUNNING),
         ScheduleCall(Call.PROBE, T1, 12.5),
     ]
     assert task.status.pid == 101
 
 
 def test_a_task_that_has_lost_its_volumes_fails_with_the_reason() -> None:
-    task = running()
+    task = running_task()
     assert task.machine.fail(at(2.0), "its storage is gone") == [task.call(Call.STOP)]
     assert task.machine.fail(at(2.0), "again") == []
     task.ended(0)
-    assert task.done(Call.STOP) == moves("can't go on", S.RUNNING, S.FAILED)
+    assert task.done(Call.STOP) == transitions("can't go on", S.RUNNING, S.FAILED)
     assert task.status.error == "its storage is gone"
 
 
 def test_consecutive_probe_failures_fail_task() -> None:
-    task = running(health=HEALTH)
-    assert task.probed("refused", 2.0) == [ScheduleCall(Call.PROBE, T1, 3.0)]
+    task = running_task(health=HEALTH)
+    assert task.record_result("refused", 2.0) == [ScheduleCall(Call.PROBE, T1, 3.0)]
     assert task.status.is_healthy
     assert task.status.message == "healthy"
-    assert task.probed("Traceback:\n  refused   again\n\n", 3.0) == [task.call(Call.STOP)]
+    assert task.record_result("Traceback:\n  refused   again\n\n", 3.0) == [task.call(Call.STOP)]
     assert not task.status.is_healthy
     assert task.status.message == "unhealthy: refused again"
     assert task.status.state is S.RUNNING
     task.ended(143)
-    assert task.done(Call.STOP) == moves("unhealthy", S.RUNNING, S.FAILED)
+    assert task.done(Call.STOP) == transitions("unhealthy", S.RUNNING, S.FAILED)
     assert task.status.error == "unhealthy: refused again"
     assert task.status.exit_code == 143
 
@@ -569,7 +571,7 @@ def test_consecutive_probe_failures_fail_task() -> None:
     ],
 )
 def test_health_check_output_is_shortened_to_one_line(output: str, line: str) -> None:
-    assert gist(output) == line
+    assert summarize_output(output) == line
 
 
 def test_a_task_that_never_becomes_healthy_fails_as_well() -> None:
@@ -579,12 +581,12 @@ def test_a_task_that_never_becomes_healthy_fails_as_well() -> None:
     task.started()
     for now in (0.5, 1.0):
         task.due(Call.PROBE, now)
-        effects = task.probed("no", now)
+        effects = task.record_result("no", now)
     assert effects == [ScheduleCall(Call.PROBE, T1, 2.0)]
     task.due(Call.PROBE, 2.0)
-    assert task.probed("no", 2.0) == [task.call(Call.STOP)]
+    assert task.record_result("no", 2.0) == [task.call(Call.STOP)]
     task.ended(143)
-    assert task.done(Call.STOP) == moves("unhealthy", S.STARTING, S.FAILED)
+    assert task.done(Call.STOP) == transitions("unhealthy", S.STARTING, S.FAILED)
 
 
 def test_slow_start_reports_probe_failure_during_start_period() -> None:
@@ -596,11 +598,11 @@ def test_slow_start_reports_probe_failure_during_start_period() -> None:
     messages = []
     for now in (0.5, 9.9, 10.0, 40.0):
         task.due(Call.PROBE, now)
-        task.probed(f"refused at {now}", now)
+        task.record_result(f"refused at {now}", now)
         messages.append(task.status.message)
     failing = "health check failing: refused at 10.0"
     assert messages == ["starting", "starting", failing, failing]
-    task.probed(None, 41.0)
+    task.record_result(None, 41.0)
     assert (task.status.state, task.status.message) == (S.RUNNING, "healthy")
 
 
@@ -615,7 +617,7 @@ def test_exit_before_healthy_fails_for_any_exit_code() -> None:
 
 
 def test_permanent_probe_error_counts_as_failed_probe() -> None:
-    task = running(health=HEALTH)
+    task = running_task(health=HEALTH)
     task.failed(Call.PROBE, "no such program", 2.0)
     task.failed(Call.PROBE, "no such program", 3.0)
     task.ended(143)
@@ -680,7 +682,7 @@ def test_task_that_exited_while_agent_was_down_gets_final_state(
 @pytest.mark.parametrize("state", [S.STARTING, S.RUNNING])
 def test_task_missing_from_engine_is_not_restarted(state: TaskState) -> None:
     task = Driver(assignment(), state)
-    assert task.begin() == moves("lost", state, S.FAILED)
+    assert task.begin() == transitions("lost", state, S.FAILED)
     assert task.status.error == "task not found in the engine"
 
 
@@ -703,7 +705,7 @@ def test_an_interrupted_call_is_repeated(state: TaskState, is_prepared: bool, ca
 def test_adopted_ready_task_is_started() -> None:
     task = Driver(assignment(), S.READY)
     assert task.begin(0.0, existing("t1", ExistingState.PREPARED)) == [
-        *moves("start requested", S.READY, S.STARTING),
+        *transitions("start requested", S.READY, S.STARTING),
         task.call(Call.START),
     ]
 
@@ -734,13 +736,13 @@ def test_adopted_task_with_problem_is_stopped_and_fails() -> None:
     engine_task = replace(existing("t1", ExistingState.RUNNING), problem="its record is damaged")
     assert task.begin(0.0, engine_task) == [task.call(Call.WAIT), task.call(Call.STOP)]
     task.done(Call.STOP)
-    task.machine.step(at(1.0), CallSucceeded(T1, Call.WAIT, Exit(exit_code=0, ended_ns=0)))
+    task.machine.step(at(1.0), CallSucceeded(T1, Call.WAIT, Exit(exit_code=0, finished_at_ns=0)))
     assert (task.status.state, task.status.error) == (S.FAILED, "its record is damaged")
 
 
 def test_illegal_transition_error_includes_history() -> None:
     task = Driver(assignment(), S.NEW)
-    with pytest.raises(IllegalMove) as raised:
+    with pytest.raises(IllegalTransition) as raised:
         task.begin(0.0, existing("t1", ExistingState.RUNNING))
     assert str(raised.value).splitlines() == [
         "task=t1 from=new to=pending writer=worker",
@@ -755,7 +757,7 @@ def test_health_check_from_engine_overrides_spec() -> None:
     task = Driver(assignment())
     task.begin()
     task.done(Call.PREPARE)
-    reported = Started(pid=101, started_ns=at(0.0).wall_ns, health=HEALTH)
+    reported = Started(pid=101, started_at_ns=at(0.0).wall_ns, health=HEALTH)
     effects = task.machine.step(at(0.0), CallSucceeded(T1, Call.START, reported))
     assert effects == [
         task.call(Call.WAIT),
@@ -765,7 +767,7 @@ def test_health_check_from_engine_overrides_spec() -> None:
     # The managers do not know about this check, so the status reports that it exists and how long
     # it may take.
     assert task.status.start_bound_ns == HEALTH.start_bound_ns > 0
-    assert task.probed(None, 1.0)[:1] == moves("healthy", S.STARTING, S.RUNNING)
+    assert task.record_result(None, 1.0)[:1] == transitions("healthy", S.STARTING, S.RUNNING)
     assert (task.status.start_bound_ns, task.status.has_image_check) == (0, True)
 
 
@@ -777,7 +779,7 @@ def test_healthy_task_reports_written_file() -> None:
     task.due(Call.PROBE, 0.5)
     result = CallSucceeded(T1, Call.PROBE, Healthy(written_file="/srv/db"))
     effects = task.machine.step(at(0.5), result)
-    assert effects[:1] == moves("healthy", S.STARTING, S.RUNNING)
+    assert effects[:1] == transitions("healthy", S.STARTING, S.RUNNING)
     assert task.status.written_file == "/srv/db"
 
 
@@ -786,14 +788,14 @@ def test_adopted_exited_task_fails_only_if_image_has_health_check(
     health: HealthCheck | None, state: TaskState
 ) -> None:
     task = Driver(assignment(), S.STARTING)
-    started = Started(pid=101, started_ns=0, health=health)
-    ended = Exit(exit_code=0, ended_ns=0)
+    started = Started(pid=101, started_at_ns=0, health=health)
+    ended = Exit(exit_code=0, finished_at_ns=0)
     task.begin(existing=ExistingTask(task_id=T1, engine="process", started=started, exit=ended))
     assert task.status.state is state
 
 
 def test_temporary_probe_error_is_retried_and_not_counted() -> None:
-    task = running(health=HEALTH)
+    task = running_task(health=HEALTH)
     now = 2.0
     for _ in range(10 * HEALTH.retries):
         task.due(Call.PROBE, now)

@@ -10,26 +10,26 @@ from skep.domain.spec.storage import Mount, MountKind
 from skep.worker.core.events import Call
 from skep.worker.core.stopping import ORPHANED, retained_volumes
 from skep.worker.engine.protocol import Prepared
-from tests.unit.worker.core.test_start_blockers import end, running, starts
+from tests.unit.worker.core.test_start_blockers import agent_running, finish_stop, starts
 from tests.unit.worker.fakes import assignment
 
 GENERATED = "0123456789abcdef" * 4
 VOLUMES = (("/data", GENERATED),)
 
 
-def with_task(given: Assignment, **changes: object) -> Assignment:
-    return replace(given, task=replace(given.task, **changes))
+def with_task(assigned: Assignment, **changes: object) -> Assignment:
+    return replace(assigned, task=replace(assigned.task, **changes))
 
 
-def mounting(given: Assignment, source: str) -> Assignment:
+def with_mount(assigned: Assignment, source: str) -> Assignment:
     mount = Mount(kind=MountKind.VOLUME, source=source, target="/data")
-    run = replace(given.spec.task.run, mounts=(mount,))
-    return replace(given, spec=replace(given.spec, task=replace(given.spec.task, run=run)))
+    run = replace(assigned.spec.task.run, mounts=(mount,))
+    return replace(assigned, spec=replace(assigned.spec, task=replace(assigned.spec.task, run=run)))
 
 
 def test_a_task_starts_once_its_anonymous_volumes_are_recorded() -> None:
     driver, db = (
-        running(assignment("web", slot=9)),
+        agent_running(assignment("web", slot=9)),
         with_task(assignment("db"), retains_volumes=True),
     )
     driver.change(db)
@@ -42,22 +42,23 @@ def test_a_task_starts_once_its_anonymous_volumes_are_recorded() -> None:
 
 
 @pytest.mark.parametrize(
-    "db", [assignment("db"), mounting(with_task(assignment("db"), retains_volumes=True), GENERATED)]
+    "db",
+    [assignment("db"), with_mount(with_task(assignment("db"), retains_volumes=True), GENERATED)],
 )
 def test_scratch_and_named_volumes_need_no_record(db: Assignment) -> None:
-    driver = running(assignment("web", slot=9))
+    driver = agent_running(assignment("web", slot=9))
     driver.change(db)
     driver.done(Call.PREPARE, "db", Prepared(volumes=VOLUMES))
     assert starts(driver) == ["db"]
 
 
 def test_task_waits_for_unassigned_task_of_another_service_on_same_volume() -> None:
-    driver = running(mounting(with_task(assignment("old"), service_name="db"), "data"))
-    new = mounting(with_task(assignment("new"), service_name="postgres"), "data")
+    driver = agent_running(with_mount(with_task(assignment("old"), service_name="db"), "data"))
+    new = with_mount(with_task(assignment("new"), service_name="postgres"), "data")
     driver.change(new, removed=["old"])
     driver.done(Call.PREPARE, "new")
     assert starts(driver) == []
-    end(driver, "old")
+    finish_stop(driver, "old")
     driver.now = 10.2
     driver.due(Call.START, "new")
     assert starts(driver) == ["new"]
@@ -68,7 +69,7 @@ def test_task_waits_for_unassigned_task_of_another_service_on_same_volume() -> N
     [
         (assignment("db"), False),
         (with_task(assignment("db"), retains_volumes=True), True),
-        (mounting(assignment("db"), GENERATED), True),
+        (with_mount(assignment("db"), GENERATED), True),
         (with_task(assignment("db"), revision=ORPHANED), True),
         (None, True),
     ],

@@ -12,7 +12,7 @@ from skep.domain.base import replace
 from skep.domain.messages.attach import BusyRequest, BusyResponse
 from skep.errors import Retryable
 from skep.runtime.env import Env, Service
-from skep.worker.engine.network import BUSY_PERIOD_S, UNANSWERED_S, TaskNetwork
+from skep.worker.engine.network import BUSY_PERIOD_S, UNRESPONSIVE_TIMEOUT_S, TaskNetwork
 from tests.support.simulated import in_simulation
 from tests.unit.worker.fakes import assignment
 
@@ -20,11 +20,11 @@ ADDRESS = "unix:/run/attach.sock"
 TASK = replace(assignment().task, address="127.32.16.5")
 
 
-async def wait(env: Env, answer: Callable[[bytes], Coroutine[None, None, bytes]]) -> float:
+async def wait(env: Env, handler: Callable[[bytes], Coroutine[None, None, bytes]]) -> float:
     """Wait for the task's requests to finish and return the elapsed time in seconds."""
-    await env.transport.listen(ADDRESS, Service({"skep.v1.Attach/Busy": answer}))
+    await env.transport.listen(ADDRESS, Service({"skep.v1.Attach/Busy": handler}))
     started_at = env.now()
-    await TaskNetwork(env, ADDRESS).answered(TASK)
+    await TaskNetwork(env, ADDRESS).wait_until_idle(TASK)
     return env.now() - started_at
 
 
@@ -50,7 +50,7 @@ def test_unresponsive_netproxy_does_not_block_stop() -> None:
             await asyncio.Event().wait()
             return b""
 
-        assert UNANSWERED_S <= await wait(env, hang) < 2 * UNANSWERED_S
+        assert UNRESPONSIVE_TIMEOUT_S <= await wait(env, hang) < 2 * UNRESPONSIVE_TIMEOUT_S
 
     in_simulation(body)
 
@@ -60,8 +60,8 @@ def test_request_is_retried_after_netproxy_restart() -> None:
         listener = await env.transport.listen(ADDRESS, Service({}))
         await listener.close()
         network = TaskNetwork(env, ADDRESS)
-        waiting = env.spawn("wait", network.answered(TASK))
-        await env.clock.sleep(UNANSWERED_S / 2)
+        waiting = env.spawn("wait", network.wait_until_idle(TASK))
+        await env.clock.sleep(UNRESPONSIVE_TIMEOUT_S / 2)
         responses = iter((True, True, False))
 
         async def handle(_: bytes) -> bytes:
@@ -77,6 +77,6 @@ def test_request_is_retried_after_netproxy_restart() -> None:
 def test_wait_fails_without_netproxy() -> None:
     async def body(env: Env) -> None:
         with pytest.raises(Retryable):
-            await TaskNetwork(env).answered(TASK)
+            await TaskNetwork(env).wait_until_idle(TASK)
 
     in_simulation(body)

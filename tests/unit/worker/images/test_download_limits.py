@@ -17,18 +17,18 @@ import pytest
 from aiohttp import web
 
 from skep.domain import download_limits as limits
-from skep.domain.download_limits import LimitExceeded, Pace, TooSlow
-from skep.domain.manifest import references
+from skep.domain.download_limits import LimitExceeded, StallDetector, TooSlow
+from skep.domain.manifest import parse_references
 from skep.domain.rows.images import Blob
 from skep.domain.spec.imagename import ImageName, parse_image
 from skep.errors import Rejected, Retryable
-from skep.manager.certificates.adapters.authority import _answer
+from skep.manager.certificates.adapters.authority import _fetch_challenge
 from skep.rpc import boundedhttp
 from skep.rpc.boundedhttp import BoundedHttp, HttpFailed, Route
 from skep.rpc.registry import RegistryError
-from skep.worker.engine.docker.core.pull import Progress, failure, read_line
+from skep.worker.engine.docker.core.pull import PullProgress, read_line, translate_pull_error
 from skep.worker.images.adapters import peers
-from skep.worker.images.adapters.scoped import NoRoom
+from skep.worker.images.adapters.scoped import NoSpace
 from skep.worker.images.adapters.store import BlobStore
 from skep.worker.images.adapters.transfers import Transfers
 from tests.support.images import digest_of, image_of, layer_of
@@ -38,12 +38,12 @@ from tests.unit.worker.images.test_pull_cache import Cluster, run
 
 ROOT = Path(__file__).parents[4]
 IMAGE = image_of((layer_of({"marker": b"canary"}),))
-LAYER = references(IMAGE.manifest).blobs[-1]
+LAYER = parse_references(IMAGE.manifest).blobs[-1]
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
 
 @dataclass
-class Scripted(Registry):
+class ScriptedRegistry(Registry):
     """A registry that overrides the response for paths that contain a key of `handlers`."""
 
     handlers: dict[str, Handler] = field(default_factory=dict)
@@ -77,7 +77,7 @@ def encode_index(*children: bytes) -> bytes:
 
 async def read_manifests(cluster: Cluster, *manifests: bytes) -> None:
     """Serve an image's manifests and read them in the given order, as an engine does."""
-    assert isinstance(cluster.registry, Scripted)
+    assert isinstance(cluster.registry, ScriptedRegistry)
     cluster.registry.handlers |= {digest_of(data): send_chunked(data) for data in manifests}
     name = parse_image(f"{cluster.registry.server}/team/web@{digest_of(manifests[0])}")
     offer = await cluster.nodes[0].images.offer(name, None)
@@ -93,7 +93,7 @@ def test_a_manifest_is_read_up_to_its_limit(tmp_path: Path) -> None:
         with pytest.raises(RegistryError, match=r"response for manifests/\S+ exceeds .* 4 MiB"):
             await read_manifests(cluster, largest + b" ")
 
-    run(tmp_path, Scripted(), 1, test)
+    run(tmp_path, ScriptedRegistry(), 1, test)
 
 
 def test_indexes_are_limited_in_depth_and_in_total(
@@ -110,7 +110,7 @@ def test_indexes_are_limited_in_depth_and_in_total(
         with pytest.raises(RegistryError, match="number of blobs in the image exceeds"):
             await read_manifests(cluster, encode_index(IMAGE.manifest, b"other"), IMAGE.manifest)
 
-    run(tmp_path, Scripted(), 1, test)
+    run(tmp_path, ScriptedRegistry(), 1, test)
 
 
 @pytest.mark.parametrize(
@@ -126,7 +126,7 @@ def test_indexes_are_limited_in_depth_and_in_total(
 def test_manifest_descriptors_are_limited(key: str, size: int, count: int, error: str) -> None:
     descriptor = {"digest": LAYER.digest, "size": size}
     with pytest.raises(Rejected, match=error):
-        references(json.dumps({key: [descriptor] * count or descriptor}).encode())
+        parse_references(json.dumps({key: [descriptor] * count or descriptor}).encode())
 
 
 def test_a_large_stored_blob_is_not_read_as_a_manifest(tmp_path: Path) -> None:
@@ -154,7 +154,7 @@ def test_a_token_response_is_limited(tmp_path: Path, body: bytes, error: str) ->
             await cluster.nodes[0].pull(name)
         assert await cluster.nodes[0].images.digest(name, None) == ""
 
-    run(tmp_path, Scripted(auth="token", handlers={"/token": send_chunked(body)}), 1, test)
+    run(tmp_path, ScriptedRegistry(auth="token", handlers={"/token": send_chunked(body)}), 1, test)
 
 
 def test_a_blob_that_is_longer_than_declared_is_dropped(tmp_path: Path) -> None:
@@ -163,12 +163,12 @@ def test_a_blob_that_is_longer_than_declared_is_dropped(tmp_path: Path) -> None:
             await cluster.nodes[0].pull(cluster.put(IMAGE))
 
     longer = send_chunked(IMAGE.blobs[LAYER.digest] + b"more")
-    run(tmp_path, Scripted(handlers={LAYER.digest: longer}), 1, test)
+    run(tmp_path, ScriptedRegistry(handlers={LAYER.digest: longer}), 1, test)
 
 
 def test_a_blob_that_cannot_fit_is_not_requested(tmp_path: Path) -> None:
     async def test(transfers: Transfers, node: test_transfers.Node) -> None:
-        with pytest.raises(NoRoom):
+        with pytest.raises(NoSpace):
             await transfers.fetch(
                 node.scope, node.read, Blob(digest=LAYER.digest, size_bytes=1 << 49)
             )
@@ -185,7 +185,7 @@ def test_transfer_with_one_byte_per_attempt_is_aborted(
             await transfers.fetch(node.scope, node.read, test_transfers.BLOB)
 
     source = test_transfers.Node(*[1] * 20)
-    monkeypatch.setattr(test_transfers.Impatient, "now", lambda _: 20.0 * len(source.offsets))
+    monkeypatch.setattr(test_transfers.InstantClock, "now", lambda _: 20.0 * len(source.offsets))
     test_transfers.run(tmp_path, lambda: source, test)
 
 
@@ -194,8 +194,8 @@ def test_a_stalled_registry_does_not_delay_other_images(
 ) -> None:
     """The second node reads through the first, which serves one reader at a time."""
     monkeypatch.setattr(peers, "READERS_LIMIT", 1)
-    monkeypatch.setattr(peers, "SILENCE_S", 3600.0)
-    monkeypatch.setattr(boundedhttp, "SILENCE_S", 3600.0)
+    monkeypatch.setattr(peers, "READ_TIMEOUT_S", 3600.0)
+    monkeypatch.setattr(boundedhttp, "READ_TIMEOUT_S", 3600.0)
 
     async def test(cluster: Cluster) -> None:
         is_stalled = asyncio.Event()
@@ -204,9 +204,9 @@ def test_a_stalled_registry_does_not_delay_other_images(
             is_stalled.set()
             return await send_chunked(b"{", is_complete=False)(request)
 
-        async with serving(Scripted(handlers={"/": stall})) as slow_registry:
+        async with serving(ScriptedRegistry(handlers={"/": stall})) as slow_registry:
             stalled = parse_image(f"{slow_registry.server}/team/slow@{digest_of(b'slow')}")
-            cluster.nodes[0].images.know(stalled, None)
+            cluster.nodes[0].images.register(stalled, None)
             waiting = asyncio.create_task(cluster.nodes[1].pull(stalled))
             await is_stalled.wait()
             name = cluster.put(IMAGE)
@@ -225,7 +225,7 @@ def test_a_stalled_registry_does_not_delay_other_images(
 async def connect(handler: Handler) -> AsyncIterator[tuple[BoundedHttp, str]]:
     async with (
         asyncio.timeout(60.0),
-        serving(Scripted(handlers={"/": handler})) as server,
+        serving(ScriptedRegistry(handlers={"/": handler})) as server,
         contextlib.aclosing(BoundedHttp()) as http,
     ):
         yield http, f"http://{server.server}/"
@@ -267,7 +267,7 @@ def test_redirects_and_headers_are_limited(options: dict[str, Any], error: str) 
 
 def test_a_response_has_a_deadline(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(boundedhttp, "RESPONSE_DEADLINE_S", 0.05)
-    monkeypatch.setattr(boundedhttp, "SILENCE_S", 3600.0)
+    monkeypatch.setattr(boundedhttp, "READ_TIMEOUT_S", 3600.0)
     with pytest.raises(HttpFailed, match="timed out"):
         fetch(send_chunked(b"{", is_complete=False))
 
@@ -288,9 +288,12 @@ def test_stalled_responses_do_not_use_up_connections() -> None:
 )
 def test_challenge_response_from_user_domain_is_limited(body: bytes, expected: str) -> None:
     async def test() -> None:
-        async with serving(Scripted(handlers={"/": send_chunked(body)})) as server:
+        async with serving(ScriptedRegistry(handlers={"/": send_chunked(body)})) as server:
             challenge = mock.Mock(token="t1")
-            assert await _answer(server.host, server.port, "example.com", challenge) == expected
+            assert (
+                await _fetch_challenge(server.host, server.port, "example.com", challenge)
+                == expected
+            )
 
     asyncio.run(test())
 
@@ -311,10 +314,10 @@ def test_daemons_have_no_other_http_client() -> None:
 
 def follow(*lines: tuple[float, str, str, int]) -> None:
     """Feed progress lines, each given as (time, layer, status, downloaded bytes)."""
-    progress, pace = Progress("web"), Pace("the download", 0.0)
+    progress, pace = PullProgress("web"), StallDetector("the download", 0.0)
     for now, layer, status, current in lines:
         line = {"id": layer, "status": status, "progressDetail": {"current": current}}
-        progress.follow(read_line(json.dumps(line).encode()), pace, now)
+        progress.update_and_check(read_line(json.dumps(line).encode()), pace, now)
 
 
 def test_engine_download_below_minimum_rate_is_aborted() -> None:
@@ -342,4 +345,4 @@ def test_engine_layer_count_is_limited() -> None:
 
 def test_other_engine_errors_are_not_treated_as_limits() -> None:
     name = ImageName(server="example.com", repository="web", tag="1")
-    assert isinstance(failure("quota exceeds limit", name, None), Retryable)
+    assert isinstance(translate_pull_error("quota exceeds limit", name, None), Retryable)

@@ -14,7 +14,7 @@ import pytest
 
 from skep.domain.base import replace
 from skep.domain.messages.images import ImageNeedsRequest, PulledSources
-from skep.domain.messages.session import KeptImage, NodeDirective, RegistryLogin
+from skep.domain.messages.session import KeptImage, NodeDirective, RegistryCredentials
 from skep.domain.rows.nodes import NodeState
 from skep.domain.rows.objects import Revision
 from skep.domain.spec.container import PullPolicy
@@ -61,9 +61,9 @@ class Managers:
 
 @contextlib.asynccontextmanager
 async def node_images(managers: Any, directory: Path) -> AsyncIterator[NodeImages]:
-    settings = ImageSettings(folder=str(directory), host="", port=0, engine="")
+    settings = ImageSettings(directory=str(directory), host="", port=0, engine="")
     images = NodeImages(real_env("w1", mock.Mock(), mock.Mock()), settings, managers, mock.Mock())
-    images.pulled.info = mock.AsyncMock(return_value={})
+    images.pull_cache.info = mock.AsyncMock(return_value={})
     images.store.prepare()
     try:
         yield images
@@ -125,7 +125,7 @@ def test_private_image_is_retained_unless_node_has_credentials(tmp_path: Path) -
         async with node_images(managers, tmp_path) as images, serving(private) as registry:
             managers.retain(registry.put("web", "1", IMAGE), IMAGE.digest)
             assert not await may_delete(images, IMAGE.digest)
-            login = RegistryLogin(server=registry.server, username="user", password="secret")
+            login = RegistryCredentials(server=registry.server, username="user", password="secret")
             images.needs.logins = lambda: (login,)
             assert await may_delete(images, IMAGE.digest)
 
@@ -169,7 +169,9 @@ def test_cache_retains_last_copies_of_image_missing_from_registry(
             images.store.add_pulled(lost.digest, (lost,))
             images.store.add_pulled(unneeded.digest, (unneeded,))
             images.store.add_pushed_image(scope, pushed.digest, (pushed,))
-            images.directed(NodeDirective(images=(KeptImage(digest=pushed.digest, is_known=True),)))
+            images.apply_directive(
+                NodeDirective(images=(KeptImage(digest=pushed.digest, is_known=True),))
+            )
             images.has_image = mock.AsyncMock(return_value=is_in_engine)
             managers.retain(f"{registry.server}/web:1", lost.digest)
             async for _ in images.remove_images(include_needed=True):

@@ -27,7 +27,7 @@ from skep.errors import CallError, Code, StreamBroken
 from skep.identity.certificates import read_caller
 from skep.rpc.tcp import TcpTransport
 from skep.runtime.env import real_env
-from skep.worker.engine.adapters.work import Work
+from skep.worker.engine.adapters.work import BackgroundWork
 from skep.worker.images.adapters import peers
 from skep.worker.images.adapters.peers import FRAME_LIMIT_BYTES, Peers, node_links
 from skep.worker.images.adapters.store import PIECE_BYTES, BlobStore
@@ -44,7 +44,7 @@ class Managers:
         self.readers = readers
         self.sources = ImageSources()
 
-    async def call(self, method: str, request: Any, answer: Any) -> Any:
+    async def call(self, method: str, request: Any, response_type: Any) -> Any:
         if isinstance(request, LocateImageRequest):
             return self.sources
         assert isinstance(request, CheckReaderRequest)
@@ -54,36 +54,36 @@ class Managers:
         return CheckReaderResponse()
 
 
-class Stage:
+class Harness:
     """Node w1, which stores a single-layer image, and the peers that connect to it."""
 
-    def __init__(self, folder: Path, managers: Managers) -> None:
-        self.made = Identities(folder / "identities")
+    def __init__(self, directory: Path, managers: Managers) -> None:
+        self.identities = Identities(directory / "identities")
         self.managers = managers
-        self.store = BlobStore(folder / "images")
+        self.store = BlobStore(directory / "images")
         self.store.prepare()
         scope = self.store.for_stack("shop")
         self.layer = scope.add(LAYER)
         self.image = scope.add(json.dumps({"layers": []}).encode())
         self.store.add_pushed_image(scope, self.image.digest, (self.image, self.layer))
-        self.other = scope.add(b"of another image")
+        self.unrelated_blob = scope.add(b"of another image")
 
     def peers(self, name: str, links: TcpTransport | None = None) -> Peers:
         """Return the peer endpoint of the named node, optionally with a custom transport."""
-        links = links or node_links(self.made.credentials(Role.WORKER, name))
+        links = links or node_links(self.identities.credentials(Role.WORKER, name))
         env = real_env(name, mock.Mock(), mock.Mock())
         managers: Any = self.managers
-        return Peers(env, self.store, Work(env, name, 1), managers, links)
+        return Peers(env, self.store, BackgroundWork(env, name, 1), managers, links)
 
-    async def read(self, of: Peers, blob: Blob, offset: int = 0) -> bytes:
+    async def read(self, peer: Peers, blob: Blob, offset: int = 0) -> bytes:
         """Read a blob from w1 through the given peer."""
-        chunks = of.read(self.image.digest, blob.digest, offset)
+        chunks = peer.read(self.image.digest, blob.digest, offset)
         return b"".join([data async for data in chunks])
 
 
-def run(folder: Path, test: Callable[[Stage], Awaitable[None]]) -> None:
+def run(directory: Path, test: Callable[[Harness], Awaitable[None]]) -> None:
     async def main() -> None:
-        harness = Stage(folder, Managers("w2"))
+        harness = Harness(directory, Managers("w2"))
         listener = await harness.peers("w1").listen("127.0.0.1:0")
         harness.managers.sources = ImageSources(addresses=(listener.address,))
         try:
@@ -96,21 +96,23 @@ def run(folder: Path, test: Callable[[Stage], Awaitable[None]]) -> None:
 
 
 def test_a_node_reads_what_it_needs_from_any_offset(tmp_path: Path) -> None:
-    async def test(harness: Stage) -> None:
+    async def test(harness: Harness) -> None:
         node = harness.peers("w2")
         assert await harness.read(node, harness.layer) == LAYER
         assert await harness.read(node, harness.layer, 1_000_003) == LAYER[1_000_003:]
-        unrelated_path = tmp_path / "images/blobs" / harness.other.digest.removeprefix("sha256:")
+        unrelated_path = (
+            tmp_path / "images/blobs" / harness.unrelated_blob.digest.removeprefix("sha256:")
+        )
         os.utime(unrelated_path, (0, 0))
         with pytest.raises(CallError, match="not found on this node"):
-            await harness.read(node, harness.other)
+            await harness.read(node, harness.unrelated_blob)
         assert unrelated_path.stat().st_mtime == 0, "a blob of another image was marked as used"
 
     run(tmp_path, test)
 
 
 def test_node_that_does_not_need_image_is_denied(tmp_path: Path) -> None:
-    async def test(harness: Stage) -> None:
+    async def test(harness: Harness) -> None:
         with pytest.raises(CallError, match="w3 doesn't need it"):
             await harness.read(harness.peers("w3"), harness.layer)
 
@@ -118,11 +120,11 @@ def test_node_that_does_not_need_image_is_denied(tmp_path: Path) -> None:
 
 
 def test_users_managers_and_other_clusters_are_denied(tmp_path: Path) -> None:
-    async def test(harness: Stage) -> None:
+    async def test(harness: Harness) -> None:
         other_cluster = Identities(tmp_path / "others")
         for credentials in (
-            harness.made.credentials(Role.ADMIN, "w2"),
-            harness.made.credentials(Role.MANAGER, "w2"),
+            harness.identities.credentials(Role.ADMIN, "w2"),
+            harness.identities.credentials(Role.MANAGER, "w2"),
             other_cluster.credentials(Role.WORKER, "w2"),
             None,
         ):
@@ -138,7 +140,7 @@ def test_users_managers_and_other_clusters_are_denied(tmp_path: Path) -> None:
 def test_invalid_offsets_and_digests_are_rejected(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    async def test(harness: Stage) -> None:
+    async def test(harness: Harness) -> None:
         node = harness.peers("w2")
         for offset in (-1, len(LAYER) + 1, 2**63 - 1):
             with pytest.raises(CallError, match="outside the blob"):
@@ -150,7 +152,7 @@ def test_invalid_offsets_and_digests_are_rejected(
     assert [record.exc_info for record in caplog.records] == [None] * 4
 
 
-def open_unread_stream(harness: Stage, certificate: bytes, stalled: asyncio.Semaphore) -> Any:
+def open_unread_stream(harness: Harness, certificate: bytes, stalled: asyncio.Semaphore) -> Any:
     """Return a stream that requests the layer, then releases `stalled` and never reads."""
 
     async def send(frame: bytes) -> None:
@@ -166,12 +168,12 @@ def open_unread_stream(harness: Stage, certificate: bytes, stalled: asyncio.Sema
 def test_stalled_peer_holds_limited_slots_until_deadline(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def test(harness: Stage) -> None:
+    async def test(harness: Harness) -> None:
         harness.managers.readers = ("w2", "w3")
         server, stalled = harness.peers("w1"), asyncio.Semaphore(0)
         listener = await server.listen("127.0.0.1:0")
         harness.managers.sources = ImageSources(addresses=(listener.address,))
-        certificate = harness.made.credentials(Role.WORKER, "w3").present.chain
+        certificate = harness.identities.credentials(Role.WORKER, "w3").tls_material.chain
         monkeypatch.setattr(peers, "SEND_DEADLINE_S", 3600.0)
         unread = [
             asyncio.create_task(server._serve(open_unread_stream(harness, certificate, stalled)))

@@ -18,20 +18,20 @@ import pytest
 
 from skep.domain.base import replace
 from skep.domain.identity import Role
-from skep.domain.manifest import references
+from skep.domain.manifest import parse_references
 from skep.domain.messages.images import (
     CheckReaderRequest,
     CheckReaderResponse,
     LocatePulledRequest,
     PulledSources,
 )
-from skep.domain.messages.session import RegistryLogin
+from skep.domain.messages.session import RegistryCredentials
 from skep.domain.spec.imagename import ImageName, parse_image
 from skep.rpc.registry import RegistryError
 from skep.runtime.env import Listener, real_env
-from skep.worker.engine.adapters.work import Work
+from skep.worker.engine.adapters.work import BackgroundWork
 from skep.worker.images.adapters.peers import Peers, node_links
-from skep.worker.images.adapters.pull_cache import PulledImages
+from skep.worker.images.adapters.pull_cache import PullCache
 from skep.worker.images.adapters.store import BlobStore
 from skep.worker.images.adapters.transfers import Transfers
 from tests.support.identities import Identities
@@ -45,17 +45,17 @@ LOGIN = "keeper", "honey"
 class Node:
     """The image-related parts of one node's agent."""
 
-    def __init__(self, cluster: Cluster, place: int) -> None:
-        self.cluster, self.place = cluster, place
-        name = f"w{place}"
-        env, managers = real_env(name, mock.Mock(), mock.Mock()), Managers(cluster, place)
-        store, self.work = BlobStore(cluster.folder / name), Work(env, name, 4)
+    def __init__(self, cluster: Cluster, index: int) -> None:
+        self.cluster, self.index = cluster, index
+        name = f"w{index}"
+        env, managers = real_env(name, mock.Mock(), mock.Mock()), Managers(cluster, index)
+        store, self.work = BlobStore(cluster.directory / name), BackgroundWork(env, name, 4)
         store.prepare()
-        links = node_links(cluster.made.credentials(Role.WORKER, name))
+        links = node_links(cluster.identities.credentials(Role.WORKER, name))
         calls: Any = managers
         self.peers = Peers(env, store, self.work, calls, links)
         transfers = self.transfers = Transfers(env, self.work)
-        self.images = PulledImages(env, store, self.work, self.peers, transfers, calls, "")
+        self.images = PullCache(env, store, self.work, self.peers, transfers, calls, "")
         self.images.info = self._info
         self.listener: Listener | None = None
 
@@ -71,7 +71,7 @@ class Node:
             self.listener = None
         await self.images.close()
 
-    async def pull(self, name: ImageName, login: RegistryLogin | None = None) -> int:
+    async def pull(self, name: ImageName, login: RegistryCredentials | None = None) -> int:
         """Read a whole image as an engine does, and return the total size of its blobs."""
         offer = await self.images.offer(name, login)
         assert offer is not None
@@ -81,7 +81,7 @@ class Node:
             await asyncio.gather(
                 *(
                     self._read(offer.repository, blob.digest, blob.size_bytes)
-                    for blob in references(manifest).blobs
+                    for blob in parse_references(manifest).blobs
                 )
             )
         )
@@ -96,18 +96,18 @@ class Node:
 class Managers:
     """Fake managers for one node. Nodes are ranked by index for every image."""
 
-    def __init__(self, cluster: Cluster, place: int) -> None:
-        self.cluster, self.place = cluster, place
+    def __init__(self, cluster: Cluster, index: int) -> None:
+        self.cluster, self.index = cluster, index
 
-    async def call(self, method: str, request: Any, answer: Any) -> Any:
+    async def call(self, method: str, request: Any, response_type: Any) -> Any:
         if isinstance(request, CheckReaderRequest):
             return CheckReaderResponse()
         assert isinstance(request, LocatePulledRequest)
-        parent, first = self.place, []
+        parent, first = self.index, []
         while parent:
             parent = (parent - 1) // 2
             first.append(parent)
-        others = [index for index in range(3) if index not in (*first, self.place)]
+        others = [index for index in range(3) if index not in (*first, self.index)]
         return PulledSources(
             first=self.cluster.addresses(first),
             others=self.cluster.addresses(others),
@@ -118,29 +118,31 @@ class Managers:
 class Cluster:
     """A set of nodes and a registry."""
 
-    def __init__(self, folder: Path, registry: Registry, count: int) -> None:
-        self.folder, self.registry = folder, registry
-        self.made = Identities(folder / "identities")
+    def __init__(self, directory: Path, registry: Registry, count: int) -> None:
+        self.directory, self.registry = directory, registry
+        self.identities = Identities(directory / "identities")
         self.nodes = [Node(self, index) for index in range(count)]
 
-    def addresses(self, places: list[int]) -> tuple[str, ...]:
-        nodes = (self.nodes[index] for index in places if index < len(self.nodes))
+    def addresses(self, indexes: list[int]) -> tuple[str, ...]:
+        nodes = (self.nodes[index] for index in indexes if index < len(self.nodes))
         return tuple(node.listener.address for node in nodes if node.listener is not None)
 
     def put(self, image: Image) -> ImageName:
         name = parse_image(self.registry.put("team/web", "1", image))
         return parse_image(f"{name.name}@{image.digest}")
 
-    def login(self) -> RegistryLogin:
-        return RegistryLogin(server=self.registry.server, username=LOGIN[0], password=LOGIN[1])
+    def login(self) -> RegistryCredentials:
+        return RegistryCredentials(
+            server=self.registry.server, username=LOGIN[0], password=LOGIN[1]
+        )
 
 
 def run(
-    folder: Path, registry: Registry, count: int, test: Callable[[Cluster], Awaitable[None]]
+    directory: Path, registry: Registry, count: int, test: Callable[[Cluster], Awaitable[None]]
 ) -> None:
     @contextlib.asynccontextmanager
     async def start_cluster() -> AsyncIterator[Cluster]:
-        cluster = Cluster(folder, registry, count)
+        cluster = Cluster(directory, registry, count)
         try:
             for node in cluster.nodes:
                 await node.start()
@@ -157,18 +159,18 @@ def run(
     asyncio.run(main())
 
 
-def big() -> Image:
+def large_image() -> Image:
     return make_image({"big": os.urandom(3_000_000)})
 
 
 def test_concurrent_pulls_download_image_from_registry_once(tmp_path: Path) -> None:
     async def test(cluster: Cluster) -> None:
-        name = cluster.put(image := big())
+        name = cluster.put(image := large_image())
         sizes = await asyncio.gather(*(node.pull(name) for node in cluster.nodes))
         assert min(sizes) > 3_000_000
         requests = cluster.registry.asked
         assert sorted(requests) == sorted({*requests}), "each path must be requested only once"
-        assert len(requests) == 1 + len(references(image.manifest).blobs)
+        assert len(requests) == 1 + len(parse_references(image.manifest).blobs)
         # No node serves the image to more than two peers.
         assert max(node.peers.sent_bytes for node in cluster.nodes) < 2.1 * sizes[0]
 
@@ -177,7 +179,7 @@ def test_concurrent_pulls_download_image_from_registry_once(tmp_path: Path) -> N
 
 def test_a_node_gets_an_image_while_its_registry_is_down(tmp_path: Path) -> None:
     async def test(cluster: Cluster) -> None:
-        name = cluster.put(big())
+        name = cluster.put(large_image())
         await cluster.nodes[1].pull(name)
         cluster.registry.fail_status = 503
         # The cache survives an agent restart.
@@ -192,7 +194,7 @@ def test_a_node_gets_an_image_while_its_registry_is_down(tmp_path: Path) -> None
 
 def test_private_image_requires_credentials_that_registry_accepts(tmp_path: Path) -> None:
     async def test(cluster: Cluster) -> None:
-        name = cluster.put(big())
+        name = cluster.put(large_image())
         await cluster.nodes[0].pull(name, cluster.login())
         for node in cluster.nodes:
             with pytest.raises(RegistryError):
@@ -207,7 +209,7 @@ def test_private_image_requires_credentials_that_registry_accepts(tmp_path: Path
 
 def test_public_image_is_served_without_credentials(tmp_path: Path) -> None:
     async def test(cluster: Cluster) -> None:
-        name = cluster.put(big())
+        name = cluster.put(large_image())
         await cluster.nodes[0].pull(name, cluster.login())
         assert await cluster.nodes[0].images.is_public(name, cluster.login())
         cluster.registry.fail_status = 503
@@ -218,7 +220,7 @@ def test_public_image_is_served_without_credentials(tmp_path: Path) -> None:
 
 def test_the_agent_finds_the_digest_of_a_tag_without_a_pull(tmp_path: Path) -> None:
     async def test(cluster: Cluster) -> None:
-        name, images = cluster.put(big()), cluster.nodes[0].images
+        name, images = cluster.put(large_image()), cluster.nodes[0].images
         by_tag = replace(name, tag="1", digest="")
         assert await images.digest(by_tag, cluster.login()) == name.digest
         assert await images.digest(by_tag, None) == ""
@@ -232,7 +234,7 @@ def test_the_agent_finds_the_digest_of_a_tag_without_a_pull(tmp_path: Path) -> N
 
 def test_unavailable_peers_are_skipped(tmp_path: Path) -> None:
     async def test(cluster: Cluster) -> None:
-        name = cluster.put(big())
+        name = cluster.put(large_image())
         await cluster.nodes[0].close()
         assert await cluster.nodes[2].pull(name) > 3_000_000
 

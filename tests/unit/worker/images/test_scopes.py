@@ -14,7 +14,7 @@ from unittest import mock
 import msgspec
 import pytest
 
-from skep.domain.manifest import references
+from skep.domain.manifest import parse_references
 from skep.domain.messages.images import ReadBlobRequest
 from skep.domain.rows.images import Blob
 from skep.domain.spec.imagename import ImageName, parse_image
@@ -29,7 +29,7 @@ from tests.unit.worker.images.test_needs import node_images
 from tests.unit.worker.images.test_pull_cache import LOGIN, Cluster, Node, run
 
 CANARY = image_of((layer_of({"canary": b"the bank's canary"}),))
-BLOBS = references(CANARY.manifest).blobs
+BLOBS = parse_references(CANARY.manifest).blobs
 # An identical manifest and a modified one, both without the blobs.
 COPIED = replace(CANARY, blobs={})
 FORGED = replace(COPIED, manifest=CANARY.manifest + b" ")
@@ -37,7 +37,7 @@ FORGED = replace(COPIED, manifest=CANARY.manifest + b" ")
 
 @pytest.fixture(autouse=True)
 def no_retries(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(transfers, "ATTEMPTS", 1)
+    monkeypatch.setattr(transfers, "MAX_ATTEMPTS", 1)
     monkeypatch.setattr(pull_cache, "KNOWN_WITHIN_S", 0.0)
 
 
@@ -112,12 +112,12 @@ def test_external_registry_cannot_reference_blobs_of_another_stack(
 def test_node_does_not_use_its_credentials_for_another_node(tmp_path: Path) -> None:
     async def test(cluster: Cluster) -> None:
         name, node = cluster.put(CANARY), cluster.nodes[0]
-        node.images.know(name, cluster.login())
+        node.images.register(name, cluster.login())
         async with serving(Registry()) as external:
             assert await obtain(node, put(external, COPIED)) == b""
         request = ReadBlobRequest(image=name.digest, digest=BLOBS[1].digest, repository=name.name)
         with pytest.raises(CallError):
-            await anext(node.images.give(request, "w2"))
+            await anext(node.images.serve_peer(request, "w2"))
 
     run(tmp_path, private_registry(), 1, test)
 
@@ -160,13 +160,13 @@ def test_another_scope_neither_joins_nor_resumes_a_transfer(tmp_path: Path) -> N
             yield b""
 
         store, blob = BlobStore(tmp_path), test_transfers.BLOB
-        bank.may_go_on.clear()
+        bank.may_continue.clear()
         reader = shared.read(store.for_login("r.io", "bank@r.io"), bank.read, blob, 0)
         assert await anext(reader)
         with pytest.raises(Retryable):
             await anext(shared.read(store.for_login("r.io", ""), read_nothing, blob, 0))
         assert offsets == [0]
-        bank.may_go_on.set()
+        bank.may_continue.set()
         assert [data async for data in reader]
 
     test_transfers.run(tmp_path, test_transfers.Node, test)

@@ -25,9 +25,9 @@ from skep.domain.rows.images import Blob
 from skep.errors import Rejected
 from skep.runtime.disk import RealDisk
 from skep.runtime.env import real_env
-from skep.worker.engine.adapters.work import Work
-from skep.worker.images.adapters.pushes import Pushes
-from skep.worker.images.adapters.scoped import BlobFiles, NoRoom
+from skep.worker.engine.adapters.work import BackgroundWork
+from skep.worker.images.adapters.pushes import PushServer
+from skep.worker.images.adapters.scoped import BlobFiles, NoSpace
 from skep.worker.images.adapters.store import BlobStore
 
 LAYER, CONFIG = b"a layer", json.dumps({"rootfs": {"diff_ids": ["sha256:plain"]}}).encode()
@@ -37,11 +37,11 @@ def digest_of(data: bytes) -> str:
     return f"sha256:{hashlib.sha256(data).hexdigest()}"
 
 
-def described(data: bytes) -> dict[str, object]:
+def descriptor(data: bytes) -> dict[str, object]:
     return {"digest": digest_of(data), "size": len(data)}
 
 
-MANIFEST = json.dumps({"config": described(CONFIG), "layers": [described(LAYER)]}).encode()
+MANIFEST = json.dumps({"config": descriptor(CONFIG), "layers": [descriptor(LAYER)]}).encode()
 
 
 @pytest.fixture
@@ -58,7 +58,7 @@ def push(
 
     async def test() -> list[PushOutput]:
         env = real_env("w1", mock.Mock(), mock.Mock(spec=RealDisk))
-        work, responses = Work(env, "test", 1), list[PushOutput]()
+        work, responses = BackgroundWork(env, "test", 1), list[PushOutput]()
 
         async def requests() -> AsyncIterator[PushInput]:
             for request in inputs:
@@ -68,30 +68,30 @@ def push(
             responses.append(output)
 
         job = PushJob(name=name, readable=(readable,) if readable else ())
-        await Pushes(env, store, work).serve(job, requests(), respond)
+        await PushServer(env, store, work).serve(job, requests(), respond)
         await work.close(0.0)
         return responses
 
     return asyncio.run(test())
 
 
-def sent(data: bytes, *, number: int = 1, digest: str = "") -> tuple[PushInput, ...]:
+def upload_requests(data: bytes, *, number: int = 1, digest: str = "") -> tuple[PushInput, ...]:
     half = len(data) // 2
     parts = (BlobPart(upload="u", data=part) for part in (data[:half], data[half:]))
     end = BlobEnd(upload="u", digest=digest or digest_of(data))
     return (*(PushInput(part=part) for part in parts), PushInput(number=number, end=end))
 
 
-def whole() -> tuple[PushInput, ...]:
+def image_requests() -> tuple[PushInput, ...]:
     return (
-        *sent(LAYER),
-        *sent(CONFIG),
+        *upload_requests(LAYER),
+        *upload_requests(CONFIG),
         PushInput(number=9, manifest=Manifest(data=MANIFEST, tag="1")),
     )
 
 
 def test_an_image_is_pushed_and_found_again(store: BlobStore) -> None:
-    responses = push(store, *whole())
+    responses = push(store, *image_requests())
     assert [response.problem for response in responses] == ["", "", ""]
     assert responses[-1].number == 9
     assert [blob.digest for blob in responses[-1].blobs] == [
@@ -106,12 +106,12 @@ def test_an_image_is_pushed_and_found_again(store: BlobStore) -> None:
 def test_blob_is_visible_only_to_readers_of_its_image(
     store: BlobStore,
 ) -> None:
-    push(store, *whole())
+    push(store, *image_requests())
     find = PushInput(find=(digest_of(LAYER),), number=1)
     assert push(store, find, name="bank/web")[0].blobs == ()
     stolen = push(store, PushInput(manifest=Manifest(data=MANIFEST, tag="1")), name="bank/web")
     assert "has not been uploaded" in stolen[0].problem
-    index = json.dumps({"manifests": [described(MANIFEST)]}).encode()
+    index = json.dumps({"manifests": [descriptor(MANIFEST)]}).encode()
     stolen = push(store, PushInput(manifest=Manifest(data=index, tag="1")), name="bank/web")
     assert "has not been uploaded" in stolen[0].problem
     (lookup,) = push(store, find, name="shop-pr-1/db", readable=digest_of(MANIFEST))
@@ -123,9 +123,11 @@ def test_blob_is_visible_only_to_readers_of_its_image(
 
 
 def test_incomplete_or_invalid_push_is_rejected(store: BlobStore) -> None:
-    wrong = push(store, *sent(LAYER, digest=digest_of(b"other")))
+    wrong = push(store, *upload_requests(LAYER, digest=digest_of(b"other")))
     assert "blob digest mismatch" in wrong[0].problem
-    without_config = push(store, *sent(LAYER), PushInput(manifest=Manifest(data=MANIFEST, tag="1")))
+    without_config = push(
+        store, *upload_requests(LAYER), PushInput(manifest=Manifest(data=MANIFEST, tag="1"))
+    )
     assert (
         f"references {digest_of(CONFIG)}, which has not been uploaded" in without_config[1].problem
     )
@@ -135,20 +137,20 @@ def test_incomplete_or_invalid_push_is_rejected(store: BlobStore) -> None:
 
 
 def test_full_disk_is_reported(store: BlobStore) -> None:
-    with mock.patch.object(BlobFiles, "check_room", side_effect=NoRoom("0 MiB free")):
-        responses = push(store, PushInput(layers=("sha256:plain",)), *sent(LAYER))
+    with mock.patch.object(BlobFiles, "check_space", side_effect=NoSpace("0 MiB free")):
+        responses = push(store, PushInput(layers=("sha256:plain",)), *upload_requests(LAYER))
     assert all(response.is_full for response in responses[:2])
     assert responses[0].problem == "node w1 has no space left for images"
 
 
 def test_partial_upload_is_deleted_after_push(store: BlobStore) -> None:
-    half, *_ = sent(LAYER)
+    half, *_ = upload_requests(LAYER)
     push(store, half)
     assert not list(store.for_stack("shop").part("x").parent.iterdir())
 
 
 def test_only_unneeded_files_are_deleted(store: BlobStore) -> None:
-    push(store, *whole())
+    push(store, *image_requests())
     unused = store.for_login("r.io", "").add(b"unused")
     assert store.clean((digest_of(MANIFEST),)) == 0, "recently added blobs must be retained"
     assert store.clean((digest_of(MANIFEST),), unused_s=-1.0) == 6
@@ -160,7 +162,7 @@ def test_only_unneeded_files_are_deleted(store: BlobStore) -> None:
 
 def test_same_image_can_be_pushed_concurrently(store: BlobStore) -> None:
     with ThreadPoolExecutor(8) as threads:
-        pushed = list(threads.map(lambda _: push(store, *whole()), range(16)))
+        pushed = list(threads.map(lambda _: push(store, *image_requests()), range(16)))
     assert [responses[-1].problem for responses in pushed] == [""] * 16
     assert store.for_image(digest_of(MANIFEST)).missing(store.image(digest_of(MANIFEST))) == []
 
@@ -175,7 +177,7 @@ def test_blob_with_wrong_digest_is_rejected(store: BlobStore) -> None:
 
 
 def test_under_pressure_fetched_blobs_are_deleted_before_those_of_a_push(store: BlobStore) -> None:
-    push(store, *sent(LAYER))
+    push(store, *upload_requests(LAYER))
     fetched = store.for_login("r.io", "").add(b"fetched")
     assert store.clean((), fetched_s=-1.0) == fetched.size_bytes
     assert store.for_stack("shop").size(digest_of(LAYER)) == len(LAYER)

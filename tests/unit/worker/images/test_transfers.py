@@ -12,10 +12,10 @@ import pytest
 from skep.domain.rows.images import Blob
 from skep.errors import CallError, Code, Retryable, StreamBroken
 from skep.runtime.env import Env, LoopClock, real_env
-from skep.worker.engine.adapters.work import Work
+from skep.worker.engine.adapters.work import BackgroundWork
 from skep.worker.images.adapters.scoped import ScopedBlobs
 from skep.worker.images.adapters.store import BlobStore
-from skep.worker.images.adapters.transfers import ATTEMPTS, Transfers
+from skep.worker.images.adapters.transfers import MAX_ATTEMPTS, Transfers
 from tests.unit.worker.images.test_store import digest_of
 
 DATA = bytes(range(256)) * 40
@@ -23,7 +23,7 @@ BLOB = Blob(digest=digest_of(DATA), size_bytes=len(DATA))
 DEADLINE_S = 30.0
 
 
-class Impatient(LoopClock):
+class InstantClock(LoopClock):
     """A clock on which `sleep` returns immediately."""
 
     async def sleep(self, delay_s: float) -> None:
@@ -39,26 +39,26 @@ class Node:
     def __init__(self, *breaks: int) -> None:
         self.breaks = list(breaks)
         self.offsets: list[int] = []
-        self.may_go_on = asyncio.Event()
-        self.may_go_on.set()
+        self.may_continue = asyncio.Event()
+        self.may_continue.set()
 
     async def read(self, digest: str, offset: int) -> AsyncIterator[bytes]:
         self.offsets.append(offset)
         end = offset + self.breaks.pop(0) if self.breaks else len(DATA)
         for start in range(offset, min(end, len(DATA)), 1000):
             yield DATA[start : min(start + 1000, end)]
-            await self.may_go_on.wait()
+            await self.may_continue.wait()
         if end < len(DATA):
             raise StreamBroken("cut")
 
 
 def run(
-    folder: Path, node: Callable[[], Node], test: Callable[[Transfers, Node], Awaitable[None]]
+    directory: Path, node: Callable[[], Node], test: Callable[[Transfers, Node], Awaitable[None]]
 ) -> None:
     async def main() -> None:
         env: Env = real_env("w1", mock.Mock(), mock.Mock())
-        env = Env(**{**vars(env), "clock": Impatient()})
-        store, work, peer = BlobStore(folder), Work(env, "test", 2), node()
+        env = Env(**{**vars(env), "clock": InstantClock()})
+        store, work, peer = BlobStore(directory), BackgroundWork(env, "test", 2), node()
         store.prepare()
         peer.scope = store.for_login("r.io", "")
         async with asyncio.timeout(DEADLINE_S):
@@ -85,13 +85,13 @@ def test_interrupted_transfer_resumes_at_offset(tmp_path: Path) -> None:
 
 def test_concurrent_readers_share_one_transfer(tmp_path: Path) -> None:
     async def test(transfers: Transfers, node: Node) -> None:
-        node.may_go_on.clear()
+        node.may_continue.clear()
         reader = transfers.read(node.scope, node.read, BLOB, 0)
         first = await anext(reader)
         assert first == DATA[: len(first)]
         assert 0 < len(first) < len(DATA), "data must be forwarded before the transfer completes"
         readers = [asyncio.create_task(content(transfers, node, at)) for at in (0, 7000)]
-        node.may_go_on.set()
+        node.may_continue.set()
         assert first + b"".join([data async for data in reader]) == DATA
         assert [await task for task in readers] == [DATA, DATA[7000:]]
         assert node.offsets == [0]
@@ -103,11 +103,11 @@ def test_transfer_fails_without_progress_and_resumes_later(tmp_path: Path) -> No
     async def test(transfers: Transfers, node: Node) -> None:
         with pytest.raises(Retryable, match="cannot download"):
             await transfers.fetch(node.scope, node.read, BLOB)
-        assert node.offsets == [0, *[2000] * ATTEMPTS]
+        assert node.offsets == [0, *[2000] * MAX_ATTEMPTS]
         await transfers.fetch(node.scope, node.read, BLOB)
         assert node.offsets[-1] == 2000
 
-    run(tmp_path, lambda: Node(2000, *[0] * ATTEMPTS), test)
+    run(tmp_path, lambda: Node(2000, *[0] * MAX_ATTEMPTS), test)
 
 
 def test_permission_denied_counts_as_failed_attempt(tmp_path: Path) -> None:

@@ -5,7 +5,12 @@ from __future__ import annotations
 import asyncio
 
 from skep.domain.base import ClusterId, NodeId
-from skep.domain.messages.session import ImageRequest, ImageResponse, LeaderMessage, RegistryLogin
+from skep.domain.messages.session import (
+    ImageRequest,
+    ImageResponse,
+    LeaderMessage,
+    RegistryCredentials,
+)
 from skep.errors import Rejected, Retryable
 from skep.runtime.env import Env
 from skep.worker.requests.exec import ExecRunner
@@ -13,13 +18,13 @@ from skep.worker.requests.leader_requests import LeaderRequests
 from skep.worker.requests.logs import LogPublisher
 from tests.support.simulated import in_simulation
 
-LOGIN = RegistryLogin(server="docker.io", username="keeper", password="honey")
+LOGIN = RegistryCredentials(server="docker.io", username="keeper", password="honey")
 
 
 class Resolver:
     """A fake resolver that resolves web:1 for any credentials and hangs for "slow"."""
 
-    async def resolve(self, image: str, login: RegistryLogin | None) -> str:
+    async def resolve(self, image: str, login: RegistryCredentials | None) -> str:
         if image == "slow":
             await asyncio.Event().wait()
         if login is None:
@@ -29,7 +34,7 @@ class Resolver:
         return "sha256:a"
 
 
-def question(image: str, login: RegistryLogin | None = LOGIN) -> ImageRequest:
+def image_request(image: str, login: RegistryCredentials | None = LOGIN) -> ImageRequest:
     return ImageRequest(request_id=f"of {image}", image=image, login=login)
 
 
@@ -43,14 +48,14 @@ def test_each_request_gets_digest_or_error() -> None:
         responses: list[ImageResponse] = []
         served = requests(Resolver())
         for message in (
-            question("slow"),
-            question("web:1"),
-            question("web:2"),
-            question("x", None),
+            image_request("slow"),
+            image_request("web:1"),
+            image_request("web:2"),
+            image_request("x", None),
         ):
-            assert served.begin("m1", LeaderMessage(image=message), responses.append)
-        no_engine = LeaderMessage(image=question("web:3"))
-        assert requests(None).begin("m1", no_engine, responses.append)
+            assert served.dispatch("m1", LeaderMessage(image=message), responses.append)
+        no_engine = LeaderMessage(image=image_request("web:3"))
+        assert requests(None).dispatch("m1", no_engine, responses.append)
         await env.clock.sleep(1.0)
         assert {message.request_id: (message.digest, message.error) for message in responses} == {
             "of web:1": ("sha256:a", ""),

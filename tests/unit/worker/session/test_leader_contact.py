@@ -21,14 +21,14 @@ def test_silence_is_measured_from_when_acknowledged_heartbeat_was_sent() -> None
     async def body(env: Env) -> None:
         contact = LeaderContact(env)
         assert contact.silent_s() == math.inf
-        contact.sent(1)
+        contact.record_sent(1)
         await asyncio.sleep(3.0)
-        contact.sent(2)
-        contact.answered(1)
+        contact.record_sent(2)
+        contact.record_ack(1)
         assert contact.silent_s() == about(3.0)
-        contact.answered(7)
+        contact.record_ack(7)
         assert contact.silent_s() == about(3.0)
-        contact.answered(2)
+        contact.record_ack(2)
         assert contact.silent_s() == about(0.0)
 
     in_simulation(body, range(1))
@@ -38,12 +38,12 @@ def test_last_contact_survives_agent_restart_but_not_reboot() -> None:
     async def scenario(world: World) -> None:
         node = world.node("node")
         before = LeaderContact(node.boot())
-        before.sent(1)
-        before.answered(1)
-        before.keep()
+        before.record_sent(1)
+        before.record_ack(1)
+        before.start_persisting()
         await asyncio.sleep(2.0)
-        before.sent(2)
-        before.answered(2)
+        before.record_sent(2)
+        before.record_ack(2)
         node.crash()
         await asyncio.sleep(5.0)
         env = node.boot()
@@ -59,10 +59,10 @@ def test_last_contact_survives_agent_restart_but_not_reboot() -> None:
 def test_contact_file_stays_small() -> None:
     async def body(env: Env) -> None:
         contact = LeaderContact(env)
-        contact.keep()
+        contact.start_persisting()
         for number in range(FILE_LIMIT_BYTES // 8):
-            contact.sent(number)
-            contact.answered(number)
+            contact.record_sent(number)
+            contact.record_ack(number)
         assert len(env.disk.read(PATH) or b"") <= FILE_LIMIT_BYTES + 20
         assert LeaderContact(env).silent_s() == about(0.0)
 

@@ -7,10 +7,15 @@ import dataclasses
 
 from skep.errors import CallError, Code
 from skep.runtime.env import Channel, Env, Listener, Service, Stream
-from skep.worker.session.standby import DEADLINE_S, FIRST_AFTER_S, REFRESH_S, StandbyConnections
+from skep.worker.session.standby import (
+    DEADLINE_S,
+    INITIAL_DELAY_RANGE_S,
+    REFRESH_S,
+    StandbyConnections,
+)
 from tests.support.simulated import in_simulation
 
-READY_S = FIRST_AFTER_S[1] + 3 * DEADLINE_S
+READY_S = INITIAL_DELAY_RANGE_S[1] + 3 * DEADLINE_S
 
 
 class Connection:
@@ -20,14 +25,14 @@ class Connection:
 
     def __init__(self, peer: str) -> None:
         self.peer = peer
-        self.asked = 0
+        self.opened_streams = 0
         self.is_closed = False
 
     async def call(self, method: str, request: bytes, *, deadline_s: float) -> bytes:
         raise NotImplementedError
 
     async def open(self, method: str, *, deadline_s: float) -> Stream:
-        self.asked += 1
+        self.opened_streams += 1
         if self.peer == "down":
             raise CallError(Code.UNAVAILABLE, "refused")
         return Connection(self.peer)
@@ -54,11 +59,11 @@ class Connections(list[Connection]):
         self.append(Connection(address))
         return self[-1]
 
-    def open_ones(self) -> list[str]:
+    def open_peers(self) -> list[str]:
         return [connection.peer for connection in self if not connection.is_closed]
 
 
-def standing_by(env: Env) -> tuple[StandbyConnections, Connections]:
+def make_standby(env: Env) -> tuple[StandbyConnections, Connections]:
     connections = Connections()
     return StandbyConnections(
         dataclasses.replace(env, transport=connections), "Session"
@@ -67,15 +72,15 @@ def standing_by(env: Env) -> tuple[StandbyConnections, Connections]:
 
 def test_only_responsive_connections_are_kept_and_refreshed() -> None:
     async def body(env: Env) -> None:
-        standby, connections = standing_by(env)
-        standby.keep(("follows", "down", "hangs"))
-        await asyncio.sleep(FIRST_AFTER_S[0] - 1.0)
+        standby, connections = make_standby(env)
+        standby.maintain(("follows", "down", "hangs"))
+        await asyncio.sleep(INITIAL_DELAY_RANGE_S[0] - 1.0)
         assert not connections, "the leader is still registering other workers"
         await asyncio.sleep(READY_S + REFRESH_S)
         standby.pause()
         await asyncio.sleep(1.0)
-        assert connections.open_ones() == ["follows"]
-        assert connections[0].asked > 1
+        assert connections.open_peers() == ["follows"]
+        assert connections[0].opened_streams > 1
         assert standby.take("follows") is connections[0]
         assert standby.take("follows") is not connections[0]
 
@@ -84,14 +89,14 @@ def test_only_responsive_connections_are_kept_and_refreshed() -> None:
 
 def test_connections_are_closed_when_no_longer_needed() -> None:
     async def body(env: Env) -> None:
-        standby, connections = standing_by(env)
-        standby.keep(("m1", "m2"))
+        standby, connections = make_standby(env)
+        standby.maintain(("m1", "m2"))
         await asyncio.sleep(READY_S)
-        standby.keep(("m2", "m3"))
+        standby.maintain(("m2", "m3"))
         await asyncio.sleep(READY_S)
-        assert connections.open_ones() == ["m2", "m3"]
+        assert connections.open_peers() == ["m2", "m3"]
         await standby.close()
         await asyncio.sleep(REFRESH_S)
-        assert connections.open_ones() == []
+        assert connections.open_peers() == []
 
     in_simulation(body)

@@ -7,23 +7,23 @@ import pytest
 from skep.domain.base import NodeId
 from skep.domain.rows.pool import Brick, StorageDirective
 from skep.worker.storage.core.gluster import (
-    SeenVolume,
-    accused,
-    connected,
-    copy_port,
-    gateway_rules,
+    VolumeInfo,
+    accuse,
+    brick_port,
+    connected_peers,
+    failure_reason,
+    firewall_rules,
+    foreign_volumes,
     have_same_clients,
     is_at,
     is_behind,
     next_command,
-    own_volumes,
     read_peers,
     read_volume,
-    why,
     why_not_replace,
 )
 
-FOLDER = "/store"
+BRICK_DIRECTORY = "/store"
 VOLUME_INFO = """<?xml version="1.0"?><cliOutput><volInfo><volumes><volume><name>skep</name>
 <status>1</status><bricks><brick uuid="u">a:/store<name>a:/store</name><isArbiter>0</isArbiter>
 </brick></bricks><options><option><name>client.ssl</name><value>on</value></option></options>
@@ -34,7 +34,7 @@ def bricks(*addresses: str) -> tuple[Brick, ...]:
     return tuple(Brick(node_id=NodeId(f"id-{address}"), address=address) for address in addresses)
 
 
-def wanted(*addresses: str) -> StorageDirective:
+def directive_for(*addresses: str) -> StorageDirective:
     return StorageDirective(
         bricks=bricks(*addresses),
         serial=1,
@@ -44,18 +44,18 @@ def wanted(*addresses: str) -> StorageDirective:
     )
 
 
-class Machine:
+class FakeGluster:
     """A minimal model of Gluster's state."""
 
     def __init__(self) -> None:
-        self.volume: SeenVolume | None = None
+        self.volume: VolumeInfo | None = None
         self.peers: set[str] = set()
         self.is_growing = False
 
-    def bring_about(self, directive: StorageDirective) -> list[str]:
+    def reconcile(self, directive: StorageDirective) -> list[str]:
         commands = []
         while command := next_command(
-            directive, FOLDER, self.volume, self.peers, is_growing=self.is_growing
+            directive, BRICK_DIRECTORY, self.volume, self.peers, is_growing=self.is_growing
         ):
             self.execute(command)
             # Omit the long list of options.
@@ -69,7 +69,7 @@ class Machine:
             case ("peer", "detach", address, "force"):
                 self.peers.discard(address)
             case ("volume", "create", "skep", *arguments):
-                self.volume = SeenVolume(tuple(m for m in arguments if ":" in m), False, {})
+                self.volume = VolumeInfo(tuple(m for m in arguments if ":" in m), False, {})
             case ("volume", "set", "skep", *settings) if self.volume:
                 options = dict(zip(settings[::2], settings[1::2], strict=True))
                 self.volume = self.volume._replace(options={**self.volume.options, **options})
@@ -89,24 +89,24 @@ class Machine:
 
 
 def test_volume_grows_from_one_brick_to_three_and_replaces_one() -> None:
-    machine = Machine()
-    assert machine.bring_about(wanted("a")) == [
+    machine = FakeGluster()
+    assert machine.reconcile(directive_for("a")) == [
         *("volume create skep a:/store force", "volume set", "volume start skep")
     ]
     # Add both bricks at once, because two replicas alone are prone to split-brain.
-    assert machine.bring_about(wanted("a", "b", "c")) == [
+    assert machine.reconcile(directive_for("a", "b", "c")) == [
         *("volume set", "peer probe b", "peer probe c"),
         "volume add-brick skep replica 3 arbiter 1 b:/store c:/store force",
     ]
     # Until the new bricks are complete, nodes read from the first one.
-    assert machine.bring_about(wanted("a", "b", "c")) == []
+    assert machine.reconcile(directive_for("a", "b", "c")) == []
     machine.is_growing = False
-    assert machine.bring_about(wanted("a", "b", "c")) == ["volume set"]
-    assert machine.bring_about(wanted("a", "d", "c")) == [
+    assert machine.reconcile(directive_for("a", "b", "c")) == ["volume set"]
+    assert machine.reconcile(directive_for("a", "d", "c")) == [
         *("peer probe d", "volume replace-brick skep b:/store d:/store commit force"),
         "peer detach b force",
     ]
-    assert machine.bring_about(wanted("a", "d", "c")) == []
+    assert machine.reconcile(directive_for("a", "d", "c")) == []
 
 
 def test_new_bricks_are_complete_once_all_clients_write_to_them() -> None:
@@ -128,15 +128,15 @@ def test_new_bricks_are_complete_once_all_clients_write_to_them() -> None:
 
 
 def test_pending_counters_are_incremented() -> None:
-    assert accused(b"", is_folder=False) == bytes((0, 0, 0, 1, 0, 0, 0, 1, 0, 0, 0, 0))
+    assert accuse(b"", is_directory=False) == bytes((0, 0, 0, 1, 0, 0, 0, 1, 0, 0, 0, 0))
     # After a heal, Gluster subtracts the count that it had read.
-    assert accused(bytes(11) + b"\x02", is_folder=True) == bytes((*[0] * 7, 1, 0, 0, 0, 3))
+    assert accuse(bytes(11) + b"\x02", is_directory=True) == bytes((*[0] * 7, 1, 0, 0, 0, 3))
 
 
 def test_volume_is_encrypted_and_restricted_to_members_before_start() -> None:
-    machine = Machine()
-    machine.execute(next_command(wanted("a"), FOLDER, None, ()))
-    command = next_command(wanted("a"), FOLDER, machine.volume, ())
+    machine = FakeGluster()
+    machine.execute(next_command(directive_for("a"), BRICK_DIRECTORY, None, ()))
+    command = next_command(directive_for("a"), BRICK_DIRECTORY, machine.volume, ())
     command_line = " ".join(command)
     assert "server.ssl on" in command_line
     # Otherwise, other nodes would wait for the locks held by a lost node.
@@ -145,16 +145,18 @@ def test_volume_is_encrypted_and_restricted_to_members_before_start() -> None:
 
 
 def test_cli_output_is_parsed() -> None:
-    assert read_volume(VOLUME_INFO) == SeenVolume(("a:/store",), True, {"client.ssl": "on"})
+    assert read_volume(VOLUME_INFO) == VolumeInfo(("a:/store",), True, {"client.ssl": "on"})
     assert read_volume("<cliOutput><opRet>-1</opRet></cliOutput>") is None
     assert read_peers("<a><hostnames><hostname>b</hostname></hostnames></a>") == {"b"}
     peers = "<p><peer><hostname>{}</hostname><connected>{}</connected></peer></p>"
-    assert connected(peers.format("b", 1)) == ("b",)
-    assert connected(peers.format("b", 0)) == ()
+    assert connected_peers(peers.format("b", 1)) == ("b",)
+    assert connected_peers(peers.format("b", 0)) == ()
     assert is_behind(bytes(11) + b"\x01")
     assert not is_behind(bytes(12))
-    assert own_volumes(["skep", "mine"]) == ("mine",)
-    assert why("peer probe: failed: Probe returned\n with 107") == "Probe returned with 107"
+    assert foreign_volumes(["skep", "mine"]) == ("mine",)
+    assert (
+        failure_reason("peer probe: failed: Probe returned\n with 107") == "Probe returned with 107"
+    )
 
 
 @pytest.mark.parametrize(
@@ -182,15 +184,15 @@ def test_brick_is_replaced_only_if_no_other_needs_it(
 
 
 def test_only_cluster_nodes_can_reach_management_and_brick_ports() -> None:
-    port = copy_port("/usr/sbin/glusterfsd\0--process-name\0brick\0--brick-port\x0055328\0")
+    port = brick_port("/usr/sbin/glusterfsd\0--process-name\0brick\0--brick-port\x0055328\0")
     assert port == 55328
-    rules = gateway_rules(["10.0.0.2", "10.0.0.1", "fd00::1"], {port, 24007})
+    rules = firewall_rules(["10.0.0.2", "10.0.0.1", "fd00::1"], {port, 24007})
     assert "tcp dport { 24007, 55328 } ip saddr != { 10.0.0.1, 10.0.0.2 } drop" in rules
     assert "tcp dport { 24007, 55328 } ip6 saddr != { fd00::1 } drop" in rules
-    assert "meta nfproto ipv6 tcp dport { 24007 } drop" in gateway_rules(["10.0.0.1"], {24007})
+    assert "meta nfproto ipv6 tcp dport { 24007 } drop" in firewall_rules(["10.0.0.1"], {24007})
 
 
 @pytest.mark.parametrize("count", [1, 3])
 def test_new_volume_is_created_with_all_bricks(count: int) -> None:
-    command = next_command(wanted(*"abc"[:count]), FOLDER, None, {"b", "c"})
+    command = next_command(directive_for(*"abc"[:count]), BRICK_DIRECTORY, None, {"b", "c"})
     assert ("arbiter" in command) is (count == 3)

@@ -12,7 +12,7 @@ from skep.domain.base import NodeId
 from skep.domain.rows.pool import Brick, StorageDirective
 from skep.errors import Retryable
 from skep.worker.storage.adapters import brick, gluster
-from skep.worker.storage.core.gluster import ACCUSATION, SeenVolume, is_behind, next_command
+from skep.worker.storage.core.gluster import ACCUSATION, VolumeInfo, is_behind, next_command
 
 pytestmark = pytest.mark.skipif(
     os.geteuid() != 0, reason="only root can write trusted extended attributes"
@@ -42,17 +42,17 @@ def test_changed_files_are_marked_for_heal_once_all_clients_use_all_bricks(
 
     monkeypatch.setattr(storage, "_gluster", lambda *_: f"<a>{CLIENTS}</a>")
     with pytest.raises(Retryable, match="not all nodes"):
-        storage._complete(growing)
+        storage._finish_growing(growing)
     assert not list(index.iterdir())
 
     monkeypatch.setattr(storage, "_gluster", lambda *_: f"<a>{CLIENTS * 3}</a>")
-    storage._complete(growing)
+    storage._finish_growing(growing)
     assert {UUID(path.name) for path in index.iterdir()} == set(gfids.values())
     assert all(is_behind(os.getxattr(written, ACCUSATION.format(place))) for place in (1, 2))
     assert not growing.exists()
 
 
-def make_copy(directory: Path) -> Path:
+def make_brick(directory: Path) -> Path:
     """Create a brick with the volumes directory and return its root."""
     files = directory / "files"
     for name in ("volumes", ".glusterfs/indices/xattrop", ".glusterfs/00/00"):
@@ -81,13 +81,13 @@ def make_copy(directory: Path) -> Path:
 def test_only_surviving_bricks_accuse_and_only_new_bricks_are_accused(
     tmp_path: Path, steps: str, behind: tuple[int, ...]
 ) -> None:
-    make_copy(tmp_path)
+    make_brick(tmp_path)
     accused = []
     for step in steps.split():
         node_ids = list(step.lower())
         # The second call simulates an agent restart.
         for _ in range(2):
-            accused += brick.accuse_new_copies(
+            accused += brick.accuse_new_replicas(
                 tmp_path,
                 tmp_path / "copies",
                 node_ids,
@@ -100,7 +100,7 @@ def test_only_surviving_bricks_accuse_and_only_new_bricks_are_accused(
 def test_heal_progress_during_check_is_detected(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    os.setxattr(make_copy(tmp_path), ACCUSATION.format(1), b"\1")
+    os.setxattr(make_brick(tmp_path), ACCUSATION.format(1), b"\1")
     listings = iter([[str(uuid4())], [str(UUID(int=1))]])
     monkeypatch.setattr(os, "listdir", lambda _: next(listings))
     assert brick.find_behind(tmp_path, (1, 2)) == (1,)
@@ -109,7 +109,7 @@ def test_heal_progress_during_check_is_detected(
 def test_granular_healing_is_turned_off() -> None:
     bricks = tuple(Brick(node_id=NodeId(name), address=name) for name in "abc")
     directive = StorageDirective(bricks=bricks, serial=1, applied=1, coordinator_id=NodeId("a"))
-    volume = SeenVolume(("a:/f", "b:/f", "c:/f"), is_started=True, options={})
+    volume = VolumeInfo(("a:/f", "b:/f", "c:/f"), is_started=True, options={})
     settings = next_command(directive, "/f", volume, "bc")[3:]
     options = dict(zip(settings[::2], settings[1::2], strict=True))
     disable = ("volume", "heal", "skep", "granular-entry-heal", "disable")

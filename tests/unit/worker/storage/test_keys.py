@@ -17,18 +17,18 @@ from skep.errors import Rejected
 from skep.identity import authority, certificates
 from skep.identity.adapters.credentials import write_identity
 from skep.runtime.env import RandomIds
-from skep.worker.storage.adapters.keys import OwnKeys, write_keys
+from skep.worker.storage.adapters.keys import GlusterKeys, write_keys
 
 CLUSTER = ClusterId("c1")
 
 
-def context(side: ssl._SSLMethod, trusted: Path, own: Path) -> ssl.SSLContext:
+def context(side: ssl._SSLMethod, trusted: Path, key_directory: Path) -> ssl.SSLContext:
     """Return a context like GlusterFS's: mutual TLS without hostname verification."""
     ssl_context = ssl.SSLContext(side)
     ssl_context.check_hostname = False
     ssl_context.verify_mode = ssl.CERT_REQUIRED
     ssl_context.load_verify_locations(trusted / "glusterfs.ca")
-    ssl_context.load_cert_chain(own / "glusterfs.pem", own / "glusterfs.key")
+    ssl_context.load_cert_chain(key_directory / "glusterfs.pem", key_directory / "glusterfs.key")
     return ssl_context
 
 
@@ -50,7 +50,7 @@ def connect(client: Path, server: Path) -> None:
 
 def test_nodes_trust_each_other_during_root_rotation(tmp_path: Path) -> None:
     ids, now_ns = RandomIds(Random("keys")), time.time_ns()
-    first = authority.found(CLUSTER, now_ns, ids)
+    first = authority.create_authority(CLUSTER, now_ns, ids)
     second = authority.with_new_root(first, now_ns, ids)
     old, new = tmp_path / "n1", tmp_path / "n2"
     for directory, issuer in ((old, first), (new, second)):
@@ -65,19 +65,19 @@ def test_nodes_trust_each_other_during_root_rotation(tmp_path: Path) -> None:
 
 def test_confined_glusterfs_key_is_not_a_node_identity(tmp_path: Path) -> None:
     ids, now_ns = RandomIds(Random("keys")), time.time_ns()
-    first = authority.found(CLUSTER, now_ns, ids)
+    first = authority.create_authority(CLUSTER, now_ns, ids)
     identity, key_directory, key = tmp_path / "identity", tmp_path / "keys", certificates.new_key()
     subject = Identity(cluster_id=CLUSTER, role=Role.WORKER, name="n1")
     issued = authority.issue(first, certificates.public_key(key), subject, now_ns)
     write_identity(identity, issued, key)
     write_keys(identity, tmp_path)
-    keys = OwnKeys(identity, key_directory, os.getuid())
+    keys = GlusterKeys(identity, key_directory, os.getuid())
     # A 0.2.0 manager responds without a storage certificate.
     keys.accept(issued)
-    assert keys.are_nodes
+    assert keys.uses_node_key
     assert not keys.key_to_certify()
 
-    keys = OwnKeys(identity, key_directory, os.getuid())
+    keys = GlusterKeys(identity, key_directory, os.getuid())
     for issuer in (first, authority.with_new_root(first, now_ns, ids)):
         issued = authority.issue(issuer, certificates.public_key(key), subject, now_ns)
         write_identity(identity, issued)

@@ -11,7 +11,7 @@ from skep.domain.rows.pool import StorageDirective
 from skep.errors import Retryable
 from skep.worker.storage.adapters import gluster
 
-WANTED = StorageDirective(bricks=(), serial=1, applied=0)
+DIRECTIVE = StorageDirective(bricks=(), serial=1, applied=0)
 
 
 @pytest.fixture
@@ -38,7 +38,7 @@ def storage(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> gluster.Gluster:
 def test_keys_are_written_for_each_release_and_removed_on_leave(
     storage: gluster.Gluster, tmp_path: Path
 ) -> None:
-    storage.keep(WANTED)
+    storage.reconcile(DIRECTIVE)
     assert [path.parent.name for path in sorted(tmp_path.glob("keys-*/glusterfs.key"))] == [
         "keys-12",
         "keys-13",
@@ -55,7 +55,7 @@ def test_gluster_with_unmanaged_volumes_is_not_modified(
     (tmp_path / "state/vols/theirs").mkdir(parents=True)
     (tmp_path / "keys-12/glusterfs.key").write_text("theirs")
     with pytest.raises(Retryable, match="volumes that Skep does not manage: theirs"):
-        storage.keep(WANTED)
+        storage.reconcile(DIRECTIVE)
     storage.leave()
     assert [path.read_text() for path in tmp_path.glob("keys-*/*")] == ["theirs"]
     assert not (tmp_path / "state/secure-access").exists()

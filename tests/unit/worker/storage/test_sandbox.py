@@ -17,7 +17,7 @@ from skep.worker.storage.adapters.confined import (
     CLIENT,
     CLIENT_UID,
     DAEMON,
-    Confined,
+    ConfinedGluster,
     _wrap,
     move_state,
 )
@@ -110,7 +110,7 @@ class Child:
 
 
 def test_a_daemon_that_cannot_start_is_not_restarted(tmp_path: Path) -> None:
-    confined = Confined(tmp_path, Child)
+    confined = ConfinedGluster(tmp_path, Child)
     confined.keys.mkdir()
     confined.start_daemon("/bin/false")
     assert confined._children[DAEMON].reap() == 1
@@ -123,7 +123,7 @@ def test_reason_is_reported_when_sandbox_is_unavailable(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     restricted = ("setpriv", "--bounding-set=-sys_admin", "--inh-caps=-sys_admin")
-    confined = Confined(tmp_path, lambda argv, streams: Child((*restricted, *argv), streams))
+    confined = ConfinedGluster(tmp_path, lambda argv, streams: Child((*restricted, *argv), streams))
     failure = confined.describe_failure(CLIENT)
     assert "unshare: Operation not permitted" in failure
     assert '"confine_storage": false' in failure

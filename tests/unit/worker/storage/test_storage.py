@@ -184,7 +184,7 @@ def test_drivers_are_loaded_from_entry_points(
 
     monkeypatch.setattr(importlib.metadata, "entry_points", installed)
     assert storage.source(volume(driver="tape")).device == "/tape/data"
-    assert not storage.is_engines(volume(driver="tape"))
-    assert storage.is_engines(volume(driver="rexray"))
+    assert not storage.is_engine_managed(volume(driver="tape"))
+    assert storage.is_engine_managed(volume(driver="rexray"))
     with pytest.raises(Rejected, match="storage driver 'rexray' not found"):
         storage.source(volume(driver="rexray"))

@@ -19,7 +19,7 @@ from skep.domain.base import Pairs
 from skep.domain.download_limits import RESPONSE_LIMIT_BYTES, check_size, read_limited
 from skep.errors import Retryable
 from skep.runtime.env import Env
-from skep.worker.engine.docker.core.capabilities import Traits, traits_of
+from skep.worker.engine.docker.core.capabilities import EngineCapabilities, detect_capabilities
 from skep.worker.engine.docker.core.errors import (
     CONFLICT,
     NOT_FOUND,
@@ -36,19 +36,19 @@ T = TypeVar("T")
 DEFAULT_URL = "unix:///var/run/docker.sock"
 # Reads take milliseconds. Starting a container on a busy disk takes seconds, and it is better to
 # let it finish than to retry it.
-LOOK_DEADLINE_S = 10.0
-WORK_DEADLINE_S = 120.0
+READ_DEADLINE_S = 10.0
+WRITE_DEADLINE_S = 120.0
 # Podman runs half a dozen subprocesses to report its version, which is slow on a busy machine.
 VERSION_DEADLINE_S = 30.0
 # Maximum pause within a response, to allow for a struggling disk.
-ANSWER_SILENCE_S = 30.0
+RESPONSE_IDLE_TIMEOUT_S = 30.0
 # A normal event contains only a few labels.
 EVENT_LIMIT_BYTES = 4 * 1024 * 1024
 READ_BYTES = 64 * 1024
 _VERSION = ApiPath("version", is_versioned=False)
 
 
-class Api:
+class DockerApi:
     """A client for the engine at `url` ("unix:///var/run/docker.sock" or "tcp://host:port").
 
     Create, use and close it on a single event loop. Methods raise ApiError if the engine rejects a
@@ -61,7 +61,7 @@ class Api:
         self.url = url
         self._docker: aiodocker.Docker | None = None
         self._version: dict[str, Any] | None = None
-        self._traits = Traits()
+        self._capabilities = EngineCapabilities()
 
     @property
     def _client(self) -> aiodocker.Docker:
@@ -78,13 +78,13 @@ class Api:
         """Return aiodocker's handle for an exec. Wrap calls to it in `call` to translate errors."""
         return self._client.containers.exec(_render(ApiPath(exec_id)))
 
-    async def traits(self) -> Traits:
+    async def get_capabilities(self) -> EngineCapabilities:
         """Return the engine's capabilities. Raises Retryable if the engine is unavailable.
 
         A new object is returned whenever the engine may have been replaced.
         """
         await self.version()
-        return self._traits
+        return self._capabilities
 
     async def version(self) -> dict[str, Any]:
         """Return the engine's version. Raises Retryable if the engine is unavailable.
@@ -97,32 +97,32 @@ class Api:
             except ApiError as error:
                 raise Retryable(f"failed to get the Docker engine version: {error}") from error
             self._version = version = json.loads(data)
-            self._traits = traits_of(version)
+            self._capabilities = detect_capabilities(version)
             self._client.api_version = f"v{version['ApiVersion']}"
         return self._version
 
     # --------------------------------------------------------------------------- requests
 
-    async def ask(self, call: Awaitable[T], deadline_s: float | None = None) -> T:
+    async def call(self, awaitable: Awaitable[T], deadline_s: float | None = None) -> T:
         """Await an aiodocker call with a deadline, which defaults to `READ_DEADLINE_S`."""
-        deadline_s = LOOK_DEADLINE_S if deadline_s is None else deadline_s
-        with self.errors():
-            return await self._env.clock.within(deadline_s, call)
+        deadline_s = READ_DEADLINE_S if deadline_s is None else deadline_s
+        with self.translate_errors():
+            return await self._env.clock.within(deadline_s, awaitable)
 
     @contextlib.asynccontextmanager
     async def stream(
         self, path: ApiPath, /, method: str = "GET", **options: Any
     ) -> AsyncIterator[aiohttp.ClientResponse]:
         """Send a request and yield its streaming response. Takes the same options as `open`."""
-        response = await self.begin(path, method, **options)
+        response = await self.open(path, method, **options)
         try:
-            with self.errors():
+            with self.translate_errors():
                 yield response
         finally:
             response.close()
 
     @contextlib.contextmanager
-    def errors(self) -> Iterator[None]:
+    def translate_errors(self) -> Iterator[None]:
         """Convert client errors to ApiError or Retryable."""
         try:
             yield
@@ -139,7 +139,7 @@ class Api:
         except (aiohttp.ClientError, OSError) as error:
             raise unreachable(self.url, str(error) or type(error).__name__) from error
 
-    async def begin(
+    async def open(
         self,
         path: ApiPath,
         /,
@@ -147,7 +147,7 @@ class Api:
         *,
         headers: Pairs = (),
         body: Mapping[str, Any] | AsyncIterator[bytes] | None = None,
-        silence_s: float | None = ANSWER_SILENCE_S,
+        silence_s: float | None = RESPONSE_IDLE_TIMEOUT_S,
         **params: Any,
     ) -> aiohttp.ClientResponse:
         """Send a request and return the open response.
@@ -155,7 +155,7 @@ class Api:
         The caller must read the response inside `translate_errors` and then close it. A read fails
         if no data arrives for `silence_s` seconds.
         """
-        with self.errors():
+        with self.translate_errors():
             return await self._client._do_query(
                 _render(path),
                 method,
@@ -184,7 +184,7 @@ class Api:
             async with self.stream(path, method, silence_s=None, **options) as response:
                 return await response.read()
 
-        return await self.ask(read(), deadline_s)
+        return await self.call(read(), deadline_s)
 
     async def read_limited(
         self, path: ApiPath, what: str, limit_bytes: int, **options: Any
@@ -201,7 +201,7 @@ class Api:
             async with self.stream(path, silence_s=None, **options) as response:
                 return await read_limited(what, response.content.iter_any(), limit_bytes)
 
-        return await self.ask(read(), ANSWER_SILENCE_S)
+        return await self.call(read(), RESPONSE_IDLE_TIMEOUT_S)
 
     async def read_lines(self, response: aiohttp.ClientResponse) -> AsyncIterator[bytes]:
         """Yield a response's lines. Raises LimitExceeded if one exceeds `RESPONSE_LIMIT_BYTES`."""
@@ -221,16 +221,16 @@ class Api:
         self, path: ApiPath, body: Mapping[str, Any] | None = None, **params: Any
     ) -> Any:
         """Send a POST request and return the decoded JSON response, or None if it is empty."""
-        data = await self.read(path, "POST", deadline_s=WORK_DEADLINE_S, body=body, **params)
+        data = await self.read(path, "POST", deadline_s=WRITE_DEADLINE_S, body=body, **params)
         return json.loads(data) if data.strip() else None
 
     async def delete(self, path: ApiPath, **params: Any) -> None:
         """Send a DELETE request."""
-        await self.read(path, "DELETE", deadline_s=WORK_DEADLINE_S, **params)
+        await self.read(path, "DELETE", deadline_s=WRITE_DEADLINE_S, **params)
 
     async def info(self) -> dict[str, Any]:
         """Return the engine's system information (GET /info)."""
-        deadline_s = VERSION_DEADLINE_S if (await self.traits()).tells_slowly else None
+        deadline_s = VERSION_DEADLINE_S if (await self.get_capabilities()).has_slow_info else None
         info: dict[str, Any] = json.loads(await self.read(ApiPath("info"), deadline_s=deadline_s))
         return info
 
@@ -260,7 +260,7 @@ class Api:
 
     async def start(self, container: str) -> None:
         """Start a container if it is not already running."""
-        with _ignored(NOT_MODIFIED):
+        with _ignore_statuses(NOT_MODIFIED):
             await self.post(ApiPath("containers", container, "start"))
 
     async def kill(self, container: str, signal: str) -> None:
@@ -268,29 +268,29 @@ class Api:
         try:
             await self.post(ApiPath("containers", container, "kill"), signal=signal)
         except ApiError as error:
-            if await self._has_missed_end(container):
+            if await self._has_missed_exit(container):
                 # Stopping the container makes the engine notice the exit. It then returns an error.
                 with contextlib.suppress(ApiError):
                     await self.post(ApiPath("containers", container, "stop"), t=0)
             elif error.status not in (NOT_FOUND, CONFLICT):
                 raise
 
-    async def _has_missed_end(self, container: str) -> bool:
-        if not (await self.traits()).misses_ends:
+    async def _has_missed_exit(self, container: str) -> bool:
+        if not (await self.get_capabilities()).misses_exits:
             return False
         details = await self.inspect(container)
         return (
             details is not None
             and is_live(details["State"])
-            and not _is_process_of(details["Id"], details["State"]["Pid"])
+            and not _is_container_process(details["Id"], details["State"]["Pid"])
         )
 
     async def remove(self, container: str, *, keep_volumes: bool = False) -> None:
         """Force-remove a container and, unless `keep_volumes` is set, its anonymous volumes."""
-        if (await self.traits()).stops_at_removal:
+        if (await self.get_capabilities()).stops_before_removal:
             await self.kill(container, "9")
         # Another client may be removing it concurrently.
-        with _ignored(NOT_FOUND, CONFLICT):
+        with _ignore_statuses(NOT_FOUND, CONFLICT):
             await self.delete(ApiPath("containers", container), force=1, v=int(not keep_volumes))
 
     # ------------------------------------------------------------------------------ events
@@ -303,16 +303,18 @@ class Api:
         await self.version()
         # The response starts immediately but may then be idle. Errors raised by the consumer must
         # not be translated into engine errors.
-        response = await self.ask(self.begin(ApiPath("events"), silence_s=None, filters=filters))
+        response = await self.call(self.open(ApiPath("events"), silence_s=None, filters=filters))
         try:
-            yield self._parsed(response)
+            yield self._parse_events(response)
         finally:
             response.close()
 
-    async def _parsed(self, response: aiohttp.ClientResponse) -> AsyncIterator[dict[str, Any]]:
+    async def _parse_events(
+        self, response: aiohttp.ClientResponse
+    ) -> AsyncIterator[dict[str, Any]]:
         pending = b""
         while True:
-            with self.errors():
+            with self.translate_errors():
                 chunk = await response.content.read(READ_BYTES)
             if not chunk:
                 raise unreachable(self.url, "the event stream was closed")
@@ -339,7 +341,7 @@ def _render(path: ApiPath) -> str:
 
 
 @contextlib.contextmanager
-def _ignored(*statuses: int) -> Iterator[None]:
+def _ignore_statuses(*statuses: int) -> Iterator[None]:
     """Suppress API errors with the given statuses, which mean that there was nothing to do."""
     try:
         yield
@@ -348,7 +350,7 @@ def _ignored(*statuses: int) -> Iterator[None]:
             raise
 
 
-def _is_process_of(container_id: str, pid: int) -> bool:
+def _is_container_process(container_id: str, pid: int) -> bool:
     """Return whether a process is alive and belongs to the container, since PIDs are reused."""
     process = Path(f"/proc/{pid}")
     try:

@@ -11,14 +11,14 @@ from typing import NamedTuple
 
 from skep.domain.messages.execution import TaskUsage
 from skep.worker.engine.adapters import kernelfiles
-from skep.worker.engine.docker.core.stats import files_of, read_mounts, usage_of
+from skep.worker.engine.docker.core.stats import find_usage_files, parse_usage, read_mounts
 
 ROOT = Path("/sys/fs/cgroup")
 PROCESSES = Path("/proc")
 # Podman runs its conmon processes in this cgroup, under the containers' parent cgroup.
-HOLDERS = "conmon"
+CONMON_CGROUP = "conmon"
 # Number of containers to cache, which is more than a node ever runs.
-CONTAINERS_KEPT = 1024
+CONTAINER_CACHE_SIZE = 1024
 
 
 def kill(container_id: str) -> int:
@@ -32,7 +32,7 @@ def kill(container_id: str) -> int:
     return count
 
 
-def kill_holders(container_id: str) -> None:
+def kill_conmon(container_id: str) -> None:
     """Kill Podman's conmon processes for a removed container, ignoring errors.
 
     The conmon processes of exec sessions would otherwise linger for minutes to report exit codes.
@@ -62,10 +62,10 @@ def prune(parent: str) -> bool:
         for hierarchy in hierarchies:
             directory = hierarchy / parent.lstrip("/")
             with contextlib.suppress(OSError):
-                (directory / HOLDERS).rmdir()
+                (directory / CONMON_CGROUP).rmdir()
             with contextlib.suppress(OSError):
                 has_only_conmon |= [path.name for path in directory.iterdir() if path.is_dir()] == [
-                    HOLDERS
+                    CONMON_CGROUP
                 ]
                 while directory != hierarchy:
                     directory.rmdir()
@@ -93,34 +93,38 @@ class UsageReader:
         self._read = read
         self._mounts = read_mounts(kernelfiles.read("/proc/self/mountinfo") or "")
         self._machine_bytes = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
-        self._own_network = _network_of("self")
-        self._known: dict[int, _Paths] = {}
+        self._host_network = _get_network_namespace("self")
+        self._paths_by_pid: dict[int, _Paths] = {}
 
     def read(self, pid: int) -> TaskUsage | None:
         """Return the usage of a process's container, or None if there is no such container."""
-        cached = self._known.get(pid)
-        if cached is not None and (usage := self._usage(cached)) is not None:
+        cached = self._paths_by_pid.get(pid)
+        if cached is not None and (usage := self._read_usage(cached)) is not None:
             return usage
         # Either the PID is new, or its cgroups are gone and another container may have reused it.
-        files = files_of(kernelfiles.read(f"/proc/{pid}/cgroup") or "", self._mounts)
-        has_network = _network_of(pid) not in (self._own_network, "")
-        if len(self._known) >= CONTAINERS_KEPT:
-            self._known.clear()
-        paths = self._known[pid] = _Paths(files, f"/proc/{pid}/net/dev" if has_network else None)
-        return self._usage(paths)
+        files = find_usage_files(kernelfiles.read(f"/proc/{pid}/cgroup") or "", self._mounts)
+        has_network = _get_network_namespace(pid) not in (self._host_network, "")
+        if len(self._paths_by_pid) >= CONTAINER_CACHE_SIZE:
+            self._paths_by_pid.clear()
+        paths = self._paths_by_pid[pid] = _Paths(
+            files, f"/proc/{pid}/net/dev" if has_network else None
+        )
+        return self._read_usage(paths)
 
-    def _usage(self, of: _Paths) -> TaskUsage | None:
+    def _read_usage(self, paths: _Paths) -> TaskUsage | None:
         texts = {
-            name: text for name, path in of.files.items() if (text := self._read(path)) is not None
+            name: text
+            for name, path in paths.files.items()
+            if (text := self._read(path)) is not None
         }
         if not texts:
             return None
         # Never cache this file: holding it open would keep the namespace and its addresses alive.
-        devices = of.devices and kernelfiles.read(of.devices)
-        return usage_of(texts, self._machine_bytes, devices)
+        devices = paths.devices and kernelfiles.read(paths.devices)
+        return parse_usage(texts, self._machine_bytes, devices)
 
 
-def _network_of(process: int | str) -> str:
+def _get_network_namespace(process: int | str) -> str:
     """Return the name of a process's network namespace, or "" if the process has exited."""
     try:
         return os.readlink(f"/proc/{process}/ns/net")

@@ -17,7 +17,7 @@ import msgspec
 from skep.errors import Rejected, Retryable
 from skep.runtime import quarantine
 from skep.runtime.env import Env
-from skep.worker.engine.docker.adapters.api import ANSWER_SILENCE_S, Api
+from skep.worker.engine.docker.adapters.api import RESPONSE_IDLE_TIMEOUT_S, DockerApi
 from skep.worker.engine.docker.core.cleanup import (
     CleanupPolicy,
     ImageRecord,
@@ -26,15 +26,15 @@ from skep.worker.engine.docker.core.cleanup import (
     Plan,
     PulledImage,
     Removal,
-    orphans,
+    find_orphans,
     plan,
     read_record,
     with_pulled,
     with_used,
-    without,
+    without_images,
 )
 from skep.worker.engine.docker.core.errors import NOT_FOUND, ApiError
-from skep.worker.engine.docker.core.image import ImageFacts
+from skep.worker.engine.docker.core.image import ImageInfo
 from skep.worker.engine.docker.core.paths import ApiPath, ImageReference
 from skep.worker.engine.docker.core.records import TASK_LABEL
 from skep.worker.engine.protocol import NodeOffers
@@ -47,7 +47,7 @@ ROUND_PERIOD_S = 600.0
 
 
 @dataclass(frozen=True)
-class OwnLabel:
+class ContainerOwnership:
     """Identifies the containers that belong to this node."""
 
     label: str
@@ -69,7 +69,9 @@ class Cleaner:
     called when a pull runs out of disk space.
     """
 
-    def __init__(self, api: Api, env: Env, owner: OwnLabel, policy: CleanupPolicy) -> None:
+    def __init__(
+        self, api: DockerApi, env: Env, owner: ContainerOwnership, policy: CleanupPolicy
+    ) -> None:
         self._api = api
         self._env = env
         self._owner = owner
@@ -80,9 +82,9 @@ class Cleaner:
         # Images that are not in the record are never removed.
         self._record = quarantine.load(env.disk, RECORD_FILE, read_record) or ImageRecord()
         # Held while removing an image and while a task acquires one.
-        self._taking = asyncio.Lock()
+        self._lock = asyncio.Lock()
         self._removed: set[str] = set()
-        self._taken_at: dict[str, float] = {}
+        self._acquired_at: dict[str, float] = {}
         self._work: asyncio.Task[None] | None = None
 
     def start(self) -> None:
@@ -100,45 +102,45 @@ class Cleaner:
     async def local_ids(self) -> set[str]:
         """Return the IDs of all local images. Raises Retryable if they cannot be listed."""
         try:
-            return {image.id for image in await self._images()}
+            return {image.id for image in await self._list_images()}
         except ApiError as error:
             raise Retryable(f"failed to list images: {error}") from error
 
-    def is_for(self, image_id: str, login: str) -> bool:
+    def can_use(self, image_id: str, login: str) -> bool:
         """Return whether a task with the named credentials ("" for none) may use a local image.
 
         Images that Skep did not pull are available to all tasks.
         """
         pulled = next((image for image in self._record.images if image.id == image_id), None)
-        return pulled is None or pulled.is_for(login)
+        return pulled is None or pulled.allows(login)
 
     def has_pulled(self, image_id: str) -> bool:
         """Return whether Skep pulled the image."""
         return any(image.id == image_id for image in self._record.images)
 
-    async def note_pulled(self, facts: ImageFacts, logins: tuple[str, ...]) -> None:
+    async def record_pull(self, image: ImageInfo, logins: tuple[str, ...]) -> None:
         """Record a pulled image. The record is durable on return unless the disk fails.
 
         `logins` names the credentials that the registry accepted, with "" for anonymous access.
         """
         pulled = PulledImage(
-            id=facts.id,
-            names=(facts.reference,),
+            id=image.id,
+            names=(image.reference,),
             used_ns=self._env.wall(),
-            size_bytes=facts.size_bytes,
+            size_bytes=image.size_bytes,
             logins=logins,
         )
-        async with self._taking:
-            self._removed.discard(facts.id)
-            self._taken_at[facts.id] = self._env.now()
+        async with self._lock:
+            self._removed.discard(image.id)
+            self._acquired_at[image.id] = self._env.now()
             self._record = with_pulled(self._record, pulled)
         await self._save()
 
-    async def take(self, image_id: str) -> bool:
+    async def acquire(self, image_id: str) -> bool:
         """Mark an image as used by a task. Return False if it has just been removed."""
-        async with self._taking:
+        async with self._lock:
             self._record = with_used(self._record, {image_id}, self._env.wall())
-            self._taken_at[image_id] = self._env.now()
+            self._acquired_at[image_id] = self._env.now()
             return image_id not in self._removed
 
     # ------------------------------------------------------------------------------- rounds
@@ -158,11 +160,11 @@ class Cleaner:
         Raises Retryable, ApiError or OSError on failure.
         """
         listed_at = self._listing_time()
-        containers = await self._listing(ApiPath("containers", "json"), list[LocalContainer], all=1)
+        containers = await self._list(ApiPath("containers", "json"), list[LocalContainer], all=1)
         await self._remove_orphans(containers, self._env.wall())
         removals = (await self._plan(containers)).removals
         try:
-            for removal in await self._expendable(removals, include_needed=True):
+            for removal in await self._filter_expendable(removals, include_needed=True):
                 await self._remove(removal, listed_at)
         finally:
             await self._save()
@@ -171,14 +173,14 @@ class Cleaner:
         """Remove unused images, yielding after each one. Implements `ImageLeftovers`."""
         listed_at = self._listing_time()
         try:
-            containers = await self._listing(
+            containers = await self._list(
                 ApiPath("containers", "json"), list[LocalContainer], all=1
             )
             plan_ = await self._plan(containers)
         except ApiError as error:
             raise Retryable(f"failed to list images: {error}") from error
         removals = (*plan_.removals, *plan_.spare)
-        for removal in await self._expendable(removals, include_needed=include_needed):
+        for removal in await self._filter_expendable(removals, include_needed=include_needed):
             if await self._remove(removal, listed_at):
                 await self._save()
                 yield
@@ -191,16 +193,18 @@ class Cleaner:
         return min(self._owner.preparing_since(), default=self._env.now())
 
     async def _plan(self, containers: list[LocalContainer]) -> Plan:
-        async with self._taking:
-            images = await self._images()
+        async with self._lock:
+            images = await self._list_images()
             plan_ = plan(self._record, self._policy, self._env.wall(), images, containers)
             self._record = plan_.record
-            self._taken_at = {
-                image.id: self._taken_at[image.id] for image in images if image.id in self._taken_at
+            self._acquired_at = {
+                image.id: self._acquired_at[image.id]
+                for image in images
+                if image.id in self._acquired_at
             }
         return plan_
 
-    async def _expendable(
+    async def _filter_expendable(
         self, removals: Sequence[Removal], *, include_needed: bool
     ) -> list[Removal]:
         if self.offers is None or not removals:
@@ -214,7 +218,7 @@ class Cleaner:
         if tasks is None:
             return
         node_label = (owner.label, owner.node_id)
-        for container in orphans(containers, node_label, tasks, TASK_LABEL, now_ns):
+        for container in find_orphans(containers, node_label, tasks, TASK_LABEL, now_ns):
             try:
                 # The task is unknown, so there is no way to tell whether its anonymous volumes are
                 # retained.
@@ -228,8 +232,8 @@ class Cleaner:
 
     async def _remove(self, removal: Removal, listed_at: float) -> bool:
         image = removal.image
-        async with self._taking:
-            is_acquired = image.id in self._taken_at and self._taken_at[image.id] >= listed_at
+        async with self._lock:
+            is_acquired = image.id in self._acquired_at and self._acquired_at[image.id] >= listed_at
             if is_acquired or not self.has_pulled(image.id):
                 return False  # A task acquired it after the listing.
             try:
@@ -240,9 +244,9 @@ class Cleaner:
                 log.info("image=%s removed=no why=%s", image.names[0], error.message)
                 return False
             self._removed.add(image.id)
-            self._record = without(self._record, {image.id})
+            self._record = without_images(self._record, {image.id})
         log.info(
-            "image=%s removed=yes size=%d why=%s", image.names[0], image.size_bytes, removal.why
+            "image=%s removed=yes size=%d why=%s", image.names[0], image.size_bytes, removal.reason
         )
         return True
 
@@ -255,11 +259,11 @@ class Cleaner:
             if error.status != NOT_FOUND:
                 raise
 
-    async def _images(self) -> list[LocalImage]:
-        return await self._listing(ApiPath("images", "json"), list[LocalImage])
+    async def _list_images(self) -> list[LocalImage]:
+        return await self._list(ApiPath("images", "json"), list[LocalImage])
 
-    async def _listing(self, path: ApiPath, kind: type[list[Any]], **params: Any) -> list[Any]:
-        body = await self._api.read(path, deadline_s=ANSWER_SILENCE_S, **params)
+    async def _list(self, path: ApiPath, kind: type[list[Any]], **params: Any) -> list[Any]:
+        body = await self._api.read(path, deadline_s=RESPONSE_IDLE_TIMEOUT_S, **params)
         items: list[Any] = msgspec.json.decode(body, type=kind)
         return items
 

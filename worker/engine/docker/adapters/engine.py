@@ -21,37 +21,41 @@ from skep.domain.spec.service import DOCKER, HealthCheck
 from skep.domain.spec.stopping import StopPolicy
 from skep.errors import Fatal, Rejected, Retryable
 from skep.runtime.env import Env
-from skep.worker.engine.adapters.generated import Generated
+from skep.worker.engine.adapters.generated import GeneratorExecution
 from skep.worker.engine.adapters.stopping import StopActions, TaskStop
-from skep.worker.engine.adapters.work import Work
+from skep.worker.engine.adapters.work import BackgroundWork
 from skep.worker.engine.docker.adapters import cgroups, execution, jobs, probe, volumes
-from skep.worker.engine.docker.adapters.api import Api
-from skep.worker.engine.docker.adapters.cleanup import Cleaner, OwnLabel
-from skep.worker.engine.docker.adapters.files import Files, let_go_of_memory
+from skep.worker.engine.docker.adapters.api import DockerApi
+from skep.worker.engine.docker.adapters.cleanup import Cleaner, ContainerOwnership
+from skep.worker.engine.docker.adapters.files import ContainerFiles, unmount_tmpfs
 from skep.worker.engine.docker.adapters.hooklog import open_merged_log
-from skep.worker.engine.docker.adapters.hooks import Hooks
+from skep.worker.engine.docker.adapters.hooks import HookRunner
 from skep.worker.engine.docker.adapters.images import Images
 from skep.worker.engine.docker.adapters.leftovers import ContainerLeftovers
 from skep.worker.engine.docker.adapters.logs import open_log
 from skep.worker.engine.docker.adapters.populate import Populator
-from skep.worker.engine.docker.adapters.preflight import Trials
+from skep.worker.engine.docker.adapters.preflight import PreflightChecker
 from skep.worker.engine.docker.adapters.prepare import Preparer
 from skep.worker.engine.docker.adapters.removal import remove_container, remove_scratch_volumes
-from skep.worker.engine.docker.adapters.tasks import KnownTask, Setting, Tasks
-from skep.worker.engine.docker.adapters.watch import Watch
-from skep.worker.engine.docker.core.capabilities import Traits
+from skep.worker.engine.docker.adapters.tasks import DockerEngineConfig, TaskTracker, TrackedTask
+from skep.worker.engine.docker.adapters.watch import ContainerWatcher
+from skep.worker.engine.docker.core.capabilities import EngineCapabilities
 from skep.worker.engine.docker.core.create import stop_signal
-from skep.worker.engine.docker.core.description import data_paths, notes_of, why_unfit
-from skep.worker.engine.docker.core.errors import CONFLICT, NOT_FOUND, ApiError, refusal
+from skep.worker.engine.docker.core.description import (
+    build_attributes,
+    data_paths,
+    find_unsupported_reason,
+)
+from skep.worker.engine.docker.core.errors import CONFLICT, NOT_FOUND, ApiError, translate_error
 from skep.worker.engine.docker.core.mounts import as_mount, find_node_access
 from skep.worker.engine.docker.core.paths import ApiPath
 from skep.worker.engine.docker.core.records import (
     NODE_LABEL,
     TASK_LABEL,
     ContainerRecord,
-    start_in,
+    get_started,
 )
-from skep.worker.engine.docker.core.state import is_live, started_of
+from skep.worker.engine.docker.core.state import is_live, parse_started
 from skep.worker.engine.protocol import (
     ExistingState,
     ExistingTask,
@@ -76,38 +80,40 @@ PRUNE_DEADLINE_S = 2.0
 PRUNE_PERIOD_S = 0.05
 THREADS = 2
 # dockerd's error for a running container that it has lost track of.
-IN_USE = "id already in use"
+ID_IN_USE_ERROR = "id already in use"
 
 
 class DockerEngine:
     """An `Engine` that runs tasks as containers. Create, use and close it on one event loop."""
 
-    def __init__(self, env: Env, api: Api, setting: Setting) -> None:
+    def __init__(self, env: Env, api: DockerApi, config: DockerEngineConfig) -> None:
         self._env = env
         self._api = api
-        self._setting = setting
-        self._network = setting.network
-        self._files = Files(setting.places)
-        self._work = Work(env, "docker-engine", THREADS)
-        node_id = setting.owner.node_id
-        self._tasks = Tasks(env, api, self._files, self._work, setting)
+        self._config = config
+        self._network = config.network
+        self._files = ContainerFiles(config.paths)
+        self._work = BackgroundWork(env, "docker-engine", THREADS)
+        node_id = config.owner.node_id
+        self._tasks = TaskTracker(env, api, self._files, self._work, config)
         self.leftovers = ContainerLeftovers(
             api, self._tasks, self._files, self._work, self._remove_containers
         )
         self.cleaner: Cleaner | None = None
-        if setting.cleanup is not None:
-            label = OwnLabel(NODE_LABEL, node_id, self._tasks.ids, self._tasks.preparing.values)
-            self.cleaner = Cleaner(api, env, label, setting.cleanup)
+        if config.cleanup is not None:
+            label = ContainerOwnership(
+                NODE_LABEL, node_id, self._tasks.ids, self._tasks.preparing.values
+            )
+            self.cleaner = Cleaner(api, env, label, config.cleanup)
         self.images = Images(api, env, self.cleaner)
-        self.watch = Watch(api, env, f"{NODE_LABEL}={node_id}")
-        self._trials = Trials(api, self._files, self._work)
-        populator = Populator(api, self._work, setting.filler)
+        self.watch = ContainerWatcher(api, env, f"{NODE_LABEL}={node_id}")
+        self._preflight = PreflightChecker(api, self._files, self._work)
+        populator = Populator(api, self._work, config.filler)
         self._preparer = Preparer(
-            api, self.images, self._files, self._work, setting, self._trials, populator
+            api, self.images, self._files, self._work, config, self._preflight, populator
         )
-        self._hooks = Hooks(env, api, self._files, self._work)
+        self._hooks = HookRunner(env, api, self._files, self._work)
         self._watching: asyncio.Task[None] | None = None
-        self._notes: tuple[Traits, Pairs] | None = None
+        self._notes: tuple[EngineCapabilities, Pairs] | None = None
         self._is_closed = False
 
     @property
@@ -116,10 +122,10 @@ class DockerEngine:
 
     async def notes(self) -> Pairs:
         """Return the engine's node attributes. Raises Retryable if the engine is unavailable."""
-        capabilities = await self._api.traits()
+        capabilities = await self._api.get_capabilities()
         try:
             if (
-                capabilities.tells_slowly
+                capabilities.has_slow_info
                 and self._notes is not None
                 and self._notes[0] is capabilities
             ):
@@ -131,9 +137,9 @@ class DockerEngine:
         self.leftovers.data_paths = data_paths(info)
         if self.cleaner is not None:
             self.cleaner.data_paths = self.leftovers.data_paths
-        if reason := why_unfit(info):
+        if reason := find_unsupported_reason(info):
             raise Retryable(reason)
-        self._notes = capabilities, notes_of(info, await self._api.version())
+        self._notes = capabilities, build_attributes(info, await self._api.version())
         return self._notes[1]
 
     async def create_volume(self, name: str) -> None:
@@ -143,7 +149,7 @@ class DockerEngine:
         except ApiError as error:
             raise Retryable(f"failed to create volume {name}: {error}") from error
 
-    async def volume_folder(self, name: str, *, is_confined: bool = False) -> str:
+    async def get_volume_directory(self, name: str, *, is_confined: bool = False) -> str:
         """Return the directory of an engine volume, or "" if the volume does not exist.
 
         Raises:
@@ -186,7 +192,7 @@ class DockerEngine:
             Retryable: The volume is still in use or cannot be removed.
         """
         try:
-            node_label = f"{NODE_LABEL}={self._setting.owner.node_id}"
+            node_label = f"{NODE_LABEL}={self._config.owner.node_id}"
             for container in await self._api.containers(node_label, volume=[name]):
                 if container["State"] != "running":
                     await self._remove_container(container)
@@ -203,32 +209,32 @@ class DockerEngine:
         self, assignment: Assignment, node: NodeFacts, report: Report = ignore_report
     ) -> Prepared:
         """Create a task's container. Do nothing if the task has already been started."""
-        self._begin_watching()
+        self._start_watching()
         task_id = assignment.task.id
         task = self._tasks.find(task_id)
         if task is not None and (task.record.started or task.record.exit):
             return Prepared(volumes=task.record.volumes)
         undo = f"docker-undo-{task_id}"
-        await self._work.ended(undo)  # A pending cleanup would undo this attempt's work.
+        await self._work.wait_for(undo)  # A pending cleanup would undo this attempt's work.
         self._tasks.preparing[task_id] = self._env.now()
         try:
             attached = await self._preparer.attach(assignment)
-            record = await self._preparer.make(assignment, node, attached, report)
+            record = await self._preparer.create(assignment, node, attached, report)
         except BaseException:
             # An untracked task would never be detached. The next attempt reattaches it.
-            self._work.keep(undo, self._undo_prepare(task_id))
+            self._work.spawn(undo, self._undo_prepare(task_id))
             raise
         finally:
             self._tasks.preparing.pop(task_id, None)
-        self._tasks.add(KnownTask(record, may_run=False))
+        self._tasks.add(TrackedTask(record, may_run=False))
         return Prepared(volumes=record.volumes)
 
     async def start(self, task_id: TaskId) -> Started:
         """Start a task's container. An exited task is not restarted; `wait` reports its exit."""
         task = self._get(task_id)
         if task.record.started is None:
-            await self._work.whole(f"docker-start-{task_id}", self._start(task))
-        started = start_in(task.record)
+            await self._work.run_shielded(f"docker-start-{task_id}", self._start(task))
+        started = get_started(task.record)
         assert started is not None
         return started
 
@@ -245,12 +251,12 @@ class DockerEngine:
         task = self._tasks.find(task_id)
         if task is None:
             return
-        async with task.change:
+        async with task.lock:
             if task.record.started is None and task.may_run:
                 await self._tasks.adopt_state(task)
             if task.record.started is None:
-                await self._hooks.end_steps(task)
-                await self._tasks.leave(task_id)
+                await self._hooks.kill_steps(task)
+                await self._tasks.release(task_id)
             if not task.is_running:
                 return
             if task.stop is None or task.stopping is None or task.stopping.done():
@@ -260,14 +266,16 @@ class DockerEngine:
                 )
                 task.stop = TaskStop(policy or prepared, self._stop_actions(task), task.ended)
                 stopping = self._stop(task_id, task.stop)
-                task.stopping = self._work.keep(f"docker-stop-{task_id}", stopping)
+                task.stopping = self._work.spawn(f"docker-stop-{task_id}", stopping)
             elif policy is not None:
                 task.stop.change(policy)
         await asyncio.shield(task.stopping)
 
     async def remove(self, task_id: TaskId, *retained_volumes: str) -> None:
         """Remove a task's containers and files. Raises Rejected if the task is running."""
-        await self._work.whole(f"docker-remove-{task_id}", self._remove(task_id, retained_volumes))
+        await self._work.run_shielded(
+            f"docker-remove-{task_id}", self._remove(task_id, retained_volumes)
+        )
 
     async def probe(self, task_id: TaskId, health: HealthCheck) -> str | None:
         """Run a task's health check once. Raises Retryable if the engine does not respond."""
@@ -289,13 +297,13 @@ class DockerEngine:
         If the engine does not respond, the saved records are returned. The next container listing
         corrects them.
         """
-        for record in await self._work.in_thread(self._files.records):
+        for record in await self._work.in_thread(self._files.read_records):
             if self._tasks.find(record.task_id) is None:
-                self._tasks.add(KnownTask(record))
-        self._begin_watching()
+                self._tasks.add(TrackedTask(record))
+        self._start_watching()
         with contextlib.suppress(TimeoutError):
-            await self._env.clock.within(FIRST_LISTING_DEADLINE_S, self.watch.asked.wait())
-        tasks = [_existing(task.record) for task in self._tasks]
+            await self._env.clock.within(FIRST_LISTING_DEADLINE_S, self.watch.attempted.wait())
+        tasks = [_to_existing_task(task.record) for task in self._tasks]
         live = [existing.task_id for existing in tasks if existing.state is not ExistingState.ENDED]
         self._network.take_over(live, DOCKER)
         self._tasks.is_reported = True
@@ -305,7 +313,7 @@ class DockerEngine:
         task = self._get(task_id)
         if task.record.is_reclaimed:
             raise LogsReclaimed
-        if task.record.started is None and (step := await self._hooks.failed_step(task)):
+        if task.record.started is None and (step := await self._hooks.find_failed_step(task)):
             return await open_log(self._api, self._env, step, query)
         name = task.record.container_id or task.record.name
         open_container = partial(open_log, self._api, self._env, name)
@@ -317,18 +325,18 @@ class DockerEngine:
             raise Rejected(f"task {task_id} is not running")
         return await execution.start(self._api, self._env, task.record.container_id, spec)
 
-    def work_for(self, job: TaskJob) -> Generated:
+    def start_operation(self, job: TaskJob) -> GeneratorExecution:
         """Start an operation, such as top or cp, on a task. Raises Rejected if it is not
         running.
         """
         task = self._get(TaskId(job.task))
         if not task.is_running:
             raise Rejected(f"task {job.task} is not running")
-        return jobs.begin(self._api, task.record.container_id, job)
+        return jobs.start(self._api, task.record.container_id, job)
 
-    def let_go_of_memory(self) -> None:
+    def unmount_secrets(self) -> None:
         """Unmount the secrets tmpfs. Call this only when no tasks are left."""
-        let_go_of_memory(self._setting.places.secrets)
+        unmount_tmpfs(self._config.paths.secrets)
 
     async def close(self) -> None:
         if self._is_closed:
@@ -346,7 +354,7 @@ class DockerEngine:
 
     # ------------------------------------------------------------------------ finding tasks
 
-    def _get(self, task_id: TaskId) -> KnownTask:
+    def _get(self, task_id: TaskId) -> TrackedTask:
         if self._is_closed:
             raise Fatal("the Docker engine is closed")
         task = self._tasks.find(task_id)
@@ -354,10 +362,10 @@ class DockerEngine:
             raise Rejected(f"task {task_id} has not been prepared on this node")
         return task
 
-    def _begin_watching(self) -> None:
+    def _start_watching(self) -> None:
         if self._watching is None and not self._is_closed:
             watching = self.watch.run(self._on_listing, self._tasks.on_event)
-            self._watching = self._work.keep("docker-watch", watching)
+            self._watching = self._work.spawn("docker-watch", watching)
             if self.cleaner is not None:
                 self.cleaner.start()
 
@@ -368,9 +376,9 @@ class DockerEngine:
             log.warning(
                 "task=%s why=task was already replaced when it was discovered, stopping it", task_id
             )
-            self._work.keep(f"docker-late-{task_id}", self._end(task_id))
+            self._work.spawn(f"docker-late-{task_id}", self._stop_and_remove(task_id))
 
-    async def _end(self, task_id: TaskId) -> None:
+    async def _stop_and_remove(self, task_id: TaskId) -> None:
         with contextlib.suppress(Rejected, Retryable):
             await self.stop(task_id)
             # Without an assignment, there is no way to tell whether its anonymous volumes are
@@ -379,8 +387,8 @@ class DockerEngine:
 
     # ---------------------------------------------------------------- starting and stopping
 
-    async def _start(self, task: KnownTask) -> None:
-        async with task.change:
+    async def _start(self, task: TrackedTask) -> None:
+        async with task.lock:
             record = task.record
             if record.started is not None:
                 return
@@ -390,26 +398,26 @@ class DockerEngine:
                 await self._work.in_thread(self._files.link, record)
                 await self._api.start(record.container_id)
             except ApiError as error:
-                self._trials.forget()
-                if IN_USE in str(error):
+                self._preflight.clear_cache()
+                if ID_IN_USE_ERROR in str(error):
                     # dockerd was killed after starting this container but before saving its state.
                     # It cannot start the container again while it is running.
-                    await self._kill_unseen(record)
-                raise refusal(error, "failed to start container") from error
+                    await self._kill_untracked(record)
+                raise translate_error(error, "failed to start container") from error
             details = await self._tasks.inspect(record.container_id)
             state = details["State"] if details is not None else {}
-            started = started_of(state, record.health)
+            started = parse_started(state, record.health)
             if started is None:
                 # The container was removed right after it started.
-                started = Started(pid=0, started_ns=self._env.wall(), health=record.health)
+                started = Started(pid=0, started_at_ns=self._env.wall(), health=record.health)
             task.record = replace(record, started=started)
             await self._work.in_thread(self._files.write, task.record)
             if record.steps:
-                self._work.keep(f"docker-steps-{record.task_id}", self._hooks.remove_steps(task))
+                self._work.spawn(f"docker-steps-{record.task_id}", self._hooks.remove_steps(task))
             if task.has_died or not is_live(state):
-                self._work.keep(f"docker-end-{record.task_id}", self._tasks.settle(task, ""))
+                self._work.spawn(f"docker-end-{record.task_id}", self._tasks.record_exit(task, ""))
 
-    def _stop_actions(self, task: KnownTask) -> StopActions:
+    def _stop_actions(self, task: TrackedTask) -> StopActions:
         record = task.record
 
         async def send(name: str) -> None:
@@ -421,31 +429,31 @@ class DockerEngine:
         return StopActions(
             send,
             kill=lambda: self._api.kill(record.container_id, "9"),
-            force=lambda: self._tasks.settle(task, ""),
+            force=lambda: self._tasks.record_exit(task, ""),
         )
 
     async def _stop(self, task_id: TaskId, stop: TaskStop) -> None:
         try:
             await stop.run(task_id)
         except ApiError as error:
-            raise refusal(error, "failed to stop container") from error
+            raise translate_error(error, "failed to stop container") from error
 
     async def _undo_prepare(self, task_id: TaskId) -> None:
-        await self._tasks.leave(task_id)
+        await self._tasks.release(task_id)
         if self._tasks.find(task_id) is None:
             with contextlib.suppress(Retryable):
                 await self._preparer.release(task_id)
 
     async def _remove(self, task_id: TaskId, retained_volumes: Sequence[str]) -> None:
-        await self._preparer.settled(task_id)
+        await self._preparer.wait_for_creation(task_id)
         task = self._tasks.find(task_id)
         try:
             if task is None:
                 await self._remove_containers(task_id)
                 await self._preparer.release(task_id)
-                await self._work.in_thread(self._files.forget, task_id)
+                await self._work.in_thread(self._files.remove_task, task_id)
                 return
-            async with task.change:
+            async with task.lock:
                 if task.is_running:
                     raise Rejected(
                         f"cannot remove task {task_id} while it is running: stop it first"
@@ -453,16 +461,16 @@ class DockerEngine:
                 await self._remove_containers(task_id)
                 await remove_scratch_volumes(self._api, task.record, retained_volumes)
                 if task.record.started is None and task.may_run:
-                    await self._kill_unseen(task.record)
+                    await self._kill_untracked(task.record)
                 if task.record.exit is None:
                     await self._network.detach(task_id)
                 await self._work.in_thread(self._files.unlink, task.record.container_id)
                 await self._prune(task.record.cgroup_parent)
                 await self._preparer.release(task_id)
-                await self._work.in_thread(self._files.forget, task_id)
+                await self._work.in_thread(self._files.remove_task, task_id)
                 self._tasks.forget(task)
         except ApiError as error:
-            raise refusal(error, "failed to remove container") from error
+            raise translate_error(error, "failed to remove container") from error
 
     async def _prune(self, cgroup_parent: str) -> None:
         """Remove empty cgroups, waiting briefly for Podman's conmon process to exit."""
@@ -472,7 +480,7 @@ class DockerEngine:
         ):
             await self._env.clock.sleep(PRUNE_PERIOD_S)
 
-    async def _kill_unseen(self, record: ContainerRecord) -> None:
+    async def _kill_untracked(self, record: ContainerRecord) -> None:
         """Kill the processes of a container that the engine believes was never started."""
         if record.container_id:
             count = await self._work.in_thread(cgroups.kill, record.container_id)
@@ -487,23 +495,23 @@ class DockerEngine:
         """Remove all of a task's containers, including any left by interrupted attempts."""
         label = f"{TASK_LABEL}={task_id}"
         for container in await self._api.containers(label):
-            if container["Labels"].get(NODE_LABEL) == self._setting.owner.node_id:
+            if container["Labels"].get(NODE_LABEL) == self._config.owner.node_id:
                 await self._remove_container(container)
                 await self._work.in_thread(self._files.unlink, container["Id"])
-                if (await self._api.traits()).keeps_holders:
-                    await self._work.in_thread(cgroups.kill_holders, container["Id"])
+                if (await self._api.get_capabilities()).leaves_conmon_running:
+                    await self._work.in_thread(cgroups.kill_conmon, container["Id"])
 
     async def _remove_container(self, listed: dict[str, Any]) -> None:
         task = self._tasks.find(TaskId(listed["Labels"].get(TASK_LABEL, "")))
         await remove_container(self._api, listed, None if task is None else task.record)
 
 
-def _existing(record: ContainerRecord) -> ExistingTask:
+def _to_existing_task(record: ContainerRecord) -> ExistingTask:
     return ExistingTask(
         task_id=record.task_id,
         engine=DOCKER,
         name=record.name.removesuffix(f".{record.task_id}"),
-        started=start_in(record),
+        started=get_started(record),
         exit=record.exit,
         volumes=record.volumes,
     )

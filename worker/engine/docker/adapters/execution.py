@@ -13,8 +13,8 @@ from skep.domain.messages.logs import LogStream
 from skep.errors import Rejected, Retryable
 from skep.runtime.env import Env
 from skep.worker.engine.docker.adapters import probe
-from skep.worker.engine.docker.adapters.api import Api
-from skep.worker.engine.docker.core.errors import ApiError, refusal
+from skep.worker.engine.docker.adapters.api import DockerApi
+from skep.worker.engine.docker.core.errors import ApiError, translate_error
 from skep.worker.engine.docker.core.paths import ApiPath
 
 STDERR = 2
@@ -22,7 +22,7 @@ STREAM_ERRORS = (aiohttp.ClientError, aiodocker.DockerError, OSError, AssertionE
 END_OF_INPUT = b"\x04"
 
 
-async def start(api: Api, env: Env, container_id: str, spec: ExecSpec) -> ContainerExecution:
+async def start(api: DockerApi, env: Env, container_id: str, spec: ExecSpec) -> ContainerExecution:
     """Start a command in a container.
 
     As with `docker exec`, a missing executable results in exit code 127, with the engine's message
@@ -45,9 +45,9 @@ async def start(api: Api, env: Env, container_id: str, spec: ExecSpec) -> Contai
     try:
         response = await api.post(ApiPath("containers", container_id, "exec"), body)
         execution = ContainerExecution(api, env, str(response["Id"]), container_id, spec)
-        await execution.begin()
+        await execution.start()
     except ApiError as error:
-        raise refusal(error, f"failed to exec {spec.argv[0]}") from error
+        raise translate_error(error, f"failed to exec {spec.argv[0]}") from error
     if spec.size is not None:
         await execution.resize(spec.size)
     return execution
@@ -56,7 +56,9 @@ async def start(api: Api, env: Env, container_id: str, spec: ExecSpec) -> Contai
 class ContainerExecution:
     """An `Execution` in a container. Use `start` to create one."""
 
-    def __init__(self, api: Api, env: Env, exec_id: str, container_id: str, spec: ExecSpec) -> None:
+    def __init__(
+        self, api: DockerApi, env: Env, exec_id: str, container_id: str, spec: ExecSpec
+    ) -> None:
         self._api = api
         self._env = env
         self._id = exec_id
@@ -64,12 +66,12 @@ class ContainerExecution:
         self._is_tty = spec.is_tty
         self._handle = api.get_exec(exec_id)
         self._stream: Any = self._handle.start(detach=False)
-        self._is_over = False
+        self._has_exited = False
         self._is_closed = False
 
-    async def begin(self) -> None:
+    async def start(self) -> None:
         """Start the exec and attach to its stream. Raises ApiError or Retryable on failure."""
-        await self._api.ask(self._stream.__aenter__())
+        await self._api.call(self._stream.__aenter__())
 
     async def send(self, data: bytes) -> None:
         with contextlib.suppress(aiohttp.ClientError, OSError, RuntimeError, AssertionError):
@@ -85,10 +87,10 @@ class ContainerExecution:
             connection.transport.write_eof()
 
     async def resize(self, size: TerminalSize) -> None:
-        if self._is_tty and not self._is_over:
+        if self._is_tty and not self._has_exited:
             # The terminal only exists from shortly after the start until the command exits.
             with contextlib.suppress(ApiError, Retryable):
-                await self._api.ask(self._handle.resize(h=size.rows, w=size.columns))
+                await self._api.call(self._handle.resize(h=size.rows, w=size.columns))
 
     async def receive(self) -> ExecOutput:
         try:
@@ -102,7 +104,7 @@ class ContainerExecution:
             code = await probe.exit_code(self._api, self._env, self._id)
         except (ApiError, Retryable) as error:
             return ExecOutput(problem=f"failed to get the exit code: {error}")
-        self._is_over = True
+        self._has_exited = True
         return ExecOutput(exit_code=code)
 
     async def close(self) -> None:
@@ -110,7 +112,7 @@ class ContainerExecution:
             return
         self._is_closed = True
         try:
-            if not self._is_over:
+            if not self._has_exited:
                 with contextlib.suppress(ApiError, Retryable, Rejected):
                     await probe.kill(self._api, self._env, self._id, self._container_id)
         finally:

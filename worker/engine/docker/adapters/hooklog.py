@@ -16,8 +16,8 @@ from pathlib import Path
 from skep.domain.base import replace
 from skep.domain.messages.logs import LogLine
 from skep.runtime.env import Env
-from skep.worker.engine.adapters.work import Work
-from skep.worker.engine.core.lines import read_position
+from skep.worker.engine.adapters.work import BackgroundWork
+from skep.worker.engine.core.lines import parse_position
 from skep.worker.engine.docker.adapters.logs import PAGE_BYTES, PAGE_LINES, ContainerLog
 from skep.worker.engine.docker.core import hooklines
 from skep.worker.engine.protocol import LogChunk, LogQuery
@@ -35,7 +35,7 @@ _TIME_DIGITS = 20
 class HookLog:
     """The hook output of one task. Its writers and readers must share one instance."""
 
-    def __init__(self, env: Env, work: Work, path: Path) -> None:
+    def __init__(self, env: Env, work: BackgroundWork, path: Path) -> None:
         self._env = env
         self._work = work
         self._path = path
@@ -67,12 +67,12 @@ class HookLog:
         """Append lines with the current time. On a disk error, log a warning and drop them."""
         if texts:
             now_ns = self._env.wall()
-            await self._store([(now_ns, text) for text in texts], is_replacing=False)
+            await self._store([(now_ns, text) for text in texts], overwrite=False)
 
     async def replace_all(self, lines: Sequence[LogLine]) -> None:
         """Replace the contents with timestamped lines. Disk errors are handled as in `append`."""
         if lines:
-            await self._store([(line.time_ns, line.text) for line in lines], is_replacing=True)
+            await self._store([(line.time_ns, line.text) for line in lines], overwrite=True)
 
     async def read_after(self, time_ns: int) -> list[LogLine]:
         """Return the lines newer than a wall time, oldest first. Raises OSError if the read
@@ -83,20 +83,20 @@ class HookLog:
             return []
         return await self._work.in_thread(self._read_after, time_ns)
 
-    async def _store(self, lines: list[tuple[int, bytes]], *, is_replacing: bool) -> None:
+    async def _store(self, lines: list[tuple[int, bytes]], *, overwrite: bool) -> None:
         try:
-            await self._work.in_thread(self._write, lines, is_replacing)
+            await self._work.in_thread(self._write, lines, overwrite)
         except (OSError, RuntimeError) as error:  # RuntimeError if the engine is closed.
             log.warning("file=%s lost_lines=%d why=%s", self._path, len(lines), error)
         self.version += 1
         while self.listeners:
             self.listeners.pop()()
 
-    def _write(self, lines: list[tuple[int, bytes]], is_replacing: bool) -> None:
+    def _write(self, lines: list[tuple[int, bytes]], overwrite: bool) -> None:
         # The directory is never created here, since the task may have been removed.
         with self._lock:
             old = self._read()
-            new = hooklines.extend(b"" if is_replacing else old, lines)
+            new = hooklines.extend(b"" if overwrite else old, lines)
             if new.startswith(old):
                 with self._path.open("ab") as file:
                     file.write(new[len(old) :])
@@ -173,7 +173,7 @@ class MergedLog:
 
     async def _fill(self) -> None:
         await self._container.fill()
-        if self._container.is_at_end and self._container.is_over:
+        if self._container.is_at_end and self._container.has_exited:
             await self._hooks.wait_for_writers()
         while not self._pending and self._version != (version := self._hooks.version):
             self._pending.extend(await self._hooks.read_after(self._after_ns))
@@ -209,7 +209,7 @@ async def open_merged_log(
             if len(lines) > query.tail:
                 after_ns = lines[-query.tail - 1].time_ns
             # Each source returns its own tail, so skip the oldest lines of the merged result.
-            count = await _count_lines(await open_container(replace(query, is_follow=False)))
+            count = await _count_lines(await open_container(replace(query, follow=False)))
             excess = min(count, query.tail) + min(len(lines), query.tail) - query.tail
     merged = MergedLog(await open_container(query), hooks, after_ns)
     try:
@@ -230,8 +230,8 @@ async def _count_lines(container: ContainerLog) -> int:
 
 def _split_position(position: str) -> tuple[str, int]:
     """Return the container log position and last hook timestamp, or ("", 0) if invalid."""
-    if read_position(position) is not None:
+    if parse_position(position) is not None:
         return position, 0
     container, _, digits = position.rpartition(_SEPARATOR)
-    is_valid = read_position(container) and digits.isdecimal() and len(digits) <= _TIME_DIGITS
+    is_valid = parse_position(container) and digits.isdecimal() and len(digits) <= _TIME_DIGITS
     return (container, int(digits)) if is_valid else ("", 0)

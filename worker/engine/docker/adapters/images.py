@@ -25,14 +25,14 @@ from skep.domain.download_limits import (
     DOCUMENT_LIMIT_BYTES,
     MIB,
     LimitExceeded,
-    Pace,
+    StallDetector,
     TooSlow,
 )
-from skep.domain.messages.session import RegistryLogin
+from skep.domain.messages.session import RegistryCredentials
 from skep.domain.spec.container import PullPolicy
 from skep.domain.spec.imagename import (
+    BUILTIN_REGISTRY,
     DOCKER_HUB,
-    OWN_SERVER,
     ImageName,
     parse_image,
     short_repository,
@@ -40,19 +40,19 @@ from skep.domain.spec.imagename import (
 from skep.errors import Rejected, Retryable
 from skep.runtime.env import Env
 from skep.worker.engine.core import causes
-from skep.worker.engine.docker.adapters.api import Api
+from skep.worker.engine.docker.adapters.api import DockerApi
 from skep.worker.engine.docker.adapters.cleanup import Cleaner
 from skep.worker.engine.docker.core.cleanup import DIGEST_TAG
 from skep.worker.engine.docker.core.errors import NOT_FOUND, ApiError
-from skep.worker.engine.docker.core.image import ImageFacts, facts_of, runs_on
+from skep.worker.engine.docker.core.image import ImageInfo, can_run_on, parse_image_info
 from skep.worker.engine.docker.core.paths import ApiPath, ImageReference
 from skep.worker.engine.docker.core.pull import (
-    Choice,
     DiskFull,
-    Progress,
-    choose,
-    failure,
+    PullDecision,
+    PullProgress,
+    decide_pull,
     read_line,
+    translate_pull_error,
 )
 from skep.worker.engine.protocol import NodeOffers, Offer, Report, ignore_report
 
@@ -60,7 +60,7 @@ log = logging.getLogger(__name__)
 
 # Engines report download progress every second and retry on their own. Verifying a layer of many
 # gigabytes takes a while and reports no progress.
-PULL_SILENCE_S = 180.0
+PULL_IDLE_TIMEOUT_S = 180.0
 # Enough for 20 GB at 10 Mbit/s.
 PULL_DEADLINE_S = 6 * 3600.0
 # Every container event includes the image's labels, and all tasks share one event stream, so this
@@ -71,16 +71,16 @@ RESOLVE_DEADLINE_S = 2.0
 # Each progress report causes a write to the cluster store.
 REPORT_PERIOD_S = 3.0
 # Podman returns this error instead of 404 for an image that is being removed.
-_LEAVING = "layer not known"
+_BEING_REMOVED_ERROR = "layer not known"
 _HUB_LOGIN = "https://index.docker.io/v1/"
-_HANDLERS = "/proc/sys/fs/binfmt_misc"
+_BINFMT_DIR = "/proc/sys/fs/binfmt_misc"
 
 
 @dataclass
 class _Pull:
     """An in-progress pull and the progress callbacks of the tasks waiting for it."""
 
-    work: asyncio.Task[ImageFacts]
+    work: asyncio.Task[ImageInfo]
     reports: list[Report] = field(default_factory=list)
     progress: str = ""
 
@@ -92,7 +92,7 @@ class Images:
     node's agent.
     """
 
-    def __init__(self, api: Api, env: Env, cleaner: Cleaner | None = None) -> None:
+    def __init__(self, api: DockerApi, env: Env, cleaner: Cleaner | None = None) -> None:
         self._api = api
         self._env = env
         self._cleaner = cleaner
@@ -105,9 +105,9 @@ class Images:
         image: str,
         digest: str,
         policy: PullPolicy,
-        login: RegistryLogin | None,
+        login: RegistryCredentials | None,
         report: Report = ignore_report,
-    ) -> ImageFacts:
+    ) -> ImageInfo:
         """Make an image available locally, pulling it if the policy requires.
 
         If `digest` is not empty, the image is pinned to it.
@@ -119,40 +119,42 @@ class Images:
         name = parse_image(image)
         if digest:
             name = replace(name, digest=digest)
-        is_builtin = name.server == OWN_SERVER
+        is_builtin = name.server == BUILTIN_REGISTRY
         if is_builtin:
             name = _local_name(name)
         info = await self.find(name)
-        if info is not None and self._cleaner and not await self._cleaner.take(info.id):
+        if info is not None and self._cleaner and not await self._cleaner.acquire(info.id):
             info = await self.find(name)  # It has just been removed.
         if info is not None and not is_builtin:
-            if self._cleaner and not self._cleaner.is_for(info.id, _name_of(login)):
+            if self._cleaner and not self._cleaner.can_use(info.id, _credentials_name(login)):
                 log.info(
                     "image=%s here=yes but not authorized for login=%s",
                     name.familiar,
-                    _name_of(login),
+                    _credentials_name(login),
                 )
                 info = None
             elif name.digest and self.offers is not None:
                 self.offers.use(name, login)
-        match choose(policy, is_here=info is not None, is_pinned=is_builtin or bool(name.digest)):
-            case Choice.REFUSE:
+        match decide_pull(
+            policy, is_present=info is not None, is_pinned=is_builtin or bool(name.digest)
+        ):
+            case PullDecision.REFUSE:
                 raise Rejected(
                     f'image "{name.familiar}" is not present on this node and the pull policy is '
                     '"never"'
                 )
-            case Choice.PULL:
+            case PullDecision.PULL:
                 info = await self._shared_pull(name, login, report)
         assert info is not None
-        node_architecture = (await self._api.traits()).architecture
-        if not runs_on(info.architecture, node_architecture, _handlers()):
+        node_architecture = (await self._api.get_capabilities()).architecture
+        if not can_run_on(info.architecture, node_architecture, _list_binfmt_handlers()):
             raise Rejected(
                 f'image "{info.reference}" {causes.BUILT_FOR} {info.architecture}; '
                 f"this node is {node_architecture}"
             )
         return info
 
-    async def find(self, name: ImageName) -> ImageFacts | None:
+    async def find(self, name: ImageName) -> ImageInfo | None:
         """Return the local image with the given name, or None.
 
         If the name has a digest, its tag is ignored. Images built on the node take precedence.
@@ -161,10 +163,12 @@ class Images:
             LimitExceeded: The image's configuration is too large.
             Retryable: The image cannot be inspected.
         """
-        capabilities = await self._api.traits()
-        if capabilities.built_under and name.server == DOCKER_HUB:
+        capabilities = await self._api.get_capabilities()
+        if capabilities.local_build_registry and name.server == DOCKER_HUB:
             repository = short_repository(name)
-            built_name = replace(name, server=capabilities.built_under, repository=repository)
+            built_name = replace(
+                name, server=capabilities.local_build_registry, repository=repository
+            )
             if (info := await self._find(built_name)) is not None:
                 return info
         return await self._find(name)
@@ -175,21 +179,23 @@ class Images:
             return await self.find(name) is not None
         return False
 
-    async def _find(self, name: ImageName) -> ImageFacts | None:
+    async def _find(self, name: ImageName) -> ImageInfo | None:
         info = await self._inspect(name)
         if info is None and name.digest:
             # Try the name it would have if it was pulled from this node's agent.
             return await self._inspect(_local_name(name))
         return info
 
-    async def _inspect(self, name: ImageName) -> ImageFacts | None:
+    async def _inspect(self, name: ImageName) -> ImageInfo | None:
         reference = replace(name, tag="") if name.digest else name
-        path = (await self._api.traits()).images / ImageReference(reference.text) / "json"
+        path = (await self._api.get_capabilities()).images / ImageReference(reference.text) / "json"
         what = f'image "{name.familiar}": configuration'
         try:
-            return facts_of(await self._api.read_limited(path, what, DETAILS_LIMIT_BYTES), name)
+            return parse_image_info(
+                await self._api.read_limited(path, what, DETAILS_LIMIT_BYTES), name
+            )
         except ApiError as error:
-            if error.status == NOT_FOUND or _LEAVING in error.message:
+            if error.status == NOT_FOUND or _BEING_REMOVED_ERROR in error.message:
                 return None
             raise Retryable(f'image "{name.familiar}": {error.message}') from error
         except msgspec.DecodeError as error:
@@ -197,19 +203,19 @@ class Images:
                 f'image "{name.familiar}": invalid response from the engine: {error}'
             ) from error
 
-    async def resolve(self, image: str, login: RegistryLogin | None) -> str:
+    async def resolve(self, image: str, login: RegistryCredentials | None) -> str:
         name = parse_image(image)
         if name.digest:
             return name.digest
         try:
-            return await self._env.clock.within(RESOLVE_DEADLINE_S, self._ask_digest(name, login))
+            return await self._env.clock.within(RESOLVE_DEADLINE_S, self._fetch_digest(name, login))
         except TimeoutError:
             raise Retryable(
                 f'image "{name.familiar}": registry {name.server} did not respond within '
                 f"{RESOLVE_DEADLINE_S:g} s"
             ) from None
 
-    async def served_digest(self, name: ImageName, login: RegistryLogin | None) -> str:
+    async def served_digest(self, name: ImageName, login: RegistryCredentials | None) -> str:
         """Return the digest that the registry currently serves for an image, without pulling it.
 
         Return "" if the registry does not have the image or is unreachable.
@@ -218,8 +224,8 @@ class Images:
             return digest
         # The engine may be able to reach registries that the agent cannot.
         with contextlib.suppress(Rejected, Retryable):
-            if (await self._api.traits()).asks_registries:
-                return await self._ask_digest(name, login)
+            if (await self._api.get_capabilities()).can_resolve_digests:
+                return await self._fetch_digest(name, login)
         return ""
 
     async def close(self) -> None:
@@ -230,8 +236,8 @@ class Images:
         if tasks:
             await asyncio.wait(tasks)
 
-    async def _ask_digest(self, name: ImageName, login: RegistryLogin | None) -> str:
-        if not (await self._api.traits()).asks_registries:
+    async def _fetch_digest(self, name: ImageName, login: RegistryCredentials | None) -> str:
+        if not (await self._api.get_capabilities()).can_resolve_digests:
             local_image = await self.find(name)
             if local_image is not None and local_image.reference != name.familiar:
                 raise Rejected(f'image "{name.familiar}" was built locally on a node')
@@ -241,22 +247,22 @@ class Images:
             # shared with other nodes.
             return (await self._shared_pull(name, login, ignore_report)).digest
         path = ApiPath("distribution", ImageReference(name.text), "json")
-        headers = _login_header(login)
+        headers = _auth_header(login)
         try:
             what = f'image "{name.familiar}": index'
             data = await self._api.read_limited(path, what, DOCUMENT_LIMIT_BYTES, headers=headers)
             return msgspec.json.decode(data, type=_Distribution).descriptor.digest
         except ApiError as error:
-            raise failure(error.message, name, login) from error
+            raise translate_pull_error(error.message, name, login) from error
         except msgspec.DecodeError as error:
             raise Retryable(
                 f'image "{name.familiar}": invalid response from the engine: {error}'
             ) from error
 
     async def _shared_pull(
-        self, name: ImageName, login: RegistryLogin | None, report: Report
-    ) -> ImageFacts:
-        key = name, _name_of(login)
+        self, name: ImageName, login: RegistryCredentials | None, report: Report
+    ) -> ImageInfo:
+        key = name, _credentials_name(login)
         pull = self._pulls.get(key)
         if pull is None or pull.work.done():
             work = self._env.spawn(f"pull/{name.familiar}", self._pull(name, login))
@@ -276,16 +282,16 @@ class Images:
                     del self._pulls[key]
                 pull.work.cancel()
 
-    async def _pull(self, name: ImageName, login: RegistryLogin | None) -> ImageFacts:
+    async def _pull(self, name: ImageName, login: RegistryCredentials | None) -> ImageInfo:
         log.info("image=%s pull=started login=%s", name.familiar, "yes" if login else "no")
-        report = partial(self._report, (name, _name_of(login)))
-        report(Progress(_shown(name)).text)
+        report = partial(self._report, (name, _credentials_name(login)))
+        report(PullProgress(_display_name(name)).text)
         existing_ids = await self._cleaner.local_ids() if self._cleaner else set()
         try:
-            if name.server == OWN_SERVER:
-                await self._load_own(name, report)
-            elif not await self._load_shared(name, login, report):
-                await self._load(name, login, _shown(name), report)
+            if name.server == BUILTIN_REGISTRY:
+                await self._pull_builtin(name, report)
+            elif not await self._pull_from_peers(name, login, report):
+                await self._pull_with_engine(name, login, _display_name(name), report)
         except DiskFull:
             if self._cleaner is not None:
                 self._cleaner.on_disk_full(self._cleaner.data_paths)
@@ -301,8 +307,8 @@ class Images:
             # The credentials may only be used for a higher rate limit, so the image may still be
             # public.
             is_private = login is not None and not await self._is_public(name, login)
-            logins = (_name_of(login),) if is_private else ("",)
-            await self._cleaner.note_pulled(info, logins)
+            logins = (_credentials_name(login),) if is_private else ("",)
+            await self._cleaner.record_pull(info, logins)
         log.info("image=%s pull=done id=%s", name.familiar, info.id)
         return info
 
@@ -312,12 +318,12 @@ class Images:
             with contextlib.suppress(ApiError):
                 await self._api.delete(ApiPath("images", ImageReference(alias.text)))
 
-    async def _is_public(self, name: ImageName, login: RegistryLogin) -> bool:
+    async def _is_public(self, name: ImageName, login: RegistryCredentials) -> bool:
         if self.offers is None or not name.digest:
             return False
         return await self.offers.is_public(name, login)
 
-    async def _load_own(self, name: ImageName, report: Report) -> None:
+    async def _pull_builtin(self, name: ImageName, report: Report) -> None:
         """Pull an image of the built-in registry through this node's agent."""
         if self.offers is None:
             raise Rejected(
@@ -325,10 +331,10 @@ class Images:
             )
         digest = name.tag.replace("-", ":", 1)
         offer = await self.offers.offer(name.repository, digest)
-        await self._load_offered(offer, name, digest, report)
+        await self._pull_from_agent(offer, name, digest, report)
 
-    async def _load_shared(
-        self, name: ImageName, login: RegistryLogin | None, report: Report
+    async def _pull_from_peers(
+        self, name: ImageName, login: RegistryCredentials | None, report: Report
     ) -> bool:
         """Pull a registry image through this node's agent, which fetches it from peers if possible.
 
@@ -340,7 +346,7 @@ class Images:
         if offer is None:
             return False
         try:
-            await self._load_offered(offer, _local_name(name), name.digest, report)
+            await self._pull_from_agent(offer, _local_name(name), name.digest, report)
         except (DiskFull, LimitExceeded):
             raise
         except (Rejected, Retryable) as error:
@@ -348,13 +354,15 @@ class Images:
             return False
         return True
 
-    async def _load_offered(
+    async def _pull_from_agent(
         self, offer: Offer, name: ImageName, digest: str, report: Report
     ) -> None:
         """Pull an image from this node's agent and tag it with its local name."""
         repository = offer.repository or name.repository
         source = ImageName(server=offer.server, repository=repository, digest=digest)
-        await self._load(source, offer.login, _shown(name), report, is_offered=True)
+        await self._pull_with_engine(
+            source, offer.login, _display_name(name), report, from_agent=True
+        )
         try:
             await self._api.post(
                 ApiPath("images", ImageReference(source.text), "tag"), repo=name.name, tag=name.tag
@@ -363,39 +371,39 @@ class Images:
         except ApiError as error:
             raise Retryable(f'failed to tag image "{name.familiar}": {error.message}') from error
 
-    async def _load(
+    async def _pull_with_engine(
         self,
         name: ImageName,
-        login: RegistryLogin | None,
-        shown: str,
+        login: RegistryCredentials | None,
+        display_name: str,
         report: Report,
         *,
-        is_offered: bool = False,
+        from_agent: bool = False,
     ) -> None:
         """Have the engine pull an image. `display_name` is used in progress reports."""
         path = ApiPath("images", "create")
         params = {"fromImage": name.name, "tag": name.digest or name.tag}
-        if is_offered and (insecure_path := (await self._api.traits()).pull_without_tls):
+        if from_agent and (insecure_path := (await self._api.get_capabilities()).pull_without_tls):
             path, params = insecure_path, {"reference": name.text, "tlsVerify": "false"}
         try:
             async with self._api.stream(
-                path, "POST", headers=_login_header(login), silence_s=PULL_SILENCE_S, **params
+                path, "POST", headers=_auth_header(login), silence_s=PULL_IDLE_TIMEOUT_S, **params
             ) as response:
-                error = await self._follow(self._api.read_lines(response), shown, report)
+                error = await self._follow(self._api.read_lines(response), display_name, report)
         except ApiError as rejection:
-            raise failure(rejection.message, name, login) from rejection
+            raise translate_pull_error(rejection.message, name, login) from rejection
         except (LimitExceeded, TooSlow) as excess:
-            raise type(excess)(f'image "{shown}": {excess}') from excess
+            raise type(excess)(f'image "{display_name}": {excess}') from excess
         if error:
-            raise failure(error, name, login)
+            raise translate_pull_error(error, name, login)
 
-    async def _follow(self, lines: AsyncIterator[bytes], shown: str, report: Report) -> str:
+    async def _follow(self, lines: AsyncIterator[bytes], display_name: str, report: Report) -> str:
         """Report a pull's progress until it finishes, and return the engine's error or "".
 
         Raises LimitExceeded or TooSlow if the pull exceeds its limits.
         """
         started = self._env.now()
-        progress, pace = Progress(shown), Pace("the download", started)
+        progress, pace = PullProgress(display_name), StallDetector("the download", started)
         next_report = started + REPORT_PERIOD_S
         async for text in lines:
             try:
@@ -407,7 +415,7 @@ class Images:
             now = self._env.now()
             if now - started > PULL_DEADLINE_S:
                 raise TooSlow(f"the pull took more than {PULL_DEADLINE_S / 3600:g} hours")
-            progress.follow(line, pace, now)
+            progress.update_and_check(line, pace, now)
             if now >= next_report:
                 next_report = now + REPORT_PERIOD_S
                 report(progress.text)
@@ -421,12 +429,12 @@ class Images:
                 report(progress)
 
 
-def _shown(name: ImageName) -> str:
+def _display_name(name: ImageName) -> str:
     """Return the image name to show in progress reports."""
     return (replace(name, tag="") if DIGEST_TAG.fullmatch(name.tag) else name).familiar
 
 
-def _name_of(login: RegistryLogin | None) -> str:
+def _credentials_name(login: RegistryCredentials | None) -> str:
     return "" if login is None else login.server
 
 
@@ -454,7 +462,7 @@ class _Distribution(msgspec.Struct, frozen=True):
     descriptor: _Descriptor = msgspec.field(name="Descriptor")
 
 
-def _login_header(login: RegistryLogin | None) -> Pairs:
+def _auth_header(login: RegistryCredentials | None) -> Pairs:
     """Return the X-Registry-Auth header. Without credentials, the engine pulls anonymously."""
     auth = {}
     if login is not None:
@@ -465,9 +473,9 @@ def _login_header(login: RegistryLogin | None) -> Pairs:
     return (("X-Registry-Auth", encoded),)
 
 
-def _handlers() -> list[str]:
+def _list_binfmt_handlers() -> list[str]:
     """Return the node's binfmt_misc handlers, which run binaries of other architectures."""
     try:
-        return os.listdir(_HANDLERS)
+        return os.listdir(_BINFMT_DIR)
     except OSError:
         return []

@@ -14,12 +14,12 @@ from functools import partial
 from skep.domain.messages.execution import ExecOutput, TaskAction, TaskJob
 from skep.domain.messages.logs import LogStream
 from skep.errors import Retryable
-from skep.runtime.chunks import in_pieces
-from skep.worker.engine.adapters.generated import Generated, Outputs
-from skep.worker.engine.docker.adapters.api import Api
+from skep.runtime.chunks import coalesce_chunks
+from skep.worker.engine.adapters.generated import GeneratorExecution, Outputs
+from skep.worker.engine.docker.adapters.api import DockerApi
 from skep.worker.engine.docker.core.errors import ApiError
 from skep.worker.engine.docker.core.paths import ApiPath
-from skep.worker.engine.docker.core.processes import USUAL, why_refused
+from skep.worker.engine.docker.core.processes import DEFAULT_PS_ARGS, validate_ps_args
 
 FILE_HEADER = "X-Docker-Container-Path-Stat"
 _TAR = (("Content-Type", "application/x-tar"),)
@@ -27,22 +27,22 @@ _TAR = (("Content-Type", "application/x-tar"),)
 _OPTIONS = ("ps_args", "noOverwriteDirNonDir", "copyUIDGID")
 
 
-def begin(api: Api, container_id: str, job: TaskJob) -> Generated:
+def start(api: DockerApi, container_id: str, job: TaskJob) -> GeneratorExecution:
     """Start an operation on a container."""
     handler = {
-        TaskAction.PROCESSES: _processes,
+        TaskAction.PROCESSES: _list_processes,
         TaskAction.READ: _read,
         TaskAction.WRITE: _write,
     }[job.action]
-    return Generated(
-        partial(_guarded, partial(handler, api, ApiPath("containers", container_id), job))
+    return GeneratorExecution(
+        partial(_report_errors, partial(handler, api, ApiPath("containers", container_id), job))
     )
 
 
-async def _guarded(work: partial[Outputs], given: AsyncIterator[bytes]) -> Outputs:
+async def _report_errors(handler: partial[Outputs], chunks: AsyncIterator[bytes]) -> Outputs:
     """Yield the handler's output. An API error is reported with its HTTP status as exit code."""
     try:
-        async for output in work(given):
+        async for output in handler(chunks):
             yield output
     except ApiError as error:
         text = error.message.encode()
@@ -51,26 +51,32 @@ async def _guarded(work: partial[Outputs], given: AsyncIterator[bytes]) -> Outpu
         yield ExecOutput(problem=str(error))
 
 
-async def _processes(api: Api, path: ApiPath, job: TaskJob, given: AsyncIterator[bytes]) -> Outputs:
-    options = _options(job).get("ps_args") or USUAL
-    if reason := why_refused(options):
+async def _list_processes(
+    api: DockerApi, path: ApiPath, job: TaskJob, chunks: AsyncIterator[bytes]
+) -> Outputs:
+    options = _options(job).get("ps_args") or DEFAULT_PS_ARGS
+    if reason := validate_ps_args(options):
         raise ApiError(400, reason)
     processes = await api.get(path / "top", ps_args=options)
     yield ExecOutput(data=json.dumps(processes).encode(), exit_code=0)
 
 
-async def _read(api: Api, path: ApiPath, job: TaskJob, given: AsyncIterator[bytes]) -> Outputs:
+async def _read(
+    api: DockerApi, path: ApiPath, job: TaskJob, chunks: AsyncIterator[bytes]
+) -> Outputs:
     async with api.stream(path / "archive", silence_s=None, path=job.path) as response:
         yield ExecOutput(data=response.headers.get(FILE_HEADER, "").encode())
-        async for chunk in in_pieces(response.content.iter_any()):
+        async for chunk in coalesce_chunks(response.content.iter_any()):
             yield ExecOutput(data=chunk)
     yield ExecOutput(exit_code=0)
 
 
-async def _write(api: Api, path: ApiPath, job: TaskJob, given: AsyncIterator[bytes]) -> Outputs:
+async def _write(
+    api: DockerApi, path: ApiPath, job: TaskJob, chunks: AsyncIterator[bytes]
+) -> Outputs:
     options = {"path": job.path, **_options(job)}
     async with api.stream(
-        path / "archive", "PUT", headers=_TAR, body=given, silence_s=None, **options
+        path / "archive", "PUT", headers=_TAR, body=chunks, silence_s=None, **options
     ):
         pass
     yield ExecOutput(exit_code=0)

@@ -17,12 +17,12 @@ from pathlib import Path
 from skep.domain.base import TaskId, replace
 from skep.errors import Retryable
 from skep.worker.engine.adapters.sizes import directory_bytes
-from skep.worker.engine.adapters.work import Work
-from skep.worker.engine.docker.adapters.api import Api
-from skep.worker.engine.docker.adapters.files import Files
+from skep.worker.engine.adapters.work import BackgroundWork
+from skep.worker.engine.docker.adapters.api import DockerApi
+from skep.worker.engine.docker.adapters.files import ContainerFiles
 from skep.worker.engine.docker.adapters.removal import remove_scratch_volumes
-from skep.worker.engine.docker.adapters.tasks import Tasks
-from skep.worker.engine.docker.core.errors import NOT_FOUND, ApiError, refusal
+from skep.worker.engine.docker.adapters.tasks import TaskTracker
+from skep.worker.engine.docker.core.errors import NOT_FOUND, ApiError, translate_error
 from skep.worker.engine.docker.core.paths import ApiPath
 from skep.worker.engine.docker.core.records import ContainerRecord
 
@@ -36,10 +36,10 @@ _ROTATED_LOG = re.compile(r".+\.log\.[0-9]+(\.gz)?")
 class ContainerLeftovers:
     """`TaskLeftovers` for containers. `remove_containers` removes all containers of one task."""
 
-    api: Api
-    tasks: Tasks
-    files: Files
-    work: Work
+    api: DockerApi
+    tasks: TaskTracker
+    files: ContainerFiles
+    work: BackgroundWork
     remove_containers: Callable[[TaskId], Awaitable[None]]
     data_paths: tuple[str, ...] = ()
 
@@ -53,7 +53,7 @@ class ContainerLeftovers:
         task = self.tasks.find(task_id)
         if task is None:
             return False
-        async with task.change:
+        async with task.lock:
             if self.tasks.find(task_id) is not task:
                 return False
             if task.is_running:
@@ -68,8 +68,10 @@ class ContainerLeftovers:
                 retained = [name for _, name in task.record.volumes if name not in scratch]
                 await remove_scratch_volumes(self.api, task.record, retained)
             except ApiError as error:
-                raise refusal(error, f"failed to remove the container of task {task_id}") from error
-            await self.work.in_thread(self.files.forget_hook_log, task_id)
+                raise translate_error(
+                    error, f"failed to remove the container of task {task_id}"
+                ) from error
+            await self.work.in_thread(self.files.remove_hook_log, task_id)
             task.record = replace(task.record, is_reclaimed=True)
             # This also persists an exit status that could not be written while the disk was full.
             with contextlib.suppress(Retryable):

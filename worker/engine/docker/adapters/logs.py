@@ -17,11 +17,11 @@ from skep.domain.base import SECOND_NS
 from skep.domain.messages.logs import LogLine
 from skep.errors import Rejected, Retryable
 from skep.runtime.env import Env
-from skep.worker.engine.core.lines import read_position, write_position
-from skep.worker.engine.docker.adapters.api import ANSWER_SILENCE_S, Api
+from skep.worker.engine.core.lines import format_position, parse_position
+from skep.worker.engine.docker.adapters.api import RESPONSE_IDLE_TIMEOUT_S, DockerApi
 from skep.worker.engine.docker.core.errors import NOT_FOUND, ApiError
-from skep.worker.engine.docker.core.frames import Frames, TerminalFrames
-from skep.worker.engine.docker.core.loglines import LogLines, Mark
+from skep.worker.engine.docker.core.frames import FrameDecoder, TerminalDecoder
+from skep.worker.engine.docker.core.loglines import LineAssembler, LogPosition
 from skep.worker.engine.docker.core.paths import ApiPath
 from skep.worker.engine.protocol import LogChunk, LogQuery
 
@@ -33,7 +33,7 @@ PAGE_LINES = 200
 RETRY_S = 0.5
 # Errors returned for log drivers that do not store logs on the node.
 _UNREADABLE = 501
-_UNREADABLE_WORDS = ("does not support reading", "is not logging output")
+_UNREADABLE_MESSAGES = ("does not support reading", "is not logging output")
 # Podman parses timestamps as floats, and would otherwise omit the line at exactly this time.
 ROUNDING_NS = 1_000
 
@@ -71,7 +71,7 @@ class _Container(msgspec.Struct, frozen=True, rename="pascal"):
     host_config: _HostConfig = _HostConfig()
 
     @property
-    def is_over(self) -> bool:
+    def has_exited(self) -> bool:
         """Whether the container has exited, so that its logs are complete."""
         return self.state.status in ("exited", "dead", "removing")
 
@@ -79,17 +79,17 @@ class _Container(msgspec.Struct, frozen=True, rename="pascal"):
 class ContainerLog:
     """A `LogReader` for a container. Use `open_log` to create one."""
 
-    def __init__(self, api: Api, env: Env, container: str, query: LogQuery) -> None:
+    def __init__(self, api: DockerApi, env: Env, container: str, query: LogQuery) -> None:
         self._api = api
         self._env = env
         self._container = container
         self._query = query
-        position = read_position(query.position)
-        self._has_begun = position is not None
-        self._lines = LogLines(Mark(*(position or (query.since_ns or 0, 0))))
-        self._frames: Frames | TerminalFrames = Frames()
+        position = parse_position(query.position)
+        self._has_position = position is not None
+        self._lines = LineAssembler(LogPosition(*(position or (query.since_ns or 0, 0))))
+        self._frames: FrameDecoder | TerminalDecoder = FrameDecoder()
         self._phase = _Phase.BEGIN
-        self._is_over = False
+        self._has_exited = False
         self._response: aiohttp.ClientResponse | None = None
 
     async def open(self) -> None:
@@ -101,28 +101,28 @@ class ContainerLog:
         """
         requested_at_ns = self._env.wall()
         try:
-            await self._begin_history()
+            await self._request_history()
             await self._fill()
-            if not self._has_begun:
-                self._lines.began_after(await self._beginning(requested_at_ns))
-                self._has_begun = True
+            if not self._has_position:
+                self._lines.set_start(await self._find_start(requested_at_ns))
+                self._has_position = True
         except BaseException:
             self.close()
             raise
 
-    async def _beginning(self, asked_ns: int) -> Mark:
+    async def _find_start(self, requested_at_ns: int) -> LogPosition:
         """Return the position before the first line.
 
         If there are no lines yet, all future lines will be newer than the request.
         """
         if not self._lines.ready:
-            return Mark(max(asked_ns, self._lines.mark.time_ns))
+            return LogPosition(max(requested_at_ns, self._lines.mark.time_ns))
         first_ns = self._lines.ready[0].mark.time_ns
-        if not (self._query.tail and (await self._api.traits()).shares_times):
-            return Mark(first_ns)
+        if not (self._query.tail and (await self._api.get_capabilities()).shares_timestamps):
+            return LogPosition(first_ns)
         # The tail may start in the middle of a run of lines with the same timestamp.
         while self._phase is _Phase.HISTORY and self._lines.last.time_ns == first_ns:
-            await self._take_some()
+            await self._read_chunk()
         read_count = max(
             ready.mark.count for ready in self._lines.ready if ready.mark.time_ns == first_ns
         )
@@ -130,7 +130,7 @@ class ContainerLog:
             self._api, self._env, self._container, LogQuery(since_ns=first_ns)
         )
         try:
-            return Mark(first_ns, max(0, await full_log._count_first() - read_count))
+            return LogPosition(first_ns, max(0, await full_log._count_first() - read_count))
         finally:
             full_log.close()
 
@@ -145,12 +145,12 @@ class ContainerLog:
 
     @property
     def position(self) -> str:
-        return write_position((self._lines.mark.time_ns, self._lines.mark.count))
+        return format_position((self._lines.mark.time_ns, self._lines.mark.count))
 
     @property
-    def is_over(self) -> bool:
+    def has_exited(self) -> bool:
         """Whether the container had exited when its history was last requested."""
-        return self._is_over
+        return self._has_exited
 
     @property
     def is_at_end(self) -> bool:
@@ -179,10 +179,10 @@ class ContainerLog:
         """
         try:
             if self._phase is _Phase.BEGIN:
-                await self._begin_history()
+                await self._request_history()
             await self._fill()
         except Retryable:
-            if not self._query.is_follow:
+            if not self._query.follow:
                 raise
             self._pause()
 
@@ -202,7 +202,7 @@ class ContainerLog:
             match self._phase:
                 case _Phase.FOLLOW:
                     try:
-                        await self._take_some()
+                        await self._read_chunk()
                     except Retryable:
                         self._pause()
                 case _Phase.PAUSE:
@@ -219,30 +219,30 @@ class ContainerLog:
     async def _fill(self) -> None:
         """Buffer up to a page of existing lines, without waiting for new output."""
         while self._phase is _Phase.HISTORY and len(self._lines.ready) < PAGE_LINES:
-            await self._take_some()
+            await self._read_chunk()
 
-    async def _take_some(self) -> None:
+    async def _read_chunk(self) -> None:
         """Read the next chunk of the stream. Safe to cancel."""
         if self._phase is _Phase.FOLLOW and self._response is None:
-            await self._request(is_follow=True)
+            await self._request(follow=True)
         assert self._response is not None
-        with self._api.errors():
+        with self._api.translate_errors():
             data = await self._response.content.readany()
         if data:
-            for message in self._frames.take(data):
-                self._lines.take(message)
+            for message in self._frames.feed(data):
+                self._lines.feed(message)
         else:
-            self._ended()
+            self._handle_eof()
 
-    def _ended(self) -> None:
+    def _handle_eof(self) -> None:
         """Handle the end of the stream."""
         self.close()
         if self._phase is _Phase.FOLLOW:
             self._pause()
             return
-        for message in self._frames.rest():
-            self._lines.take(message)
-        is_final = self._is_over or not self._query.is_follow
+        for message in self._frames.flush():
+            self._lines.feed(message)
+        is_final = self._has_exited or not self._query.follow
         self._lines.finish(is_final=is_final)
         self._phase = _Phase.END if is_final else _Phase.FOLLOW
 
@@ -251,44 +251,44 @@ class ContainerLog:
         self.close()
         self._phase = _Phase.PAUSE
 
-    async def _begin_history(self) -> None:
+    async def _request_history(self) -> None:
         container = await self._inspect()
         if container is None:
-            if not self._has_begun:
+            if not self._has_position:
                 raise Rejected("logs are unavailable because the container no longer exists")
             self._phase = _Phase.END
             return
-        self._is_over = container.is_over
+        self._has_exited = container.has_exited
         self._is_tty = container.config.tty
-        capabilities = await self._api.traits()
+        capabilities = await self._api.get_capabilities()
         self._lines.ends_are_marked = capabilities.marks_line_ends and not self._is_tty
         self._driver = container.host_config.log_config.type
-        await self._request(is_follow=False)
+        await self._request(follow=False)
         self._phase = _Phase.HISTORY
 
     async def _inspect(self) -> _Container | None:
         try:
             path = ApiPath("containers", self._container, "json")
-            body = await self._api.read(path, deadline_s=ANSWER_SILENCE_S)
+            body = await self._api.read(path, deadline_s=RESPONSE_IDLE_TIMEOUT_S)
         except ApiError as error:
             if error.status == NOT_FOUND:
                 return None
             raise Retryable(f"failed to read logs: {error.message}") from error
         return msgspec.json.decode(body, type=_Container)
 
-    async def _request(self, *, is_follow: bool) -> None:
+    async def _request(self, *, follow: bool) -> None:
         self.close()
-        self._lines.read_anew()
-        self._frames = TerminalFrames() if self._is_tty else Frames()
+        self._lines.restart()
+        self._frames = TerminalDecoder() if self._is_tty else FrameDecoder()
         try:
-            self._response = await self._api.begin(
+            self._response = await self._api.open(
                 ApiPath("containers", self._container, "logs"),
-                silence_s=None if is_follow else ANSWER_SILENCE_S,
-                **self._params(is_follow=is_follow),
+                silence_s=None if follow else RESPONSE_IDLE_TIMEOUT_S,
+                **self._params(follow=follow),
             )
         except ApiError as error:
             if error.status == _UNREADABLE or any(
-                phrase in error.message for phrase in _UNREADABLE_WORDS
+                phrase in error.message for phrase in _UNREADABLE_MESSAGES
             ):
                 raise Rejected(
                     f"log driver {self._driver!r} does not store logs on the node; read them at "
@@ -296,30 +296,30 @@ class ContainerLog:
                 ) from error
             raise Retryable(f"failed to read logs: {error.message}") from error
 
-    def _params(self, *, is_follow: bool) -> dict[str, Any]:
+    def _params(self, *, follow: bool) -> dict[str, Any]:
         params: dict[str, Any] = {
             "stdout": "1",
             "stderr": "1",
             "timestamps": "1",
-            "follow": str(int(is_follow)),
+            "follow": str(int(follow)),
         }
-        if self._has_begun or is_follow or self._query.since_ns is not None:
+        if self._has_position or follow or self._query.since_ns is not None:
             since_ns = max(0, self._lines.mark.since_ns - ROUNDING_NS)
             seconds, nanoseconds = divmod(since_ns, SECOND_NS)
             params["since"] = f"{seconds}.{nanoseconds:09}"
-        if not self._has_begun and not is_follow and self._query.tail is not None:
+        if not self._has_position and not follow and self._query.tail is not None:
             params["tail"] = str(self._query.tail)
         return params
 
 
-async def open_log(api: Api, env: Env, container: str, query: LogQuery) -> ContainerLog:
+async def open_log(api: DockerApi, env: Env, container: str, query: LogQuery) -> ContainerLog:
     """Open a reader for a container's logs. See `ContainerLog.open` for the errors raised."""
     log = ContainerLog(api, env, container, query)
     await log.open()
     return log
 
 
-async def read_tail(api: Api, env: Env, container: str, count: int) -> list[LogLine]:
+async def read_tail(api: DockerApi, env: Env, container: str, count: int) -> list[LogLine]:
     """Return an exited container's last lines, oldest first. Raises the errors of `open_log`."""
     log = await open_log(api, env, container, LogQuery(tail=count))
     lines: list[LogLine] = []
@@ -331,7 +331,7 @@ async def read_tail(api: Api, env: Env, container: str, count: int) -> list[LogL
     return lines
 
 
-async def last_lines(api: Api, env: Env, container: str, count: int) -> list[str]:
+async def last_lines(api: DockerApi, env: Env, container: str, count: int) -> list[str]:
     """Return an exited container's last lines as strings."""
     lines = await read_tail(api, env, container, count)
     return [line.text.decode(errors="replace") for line in lines]

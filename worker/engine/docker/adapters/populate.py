@@ -20,14 +20,14 @@ from skep.domain.base import pairs
 from skep.domain.spec.storage import LOCAL
 from skep.domain.storage import normalize_path
 from skep.errors import Retryable
-from skep.worker.engine.adapters.work import Work
-from skep.worker.engine.docker.adapters.api import Api
+from skep.worker.engine.adapters.work import BackgroundWork
+from skep.worker.engine.docker.adapters.api import DockerApi
 from skep.worker.engine.docker.adapters.preflight import PROGRAM
 from skep.worker.engine.docker.core.anonymous import generated_volumes
-from skep.worker.engine.docker.core.errors import NOT_FOUND, ApiError, refusal
+from skep.worker.engine.docker.core.errors import NOT_FOUND, ApiError, translate_error
 from skep.worker.engine.docker.core.paths import ApiPath
-from skep.worker.engine.docker.core.records import TRIAL_SUFFIX
-from skep.worker.storage.adapters.storage import Mounted
+from skep.worker.engine.docker.core.records import PREFLIGHT_SUFFIX
+from skep.worker.storage.adapters.storage import MountDriver
 from skep.worker.storage.core.driver import DriverPlaces, MountSource, VolumeSpec
 
 log = logging.getLogger(__name__)
@@ -59,7 +59,7 @@ class Populator:
     all other volumes stay empty.
     """
 
-    def __init__(self, api: Api, work: Work, filler: Filler | None) -> None:
+    def __init__(self, api: DockerApi, work: BackgroundWork, filler: Filler | None) -> None:
         self._api = api
         self._work = work
         self._filler = filler
@@ -72,7 +72,7 @@ class Populator:
         The container must be created inside the context. Raises ApiError, Rejected or Retryable on
         failure.
         """
-        if (await self._api.traits()).confines_copies:
+        if (await self._api.get_capabilities()).confines_copies:
             yield body
             return
         mounts = [dict(mount) for mount in body["HostConfig"]["Mounts"]]
@@ -110,7 +110,7 @@ class Populator:
                 return True
             if reason := await self._filler.fill(name, source, subpath, directory):
                 what = "failed to copy the image's files to the volume (set `nocopy` to skip this)"
-                raise refusal(ApiError(0, reason), what)
+                raise translate_error(ApiError(0, reason), what)
         return True
 
     async def _ensure_volume(self, mount: Body) -> Body:
@@ -139,7 +139,7 @@ class Populator:
         The helper container never runs. It is named like a preflight container, so it is removed
         with the task at the latest.
         """
-        name = task_name + TRIAL_SUFFIX
+        name = task_name + PREFLIGHT_SUFFIX
         host = {
             "NetworkMode": "none",
             "UsernsMode": body["HostConfig"].get("UsernsMode", ""),
@@ -181,7 +181,7 @@ def _locate(volume: Body) -> MountSource | None:
         return None
     if not _is_plain(volume):
         spec = VolumeSpec(name=volume["Name"], options=pairs(volume["Options"]))
-        return Mounted(DriverPlaces("", "")).mount(spec)
+        return MountDriver(DriverPlaces("", "")).mount(spec)
     directory = volume.get("Mountpoint", "")
     return MountSource(directory, "none", "bind") if os.path.isdir(directory) else None
 

@@ -19,17 +19,17 @@ from weakref import WeakValueDictionary
 
 from skep.domain.base import replace
 from skep.domain.spec.service import RunSpec
-from skep.worker.engine.adapters.work import Work
-from skep.worker.engine.docker.adapters.api import Api
-from skep.worker.engine.docker.adapters.files import Files
-from skep.worker.engine.docker.core.capabilities import Traits
-from skep.worker.engine.docker.core.errors import ApiError, refusal
+from skep.worker.engine.adapters.work import BackgroundWork
+from skep.worker.engine.docker.adapters.api import DockerApi
+from skep.worker.engine.docker.adapters.files import ContainerFiles
+from skep.worker.engine.docker.core.capabilities import EngineCapabilities
+from skep.worker.engine.docker.core.errors import ApiError, translate_error
 from skep.worker.engine.docker.core.paths import ApiPath
-from skep.worker.engine.docker.core.records import TRIAL_SUFFIX, ContainerRecord
+from skep.worker.engine.docker.core.records import PREFLIGHT_SUFFIX, ContainerRecord
 
 PROGRAM = "/.skep-trial"
 # Fields of `ContainerSpec`. The rest are validated at container creation or work on every node.
-TRIED = (
+CHECKED_FIELDS = (
     *("devices", "device_requests", "device_cgroup_rules", "block_limits", "sysctls", "ulimits"),
     *("group_add", "security_opt", "cpu_realtime_period", "cpu_realtime_runtime", "log_driver"),
     *("log_options", "cgroup_parent", "runtime", "userns_mode"),
@@ -38,10 +38,10 @@ TRIED = (
 PASSED_LIMIT = 1000
 
 
-class Trials:
+class PreflightChecker:
     """Runs preflight containers and caches the settings that passed."""
 
-    def __init__(self, api: Api, files: Files, work: Work) -> None:
+    def __init__(self, api: DockerApi, files: ContainerFiles, work: BackgroundWork) -> None:
         self._api = api
         self._files = files
         self._work = work
@@ -49,7 +49,11 @@ class Trials:
         self._locks: WeakValueDictionary[Hashable, asyncio.Lock] = WeakValueDictionary()
 
     async def check(
-        self, run: RunSpec, body: dict[str, Any], record: ContainerRecord, traits: Traits
+        self,
+        run: RunSpec,
+        body: dict[str, Any],
+        record: ContainerRecord,
+        capabilities: EngineCapabilities,
     ) -> None:
         """Verify that a container with this request body can start on this node.
 
@@ -57,7 +61,7 @@ class Trials:
             Rejected: The container cannot start here.
             Retryable: The check failed for a temporary reason.
         """
-        settings = tuple(getattr(run.container, name) for name in TRIED)
+        settings = tuple(getattr(run.container, name) for name in CHECKED_FIELDS)
         if not any(settings):
             return
         key = (run.image, run.user, settings)
@@ -66,17 +70,17 @@ class Trials:
         async with lock:
             if key in self._passed:
                 return
-            await self._try(traits.translated(_of_trial(body), record), record)
+            await self._run(capabilities.translate_body(_preflight_body(body), record), record)
             if len(self._passed) >= PASSED_LIMIT:
                 self._passed.clear()
             self._passed.add(key)
 
-    def forget(self) -> None:
+    def clear_cache(self) -> None:
         """Discard cached results after a failed container start, as the node may have changed."""
         self._passed.clear()
 
-    async def _try(self, body: dict[str, Any], record: ContainerRecord) -> None:
-        name = record.name + TRIAL_SUFFIX
+    async def _run(self, body: dict[str, Any], record: ContainerRecord) -> None:
+        name = record.name + PREFLIGHT_SUFFIX
         try:
             # A killed agent may have left a container with this name.
             await self._remove(name)
@@ -90,7 +94,7 @@ class Trials:
                 await self._remove(container_id)
         except ApiError as error:
             if PROGRAM not in error.message:
-                raise refusal(error, "failed to start container") from error
+                raise translate_error(error, "failed to start container") from error
 
     async def _remove(self, container: str) -> None:
         """Remove a preflight container. If this fails, it is removed with the task's containers."""
@@ -98,6 +102,6 @@ class Trials:
             await self._api.delete(ApiPath("containers", container), force=1, v=1)
 
 
-def _of_trial(body: dict[str, Any]) -> dict[str, Any]:
+def _preflight_body(body: dict[str, Any]) -> dict[str, Any]:
     host = {**body["HostConfig"], "Binds": [], "Mounts": []}
     return {**body, "Entrypoint": [PROGRAM], "Cmd": [], "HostConfig": host}

@@ -20,19 +20,19 @@ from skep.domain.options.confinement import check_expanded_run
 from skep.domain.options.templates import TemplateValues, expand_run
 from skep.domain.rows.states import DesiredState
 from skep.domain.spec.hooks import Hook, per_replica
-from skep.domain.spec.imagename import login_for, parse_image
+from skep.domain.spec.imagename import parse_image, select_credentials
 from skep.domain.spec.service import RunSpec
 from skep.domain.spec.storage import Mount, MountKind
 from skep.errors import Rejected, Retryable
-from skep.worker.engine.adapters.work import Work
+from skep.worker.engine.adapters.work import BackgroundWork
 from skep.worker.engine.core import causes
-from skep.worker.engine.core.facts import values_of
-from skep.worker.engine.docker.adapters.api import Api
-from skep.worker.engine.docker.adapters.files import Files
+from skep.worker.engine.core.facts import build_template_values
+from skep.worker.engine.docker.adapters.api import DockerApi
+from skep.worker.engine.docker.adapters.files import ContainerFiles
 from skep.worker.engine.docker.adapters.images import Images
 from skep.worker.engine.docker.adapters.populate import Populator
-from skep.worker.engine.docker.adapters.preflight import Trials
-from skep.worker.engine.docker.adapters.tasks import Setting
+from skep.worker.engine.docker.adapters.preflight import PreflightChecker
+from skep.worker.engine.docker.adapters.tasks import DockerEngineConfig
 from skep.worker.engine.docker.adapters.volumes import ensure_volumes
 from skep.worker.engine.docker.core.anonymous import (
     anonymous_targets,
@@ -40,24 +40,29 @@ from skep.worker.engine.docker.core.anonymous import (
     name_volumes,
     with_volumes,
 )
-from skep.worker.engine.docker.core.capabilities import Traits
+from skep.worker.engine.docker.core.capabilities import EngineCapabilities
 from skep.worker.engine.docker.core.create import (
-    Creation,
+    ContainerInputs,
+    build_record,
     create_body,
-    record_of,
 )
-from skep.worker.engine.docker.core.errors import NOT_FOUND, ApiError, holder_of_name, refusal
+from skep.worker.engine.docker.core.errors import (
+    NOT_FOUND,
+    ApiError,
+    find_conflicting_container,
+    translate_error,
+)
 from skep.worker.engine.docker.core.hooks import step_body
-from skep.worker.engine.docker.core.image import ImageFacts
+from skep.worker.engine.docker.core.image import ImageInfo
 from skep.worker.engine.docker.core.mounts import (
     TaskFile,
-    engines_volume,
-    expanded,
+    expand_templates,
     has_mount_in_volume,
+    to_engine_volume,
 )
 from skep.worker.engine.docker.core.paths import ApiPath
 from skep.worker.engine.docker.core.records import NODE_LABEL, ContainerRecord, step_name
-from skep.worker.engine.docker.core.unsupported import refuse_unsupported
+from skep.worker.engine.docker.core.unsupported import reject_unsupported
 from skep.worker.engine.network import KERNEL
 from skep.worker.engine.protocol import NodeFacts, Report
 
@@ -68,12 +73,12 @@ log = logging.getLogger(__name__)
 class Preparer:
     """Creates the containers of tasks without starting them."""
 
-    api: Api
+    api: DockerApi
     images: Images
-    files: Files
-    work: Work
-    setting: Setting
-    trials: Trials
+    files: ContainerFiles
+    work: BackgroundWork
+    config: DockerEngineConfig
+    preflight: PreflightChecker
     populator: Populator
     _creating: dict[TaskId, asyncio.Task[ContainerRecord]] = field(default_factory=dict)
 
@@ -87,7 +92,7 @@ class Preparer:
         task, run = assignment.task, assignment.spec.task.run
         if run.container.network_mode:
             return AttachResponse()
-        network = self.setting.network
+        network = self.config.network
         attached = await network.attach(assignment)
         if task.attachments and network.plane != KERNEL:
             raise Rejected(
@@ -96,46 +101,55 @@ class Preparer:
             )
         return attached
 
-    async def make(
+    async def create(
         self, assignment: Assignment, node: NodeFacts, attached: AttachResponse, report: Report
     ) -> ContainerRecord:
         """Create a task's container and its record. Raises Rejected or Retryable on failure."""
-        capabilities = await self.api.traits()
-        values = values_of(assignment, node, attached)
+        capabilities = await self.api.get_capabilities()
+        values = build_template_values(assignment, node, attached)
         run = expand_run(assignment.spec.task.run, values)
         if assignment.is_confined:
             check_expanded_run(assignment.spec.task.run, run)
-        refuse_unsupported(run, capabilities.unsupported)
-        files = self._files(run, values)
+        reject_unsupported(run, capabilities.unsupported)
+        files = self._collect_files(run, values)
         stack = assignment.stack
-        image = await self._image(run, run.image, run.image_digest, stack, report)
+        image = await self._ensure_image(run, run.image, run.image_digest, stack, report)
         steps = [
-            (step, await self._image(run, step.image, "", stack, report) if step.image else image)
+            (
+                step,
+                await self._ensure_image(run, step.image, "", stack, report)
+                if step.image
+                else image,
+            )
             for step in per_replica(run.pre_start)
         ]
-        mounted = [await self._mounted(run, mount, assignment, report) for mount in run.mounts]
+        mounted = [
+            await self._resolve_mount(run, mount, assignment, report) for mount in run.mounts
+        ]
         targets = anonymous_targets(run.mounts, image.volumes)
         retained = name_volumes(assignment.task, targets) if assignment.task.retains_volumes else ()
         run = replace(run, mounts=with_volumes(tuple(mounted), retained))
         task_id = assignment.task.id
-        await self.settled(task_id)
+        await self.wait_for_creation(task_id)
         mounts = await self.work.in_thread(self.files.write_files, task_id, files)
-        creation = Creation(assignment, run, image, attached, self.setting.owner, mounts, values)
+        creation = ContainerInputs(
+            assignment, run, image, attached, self.config.owner, mounts, values
+        )
         # The engine creates the container even if this call is canceled.
-        creation_work = self._made(creation, capabilities, steps, retained)
-        creating = self.work.keep(f"docker-create-{task_id}", creation_work)
+        creation_work = self._create_containers(creation, capabilities, steps, retained)
+        creating = self.work.spawn(f"docker-create-{task_id}", creation_work)
         self._creating[task_id] = creating
         creating.add_done_callback(lambda _: self._creating.pop(task_id, None))
         return await asyncio.shield(creating)
 
-    async def _image(
+    async def _ensure_image(
         self, run: RunSpec, name: str, digest: str, stack: str, report: Report
-    ) -> ImageFacts:
-        logins = self.setting.dependencies.logins
-        login = logins.get(login_for(logins, parse_image(name).server, stack) or "")
+    ) -> ImageInfo:
+        logins = self.config.dependencies.logins
+        login = logins.get(select_credentials(logins, parse_image(name).server, stack) or "")
         return await self.images.ensure(name, digest, run.container.pull_policy, login, report)
 
-    async def _mounted(
+    async def _resolve_mount(
         self, run: RunSpec, mount: Mount, assignment: Assignment, report: Report
     ) -> Mount:
         """Return a mount in the form that the engine needs.
@@ -143,47 +157,47 @@ class Preparer:
         An image mount is pulled and given its local name. A volume in Skep's storage becomes an
         engine volume with the same source.
         """
-        storage = self.setting.storage
-        if storage is not None and not storage.is_engines(mount):
+        storage = self.config.storage
+        if storage is not None and not storage.is_engine_managed(mount):
             source = await self.work.in_thread(storage.pin, mount, assignment.task.id)
-            return engines_volume(mount, source)
+            return to_engine_volume(mount, source)
         if mount.kind is not MountKind.IMAGE:
             return mount
-        image = await self._image(run, mount.source, "", assignment.stack, report)
+        image = await self._ensure_image(run, mount.source, "", assignment.stack, report)
         return replace(mount, source=image.reference)
 
     async def release(self, task_id: TaskId) -> None:
         """Release the shared volumes of a task that will not start. Raises Retryable on failure."""
-        if self.setting.storage is not None:
-            await self.work.in_thread(self.setting.storage.release, task_id)
+        if self.config.storage is not None:
+            await self.work.in_thread(self.config.storage.release, task_id)
 
-    async def settled(self, task_id: TaskId) -> None:
+    async def wait_for_creation(self, task_id: TaskId) -> None:
         """Wait for a task's pending container creation, so that listings include the container."""
         if (creating := self._creating.get(task_id)) is not None:
             await asyncio.wait((creating,))
 
-    async def _made(
+    async def _create_containers(
         self,
-        creation: Creation,
-        traits: Traits,
-        steps: Sequence[tuple[Hook, ImageFacts]],
+        creation: ContainerInputs,
+        capabilities: EngineCapabilities,
+        steps: Sequence[tuple[Hook, ImageInfo]],
         retained: Pairs,
     ) -> ContainerRecord:
         run = creation.run
-        record = replace(record_of(creation), volumes=retained, retains_volumes=bool(retained))
+        record = replace(build_record(creation), volumes=retained, retains_volumes=bool(retained))
         body = create_body(creation, record)
         # Write the record first, so that a restarted agent can find the container.
         await self.work.in_thread(self.files.write, record)
-        if traits.makes_folders:
-            await self.work.in_thread(refuse_missing, run.mounts)
-        await self.trials.check(run, body, record, traits)
+        if capabilities.creates_bind_sources:
+            await self.work.in_thread(check_bind_sources, run.mounts)
+        await self.preflight.check(run, body, record, capabilities)
         # Creating a container already copies the image's files into empty volumes.
         checked = run.mounts if creation.assignment.is_confined else ()
         try:
             await ensure_volumes(self.api, checked)
-            for volume in traits.volumes_of(body):
+            for volume in capabilities.volumes_to_create(body):
                 await self.api.post(ApiPath("volumes", "create"), volume)
-            container_id = await self._create(record.name, body, record, traits)
+            container_id = await self._create(record.name, body, record, capabilities)
             record = replace(record, container_id=container_id)
             # Check again: only now does the container prevent its volumes from being replaced.
             await ensure_volumes(self.api, checked)
@@ -194,16 +208,16 @@ class Preparer:
             for number, (step, image) in enumerate(steps):
                 name = step_name(record.name, number)
                 body = step_body(creation, step, image, record, name)
-                await self._create(name, body, record, traits)
+                await self._create(name, body, record, capabilities)
         except ApiError as error:
-            raise refusal(error, "failed to create container") from error
+            raise translate_error(error, "failed to create container") from error
         await self.work.in_thread(self.files.write, record)
         is_waiting = creation.assignment.task.desired_state is DesiredState.READY
         if is_waiting and _can_check_start(creation, run.mounts):
             await check_start(self.api, container_id)
         return record
 
-    def _files(self, run: RunSpec, values: TemplateValues) -> list[TaskFile]:
+    def _collect_files(self, run: RunSpec, values: TemplateValues) -> list[TaskFile]:
         """Return the container's configs and secrets, with templates expanded.
 
         Raises:
@@ -213,7 +227,7 @@ class Preparer:
         files = []
         for references, is_secret in ((run.configs, False), (run.secrets, True)):
             for reference in references:
-                dependency = self.setting.dependencies.files.get(reference.id)
+                dependency = self.config.dependencies.files.get(reference.id)
                 if dependency is None:
                     kind = "secret" if is_secret else "config"
                     raise Retryable(f"{kind} {reference.name} has not been received yet")
@@ -225,28 +239,32 @@ class Preparer:
                     is_template=dependency.is_template,
                 )
                 files.append(file)
-        return expanded(files, values, run.env)
+        return expand_templates(files, values, run.env)
 
     async def _create(
-        self, name: str, body: dict[str, Any], record: ContainerRecord, traits: Traits
+        self,
+        name: str,
+        body: dict[str, Any],
+        record: ContainerRecord,
+        capabilities: EngineCapabilities,
     ) -> str:
         """Create a task's main or pre-start container, with its volumes populated."""
         async with self.populator.guard(record.name, body) as guarded:
-            translated = traits.translated(guarded, record)
+            translated = capabilities.translate_body(guarded, record)
             return await self._replace(name, translated, keep_volumes=record.retains_volumes)
 
     async def _replace(self, name: str, body: dict[str, Any], *, keep_volumes: bool) -> str:
         try:
             return await self.api.create(name, body)
         except ApiError as error:
-            existing_id = holder_of_name(error)
+            existing_id = find_conflicting_container(error)
             if existing_id is None:
                 raise
         # An interrupted attempt created it, possibly from an older spec.
         details = await self.api.inspect(name)
         if details is not None:
             labels = details["Config"].get("Labels") or {}
-            if labels.get(NODE_LABEL) != self.setting.owner.node_id:
+            if labels.get(NODE_LABEL) != self.config.owner.node_id:
                 raise Rejected(
                     f"container {name} already exists on this node and is not managed by Skep"
                 )
@@ -257,7 +275,7 @@ class Preparer:
         return await self.api.create(name, body)
 
 
-def refuse_missing(mounts: Iterable[Mount]) -> None:
+def check_bind_sources(mounts: Iterable[Mount]) -> None:
     """Raise Rejected if a bind source is missing and the spec does not allow creating it."""
     for mount in mounts:
         is_needed = mount.kind is MountKind.BIND and not mount.creates_host_path
@@ -274,12 +292,12 @@ def refuse_missing(mounts: Iterable[Mount]) -> None:
 DEFAULT_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 _STAT_HEADER = "X-Docker-Container-Path-Stat"
 # Go's file mode bits for directories and symbolic links.
-_FOLDER_BIT = 1 << 31
+_DIRECTORY_BIT = 1 << 31
 _LINK_BIT = 1 << 27
 _EXECUTABLE_BITS = 0o111
 
 
-def _can_check_start(creation: Creation, mounts: tuple[Mount, ...]) -> bool:
+def _can_check_start(creation: ContainerInputs, mounts: tuple[Mount, ...]) -> bool:
     """Return whether a container's volumes can be mounted while an earlier task is using them."""
     # The volume's backing storage may be mounted elsewhere and may not be safe to share.
     if any(mount.driver_options for mount in mounts):
@@ -292,7 +310,7 @@ def _can_check_start(creation: Creation, mounts: tuple[Mount, ...]) -> bool:
     return not has_mount_in_volume(mounts, targets)
 
 
-async def check_start(api: Api, container_id: str) -> None:
+async def check_start(api: DockerApi, container_id: str) -> None:
     """Verify that a container's executable exists and that its mounts work.
 
     Other problems are only detected when the container starts.
@@ -305,15 +323,15 @@ async def check_start(api: Api, container_id: str) -> None:
     if details is None or not details["Path"]:
         return
     exists = False
-    for path in _places(details):
+    for path in _candidate_paths(details):
         try:
-            mode = await _mode(api, container_id, path)
+            mode = await _get_file_mode(api, container_id, path)
         except ApiError as error:
-            failure = refusal(error, "failed to start container")
+            failure = translate_error(error, "failed to start container")
             if isinstance(failure, Rejected):
                 raise failure from error
             return
-        if mode is not None and mode & 0o111 and not mode & _FOLDER_BIT:
+        if mode is not None and mode & 0o111 and not mode & _DIRECTORY_BIT:
             return
         exists |= mode is not None
     program = details["Path"]
@@ -322,9 +340,9 @@ async def check_start(api: Api, container_id: str) -> None:
     raise Rejected(f'executable "{program}" not found {causes.IN_IMAGE} (exit code 127)')
 
 
-def _places(found: dict[str, Any]) -> list[str]:
+def _candidate_paths(details: dict[str, Any]) -> list[str]:
     """Return the paths to search for a container's executable."""
-    program, config = found["Path"], found["Config"]
+    program, config = details["Path"], details["Config"]
     working_dir = config.get("WorkingDir") or "/"
     if "/" in program:
         return [posixpath.join(working_dir, program)]
@@ -335,7 +353,9 @@ def _places(found: dict[str, Any]) -> list[str]:
     ]
 
 
-async def _mode(api: Api, container_id: str, path: str, *, follows_link: bool = True) -> int | None:
+async def _get_file_mode(
+    api: DockerApi, container_id: str, path: str, *, follow_symlinks: bool = True
+) -> int | None:
     """Return the mode of a file in a container, or None if it does not exist.
 
     Docker sets up all of the container's mounts to serve this request. Raises ApiError or Retryable
@@ -355,8 +375,8 @@ async def _mode(api: Api, container_id: str, path: str, *, follows_link: bool = 
             raise
         return _EXECUTABLE_BITS
     mode = int(stat["mode"])
-    if mode & _LINK_BIT and follows_link:
+    if mode & _LINK_BIT and follow_symlinks:
         # Engines report the final target of a symlink chain. Podman also reports a target for other
         # files (findings/podman-link-target.sh).
-        return await _mode(api, container_id, stat["linkTarget"], follows_link=False)
+        return await _get_file_mode(api, container_id, stat["linkTarget"], follow_symlinks=False)
     return mode

@@ -5,15 +5,15 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from typing import Any
 
-from skep.worker.engine.docker.adapters.api import Api
+from skep.worker.engine.docker.adapters.api import DockerApi
 from skep.worker.engine.docker.core.anonymous import generated_volumes
 from skep.worker.engine.docker.core.errors import CONFLICT, NOT_FOUND, ApiError
 from skep.worker.engine.docker.core.paths import ApiPath
-from skep.worker.engine.docker.core.records import ContainerRecord, record_of_listed
+from skep.worker.engine.docker.core.records import ContainerRecord, record_from_listing
 
 
 async def remove_container(
-    api: Api, listed: Mapping[str, Any], record: ContainerRecord | None
+    api: DockerApi, listed: Mapping[str, Any], record: ContainerRecord | None
 ) -> None:
     """Remove a listed container, preserving any anonymous volume that may hold data.
 
@@ -21,13 +21,13 @@ async def remove_container(
     failure.
     """
     has_run = record is None and listed["State"] != "created" and bool(generated_volumes(listed))
-    record = record or record_of_listed(listed)
+    record = record or record_from_listing(listed)
     keep = has_run or (record is not None and record.may_hold_data)
     await api.remove(listed["Id"], keep_volumes=keep)
 
 
 async def remove_scratch_volumes(
-    api: Api, record: ContainerRecord, retained: Collection[str]
+    api: DockerApi, record: ContainerRecord, retained: Collection[str]
 ) -> None:
     """Delete a removed container's anonymous volumes, except those named in `retained`.
 

@@ -15,7 +15,7 @@ from pathlib import Path
 from skep.errors import Rejected
 from skep.worker.engine.docker.core.daemonfile import with_runtime
 
-FOLDER = Path("/usr/local/lib/skep")
+INSTALL_DIR = Path("/usr/local/lib/skep")
 DAEMON_FILE = Path("/etc/docker/daemon.json")
 PID_FILE = Path("/var/run/docker.pid")
 PROGRAM = "skep-runtime"
@@ -33,13 +33,13 @@ _FILES = {PROGRAM: "skep-runtime", "skep-runtime-create.py": "create.py"}
 _PACKAGE = "skep.worker.engine.docker.runtime"
 
 
-def install(folder: Path) -> list[Path]:
+def install(directory: Path) -> list[Path]:
     """Install the runtime in a directory and return the files written. Raises OSError."""
-    folder.mkdir(parents=True, exist_ok=True, mode=0o755)
+    directory.mkdir(parents=True, exist_ok=True, mode=0o755)
     written = []
     for name, source in _FILES.items():
         data = (resources.files(_PACKAGE) / source).read_bytes()
-        path = folder / name
+        path = directory / name
         with contextlib.suppress(FileNotFoundError):
             if path.read_bytes() == data and path.stat().st_mode & 0o777 == 0o755:
                 continue
@@ -82,7 +82,7 @@ def configure_podman(file: Path) -> bool:
     return True
 
 
-def running_dockerd(pid_file: Path) -> int | None:
+def find_dockerd_pid(pid_file: Path) -> int | None:
     """Return the PID in a dockerd PID file, or None if that dockerd is not running."""
     try:
         pid = int(pid_file.read_text())

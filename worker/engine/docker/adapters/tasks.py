@@ -15,33 +15,33 @@ from skep.domain.base import TaskId, replace
 from skep.errors import Rejected, Retryable
 from skep.runtime.env import Env
 from skep.worker.engine.adapters.stopping import TaskStop
-from skep.worker.engine.adapters.work import Work
+from skep.worker.engine.adapters.work import BackgroundWork
 from skep.worker.engine.core.exits import EXIT_KILLED, describe_exit
 from skep.worker.engine.dependencies import Dependencies
-from skep.worker.engine.docker.adapters.api import Api
-from skep.worker.engine.docker.adapters.files import Files, Places
+from skep.worker.engine.docker.adapters.api import DockerApi
+from skep.worker.engine.docker.adapters.files import ContainerFiles, ContainerPaths
 from skep.worker.engine.docker.adapters.logs import last_lines
 from skep.worker.engine.docker.adapters.populate import Filler
 from skep.worker.engine.docker.core import errors
 from skep.worker.engine.docker.core.anonymous import generated_volumes
 from skep.worker.engine.docker.core.cleanup import CleanupPolicy
 from skep.worker.engine.docker.core.create import Owner
-from skep.worker.engine.docker.core.errors import ApiError, refusal
+from skep.worker.engine.docker.core.errors import ApiError, translate_error
 from skep.worker.engine.docker.core.records import (
     NODE_LABEL,
     ContainerRecord,
     is_helper,
-    record_of_listed,
+    record_from_listing,
 )
 from skep.worker.engine.docker.core.state import (
+    EXITED_WHILE_ENGINE_DOWN,
     LIVE,
-    WHILE_AWAY,
-    by_others,
-    exit_of,
+    describe_external_signal,
+    describe_oom,
     is_live,
-    out_of_memory,
-    started_of,
-    taken_away,
+    parse_exit,
+    parse_started,
+    removed_exit,
 )
 from skep.worker.engine.network import TaskNetwork
 from skep.worker.engine.protocol import FULL_BYTES, Exit
@@ -52,7 +52,7 @@ log = logging.getLogger(__name__)
 SIGKILL = 9
 # An exit within this time of an external signal is attributed to that signal. dockerd waits 15 s
 # for containers when it shuts down.
-OTHERS_SIGNAL_S = 30.0
+EXTERNAL_SIGNAL_WINDOW_S = 30.0
 # Keep this short: managers cannot replace a task until its exit is reported.
 LAST_OUTPUT_DEADLINE_S = 2.0
 # The OOM event can arrive after the exit event: 170 ms later was measured with Docker 20.10 on a
@@ -61,7 +61,7 @@ OUT_OF_MEMORY_DEADLINE_S = 1.0
 
 
 @dataclass
-class KnownTask:
+class TrackedTask:
     """In-memory state of a container task."""
 
     record: ContainerRecord
@@ -69,15 +69,15 @@ class KnownTask:
     """Whether the container may have been started."""
     has_died: bool = False
     """Whether the engine has reported that the container exited."""
-    died_with: int | None = None
+    die_exit_code: int | None = None
     """Exit code from the engine's "die" event."""
     is_stop_requested: bool = False
-    others_signal: tuple[str, float] | None = None
+    external_signal: tuple[str, float] | None = None
     """The last signal that was not sent by Skep, and its monotonic time."""
     stopping: asyncio.Task[None] | None = None
     """The background task that runs `stop`."""
     stop: TaskStop | None = None
-    change: asyncio.Lock = field(default_factory=asyncio.Lock)
+    lock: asyncio.Lock = field(default_factory=asyncio.Lock)
     out_of_memory: asyncio.Event = field(default_factory=asyncio.Event)
     ended: asyncio.Event = field(default_factory=asyncio.Event)
 
@@ -88,11 +88,11 @@ class KnownTask:
 
 
 @dataclass(frozen=True)
-class Setting:
+class DockerEngineConfig:
     """Configuration and dependencies of a `DockerEngine`."""
 
     owner: Owner
-    places: Places
+    paths: ContainerPaths
     network: TaskNetwork
     dependencies: Dependencies
     cleanup: CleanupPolicy | None = None
@@ -103,18 +103,25 @@ class Setting:
     """Populates empty volumes. None if the agent is not running as root."""
 
 
-class Tasks:
+class TaskTracker:
     """The set of container tasks on this node, kept in sync with the engine."""
 
-    def __init__(self, env: Env, api: Api, files: Files, work: Work, setting: Setting) -> None:
+    def __init__(
+        self,
+        env: Env,
+        api: DockerApi,
+        files: ContainerFiles,
+        work: BackgroundWork,
+        config: DockerEngineConfig,
+    ) -> None:
         self._env = env
         self._api = api
         self._files = files
         self._work = work
-        self._network = setting.network
-        self._node_id = setting.owner.node_id
-        self._tasks: dict[TaskId, KnownTask] = {}
-        self._by_container: dict[str, KnownTask] = {}
+        self._network = config.network
+        self._node_id = config.owner.node_id
+        self._tasks: dict[TaskId, TrackedTask] = {}
+        self._by_container: dict[str, TrackedTask] = {}
         self.preparing: dict[TaskId, float] = {}
         """Monotonic start time of each task that is being prepared."""
         self.is_reported = False
@@ -124,18 +131,18 @@ class Tasks:
         self.listed = asyncio.Event()
         """Set once the first container listing has been processed."""
 
-    def __iter__(self) -> Iterator[KnownTask]:
+    def __iter__(self) -> Iterator[TrackedTask]:
         return iter(tuple(self._tasks.values()))
 
     def ids(self) -> set[TaskId] | None:
         """Return the IDs of all known tasks, or None while the set may be incomplete."""
         return {*self._tasks, *self.preparing} if self.listed.is_set() else None
 
-    def find(self, task_id: TaskId) -> KnownTask | None:
+    def find(self, task_id: TaskId) -> TrackedTask | None:
         """Return the task with the given ID, or None."""
         return self._tasks.get(task_id)
 
-    def add(self, task: KnownTask) -> None:
+    def add(self, task: TrackedTask) -> None:
         """Add or replace a task."""
         previous = self._tasks.get(task.record.task_id)
         if previous is not None:
@@ -146,7 +153,7 @@ class Tasks:
         if task.record.exit is not None:
             task.ended.set()
 
-    def forget(self, task: KnownTask) -> None:
+    def forget(self, task: TrackedTask) -> None:
         """Stop tracking a task and wake any callers waiting for it to exit."""
         self._tasks.pop(task.record.task_id, None)
         self._by_container.pop(task.record.container_id, None)
@@ -156,7 +163,7 @@ class Tasks:
 
     async def on_listing(self, listing: Sequence[Mapping[str, Any]]) -> None:
         """Reconcile tasks with a container listing, recording any exits that were missed."""
-        reason = WHILE_AWAY if self.listed.is_set() else ""
+        reason = EXITED_WHILE_ENGINE_DOWN if self.listed.is_set() else ""
         work = []
         states = {str(entry["Id"]): str(entry["State"]) for entry in listing}
         for entry in listing:
@@ -167,16 +174,18 @@ class Tasks:
             state = states.get(task.record.container_id)
             if task.is_running and state not in LIVE:
                 task.has_died = True
-                work.append(self.settle(task, reason if state else ""))
+                work.append(self.record_exit(task, reason if state else ""))
             elif task.is_running:
                 # Docker keeps listing a container as running if it exited while the disk was full
                 # (findings/docker-list-after-full-disk.sh).
-                self._work.keep(f"docker-end-{task.record.task_id}", self.settle(task, reason))
+                self._work.spawn(
+                    f"docker-end-{task.record.task_id}", self.record_exit(task, reason)
+                )
             elif task.record.started is None and task.may_run and state != "created":
-                work.append(self._adopt_whole(task, is_there=state is not None))
+                work.append(self._adopt_and_record_exit(task, exists=state is not None))
             elif task.record.exit is not None and state in LIVE:
-                work.append(self._kill_again(task))
-        await self._work.all("docker-listed", work)
+                work.append(self._kill_restarted(task))
+        await self._work.run_all("docker-listed", work)
         for container in listing:
             # Records of earlier releases do not list anonymous volumes.
             tracked = self._by_container.get(container["Id"])
@@ -195,19 +204,19 @@ class Tasks:
             return
         match event.get("Action"):
             case "kill" if not task.is_stop_requested:
-                task.others_signal = (str(attributes.get("signal", "")), self._env.now())
+                task.external_signal = (str(attributes.get("signal", "")), self._env.now())
             case "oom":
                 task.out_of_memory.set()
             case "die":
-                task.has_died, task.died_with = True, int(attributes.get("exitCode") or 0)
-                self._work.keep(f"docker-end-{task.record.task_id}", self.settle(task, ""))
+                task.has_died, task.die_exit_code = True, int(attributes.get("exitCode") or 0)
+                self._work.spawn(f"docker-end-{task.record.task_id}", self.record_exit(task, ""))
             case "start" if task.record.exit is not None:
-                self._work.keep(f"docker-again-{task.record.task_id}", self._kill_again(task))
+                self._work.spawn(f"docker-again-{task.record.task_id}", self._kill_restarted(task))
             case "destroy" | "remove" if task.is_running:
                 task.has_died = True
-                self._work.keep(f"docker-end-{task.record.task_id}", self.settle(task, ""))
+                self._work.spawn(f"docker-end-{task.record.task_id}", self.record_exit(task, ""))
 
-    async def _kill_again(self, task: KnownTask) -> None:
+    async def _kill_restarted(self, task: TrackedTask) -> None:
         """Kill a container that was restarted after its task exited and was replaced."""
         container_id = task.record.container_id
         with contextlib.suppress(Retryable, Rejected, ApiError):
@@ -223,7 +232,7 @@ class Tasks:
 
     async def _adopt(self, listed: Mapping[str, Any]) -> None:
         """Adopt a container using the record stored in its label."""
-        record = record_of_listed(listed)
+        record = record_from_listing(listed)
         if record is None:
             log.warning(
                 "container=%s why=labels do not identify a task, ignoring container", listed["Id"]
@@ -233,32 +242,32 @@ class Tasks:
         is_known = tracked is not None and tracked.record.container_id
         if is_known or record.task_id in self.preparing:
             return
-        task = KnownTask(record)
+        task = TrackedTask(record)
         self.add(task)
         if self.is_reported:
             self.late.append(record.task_id)
-        await self._adopt_whole(task)
+        await self._adopt_and_record_exit(task)
 
-    async def _adopt_whole(self, task: KnownTask, *, is_there: bool = True) -> None:
+    async def _adopt_and_record_exit(self, task: TrackedTask, *, exists: bool = True) -> None:
         with contextlib.suppress(Retryable, Rejected):
-            async with task.change:
+            async with task.lock:
                 await self.adopt_state(task)
-        if not is_there and task.record.started is None:
+        if not exists and task.record.started is None:
             # An interrupted attempt never created the container, so the task must be prepared
             # again.
             self.forget(task)
             await self._work.in_thread(self._files.unlink, task.record.container_id)
-            await self._work.in_thread(self._files.forget, task.record.task_id)
-        await self.settle(task, "")
+            await self._work.in_thread(self._files.remove_task, task.record.task_id)
+        await self.record_exit(task, "")
 
-    async def adopt_state(self, task: KnownTask) -> None:
+    async def adopt_state(self, task: TrackedTask) -> None:
         """Update a task's record with whether its container started. Raises Retryable or
         Rejected.
         """
         details = await self.inspect(task.record.container_id or task.record.name)
         if task.record.started is not None or details is None or not self._is_ours(details):
             return
-        started = started_of(details["State"], task.record.health)
+        started = parse_started(details["State"], task.record.health)
         record = replace(task.record, container_id=details["Id"], started=started)
         await self._work.in_thread(self._files.write, record)
         task.record = record
@@ -276,39 +285,43 @@ class Tasks:
         try:
             return await self._api.inspect(container)
         except ApiError as error:
-            raise refusal(error, "failed to inspect container") from error
+            raise translate_error(error, "failed to inspect container") from error
 
     # ----------------------------------------------------------------------------- task exits
 
-    async def settle(self, task: KnownTask, why: str) -> None:
+    async def record_exit(self, task: TrackedTask, reason: str) -> None:
         """Record the exit of a task if its container has exited or was removed."""
-        async with task.change:
+        async with task.lock:
             if not task.is_running:
                 return
             try:
                 details = await self.inspect(task.record.container_id)
             except (Retryable, Rejected) as error:
                 log.info("task=%s state=ended why=%r", task.record.task_id, str(error))
-                if task.died_with is None:
+                if task.die_exit_code is None:
                     # The next listing will record the exit.
                     return
                 # An engine reports container exits as it shuts down, and may then be down for a
                 # long time.
-                details = {"State": {"ExitCode": task.died_with}}
+                details = {"State": {"ExitCode": task.die_exit_code}}
             if details is not None and is_live(details["State"]):
                 return
-            if details is not None and _may_have_lacked_memory(task, details["State"]):
+            if details is not None and _may_be_oom_killed(task, details["State"]):
                 with contextlib.suppress(TimeoutError):
                     await self._env.clock.within(
                         OUT_OF_MEMORY_DEADLINE_S, task.out_of_memory.wait()
                     )
-            exit_ = self._exit(task, details["State"] if details else None, why)
-            if why == WHILE_AWAY and not exit_.exit_code and await self._ends_containers():
+            exit_ = self._build_exit(task, details["State"] if details else None, reason)
+            if (
+                reason == EXITED_WHILE_ENGINE_DOWN
+                and not exit_.exit_code
+                and await self._stops_containers_on_shutdown()
+            ):
                 exit_ = replace(exit_, is_interrupted=True)
             is_explained = exit_.reason != describe_exit(exit_.exit_code)
             if exit_.exit_code and not (is_explained or task.is_stop_requested):
-                exit_ = await self._explained(task, exit_, (details or {}).get("LogPath", ""))
-            await self.leave(task.record.task_id)
+                exit_ = await self._explain_exit(task, exit_, (details or {}).get("LogPath", ""))
+            await self.release(task.record.task_id)
             await self._work.in_thread(self._files.unlink, task.record.container_id)
             record = replace(task.record, exit=exit_)
             try:
@@ -318,38 +331,43 @@ class Tasks:
             task.record = record
             task.ended.set()
 
-    async def _ends_containers(self) -> bool:
+    async def _stops_containers_on_shutdown(self) -> bool:
         """Return whether the engine stops its containers when it shuts down.
 
         If so, a container that exited with code 0 while the engine was down may not have completed.
         """
         with contextlib.suppress(Retryable, ApiError):
-            if not (await self._api.traits()).outlives_engine:
+            if not (await self._api.get_capabilities()).outlives_engine:
                 return not (await self._api.info()).get("LiveRestoreEnabled")
         return False
 
-    def _exit(self, task: KnownTask, state: Mapping[str, Any] | None, why: str) -> Exit:
+    def _build_exit(
+        self, task: TrackedTask, state: Mapping[str, Any] | None, known_reason: str
+    ) -> Exit:
         now, is_interrupted = self._env.wall(), False
-        if task.others_signal is not None and not task.is_stop_requested:
-            signal, signaled_at = task.others_signal
-            if self._env.now() - signaled_at < OTHERS_SIGNAL_S:
-                why, is_interrupted = why or by_others(signal), True
+        if task.external_signal is not None and not task.is_stop_requested:
+            signal, signaled_at = task.external_signal
+            if self._env.now() - signaled_at < EXTERNAL_SIGNAL_WINDOW_S:
+                known_reason, is_interrupted = (
+                    known_reason or describe_external_signal(signal),
+                    True,
+                )
         if state is None:
-            exit_ = taken_away(now)
-            code = exit_.exit_code if task.died_with is None else task.died_with
+            exit_ = removed_exit(now)
+            code = exit_.exit_code if task.die_exit_code is None else task.die_exit_code
             return replace(exit_, exit_code=code)
-        exit_ = exit_of(state, task.record, now, why)
+        exit_ = parse_exit(state, task.record, now, known_reason)
         exit_ = replace(exit_, is_interrupted=is_interrupted)
         if task.out_of_memory.is_set() and not state.get("OOMKilled"):
-            reason = out_of_memory(exit_.exit_code, task.record.memory_bytes)
+            reason = describe_oom(exit_.exit_code, task.record.memory_bytes)
             return replace(exit_, reason=reason)
-        if exit_.reason == describe_exit(EXIT_KILLED) and _may_have_lacked_memory(task, state):
+        if exit_.reason == describe_exit(EXIT_KILLED) and _may_be_oom_killed(task, state):
             # A busy engine may stop monitoring the container before it reports the OOM event.
-            reason = out_of_memory(exit_.exit_code, task.record.memory_bytes)
+            reason = describe_oom(exit_.exit_code, task.record.memory_bytes)
             return replace(exit_, reason=f"{exit_.reason}, possibly {reason}")
         return exit_
 
-    async def _explained(self, task: KnownTask, exit_: Exit, log_path: str) -> Exit:
+    async def _explain_exit(self, task: TrackedTask, exit_: Exit, log_path: str) -> Exit:
         """Add a reason to an exit if the container's last log lines reveal one."""
         # The log driver may not store logs locally, and the engine may be unavailable again.
         with contextlib.suppress(Retryable, Rejected, TimeoutError):
@@ -359,26 +377,26 @@ class Tasks:
             )
             if reason := errors.explain_output(lines, task.record):
                 return replace(exit_, reason=reason)
-        if await self._work.in_thread(_is_full, log_path):
+        if await self._work.in_thread(_is_disk_full, log_path):
             return replace(exit_, reason=f"{exit_.reason}; {errors.DISK_FULL}")
         return exit_
 
-    async def leave(self, task_id: TaskId) -> None:
+    async def release(self, task_id: TaskId) -> None:
         """Remove an exited task's secrets and detach it from its networks."""
-        await self._work.in_thread(self._files.forget_secrets, task_id)
+        await self._work.in_thread(self._files.remove_secrets, task_id)
         await self._network.detach(task_id)
 
 
-def _may_have_lacked_memory(task: KnownTask, state: Mapping[str, Any]) -> bool:
+def _may_be_oom_killed(task: TrackedTask, state: Mapping[str, Any]) -> bool:
     """Return whether a container with a memory limit was killed for an unknown reason."""
     return (
         task.record.memory_bytes is not None
         and state.get("ExitCode") == EXIT_KILLED
-        and not (state.get("OOMKilled") or task.is_stop_requested or task.others_signal)
+        and not (state.get("OOMKilled") or task.is_stop_requested or task.external_signal)
     )
 
 
-def _is_full(log_path: str) -> bool:
+def _is_disk_full(log_path: str) -> bool:
     """Return whether the local disk that holds a container's log is full or nearly full.
 
     Some space may have been reclaimed since the container's last write failed.

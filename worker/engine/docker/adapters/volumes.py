@@ -12,13 +12,13 @@ from collections.abc import Iterable
 from skep.domain.options.items import VOLUME_NAME
 from skep.domain.spec.storage import LOCAL, Mount, MountKind
 from skep.errors import Rejected, Retryable
-from skep.worker.engine.docker.adapters.api import Api
+from skep.worker.engine.docker.adapters.api import DockerApi
 from skep.worker.engine.docker.core.errors import NOT_FOUND, ApiError
-from skep.worker.engine.docker.core.mounts import as_mount, find_node_access, is_of_storage
+from skep.worker.engine.docker.core.mounts import as_mount, find_node_access, is_storage_volume
 from skep.worker.engine.docker.core.paths import ApiPath
 
 
-async def inspect_volume(api: Api, name: str) -> Mount | None:
+async def inspect_volume(api: DockerApi, name: str) -> Mount | None:
     """Return a volume's actual driver and options, or None if it does not exist.
 
     Raises Retryable if the volume cannot be inspected.
@@ -40,7 +40,7 @@ def check_volume(existing: Mount, declared: Mount | None = None) -> None:
         )
 
 
-async def ensure_volumes(api: Api, mounts: Iterable[Mount]) -> None:
+async def ensure_volumes(api: DockerApi, mounts: Iterable[Mount]) -> None:
     """Create any missing named volumes, and validate all of them.
 
     Creating them here prevents another task from defining them first.
@@ -69,7 +69,7 @@ async def ensure_volumes(api: Api, mounts: Iterable[Mount]) -> None:
         check_volume(existing, mount)
 
 
-async def check_container(api: Api, container_id: str) -> None:
+async def check_container(api: DockerApi, container_id: str) -> None:
     """Raise Rejected if a container has a volume that is restricted to admins.
 
     Volumes in Skep's storage are exempt. Raises Retryable if an inspection fails.
@@ -86,5 +86,5 @@ async def check_container(api: Api, container_id: str) -> None:
         existing = await inspect_volume(api, mount["Name"])
         if existing is None:
             raise Retryable(f"container volume {mount['Name']} not found")
-        if not is_of_storage(existing):
+        if not is_storage_volume(existing):
             check_volume(existing)

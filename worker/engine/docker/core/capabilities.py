@@ -17,75 +17,75 @@ from skep.worker.engine.docker.core.records import ContainerRecord
 Body = dict[str, Any]
 
 # The Docker API version that introduced each setting. Older versions silently ignore it.
-_SINCE = {unsupported.SUBPATH: (1, 45), unsupported.ANNOTATIONS: (1, 43)}
+_MIN_API_VERSIONS = {unsupported.SUBPATH: (1, 45), unsupported.ANNOTATIONS: (1, 43)}
 _IMAGES = ApiPath("images")
 
 
 @dataclass(frozen=True)
-class Traits:
+class EngineCapabilities:
     """The capabilities and quirks of one engine. The defaults describe Docker."""
 
     architecture: str = ""
     """CPU architecture of the engine's host."""
     unsupported: Mapping[str, str] = field(default_factory=dict)
     """Settings that the engine would silently ignore, each mapped to an error message."""
-    translated: Callable[[Body, ContainerRecord], Body] = lambda body, _: body
+    translate_body: Callable[[Body, ContainerRecord], Body] = lambda body, _: body
     """Translates a Docker container create request for this engine."""
-    volumes_of: Callable[[Body], list[Body]] = lambda _: []
+    volumes_to_create: Callable[[Body], list[Body]] = lambda _: []
     """Returns the volumes that must be created before sending a container create request."""
     images: ApiPath = _IMAGES
     """API path prefix for inspecting images."""
-    built_under: str = ""
+    local_build_registry: str = ""
     """Registry host in the names of locally built images."""
     pull_without_tls: ApiPath | None = None
     """API path for pulling without TLS, if the regular endpoint requires TLS even on loopback."""
-    asks_registries: bool = True
+    can_resolve_digests: bool = True
     """Whether the engine can resolve a tag to a digest without pulling the image."""
-    tells_slowly: bool = False
+    has_slow_info: bool = False
     """Whether GET /info is expensive, and its response is constant while the engine runs."""
     marks_line_ends: bool = False
     """Whether a log message ends with a newline only if it completes a line."""
     outlives_engine: bool = False
     """Whether containers always keep running while the engine is down."""
-    shares_times: bool = False
+    shares_timestamps: bool = False
     """Whether log messages from a single write share the same timestamp."""
-    makes_folders: bool = False
+    creates_bind_sources: bool = False
     """Whether the engine creates missing bind sources instead of rejecting the mount."""
-    keeps_holders: bool = False
+    leaves_conmon_running: bool = False
     """Whether the monitor processes of exec sessions outlive the container for a while."""
-    misses_ends: bool = False
+    misses_exits: bool = False
     """Whether the engine misses a container's exit if its monitor process is also killed."""
-    stops_at_removal: bool = False
+    stops_before_removal: bool = False
     """Whether removing a running container waits for it to stop instead of killing it."""
     confines_copies: bool = False
     """Whether the engine populates a volume on first mount without ever writing outside it."""
 
 
-def traits_of(version: Mapping[str, Any]) -> Traits:
+def detect_capabilities(version: Mapping[str, Any]) -> EngineCapabilities:
     """Return an engine's capabilities, given its GET /version response."""
     architecture = str(version.get("Arch", ""))
     if is_podman(version):
-        return Traits(
+        return EngineCapabilities(
             architecture=architecture,
-            unsupported=podman.unsupported_by(version),
-            translated=podman.translated,
-            volumes_of=podman.volumes_of,
+            unsupported=podman.get_unsupported_settings(version),
+            translate_body=podman.translate_body,
+            volumes_to_create=podman.volumes_to_create,
             images=podman.IMAGES,
-            built_under=podman.BUILT_UNDER,
+            local_build_registry=podman.LOCAL_BUILD_REGISTRY,
             pull_without_tls=podman.PULL,
-            asks_registries=False,
+            can_resolve_digests=False,
             # Podman queries the package manager for each helper binary that it uses.
-            tells_slowly=True,
+            has_slow_info=True,
             marks_line_ends=True,
             outlives_engine=True,
-            shares_times=True,
-            makes_folders=True,
-            keeps_holders=True,
-            misses_ends=True,
-            stops_at_removal=True,
+            shares_timestamps=True,
+            creates_bind_sources=True,
+            leaves_conmon_running=True,
+            misses_exits=True,
+            stops_before_removal=True,
             confines_copies=True,
         )
-    return Traits(
+    return EngineCapabilities(
         architecture=architecture, unsupported=_unsupported(str(version.get("ApiVersion", "")))
     )
 
@@ -103,6 +103,6 @@ def _unsupported(api: str) -> dict[str, str]:
             f"`{setting.rpartition('.')[2]}` requires Docker API version {since[0]}.{since[1]}, "
             f"but this node's engine has version {api}"
         )
-        for setting, since in _SINCE.items()
+        for setting, since in _MIN_API_VERSIONS.items()
         if api_version < since
     }

@@ -23,7 +23,7 @@ ORPHAN_AGE_S = 600.0
 # which Skep then pulls again.
 RECORD_LIMIT = 10_000
 DIGEST_TAG = re.compile("sha256-[0-9a-f]{64}")
-_ENDED = ("exited", "dead", "created")
+_NOT_RUNNING_STATES = ("exited", "dead", "created")
 
 
 class CleanupPolicy(Struct, frozen=True, kw_only=True):
@@ -49,7 +49,7 @@ class PulledImage(Struct, frozen=True, kw_only=True):
     unknown.
     """
 
-    def is_for(self, login: str) -> bool:
+    def allows(self, login: str) -> bool:
         """Return whether a task with the named credentials ("" for none) may use the image."""
         return not self.logins or "" in self.logins or login in self.logins
 
@@ -87,7 +87,7 @@ class Removal:
     image: PulledImage
     names: tuple[str, ...]
     """The names to remove. If empty, the image is removed by ID."""
-    why: str
+    reason: str
     references: tuple[str, ...] = ()
     """The digests and fully qualified tags by which services may refer to the image."""
 
@@ -157,7 +157,7 @@ def plan(
         unused_s = (wall_ns - image.used_ns) / SECOND_NS
         if image.id in used:
             continue
-        names = _own_names(image, local[image.id])
+        names = _pulled_names(image, local[image.id])
         if names is None:
             continue
         reason, references = (
@@ -171,12 +171,12 @@ def plan(
     return Plan(record, tuple(removals), tuple(spare))
 
 
-def without(record: ImageRecord, removed: Collection[str]) -> ImageRecord:
+def without_images(record: ImageRecord, removed: Collection[str]) -> ImageRecord:
     """Return the record without the given image IDs."""
     return ImageRecord(images=tuple(image for image in record.images if image.id not in removed))
 
 
-def orphans(
+def find_orphans(
     containers: Iterable[LocalContainer],
     node: tuple[str, str],
     tasks: Collection[str],
@@ -193,22 +193,27 @@ def orphans(
         labels = container.labels or {}
         is_old = wall_ns / SECOND_NS - container.created > ORPHAN_AGE_S
         is_ours = labels.get(label) == node_id and task_label in labels
-        if is_ours and is_old and container.state in _ENDED and labels[task_label] not in tasks:
+        if (
+            is_ours
+            and is_old
+            and container.state in _NOT_RUNNING_STATES
+            and labels[task_label] not in tasks
+        ):
             orphan_ids.append(container.id)
     return sorted(orphan_ids)
 
 
-def _own_names(image: PulledImage, local: LocalImage) -> tuple[str, ...] | None:
+def _pulled_names(image: PulledImage, local: LocalImage) -> tuple[str, ...] | None:
     """Return the image's names that came from Skep's pulls.
 
     Return () if the image has no names, and None if all of its names were added by someone else.
     """
-    pulled = [name for text in image.names if (name := _parsed(text)) is not None]
+    pulled = [name for text in image.names if (name := _try_parse(text)) is not None]
     tags = {(name.name, name.tag) for name in pulled if not name.digest}
     repositories = {name.name for name in pulled}
     pulled_names, other_count = [], 0
     for text in (*(local.repo_tags or ()), *(local.repo_digests or ())):
-        name = _parsed(text)
+        name = _try_parse(text)
         if name is None:
             continue  # "<none>:<none>"
         is_pulled = name.name in repositories and (name.digest or (name.name, name.tag) in tags)
@@ -223,15 +228,17 @@ def _references(image: PulledImage, local: LocalImage) -> tuple[str, ...]:
     """Return an image's digests and current tags, including digests encoded as tags by the
     agent.
     """
-    current = filter(None, map(_parsed, (*(local.repo_tags or ()), *(local.repo_digests or ()))))
+    current = filter(None, map(_try_parse, (*(local.repo_tags or ()), *(local.repo_digests or ()))))
     references = {name.digest or name.text for name in current}
-    references |= {name.digest for name in filter(None, map(_parsed, image.names)) if name.digest}
+    references |= {
+        name.digest for name in filter(None, map(_try_parse, image.names)) if name.digest
+    }
     tags = (reference.rpartition(":")[2] for reference in tuple(references))
     references |= {tag.replace("-", ":") for tag in tags if DIGEST_TAG.fullmatch(tag)}
     return tuple(sorted(references))
 
 
-def _parsed(text: str) -> ImageName | None:
+def _try_parse(text: str) -> ImageName | None:
     try:
         return parse_image(text)
     except Rejected:

@@ -10,7 +10,7 @@ from skep.domain.base import SECOND_NS, replace
 from skep.domain.messages.attach import AttachResponse
 from skep.domain.messages.session import Assignment
 from skep.domain.options.container import CONTAINER
-from skep.domain.options.option import put, said
+from skep.domain.options.option import iter_non_default, put
 from skep.domain.options.templates import TemplateValues
 from skep.domain.rows.objects import default_hostname
 from skep.domain.signals import parse_signal
@@ -21,8 +21,8 @@ from skep.domain.spec.stacklabel import STACK_LABEL
 from skep.errors import Rejected
 from skep.worker.engine.core import causes
 from skep.worker.engine.docker.core.daemonfile import RUNTIME
-from skep.worker.engine.docker.core.image import ImageFacts, merged_health
-from skep.worker.engine.docker.core.mounts import FileMount, mounts_of
+from skep.worker.engine.docker.core.image import ImageInfo, merge_health_checks
+from skep.worker.engine.docker.core.mounts import FileMount, build_mount_config
 from skep.worker.engine.docker.core.records import (
     CLUSTER_LABEL,
     NODE_LABEL,
@@ -58,13 +58,13 @@ class Owner:
 
 
 @dataclass(frozen=True)
-class Creation:
+class ContainerInputs:
     """Everything needed to create a container. `run` has its templates expanded."""
 
     assignment: Assignment
     run: RunSpec
-    image: ImageFacts
-    joined: AttachResponse
+    image: ImageInfo
+    attached: AttachResponse
     owner: Owner
     files: tuple[FileMount, ...] = ()
     values: TemplateValues | None = None
@@ -87,101 +87,101 @@ def container_name(assignment: Assignment) -> str:
     return assignment.task.full_name
 
 
-def stop_signal(asked: str, image_stop_signal: str) -> str:
+def stop_signal(requested: str, image_stop_signal: str) -> str:
     """Return the service's stop signal, or the image's if the service uses the default."""
-    return image_stop_signal if asked in ("", DEFAULT_STOP_SIGNAL) else asked
+    return image_stop_signal if requested in ("", DEFAULT_STOP_SIGNAL) else requested
 
 
-def record_of(of: Creation) -> ContainerRecord:
+def build_record(inputs: ContainerInputs) -> ContainerRecord:
     """Build the record that is used to track a container."""
-    task = of.assignment.task
-    image_stop_signal = of.image.stop_signal or DEFAULT_STOP_SIGNAL
-    signal = stop_signal(of.run.stop_signal, image_stop_signal)
+    task = inputs.assignment.task
+    image_stop_signal = inputs.image.stop_signal or DEFAULT_STOP_SIGNAL
+    signal = stop_signal(inputs.run.stop_signal, image_stop_signal)
     for signal_name in (signal, image_stop_signal):
         parse_signal(signal_name, "spec.task.run.stop_signal")
     return ContainerRecord(
         format=RECORD_FORMAT,
         task_id=task.id,
-        name=container_name(of.assignment),
+        name=container_name(inputs.assignment),
         stop_signal=signal,
         image_stop_signal=image_stop_signal,
-        stop_grace_ns=of.run.stop_grace_ns,
-        health=merged_health(of.run.health, of.image.health),
-        memory_bytes=of.assignment.spec.task.limits.memory_bytes,
-        pids=of.assignment.spec.task.limits.pids,
-        namespace=of.joined.namespace,
-        cgroup_parent=cgroup_parent(of.joined.cgroup),
-        steps=len(per_replica(of.run.pre_start)),
-        values=of.values,
+        stop_grace_ns=inputs.run.stop_grace_ns,
+        health=merge_health_checks(inputs.run.health, inputs.image.health),
+        memory_bytes=inputs.assignment.spec.task.limits.memory_bytes,
+        pids=inputs.assignment.spec.task.limits.pids,
+        namespace=inputs.attached.namespace,
+        cgroup_parent=cgroup_parent(inputs.attached.cgroup),
+        steps=len(per_replica(inputs.run.pre_start)),
+        values=inputs.values,
     )
 
 
-def create_body(of: Creation, record: ContainerRecord) -> dict[str, Any]:
+def create_body(inputs: ContainerInputs, record: ContainerRecord) -> dict[str, Any]:
     """Build the body of POST /containers/create. Raises Rejected if the spec cannot run here."""
-    run, container = of.run, of.run.container
-    if not (run.command or run.args or of.image.entrypoint or of.image.command):
+    run, container = inputs.run, inputs.run.container
+    if not (run.command or run.args or inputs.image.entrypoint or inputs.image.command):
         raise Rejected(
             f"image {run.image} {causes.NO_DEFAULT_COMMAND}, and the service does not specify one",
             field="spec.task.run.command",
         )
     body: dict[str, Any] = {
-        "Image": of.image.reference,
-        "Hostname": hostname_of(of) if _has_own_name(container) else "",
+        "Image": inputs.image.reference,
+        "Hostname": get_hostname(inputs) if _sets_hostname(container) else "",
         "Domainname": "",
         "Env": [f"{name}={value}" for name, value in run.env],
-        "Labels": _labels(of, record),
+        "Labels": _labels(inputs, record),
         "StopSignal": record.stop_signal,
         "StopTimeout": -(-record.stop_grace_ns // SECOND_NS),
         # Skep runs health checks itself, so that they behave the same on every engine.
         "Healthcheck": {"Test": ["NONE"]},
-        **_given(User=run.user, WorkingDir=run.working_dir),
-        **_given(Entrypoint=list(run.command), Cmd=list(run.args)),
+        **_omit_empty(User=run.user, WorkingDir=run.working_dir),
+        **_omit_empty(Entrypoint=list(run.command), Cmd=list(run.args)),
     }
-    for option, value in said(container, CONTAINER):
+    for option, value in iter_non_default(container, CONTAINER):
         if option.engine:
             put(body, option.engine, option.type.to_docker(value))
-    body["HostConfig"] = body.get("HostConfig", {}) | _host_config(of)
+    body["HostConfig"] = body.get("HostConfig", {}) | _host_config(inputs)
     return body
 
 
-def hostname_of(of: Creation) -> str:
+def get_hostname(inputs: ContainerInputs) -> str:
     """Return the container's hostname."""
-    return of.run.container.hostname or default_hostname(of.assignment.task.id)
+    return inputs.run.container.hostname or default_hostname(inputs.assignment.task.id)
 
 
-def _has_own_name(container: ContainerSpec) -> bool:
+def _sets_hostname(container: ContainerSpec) -> bool:
     uses_host_name = "host" in (container.uts, container.network_mode)
     return bool(container.hostname) or not uses_host_name
 
 
-def _labels(of: Creation, record: ContainerRecord) -> dict[str, str]:
-    task, stack = of.assignment.task, of.assignment.stack
+def _labels(inputs: ContainerInputs, record: ContainerRecord) -> dict[str, str]:
+    task, stack = inputs.assignment.task, inputs.assignment.stack
     return {
-        **dict(of.run.container.labels),
+        **dict(inputs.run.container.labels),
         **({STACK_LABEL: stack} if stack else {}),
-        "com.docker.swarm.node.id": of.owner.node_id,
+        "com.docker.swarm.node.id": inputs.owner.node_id,
         "com.docker.swarm.service.id": task.service_id,
         "com.docker.swarm.service.name": task.service_name,
         "com.docker.swarm.task": "",
         TASK_LABEL: task.id,
         "com.docker.swarm.task.name": record.name,
-        NODE_LABEL: of.owner.node_id,
-        CLUSTER_LABEL: of.owner.cluster_id,
+        NODE_LABEL: inputs.owner.node_id,
+        CLUSTER_LABEL: inputs.owner.cluster_id,
         # Omit template values, because every container listing includes all labels.
         RECORD_LABEL: encode_record(replace(record, values=None)),
     }
 
 
-def _host_config(of: Creation) -> dict[str, Any]:
+def _host_config(inputs: ContainerInputs) -> dict[str, Any]:
     """Return the HostConfig settings that depend on more than one option."""
-    run, container, task = of.run, of.run.container, of.assignment.spec.task
+    run, container, task = inputs.run, inputs.run.container, inputs.assignment.spec.task
     return {
         "RestartPolicy": {"Name": "no"},
         "LogConfig": _log_config(container, run.log),
-        **_network(of),
+        **_network(inputs),
         **_devices(container),
-        **mounts_of(run.mounts, of.files),
-        **_given(
+        **build_mount_config(run.mounts, inputs.files),
+        **_omit_empty(
             NanoCpus=task.limits.cpu_nano,
             Memory=task.limits.memory_bytes,
             PidsLimit=task.limits.pids,
@@ -189,17 +189,17 @@ def _host_config(of: Creation) -> dict[str, Any]:
             SecurityOpt=list(container.security_opt),
             # Skep's parent cgroup is passed to the runtime instead, because dockerd rejects it when
             # using the systemd cgroup driver.
-            CgroupParent="" if of.joined.cgroup else container.cgroup_parent,
+            CgroupParent="" if inputs.attached.cgroup else container.cgroup_parent,
         ),
     }
 
 
-def _network(of: Creation) -> dict[str, Any]:
-    container, attached = of.run.container, of.joined
+def _network(inputs: ContainerInputs) -> dict[str, Any]:
+    container, attached = inputs.run.container, inputs.attached
     hosts = [_extra_host(text) for text in container.extra_hosts]
     if not attached.namespace:
         mode = container.network_mode or "bridge"
-        return {"NetworkMode": mode, **_given(Runtime=container.runtime, ExtraHosts=hosts)}
+        return {"NetworkMode": mode, **_omit_empty(Runtime=container.runtime, ExtraHosts=hosts)}
     if container.runtime:
         raise Rejected(
             f"runtime '{container.runtime}' cannot be used on Skep networks, which require Skep's "
@@ -207,15 +207,15 @@ def _network(of: Creation) -> dict[str, Any]:
             field="spec.task.run.container.runtime",
         )
     self_hosts = [
-        f"{hostname_of(of)}:{attachment.address}"
-        for attachment in of.assignment.task.attachments[:1]
+        f"{get_hostname(inputs)}:{attachment.address}"
+        for attachment in inputs.assignment.task.attachments[:1]
     ]
     return {
         "NetworkMode": "none",
         "Runtime": RUNTIME,
         "Dns": [TASK_DNS, *container.dns],
         "DnsOptions": list(container.dns_options or DNS_OPTIONS),
-        **_given(ExtraHosts=self_hosts + hosts),
+        **_omit_empty(ExtraHosts=self_hosts + hosts),
     }
 
 
@@ -253,7 +253,7 @@ def _devices(container: ContainerSpec) -> dict[str, Any]:
         amount = "Weight" if limit.kind == "weight_device" else "Rate"
         rows = limits.setdefault(_BLOCK_LIMITS[limit.kind], [])
         rows.append({"Path": limit.path, amount: limit.rate})
-    return limits | _given(Devices=devices, DeviceRequests=requests)
+    return limits | _omit_empty(Devices=devices, DeviceRequests=requests)
 
 
 def _log_config(container: ContainerSpec, log: LogPolicy) -> dict[str, Any]:
@@ -264,6 +264,6 @@ def _log_config(container: ContainerSpec, log: LogPolicy) -> dict[str, Any]:
     return {"Type": driver, "Config": options}
 
 
-def _given(**values: Any) -> dict[str, Any]:
+def _omit_empty(**values: Any) -> dict[str, Any]:
     """Return the arguments that are not None or empty. Zero values are included."""
     return {name: value for name, value in values.items() if value not in (None, "", [])}

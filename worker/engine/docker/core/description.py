@@ -23,7 +23,7 @@ class DockerNotes(Struct, frozen=True, kw_only=True):
     notes: Pairs = ()
 
 
-def notes_of(info: Mapping[str, Any], version: Mapping[str, Any]) -> Pairs:
+def build_attributes(info: Mapping[str, Any], version: Mapping[str, Any]) -> Pairs:
     """Return an engine's node attributes, given its GET /info and GET /version responses."""
     release = f"{version.get('Version', '?')}, API {version.get('ApiVersion', '?')}"
     cgroup = f"v{info.get('CgroupVersion', '1')}, {info.get('CgroupDriver', '?')}"
@@ -80,7 +80,7 @@ def data_paths(info: Mapping[str, Any]) -> tuple[str, ...]:
     return (str(root), CONTAINERD_ROOT) if uses_containerd else (str(root),)
 
 
-def why_unfit(info: Mapping[str, Any]) -> str:
+def find_unsupported_reason(info: Mapping[str, Any]) -> str:
     """Return why an engine cannot run tasks, given its GET /info response, or "" if it can."""
     if info.get("Rootless"):
         return (
@@ -90,11 +90,11 @@ def why_unfit(info: Mapping[str, Any]) -> str:
     return ""
 
 
-def away(why: str, before: Pairs = ()) -> Pairs:
+def unavailable_attributes(reason: str, previous: Pairs = ()) -> Pairs:
     """Return the node attributes for an unavailable engine.
 
     Engine labels are copied from `previous`, so that running containers still satisfy their
     placement constraints.
     """
-    labels = {name: value for name, value in before if name.startswith(ENGINE_LABELS)}
-    return pairs({NOTE: f"cannot start containers on this node: {why}"} | labels)
+    labels = {name: value for name, value in previous if name.startswith(ENGINE_LABELS)}
+    return pairs({NOTE: f"cannot start containers on this node: {reason}"} | labels)

@@ -21,7 +21,7 @@ CONFLICT = 409
 NOT_MODIFIED = 304
 
 # Prefixes that the various releases of dockerd, containerd and runc add to an error.
-_NOISE = re.compile(
+_WRAPPER_PREFIXES = re.compile(
     r"^(?:(?:failed to create (?:shim task|shim|task for container)|OCI runtime create failed"
     r"|runc create failed|unable to start container process|error during container init"
     r"|\w+_linux\.go:\d+: [a-z ]+ caused): )+"
@@ -39,10 +39,10 @@ class ApiError(Exception):
     def __init__(self, status: int, message: str) -> None:
         super().__init__(message)
         self.status = status
-        self.message = text_of(message)
+        self.message = extract_message(message)
 
 
-def text_of(message: str) -> str:
+def extract_message(message: str) -> str:
     """Return the error message in a response body, which may be JSON."""
     try:
         body = json.loads(message)
@@ -152,12 +152,12 @@ _PERMANENT = {
 }
 
 
-def unreachable(url: str, why: str) -> Retryable:
+def unreachable(url: str, reason: str) -> Retryable:
     """Return the error for an unreachable engine."""
-    return Retryable(f"cannot connect to the Docker engine at {url}: {why}")
+    return Retryable(f"cannot connect to the Docker engine at {url}: {reason}")
 
 
-def holder_of_name(error: ApiError) -> str | None:
+def find_conflicting_container(error: ApiError) -> str | None:
     """Return the ID of the conflicting container if the error is a name conflict, or None.
 
     Docker reports the conflict with status 409, and Podman with 500.
@@ -166,13 +166,13 @@ def holder_of_name(error: ApiError) -> str | None:
     return match[1] if match is not None else None
 
 
-def refusal(error: ApiError, doing: str) -> Rejected | Retryable:
+def translate_error(error: ApiError, context: str) -> Rejected | Retryable:
     """Convert an API error to Rejected or Retryable. `context` prefixes unrecognized errors."""
     for kind, patterns in ((Retryable, _TEMPORARY), (Rejected, _PERMANENT)):
         for pattern, text in patterns.items():
             if match := re.search(pattern, error.message, re.IGNORECASE):
                 return kind(match.expand(text))
-    text = f"{doing}: {_NOISE.sub('', error.message).removesuffix(': unknown')}"
+    text = f"{context}: {_WRAPPER_PREFIXES.sub('', error.message).removesuffix(': unknown')}"
     # Client errors are permanent. Server errors are temporary, unless the OCI runtime failed to set
     # up the container.
     if error.status in (400, 403, NOT_FOUND, CONFLICT) or "OCI runtime" in error.message:
@@ -202,12 +202,12 @@ _NO_PROCESS = re.compile(
 def explain_output(lines: Sequence[str], record: ContainerRecord) -> str:
     """Return the latest log line with a known cause and its explanation, or "" if none has one."""
     for line in reversed(lines):
-        if explanation := _meaning(line, record):
+        if explanation := _explain_line(line, record):
             return f"{' '.join(line.split())[:_LIMIT]} ({explanation})"
     return ""
 
 
-def _meaning(line: str, record: ContainerRecord) -> str:
+def _explain_line(line: str, record: ContainerRecord) -> str:
     if _NOT_EXECUTABLE.search(line):
         return (
             f"the executable is built {causes.OTHER_ARCHITECTURE}, or is a script without a "

@@ -19,20 +19,20 @@ _STREAMS = {1: LogStream.STDOUT, 2: LogStream.STDERR}
 # Messages are 16 KiB, or 1 MiB with some drivers. A larger frame means that the stream is invalid.
 FRAME_LIMIT_BYTES = 16 * 1024 * 1024
 # The length at which drivers split lines.
-CUT_BYTES = 16 * 1024
-_STAMP = re.compile(rb"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d(?:\.\d{1,9})?(?:Z|[+-]\d\d:\d\d) ")
-_STAMP_BYTES = 36
+SPLIT_BYTES = 16 * 1024
+_TIMESTAMP = re.compile(rb"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d(?:\.\d{1,9})?(?:Z|[+-]\d\d:\d\d) ")
+_TIMESTAMP_BYTES = 36
 
 
-class Frames:
+class FrameDecoder:
     """A decoder for multiplexed log streams."""
 
     def __init__(self) -> None:
-        self._waiting = b""
+        self._pending = b""
 
-    def take(self, data: bytes) -> list[Message]:
+    def feed(self, data: bytes) -> list[Message]:
         """Add data and return the messages it completes. Raises Fatal if the framing is invalid."""
-        buffer = self._waiting + data
+        buffer = self._pending + data
         messages: list[Message] = []
         offset = 0
         while len(buffer) - offset >= _HEADER:
@@ -47,63 +47,65 @@ class Frames:
             if stream is not None:
                 messages.append((stream, buffer[start : start + length]))
             offset = start + length
-        self._waiting = buffer[offset:]
+        self._pending = buffer[offset:]
         return messages
 
-    def rest(self) -> list[Message]:
+    def flush(self) -> list[Message]:
         """Return no messages: an incomplete frame at the end of the stream is dropped."""
         return []
 
 
-class TerminalFrames:
+class TerminalDecoder:
     """A decoder for the unframed logs of a container with a terminal. All output is stdout."""
 
     def __init__(self) -> None:
-        self._waiting = b""
-        self._was_cut = False
+        self._pending = b""
+        self._was_split = False
 
-    def take(self, data: bytes) -> list[Message]:
+    def feed(self, data: bytes) -> list[Message]:
         """Add data and return the messages it completes."""
-        buffer = self._waiting + data
+        buffer = self._pending + data
         messages: list[Message] = []
         offset = 0
-        while (end := self._end(buffer, offset)) is not None:
+        while (end := self._find_end(buffer, offset)) is not None:
             messages.append(self._message(buffer[offset:end]))
             offset = end
-        self._waiting = buffer[offset:]
+        self._pending = buffer[offset:]
         return messages
 
-    def rest(self) -> list[Message]:
+    def flush(self) -> list[Message]:
         """Return the incomplete last message, if any, at the end of the stream."""
-        pending, self._waiting = self._waiting, b""
+        pending, self._pending = self._pending, b""
         return [self._message(pending)] if pending else []
 
     def _message(self, text: bytes) -> Message:
-        if not self._was_cut:
+        if not self._was_split:
             text = text.removesuffix(b"\n").removesuffix(b"\r") + b"\n"
         return LogStream.STDOUT, text
 
-    def _end(self, whole: bytes, place: int) -> int | None:
+    def _find_end(self, buffer: bytes, offset: int) -> int | None:
         """Return the end of the message that starts at `offset`, or None if more data is needed."""
-        stamp = _STAMP.match(whole, place, place + _STAMP_BYTES)
-        start = stamp.end() if stamp else place
-        cut = start + CUT_BYTES
-        newline = whole.find(b"\n", start, cut + 1)
-        if self._was_cut:
+        stamp = _TIMESTAMP.match(buffer, offset, offset + _TIMESTAMP_BYTES)
+        start = stamp.end() if stamp else offset
+        cut = start + SPLIT_BYTES
+        newline = buffer.find(b"\n", start, cut + 1)
+        if self._was_split:
             # Some drivers omit the newline after the last part of a split line.
-            next_stamp = _STAMP.search(whole, start, cut if newline < 0 else newline)
+            next_stamp = _TIMESTAMP.search(buffer, start, cut if newline < 0 else newline)
             if next_stamp:
-                self._was_cut = False
+                self._was_split = False
                 return next_stamp.start()
-        if newline < 0 and len(whole) < cut + _STAMP_BYTES:
+        if newline < 0 and len(buffer) < cut + _TIMESTAMP_BYTES:
             return None
-        self._was_cut = newline < 0 and bool(_STAMP.match(whole, cut, cut + _STAMP_BYTES))
+        self._was_split = newline < 0 and bool(
+            _TIMESTAMP.match(buffer, cut, cut + _TIMESTAMP_BYTES)
+        )
         if newline >= 0:
             return newline + 1
-        if self._was_cut:
+        if self._was_split:
             return cut
         # The driver splits lines at a different length, or not at all.
-        newline = whole.find(b"\n", cut)
+        newline = buffer.find(b"\n", cut)
         if newline >= 0:
             return newline + 1
-        return len(whole) if len(whole) - place > FRAME_LIMIT_BYTES else None
+        return len(buffer) if len(buffer) - offset > FRAME_LIMIT_BYTES else None

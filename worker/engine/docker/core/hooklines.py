@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from skep.domain.messages.logs import LogLine, LogStream
-from skep.worker.engine.core.lines import Splitter
+from skep.worker.engine.core.lines import LineSplitter
 
 # Maximum size of a task's hook log. When it is full, the older half is dropped.
 FILE_LIMIT_BYTES = 1024 * 1024
@@ -24,23 +24,23 @@ class BoundedOutput:
     """Splits one hook's output into lines, and omits the middle if it is too long."""
 
     def __init__(self) -> None:
-        self._splitter = Splitter(0)
+        self._splitter = LineSplitter(0)
         self._remaining_bytes = HEAD_BYTES
         self._tail = bytearray()
         self._is_truncated = False
 
-    def take(self, data: bytes) -> list[bytes]:
+    def feed(self, data: bytes) -> list[bytes]:
         """Add output, and return the lines to store now, without their newlines."""
         texts = []
         if self._remaining_bytes > 0:
-            for line in self._splitter.take(self._splitter.at, data):
+            for line in self._splitter.feed(self._splitter.offset, data):
                 if self._remaining_bytes > 0:
                     texts.append(line.text)
                     self._remaining_bytes -= len(line.text) + LINE_OVERHEAD_BYTES
                 else:
                     self._tail += line.text + b"\n"
             if self._remaining_bytes <= 0:
-                self._tail += b"".join(line.text for line in self._splitter.rest())
+                self._tail += b"".join(line.text for line in self._splitter.flush())
         else:
             self._tail += data
         self._is_truncated |= len(self._tail) > TAIL_BYTES
@@ -49,7 +49,7 @@ class BoundedOutput:
 
     def finish(self) -> list[bytes]:
         """Return the remaining lines after the output has closed."""
-        texts = [line.text for line in self._splitter.rest()]
+        texts = [line.text for line in self._splitter.flush()]
         if self._is_truncated:
             texts.append(OMISSION)
         if self._tail:

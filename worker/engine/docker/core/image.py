@@ -12,7 +12,7 @@ from skep.domain.spec.service import HealthCheck
 from skep.errors import Rejected
 
 # Additional architectures that each host can run, using Go and Docker names.
-_RUNS_TOO = {"amd64": {"386"}, "arm64": {"arm"}}
+_COMPATIBLE_ARCHITECTURES = {"amd64": {"386"}, "arm64": {"arm"}}
 # Maps kernel and QEMU architecture names to Go names.
 _ALIASES = {
     "x86_64": "amd64",
@@ -28,7 +28,7 @@ _DEFAULTS = HealthCheck()
 _TIMINGS = ("interval_ns", "timeout_ns", "start_period_ns", "start_interval_ns", "retries")
 
 
-class ImageFacts(Struct, frozen=True, kw_only=True):
+class ImageInfo(Struct, frozen=True, kw_only=True):
     """An image on this node."""
 
     id: str
@@ -89,17 +89,17 @@ class _Inspected(msgspec.Struct, frozen=True, rename="pascal"):
     healthcheck: _Health | None = None
 
 
-def facts_of(inspected: bytes, wanted: ImageName) -> ImageFacts:
+def parse_image_info(inspected: bytes, name: ImageName) -> ImageInfo:
     """Parse a Docker or libpod response to GET /images/{name}/json.
 
     Raises msgspec.DecodeError if the response is invalid.
     """
     image = msgspec.json.decode(inspected, type=_Inspected)
     config = image.config or _Config()
-    digest = _digest(image.repo_digests or (), wanted, image.digest)
-    return ImageFacts(
+    digest = _digest(image.repo_digests or (), name, image.digest)
+    return ImageInfo(
         id=f"sha256:{image.id.removeprefix('sha256:')}",
-        reference=wanted.familiar,
+        reference=name.familiar,
         digest=digest,
         os=image.os,
         architecture=image.architecture,
@@ -117,7 +117,7 @@ def facts_of(inspected: bytes, wanted: ImageName) -> ImageFacts:
     )
 
 
-def _digest(digests: Collection[str], wanted: ImageName, own: str) -> str:
+def _digest(digests: Collection[str], requested: ImageName, platform_digest: str) -> str:
     """Return the image's digest in the requested repository.
 
     For a multi-platform image, Podman also lists `platform_digest`, which is not the digest that
@@ -129,45 +129,50 @@ def _digest(digests: Collection[str], wanted: ImageName, own: str) -> str:
             name = parse_image(text)
         except Rejected:
             continue  # "<none>@<none>"
-        if name.name == wanted.name:
+        if name.name == requested.name:
             candidates.append(name.digest)
-    if wanted.digest in candidates:
-        return wanted.digest
-    return next((digest for digest in candidates if digest != own), next(iter(candidates), ""))
-
-
-def _health(said: _Health | None) -> HealthCheck | None:
-    """Convert an image's health check, using Docker's defaults for missing and zero values."""
-    if said is None or not said.test or said.test[0] == "":
-        return None
-    if said.test[0] == "NONE":
-        return HealthCheck(test=("NONE",))
-    return HealthCheck(
-        test=tuple(said.test),
-        interval_ns=said.interval or _DEFAULTS.interval_ns,
-        timeout_ns=said.timeout or _DEFAULTS.timeout_ns,
-        start_period_ns=said.start_period,
-        start_interval_ns=said.start_interval or _DEFAULTS.start_interval_ns,
-        retries=said.retries or _DEFAULTS.retries,
+    if requested.digest in candidates:
+        return requested.digest
+    return next(
+        (digest for digest in candidates if digest != platform_digest), next(iter(candidates), "")
     )
 
 
-def runs_on(image_architecture: str, node_architecture: str, handlers: Collection[str]) -> bool:
+def _health(config: _Health | None) -> HealthCheck | None:
+    """Convert an image's health check, using Docker's defaults for missing and zero values."""
+    if config is None or not config.test or config.test[0] == "":
+        return None
+    if config.test[0] == "NONE":
+        return HealthCheck(test=("NONE",))
+    return HealthCheck(
+        test=tuple(config.test),
+        interval_ns=config.interval or _DEFAULTS.interval_ns,
+        timeout_ns=config.timeout or _DEFAULTS.timeout_ns,
+        start_period_ns=config.start_period,
+        start_interval_ns=config.start_interval or _DEFAULTS.start_interval_ns,
+        retries=config.retries or _DEFAULTS.retries,
+    )
+
+
+def can_run_on(image_architecture: str, node_architecture: str, handlers: Collection[str]) -> bool:
     """Return whether a node can run an image of the given architecture.
 
     `handlers` lists the node's binfmt_misc handlers, such as "qemu-aarch64".
     """
-    image, node = _common(image_architecture), _common(node_architecture)
-    if not image or not node or image == node or image in _RUNS_TOO.get(node, ()):
+    image, node = (
+        _normalize_architecture(image_architecture),
+        _normalize_architecture(node_architecture),
+    )
+    if not image or not node or image == node or image in _COMPATIBLE_ARCHITECTURES.get(node, ()):
         return True
-    return any(_common(name.removeprefix(_QEMU)) == image for name in handlers)
+    return any(_normalize_architecture(name.removeprefix(_QEMU)) == image for name in handlers)
 
 
-def _common(architecture: str) -> str:
+def _normalize_architecture(architecture: str) -> str:
     return _ALIASES.get(architecture, architecture)
 
 
-def merged_health(spec: HealthCheck | None, image: HealthCheck | None) -> HealthCheck | None:
+def merge_health_checks(spec: HealthCheck | None, image: HealthCheck | None) -> HealthCheck | None:
     """Return a container's effective health check, or None if it has none.
 
     The spec takes precedence over the image. A spec without a test overrides only those image

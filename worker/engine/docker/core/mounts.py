@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from skep.domain.base import Pairs, Struct, pairs, replace
-from skep.domain.options.confinement import mounted_of_node
+from skep.domain.options.confinement import find_unsafe_mount
 from skep.domain.options.items import MOUNTS, VOLUME_NAME
 from skep.domain.options.template_budget import FILES_LIMIT, TemplateBudget
 from skep.domain.options.templates import TemplateValues, expand_file
@@ -29,10 +29,10 @@ class FileMount(Struct, frozen=True, kw_only=True):
     target: str
 
 
-def mounts_of(mounts: tuple[Mount, ...], files: tuple[FileMount, ...]) -> dict[str, Any]:
+def build_mount_config(mounts: tuple[Mount, ...], files: tuple[FileMount, ...]) -> dict[str, Any]:
     """Return the mount-related fields of the API's HostConfig."""
     binds = [_bind(mount) for mount in mounts if _is_bind(mount)]
-    tmpfs = {mount.target: _memory(mount) for mount in mounts if _has_options(mount)}
+    tmpfs = {mount.target: _tmpfs_options(mount) for mount in mounts if _has_options(mount)}
     api_mounts = [
         _mount(mount) for mount in mounts if not _is_bind(mount) and not _has_options(mount)
     ]
@@ -56,7 +56,7 @@ def _has_options(mount: Mount) -> bool:
     return mount.kind is MountKind.TMPFS and bool(mount.driver_options)
 
 
-def _memory(mount: Mount) -> str:
+def _tmpfs_options(mount: Mount) -> str:
     options = [f"{name}={value}" if value else name for name, value in mount.driver_options]
     options += [] if mount.size_bytes is None else [f"size={mount.size_bytes}"]
     options += [] if mount.mode is None else [f"mode={mount.mode:o}"]
@@ -83,7 +83,7 @@ def _mount(mount: Mount) -> dict[str, Any]:
     return dict(body)
 
 
-def engines_volume(mount: Mount, source: MountSource) -> Mount:
+def to_engine_volume(mount: Mount, source: MountSource) -> Mount:
     """Convert a volume in Skep's storage to a volume of the engine's local driver.
 
     The engine mounts it when the container starts, so the start fails if the source is gone by
@@ -134,25 +134,25 @@ def find_node_access(existing: Mount, declared: Mount | None = None) -> str:
     if not options.keys() & {"type", "device"}:
         return ""
     mounted = {name: options[name] for name in options.keys() & {"type", "device", "o"}}
-    return mounted_of_node(replace(existing, driver_options=pairs(mounted)), is_expanded=True)
+    return find_unsafe_mount(replace(existing, driver_options=pairs(mounted)), is_expanded=True)
 
 
-def is_of_storage(existing: Mount) -> bool:
+def is_storage_volume(existing: Mount) -> bool:
     """Return whether an engine volume was named by `to_engine_volume`."""
     options = dict(existing.driver_options)
     source = MountSource(*(options.get(name, "") for name in ("device", "type", "o")))
     return existing.driver == LOCAL and existing.source.endswith(f".{_digest(source)}")
 
 
-def owner_of(use: FileReference) -> tuple[int, int]:
+def parse_owner(reference: FileReference) -> tuple[int, int]:
     """Return the UID and GID of a config or secret file.
 
     Raises Rejected for user and group names, which could only be resolved inside the image.
     """
     numbers = []
-    for text in (use.uid, use.gid):
+    for text in (reference.uid, reference.gid):
         if not text.isdecimal() or int(text) > _NUMBER_LIMIT:
-            raise Rejected(f"{use.name}: invalid UID or GID '{text}': must be a number")
+            raise Rejected(f"{reference.name}: invalid UID or GID '{text}': must be a number")
         numbers.append(int(text))
     return numbers[0], numbers[1]
 
@@ -172,7 +172,9 @@ class TaskFile(Struct, frozen=True, kw_only=True):
         return self.reference.target or self.reference.name
 
 
-def expanded(files: Sequence[TaskFile], values: TemplateValues, env: Pairs) -> list[TaskFile]:
+def expand_templates(
+    files: Sequence[TaskFile], values: TemplateValues, env: Pairs
+) -> list[TaskFile]:
     """Return the files with their templates expanded.
 
     Templates can refer to the task's environment variables and to the unexpanded contents of other

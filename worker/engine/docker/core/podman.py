@@ -22,7 +22,7 @@ IMAGES = ApiPath("v4.0.0", "libpod", "images", is_versioned=False)
 # The Docker-compatible endpoint ignores `tlsVerify`.
 PULL = IMAGES / "pull"
 # Registry host in the names of images that were built locally or loaded without a registry.
-BUILT_UNDER = "localhost"
+LOCAL_BUILD_REGISTRY = "localhost"
 # Stands in for "unlimited", because Podman treats -1 as unset.
 _UNLIMITED_BYTES = 2**62
 _TMPFS_MODE = 0o1777
@@ -38,7 +38,7 @@ _REASONS = {
 }
 
 
-def unsupported_by(version: Mapping[str, Any]) -> dict[str, str]:
+def get_unsupported_settings(version: Mapping[str, Any]) -> dict[str, str]:
     """Return the settings that Podman would silently ignore, each mapped to an error message."""
     major = str(version.get("Version", "")).partition(".")[0]
     supported = (
@@ -51,7 +51,7 @@ def unsupported_by(version: Mapping[str, Any]) -> dict[str, str]:
     }
 
 
-def translated(body: Body, record: ContainerRecord) -> Body:
+def translate_body(body: Body, record: ContainerRecord) -> Body:
     """Translate a Docker container create request for Podman.
 
     Raises Rejected if a mount path contains characters that Podman cannot handle.
@@ -73,7 +73,7 @@ def translated(body: Body, record: ContainerRecord) -> Body:
     return {**body, "HostConfig": host}
 
 
-def volumes_of(body: Body) -> list[Body]:
+def volumes_to_create(body: Body) -> list[Body]:
     """Return the volumes to create before the container.
 
     Podman would otherwise create them without their drivers, options and labels. Existing volumes

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import re
 
-USUAL = "-ef"
+DEFAULT_PS_ARGS = "-ef"
 _COLUMNS = (
     "args|cmd|comm|command|cputime|etime|etimes|group|gid|lstart|ni|nlwp|pcpu|pgid|pmem|ppid|pri"
     "|psr|rss|s|sid|start|stat|state|stime|time|tty|uid|user|vsz|wchan|%cpu|%mem"
@@ -20,7 +20,7 @@ _ALLOWED = re.compile(
 )
 
 
-def why_refused(options: str) -> str:
+def validate_ps_args(options: str) -> str:
     """Return an error message if the ps options are not allowed, or "" if they are."""
     if _ALLOWED.fullmatch(options):
         return ""

@@ -11,10 +11,10 @@ from skep.domain.download_limits import (
     DESCRIPTORS_LIMIT,
     OVER_LIMIT,
     LimitExceeded,
-    Pace,
+    StallDetector,
     check_count,
 )
-from skep.domain.messages.session import RegistryLogin
+from skep.domain.messages.session import RegistryCredentials
 from skep.domain.spec.container import PullPolicy
 from skep.domain.spec.imagename import DOCKER_HUB, ImageName
 from skep.errors import Rejected, Retryable
@@ -22,7 +22,7 @@ from skep.worker.engine.core import causes
 
 _MEGABYTE = 1_000_000
 # Engine messages are truncated to fit in a table row.
-WHY_LIMIT = 300
+REASON_LIMIT = 300
 # An engine message can quote a registry's entire response.
 MESSAGE_LIMIT = 16 * 1024
 
@@ -31,7 +31,7 @@ class DiskFull(Retryable):
     """The node does not have enough disk space for an image."""
 
 
-class Choice(enum.Enum):
+class PullDecision(enum.Enum):
     """The outcome of applying a pull policy."""
 
     USE = "use the local image"
@@ -39,11 +39,11 @@ class Choice(enum.Enum):
     REFUSE = "not present, and pulling is not allowed"
 
 
-def choose(policy: PullPolicy, *, is_here: bool, is_pinned: bool) -> Choice:
+def decide_pull(policy: PullPolicy, *, is_present: bool, is_pinned: bool) -> PullDecision:
     """Decide whether to pull an image. A local image pinned by digest is never pulled again."""
-    if is_here and (is_pinned or policy is not PullPolicy.ALWAYS):
-        return Choice.USE
-    return Choice.REFUSE if policy is PullPolicy.NEVER else Choice.PULL
+    if is_present and (is_pinned or policy is not PullPolicy.ALWAYS):
+        return PullDecision.USE
+    return PullDecision.REFUSE if policy is PullPolicy.NEVER else PullDecision.PULL
 
 
 # ------------------------------------------------------------------------------------ progress
@@ -77,7 +77,7 @@ class _Layer:
 
 
 @dataclass
-class Progress:
+class PullProgress:
     """The progress of one pull.
 
     Sizes are compressed sizes. A layer's size is known once its download starts.
@@ -86,7 +86,7 @@ class Progress:
     image: str
     _layers: dict[str, _Layer] = field(default_factory=dict)
 
-    def follow(self, line: PullLine, pace: Pace, now: float) -> None:
+    def update_and_check(self, line: PullLine, pace: StallDetector, now: float) -> None:
         """Apply one progress line and enforce the pull's limits.
 
         Engines download only a few layers at a time across all pulls, so one very slow pull would
@@ -99,7 +99,7 @@ class Progress:
         layer = self._layers.get(line.id, _Layer())
         previous_bytes = layer.current
         was_idle = all(tracked.is_waiting or tracked.is_loaded for tracked in self._layers.values())
-        self.take(line)
+        self.update(line)
         # Podman counts the configuration as a layer.
         check_count("the number of layers", len(self._layers) - 1, DESCRIPTORS_LIMIT)
         if was_idle:
@@ -107,7 +107,7 @@ class Progress:
         elif line.status == "Downloading":
             pace.add(max(self._layers.get(line.id, layer).current - previous_bytes, 0), now)
 
-    def take(self, line: PullLine) -> None:
+    def update(self, line: PullLine) -> None:
         """Apply one progress line."""
         if not line.id:
             return
@@ -172,9 +172,9 @@ _DENIED = (
     "403 forbidden",
 )
 _MISSING = ("manifest unknown", "not found", "name unknown", "no such image", "unknown manifest")
-_BUSY = ("toomanyrequests", "too many requests", "http 429")
+_RATE_LIMITED = ("toomanyrequests", "too many requests", "http 429")
 _NO_TLS = ("server gave http response to https client", "x509:", "certificate")
-_UNREACHED = (
+_UNREACHABLE = (
     "dial tcp",
     "no such host",
     "connection refused",
@@ -193,42 +193,46 @@ _UNREACHED = (
 )
 
 
-def failure(said: str, image: ImageName, login: RegistryLogin | None) -> Rejected | Retryable:
+def translate_pull_error(
+    message: str, image: ImageName, login: RegistryCredentials | None
+) -> Rejected | Retryable:
     """Convert the engine's message for a failed pull or lookup into an error.
 
     Errors that a retry on this node cannot fix become Rejected, so that another node is tried.
     """
-    said = said[:MESSAGE_LIMIT]
+    message = message[:MESSAGE_LIMIT]
     # Strip the image name, which could contain any of the phrases.
-    lowered = said.lower().replace(image.repository, "")
+    lowered = message.lower().replace(image.repository, "")
     if image.tag:
         lowered = lowered.replace(f":{image.tag.lower()}", "").replace(f"/{image.tag.lower()}", "")
     server = image.server
     what = f'image "{image.familiar}"'
-    if OVER_LIMIT in said:
-        return LimitExceeded(f"{what}: {_short(said.rpartition('manifest unknown: ')[2])}")
-    if _has(lowered, _NO_SPACE):
-        return DiskFull(f"{what}: no space left on this node's disk: {_short(said)}")
-    if _has(lowered, _WRONG_PLATFORM):
-        return Rejected(f"{what} {causes.NOT_BUILT_FOR_NODE}'s architecture: {_short(said)}")
-    if _has(lowered, _BUSY):
-        return Retryable(f"{what}: too many requests to registry {server}: {_short(said)}")
-    if _has(lowered, _DENIED):
-        return _denied(what, server, login, said)
-    if _has(lowered, _NO_TLS):
-        return Retryable(f"{what}: registry {server} is not trusted: {_short(said)}")
-    if _has(lowered, _MISSING):
+    if OVER_LIMIT in message:
+        return LimitExceeded(f"{what}: {_shorten(message.rpartition('manifest unknown: ')[2])}")
+    if _contains_any(lowered, _NO_SPACE):
+        return DiskFull(f"{what}: no space left on this node's disk: {_shorten(message)}")
+    if _contains_any(lowered, _WRONG_PLATFORM):
+        return Rejected(f"{what} {causes.NOT_BUILT_FOR_NODE}'s architecture: {_shorten(message)}")
+    if _contains_any(lowered, _RATE_LIMITED):
+        return Retryable(f"{what}: too many requests to registry {server}: {_shorten(message)}")
+    if _contains_any(lowered, _DENIED):
+        return _denied(what, server, login, message)
+    if _contains_any(lowered, _NO_TLS):
+        return Retryable(f"{what}: registry {server} is not trusted: {_shorten(message)}")
+    if _contains_any(lowered, _MISSING):
         return Rejected(f"{what}: registry {server} {causes.NO_SUCH_IMAGE}")
-    if _has(lowered, _UNREACHED):
-        return Retryable(f"{what}: cannot reach registry {server}: {_short(said)}")
-    return Retryable(f"{what}: {_short(said)}")
+    if _contains_any(lowered, _UNREACHABLE):
+        return Retryable(f"{what}: cannot reach registry {server}: {_shorten(message)}")
+    return Retryable(f"{what}: {_shorten(message)}")
 
 
-def _denied(what: str, server: str, login: RegistryLogin | None, said: str) -> Rejected | Retryable:
+def _denied(
+    what: str, server: str, login: RegistryCredentials | None, message: str
+) -> Rejected | Retryable:
     if login is not None:
         return Rejected(
             f"{what}: registry {server} rejected the credentials of {login.username!r} or denied "
-            f"access to this image; see `skep registry login {server}`: {_short(said)}"
+            f"access to this image; see `skep registry login {server}`: {_shorten(message)}"
         )
     # Retryable, because a restarted agent may not have received its credentials from the leader
     # yet.
@@ -236,10 +240,10 @@ def _denied(what: str, server: str, login: RegistryLogin | None, said: str) -> R
     return Retryable(f"{what}: {problem}requires authentication: skep registry login {server}")
 
 
-def _has(low: str, words: tuple[str, ...]) -> bool:
-    return any(phrase in low for phrase in words)
+def _contains_any(text: str, phrases: tuple[str, ...]) -> bool:
+    return any(phrase in text for phrase in phrases)
 
 
-def _short(said: str) -> str:
-    line = " ".join(said.split())
-    return line if len(line) <= WHY_LIMIT else f"{line[: WHY_LIMIT - 1]}…"
+def _shorten(message: str) -> str:
+    line = " ".join(message.split())
+    return line if len(line) <= REASON_LIMIT else f"{line[: REASON_LIMIT - 1]}…"

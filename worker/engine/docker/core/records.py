@@ -26,7 +26,7 @@ CLUSTER_LABEL = "io.skep.cluster"
 TASK_LABEL = "com.docker.swarm.task.id"
 RECORD_LABEL = "io.skep.record"
 # Name suffix of preflight containers, which only test whether a task's container can start.
-TRIAL_SUFFIX = ".trial"
+PREFLIGHT_SUFFIX = ".trial"
 
 
 class HookRecord(Struct, frozen=True, kw_only=True):
@@ -99,14 +99,14 @@ def encode_record(record: ContainerRecord) -> str:
 def is_helper(listed: Mapping[str, Any]) -> bool:
     """Return whether a listed container is a preflight or pre-start container."""
     name = _name(listed)
-    return name.endswith(TRIAL_SUFFIX) or _STEP_SUFFIX.search(name) is not None
+    return name.endswith(PREFLIGHT_SUFFIX) or _STEP_SUFFIX.search(name) is not None
 
 
 def _name(listed: Mapping[str, Any]) -> str:
     return next(iter(listed.get("Names") or ()), "").removeprefix("/")
 
 
-def record_of_listed(listed: Mapping[str, Any]) -> ContainerRecord | None:
+def record_from_listing(listed: Mapping[str, Any]) -> ContainerRecord | None:
     """Return the record of a listed container, or None if it is not a task's main container."""
     name = _name(listed)
     if is_helper(listed):
@@ -120,7 +120,7 @@ def record_of_listed(listed: Mapping[str, Any]) -> ContainerRecord | None:
     return None if record is None else replace(record, container_id=str(listed["Id"]))
 
 
-def start_in(record: ContainerRecord) -> Started | None:
+def get_started(record: ContainerRecord) -> Started | None:
     """Return a record's start information, with the container ID filled in."""
     if record.started is None:
         return None

@@ -17,8 +17,8 @@ from skep.worker.engine.protocol import Exit, Started
 
 # States of a container that is running or will resume on its own.
 LIVE = frozenset({"running", "paused", "restarting"})
-TAKEN_AWAY = "the container was removed outside of Skep"
-WHILE_AWAY = (
+REMOVED_EXTERNALLY = "the container was removed outside of Skep"
+EXITED_WHILE_ENGINE_DOWN = (
     "the container exited while the Docker engine was down, which is expected without live-restore"
 )
 
@@ -30,15 +30,17 @@ def is_live(state: Mapping[str, Any]) -> bool:
     return state.get("Status", "") in LIVE
 
 
-def started_of(state: Mapping[str, Any], health: HealthCheck | None) -> Started | None:
+def parse_started(state: Mapping[str, Any], health: HealthCheck | None) -> Started | None:
     """Return a container's start information, or None if it was never started."""
     started_at_ns = parse_time_ns(state.get("StartedAt") or "")
     if started_at_ns is None:
         return None
-    return Started(pid=int(state.get("Pid") or 0), started_ns=started_at_ns, health=health)
+    return Started(pid=int(state.get("Pid") or 0), started_at_ns=started_at_ns, health=health)
 
 
-def exit_of(state: Mapping[str, Any], record: ContainerRecord, now_ns: int, why: str = "") -> Exit:
+def parse_exit(
+    state: Mapping[str, Any], record: ContainerRecord, now_ns: int, known_reason: str = ""
+) -> Exit:
     """Return the exit status of a stopped container. `known_reason` is used unless it was
     OOM-killed.
     """
@@ -48,12 +50,12 @@ def exit_of(state: Mapping[str, Any], record: ContainerRecord, now_ns: int, why:
         code = EXIT_KILLED
     finished_at_ns = parse_time_ns(state.get("FinishedAt") or "") or now_ns
     if state.get("OOMKilled"):
-        reason = out_of_memory(code, record.memory_bytes)
-    elif why:
-        reason = why
+        reason = describe_oom(code, record.memory_bytes)
+    elif known_reason:
+        reason = known_reason
     else:
         reason = _error(state) or describe_exit(code)
-    return Exit(exit_code=code, ended_ns=finished_at_ns, reason=reason)
+    return Exit(exit_code=code, finished_at_ns=finished_at_ns, reason=reason)
 
 
 def _error(state: Mapping[str, Any]) -> str:
@@ -63,7 +65,7 @@ def _error(state: Mapping[str, Any]) -> str:
     return "" if message.endswith(": container is running") else message
 
 
-def out_of_memory(code: int, memory_bytes: int | None) -> str:
+def describe_oom(code: int, memory_bytes: int | None) -> str:
     """Return the exit reason for a task with an OOM-killed process, given the task's exit code."""
     limit = f": its limit is {memory_bytes} bytes" if memory_bytes is not None else ""
     if code == EXIT_KILLED:
@@ -71,12 +73,12 @@ def out_of_memory(code: int, memory_bytes: int | None) -> str:
     return f"{causes.OUT_OF_MEMORY}{limit}; one of its processes was killed (OOM)"
 
 
-def taken_away(now_ns: int) -> Exit:
+def removed_exit(now_ns: int) -> Exit:
     """Return the exit status of a task that was killed by the removal of its container."""
-    return Exit(exit_code=EXIT_KILLED, ended_ns=now_ns, reason=TAKEN_AWAY)
+    return Exit(exit_code=EXIT_KILLED, finished_at_ns=now_ns, reason=REMOVED_EXTERNALLY)
 
 
-def by_others(signal: str) -> str:
+def describe_external_signal(signal: str) -> str:
     """Return the exit reason for a task that received a signal not sent by Skep.
 
     `signal` is the signal number, or "" if it is unknown.

@@ -34,16 +34,16 @@ V2_FILES = (
 
 
 @dataclass(frozen=True, slots=True)
-class Mounts:
+class CgroupMounts:
     """The mounted cgroup hierarchies, each as (root within the hierarchy, mount point)."""
 
-    one: Mapping[str, tuple[str, str]]
+    v1: Mapping[str, tuple[str, str]]
     """The v1 mounts, by controller."""
-    two: tuple[str, str] | None
+    v2: tuple[str, str] | None
     """The v2 mount, if any."""
 
 
-def read_mounts(mountinfo: str) -> Mounts:
+def read_mounts(mountinfo: str) -> CgroupMounts:
     """Parse /proc/self/mountinfo. If several mounts share a mount point, the last one is used."""
     v1: dict[str, tuple[str, str]] = {}
     v2 = None
@@ -59,10 +59,10 @@ def read_mounts(mountinfo: str) -> Mounts:
             for controller in rest[1].split(","):
                 if v1.get(controller, mount)[1] == mount[1]:
                     v1[controller] = mount
-    return Mounts(v1, v2)
+    return CgroupMounts(v1, v2)
 
 
-def _groups(cgroup: str) -> tuple[dict[str, str], str]:
+def _parse_cgroups(cgroup: str) -> tuple[dict[str, str], str]:
     """Return a process's v1 cgroups by controller, and its v2 cgroup."""
     v1, v2 = {}, ""
     for line in cgroup.splitlines():
@@ -75,49 +75,49 @@ def _groups(cgroup: str) -> tuple[dict[str, str], str]:
     return v1, v2
 
 
-def kills_file(cgroup: str, mounts: Mounts, task_id: str) -> str:
+def find_oom_kill_file(cgroup: str, mounts: CgroupMounts, task_id: str) -> str:
     """Return the file with a task's OOM kill count, or "" if the task has no dedicated cgroup.
 
     `cgroup` is the content of /proc/<pid>/cgroup for the task's main process.
     """
-    v1, v2 = _groups(cgroup)
+    v1, v2 = _parse_cgroups(cgroup)
     for mount, path, name in (
-        (mounts.one.get("memory"), v1.get("memory", ""), "memory.oom_control"),
-        (mounts.two, v2, "memory.events"),
+        (mounts.v1.get("memory"), v1.get("memory", ""), "memory.oom_control"),
+        (mounts.v2, v2, "memory.events"),
     ):
         if mount is not None and (_CONTAINER.search(path) or path.endswith(f"/{task_id}")):
-            return f"{_folder(mount, path)}/{name}"
+            return f"{_cgroup_directory(mount, path)}/{name}"
     return ""
 
 
-def kills_in(text: str) -> int:
+def parse_oom_kills(text: str) -> int:
     """Return the OOM kill count from memory.oom_control or memory.events."""
     return _value(text, "oom_kill") or 0
 
 
-def files_of(cgroup: str, mounts: Mounts) -> dict[str, str]:
+def find_usage_files(cgroup: str, mounts: CgroupMounts) -> dict[str, str]:
     """Return the paths of a container's usage files by name, or {} outside a container.
 
     `cgroup` is the content of /proc/<pid>/cgroup for a process in the container.
     """
-    v1, v2 = _groups(cgroup)
+    v1, v2 = _parse_cgroups(cgroup)
     paths = {}
-    if mounts.two is not None and _CONTAINER.search(v2):
-        directory = _folder(mounts.two, v2)
+    if mounts.v2 is not None and _CONTAINER.search(v2):
+        directory = _cgroup_directory(mounts.v2, v2)
         paths = {
             name: f"{directory}/{name}"
             for v1_controller, name in V2_FILES
-            if v1_controller not in mounts.one
+            if v1_controller not in mounts.v1
         }
     for controller, name in V1_FILES:
         path = v1.get(controller, "")
-        if controller in mounts.one and _CONTAINER.search(path):
+        if controller in mounts.v1 and _CONTAINER.search(path):
             # In hybrid mode, a controller that is mounted as v1 only does accounting there.
-            paths[name] = f"{_folder(mounts.one[controller], path)}/{name}"
+            paths[name] = f"{_cgroup_directory(mounts.v1[controller], path)}/{name}"
     return paths
 
 
-def usage_of(texts: Mapping[str, str], machine_bytes: int, devices: str | None) -> TaskUsage:
+def parse_usage(texts: Mapping[str, str], machine_bytes: int, devices: str | None) -> TaskUsage:
     """Parse resource usage from file contents, keyed by file name.
 
     `devices` is the content of /proc/<pid>/net/dev, or None with host networking.
@@ -144,7 +144,7 @@ def usage_of(texts: Mapping[str, str], machine_bytes: int, devices: str | None) 
     )
 
 
-def _folder(mount: tuple[str, str], path: str) -> str:
+def _cgroup_directory(mount: tuple[str, str], path: str) -> str:
     """Return a cgroup's directory. Paths outside the cgroup namespace start with "/.."."""
     root, directory = mount
     relative_path = posixpath.relpath(path, root) if path.startswith(root) else path.lstrip("/")

@@ -29,7 +29,7 @@ _USED: Mapping[str, Callable[[RunSpec], bool]] = {
 }
 
 
-def refuse_unsupported(run: RunSpec, unsupported: Mapping[str, str]) -> None:
+def reject_unsupported(run: RunSpec, unsupported: Mapping[str, str]) -> None:
     """Raise Rejected if the spec uses a setting in `unsupported`, which maps fields to messages."""
     for field, reason in unsupported.items():
         if _USED[field](run):

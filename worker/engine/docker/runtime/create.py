@@ -31,7 +31,7 @@ WITH_VALUE = (
 )
 
 
-class Refused(Exception):
+class CreateError(Exception):
     """The container must not be created."""
 
 
@@ -39,15 +39,15 @@ def main(arguments: list[str]) -> None:
     """Patch the bundle, then exec runc."""
     options, container_id = parse(arguments)
     try:
-        if change(options.get("--bundle", "."), container_id):
+        if patch_bundle(options.get("--bundle", "."), container_id):
             # Otherwise runc would interpret the cgroup path in systemd's format.
             arguments = [argument for argument in arguments if argument != "--systemd-cgroup"]
-    except (OSError, ValueError, Refused) as error:
+    except (OSError, ValueError, CreateError) as error:
         text = "skep: " + " ".join(str(error).split())
         report(options.get("--log"), text)
         print(text, file=sys.stderr)
         sys.exit(1)
-    clear(options.get("--root"), container_id)
+    remove_stale_state(options.get("--root"), container_id)
     os.execvp("runc", ["runc", *arguments])
 
 
@@ -64,7 +64,7 @@ def parse(arguments: list[str]) -> tuple[dict[str, str], str]:
     return options, arguments[-1] if arguments else ""
 
 
-def change(bundle: str, container_id: str) -> bool:
+def patch_bundle(bundle: str, container_id: str) -> bool:
     """Write the network namespace and parent cgroup to the bundle's config.json.
 
     Return whether a parent cgroup was set.
@@ -72,8 +72,8 @@ def change(bundle: str, container_id: str) -> bool:
     path = os.path.join(bundle, "config.json")
     with open(path, encoding="utf-8") as file:
         config = json.load(file)
-    parent = parent_of(container_id)
-    put_into(config, namespace_of(container_id), parent and f"{parent}/{container_id}")
+    parent = read_cgroup_parent(container_id)
+    patch_config(config, read_namespace(container_id), parent and f"{parent}/{container_id}")
     temporary = path + ".skep"
     with open(temporary, "w", encoding="utf-8") as file:
         json.dump(config, file)
@@ -81,7 +81,7 @@ def change(bundle: str, container_id: str) -> bool:
     return bool(parent)
 
 
-def parent_of(container_id: str) -> str:
+def read_cgroup_parent(container_id: str) -> str:
     """Return the container's parent cgroup, or "" for the engine's default."""
     try:
         return os.readlink(os.path.join(LINKS, container_id + CGROUP_SUFFIX))
@@ -89,20 +89,20 @@ def parent_of(container_id: str) -> str:
         return ""
 
 
-def namespace_of(container_id: str) -> str:
+def read_namespace(container_id: str) -> str:
     """Return the path of the container's network namespace."""
     link, short_id = os.path.join(LINKS, container_id), container_id[:12]
     try:
         target = os.readlink(link)
     except OSError:
-        raise Refused(
+        raise CreateError(
             f"no network namespace found for container {short_id}: this runtime only supports "
             "containers started by the Skep agent"
         ) from None
     try:
         fd = os.open(target, os.O_RDONLY | os.O_CLOEXEC)
     except OSError as error:
-        raise Refused(
+        raise CreateError(
             f"cannot open the network namespace of container {short_id}: {error}"
         ) from None
     try:
@@ -112,14 +112,14 @@ def namespace_of(container_id: str) -> str:
     finally:
         os.close(fd)
     if kind != CLONE_NEWNET:
-        raise Refused(
+        raise CreateError(
             f"cannot open the network namespace of container {short_id}: {target} is not a "
             "network namespace"
         )
     return target
 
 
-def put_into(config: dict[str, Any], namespace: str, cgroup: str = "") -> None:
+def patch_config(config: dict[str, Any], namespace: str, cgroup: str = "") -> None:
     """Set the network namespace and optional cgroup path, and remove Docker's libnetwork hook."""
     linux = config.setdefault("linux", {})
     if cgroup:
@@ -131,7 +131,7 @@ def put_into(config: dict[str, Any], namespace: str, cgroup: str = "") -> None:
         hooks[name] = [entry for entry in entries or [] if DOCKER_HOOK not in entry.get("args", [])]
 
 
-def clear(root: str | None, container_id: str) -> None:
+def remove_stale_state(root: str | None, container_id: str) -> None:
     """Remove runc state left over from a start during which the engine was killed.
 
     Otherwise runc would fail to create the container.

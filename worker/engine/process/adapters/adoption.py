@@ -42,7 +42,7 @@ ANNOUNCE_PERIOD_S = 0.02
 # After this long, scan all processes for the task, which takes milliseconds.
 SEARCH_AFTER_S = 1.0
 # Placeholder for a process about which only the exit status is known.
-_ENDED = MainProcess(boot_id="", pid=0, shim_pid=0, start_ticks=0)
+_EXITED_PROCESS = MainProcess(boot_id="", pid=0, shim_pid=0, start_ticks=0)
 
 InThread = Callable[..., Awaitable[Any]]
 Started = tuple[MainProcess, int]
@@ -63,13 +63,13 @@ def read_task(
             if not (directory / ENVIRONMENT_FILE).exists():
                 # Prepared by an earlier release. Health checks fail without this file.
                 with contextlib.suppress(OSError):
-                    files.write_surroundings(directory, record, tools)
+                    files.write_environment_files(directory, record, tools)
             return record, ""
         if record is not None:
-            raise files.Unreadable(f"record belongs to task {record.task_id}")
-    except files.Unreadable as error:
+            raise files.UnreadableRecord(f"record belongs to task {record.task_id}")
+    except files.UnreadableRecord as error:
         reason = str(error)
-        quarantine.set_aside(root, directory / RECORD_FILE, reason)
+        quarantine.quarantine_path(root, directory / RECORD_FILE, reason)
     if not files.was_started(directory):
         return None
     cgroup_paths = () if cgroups is None else cgroups.paths(task_id)
@@ -83,78 +83,84 @@ def read_task(
         stop_grace_ns=RunSpec().stop_grace_ns,
         log=LogPolicy(),
         limits=Resources(),
-        values=TemplateValues(task_id=task_id, task_name=_name(directory, task_id)),
+        values=TemplateValues(task_id=task_id, task_name=_find_task_name(directory, task_id)),
         cgroups=tuple(path for path in cgroup_paths if Path(path).is_dir()),
     )
     return record, f"cannot read the task's record on this node: {reason}"
 
 
-def _name(folder: Path, task_id: TaskId) -> str:
+def _find_task_name(directory: Path, task_id: TaskId) -> str:
     """Return a task's full name, which is the last argument of its shim."""
-    started = files.read_main(folder)
-    main = started[0] if started is not None else _search(folder)
+    started = files.read_main(directory)
+    main = started[0] if started is not None else _search(directory)
     args = proc.arguments(main.shim_pid) if main is not None else ()
     return args[-1] if args and args[-1].endswith(f".{task_id}") else f"..{task_id}"
 
 
-async def find_main(folder: Path, in_thread: InThread, clock: Clock) -> Started | None:
+async def find_main(directory: Path, in_thread: InThread, clock: Clock) -> Started | None:
     """Return a task's main process and start time, or None if it was never started.
 
     Raises Retryable if its shim does not start it in time.
     """
     started_at = clock.now()
-    started: Started | None = await in_thread(files.read_main, folder)
-    while started is None and await in_thread(shim.is_locked, folder):
+    started: Started | None = await in_thread(files.read_main, directory)
+    while started is None and await in_thread(shim.is_locked, directory):
         # A previous engine instance has just started a shim, which has not started the task yet.
         waited_s = clock.now() - started_at
         if waited_s > ANNOUNCE_DEADLINE_S:
-            raise Retryable(f"task {folder.name}: timed out waiting for the shim to start the task")
+            raise Retryable(
+                f"task {directory.name}: timed out waiting for the shim to start the task"
+            )
         await clock.sleep(ANNOUNCE_PERIOD_S)
-        find = _running if waited_s > SEARCH_AFTER_S else files.read_main
-        started = await in_thread(find, folder)
-    return started or await in_thread(files.read_main, folder) or await in_thread(_remains, folder)
+        find = _find_running if waited_s > SEARCH_AFTER_S else files.read_main
+        started = await in_thread(find, directory)
+    return (
+        started
+        or await in_thread(files.read_main, directory)
+        or await in_thread(_recover_main, directory)
+    )
 
 
-def _running(folder: Path) -> Started | None:
+def _find_running(directory: Path) -> Started | None:
     """Return a task's main process from its `main` file, or else by scanning all processes."""
-    if (started := files.read_main(folder)) is not None:
+    if (started := files.read_main(directory)) is not None:
         return started
-    main = _search(folder)
-    return None if main is None else (main, proc.started_ns(main))
+    main = _search(directory)
+    return None if main is None else (main, proc.get_start_time_ns(main))
 
 
-def _remains(folder: Path) -> Started | None:
+def _recover_main(directory: Path) -> Started | None:
     """Return what is known about a task that has no shim and no readable `main` file."""
-    if not files.was_started(folder):
+    if not files.was_started(directory):
         return None
-    if (started := _running(folder)) is not None:
+    if (started := _find_running(directory)) is not None:
         return started
     with contextlib.suppress(OSError):
-        exit_record = files.read_exit(folder)
+        exit_record = files.read_exit(directory)
         if exit_record is not None and exit_record.exit_code != EXIT_NOT_SET_UP:
-            return _ENDED, exit_record.ended_ns or 0
+            return _EXITED_PROCESS, exit_record.finished_at_ns or 0
     return None
 
 
-def _search(folder: Path) -> MainProcess | None:
-    outputs = tuple(str(folder / name) for name in (STDOUT_FILE, STDERR_FILE))
-    return proc.find_main(str(folder / SCRIPT_FILE), outputs)
+def _search(directory: Path) -> MainProcess | None:
+    outputs = tuple(str(directory / name) for name in (STDOUT_FILE, STDERR_FILE))
+    return proc.find_main(str(directory / SCRIPT_FILE), outputs)
 
 
-def forget(folder: Path) -> None:
+def remove_unstarted(directory: Path) -> None:
     """Remove the directory of a task that was never started."""
     log.warning(
         "task=%s folder=%s why=task has no record, removing its directory",
-        folder.name,
-        folder.parent,
+        directory.name,
+        directory.parent,
     )
     try:
-        files.remove_task(folder)
+        files.remove_task(directory)
     except OSError as error:
-        log.warning("task=%s folder=%s removed=no why=%s", folder.name, folder.parent, error)
+        log.warning("task=%s folder=%s removed=no why=%s", directory.name, directory.parent, error)
 
 
-def give_up(root: Path, task_id: TaskId, why: object) -> None:
+def abandon(root: Path, task_id: TaskId, reason: object) -> None:
     """Kill the remaining processes of a task that cannot be adopted, and quarantine its files.
 
     The engine removes its cgroups separately.
@@ -163,5 +169,5 @@ def give_up(root: Path, task_id: TaskId, why: object) -> None:
     with contextlib.suppress(TimeoutError):
         if (main := _search(directory)) is not None:
             proc.kill_sessions([main])
-            proc.kill_silent_shim(main)
-    quarantine.set_aside(root, directory, why)
+            proc.kill_stuck_shim(main)
+    quarantine.quarantine_path(root, directory, reason)

@@ -41,19 +41,21 @@ class Cgroups:
     @property
     def note(self) -> str:
         """A description of the cgroups in use, for the node's attributes."""
-        return f"cgroup v{self.version}: " + ", ".join(str(base) for base in self._folders())
+        return f"cgroup v{self.version}: " + ", ".join(
+            str(base) for base in self._base_directories()
+        )
 
-    def _folders(self) -> list[Path]:
+    def _base_directories(self) -> list[Path]:
         return list(dict.fromkeys(self.bases.values()))
 
     def paths(self, task_id: TaskId) -> tuple[str, ...]:
         """Return the directories of a task's cgroups."""
-        return tuple(str(base / task_id) for base in self._folders())
+        return tuple(str(base / task_id) for base in self._base_directories())
 
     def create(self, task_id: TaskId, limits: Resources) -> None:
         """Create a task's cgroups and apply its limits. Raises OSError on failure."""
-        for base in self._folders():
-            _make_folder(base / task_id)
+        for base in self._base_directories():
+            _make_directory(base / task_id)
             for directory in (base.parent, base) if self.version == 2 else ():
                 _delegate(directory)
         if limits.memory_bytes is not None:
@@ -69,14 +71,14 @@ class Cgroups:
         if limits.pids is not None:
             _write(self.bases["pids"] / task_id / "pids.max", str(limits.pids))
 
-    def _limit_memory(self, folder: Path, limit_bytes: int) -> None:
+    def _limit_memory(self, directory: Path, limit_bytes: int) -> None:
         # Like Docker, allow as much swap as memory. The file is absent without swap accounting.
         if self.version == 2:
-            _write(folder / "memory.max", str(limit_bytes))
-            swap, swap_bytes = folder / "memory.swap.max", limit_bytes
+            _write(directory / "memory.max", str(limit_bytes))
+            swap, swap_bytes = directory / "memory.swap.max", limit_bytes
         else:
-            _write(folder / "memory.limit_in_bytes", str(limit_bytes))
-            swap, swap_bytes = folder / "memory.memsw.limit_in_bytes", 2 * limit_bytes
+            _write(directory / "memory.limit_in_bytes", str(limit_bytes))
+            swap, swap_bytes = directory / "memory.memsw.limit_in_bytes", 2 * limit_bytes
         if swap.exists():
             _write(swap, str(swap_bytes))
 
@@ -93,15 +95,19 @@ class Cgroups:
     def remove(self, task_id: TaskId) -> None:
         """Kill any processes left in a task's cgroups, and remove the cgroups."""
         kill_all(self.paths(task_id))
-        for base in self._folders():
-            _remove_folder(base / task_id)
+        for base in self._base_directories():
+            _remove_directory(base / task_id)
             for directory in (base, base.parent):
-                if not _subfolders(directory):
-                    _remove_folder(directory)
+                if not _list_subdirectories(directory):
+                    _remove_directory(directory)
 
     def clean(self, is_known: Callable[[TaskId], bool]) -> None:
         """Remove the cgroups of unknown tasks. A task is always known before it gets cgroups."""
-        for name in {folder.name for base in self._folders() for folder in _subfolders(base)}:
+        for name in {
+            folder.name
+            for base in self._base_directories()
+            for folder in _list_subdirectories(base)
+        }:
             # Directories with other names belong to the netproxy.
             if name.isalnum() and not is_known(TaskId(name)):
                 try:
@@ -126,38 +132,38 @@ def detect(name: str, mountinfo: Path = Path("/proc/self/mountinfo")) -> Cgroups
         return None
     if v2 is not None and version == 2:
         try:
-            _open_top(v2)
+            _enable_root_controllers(v2)
         except OSError:
             return None
     return Cgroups(version, {c: top / TOP / name for c, top in tops.items()})
 
 
-def kill_all(folders: Iterable[str]) -> None:
+def kill_all(directories: Iterable[str]) -> None:
     """Kill all processes in the cgroups and wait for them to exit. Raises TimeoutError."""
-    for directory in map(Path, folders):
+    for directory in map(Path, directories):
         if (directory / "cgroup.kill").exists():
             _write(directory / "cgroup.kill", "1")
         kill_until_gone(partial(_open_all, directory), str(directory))
 
 
-def _open_all(folder: Path) -> list[int]:
+def _open_all(directory: Path) -> list[int]:
     pidfds: list[int] = []
-    for pid in _pids(folder):
+    for pid in _pids(directory):
         fd = open_process(pid)
         if fd is None:
             continue
         # Check again, because the PID may have been reused before the pidfd was opened.
-        if pid in _pids(folder):
+        if pid in _pids(directory):
             pidfds.append(fd)
         else:
             os.close(fd)
     return pidfds
 
 
-def _pids(folder: Path) -> list[int]:
+def _pids(directory: Path) -> list[int]:
     try:
         # Processes in other PID namespaces are listed as 0.
-        return [pid for pid in map(int, (folder / "cgroup.procs").read_text().split()) if pid]
+        return [pid for pid in map(int, (directory / "cgroup.procs").read_text().split()) if pid]
     except OSError:
         return []
 
@@ -179,7 +185,7 @@ def _mounts(mountinfo: str) -> tuple[dict[str, Path], Path | None]:
     return v1, v2
 
 
-def _open_top(top: Path) -> None:
+def _enable_root_controllers(top: Path) -> None:
     """Enable controllers at the top of the v2 hierarchy. Raises OSError on failure.
 
     Only the host's root cgroup may both contain processes and delegate controllers. In a container
@@ -197,25 +203,25 @@ def _open_top(top: Path) -> None:
     _delegate(top)
 
 
-def _delegate(folder: Path) -> None:
+def _delegate(directory: Path) -> None:
     """Enable the controllers for a cgroup's children."""
-    if not _is_delegated(folder):
-        _write(folder / "cgroup.subtree_control", " ".join(f"+{c}" for c in CONTROLLERS))
+    if not _is_delegated(directory):
+        _write(directory / "cgroup.subtree_control", " ".join(f"+{c}" for c in CONTROLLERS))
 
 
-def _is_delegated(folder: Path) -> bool:
-    return set(CONTROLLERS) <= set((folder / "cgroup.subtree_control").read_text().split())
+def _is_delegated(directory: Path) -> bool:
+    return set(CONTROLLERS) <= set((directory / "cgroup.subtree_control").read_text().split())
 
 
-def _make_folder(folder: Path) -> None:
+def _make_directory(directory: Path) -> None:
     # Another node on this host may concurrently remove the shared parent along with its last task.
     for _ in range(MAKE_ATTEMPTS - 1):
         try:
-            folder.mkdir(parents=True, exist_ok=True)
+            directory.mkdir(parents=True, exist_ok=True)
         except FileNotFoundError:
             continue
         return
-    folder.mkdir(parents=True, exist_ok=True)
+    directory.mkdir(parents=True, exist_ok=True)
 
 
 def _write(path: Path, text: str) -> None:
@@ -226,18 +232,18 @@ def _write(path: Path, text: str) -> None:
         os.close(fd)
 
 
-def _subfolders(folder: Path) -> list[Path]:
+def _list_subdirectories(directory: Path) -> list[Path]:
     try:
-        return [entry for entry in folder.iterdir() if entry.is_dir()]
+        return [entry for entry in directory.iterdir() if entry.is_dir()]
     except FileNotFoundError:
         return []
 
 
-def _remove_folder(folder: Path) -> None:
-    for child in _subfolders(folder):
-        _remove_folder(child)
+def _remove_directory(directory: Path) -> None:
+    for child in _list_subdirectories(directory):
+        _remove_directory(child)
     try:
-        folder.rmdir()
+        directory.rmdir()
     except OSError:
         # It is already gone or still has a zombie. The engine removes it on its next start.
         return

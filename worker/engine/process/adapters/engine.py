@@ -24,7 +24,7 @@ from skep.domain.spec.stopping import StopPolicy
 from skep.errors import Fatal, Rejected, Retryable
 from skep.runtime.env import Env
 from skep.worker.engine.adapters.stopping import StopActions, TaskStop
-from skep.worker.engine.adapters.work import Work
+from skep.worker.engine.adapters.work import BackgroundWork
 from skep.worker.engine.core.exits import EXIT_KILLED
 from skep.worker.engine.network import TaskNetwork
 from skep.worker.engine.process.adapters import (
@@ -40,11 +40,11 @@ from skep.worker.engine.process.adapters import (
     shim,
 )
 from skep.worker.engine.process.adapters.leftovers import ProcessLeftovers, has_logs
-from skep.worker.engine.process.adapters.logkeeper import LogKeeper
+from skep.worker.engine.process.adapters.logkeeper import LogRotator
 from skep.worker.engine.process.adapters.logread import TaskReader
-from skep.worker.engine.process.adapters.prepare import Prepare, TaskDefaults
+from skep.worker.engine.process.adapters.prepare import Preparer, TaskDefaults
 from skep.worker.engine.process.adapters.proc import Sweeper
-from skep.worker.engine.process.adapters.task import KnownTask
+from skep.worker.engine.process.adapters.task import TrackedTask
 from skep.worker.engine.process.core.launch import health_command
 from skep.worker.engine.process.core.records import SHIM_LOG_FILE, ExitRecord
 from skep.worker.engine.protocol import (
@@ -94,15 +94,15 @@ class ProcessEngine:
         self._tools = host.find_tools(defaults.launcher, shared)
         self._cgroups = cgroup.detect(cgroup_name)
         self._network = network or TaskNetwork(env)
-        self._prepare = Prepare(self._cgroups, env.node, defaults)
-        self._tasks: dict[TaskId, KnownTask] = {}
-        self._loading: dict[TaskId, asyncio.Task[KnownTask | None]] = {}
-        self._work = Work(env, "process-engine", THREADS)
+        self._preparer = Preparer(self._cgroups, env.node, defaults)
+        self._tasks: dict[TaskId, TrackedTask] = {}
+        self._loading: dict[TaskId, asyncio.Task[TrackedTask | None]] = {}
+        self._work = BackgroundWork(env, "process-engine", THREADS)
         # Preparation can block on resolving file server names, which must not stall running tasks.
-        self._preparing = Work(env, "process-prepare", THREADS)
-        self._hooks = hooks.Hooks(env, self._work, self._tools, self._boot_id)
+        self._preparing = BackgroundWork(env, "process-prepare", THREADS)
+        self._hooks = hooks.HookRunner(env, self._work, self._tools, self._boot_id)
         self._sweeper = Sweeper(env, self._work.in_thread)
-        self._logs = LogKeeper(env)
+        self._logs = LogRotator(env)
         self.leftovers = ProcessLeftovers((str(self._root),), self._tasks, self._logs, self._work)
         self._is_closed = False
 
@@ -123,24 +123,24 @@ class ProcessEngine:
         task = await self._find(task_id)
         if task is not None and task.started is not None:
             return
-        directory, undo = self._folder(task_id), f"engine-undo-{task_id}"
-        await self._work.ended(undo)  # A pending cleanup would undo this attempt's work.
+        directory, undo = self._task_directory(task_id), f"engine-undo-{task_id}"
+        await self._work.wait_for(undo)  # A pending cleanup would undo this attempt's work.
         try:
             attached = await self._network.attach(assignment)
             record = await self._preparing.in_thread(
-                self._prepare.write, directory, assignment, node, attached
+                self._preparer.write, directory, assignment, node, attached
             )
         except BaseException:
             # An untracked task would never be detached. The next attempt reattaches it.
-            self._work.keep(undo, self._network.detach(task_id))
+            self._work.spawn(undo, self._network.detach(task_id))
             raise
-        self._tasks.setdefault(task_id, KnownTask(record, directory)).record = record
+        self._tasks.setdefault(task_id, TrackedTask(record, directory)).record = record
 
     async def start(self, task_id: TaskId) -> Started:
         """Start a task's process. An exited task is not restarted; `wait` reports its exit."""
         task = await self._get(task_id)
         if task.started is None:
-            await self._work.whole(f"engine-start-{task_id}", self._start(task))
+            await self._work.run_shielded(f"engine-start-{task_id}", self._start(task))
         assert task.started is not None
         return task.started
 
@@ -156,17 +156,17 @@ class ProcessEngine:
         task = await self._find(task_id)
         if task is None:
             return
-        async with task.change:
-            await self._work.in_thread(hooks.end, task.folder)
+        async with task.lock:
+            await self._work.in_thread(hooks.kill_all, task.directory)
             if task.started is None:
-                await self._logs.ended(task_id)
+                await self._logs.finish(task_id)
                 await self._network.detach(task_id)
             if not task.is_running:
                 return
             if task.stop is None or task.stopping is None:
                 prepared = StopPolicy(signal="", grace_ns=task.record.stop_grace_ns)
                 task.stop = TaskStop(policy or prepared, self._stop_actions(task), task.ended)
-                task.stopping = self._work.keep(f"engine-stop-{task_id}", task.stop.run(task_id))
+                task.stopping = self._work.spawn(f"engine-stop-{task_id}", task.stop.run(task_id))
             elif policy is not None:
                 task.stop.change(policy)
         await asyncio.shield(task.stopping)
@@ -175,9 +175,9 @@ class ProcessEngine:
         """Remove a task's directory and cgroups. Raises Rejected if the task is running."""
         task = await self._find(task_id)
         if task is None:
-            await self._work.in_thread(files.remove_task, self._folder(task_id))
+            await self._work.in_thread(files.remove_task, self._task_directory(task_id))
             return
-        await self._work.whole(f"engine-remove-{task_id}", self._remove(task_id, task))
+        await self._work.run_shielded(f"engine-remove-{task_id}", self._remove(task_id, task))
 
     async def probe(self, task_id: TaskId, health: HealthCheck) -> str | Healthy | None:
         """Run a health check once, with the task's environment, user, directory and limits."""
@@ -187,7 +187,7 @@ class ProcessEngine:
         field, values = "spec.task.run.health.test", task.record.values
         test = health_command(tuple(expand(part, values, field) for part in health.test))
         work = self._work.in_thread(probe.spawn, task, self._tools, test)
-        spawning = self._work.keep(f"engine-probe-{task_id}", work)
+        spawning = self._work.spawn(f"engine-probe-{task_id}", work)
         try:
             running = await asyncio.shield(spawning)
         except OSError as error:
@@ -195,8 +195,10 @@ class ProcessEngine:
         except asyncio.CancelledError:
             spawning.add_done_callback(probe.abandon)
             raise
-        failure = await probe.result(running, self._env.clock, health.timeout_ns / SECOND_NS)
-        return failure or await openfiles.look(task, self._work, self._env.clock)
+        failure = await probe.wait_for_result(
+            running, self._env.clock, health.timeout_ns / SECOND_NS
+        )
+        return failure or await openfiles.scan_once(task, self._work, self._env.clock)
 
     async def run_hook(self, task_id: TaskId, run: HookRun) -> str:
         """Run a hook with the task's user, limits and networks. See `Engine.run_hook`."""
@@ -204,10 +206,10 @@ class ProcessEngine:
         if task.problem:
             return task.problem
         if run.is_confined:
-            self._prepare.check_confined_program(task.record)
-        if run.is_before:
+            self._preparer.check_confined_program(task.record)
+        if run.is_pre_start:
             await self._make_cgroups(task)
-            self._logs.watch(task_id, task.place)
+            self._logs.watch(task_id, task.log_directory)
         return await self._hooks.run(task, run)
 
     async def check_confined_program(self, task_id: TaskId) -> None:
@@ -215,7 +217,7 @@ class ProcessEngine:
         tasks.
         """
         if task_id.isalnum() and (task := await self._find(task_id)) is not None:
-            self._prepare.check_confined_program(task.record)
+            self._preparer.check_confined_program(task.record)
 
     async def exec(self, task_id: TaskId, spec: ExecSpec) -> execution.ProcessExecution:
         task = await self._get(task_id)
@@ -226,7 +228,7 @@ class ProcessEngine:
                 else f"task {task_id} is not running"
             )
         starting = execution.start(self._env, self._work, task, self._tools, spec)
-        return await self._work.begin(f"engine-exec-{task_id}", starting)
+        return await self._work.start_execution(f"engine-exec-{task_id}", starting)
 
     async def existing(self) -> Sequence[ExistingTask]:
         adopted = []
@@ -235,11 +237,11 @@ class ProcessEngine:
         for task_id, task in zip(task_ids, tasks, strict=True):
             if isinstance(task, Retryable):
                 # One broken task must not prevent the agent from adopting the rest.
-                await self._work.in_thread(adoption.give_up, self._root, task_id, task)
+                await self._work.in_thread(adoption.abandon, self._root, task_id, task)
             elif isinstance(task, BaseException):
                 raise task
             elif task is None:
-                await self._work.in_thread(adoption.forget, self._folder(task_id))
+                await self._work.in_thread(adoption.remove_unstarted, self._task_directory(task_id))
             else:
                 adopted.append(task.describe())
         if self._cgroups is not None:
@@ -250,14 +252,14 @@ class ProcessEngine:
 
     async def logs(self, task_id: TaskId, query: LogQuery) -> LogReader:
         task = await self._get(task_id)
-        if task.exit is not None and not await self._work.in_thread(has_logs, task.folder):
+        if task.exit is not None and not await self._work.in_thread(has_logs, task.directory):
             raise LogsReclaimed
 
         def has_ended() -> bool:
             return task.started is not None and not self._logs.is_running(task_id)
 
         reader = TaskReader(self._logs, task_id, query, has_ended)
-        await reader.open(task.place)
+        await reader.open(task.log_directory)
         return reader
 
     async def close(self) -> None:
@@ -277,18 +279,18 @@ class ProcessEngine:
 
     # ------------------------------------------------------------------------ finding tasks
 
-    def _folder(self, task_id: TaskId) -> Path:
+    def _task_directory(self, task_id: TaskId) -> Path:
         if not task_id.isalnum():
             raise Rejected(f'invalid task ID "{task_id}"')
         return self._root / task_id
 
-    async def _get(self, task_id: TaskId) -> KnownTask:
+    async def _get(self, task_id: TaskId) -> TrackedTask:
         task = await self._find(task_id)
         if task is None:
             raise Rejected(f"task {task_id} has not been prepared on this node")
         return task
 
-    async def _find(self, task_id: TaskId) -> KnownTask | None:
+    async def _find(self, task_id: TaskId) -> TrackedTask | None:
         """Return a task, adopting it from its directory if necessary, or None if it is unknown."""
         if self._is_closed:
             raise Fatal("the process engine is closed")
@@ -296,71 +298,71 @@ class ProcessEngine:
             return self._tasks[task_id]
         loading = self._loading.get(task_id)
         if loading is None:
-            loading = self._work.keep(f"engine-adopt-{task_id}", self._adopt(task_id))
+            loading = self._work.spawn(f"engine-adopt-{task_id}", self._adopt(task_id))
             self._loading[task_id] = loading
             loading.add_done_callback(lambda _: self._loading.pop(task_id))
         return await asyncio.shield(loading)
 
-    async def _adopt(self, task_id: TaskId) -> KnownTask | None:
-        directory = self._folder(task_id)
+    async def _adopt(self, task_id: TaskId) -> TrackedTask | None:
+        directory = self._task_directory(task_id)
         read = adoption.read_task
         loaded = await self._work.in_thread(read, self._root, task_id, self._cgroups, self._tools)
         if loaded is None:
             return None
         record, problem = loaded
-        task = KnownTask(record, directory, problem=problem)
+        task = TrackedTask(record, directory, problem=problem)
         await self._inspect(task)
         if problem and task.started is None:
             return None
         return self._tasks.setdefault(task_id, task)
 
-    async def _inspect(self, task: KnownTask) -> None:
+    async def _inspect(self, task: TrackedTask) -> None:
         """Check whether a task was started, and if so, watch it or record its exit."""
         clock = self._env.clock
-        started = await adoption.find_main(task.folder, self._work.in_thread, clock)
+        started = await adoption.find_main(task.directory, self._work.in_thread, clock)
         if started is None:
             return
         task.main, started_at_ns = started
         is_previous_boot = task.main.boot_id != self._boot_id
         task.shim_fd = None if is_previous_boot else proc.open_shim(task.main)
-        if task.shim_fd is None and self._logs.is_read(task.record.task_id):
+        if task.shim_fd is None and self._logs.is_loaded(task.record.task_id):
             # The task exited before it could be watched. Readers that were already following its
             # logs must receive all output before the end of the stream.
-            self._logs.watch(task.record.task_id, task.place)
-        task.started = Started(pid=task.main.pid, started_ns=started_at_ns)
+            self._logs.watch(task.record.task_id, task.log_directory)
+        task.started = Started(pid=task.main.pid, started_at_ns=started_at_ns)
         if task.shim_fd is None:
-            await self._settle(task)
+            await self._record_exit(task)
         else:
             self._watch(task, task.shim_fd)
 
     # ---------------------------------------------------------------------- starting tasks
 
-    async def _start(self, task: KnownTask) -> None:
-        async with task.change:
+    async def _start(self, task: TrackedTask) -> None:
+        async with task.lock:
             if task.started is not None:
                 return
             await self._make_cgroups(task)
             try:
                 launched = await self._work.in_thread(
-                    shim.launch, task.folder, task.record, self._boot_id, self._tools
+                    shim.launch, task.directory, task.record, self._boot_id, self._tools
                 )
             except OSError as error:
                 raise Retryable(f"failed to start task {task.record.task_id}: {error}") from error
             if launched is not None:
                 task.shim_output = launched.output
-                await shim.announced(launched, self._env.clock, adoption.ANNOUNCE_DEADLINE_S)
+                await shim.wait_for_start(launched, self._env.clock, adoption.ANNOUNCE_DEADLINE_S)
             await self._inspect(task)
             if task.started is None:
                 if launched is not None:
                     task.close_output()
                     proc.reap(launched.pid)
-                last_error = files.last_line(task.folder / SHIM_LOG_FILE)
+                last_error = files.last_line(task.directory / SHIM_LOG_FILE)
                 raise Retryable(
                     f"task {task.record.task_id}: the shim exited before starting the task: "
                     f"{last_error}"
                 )
 
-    async def _make_cgroups(self, task: KnownTask) -> None:
+    async def _make_cgroups(self, task: TrackedTask) -> None:
         task_id, limits = task.record.task_id, task.record.limits
         if self._cgroups is not None and task.record.cgroups:
             try:
@@ -368,46 +370,52 @@ class ProcessEngine:
             except OSError as error:
                 raise Retryable(f"failed to start task {task_id}: {error}") from error
 
-    def _watch(self, task: KnownTask, shim_fd: int) -> None:
+    def _watch(self, task: TrackedTask, shim_fd: int) -> None:
         def on_exit() -> None:
             task.unwatch()
-            self._work.keep(f"engine-end-{task.record.task_id}", self._settle(task))
+            self._work.spawn(f"engine-end-{task.record.task_id}", self._record_exit(task))
 
         asyncio.get_running_loop().add_reader(shim_fd, on_exit)
-        self._logs.watch(task.record.task_id, task.place)
+        self._logs.watch(task.record.task_id, task.log_directory)
 
     # ---------------------------------------------------------------------- stopping tasks
 
-    async def _settle(self, task: KnownTask) -> None:
+    async def _record_exit(self, task: TrackedTask) -> None:
         """Kill the remaining processes of a task after its shim exits, and record its exit."""
         assert task.main is not None
         main, record = task.main, task.record
         reported_code = task.close_output()
         if main.boot_id == self._boot_id:
             proc.reap_shim(main)
-            await self._work.in_thread(hooks.end, task.folder)
+            await self._work.in_thread(hooks.kill_all, task.directory)
             await self._sweep(task)
         is_oom = self._cgroups is not None and self._cgroups.was_out_of_memory(record.task_id)
         try:
             raw_exit = await self._work.in_thread(
-                shim.settle, task.folder, main, self._boot_id, reported_code
+                shim.determine_exit, task.directory, main, self._boot_id, reported_code
             )
-            save = functools.partial(shim.keep, task.folder, record, raw_exit, is_oom=is_oom)
+            save = functools.partial(
+                shim.save_exit, task.directory, record, raw_exit, is_oom=is_oom
+            )
             exit_record = await self._work.in_thread(save)
         except OSError as error:
             exit_record = ExitRecord(
                 exit_code=EXIT_KILLED, reason=f"failed to determine the exit status: {error}"
             )
-        await self._logs.ended(record.task_id)
+        await self._logs.finish(record.task_id)
         # Detach first: managers may reassign the task's address once its exit is reported.
         await self._network.detach(record.task_id)
-        finished_at_ns = self._env.wall() if exit_record.ended_ns is None else exit_record.ended_ns
+        finished_at_ns = (
+            self._env.wall() if exit_record.finished_at_ns is None else exit_record.finished_at_ns
+        )
         task.exit = Exit(
-            exit_code=exit_record.exit_code, ended_ns=finished_at_ns, reason=exit_record.reason
+            exit_code=exit_record.exit_code,
+            finished_at_ns=finished_at_ns,
+            reason=exit_record.reason,
         )
         task.ended.set()
 
-    def _stop_actions(self, task: KnownTask) -> StopActions:
+    def _stop_actions(self, task: TrackedTask) -> StopActions:
         main = task.main
         assert main is not None
 
@@ -422,11 +430,11 @@ class ProcessEngine:
 
         async def force() -> None:
             await self._sweep(task)
-            await self._work.in_thread(proc.kill_silent_shim, main)
+            await self._work.in_thread(proc.kill_stuck_shim, main)
 
         return StopActions(send, kill, force)
 
-    async def _sweep(self, task: KnownTask) -> None:
+    async def _sweep(self, task: TrackedTask) -> None:
         """Kill all processes in a task's session and cgroups."""
         assert task.main is not None
         if task.record.cgroups:
@@ -434,8 +442,8 @@ class ProcessEngine:
                 await self._work.in_thread(cgroup.kill_all, task.record.cgroups)
         await self._sweeper.sweep(task.main)
 
-    async def _remove(self, task_id: TaskId, task: KnownTask) -> None:
-        async with task.change:
+    async def _remove(self, task_id: TaskId, task: TrackedTask) -> None:
+        async with task.lock:
             if task.is_running:
                 raise Rejected(f"cannot remove task {task_id} while it is running: stop it first")
             if self._cgroups is not None and task.record.cgroups:
@@ -443,6 +451,6 @@ class ProcessEngine:
             await self._logs.forget(task_id)
             if task.exit is None:
                 await self._network.detach(task_id)
-            await self._work.in_thread(files.remove_task, task.folder)
+            await self._work.in_thread(files.remove_task, task.directory)
             self._tasks.pop(task_id, None)
             task.ended.set()

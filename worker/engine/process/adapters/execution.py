@@ -13,13 +13,13 @@ from skep.domain.messages.execution import ExecOutput, ExecSpec, TerminalSize
 from skep.domain.messages.logs import LogStream
 from skep.errors import Rejected
 from skep.runtime.env import Clock, Env
-from skep.worker.engine.adapters.work import Work
+from skep.worker.engine.adapters.work import BackgroundWork
 from skep.worker.engine.process.adapters import pids, programs
-from skep.worker.engine.process.adapters.programs import Program, Running
+from skep.worker.engine.process.adapters.programs import Program, RunningProcess
 from skep.worker.engine.process.adapters.streams import Streams
-from skep.worker.engine.process.adapters.task import KnownTask
+from skep.worker.engine.process.adapters.task import TrackedTask
 from skep.worker.engine.process.core.environment import environment_script
-from skep.worker.engine.process.core.launch import Tools, joining
+from skep.worker.engine.process.core.launch import Tools, exec_command
 
 READ_BYTES = 32768
 # Child processes may keep the pipes open forever. After the command exits, stop reading once there
@@ -30,7 +30,7 @@ END_OF_INPUT = b"\x04"
 
 
 async def start(
-    env: Env, work: Work, task: KnownTask, tools: Tools, spec: ExecSpec
+    env: Env, work: BackgroundWork, task: TrackedTask, tools: Tools, spec: ExecSpec
 ) -> ProcessExecution:
     """Start a command in the task's environment, in a new session. Raises Rejected on failure.
 
@@ -44,7 +44,7 @@ async def start(
     environment = os.memfd_create("environment")
     try:
         await streams.open(spec)
-        running = await work.in_thread(_started, task, tools, spec, streams.theirs, environment)
+        running = await work.in_thread(_spawn, task, tools, spec, streams.child_fds, environment)
     except BaseException as error:
         os.close(environment)
         streams.close()
@@ -52,13 +52,17 @@ async def start(
             raise Rejected(f"failed to exec {spec.argv[0]}: {error.strerror}") from None
         raise
     finally:
-        streams.close_theirs()
+        streams.close_child_fds()
     return ProcessExecution(env, running, streams, environment)
 
 
-def _started(
-    task: KnownTask, tools: Tools, spec: ExecSpec, theirs: tuple[int, int, int], environment: int
-) -> Running:
+def _spawn(
+    task: TrackedTask,
+    tools: Tools,
+    spec: ExecSpec,
+    child_fds: tuple[int, int, int],
+    environment: int,
+) -> RunningProcess:
     record = task.record
     environ = pairs({**dict(record.env), **dict(spec.env)})
     working_dir = spec.working_dir or record.working_dir
@@ -67,12 +71,12 @@ def _started(
     )
     # The child opens the file by this path, because an inherited descriptor would stay open in it.
     path = f"/proc/{os.getpid()}/fd/{environment}"
-    argv = joining(record, str(task.folder), tools, path, spec.argv)
+    argv = exec_command(record, str(task.directory), tools, path, spec.argv)
     if spec.is_tty:
         argv = (tools.setsid, "--ctty", "--", *argv)
     program = Program(argv=argv, leads_session=not spec.is_tty)
-    with pids.of_task(task, tools) as namespace:
-        return programs.start(tools.launcher, program, (*theirs, *namespace))
+    with pids.open_namespace(task, tools) as namespace:
+        return programs.start(tools.launcher, program, (*child_fds, *namespace))
 
 
 class ProcessExecution:
@@ -81,22 +85,24 @@ class ProcessExecution:
     `environment` is a file descriptor that is closed when the command exits.
     """
 
-    def __init__(self, env: Env, running: Running, streams: Streams, environment: int) -> None:
+    def __init__(
+        self, env: Env, running: RunningProcess, streams: Streams, environment: int
+    ) -> None:
         self._clock: Clock = env.clock
         self._running = running
-        self._exit = 0
-        self._parts = 0
+        self._exit_code = 0
+        self._chunk_count = 0
         self._streams = streams
         self._environment = environment
         self._ended = asyncio.Event()
-        asyncio.get_running_loop().add_reader(running.pidfd, self._end)
-        self._arrived: asyncio.Queue[ExecOutput | None] = asyncio.Queue(1)
+        asyncio.get_running_loop().add_reader(running.pidfd, self._on_exit)
+        self._outputs: asyncio.Queue[ExecOutput | None] = asyncio.Queue(1)
         self._work = env.spawn(f"exec/{running.pid}", self._run(env))
 
-    def _end(self) -> None:
+    def _on_exit(self) -> None:
         asyncio.get_running_loop().remove_reader(self._running.pidfd)
         os.close(self._environment)
-        self._exit = self._running.reap()
+        self._exit_code = self._running.reap()
         self._ended.set()
 
     async def send(self, data: bytes) -> None:
@@ -116,10 +122,12 @@ class ProcessExecution:
         self._streams.resize(size)
 
     async def receive(self) -> ExecOutput:
-        output = await self._arrived.get()
+        output = await self._outputs.get()
         if output is not None:
             return output
-        return ExecOutput(exit_code=self._exit if self._exit >= 0 else SIGNAL_BASE - self._exit)
+        return ExecOutput(
+            exit_code=self._exit_code if self._exit_code >= 0 else SIGNAL_BASE - self._exit_code
+        )
 
     async def _run(self, env: Env) -> None:
         """Forward all output, then signal the end of the stream."""
@@ -134,7 +142,7 @@ class ProcessExecution:
             for read_task in reading:
                 read_task.cancel()
             await asyncio.wait(reading)
-        await self._arrived.put(None)
+        await self._outputs.put(None)
 
     async def _finish(self, reading: Collection[asyncio.Task[None]]) -> None:
         """Wait until all output has been consumed, or until the output has been idle for a while.
@@ -144,11 +152,11 @@ class ProcessExecution:
         """
         pauses = 0
         while pauses < PAUSES:
-            previous_count = self._parts
+            previous_count = self._chunk_count
             try:
                 await self._clock.within(PAUSE_S, asyncio.wait(reading))
             except TimeoutError:
-                is_silent = self._parts == previous_count and not self._arrived.full()
+                is_silent = self._chunk_count == previous_count and not self._outputs.full()
                 pauses = pauses + 1 if is_silent else 0
             else:
                 return
@@ -157,8 +165,8 @@ class ProcessExecution:
         # Reading a terminal raises an error once the other end is closed.
         with contextlib.suppress(OSError):
             while data := await reader.read(READ_BYTES):
-                self._parts += 1
-                await self._arrived.put(ExecOutput(stream=stream, data=data))
+                self._chunk_count += 1
+                await self._outputs.put(ExecOutput(stream=stream, data=data))
 
     async def close(self) -> None:
         if not self._ended.is_set():

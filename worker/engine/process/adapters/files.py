@@ -47,7 +47,7 @@ _decode_record = decoder(TaskRecord)
 def read_text(path: Path) -> str:
     """Return a small file's text, or "" if it is missing or not a regular file."""
     try:
-        with logs.opened(path) as fd:
+        with logs.open_regular_file(path) as fd:
             return os.read(fd, TEXT_LIMIT_BYTES).decode(errors="replace")
     except OSError as error:
         # Other errors do not mean that the file is missing.
@@ -56,110 +56,114 @@ def read_text(path: Path) -> str:
         return ""
 
 
-def write_names(folder: Path, resolv_conf: str, hosts: str, etc: Path = Path("/etc")) -> None:
+def write_dns_files(
+    directory: Path, resolv_conf: str, hosts: str, etc: Path = Path("/etc")
+) -> None:
     """Write a task's world-readable resolv.conf and hosts files.
 
     The task inherits the node's search domains, as Docker containers do.
     """
     resolv_conf += search_line(read_text(etc / RESOLV_FILE))
-    write_open(folder, {RESOLV_FILE: resolv_conf, HOSTS_FILE: hosts})
+    write_world_readable(directory, {RESOLV_FILE: resolv_conf, HOSTS_FILE: hosts})
 
 
-def write_open(folder: Path, texts: Mapping[str, str]) -> None:
+def write_world_readable(directory: Path, texts: Mapping[str, str]) -> None:
     """Write world-readable files, which tasks access through a descriptor or a bind mount."""
-    folder.mkdir(parents=True, exist_ok=True, mode=0o700)
+    directory.mkdir(parents=True, exist_ok=True, mode=0o700)
     for name, text in texts.items():
-        (folder / name).write_text(text, errors="surrogateescape")
-        (folder / name).chmod(0o644)
+        (directory / name).write_text(text, errors="surrogateescape")
+        (directory / name).chmod(0o644)
 
 
-def write_task(folder: Path, record: TaskRecord) -> None:
+def write_task(directory: Path, record: TaskRecord) -> None:
     """Create a task's directory and write its record.
 
     The record is written last, because its presence marks the task as prepared. Nothing is fsynced:
     the files only matter after a power failure if the task has run, and the shim syncs the record
     along with the exit status.
     """
-    folder.mkdir(parents=True, exist_ok=True, mode=0o700)
+    directory.mkdir(parents=True, exist_ok=True, mode=0o700)
     for name in (STDOUT_FILE, STDERR_FILE):
-        (folder / name).touch()
+        (directory / name).touch()
         if record.user is not None:
             # The task may reopen /dev/stdout, as nginx does for its logs.
-            os.chown(folder / name, record.user.uid, record.user.gid)
-    temporary = folder / (RECORD_FILE + ".new")
+            os.chown(directory / name, record.user.uid, record.user.gid)
+    temporary = directory / (RECORD_FILE + ".new")
     temporary.write_bytes(encode(record))
-    temporary.rename(folder / RECORD_FILE)
+    temporary.rename(directory / RECORD_FILE)
 
 
-def write_script(folder: Path, record: TaskRecord, tools: Tools) -> None:
+def write_script(directory: Path, record: TaskRecord, tools: Tools) -> None:
     """Write the shim's script. This happens at start time, so that it matches this release."""
-    (folder / SCRIPT_FILE).write_text(script(record, str(folder), tools))
-    write_surroundings(folder, record, tools)
+    (directory / SCRIPT_FILE).write_text(script(record, str(directory), tools))
+    write_environment_files(directory, record, tools)
 
 
-def write_surroundings(folder: Path, record: TaskRecord, tools: Tools) -> None:
+def write_environment_files(directory: Path, record: TaskRecord, tools: Tools) -> None:
     """Write the environment and fstab files that every process of a task needs."""
     text = environment_script(record.env, record.working_dir, tools.python, tools.env)
-    write_open(folder, {FSTAB_FILE: fstab(record, str(folder), tools), ENVIRONMENT_FILE: text})
+    write_world_readable(
+        directory, {FSTAB_FILE: fstab(record, str(directory), tools), ENVIRONMENT_FILE: text}
+    )
 
 
-class Unreadable(Exception):
+class UnreadableRecord(Exception):
     """A task record is corrupt or was written by a newer release."""
 
 
-def read_record(folder: Path) -> TaskRecord | None:
+def read_record(directory: Path) -> TaskRecord | None:
     """Return a task's record, or None if it has none. Raises UnreadableRecord if it is invalid."""
     try:
-        record = _decode_record((folder / RECORD_FILE).read_bytes())
+        record = _decode_record((directory / RECORD_FILE).read_bytes())
     except FileNotFoundError:
         return None
     except (OSError, msgspec.DecodeError) as error:
-        quarantine.raise_passing(error)
-        raise Unreadable(str(error)) from None
+        quarantine.raise_if_transient(error)
+        raise UnreadableRecord(str(error)) from None
     if record.format > RECORD_FORMAT:
-        raise Unreadable(
+        raise UnreadableRecord(
             f"unsupported record format {record.format}: this release supports {RECORD_FORMAT}"
         )
     return record
 
 
-def was_started(folder: Path) -> bool:
+def was_started(directory: Path) -> bool:
     """Return whether a task, or at least its shim, has been started."""
     names = (SHIM_LOG_FILE, MAIN_FILE, EXIT_FILE)
-    return any(os.path.lexists(folder / name) for name in names)
+    return any(os.path.lexists(directory / name) for name in names)
 
 
-def read_main(folder: Path) -> tuple[MainProcess, int] | None:
+def read_main(directory: Path) -> tuple[MainProcess, int] | None:
     """Return a task's main process and start time, or None if `main` is missing or incomplete."""
-    path = folder / MAIN_FILE
+    path = directory / MAIN_FILE
     try:
         main = parse_main(read_text(path))
         return None if main is None else (main, path.stat().st_mtime_ns)
     except OSError as error:
-        quarantine.raise_passing(error)
+        quarantine.raise_if_transient(error)
         return None
 
 
-def read_exit(folder: Path) -> ExitRecord | None:
+def read_exit(directory: Path) -> ExitRecord | None:
     """Return a task's exit status and time, or None if `exit` is missing or incomplete."""
-    path = folder / EXIT_FILE
+    path = directory / EXIT_FILE
     record = parse_exit(read_text(path))
-    if record is None or record.ended_ns is not None:
+    if record is None or record.finished_at_ns is not None:
         return record
-    return ExitRecord(exit_code=record.exit_code, ended_ns=path.stat().st_mtime_ns)
+    return ExitRecord(exit_code=record.exit_code, finished_at_ns=path.stat().st_mtime_ns)
 
 
-def write_exit(folder: Path, record: ExitRecord) -> None:
+def write_exit(directory: Path, record: ExitRecord) -> None:
     """Write a task's exit status atomically and durably."""
-    temporary = folder / (EXIT_FILE + ".new")
+    temporary = directory / (EXIT_FILE + ".new")
     fd = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
     try:
         os.write(fd, format_exit(record).encode())
         os.fsync(fd)
     finally:
         os.close(fd)
-    temporary.rename(folder / EXIT_FILE)
-    sync_path(folder)
+    temporary.rename(directory / EXIT_FILE)
+    sync_path(directory)
 
 
 def sync_path(path: Path) -> None:
@@ -183,24 +187,24 @@ def list_tasks(root: Path) -> list[TaskId]:
     return tasks
 
 
-def remove_task(folder: Path) -> None:
+def remove_task(directory: Path) -> None:
     """Remove a task's directory. After a crash, `list_tasks` finishes the removal."""
-    marked = folder.with_name(REMOVED_MARK + folder.name)
+    marked = directory.with_name(REMOVED_MARK + directory.name)
     try:
-        folder.rename(marked)
+        directory.rename(marked)
     except FileNotFoundError:
         return
     except OSError:
         # An earlier removal of the same task was interrupted.
         shutil.rmtree(marked, ignore_errors=True)
-        folder.rename(marked)
+        directory.rename(marked)
     shutil.rmtree(marked)
 
 
 def last_line(path: Path, limit_bytes: int = 500) -> str:
     """Return the last non-blank line of a file, or "" if there is none."""
     try:
-        with logs.opened(path) as fd:
+        with logs.open_regular_file(path) as fd:
             start = max(0, os.fstat(fd).st_size - limit_bytes)
             lines = os.pread(fd, limit_bytes, start).decode(errors="replace").split("\n")
     except OSError:

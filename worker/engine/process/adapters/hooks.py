@@ -20,12 +20,12 @@ from skep.domain.spec.service import RunSpec
 from skep.errors import Retryable
 from skep.runtime.backoff import next_delay
 from skep.runtime.env import Env
-from skep.worker.engine.adapters.work import Work
+from skep.worker.engine.adapters.work import BackgroundWork
 from skep.worker.engine.core.exits import describe_exit
 from skep.worker.engine.process.adapters import files, pids, proc, programs, shim
-from skep.worker.engine.process.adapters.task import KnownTask
+from skep.worker.engine.process.adapters.task import TrackedTask
 from skep.worker.engine.process.core.environment import environment_script
-from skep.worker.engine.process.core.launch import Tools, has_own_pids, hook_command
+from skep.worker.engine.process.core.launch import Tools, has_pid_namespace, hook_command
 from skep.worker.engine.process.core.records import STDOUT_FILE, MainProcess, parse_exit, parse_main
 from skep.worker.engine.protocol import HookRun
 
@@ -33,71 +33,75 @@ log = logging.getLogger(__name__)
 
 PREFIX = "hook."
 # Bounds of the backoff used to poll a hook.
-FIRST_LOOK_S, LONGEST_LOOK_S = 0.02, 0.2
+MIN_POLL_INTERVAL_S, MAX_POLL_INTERVAL_S = 0.02, 0.2
 # A process left behind by the hook may keep its output open.
-LAST_OUTPUT_S = 1.0
+OUTPUT_DRAIN_S = 1.0
 # How long to wait for the wrapper to record the hook's process.
 RECORD_S = 30.0
-OVER = "the task's main process has exited"
+TASK_EXITED = "the task's main process has exited"
 KILLED = "killed before it finished"
 
 
 @dataclass(frozen=True)
-class Hooks:
+class HookRunner:
     """Runner for the hooks of process tasks. `boot_id` identifies the current boot."""
 
     env: Env
-    work: Work
+    work: BackgroundWork
     tools: Tools
     boot_id: str
 
-    async def run(self, task: KnownTask, hook: HookRun) -> str:
+    async def run(self, task: TrackedTask, hook: HookRun) -> str:
         """Run a hook once and return why it failed, or "" on success. See `Engine.run_hook`."""
-        path = task.folder / f"{PREFIX}{hook.name}"
-        await self.work.whole(f"engine-hook-{task.record.task_id}", self._begin(task, hook))
-        delay_s = FIRST_LOOK_S
-        while (reason := await self.work.in_thread(_look, path)) is None:
+        path = task.directory / f"{PREFIX}{hook.name}"
+        await self.work.run_shielded(
+            f"engine-hook-{task.record.task_id}", self._ensure_started(task, hook)
+        )
+        delay_s = MIN_POLL_INTERVAL_S
+        while (reason := await self.work.in_thread(_poll, path)) is None:
             await self.env.clock.sleep(delay_s)
-            delay_s = next_delay(delay_s, LONGEST_LOOK_S)
+            delay_s = next_delay(delay_s, MAX_POLL_INTERVAL_S)
         if not reason:
             return ""
-        async with task.change:  # A stop kills the hooks before it sets `task.stop`.
-            is_task_exiting = task.stop is not None or (task.main and proc.has_ended(task.main))
+        async with task.lock:  # A stop kills the hooks before it sets `task.stop`.
+            is_task_exiting = task.stop is not None or (task.main and proc.has_exited(task.main))
         if is_task_exiting:
             # The task's exit killed the hook, and is the more useful error.
             await task.ended.wait()
-            raise Retryable(OVER)
-        await self._wait_while(_is_running, path, LAST_OUTPUT_S)
+            raise Retryable(TASK_EXITED)
+        await self._wait_while(_is_running, path, OUTPUT_DRAIN_S)
         last_output = await self.work.in_thread(files.last_line, _file(path, "out"))
         return f"{reason}: {last_output}" if last_output else reason
 
-    async def _begin(self, task: KnownTask, hook: HookRun) -> None:
-        async with task.change:
-            if task.exit is not None or (task.started is None) is not hook.is_before:
-                raise Retryable(OVER)
+    async def _ensure_started(self, task: TrackedTask, hook: HookRun) -> None:
+        async with task.lock:
+            if task.exit is not None or (task.started is None) is not hook.is_pre_start:
+                raise Retryable(TASK_EXITED)
             running = await self.work.in_thread(self._start, task, hook)
             if running is not None:
                 running.reap_later(asyncio.get_running_loop())
             # A stop finds hooks by their records, so hold the lock until the record exists.
-            path = task.folder / f"{PREFIX}{hook.name}"
+            path = task.directory / f"{PREFIX}{hook.name}"
             await self._wait_while(_is_unrecorded, path, RECORD_S)
 
-    async def _wait_while(self, holds: Callable[[Path], bool], path: Path, limit_s: float) -> None:
+    async def _wait_while(
+        self, condition: Callable[[Path], bool], path: Path, limit_s: float
+    ) -> None:
         deadline = self.env.now() + limit_s
-        while await self.work.in_thread(holds, path) and self.env.now() < deadline:
-            await self.env.clock.sleep(FIRST_LOOK_S)
+        while await self.work.in_thread(condition, path) and self.env.now() < deadline:
+            await self.env.clock.sleep(MIN_POLL_INTERVAL_S)
 
-    def _start(self, task: KnownTask, hook: HookRun) -> programs.Running | None:
+    def _start(self, task: TrackedTask, hook: HookRun) -> programs.RunningProcess | None:
         """Start a hook unless it has already been started. Raises Retryable on failure."""
-        path = task.folder / f"{PREFIX}{hook.name}"
-        end(task.folder, but=hook.name)
+        path = task.directory / f"{PREFIX}{hook.name}"
+        kill_all(task.directory, exclude=hook.name)
         try:
-            lock = shim.take_lock(task.folder, _file(path, "lock").name)
+            lock = shim.take_lock(task.directory, _file(path, "lock").name)
             if lock is None:
                 return None
             try:
                 # The hook's process writes this file before it execs the command.
-                if _main_in(_file(path, "main")) is not None:
+                if _read_main(_file(path, "main")) is not None:
                     return None
                 return self._spawn(task, hook, path, lock)
             finally:
@@ -105,35 +109,39 @@ class Hooks:
         except OSError as error:
             raise Retryable(f"failed to start hook: {error}") from error
 
-    def _spawn(self, task: KnownTask, hook: HookRun, path: Path, lock: int) -> programs.Running:
+    def _spawn(
+        self, task: TrackedTask, hook: HookRun, path: Path, lock: int
+    ) -> programs.RunningProcess:
         record, tools = task.record, self.tools
         spec = expand_run(RunSpec(pre_start=(hook.hook,)), record.values).pre_start[0]
         environ = pairs({**dict(record.env), **dict(spec.env)})
         working_dir = spec.working_dir or record.working_dir
         text = environment_script(environ, working_dir, tools.python, tools.env)
-        files.write_open(task.folder, {_file(path, "env").name: text})
-        if hook.is_before:
-            files.write_surroundings(task.folder, record, tools)
-        paths = str(path), str(task.folder / STDOUT_FILE)
+        files.write_world_readable(task.directory, {_file(path, "env").name: text})
+        if hook.is_pre_start:
+            files.write_environment_files(task.directory, record, tools)
+        paths = str(path), str(task.directory / STDOUT_FILE)
         program = programs.Program(
             argv=hook_command(record, tools, self.boot_id, paths, spec.command),
             umask=shim.UMASK,
-            begins_pids=hook.is_before and has_own_pids(record, tools),
+            begins_pids=hook.is_pre_start and has_pid_namespace(record, tools),
         )
-        with pids.of_task(task, tools) as namespace, open(os.devnull, "r+b") as devnull:
+        with pids.open_namespace(task, tools) as namespace, open(os.devnull, "r+b") as devnull:
             stdio = (lock, devnull.fileno(), devnull.fileno())
             return programs.start(tools.launcher, program, (*stdio, *namespace))
 
 
-def end(folder: Path, but: str = "") -> None:
+def kill_all(directory: Path, exclude: str = "") -> None:
     """Kill all running hooks of a task, except the one named `exclude`. Blocks."""
-    paths = (path for path in folder.glob(f"{PREFIX}*.main") if path.name != f"{PREFIX}{but}.main")
-    mains = [main for path in paths if (main := _main_in(path)) is not None]
+    paths = (
+        path for path in directory.glob(f"{PREFIX}*.main") if path.name != f"{PREFIX}{exclude}.main"
+    )
+    mains = [main for path in paths if (main := _read_main(path)) is not None]
     if mains:
         _kill(mains)
 
 
-def _look(path: Path) -> str | None:
+def _poll(path: Path) -> str | None:
     """Return a hook's failure reason, "" if it succeeded, or None if it is still running.
 
     Once the hook has exited, any processes it left behind are killed.
@@ -142,7 +150,7 @@ def _look(path: Path) -> str | None:
     exit_record = parse_exit(files.read_text(_file(path, "exit")))
     if exit_record is None and is_running:
         return None
-    if (main := _main_in(_file(path, "main"))) is not None:
+    if (main := _read_main(_file(path, "main"))) is not None:
         _kill([main])
     return KILLED if exit_record is None else describe_exit(exit_record.exit_code)
 
@@ -156,10 +164,10 @@ def _is_running(path: Path) -> bool:
 
 
 def _is_unrecorded(path: Path) -> bool:
-    return _main_in(_file(path, "main")) is None and _is_running(path)
+    return _read_main(_file(path, "main")) is None and _is_running(path)
 
 
-def _main_in(path: Path) -> MainProcess | None:
+def _read_main(path: Path) -> MainProcess | None:
     return parse_main(files.read_text(path))
 
 

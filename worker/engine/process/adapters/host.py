@@ -26,7 +26,7 @@ from skep.worker.engine.process.core.launch import DEFAULT_PATH, PROC, Tools
 from skep.worker.engine.process.core.records import HOSTS_FILE, RESOLV_FILE, UserIds
 
 # Directories that provide a task's executables, and whatever runs before it drops privileges.
-_OWN_FOLDERS = (
+_SYSTEM_DIRS = (
     *("/bin", "/boot", "/dev", "/etc", "/lib", "/lib32", "/lib64", "/libx32", "/proc", "/run"),
     *("/sbin", "/sys", "/usr"),
     # Skep's state directories. A mount point here would prevent the node from becoming a manager.
@@ -34,7 +34,7 @@ _OWN_FOLDERS = (
 )
 # Directories in which root may create mount points for any task. Elsewhere, a name can affect the
 # node: for example, systemd boots into update mode if /system-update exists.
-_OPEN_FOLDERS = ("/mnt", "/srv")
+_MOUNT_POINT_DIRS = ("/mnt", "/srv")
 
 USER_FIELD = "spec.task.run.user"
 
@@ -59,10 +59,14 @@ def find_tools(launcher: str, shared: str = "") -> Tools:
     python = shutil.which("python3", path=DEFAULT_PATH) or sys.executable
     tools = Tools(reset_signals=resets, python=python, launcher=launcher, shared=shared, **paths)
     socket_filter = (sys.executable, "-I", "-S", str(Path(__file__).with_name("nosockets.py")))
-    return replace(tools, has_pids=may_mount() and _has_pids(tools), socket_filter=socket_filter)
+    return replace(
+        tools,
+        supports_pid_namespaces=can_mount() and _supports_pid_namespaces(tools),
+        socket_filter=socket_filter,
+    )
 
 
-def _has_pids(tools: Tools) -> bool:
+def _supports_pid_namespaces(tools: Tools) -> bool:
     """Return whether tasks can get a PID namespace with a new /proc. Some containers forbid it."""
     enter = (tools.unshare, "--pid", "--fork", "--mount", "--propagation", "private", "--")
     mount = (tools.mount, "-t", "proc", "-o", PROC, "task", "/proc")
@@ -117,44 +121,46 @@ def _find_group(name: str) -> int:
         raise Rejected(f'group "{name}" not found on this node', field=USER_FIELD) from None
 
 
-def home_of(user: UserIds | None) -> str:
+def get_home_directory(user: UserIds | None) -> str:
     """Return the home directory of a task's user. As with Docker, the default is "/"."""
     uid = os.geteuid() if user is None else user.uid
     entry = _find_user(user.name if user is not None and user.name else str(uid))
     return entry.pw_dir if entry else "/"
 
 
-def check_folder(folder: str, user: UserIds | None) -> None:
+def check_working_dir(directory: str, user: UserIds | None) -> None:
     """Raise Rejected unless the user can enter the working directory."""
     with impersonate.as_user(user):
         # Looking up "." requires search permission on the directory.
-        is_accessible = os.path.exists(f"{folder}/.")
+        is_accessible = os.path.exists(f"{directory}/.")
     if not is_accessible:
         raise Rejected(
-            f'working directory "{folder}" not found on this node{_for(user)}',
+            f'working directory "{directory}" not found on this node{_access_hint(user)}',
             field="spec.task.run.working_dir",
         )
 
 
-def _for(user: UserIds | None) -> str:
+def _access_hint(user: UserIds | None) -> str:
     """Return a suffix for "not found" errors that may really be permission errors."""
     return "" if user is None or user.uid == 0 else f", or not accessible to uid {user.uid}"
 
 
-def check_program(program: str, path: str, working_dir: str, user: UserIds | None = None) -> None:
+def check_executable(
+    program: str, path: str, working_dir: str, user: UserIds | None = None
+) -> None:
     """Raise Rejected unless execvp(3) would find `program` for the user and it is executable."""
     directories = [""] if "/" in program else path.split(":")
     with impersonate.as_user(user):
-        exists = any(_is_program(Path(working_dir) / folder / program) for folder in directories)
+        exists = any(_is_executable(Path(working_dir) / folder / program) for folder in directories)
     if not exists:
         where = "" if "/" in program else f" in PATH ({path})"
         raise Rejected(
-            f'executable "{program}" {causes.NOT_ON_NODE}{where}{_for(user)}',
+            f'executable "{program}" {causes.NOT_ON_NODE}{where}{_access_hint(user)}',
             field="spec.task.run.command",
         )
 
 
-def _is_program(path: Path) -> bool:
+def _is_executable(path: Path) -> bool:
     try:
         mode = path.stat().st_mode
     except OSError:
@@ -162,12 +168,12 @@ def _is_program(path: Path) -> bool:
     return stat.S_ISREG(mode) and bool(mode & 0o111)
 
 
-def may_mount() -> bool:
+def can_mount() -> bool:
     """Return whether tasks can be given private mounts."""
     return os.geteuid() == 0
 
 
-def make_mount_point(target: str, user: UserIds | None, places: Iterable[str]) -> str:
+def make_mount_point(target: str, user: UserIds | None, agent_dirs: Iterable[str]) -> str:
     """Create the mount point for a task's volume if needed, and return its normalized path.
 
     Outside the task, the directory appears empty. The mount is performed as root before the task
@@ -187,21 +193,21 @@ def make_mount_point(target: str, user: UserIds | None, places: Iterable[str]) -
     def reject(why: str) -> Rejected:
         return Rejected(f"volume at {target}: {why}", field="spec.task.run.mounts")
 
-    if not may_mount():
+    if not can_mount():
         raise reject("the agent on this node is not root, so only containers can mount volumes")
     # normpath preserves two leading slashes, which would bypass the check for protected paths.
     path = Path(os.path.normpath(f"/{target.lstrip('/')}"))
-    protected = (*_OWN_FOLDERS, *filter(None, places))
+    protected = (*_SYSTEM_DIRS, *filter(None, agent_dirs))
     if any(
         path.is_relative_to(protected_dir) or Path(protected_dir).is_relative_to(path)
         for protected_dir in protected
     ):
         raise reject("this directory is reserved for the node; choose another, such as /srv/NAME")
     is_writable_by_others = False
-    can_create = user is None or user.uid == 0 or any(map(path.is_relative_to, _OPEN_FOLDERS))
+    can_create = user is None or user.uid == 0 or any(map(path.is_relative_to, _MOUNT_POINT_DIRS))
     for directory in (*reversed(path.parents), path):
         try:
-            if not _is_there(directory, user):
+            if not _exists(directory, user):
                 if not can_create:
                     raise reject(
                         f"{directory} does not exist on this node; create it, or choose a "
@@ -244,8 +250,8 @@ def check_confined_target(
     what the path resolves to.
     """
 
-    def reject(why: str) -> Rejected:
-        return Rejected(f"volume at {target}: {why}", field="spec.task.run.mounts")
+    def reject(reason: str) -> Rejected:
+        return Rejected(f"volume at {target}: {reason}", field="spec.task.run.mounts")
 
     if what := find_unsafe_process_target(target):
         raise reject(f"only admins may use {what}")
@@ -273,11 +279,11 @@ def _read_mount_types(mountinfo: Path) -> dict[str, str]:
     return types
 
 
-def _is_there(folder: Path, user: UserIds | None) -> bool:
+def _exists(directory: Path, user: UserIds | None) -> bool:
     """Return whether a path exists. Raises OSError if the user cannot access its parent."""
     with impersonate.as_user(user):
         try:
-            folder.lstat()
+            directory.lstat()
         except FileNotFoundError:
             return False
     return True
@@ -300,7 +306,7 @@ def check_nesting(targets: Sequence[str], needed: Sequence[str]) -> None:
             )
 
 
-def make_name_files(etc: Path = Path("/etc")) -> None:
+def ensure_dns_files(etc: Path = Path("/etc")) -> None:
     """Create /etc/resolv.conf and /etc/hosts if missing, so that tasks can mount over them.
 
     Minimal hosts have no /etc/hosts, and /etc/resolv.conf may link to the file of a stopped
@@ -319,7 +325,7 @@ def notes(limits: str) -> Pairs:
     `limits` describes the cgroups in use, or is "" if there are none.
     """
     users = "any" if os.geteuid() == 0 else f"uid {os.geteuid()} only"
-    dns = "each task has a private resolv.conf" if may_mount() else "SKEP_DNS in the environment"
+    dns = "each task has a private resolv.conf" if can_mount() else "SKEP_DNS in the environment"
     default_limits = "memory is limited by RLIMIT_DATA (best effort); cpu and pids are not enforced"
     return pairs(
         {"process.limits": limits or default_limits, "process.names": dns, "process.users": users}

@@ -19,7 +19,7 @@ _libc = ctypes.CDLL(None)
 # kernel's asm/unistd.h.
 _SETGROUPS = {"x86_64": 116, "aarch64": 159}.get(os.uname().machine)
 # An invalid ID, so the call changes nothing and returns the current ID.
-_ASK = -1
+_QUERY_ID = -1
 
 
 @contextlib.contextmanager
@@ -39,7 +39,10 @@ def as_user(user: UserIds | None) -> Iterator[None]:
         _set_groups(user.groups)
         _libc.setfsgid(user.gid)
         _libc.setfsuid(user.uid)
-        if (_libc.setfsuid(_ASK), _libc.setfsgid(_ASK)) != (_signed(user.uid), _signed(user.gid)):
+        if (_libc.setfsuid(_QUERY_ID), _libc.setfsgid(_QUERY_ID)) != (
+            _signed(user.uid),
+            _signed(user.gid),
+        ):
             raise Rejected(f"cannot run processes as uid {user.uid} on this node")
         yield
     finally:

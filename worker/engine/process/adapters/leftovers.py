@@ -13,10 +13,10 @@ from pathlib import Path
 from skep.domain.base import TaskId
 from skep.errors import Retryable
 from skep.worker.engine.adapters.sizes import directory_bytes
-from skep.worker.engine.adapters.work import Work
-from skep.worker.engine.process.adapters.logkeeper import LogKeeper
+from skep.worker.engine.adapters.work import BackgroundWork
+from skep.worker.engine.process.adapters.logkeeper import LogRotator
 from skep.worker.engine.process.adapters.logs import STREAMS
-from skep.worker.engine.process.adapters.task import KnownTask
+from skep.worker.engine.process.adapters.task import TrackedTask
 
 log = logging.getLogger(__name__)
 
@@ -26,9 +26,9 @@ class ProcessLeftovers:
     """`TaskLeftovers` for process tasks."""
 
     data_paths: tuple[str, ...]
-    tasks: Mapping[TaskId, KnownTask]
-    logs: LogKeeper
-    work: Work
+    tasks: Mapping[TaskId, TrackedTask]
+    logs: LogRotator
+    work: BackgroundWork
 
     async def reclaim(
         self, task_id: TaskId, min_bytes: int = 0, scratch_volumes: tuple[str, ...] = ()
@@ -36,13 +36,13 @@ class ProcessLeftovers:
         task = self.tasks.get(task_id)
         if task is None:
             return False
-        async with task.change:
+        async with task.lock:
             if task.is_running:
                 raise Retryable(f"task {task_id} is still running")
-            if min_bytes and await self.work.in_thread(directory_bytes, task.folder) < min_bytes:
+            if min_bytes and await self.work.in_thread(directory_bytes, task.directory) < min_bytes:
                 return False
             await self.logs.forget(task_id)
-            return await self.work.in_thread(_remove_logs, task.folder)
+            return await self.work.in_thread(_remove_logs, task.directory)
 
     async def remove_rotated_logs(self) -> AsyncGenerator[None]:
         for task_id in tuple(self.tasks):

@@ -27,13 +27,13 @@ from skep.domain.spec.service import LogPolicy
 from skep.runtime.env import Env
 from skep.worker.engine.process.adapters import logs
 from skep.worker.engine.process.core import timeline
-from skep.worker.engine.process.core.timeline import Note, Timeline, Tracker
+from skep.worker.engine.process.core.timeline import Entry, Timeline, Tracker
 
 log = logging.getLogger(__name__)
 T = TypeVar("T")
 
 # Determines the precision of timestamps and the latency for followers.
-LOOK_PERIOD_S = 0.1
+POLL_INTERVAL_S = 0.1
 # The polling interval after no activity for more than `ACTIVE_S`.
 IDLE_PERIOD_S = 0.5
 ACTIVE_S = 2.0
@@ -51,65 +51,65 @@ class StreamFiles:
     def __init__(self, live: Path, policy: LogPolicy) -> None:
         self.live = live
         self.policy = policy
-        self.listeners: list[Callable[[Note], None]] = []
-        self.is_due = False
+        self.listeners: list[Callable[[Entry], None]] = []
+        self.needs_rotation = False
         self._times = live.with_name(live.name + TIMES_SUFFIX)
         self._times_bytes = 0
         self._is_failing = False
-        self.tracker: Tracker = timeline.tracker(self.load())
+        self.tracker: Tracker = timeline.resume_tracker(self.load())
 
     def load(self) -> Timeline:
         """Load the stream's timeline. If it is missing, start at the oldest retained byte."""
         data = b""
         # Limit the read, because a task may have replaced the file.
-        with contextlib.suppress(OSError), logs.opened(self._times) as fd:
+        with contextlib.suppress(OSError), logs.open_regular_file(self._times) as fd:
             data = os.pread(fd, 2 * timeline.TIMELINE_LIMIT_BYTES, 0)
         loaded = timeline.decode(data)
         is_intact = loaded is not None and len(data) % timeline.RECORD_BYTES == 0
         # A size of 0 causes a torn file to be rewritten before the next entry is added.
         self._times_bytes = len(data) if is_intact else 0
         if loaded is None:
-            older_bytes = sum(size for _, size in self.older())
+            older_bytes = sum(size for _, size in self.list_rotated())
             loaded = Timeline(base=older_bytes, moved=older_bytes)
         return loaded
 
-    def older(self) -> list[tuple[Path, int]]:
+    def list_rotated(self) -> list[tuple[Path, int]]:
         """Return the rotated files and their sizes, newest first."""
         files = []
         for number in range(1, self.policy.max_files):
-            path = logs.older(self.live, number)
-            status = logs.look(path)
+            path = logs.rotated_path(self.live, number)
+            status = logs.stat_regular_file(path)
             if status is None:
                 break
             files.append((path, status.st_size))
         return files
 
-    def look(self) -> bool:
+    def poll(self) -> bool:
         """Record any growth of the live file, and return whether it changed."""
-        status = logs.look(self.live)
+        status = logs.stat_regular_file(self.live)
         tracker = self.tracker
         if status is None or (
             (status.st_size, status.st_mtime_ns) == (tracker.size, tracker.changed_ns)
         ):
             return False
         try:
-            entries = self._looked()
+            entries = self._read_changes()
         except OSError:
             return False
-        self._keep(entries)
-        self.is_due = logs.is_over_limit(status, self.policy)
+        self._record(entries)
+        self.needs_rotation = logs.is_over_limit(status, self.policy)
         return bool(entries)
 
     def rotate(self) -> None:
         """Rotate the live file if it is over its size limit."""
-        if not self.is_due:
+        if not self.needs_rotation:
             return
         # The file may have grown since the last poll.
-        self.look()
-        self.is_due = False
+        self.poll()
+        self.needs_rotation = False
         rotated = logs.rotate(self.live, self.policy)
         if rotated is not None:
-            self._keep(self.tracker.rotated(rotated.moved, rotated.removed))
+            self._record(self.tracker.record_rotation(rotated.moved, rotated.removed))
 
     def remove_rotated(self) -> bool:
         """Remove the rotated files and return whether any data was removed.
@@ -120,38 +120,38 @@ class StreamFiles:
         paths = list(self.live.parent.glob(f"{self.live.name}.[0-9]*"))
         for path in paths:
             path.unlink(missing_ok=True)
-        self.look()
-        status = logs.look(self.live)
+        self.poll()
+        status = logs.stat_regular_file(self.live)
         if status is None or not logs.is_over_limit(status, self.policy):
             return bool(paths)
-        self.is_due = False
+        self.needs_rotation = False
         rotated = logs.rotate(self.live, replace(self.policy, max_files=1))
         if rotated is not None:
-            self._keep(self.tracker.rotated(rotated.moved, rotated.removed))
+            self._record(self.tracker.record_rotation(rotated.moved, rotated.removed))
         return bool(paths) or rotated is not None
 
-    def _looked(self) -> list[Note]:
+    def _read_changes(self) -> list[Entry]:
         tracker = self.tracker
-        with logs.opened(self.live) as fd:
+        with logs.open_regular_file(self.live) as fd:
             status = os.fstat(fd)
             tail_length = len(tracker.tail)
             is_same = os.pread(fd, tail_length, tracker.size - tail_length) == tracker.tail
-            entries = tracker.looked(
+            entries = tracker.observe(
                 status.st_size, status.st_mtime_ns, time.time_ns(), is_same=is_same
             )
             new_tail_length = min(status.st_size, timeline.TAIL_BYTES)
             tracker.tail = os.pread(fd, new_tail_length, status.st_size - new_tail_length)
         return entries
 
-    def _keep(self, notes: list[Note]) -> None:
-        if not notes:
+    def _record(self, entries: list[Entry]) -> None:
+        if not entries:
             return
         # Iterate over a copy, because readers may unsubscribe concurrently.
         for listener in tuple(self.listeners):
-            for entry in notes:
+            for entry in entries:
                 listener(entry)
         try:
-            self._append(notes)
+            self._append(entries)
             self._is_failing = False
         except OSError as error:
             # On a full disk, the logs matter more than their timestamps.
@@ -162,25 +162,25 @@ class StreamFiles:
             self._is_failing = True
             self._times_bytes = 0
 
-    def _append(self, notes: list[Note]) -> None:
+    def _append(self, entries: list[Entry]) -> None:
         if not 0 < self._times_bytes <= timeline.TIMELINE_LIMIT_BYTES:
-            self._rewrite(notes)
+            self._rewrite(entries)
             return
-        with logs.opened(self._times, os.O_WRONLY | os.O_APPEND) as fd:
-            self._times_bytes += os.write(fd, timeline.encode(notes))
+        with logs.open_regular_file(self._times, os.O_WRONLY | os.O_APPEND) as fd:
+            self._times_bytes += os.write(fd, timeline.encode(entries))
 
-    def _rewrite(self, notes: list[Note]) -> None:
+    def _rewrite(self, entries: list[Entry]) -> None:
         """Compact the timeline file by thinning marks and dropping those for deleted data."""
         loaded = self.load()
-        for entry in notes:
+        for entry in entries:
             loaded.add(entry)
-        loaded.forget_before(loaded.moved - sum(size for _, size in self.older()))
+        loaded.forget_before(loaded.moved - sum(size for _, size in self.list_rotated()))
         capacity = timeline.TIMELINE_LIMIT_BYTES * 3 // 4 // timeline.RECORD_BYTES
         while len(loaded.walls) > capacity:
             loaded.thin()
-        data = timeline.header() + timeline.encode(loaded.notes())
+        data = timeline.header() + timeline.encode(loaded.entries())
         temporary = self._times.with_name(self._times.name + ".new")
-        with logs.opened(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC) as fd:
+        with logs.open_regular_file(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC) as fd:
             written = os.write(fd, data)
         temporary.rename(self._times)
         self._times_bytes = written if written == len(data) else 0
@@ -207,47 +207,47 @@ class TaskFiles:
 
 
 @dataclass(frozen=True, slots=True)
-class Place:
+class LogDirectory:
     """The directory that holds a task's logs, and their retention policy."""
 
-    folder: Path
+    path: Path
     policy: LogPolicy
 
 
-class LogKeeper:
+class LogRotator:
     """Polls, timestamps and rotates task logs. Exited tasks are loaded on first read."""
 
     def __init__(self, env: Env) -> None:
         self._env = env
-        self._running: dict[TaskId, Place] = {}
+        self._running: dict[TaskId, LogDirectory] = {}
         self._tasks: dict[TaskId, TaskFiles] = {}
-        self._keeping: asyncio.Task[None] | None = None
+        self._poller: asyncio.Task[None] | None = None
         self._active_until = 0.0
         self._activity = asyncio.Event()
         self._executor = concurrent.futures.ThreadPoolExecutor(1, "process-logs")
         self._rotations: set[asyncio.Task[None]] = set()
         self._rotator = concurrent.futures.ThreadPoolExecutor(ROTATIONS, "process-rotate")
 
-    def watch(self, task_id: TaskId, place: Place) -> None:
+    def watch(self, task_id: TaskId, log_dir: LogDirectory) -> None:
         """Start polling the logs of a running task."""
-        self._running[task_id] = place
+        self._running[task_id] = log_dir
         self._stay_active()
-        if self._keeping is None:
-            self._keeping = self._env.spawn("engine-logs", self._keep())
+        if self._poller is None:
+            self._poller = self._env.spawn("engine-logs", self._poll_forever())
 
     def is_running(self, task_id: TaskId) -> bool:
         """Return whether a task may still write more output."""
         return task_id in self._running
 
-    def is_read(self, task_id: TaskId) -> bool:
+    def is_loaded(self, task_id: TaskId) -> bool:
         """Return whether a task's logs have been loaded."""
         return task_id in self._tasks
 
-    async def ended(self, task_id: TaskId) -> None:
+    async def finish(self, task_id: TaskId) -> None:
         """Record the remaining output of an exited task, and stop polling it."""
         log_dir = self._running.get(task_id)
         if log_dir is not None:
-            task = await self.task(task_id, log_dir)
+            task = await self.get_files(task_id, log_dir)
             # Do this last, so that followers receive the remaining output before the end of the
             # stream.
             self._running.pop(task_id, None)
@@ -274,14 +274,14 @@ class LogKeeper:
         task.wake()
         return bool(is_removed)
 
-    async def task(self, task_id: TaskId, place: Place) -> TaskFiles:
+    async def get_files(self, task_id: TaskId, log_dir: LogDirectory) -> TaskFiles:
         """Return a task's log files, polled for their current state."""
         self._stay_active()
         if task_id not in self._tasks:
-            loaded = await self.run(_load, place)
+            loaded = await self.run(_load, log_dir)
             self._tasks.setdefault(task_id, loaded)
         task = self._tasks[task_id]
-        self._looked([task], await self.use(task, _look, [task]))
+        self._handle_poll([task], await self.use(task, _poll, [task]))
         return task
 
     async def use(self, task: TaskFiles, work: Callable[..., T], *args: Any) -> T:
@@ -301,8 +301,8 @@ class LogKeeper:
 
     def close(self) -> None:
         """Stop polling and cancel pending rotations."""
-        if self._keeping is not None:
-            self._keeping.cancel()
+        if self._poller is not None:
+            self._poller.cancel()
         for rotation in self._rotations:
             rotation.cancel()
         self._executor.shutdown(wait=False)
@@ -312,11 +312,11 @@ class LogKeeper:
         self._active_until = self._env.now() + ACTIVE_S
         self._activity.set()
 
-    async def _keep(self) -> None:
+    async def _poll_forever(self) -> None:
         while True:
             is_followed = any(task.followers for task in self._tasks.values())
             if is_followed or self._env.now() < self._active_until:
-                await self._env.clock.sleep(LOOK_PERIOD_S)
+                await self._env.clock.sleep(POLL_INTERVAL_S)
             else:
                 self._activity.clear()
                 with contextlib.suppress(TimeoutError):
@@ -324,18 +324,18 @@ class LogKeeper:
                     await self._env.clock.within(idle_s, self._activity.wait())
             for task_id, log_dir in tuple(self._running.items()):
                 if task_id not in self._tasks:
-                    await self.task(task_id, log_dir)
+                    await self.get_files(task_id, log_dir)
             running = [self._tasks[task_id] for task_id in self._running if task_id in self._tasks]
             if free := [task for task in running if task.free.is_set()]:
-                self._looked(free, await self.run(_look, free))
+                self._handle_poll(free, await self.run(_poll, free))
 
-    def _looked(self, tasks: list[TaskFiles], changed: list[TaskFiles]) -> None:
+    def _handle_poll(self, tasks: list[TaskFiles], changed: list[TaskFiles]) -> None:
         """Wake the followers of changed tasks, and start any rotations that are needed."""
         for task in changed:
             self._stay_active()
             task.wake()
         for task in tasks:
-            if task.free.is_set() and any(stream.is_due for stream in task.streams):
+            if task.free.is_set() and any(stream.needs_rotation for stream in task.streams):
                 task.free.clear()
                 rotation = self._env.spawn("engine-logs-rotate", self._rotate(task))
                 self._rotations.add(rotation)
@@ -351,8 +351,10 @@ class LogKeeper:
             task.wake()
 
 
-def _load(place: Place) -> TaskFiles:
-    return TaskFiles(tuple(StreamFiles(place.folder / name, place.policy) for name in logs.STREAMS))
+def _load(log_dir: LogDirectory) -> TaskFiles:
+    return TaskFiles(
+        tuple(StreamFiles(log_dir.path / name, log_dir.policy) for name in logs.STREAMS)
+    )
 
 
 def _rotate(task: TaskFiles) -> None:
@@ -364,7 +366,7 @@ def _remove_rotated(task: TaskFiles) -> bool:
     return any([stream.remove_rotated() for stream in task.streams])
 
 
-def _look(tasks: list[TaskFiles]) -> list[TaskFiles]:
+def _poll(tasks: list[TaskFiles]) -> list[TaskFiles]:
     """Poll the tasks' log files and return the tasks that have new output."""
     # Use a list so that any() does not short-circuit before polling both streams.
-    return [task for task in tasks if any([stream.look() for stream in task.streams])]
+    return [task for task in tasks if any([stream.poll() for stream in task.streams])]

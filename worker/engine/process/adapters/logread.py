@@ -15,9 +15,20 @@ from pathlib import Path
 
 from skep.domain.base import TaskId
 from skep.domain.messages.logs import LogLine, LogStream
-from skep.worker.engine.core.lines import PIECE_BYTES, Line, Splitter, read_position, write_position
+from skep.worker.engine.core.lines import (
+    PIECE_BYTES,
+    Line,
+    LineSplitter,
+    format_position,
+    parse_position,
+)
 from skep.worker.engine.process.adapters import logs
-from skep.worker.engine.process.adapters.logkeeper import LogKeeper, Place, StreamFiles, TaskFiles
+from skep.worker.engine.process.adapters.logkeeper import (
+    LogDirectory,
+    LogRotator,
+    StreamFiles,
+    TaskFiles,
+)
 from skep.worker.engine.process.core.timeline import Timeline
 from skep.worker.engine.protocol import LogChunk, LogQuery
 
@@ -35,38 +46,40 @@ STREAMS = (LogStream.STDOUT, LogStream.STDERR)
 
 
 @dataclass(frozen=True, slots=True)
-class Part:
+class Segment:
     """Stream bytes `begin` to `end`, stored in a file starting at `file_offset`."""
 
     path: Path
-    at: int
+    file_offset: int
     begin: int
     end: int
 
 
-def parts(files: StreamFiles) -> list[Part]:
+def list_segments(files: StreamFiles) -> list[Segment]:
     """Return the retained segments of a stream as of the last poll, newest first."""
     tracker = files.tracker
     head = 0
     try:
-        with logs.opened(files.live) as fd:
+        with logs.open_regular_file(files.live) as fd:
             head = logs.first_byte(fd)
     except OSError:
         pass
     begin = min(tracker.base + head, tracker.end)
-    segments = [Part(files.live, begin - tracker.base, begin, tracker.end)]
+    segments = [Segment(files.live, begin - tracker.base, begin, tracker.end)]
     end = tracker.moved
-    for path, size in files.older():
-        segments.append(Part(path, 0, end - size, end))
+    for path, size in files.list_rotated():
+        segments.append(Segment(path, 0, end - size, end))
         end -= size
     return [segment for segment in segments if segment.begin < segment.end]
 
 
-def read_part(part: Part, begin: int, length: int) -> bytes:
+def read_segment(segment: Segment, begin: int, length: int) -> bytes:
     """Read up to `length` bytes from stream offset `begin`, or fewer if the file was truncated."""
     try:
-        with logs.opened(part.path) as fd:
-            return os.pread(fd, min(length, part.end - begin), part.at + begin - part.begin)
+        with logs.open_regular_file(segment.path) as fd:
+            return os.pread(
+                fd, min(length, segment.end - begin), segment.file_offset + begin - segment.begin
+            )
     except OSError:
         return b""
 
@@ -78,7 +91,7 @@ def lines_before(files: StreamFiles, offset: int) -> Iterator[tuple[int, int]]:
     """
     end: int | None = None
     last = 0
-    for segment in parts(files):
+    for segment in list_segments(files):
         if segment.begin >= offset:
             continue
         segment = replace(segment, end=min(segment.end, offset))
@@ -90,7 +103,7 @@ def lines_before(files: StreamFiles, offset: int) -> Iterator[tuple[int, int]]:
         stop = segment.end
         while stop > segment.begin:
             start = max(segment.begin, stop - CHUNK_BYTES)
-            data = read_part(segment, start, stop - start)
+            data = read_segment(segment, start, stop - start)
             newline = len(data)
             while (newline := data.rfind(b"\n", 0, newline)) >= 0:
                 begin = start + newline + 1
@@ -112,11 +125,11 @@ def complete_end(files: StreamFiles, end: int) -> int:
     If the incomplete last line is longer than `PIECE_BYTES`, return `end` so that it is read.
     """
     searched = 0
-    for segment in parts(files):
+    for segment in list_segments(files):
         stop = min(segment.end, end)
         while stop > segment.begin:
             start = max(segment.begin, stop - CHUNK_BYTES)
-            newline = read_part(segment, start, stop - start).rfind(b"\n")
+            newline = read_segment(segment, start, stop - start).rfind(b"\n")
             if newline >= 0:
                 return start + newline + 1
             searched += stop - start
@@ -133,64 +146,66 @@ class StreamReader:
     name: LogStream
     files: StreamFiles
     timeline: Timeline
-    splitter: Splitter = field(default_factory=lambda: Splitter(0))
+    splitter: LineSplitter = field(default_factory=lambda: LineSplitter(0))
     ready: deque[tuple[int, Line]] = field(default_factory=deque)
     """Buffered lines with their timestamps."""
-    place: int = 0
+    offset: int = 0
     """Offset after the last line returned by `pop`."""
     since_ns: int = 0
     until: int | None = None
     """Offset at which to stop reading, if any."""
     lost_bytes: int = 0
 
-    def begin(self, offset: int) -> None:
+    def seek(self, offset: int) -> None:
         """Continue reading at the given offset."""
-        self.splitter = Splitter(offset)
-        self.place = offset
+        self.splitter = LineSplitter(offset)
+        self.offset = offset
 
     def fill(self, *, is_final: bool) -> None:
         """Read until a line is buffered or no data is left."""
         while not self.ready:
-            segment = self._next_part()
-            data = b"" if segment is None else read_part(segment, self.splitter.at, CHUNK_BYTES)
+            segment = self._next_segment()
+            data = (
+                b"" if segment is None else read_segment(segment, self.splitter.offset, CHUNK_BYTES)
+            )
             if segment is None or not data:
                 if is_final:
-                    self._dated(self.splitter.rest())
+                    self._buffer_lines(self.splitter.flush())
                 if segment is not None:
-                    self.splitter.at = segment.end
+                    self.splitter.offset = segment.end
                     continue
                 return
-            self._dated(self.splitter.take(self.splitter.at, data))
+            self._buffer_lines(self.splitter.feed(self.splitter.offset, data))
 
-    def _next_part(self) -> Part | None:
+    def _next_segment(self) -> Segment | None:
         """Return the segment with the next byte. Bytes before the oldest segment are lost."""
-        offset = self.splitter.at
-        remaining = [segment for segment in parts(self.files) if segment.end > offset]
+        offset = self.splitter.offset
+        remaining = [segment for segment in list_segments(self.files) if segment.end > offset]
         if not remaining:
             return None
         segment = remaining[-1]
         if self.until is not None and max(segment.begin, offset) >= self.until:
             return None
         if segment.begin > offset:
-            if self.place:
+            if self.offset:
                 # Bytes that the task truncated itself do not count as lost.
                 self.lost_bytes += max(0, min(segment.begin, self.files.tracker.moved) - offset)
-            self._dated(self.splitter.rest())
-            self.splitter.at = segment.begin
+            self._buffer_lines(self.splitter.flush())
+            self.splitter.offset = segment.begin
         return segment if self.until is None else replace(segment, end=min(segment.end, self.until))
 
-    def _dated(self, found: list[Line]) -> None:
-        for line in found:
+    def _buffer_lines(self, lines: list[Line]) -> None:
+        for line in lines:
             time_ns = self.timeline.time_of(line.end, self.files.tracker.last_ns)
             if time_ns >= self.since_ns:
                 self.ready.append((time_ns, line))
             else:
-                self.place = line.end
+                self.offset = line.end
 
     def pop(self) -> LogLine:
         """Return the next buffered line."""
         time_ns, line = self.ready.popleft()
-        self.place = line.end
+        self.offset = line.end
         return LogLine(time_ns=time_ns, stream=self.name, text=line.text)
 
 
@@ -198,9 +213,9 @@ class TaskReader:
     """A `LogReader` for a process task. `has_ended` returns whether the task has exited."""
 
     def __init__(
-        self, keeper: LogKeeper, task_id: TaskId, query: LogQuery, has_ended: Callable[[], bool]
+        self, rotator: LogRotator, task_id: TaskId, query: LogQuery, has_ended: Callable[[], bool]
     ) -> None:
-        self._keeper = keeper
+        self._rotator = rotator
         self._has_ended = has_ended
         self._task_id = task_id
         self._query = query
@@ -209,16 +224,16 @@ class TaskReader:
         self._changed = asyncio.Event()
         self._position = ""
 
-    async def open(self, place: Place) -> None:
+    async def open(self, log_dir: LogDirectory) -> None:
         """Find the first line to read."""
         # Check this first: if the task has already exited, the logs read afterward are complete.
         has_ended = self._has_ended()
-        self._task = await self._keeper.task(self._task_id, place)
+        self._task = await self._rotator.get_files(self._task_id, log_dir)
         self._task.followers.add(self._changed)
         try:
-            await self._keeper.use(self._task, self._begin, has_ended)
+            await self._rotator.use(self._task, self._begin, has_ended)
             scan = self._scan()
-            while not await self._keeper.use(self._task, next, scan, True):
+            while not await self._rotator.use(self._task, next, scan, True):
                 pass
             self._position = self._formatted_position()
         except BaseException:
@@ -233,7 +248,7 @@ class TaskReader:
         self._changed.clear()
         # Check this first: anything a running task writes from now on is left for the next call.
         is_complete = self._task.is_removed or self._has_ended()
-        chunk = await self._keeper.use(self._task, self._page, is_complete)
+        chunk = await self._rotator.use(self._task, self._read_page, is_complete)
         self._position = chunk.position
         return chunk
 
@@ -242,7 +257,7 @@ class TaskReader:
 
     def close(self) -> None:
         self._task.followers.discard(self._changed)
-        self._keeper.run_later(self._release)
+        self._rotator.run_later(self._release)
 
     def _release(self) -> None:
         for stream in self._streams:
@@ -256,19 +271,19 @@ class TaskReader:
         )
         for stream in self._streams:
             stream.files.listeners.append(stream.timeline.add)
-            if not self._query.is_follow:
+            if not self._query.follow:
                 end = stream.files.tracker.end
                 # A running task may be writing its last line.
                 stream.until = end if has_ended else complete_end(stream.files, end)
-        offsets = read_position(self._query.position)
+        offsets = parse_position(self._query.position)
         for number, stream in enumerate(self._streams):
             if offsets is not None and offsets[number] <= stream.files.tracker.end:
-                stream.begin(offsets[number])
+                stream.seek(offsets[number])
 
     def _scan(self) -> Iterator[bool]:
         """Seek to the start given by `tail` and `since_ns`, yielding periodically."""
         query = self._query
-        if read_position(query.position) is not None:
+        if parse_position(query.position) is not None:
             return
         if query.tail is not None:
             yield from self._scan_tail(query.tail)
@@ -276,11 +291,11 @@ class TaskReader:
             if query.since_ns is None:
                 continue
             stream.since_ns = query.since_ns
-            earliest = stream.timeline.begin_of(query.since_ns)
-            if earliest > stream.place:
+            earliest = stream.timeline.offset_at(query.since_ns)
+            if earliest > stream.offset:
                 # The line that contains this byte may have been completed later.
                 begin, _ = next(lines_before(stream.files, earliest), (0, 0))
-                stream.begin(begin)
+                stream.seek(begin)
 
     def _scan_tail(self, count: int) -> Iterator[bool]:
         lines = []
@@ -288,7 +303,7 @@ class TaskReader:
             # The rotator may have polled again since `until` was set.
             end = stream.files.tracker.end if stream.until is None else stream.until
             lines.append(lines_before(stream.files, end))
-            stream.begin(end)
+            stream.seek(end)
         heads = [next(iterator, None) for iterator in lines]
         for number in range(count):
             if number % STEP_LINES == STEP_LINES - 1:
@@ -306,11 +321,11 @@ class TaskReader:
             index = latest[1]
             head = heads[index]
             assert head is not None
-            self._streams[index].begin(head[0])
+            self._streams[index].seek(head[0])
             heads[index] = next(lines[index], None)
 
-    def _page(self, is_over: bool) -> LogChunk:
-        is_final = is_over or not self._query.is_follow
+    def _read_page(self, is_complete: bool) -> LogChunk:
+        is_final = is_complete or not self._query.follow
         lines: list[LogLine] = []
         size = 0
         ready = list(self._streams)
@@ -327,7 +342,7 @@ class TaskReader:
         lost_bytes = sum(stream.lost_bytes for stream in self._streams)
         for stream in self._streams:
             stream.lost_bytes = 0
-            stream.timeline.forget_before(stream.place)
+            stream.timeline.forget_before(stream.offset)
         return LogChunk(
             lines=tuple(lines),
             position=self._formatted_position(),
@@ -336,5 +351,5 @@ class TaskReader:
         )
 
     def _formatted_position(self) -> str:
-        out, err = (stream.place for stream in self._streams)
-        return write_position((out, err))
+        out, err = (stream.offset for stream in self._streams)
+        return format_position((out, err))

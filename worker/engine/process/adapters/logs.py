@@ -42,7 +42,7 @@ FALLOC_FL_COLLAPSE_RANGE = 0x08
 
 
 @dataclass(frozen=True, slots=True)
-class Rotated:
+class RotationResult:
     """The result of rotating a live file."""
 
     moved: int
@@ -65,7 +65,7 @@ def _fallocate(fd: int, mode: int, length: int) -> bool:
     raise OSError(number, os.strerror(number))
 
 
-def look(path: Path) -> os.stat_result | None:
+def stat_regular_file(path: Path) -> os.stat_result | None:
     """Return a file's status, or None if it is missing or not a regular file."""
     try:
         status = os.stat(path, follow_symlinks=False)
@@ -75,7 +75,7 @@ def look(path: Path) -> os.stat_result | None:
 
 
 @contextmanager
-def opened(path: Path, flags: int = os.O_RDONLY) -> Iterator[int]:
+def open_regular_file(path: Path, flags: int = os.O_RDONLY) -> Iterator[int]:
     """Open a regular file and yield its descriptor. Raises OSError for any other file type."""
     # Without O_NONBLOCK, opening a FIFO at this path would block until its other end is opened.
     flags |= os.O_CLOEXEC | os.O_NOFOLLOW | os.O_NONBLOCK
@@ -95,7 +95,7 @@ def is_over_limit(status: os.stat_result, policy: LogPolicy) -> bool:
     return min(status.st_size, status.st_blocks * 512) > limit
 
 
-def rotate(live: Path, policy: LogPolicy) -> Rotated | None:
+def rotate(live: Path, policy: LogPolicy) -> RotationResult | None:
     """Rotate a live file, and delete rotated files beyond `max_files`.
 
     Less than one block stays in the live file. If `max_files` is 1, the newer half stays instead.
@@ -110,21 +110,21 @@ def rotate(live: Path, policy: LogPolicy) -> Rotated | None:
         return None
 
 
-def _rotate(live: Path, policy: LogPolicy) -> Rotated | None:
-    with opened(live, os.O_RDWR) as fd:
+def _rotate(live: Path, policy: LogPolicy) -> RotationResult | None:
+    with open_regular_file(live, os.O_RDWR) as fd:
         head, size = first_byte(fd), os.fstat(fd).st_size
         block = os.fstatvfs(fd).f_bsize
         retained_bytes = max(policy.max_bytes, MIN_PIECE_BYTES) // 2 if policy.max_files == 1 else 1
         cut = (size - retained_bytes) // block * block
         if cut <= head:
             return None
-        for start, end in _pieces(head, cut, policy):
+        for start, end in _ranges_to_copy(head, cut, policy):
             _shift(live, policy)
-            _copy(fd, start, end, older(live, 1))
+            _copy(fd, start, end, rotated_path(live, 1))
         return _cut(fd, cut, live, policy)
 
 
-def older(live: Path, number: int) -> Path:
+def rotated_path(live: Path, number: int) -> Path:
     """Return the path of a rotated file. Number 1 is the most recent."""
     return live.with_name(f"{live.name}.{number}")
 
@@ -139,7 +139,7 @@ def first_byte(fd: int) -> int:
         return 0
 
 
-def _pieces(head: int, cut: int, policy: LogPolicy) -> list[tuple[int, int]]:
+def _ranges_to_copy(head: int, cut: int, policy: LogPolicy) -> list[tuple[int, int]]:
     """Return the byte ranges to copy, oldest first, each within the per-file size limit."""
     length = max(policy.max_bytes, MIN_PIECE_BYTES)
     ends = range(cut, head, -length)[: policy.max_files - 1]
@@ -152,36 +152,36 @@ def _shift(live: Path, policy: LogPolicy) -> None:
     Only existing files are visited, because a policy may allow billions of them.
     """
     count = 0
-    while count < policy.max_files - 1 and older(live, count + 1).exists():
+    while count < policy.max_files - 1 and rotated_path(live, count + 1).exists():
         count += 1
     if count and count == policy.max_files - 1:
-        older(live, count).unlink()
+        rotated_path(live, count).unlink()
         count -= 1
     for number in range(count, 0, -1):
-        older(live, number).rename(older(live, number + 1))
+        rotated_path(live, number).rename(rotated_path(live, number + 1))
 
 
-def _copy(fd: int, start: int, end: int, to: Path) -> None:
-    temporary = to.with_name(to.name + ".new")
-    with opened(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC) as out:
+def _copy(fd: int, start: int, end: int, destination: Path) -> None:
+    temporary = destination.with_name(destination.name + ".new")
+    with open_regular_file(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC) as out:
         while start < end:
             copied = os.sendfile(out, fd, start, end - start)
             if copied == 0:
                 break
             start += copied
-    temporary.rename(to)
+    temporary.rename(destination)
 
 
-def _cut(fd: int, cut: int, live: Path, policy: LogPolicy) -> Rotated:
+def _cut(fd: int, cut: int, live: Path, policy: LogPolicy) -> RotationResult:
     if _fallocate(fd, FALLOC_FL_COLLAPSE_RANGE, cut):
-        return Rotated(cut, cut)
+        return RotationResult(cut, cut)
     if _fallocate(fd, FALLOC_FL_PUNCH_HOLE | FALLOC_FL_KEEP_SIZE, cut):
-        return Rotated(cut, 0)
+        return RotationResult(cut, 0)
     if policy.max_files > 1:
-        with opened(older(live, 1), os.O_WRONLY | os.O_APPEND) as end:
+        with open_regular_file(rotated_path(live, 1), os.O_WRONLY | os.O_APPEND) as end:
             while chunk := os.pread(fd, 1 << 20, cut):
                 cut += os.write(end, chunk)
     else:
         cut = os.fstat(fd).st_size
     os.ftruncate(fd, 0)
-    return Rotated(cut, cut)
+    return RotationResult(cut, cut)

@@ -14,9 +14,9 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 from skep.runtime.env import Clock
-from skep.worker.engine.adapters.work import Work
+from skep.worker.engine.adapters.work import BackgroundWork
 from skep.worker.engine.process.adapters import impersonate, proc
-from skep.worker.engine.process.adapters.task import KnownTask
+from skep.worker.engine.process.adapters.task import TrackedTask
 from skep.worker.engine.process.core.records import MainProcess, TaskRecord, UserIds
 from skep.worker.engine.protocol import Healthy
 
@@ -28,11 +28,11 @@ PATH_LIMIT = 200
 DATABASES = ("postgres", "redis-server", "valkey-server")
 
 
-async def look(task: KnownTask, work: Work, clock: Clock) -> Healthy | None:
+async def scan_once(task: TrackedTask, work: BackgroundWork, clock: Clock) -> Healthy | None:
     """Look for a file that a healthy task writes to. Later calls for the task return None."""
-    if task.is_searched or task.main is None:
+    if task.is_scanned or task.main is None:
         return None
-    task.is_searched = True
+    task.is_scanned = True
     # This must never fail a healthy task. TimeoutError is a subclass of OSError.
     with contextlib.suppress(OSError):
         searching = work.in_thread(written_file, task.record, task.main)
@@ -56,20 +56,20 @@ def written_file(record: TaskRecord, main: MainProcess) -> str:
     for pid, fd in itertools.islice(_list_open(main), FILES_LIMIT):
         # Processes may exit or close files during the scan.
         with contextlib.suppress(OSError, ValueError, IndexError):
-            if path := _written(pid, fd, record.user, is_shared):
+            if path := _get_written_path(pid, fd, record.user, is_shared):
                 return os.fsencode(path).decode(errors="replace")[:PATH_LIMIT]
     return ""
 
 
 def _list_open(main: MainProcess) -> Iterator[tuple[int, str | None]]:
     """Yield (pid, descriptor) for a task's open files, with None for a working directory."""
-    for pid in sorted(_family(main)):
+    for pid in sorted(_list_task_pids(main)):
         yield pid, None
         with contextlib.suppress(OSError):
             yield from ((pid, fd) for fd in os.listdir(f"/proc/{pid}/fd"))
 
 
-def _family(main: MainProcess) -> set[int]:
+def _list_task_pids(main: MainProcess) -> set[int]:
     """Return a task's PIDs, including children that start new sessions, as PostgreSQL's do."""
     stats = proc.all_stats()
     pids: set[int] = set()
@@ -80,7 +80,7 @@ def _family(main: MainProcess) -> set[int]:
     return pids
 
 
-def _written(
+def _get_written_path(
     pid: int, fd: str | None, user: UserIds | None, is_shared: Callable[[str], bool]
 ) -> str:
     """Return the path of an open file or working directory if the process writes there, else "".

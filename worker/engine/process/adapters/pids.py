@@ -10,18 +10,18 @@ import os
 from collections.abc import Iterator
 
 from skep.worker.engine.process.adapters import proc
-from skep.worker.engine.process.adapters.task import KnownTask
-from skep.worker.engine.process.core.launch import Tools, has_own_pids
+from skep.worker.engine.process.adapters.task import TrackedTask
+from skep.worker.engine.process.core.launch import Tools, has_pid_namespace
 
 
 @contextlib.contextmanager
-def of_task(task: KnownTask, tools: Tools) -> Iterator[tuple[int, ...]]:
+def open_namespace(task: TrackedTask, tools: Tools) -> Iterator[tuple[int, ...]]:
     """Yield a tuple with the descriptor of a task's PID namespace, or () if it has none.
 
     Raises OSError if the namespace cannot be opened.
     """
     main = task.main
-    if main is None or not has_own_pids(task.record, tools):
+    if main is None or not has_pid_namespace(task.record, tools):
         yield ()
         return
     fd = os.open(f"/proc/{main.shim_pid}/ns/pid", os.O_RDONLY | os.O_CLOEXEC)

@@ -16,7 +16,7 @@ from skep.domain.rows.objects import TASK_UIDS
 from skep.domain.signals import parse_signal
 from skep.domain.spec.storage import Mount
 from skep.errors import Rejected, Retryable
-from skep.worker.engine.core.facts import values_of
+from skep.worker.engine.core.facts import build_template_values
 from skep.worker.engine.process.adapters import files, host, users
 from skep.worker.engine.process.adapters.cgroup import Cgroups
 from skep.worker.engine.process.core.checks import check_spec
@@ -52,7 +52,7 @@ def _is_unprivileged(user: UserIds | None) -> bool:
 
 
 @dataclass(frozen=True)
-class Prepare:
+class Preparer:
     """Writes the task directories from which shims run tasks."""
 
     cgroups: Cgroups | None
@@ -60,7 +60,7 @@ class Prepare:
     defaults: TaskDefaults
 
     def write(
-        self, folder: Path, assignment: Assignment, node: NodeFacts, attached: AttachResponse
+        self, directory: Path, assignment: Assignment, node: NodeFacts, attached: AttachResponse
     ) -> TaskRecord:
         """Validate an assignment and write the task's directory.
 
@@ -71,38 +71,38 @@ class Prepare:
             Retryable: A disk error occurred.
         """
         check_spec(assignment.spec)
-        record = self._record(assignment, node, attached)
+        record = self._build_record(assignment, node, attached)
         if not record.mounts:
-            host.check_folder(record.working_dir, record.user)
-        needed = [str(folder), *(mount.device for mount in record.mounts)]
+            host.check_working_dir(record.working_dir, record.user)
+        needed = [str(directory), *(mount.device for mount in record.mounts)]
         host.check_nesting([mount.target for mount in record.mounts], needed)
         path = lookup(record.env, "PATH") or DEFAULT_PATH
-        host.check_program(record.argv[0], path, record.working_dir, record.user)
+        host.check_executable(record.argv[0], path, record.working_dir, record.user)
         try:
             if record.has_own_names:
-                host.make_name_files()
-                files.write_names(folder, attached.resolv_conf, attached.hosts)
+                host.ensure_dns_files()
+                files.write_dns_files(directory, attached.resolv_conf, attached.hosts)
             if record.user is not None and record.user.name:
-                passwd, group = users.names_of(record.user)
-                files.write_open(folder, {PASSWD_FILE: passwd, GROUP_FILE: group})
-            files.write_task(folder, record)
+                passwd, group = users.render_user_files(record.user)
+                files.write_world_readable(directory, {PASSWD_FILE: passwd, GROUP_FILE: group})
+            files.write_task(directory, record)
         except OSError as error:
             raise Retryable(f"failed to prepare task {record.task_id}: {error}") from error
         return record
 
-    def _record(
+    def _build_record(
         self, assignment: Assignment, node: NodeFacts, attached: AttachResponse
     ) -> TaskRecord:
         task_id = TaskId(assignment.task.id)
         spec = assignment.spec.task
-        values = values_of(assignment, node, attached)
+        values = build_template_values(assignment, node, attached)
         run = expand_run(spec.run, values)
         if assignment.is_confined:
             check_expanded_run(spec.run, run)
         default = self.defaults.user
         if not default and assignment.is_preview and os.geteuid() == 0:
             default = "nobody"
-        user = users.user_of(run.user, default, assignment.task.uid)
+        user = users.resolve_task_user(run.user, default, assignment.task.uid)
         is_confined = assignment.is_confined and _is_unprivileged(user)
         if is_confined:
             for mount in run.mounts:
@@ -124,8 +124,10 @@ class Prepare:
             cgroups=self.cgroups.paths(task_id) if self.cgroups and is_limited else (),
             namespace=attached.namespace,
             network_cgroup=attached.cgroup,
-            has_own_names=bool(attached.resolv_conf) and host.may_mount(),
-            mounts=tuple(self._mounted(mount, user, assignment.stack) for mount in run.mounts),
+            has_own_names=bool(attached.resolv_conf) and host.can_mount(),
+            mounts=tuple(
+                self._prepare_mount(mount, user, assignment.stack) for mount in run.mounts
+            ),
             denies_unix_sockets=is_confined and self.defaults.has_containers,
         )
 
@@ -144,7 +146,7 @@ class Prepare:
                 "as a deployer"
             )
 
-    def _mounted(self, mount: Mount, user: UserIds | None, stack: str) -> TaskMount:
+    def _prepare_mount(self, mount: Mount, user: UserIds | None, stack: str) -> TaskMount:
         """Prepare a task's volume and its mount point on the node."""
         if self.defaults.storage is None:
             raise Rejected(
@@ -154,11 +156,11 @@ class Prepare:
         owner = None if user is None else (user.uid, user.gid)
         source = self.defaults.storage.source(mount, owner)
         if user is not None and user.name and not mount.driver_options:
-            self._hand_over(mount.source, source.device, user, stack)
+            self._chown_volume(mount.source, source.device, user, stack)
         options = f"{source.options},ro" if mount.is_read_only else source.options
         return TaskMount(target=target, device=source.device, type=source.type, options=options)
 
-    def _hand_over(self, volume: str, folder: str, user: UserIds, stack: str) -> None:
+    def _chown_volume(self, volume: str, path: str, user: UserIds, stack: str) -> None:
         """Change a volume's owner to its stack's user if it belongs to a former user.
 
         A former user is either one that all stacks shared, or an earlier UID of this stack that may
@@ -173,14 +175,18 @@ class Prepare:
 
         assert self.defaults.storage is not None
         try:
-            with self.defaults.storage.open_directory(folder) as directory:
-                users.hand_over(directory, user, is_former)
+            with self.defaults.storage.open_directory(path) as directory:
+                users.chown_volume(directory, user, is_former)
         except OSError as error:
             reason = f"failed to change the owner of its files to uid {user.uid}: {error}"
             raise Retryable(f"volume {volume}: {reason}") from error
 
     def _environment(
-        self, assignment: Assignment, user: UserIds | None, own: Pairs, attached: AttachResponse
+        self,
+        assignment: Assignment,
+        user: UserIds | None,
+        spec_env: Pairs,
+        attached: AttachResponse,
     ) -> Pairs:
         """Return a task's environment: PATH, HOME and SKEP_* variables, overridden by the spec.
 
@@ -189,7 +195,7 @@ class Prepare:
         task = assignment.task
         defaults = {
             "PATH": DEFAULT_PATH,
-            "HOME": host.home_of(user),
+            "HOME": host.get_home_directory(user),
             "SKEP_NODE_NAME": self.node_name,
             "SKEP_SERVICE_NAME": task.service_name,
             "SKEP_TASK_ADDRESS": attached.address or task.address,
@@ -198,4 +204,4 @@ class Prepare:
         }
         if attached.dns:
             defaults["SKEP_DNS"] = attached.dns
-        return pairs({**defaults, **dict(own)})
+        return pairs({**defaults, **dict(spec_env)})

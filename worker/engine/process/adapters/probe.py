@@ -10,9 +10,9 @@ from dataclasses import dataclass
 
 from skep.runtime.env import Clock
 from skep.worker.engine.process.adapters import pids
-from skep.worker.engine.process.adapters.programs import Program, Running, start
-from skep.worker.engine.process.adapters.task import KnownTask
-from skep.worker.engine.process.core.launch import Tools, joining
+from skep.worker.engine.process.adapters.programs import Program, RunningProcess, start
+from skep.worker.engine.process.adapters.task import TrackedTask
+from skep.worker.engine.process.core.launch import Tools, exec_command
 from skep.worker.engine.process.core.records import ENVIRONMENT_FILE
 
 # The tail of the output usually contains the error and is shown to users.
@@ -24,18 +24,18 @@ READ_BYTES = 65536
 class Probe:
     """A running health check. `output` is the read end of its combined stdout and stderr."""
 
-    running: Running
+    running: RunningProcess
     output: int
 
 
-def spawn(task: KnownTask, tools: Tools, test: tuple[str, ...]) -> Probe:
+def spawn(task: TrackedTask, tools: Tools, test: tuple[str, ...]) -> Probe:
     """Start a health check in a new session. Raises OSError on failure."""
-    environment = str(task.folder / ENVIRONMENT_FILE)
-    argv = joining(task.record, str(task.folder), tools, environment, test)
+    environment = str(task.directory / ENVIRONMENT_FILE)
+    argv = exec_command(task.record, str(task.directory), tools, environment, test)
     reader, writer = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
     os.set_blocking(writer, True)
     try:
-        with pids.of_task(task, tools) as namespace, open(os.devnull) as devnull:
+        with pids.open_namespace(task, tools) as namespace, open(os.devnull) as devnull:
             stdio = (devnull.fileno(), writer, writer)
             running = start(tools.launcher, Program(argv=argv), (*stdio, *namespace))
     except OSError:
@@ -46,7 +46,7 @@ def spawn(task: KnownTask, tools: Tools, test: tuple[str, ...]) -> Probe:
     return Probe(running, reader)
 
 
-async def result(probe: Probe, clock: Clock, timeout_s: float) -> str | None:
+async def wait_for_result(probe: Probe, clock: Clock, timeout_s: float) -> str | None:
     """Wait for a health check. Return None if it passes in time, and its output otherwise.
 
     Its process group is always killed afterward, even if the call is canceled.

@@ -62,7 +62,7 @@ def find_main(script: str, outputs: Collection[str]) -> MainProcess | None:
     identified by writing to one of `outputs`.
     """
     stats = sorted(all_stats(), key=lambda stat: stat.start_ticks)
-    shims = {stat.pid for stat in stats if script.encode() in _words(stat.pid, "cmdline")}
+    shims = {stat.pid for stat in stats if script.encode() in _read_fields(stat.pid, "cmdline")}
     for stat in stats:
         is_shim_child = stat.parent in shims
         is_orphan_leader = not shims and stat.pid == stat.session
@@ -80,7 +80,9 @@ def find_main(script: str, outputs: Collection[str]) -> MainProcess | None:
 
 def arguments(pid: int) -> tuple[str, ...]:
     """Return a process's command line, or () if it has exited."""
-    return tuple(argument.decode(errors="replace") for argument in _words(pid, "cmdline")[:-1])
+    return tuple(
+        argument.decode(errors="replace") for argument in _read_fields(pid, "cmdline")[:-1]
+    )
 
 
 def _writes_to(pid: int, outputs: Collection[str]) -> bool:
@@ -90,14 +92,14 @@ def _writes_to(pid: int, outputs: Collection[str]) -> bool:
         return False
 
 
-def _words(pid: int, name: str) -> list[bytes]:
+def _read_fields(pid: int, name: str) -> list[bytes]:
     try:
         return (PROC / str(pid) / name).read_bytes().split(b"\0")
     except OSError:
         return []
 
 
-def started_ns(main: MainProcess) -> int:
+def get_start_time_ns(main: MainProcess) -> int:
     """Return the wall time at which a process of the current boot started."""
     age_s = time.clock_gettime(time.CLOCK_BOOTTIME) - main.start_ticks / os.sysconf("SC_CLK_TCK")
     return time.time_ns() - int(age_s * 1e9)
@@ -108,7 +110,7 @@ def open_main(main: MainProcess) -> int | None:
     return _open_if(main.pid, lambda stat: stat.start_ticks == main.start_ticks)
 
 
-def has_ended(main: MainProcess) -> bool:
+def has_exited(main: MainProcess) -> bool:
     """Return whether a task's main process has exited."""
     fd = open_main(main)
     if fd is not None:
@@ -124,12 +126,12 @@ def open_shim(main: MainProcess) -> int | None:
     return _open_if(main.shim_pid, lambda stat: stat.start_ticks <= main.start_ticks)
 
 
-def _open_if(pid: int, is_it: Callable[[Stat], bool]) -> int | None:
+def _open_if(pid: int, matches: Callable[[Stat], bool]) -> int | None:
     fd = open_process(pid)
     if fd is None:
         return None
     stat = read_stat(pid)
-    if stat is not None and stat.is_alive and is_it(stat):
+    if stat is not None and stat.is_alive and matches(stat):
         return fd
     os.close(fd)
     return None
@@ -155,7 +157,7 @@ def signal_main(main: MainProcess, number: int) -> bool:
         os.close(fd)
 
 
-def kill_silent_shim(main: MainProcess) -> None:
+def kill_stuck_shim(main: MainProcess) -> None:
     """Kill a shim that has not recorded its task's exit because it is suspended or stuck on I/O."""
     fd = open_main(main)
     if fd is None:
@@ -200,28 +202,28 @@ def kill_until_gone(open_all: Callable[[], list[int]], what: str) -> None:
     raise TimeoutError(f"timed out waiting for processes in {what} to exit")
 
 
-def _members(wanted: dict[int, MainProcess]) -> list[Stat]:
+def _members(sessions: dict[int, MainProcess]) -> list[Stat]:
     stats = all_stats()
     # A session ID cannot be reused as a PID while the session has members. If a newer process has
     # that PID, the session is gone and the process is unrelated.
     for stat in stats:
-        if stat.pid in wanted and stat.start_ticks != wanted[stat.pid].start_ticks:
-            wanted = {pid: main for pid, main in wanted.items() if pid != stat.pid}
+        if stat.pid in sessions and stat.start_ticks != sessions[stat.pid].start_ticks:
+            sessions = {pid: main for pid, main in sessions.items() if pid != stat.pid}
     # A main process that has not called setsid yet is still in its shim's session.
-    return [s for s in stats if s.is_alive and (s.session in wanted or s.pid in wanted)]
+    return [s for s in stats if s.is_alive and (s.session in sessions or s.pid in sessions)]
 
 
-def _open_member(of: Stat) -> int | None:
-    return _open_if(of.pid, lambda stat: stat.start_ticks == of.start_ticks)
+def _open_member(member: Stat) -> int | None:
+    return _open_if(member.pid, lambda stat: stat.start_ticks == member.start_ticks)
 
 
-def wait_for_all(pidfds: Iterable[int], within_s: float) -> None:
+def wait_for_all(pidfds: Iterable[int], timeout_s: float) -> None:
     """Block until all the processes have exited or the timeout expires."""
     poller = select.poll()
     remaining = set(pidfds)
     for fd in remaining:
         poller.register(fd, select.POLLIN)
-    while remaining and (ready := poller.poll(within_s * 1000)):
+    while remaining and (ready := poller.poll(timeout_s * 1000)):
         for fd, _ in ready:
             poller.unregister(fd)
             remaining.discard(fd)

@@ -30,7 +30,7 @@ _JOIN_SESSION_KEYRING = 1
 _CLONE_NEWPID = 0x20000000
 
 # The launcher responds within milliseconds. If it crashes, systemd restarts it within seconds.
-_ANSWER_S = 20.0
+_RESPONSE_TIMEOUT_S = 20.0
 _FILES = 4
 # Larger than the kernel's limit on the size of process arguments.
 _REQUEST_LIMIT_BYTES = 8 << 20
@@ -55,7 +55,7 @@ class Program(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """Whether to run as the first process of a new PID namespace."""
 
 
-class Running(NamedTuple):
+class RunningProcess(NamedTuple):
     """A started process. Its PID cannot be reused until `reap` is called."""
 
     pid: int
@@ -89,7 +89,7 @@ class Running(NamedTuple):
             self.launcher.close()
 
 
-def start(launcher: str, program: Program, files: Sequence[int]) -> Running:
+def start(launcher: str, program: Program, files: Sequence[int]) -> RunningProcess:
     """Start a process. This call blocks, and raises OSError on failure.
 
     Args:
@@ -98,11 +98,11 @@ def start(launcher: str, program: Program, files: Sequence[int]) -> Running:
         files: Descriptors for stdin, stdout, stderr and, optionally, a PID namespace to join.
     """
     if not launcher:
-        pid = begin(program, files)
-        return Running(pid, os.pidfd_open(pid))
+        pid = spawn(program, files)
+        return RunningProcess(pid, os.pidfd_open(pid))
     connection = socket.socket(socket.AF_UNIX)
     try:
-        connection.settimeout(_ANSWER_S)
+        connection.settimeout(_RESPONSE_TIMEOUT_S)
         connection.connect(launcher)
         message = encode(program)
         socket.send_fds(connection, [_LENGTH.pack(len(message))], files)
@@ -116,7 +116,7 @@ def start(launcher: str, program: Program, files: Sequence[int]) -> Running:
     if error_number:
         connection.close()
         raise OSError(error_number, os.strerror(error_number))
-    return Running(pid, pidfds[0], connection)
+    return RunningProcess(pid, pidfds[0], connection)
 
 
 def receive(connection: socket.socket) -> tuple[Program, list[int]]:
@@ -158,7 +158,7 @@ def send_exit(connection: socket.socket, code: int) -> None:
     connection.sendall(_EXIT.pack(code))
 
 
-def begin(program: Program, files: Sequence[int]) -> int:
+def spawn(program: Program, files: Sequence[int]) -> int:
     """Start a child process and return its PID. The arguments are as for `start`.
 
     systemd gives each service a session keyring, which all tasks would inherit regardless of their
@@ -168,7 +168,7 @@ def begin(program: Program, files: Sequence[int]) -> int:
     stdin, stdout, stderr, *pids = files
     if _KEYCTL is not None:
         _libc.syscall(_KEYCTL, _JOIN_SESSION_KEYRING, None)
-    with _pids(pids, begins=program.begins_pids):
+    with _pid_namespace(pids, create=program.begins_pids):
         process = subprocess.Popen(
             program.argv,
             env={},
@@ -185,21 +185,21 @@ def begin(program: Program, files: Sequence[int]) -> int:
 
 
 @contextlib.contextmanager
-def _pids(others: Sequence[int], *, begins: bool) -> Iterator[None]:
+def _pid_namespace(namespace_fds: Sequence[int], *, create: bool) -> Iterator[None]:
     """Make processes started inside the context join or create another PID namespace.
 
     The kernel applies the namespace only to the thread's future children, so it is switched
     temporarily.
     """
-    if not others and not begins:
+    if not namespace_fds and not create:
         yield
         return
     original_fd = os.open("/proc/self/ns/pid", os.O_RDONLY | os.O_CLOEXEC)
     try:
-        if begins:
+        if create:
             _check(_libc.unshare(_CLONE_NEWPID))
         else:
-            _check(_libc.setns(others[0], _CLONE_NEWPID))
+            _check(_libc.setns(namespace_fds[0], _CLONE_NEWPID))
         yield
     finally:
         _check(_libc.setns(original_fd, _CLONE_NEWPID))

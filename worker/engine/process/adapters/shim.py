@@ -16,7 +16,7 @@ from skep.runtime.env import Clock
 from skep.worker.engine.core.exits import EXIT_KILLED, describe_exit
 from skep.worker.engine.process.adapters import files, programs
 from skep.worker.engine.process.core.environment import SHELL_PATH
-from skep.worker.engine.process.core.launch import Tools, has_own_pids
+from skep.worker.engine.process.core.launch import Tools, has_pid_namespace
 from skep.worker.engine.process.core.records import (
     EXIT_FILE,
     EXIT_NOT_SET_UP,
@@ -36,7 +36,7 @@ UMASK = 0o022
 
 
 @dataclass(frozen=True)
-class Launched:
+class LaunchedShim:
     """A started shim."""
 
     pid: int
@@ -46,11 +46,11 @@ class Launched:
     """
 
 
-def take_lock(folder: Path, name: str = LOCK_FILE) -> int | None:
+def take_lock(directory: Path, name: str = LOCK_FILE) -> int | None:
     """Acquire a task's lock and return its descriptor, or None if a shim or its starter holds
     it.
     """
-    fd = os.open(folder / name, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+    fd = os.open(directory / name, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     try:
         fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:
@@ -59,12 +59,12 @@ def take_lock(folder: Path, name: str = LOCK_FILE) -> int | None:
     return fd
 
 
-def is_locked(folder: Path, name: str = LOCK_FILE) -> bool:
+def is_locked(directory: Path, name: str = LOCK_FILE) -> bool:
     """Return whether a task's lock is held, which indicates that its shim is running."""
     try:
-        fd = take_lock(folder, name)
+        fd = take_lock(directory, name)
     except OSError as error:
-        quarantine.raise_passing(error)
+        quarantine.raise_if_transient(error)
         return False
     if fd is None:
         return True
@@ -72,46 +72,46 @@ def is_locked(folder: Path, name: str = LOCK_FILE) -> bool:
     return False
 
 
-def launch(folder: Path, record: TaskRecord, boot_id: str, tools: Tools) -> Launched | None:
+def launch(directory: Path, record: TaskRecord, boot_id: str, tools: Tools) -> LaunchedShim | None:
     """Start a task's shim. Return None if the task was already started. Raises OSError.
 
     The shim inherits the lock's file descriptor, so the lock is held continuously. While this
     process holds the lock, an incomplete `main` file means that the command was never run.
     """
-    lock = take_lock(folder)
+    lock = take_lock(directory)
     if lock is None:
         return None
     try:
-        if files.read_main(folder) is not None:
+        if files.read_main(directory) is not None:
             return None
         # Remove any exit file from an earlier shim that exited before running the command.
-        (folder / EXIT_FILE).unlink(missing_ok=True)
-        files.write_script(folder, record, tools)
+        (directory / EXIT_FILE).unlink(missing_ok=True)
+        files.write_script(directory, record, tools)
         reader, writer = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
         os.set_blocking(writer, True)
         try:
-            pid = _spawn(folder, record, boot_id, (lock, writer), tools)
+            pid = _spawn(directory, record, boot_id, (lock, writer), tools)
         except OSError:
             os.close(reader)
             raise
         finally:
             os.close(writer)
-        return Launched(pid, reader)
+        return LaunchedShim(pid, reader)
     finally:
         os.close(lock)
 
 
 def _spawn(
-    folder: Path, record: TaskRecord, boot_id: str, ends: tuple[int, int], tools: Tools
+    directory: Path, record: TaskRecord, boot_id: str, stdio: tuple[int, int], tools: Tools
 ) -> int:
     program = programs.Program(
-        argv=(SHELL_PATH, str(folder / SCRIPT_FILE), boot_id, record.values.task_name),
+        argv=(SHELL_PATH, str(directory / SCRIPT_FILE), boot_id, record.values.task_name),
         umask=UMASK,
-        begins_pids=has_own_pids(record, tools),
+        begins_pids=has_pid_namespace(record, tools),
     )
-    log = os.open(folder / SHIM_LOG_FILE, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC)
+    log = os.open(directory / SHIM_LOG_FILE, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC)
     try:
-        running = programs.start(tools.launcher, program, (*ends, log))
+        running = programs.start(tools.launcher, program, (*stdio, log))
     finally:
         os.close(log)
     # The shim is watched by PID, the same way as an adopted shim.
@@ -119,7 +119,7 @@ def _spawn(
     return running.pid
 
 
-async def announced(launched: Launched, clock: Clock, deadline_s: float) -> None:
+async def wait_for_start(launched: LaunchedShim, clock: Clock, deadline_s: float) -> None:
     """Wait until a shim reports the start or exits. The task's files show which happened."""
     loop = asyncio.get_running_loop()
     readable = asyncio.Event()
@@ -131,45 +131,56 @@ async def announced(launched: Launched, clock: Clock, deadline_s: float) -> None
         loop.remove_reader(launched.output)
 
 
-def settle(folder: Path, main: MainProcess, boot_id: str, own_exit: int | None) -> ExitRecord:
+def determine_exit(
+    directory: Path, main: MainProcess, boot_id: str, reported_code: int | None
+) -> ExitRecord:
     """Return the exit status of a task after its shim has exited.
 
     `reported_code` is the exit code that the shim sent over its pipe. It is used if the shim could
     not write its exit file because the disk was full.
     """
-    exit_record = files.read_exit(folder)
+    exit_record = files.read_exit(directory)
     if exit_record is not None:
         return exit_record
     if main.boot_id != boot_id:
         return _exit_now(EXIT_KILLED, "the node was restarted while the task was running")
-    if own_exit is not None:
-        return _exit_now(own_exit, "")
+    if reported_code is not None:
+        return _exit_now(reported_code, "")
     reason = f"the task was killed because its shim (pid {main.shim_pid}) was killed"
     return _exit_now(EXIT_KILLED, reason)
 
 
-def keep(folder: Path, record: TaskRecord, found: ExitRecord, *, is_oom: bool) -> ExitRecord:
+def save_exit(
+    directory: Path, record: TaskRecord, exit_record: ExitRecord, *, is_oom: bool
+) -> ExitRecord:
     """Add a reason to an exit status and persist it, if the disk allows.
 
     A reported exit must not be lost in a power failure.
     """
     last_error = ""
-    if found.exit_code == EXIT_NOT_SET_UP:
-        last_error = files.last_line(folder / SHIM_LOG_FILE)
-    last_error = last_error or files.last_line(folder / STDERR_FILE)
-    reason = explain_exit(found, last_error, is_oom=is_oom, memory_bytes=record.limits.memory_bytes)
-    explained = ExitRecord(exit_code=found.exit_code, ended_ns=found.ended_ns, reason=reason)
+    if exit_record.exit_code == EXIT_NOT_SET_UP:
+        last_error = files.last_line(directory / SHIM_LOG_FILE)
+    last_error = last_error or files.last_line(directory / STDERR_FILE)
+    reason = explain_exit(
+        exit_record, last_error, is_oom=is_oom, memory_bytes=record.limits.memory_bytes
+    )
+    explained = ExitRecord(
+        exit_code=exit_record.exit_code, finished_at_ns=exit_record.finished_at_ns, reason=reason
+    )
     try:
-        if reason == describe_exit(found.exit_code) and (folder / EXIT_FILE).exists():
-            files.sync_path(folder / EXIT_FILE)
+        if reason == describe_exit(exit_record.exit_code) and (directory / EXIT_FILE).exists():
+            files.sync_path(directory / EXIT_FILE)
         else:
-            files.write_exit(folder, explained)
+            files.write_exit(directory, explained)
     except OSError as error:
         log.warning(
-            "task=%s exit=%s failed to write exit status: %s", folder.name, found.exit_code, error
+            "task=%s exit=%s failed to write exit status: %s",
+            directory.name,
+            exit_record.exit_code,
+            error,
         )
     return explained
 
 
 def _exit_now(exit_code: int, reason: str) -> ExitRecord:
-    return ExitRecord(exit_code=exit_code, ended_ns=time.time_ns(), reason=reason)
+    return ExitRecord(exit_code=exit_code, finished_at_ns=time.time_ns(), reason=reason)

@@ -22,7 +22,7 @@ class Streams:
     def __init__(self) -> None:
         self.outputs: dict[LogStream, asyncio.StreamReader] = {}
         self.stdin: asyncio.StreamWriter | None = None
-        self.theirs: tuple[int, int, int] = (-1, -1, -1)
+        self.child_fds: tuple[int, int, int] = (-1, -1, -1)
         self._terminal: int | None = None
         self._transports: list[asyncio.BaseTransport] = []
 
@@ -30,7 +30,7 @@ class Streams:
         """Open the pipes or terminal for a command. Raises OSError on failure."""
         if spec.is_tty:
             parent_fd, child_fd = os.openpty()
-            self.theirs = (child_fd, child_fd, child_fd)
+            self.child_fds = (child_fd, child_fd, child_fd)
             self._terminal = parent_fd
             if spec.size is not None:
                 self.resize(spec.size)
@@ -38,7 +38,7 @@ class Streams:
             await self._write(os.dup(parent_fd))
             return
         (stdin, parent_fd), out, err = os.pipe(), os.pipe(), os.pipe()
-        self.theirs = (stdin, out[1], err[1])
+        self.child_fds = (stdin, out[1], err[1])
         await self._read(LogStream.STDOUT, out[0])
         await self._read(LogStream.STDERR, err[0])
         if spec.has_input:
@@ -51,11 +51,11 @@ class Streams:
         """Whether the streams are connected to a terminal."""
         return self._terminal is not None
 
-    def close_theirs(self) -> None:
+    def close_child_fds(self) -> None:
         """Close the child's ends of the streams."""
-        for fd in {*self.theirs} - {-1}:
+        for fd in {*self.child_fds} - {-1}:
             os.close(fd)
-        self.theirs = (-1, -1, -1)
+        self.child_fds = (-1, -1, -1)
 
     def resize(self, size: TerminalSize) -> None:
         """Set the terminal's size."""

@@ -10,22 +10,22 @@ from select import PIPE_BUF
 
 from skep.domain.spec.service import PROCESS
 from skep.worker.engine.adapters.stopping import TaskStop
-from skep.worker.engine.process.adapters.logkeeper import Place
+from skep.worker.engine.process.adapters.logkeeper import LogDirectory
 from skep.worker.engine.process.core.records import MainProcess, TaskRecord
 from skep.worker.engine.protocol import ExistingTask, Exit, Started
 
 
 @dataclass(eq=False, slots=True)
-class KnownTask:
+class TrackedTask:
     """In-memory state of a process task."""
 
     record: TaskRecord
-    folder: Path
+    directory: Path
     main: MainProcess | None = None
     started: Started | None = None
     exit: Exit | None = None
     ended: asyncio.Event = field(default_factory=asyncio.Event)
-    change: asyncio.Lock = field(default_factory=asyncio.Lock)
+    lock: asyncio.Lock = field(default_factory=asyncio.Lock)
     """Held while the task is being started, stopped or removed."""
     shim_fd: int | None = None
     """A pidfd for the shim."""
@@ -36,7 +36,7 @@ class KnownTask:
     """The background task that runs `stop`, which all callers wait for."""
     problem: str = ""
     """Why the task cannot keep running, if its record is unreadable."""
-    is_searched: bool = False
+    is_scanned: bool = False
     """Whether `openfiles.scan_once` has run for this task."""
 
     def unwatch(self) -> None:
@@ -72,9 +72,9 @@ class KnownTask:
         )
 
     @property
-    def place(self) -> Place:
+    def log_directory(self) -> LogDirectory:
         """The location and retention policy of the task's logs."""
-        return Place(self.folder, self.record.log)
+        return LogDirectory(self.directory, self.record.log)
 
     @property
     def is_running(self) -> bool:

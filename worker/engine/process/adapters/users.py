@@ -19,7 +19,7 @@ from skep.worker.engine.process.adapters import host
 from skep.worker.engine.process.core.records import UserIds
 
 
-def user_of(asked: str, default: str, uid: int) -> UserIds | None:
+def resolve_task_user(requested: str, default: str, uid: int) -> UserIds | None:
     """Return the user for a task, or None to run as the agent's user.
 
     The stack's user replaces the default user and UID 65534, which all stacks would otherwise
@@ -33,8 +33,13 @@ def user_of(asked: str, default: str, uid: int) -> UserIds | None:
     Raises:
         Rejected: The user does not exist or cannot be used on this node.
     """
-    user = host.resolve_user(asked or default)
-    if user is None or not uid or (asked and asked not in COMMON_USERS) or not is_mapped(uid):
+    user = host.resolve_user(requested or default)
+    if (
+        user is None
+        or not uid
+        or (requested and requested not in COMMON_USERS)
+        or not is_mapped(uid)
+    ):
         return user
     return UserIds(uid=uid, gid=uid, name=pwd.getpwuid(user.uid).pw_name)
 
@@ -45,7 +50,7 @@ def is_mapped(uid: int, uid_map: Path = Path("/proc/self/uid_map")) -> bool:
     return any(first <= uid < first + count for first, _, count in ranges)
 
 
-def names_of(user: UserIds, etc: Path = Path("/etc")) -> tuple[str, str]:
+def render_user_files(user: UserIds, etc: Path = Path("/etc")) -> tuple[str, str]:
     """Return the node's passwd and group files with the stack's user substituted by name."""
     entry = pwd.getpwnam(user.name)
     passwd_line = (
@@ -63,24 +68,24 @@ def _with_line(path: Path, line: str) -> str:
     return "\n".join([*other_lines, line, ""])
 
 
-def hand_over(folder: str, user: UserIds, is_former: Callable[[int], bool]) -> None:
+def chown_volume(directory: str, user: UserIds, is_former: Callable[[int], bool]) -> None:
     """Change the owner of a volume's files to a stack's user, if a former user owns the volume.
 
     Files of other users are not changed. The directory itself is changed last, so that an
     interrupted run is repeated. Tasks may concurrently replace files with symbolic links, so each
     file is opened without following links before it is examined. Raises OSError on failure.
     """
-    if not is_former(os.stat(folder).st_uid):
+    if not is_former(os.stat(directory).st_uid):
         return
-    for entry in walk_beneath(folder):
+    for entry in walk_beneath(directory):
         # The file may have been deleted since it was listed.
         with contextlib.suppress(FileNotFoundError):
-            _give(entry.name, user, is_former, entry.parent_fd)
-    _give(folder, user, is_former, None)
+            _chown(entry.name, user, is_former, entry.parent_fd)
+    _chown(directory, user, is_former, None)
 
 
-def _give(name: str, user: UserIds, is_former: Callable[[int], bool], place: int | None) -> None:
-    fd = os.open(name, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=place)
+def _chown(name: str, user: UserIds, is_former: Callable[[int], bool], dir_fd: int | None) -> None:
+    fd = os.open(name, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=dir_fd)
     try:
         if is_former(os.fstat(fd).st_uid):
             os.chown(f"/proc/self/fd/{fd}", user.uid, user.gid)

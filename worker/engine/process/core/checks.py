@@ -19,12 +19,12 @@ def check_spec(spec: ServiceSpec) -> None:
     _check_strings(run)
     parse_signal(run.stop_signal, "spec.task.run.stop_signal")
     if run.working_dir and not run.working_dir.startswith(("/", "{{.Node.Router}}")):
-        _refuse("spec.task.run.working_dir", f'"{run.working_dir}" must start with /')
+        _reject("spec.task.run.working_dir", f'"{run.working_dir}" must start with /')
     check_templates(run)
 
 
-def _refuse(field: str, why: str) -> None:
-    raise Rejected(f"{field}: {why}", field=field)
+def _reject(field: str, reason: str) -> None:
+    raise Rejected(f"{field}: {reason}", field=field)
 
 
 def _check_command(run: RunSpec) -> None:
@@ -44,7 +44,7 @@ def _check_command(run: RunSpec) -> None:
 def _check_strings(run: RunSpec) -> None:
     for name, _ in run.env:
         if not name or "=" in name:
-            _refuse("spec.task.run.env", f'invalid environment variable name "{name}"')
+            _reject("spec.task.run.env", f'invalid environment variable name "{name}"')
     strings = {
         "spec.task.run.command": run.command,
         "spec.task.run.args": run.args,
@@ -55,4 +55,4 @@ def _check_strings(run: RunSpec) -> None:
     }
     for field, texts in strings.items():
         if any("\0" in text for text in texts):
-            _refuse(field, "must not contain a NUL byte")
+            _reject(field, "must not contain a NUL byte")

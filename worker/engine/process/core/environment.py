@@ -22,7 +22,7 @@ ENTER = (SHELL_PATH, "-c", f". {SOURCE}", "sh")
 
 _SHELL_NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
 # Variables of dash and bash that are read-only, numeric, or reset by the shell for each command.
-_SHELL_OWN = frozenset(
+_SHELL_RESERVED = frozenset(
     {
         *("BASHOPTS", "BASH_VERSINFO", "DIRSTACK", "EUID", "FUNCNAME", "GROUPS", "LINENO"),
         *("OPTIND", "PPID", "RANDOM", "SECONDS", "SHELLOPTS", "UID", "_"),
@@ -30,7 +30,7 @@ _SHELL_OWN = frozenset(
 )
 _ALL = "SKEP_ENVIRONMENT"
 # env(1) searches the new PATH for the command and reports any error.
-_BY_PYTHON = f"""\
+_PYTHON_SCRIPT = f"""\
 import os, signal, sys
 environment = eval(os.environ["{_ALL}"])
 signal.signal(signal.SIGPIPE, signal.SIG_DFL)
@@ -45,9 +45,9 @@ def environment_script(env: Pairs, working_dir: str, python: str, env_program: s
     `python` and `env_program` are the paths of Python and env(1).
     """
     command = 'exec "$@"'
-    if not all(_goes_through_shell(name) for name, _ in env):
+    if not all(_is_shell_safe(name) for name, _ in env):
         env = ((_ALL, ascii(dict(env))),)
-        argv = (python, "-I", "-S", "-c", _BY_PYTHON, env_program, "--")
+        argv = (python, "-I", "-S", "-c", _PYTHON_SCRIPT, env_program, "--")
         command = f'exec {" ".join(map(quote, argv))} "$@"'
     exports = "".join(f"export {name}={quote(value)}\n" for name, value in env)
     return f"""\
@@ -58,5 +58,5 @@ unset PWD OLDPWD
 """
 
 
-def _goes_through_shell(name: str) -> bool:
-    return _SHELL_NAME.fullmatch(name) is not None and name not in _SHELL_OWN
+def _is_shell_safe(name: str) -> bool:
+    return _SHELL_NAME.fullmatch(name) is not None and name not in _SHELL_RESERVED

@@ -28,6 +28,8 @@ from __future__ import annotations
 from pathlib import PurePosixPath
 from shlex import quote
 
+import msgspec
+
 from skep.domain.base import Struct
 from skep.worker.engine.process.core.environment import ENTER, SHELL_PATH
 from skep.worker.engine.process.core.records import (
@@ -72,7 +74,7 @@ class Tools(Struct, frozen=True, kw_only=True):
     tail: str = "/usr/bin/tail"
     reset_signals: tuple[str, ...] = ()
     """Signals that the engine's process ignores, and that must be reset for tasks."""
-    has_pids: bool = False
+    supports_pid_namespaces: bool = msgspec.field(default=False, name="has_pids")
     """Whether the kernel allows tasks to have PID namespaces."""
     launcher: str = ""
     """Socket of the launcher that starts shims, or "" if the engine starts them."""
@@ -82,7 +84,7 @@ class Tools(Struct, frozen=True, kw_only=True):
     """Command that runs its arguments without access to Unix sockets."""
 
 
-def becoming(record: TaskRecord, tools: Tools) -> tuple[str, ...]:
+def switch_user_command(record: TaskRecord, tools: Tools) -> tuple[str, ...]:
     """Return a command prefix that switches to the task's user and loads its environment.
 
     The environment is read from file descriptor 3.
@@ -102,7 +104,7 @@ def becoming(record: TaskRecord, tools: Tools) -> tuple[str, ...]:
     return (*argv, *ENTER)
 
 
-def entering(record: TaskRecord, folder: str, tools: Tools) -> tuple[str, ...]:
+def enter_namespaces_command(record: TaskRecord, directory: str, tools: Tools) -> tuple[str, ...]:
     """Return a command prefix that enters a task's namespaces.
 
     None of the commands fork, so the PID is preserved. The task's volumes and private /etc files
@@ -112,10 +114,10 @@ def entering(record: TaskRecord, folder: str, tools: Tools) -> tuple[str, ...]:
     if record.namespace:
         argv += (tools.nsenter, f"--net={record.namespace}", "--")
     # A single mount command takes half as long as one command per file.
-    table = (tools.mount, "--all", "--fstab", f"{folder}/{FSTAB_FILE}")
-    steps = [" ".join(map(quote, table))] if _own_files(record) else []
+    table = (tools.mount, "--all", "--fstab", f"{directory}/{FSTAB_FILE}")
+    steps = [" ".join(map(quote, table))] if _private_etc_files(record) else []
     for mount in record.mounts:
-        steps += [_checking_target(mount.target), *_mounting(mount, tools)]
+        steps += [_check_target_command(mount.target), *_mount_commands(mount, tools)]
     if steps:
         script = "".join(f"{step} || exit {EXIT_NOT_SET_UP}; " for step in steps)
         argv += (tools.unshare, "--mount", "--propagation", "private", "--")
@@ -123,7 +125,7 @@ def entering(record: TaskRecord, folder: str, tools: Tools) -> tuple[str, ...]:
     return argv
 
 
-def _own_files(record: TaskRecord) -> list[str]:
+def _private_etc_files(record: TaskRecord) -> list[str]:
     """Return the names of the files in /etc for which the task has a private copy."""
     names = [RESOLV_FILE, HOSTS_FILE] if record.has_own_names else []
     if record.user is not None and record.user.name:
@@ -131,27 +133,27 @@ def _own_files(record: TaskRecord) -> list[str]:
     return names
 
 
-def fstab(record: TaskRecord, folder: str, tools: Tools) -> str:
+def fstab(record: TaskRecord, directory: str, tools: Tools) -> str:
     """Return the contents of the task's fstab."""
     # fstab requires octal escapes for whitespace and other special characters.
-    escaped_dir = "".join(f"\\{ord(c):03o}" if c in " \t\n\\#" else c for c in folder)
+    escaped_dir = "".join(f"\\{ord(c):03o}" if c in " \t\n\\#" else c for c in directory)
     files = "".join(
-        f"{escaped_dir}/{name} /etc/{name} none bind 0 0\n" for name in _own_files(record)
+        f"{escaped_dir}/{name} /etc/{name} none bind 0 0\n" for name in _private_etc_files(record)
     )
     # Use a distinct source, because mount(8) skips entries that match an existing mount.
-    return f"{files}task /proc proc {PROC} 0 0\n" if has_own_pids(record, tools) else files
+    return f"{files}task /proc proc {PROC} 0 0\n" if has_pid_namespace(record, tools) else files
 
 
-def has_own_pids(record: TaskRecord, tools: Tools) -> bool:
+def has_pid_namespace(record: TaskRecord, tools: Tools) -> bool:
     """Return whether a task runs in a separate PID namespace.
 
     Tasks of stack users get one, because command lines are world-readable and may contain secrets.
     Tasks that admins run as another user do not, because they may need to monitor the node.
     """
-    return tools.has_pids and record.user is not None and record.user.name != ""
+    return tools.supports_pid_namespaces and record.user is not None and record.user.name != ""
 
 
-def _checking_target(target: str) -> str:
+def _check_target_command(target: str) -> str:
     """Return a command that fails if a user has replaced a directory in a mount point's path.
 
     That can happen after a directory inside a sticky directory such as /tmp is removed.
@@ -167,7 +169,7 @@ def _checking_target(target: str) -> str:
     return f"( {' && '.join(tests)} || ! printf '%s\\n' {message} >&2 )"
 
 
-def _mounting(mount: TaskMount, tools: Tools) -> list[str]:
+def _mount_commands(mount: TaskMount, tools: Tools) -> list[str]:
     """Return the commands that mount a volume.
 
     As with Docker, no mount helper is invoked. There is no container to restrict what the process
@@ -188,10 +190,10 @@ def _mounting(mount: TaskMount, tools: Tools) -> list[str]:
     return steps
 
 
-def command_line(record: TaskRecord, folder: str, tools: Tools) -> tuple[str, ...]:
+def command_line(record: TaskRecord, directory: str, tools: Tools) -> tuple[str, ...]:
     """Return the command that the task's process execs."""
-    enter = entering(record, folder, tools)
-    return (*enter, tools.setsid, "--", *becoming(record, tools), *record.argv)
+    enter = enter_namespaces_command(record, directory, tools)
+    return (*enter, tools.setsid, "--", *switch_user_command(record, tools), *record.argv)
 
 
 def join_cgroups(record: TaskRecord) -> str:
@@ -206,7 +208,7 @@ def join_cgroups(record: TaskRecord) -> str:
     )
 
 
-def script(record: TaskRecord, folder: str, tools: Tools) -> str:
+def script(record: TaskRecord, directory: str, tools: Tools) -> str:
     """Return the shim script for one task.
 
     The script's argument is the boot ID and its stdin is the lock. Its stdout is a pipe, on which
@@ -215,13 +217,13 @@ def script(record: TaskRecord, folder: str, tools: Tools) -> str:
     """
 
     def path(name: str) -> str:
-        return quote(f"{folder}/{name}")
+        return quote(f"{directory}/{name}")
 
     limit = ""
     if record.limits.memory_bytes is not None and not record.cgroups:
         # RLIMIT_DATA; dash counts in kilobytes.
         limit = f"ulimit -d {record.limits.memory_bytes // 1024} || exit {EXIT_NOT_SET_UP}\n"
-    command = " ".join(quote(word) for word in command_line(record, folder, tools))
+    command = " ".join(quote(word) for word in command_line(record, directory, tools))
     return f"""\
 # Written by Skep's process engine, format {record.format}: worker/engine/process/core/launch.py
 trap : HUP INT QUIT USR1 USR2 PIPE ALRM TERM
@@ -239,21 +241,24 @@ exec {command} 3<{path(ENVIRONMENT_FILE)}
 _skep_code=$?
 read -r _skep_format _skep_pid <{path(MAIN_FILE)} && kill -s KILL -- "-$_skep_pid" 2>/dev/null
 echo "{FORMAT_MARK} $_skep_code -" >{path(EXIT_FILE)}
-{quote(tools.sync)} {path(EXIT_FILE)} {path(RECORD_FILE)} {quote(folder)}
+{quote(tools.sync)} {path(EXIT_FILE)} {path(RECORD_FILE)} {quote(directory)}
 echo "$_skep_code" 2>/dev/null
 exit "$_skep_code"
 """
 
 
-def joining(
-    record: TaskRecord, folder: str, tools: Tools, environment: str, argv: tuple[str, ...]
+def exec_command(
+    record: TaskRecord, directory: str, tools: Tools, environment: str, argv: tuple[str, ...]
 ) -> tuple[str, ...]:
     """Return the argv that runs an extra command with the task's user, limits and namespaces.
 
     `environment` is the path of a file generated by `core/environment.py`.
     """
     join = f'{join_cgroups(record)}exec "$@" 3<{quote(environment)}'
-    enter = (*entering(record, folder, tools), *becoming(record, tools))
+    enter = (
+        *enter_namespaces_command(record, directory, tools),
+        *switch_user_command(record, tools),
+    )
     return (SHELL_PATH, "-c", join, SHELL_PATH, *enter, *argv)
 
 
@@ -283,7 +288,7 @@ def hook_command(
     """
     path, output = paths
     directory = path.rpartition("/")[0]
-    command = (tools.setsid, "--", *joining(record, directory, tools, f"{path}.env", argv))
+    command = (tools.setsid, "--", *exec_command(record, directory, tools, f"{path}.env", argv))
     args = (boot_id, path, output, tools.tee, tools.tail)
     return (SHELL_PATH, "-c", _HOOK, SHELL_PATH, *args, *command)
 

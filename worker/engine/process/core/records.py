@@ -17,6 +17,8 @@ stdout.times  log timestamps (see timeline.py)
 
 from __future__ import annotations
 
+import msgspec
+
 from skep.domain.base import Pairs, Struct, TaskId
 from skep.domain.options.templates import TemplateValues
 from skep.domain.spec.service import LogPolicy, Resources
@@ -134,7 +136,7 @@ class ExitRecord(Struct, frozen=True, kw_only=True):
     """
 
     exit_code: int
-    ended_ns: int | None = None
+    finished_at_ns: int | None = msgspec.field(default=None, name="ended_ns")
     reason: str = ""
 
 
@@ -190,7 +192,7 @@ def parse_exit(text: str) -> ExitRecord | None:
     if not (time == "-" or _is_number(time, _TIME_LIMIT_NS)):
         return None
     return ExitRecord(
-        exit_code=int(code), ended_ns=None if time == "-" else int(time), reason=reason
+        exit_code=int(code), finished_at_ns=None if time == "-" else int(time), reason=reason
     )
 
 
@@ -204,12 +206,14 @@ def _is_number(text: str, limit: int) -> bool:
 
 def format_exit(record: ExitRecord) -> str:
     """Format an exit status as the contents of the `exit` file."""
-    time = "-" if record.ended_ns is None else str(record.ended_ns)
+    time = "-" if record.finished_at_ns is None else str(record.finished_at_ns)
     reason = " ".join(record.reason.split())
     return f"{FORMAT_MARK} {record.exit_code} {time} {reason}".rstrip() + "\n"
 
 
-def explain_exit(record: ExitRecord, words: str, *, is_oom: bool, memory_bytes: int | None) -> str:
+def explain_exit(
+    record: ExitRecord, last_error: str, *, is_oom: bool, memory_bytes: int | None
+) -> str:
     """Return a user-facing reason for a task's exit.
 
     `last_error` is the last stderr line of the task or its shim. It is used only if the command
@@ -220,6 +224,6 @@ def explain_exit(record: ExitRecord, words: str, *, is_oom: bool, memory_bytes: 
     if is_oom and record.exit_code == EXIT_KILLED:
         return f"killed for using {causes.OVER_MEMORY_LIMIT} of {memory_bytes} bytes (OOM)"
     not_started = (EXIT_NOT_SET_UP, EXIT_NOT_EXECUTABLE, EXIT_NOT_FOUND)
-    if record.exit_code in not_started and words:
-        return f"exit code {record.exit_code}: {words}"
+    if record.exit_code in not_started and last_error:
+        return f"exit code {record.exit_code}: {last_error}"
     return describe_exit(record.exit_code)

@@ -53,13 +53,13 @@ class Base:
     """Stream offset at which the rotated files end."""
 
 
-Note = Mark | Base
+Entry = Mark | Base
 
 
-def encode(notes: Sequence[Note]) -> bytes:
+def encode(entries: Sequence[Entry]) -> bytes:
     """Encode timeline entries as file records."""
     parts = []
-    for entry in notes:
+    for entry in entries:
         match entry:
             case Mark(wall_ns, end):
                 parts.append(_record(_MARK, wall_ns, end))
@@ -97,9 +97,9 @@ class Timeline:
         """The wall time of the last mark, or 0 if there is none."""
         return self.walls[-1] if self.walls else 0
 
-    def add(self, note: Note) -> None:
+    def add(self, entry: Entry) -> None:
         """Append an entry, unless it contradicts earlier entries."""
-        match note:
+        match entry:
             case Mark(wall_ns, end):
                 if wall_ns >= self.last_ns and end > (self.ends[-1] if self.ends else 0):
                     self.walls.append(wall_ns)
@@ -115,12 +115,12 @@ class Timeline:
         index = bisect_left(self.ends, end)
         return self.walls[index] if index < len(self.ends) else max(fallback_ns, self.last_ns)
 
-    def begin_of(self, since_ns: int) -> int:
+    def offset_at(self, since_ns: int) -> int:
         """Return an offset before which all data is older than `since_ns`."""
         index = bisect_left(self.walls, since_ns)
         return self.ends[index - 1] if index else 0
 
-    def notes(self) -> list[Note]:
+    def entries(self) -> list[Entry]:
         """Return the timeline as a list of entries."""
         marks = map(Mark, self.walls, self.ends)
         return [Base(self.base, self.moved), *marks]
@@ -173,13 +173,13 @@ class Tracker:
     tail: bytes = b""
     """The last known bytes of the file."""
 
-    def looked(self, size: int, changed_ns: int, now_ns: int, *, is_same: bool) -> list[Note]:
+    def observe(self, size: int, changed_ns: int, now_ns: int, *, is_same: bool) -> list[Entry]:
         """Record the file's current state and return the resulting entries.
 
         `is_same` indicates that `tail` is unchanged. The modification time alone is not reliable,
         because writes update it before the size, even when they fail.
         """
-        entries: list[Note] = []
+        entries: list[Entry] = []
         if size < self.size or not is_same:
             # The task has truncated and rewritten the file.
             self.base, self.size = self.end, 0
@@ -193,7 +193,7 @@ class Tracker:
         self.size, self.changed_ns = size, changed_ns
         return entries
 
-    def rotated(self, moved: int, removed: int) -> list[Note]:
+    def record_rotation(self, moved: int, removed: int) -> list[Entry]:
         """Record a rotation and return the resulting entries. See `RotationResult` for
         arguments.
         """
@@ -206,7 +206,7 @@ class Tracker:
         return [Base(self.base, self.moved)]
 
 
-def tracker(line: Timeline) -> Tracker:
+def resume_tracker(timeline: Timeline) -> Tracker:
     """Return a tracker that continues an existing timeline."""
-    size = line.end - line.base
-    return Tracker(line.end, line.last_ns, line.base, line.moved, size)
+    size = timeline.end - timeline.base
+    return Tracker(timeline.end, timeline.last_ns, timeline.base, timeline.moved, size)

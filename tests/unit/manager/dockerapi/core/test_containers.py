@@ -10,15 +10,17 @@ from skep.domain.base import SECOND_NS, replace
 from skep.domain.rows.objects import TaskStatus
 from skep.domain.rows.states import TaskState
 from skep.errors import CallError, Rejected
-from skep.manager.dockerapi.core.containers import container_list, task_of_container
-from skep.manager.dockerapi.core.tasks import container_id, invented_id
+from skep.manager.dockerapi.core.containers import container_list, find_task_by_container
+from skep.manager.dockerapi.core.tasks import container_id, placeholder_id
 from tests.unit.manager.dockerapi.core.cluster import SmallCluster, running
 
 NOW_NS = 180 * SECOND_NS
 
 
 def containers(of: SmallCluster, *, is_all: bool, **filters: tuple[str, ...]) -> list[Any]:
-    return [each for each in container_list(of.tables, filters, NOW_NS, is_all=is_all) if each]
+    return [
+        each for each in container_list(of.tables, filters, NOW_NS, include_stopped=is_all) if each
+    ]
 
 
 def names(of: SmallCluster, *, is_all: bool = False, **filters: tuple[str, ...]) -> list[str]:
@@ -35,7 +37,7 @@ def test_running_tasks_are_listed_like_containers() -> None:
     assert names(of, label=("com.docker.swarm.service.name=web",)) == ["/web.1.t1"]
     assert names(of, name=("db",)) == names(of, label=("other",)) == []
     found = containers(of, is_all=True)
-    shown = {str(task_of_container(of.tables, each["Id"]).id): each for each in found}
+    shown = {str(find_task_by_container(of.tables, each["Id"]).id): each for each in found}
     assert (shown["t1"]["State"], shown["t1"]["Status"]) == ("running", "Up 2 minutes")
     assert shown["t2"]["Status"] == "Exited (3) 2 minutes ago"
     assert shown["t1"]["Command"] == "serve"
@@ -48,29 +50,29 @@ def test_a_container_has_an_id_of_its_own() -> None:
     assert len(id_) == 64
     int(id_, 16)
     for ref in (id_, id_[:5], "web.1", "web.1.t1"):
-        assert task_of_container(of.tables, ref) == of.task()
+        assert find_task_by_container(of.tables, ref) == of.task()
     for ref in ("t1", "nope"):
         with pytest.raises(CallError, match=f"No such container: {ref}$"):
-            task_of_container(of.tables, ref, has_hostnames=False)
+            find_task_by_container(of.tables, ref, match_hostname=False)
     with pytest.raises(CallError, match="multiple containers found"):
-        task_of_container(of.tables, id_[:2])
+        find_task_by_container(of.tables, id_[:2])
 
 
 def test_a_container_has_the_id_of_its_engine() -> None:
     """Programs look for their own container, and join what others measure of it."""
     of, engines = SmallCluster(), bytes(range(0xA0, 0xC0))
     of.change(of.task(), status=replace(of.task().status, container_id=engines))
-    invented = invented_id(of.task())
+    invented = placeholder_id(of.task())
     first, second = sorted(containers(of, is_all=False), key=lambda each: each["Names"][0])
     assert first["Id"] == container_id(of.task()) == engines.hex()
-    assert second["Id"] == invented_id(of.task("t2"))
+    assert second["Id"] == placeholder_id(of.task("t2"))
     for ref in (engines.hex(), engines.hex()[:12], "a0a", "web.1.t1", "/web.1.t1", invented):
-        assert task_of_container(of.tables, ref) == of.task(), ref
+        assert find_task_by_container(of.tables, ref) == of.task(), ref
         if not ref.startswith(("web", "/")):
             assert names(of, id=(ref,)) == ["/web.1.t1"], ref
     for ref in ("a0b", "a1", "", "zz"):
         with pytest.raises(CallError, match=r"No such container|required"):
-            task_of_container(of.tables, ref)
+            find_task_by_container(of.tables, ref)
 
 
 def test_a_container_is_found_by_its_hostname() -> None:
@@ -78,10 +80,10 @@ def test_a_container_is_found_by_its_hostname() -> None:
     of = SmallCluster()
     row = running("0123456789abcdefghijklmno", 3, 9, service_id=of.service().id)
     of.do(lambda tx: tx.create(row))
-    assert task_of_container(of.tables, "0123456789ab").id == row.id
+    assert find_task_by_container(of.tables, "0123456789ab").id == row.id
     for ref, has_hostnames in (("0123456789ab", False), ("0123456789abc", True), (row.id, True)):
         with pytest.raises(CallError, match="No such container"):
-            task_of_container(of.tables, ref, has_hostnames=has_hostnames)
+            find_task_by_container(of.tables, ref, match_hostname=has_hostnames)
 
 
 def test_an_unknown_filter_isn_t_ignored() -> None:

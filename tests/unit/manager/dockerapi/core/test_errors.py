@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from skep.errors import CallError, Code, Rejected, Retryable
-from skep.manager.dockerapi.core.errors import status_of
+from skep.manager.dockerapi.core.errors import error_status
 
 
 @pytest.mark.parametrize(
@@ -42,8 +42,8 @@ from skep.manager.dockerapi.core.errors import status_of
     ],
 )
 def test_status(error: CallError | Rejected | Retryable, status: int, message: str) -> None:
-    assert status_of(error) == (status, message)
+    assert error_status(error) == (status, message)
 
 
 def test_every_code_has_a_status() -> None:
-    assert all(status_of(CallError(code, ""))[0] >= 400 for code in Code)
+    assert all(error_status(CallError(code, ""))[0] >= 400 for code in Code)

@@ -13,7 +13,7 @@ from skep.domain.rows.objects import Network, Secret, Task
 from skep.domain.rows.states import TaskState
 from skep.errors import Rejected
 from skep.manager.control.core.services import remove_service
-from skep.manager.dockerapi.core.events import Feed, parse_time
+from skep.manager.dockerapi.core.events import EventFeed, parse_time
 from skep.manager.dockerapi.core.filters import parse_filters
 from skep.manager.dockerapi.core.tasks import container_id
 from skep.manager.store.core.command import Change, encode_command
@@ -41,7 +41,7 @@ class Watched(SmallCluster):
 
     def events(self, filters: str = "") -> list[tuple[str, str, dict[str, str]]]:
         changes, self.changes = self.changes, []
-        found = Feed(parse_filters(filters)).taken(changes)
+        found = EventFeed(parse_filters(filters)).convert(changes)
         return [(each["Type"], each["Action"], each["Actor"]["Attributes"]) for each in found]
 
 
@@ -99,7 +99,7 @@ def test_containers(cluster: Watched) -> None:
     assert [action for _, action, _ in found] == ["start", "die", "destroy"]
     assert found[1][2]["exitCode"] == "3"
     # They are recognized by the id that lists have.
-    [shown, *_] = Feed({}).taken(changes)
+    [shown, *_] = EventFeed({}).convert(changes)
     assert shown["Actor"]["ID"] == container_id(task)
 
 
@@ -124,7 +124,7 @@ def test_filters(cluster: Watched, filters: str, count: int) -> None:
 
 def test_unknown_filter() -> None:
     with pytest.raises(Rejected, match="invalid filter 'bogus'"):
-        Feed({"bogus": ("x",)})
+        EventFeed({"bogus": ("x",)})
 
 
 def test_time_of_events(cluster: Watched) -> None:
@@ -132,10 +132,10 @@ def test_time_of_events(cluster: Watched) -> None:
     at = cluster.database.wall_ns
     cluster.do(lambda tx: tx.remove(Secret, "sec"))
     # The second commit has no row with a time.
-    assert [each["timeNano"] for each in Feed({}).taken(cluster.changes)] == [at, at]
-    assert len(list(Feed({}).past(cluster.changes, at, at))) == 2
-    assert not list(Feed({}).past(cluster.changes, at + 1))
-    assert not list(Feed({}).past(cluster.changes, 0, at - 1))
+    assert [each["timeNano"] for each in EventFeed({}).convert(cluster.changes)] == [at, at]
+    assert len(list(EventFeed({}).replay(cluster.changes, at, at))) == 2
+    assert not list(EventFeed({}).replay(cluster.changes, at + 1))
+    assert not list(EventFeed({}).replay(cluster.changes, 0, at - 1))
 
 
 def test_parse_time() -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from skep.domain.base import TaskId
 from skep.domain.messages.logs import LogEvent, LogLine, LogStream
-from skep.manager.dockerapi.core.frames import LogForm, frame, log_chunk
+from skep.manager.dockerapi.core.frames import LogFormat, frame, log_chunk
 from tests.unit.manager.dockerapi.core.cluster import SmallCluster
 
 LINES = (
@@ -14,21 +14,21 @@ LINES = (
 EVENT = LogEvent(task_id=TaskId("t1"), lines=LINES)
 
 
-def chunk(event: LogEvent = EVENT, form: LogForm | None = None) -> bytes:
-    return log_chunk(SmallCluster().tables, event, form or LogForm())
+def chunk(event: LogEvent = EVENT, form: LogFormat | None = None) -> bytes:
+    return log_chunk(SmallCluster().tables, event, form or LogFormat())
 
 
 def test_frames() -> None:
     assert frame(b"x" * 300) == b"\x01\0\0\0\0\0\x01\x2c" + b"x" * 300
     assert chunk() == frame(b"hello\n") + frame(b"oh\n", is_error=True)
-    assert chunk(form=LogForm(is_raw=True)) == b"hello\noh\n"
-    only = LogForm(streams=frozenset((LogStream.STDERR,)))
+    assert chunk(form=LogFormat(is_raw=True)) == b"hello\noh\n"
+    only = LogFormat(streams=frozenset((LogStream.STDERR,)))
     assert chunk(form=only) == frame(b"oh\n", is_error=True)
-    assert chunk(form=LogForm(until_ns=1_500_000_000)) == frame(b"hello\n")
+    assert chunk(form=LogFormat(until_ns=1_500_000_000)) == frame(b"hello\n")
 
 
 def test_times_and_details() -> None:
-    found = chunk(form=LogForm(has_times=True, has_details=True, is_raw=True))
+    found = chunk(form=LogFormat(timestamps=True, details=True, is_raw=True))
     first = found.splitlines()[0].decode()
     service_id = SmallCluster().service().id
     assert first == (
@@ -39,13 +39,13 @@ def test_times_and_details() -> None:
 
 def test_lines_of_forgotten_tasks_are_left_out_where_clients_look_them_up() -> None:
     event = LogEvent(task_id=TaskId("gone"), lines=LINES)
-    assert chunk(event, LogForm(has_details=True)) == b""
+    assert chunk(event, LogFormat(details=True)) == b""
     assert chunk(event)
 
 
 def test_problem() -> None:
     event = LogEvent(task_id=TaskId("t1"), problem="node n1 doesn't answer")
     assert chunk(event) == frame(b"skep: node n1 doesn't answer\n", is_error=True)
-    with_time = chunk(event, LogForm(has_times=True, is_raw=True))
+    with_time = chunk(event, LogFormat(timestamps=True, is_raw=True))
     assert with_time.endswith(b"Z skep: node n1 doesn't answer\n")
-    assert chunk(event, LogForm(streams=frozenset((LogStream.STDOUT,)))) == b""
+    assert chunk(event, LogFormat(streams=frozenset((LogStream.STDOUT,)))) == b""

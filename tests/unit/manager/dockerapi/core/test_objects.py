@@ -23,15 +23,15 @@ from skep.manager.dockerapi.core import objects
 from skep.manager.dockerapi.core.cluster import info_object, swarm_object, version_object
 from skep.manager.dockerapi.core.facts import Facts
 from skep.manager.dockerapi.core.files import config_or_secret_object
-from skep.manager.dockerapi.core.networks import network_object, with_mask
-from skep.manager.dockerapi.core.nodes import node_index, node_object, removed_node
+from skep.manager.dockerapi.core.networks import network_object, with_prefix_length
+from skep.manager.dockerapi.core.nodes import node_index, node_object, removed_node_object
 from skep.manager.dockerapi.core.services import service_object, service_status, spec_index
 from skep.manager.dockerapi.core.tasks import task_object
 from skep.manager.store.core.tables import KINDS
 from tests.unit.manager.build import service_spec, task
 from tests.unit.manager.dockerapi.core.cluster import FACTS, SmallCluster, plain, spec
 
-FORMS = objects.kinds(lambda: FACTS)
+FORMS = objects.converters(lambda: FACTS)
 
 
 @pytest.fixture
@@ -78,7 +78,7 @@ def test_result_of_an_update_is_shown_until_the_next_change(cluster: SmallCluste
     service = cluster.service()
     assert service.update is not None
     done = replace(
-        service.update, state=UpdateState.ROLLBACK_COMPLETED, ended_ns=service.updated_ns
+        service.update, state=UpdateState.ROLLBACK_COMPLETED, finished_at_ns=service.updated_at_ns
     )
     cluster.change(service, update=done)
     found = plain(service_object(cluster.tables, cluster.service()))
@@ -156,9 +156,9 @@ def test_task_has_the_spec_that_it_runs(cluster: SmallCluster) -> None:
 @pytest.mark.parametrize(
     ("changes", "state"),
     [
-        ({"lost_ns": 7}, "orphaned"),
+        ({"lost_at_ns": 7}, "orphaned"),
         ({"status": {"is_healthy": False}}, "starting"),
-        ({"status": {"state": TaskState.FAILED}, "lost_ns": 7}, "failed"),
+        ({"status": {"state": TaskState.FAILED}, "lost_at_ns": 7}, "failed"),
     ],
 )
 def test_state_of_a_task(cluster: SmallCluster, changes: dict[str, Any], state: str) -> None:
@@ -250,16 +250,16 @@ def test_index_of_a_node_moves_with_what_operators_set(cluster: SmallCluster) ->
 
 def test_removed_node_is_known_while_tasks_name_it(cluster: SmallCluster) -> None:
     cluster.do(lambda tx: tx.remove(Node, "n1"))
-    found = removed_node(cluster.tables, "n1")
+    found = removed_node_object(cluster.tables, "n1")
     assert found is not None
     assert found["Status"]["State"] == "down"
-    assert removed_node(cluster.tables, "n7") is None
+    assert removed_node_object(cluster.tables, "n7") is None
 
 
 def test_network(cluster: SmallCluster) -> None:
     row = cluster.tables.get(Network, "id-front")
     assert row is not None
-    found = network_object(cluster.tables, row, is_verbose=True)
+    found = network_object(cluster.tables, row, verbose=True)
     assert found["IPAM"]["Config"] == [{"Subnet": "10.0.1.0/24", "Gateway": "10.0.1.1"}]
     web = found["Services"]["web"]
     assert web["VIP"] == "10.0.1.2"
@@ -274,8 +274,8 @@ def test_a_network_that_has_grown_has_several_ranges(cluster: SmallCluster) -> N
     grown = replace(row, more_subnets=("10.0.16.0/20",))
     found = network_object(cluster.tables, grown)
     assert [each["Subnet"] for each in found["IPAM"]["Config"]] == ["10.0.1.0/24", "10.0.16.0/20"]
-    assert with_mask("10.0.1.3", grown) == "10.0.1.3/24"
-    assert with_mask("10.0.17.3", grown) == "10.0.17.3/20"
+    assert with_prefix_length("10.0.1.3", grown) == "10.0.1.3/24"
+    assert with_prefix_length("10.0.17.3", grown) == "10.0.17.3/20"
 
 
 def test_config_has_its_content_and_a_secret_has_none(cluster: SmallCluster) -> None:
@@ -320,7 +320,7 @@ def test_info_counts_the_containers_that_ps_lists(cluster: SmallCluster) -> None
 
 
 CHANGES: dict[str, Any] = {
-    "task": lambda c: c.change(c.task(), lost_ns=7),
+    "task": lambda c: c.change(c.task(), lost_at_ns=7),
     "network": lambda c: c.change(c.tables.get(Network, "id-front"), subnet="10.0.0.0/16"),
     "scaled": lambda c: c.update(spec(replicas=5)),
     "updated": lambda c: c.update(replace(spec(), task=replace(spec().task, force_update=1))),
@@ -345,7 +345,7 @@ def test_equal_keys_mean_equal_objects(cluster: SmallCluster, change: str) -> No
         return {
             (KINDS[kind], row.id): (
                 form.key(cluster.tables, row),
-                msgspec.json.encode(form.object_of(cluster.tables, row)),
+                msgspec.json.encode(form.to_object(cluster.tables, row)),
             )
             for kind, form in FORMS.items()
             for row in cluster.tables.all(kind)

@@ -72,7 +72,7 @@ def test_service(cluster: SmallCluster, name: str) -> None:
     theirs["Spec"]["TaskTemplate"]["ContainerSpec"] = {"Image": ""}
     theirs.get("PreviousSpec", {"TaskTemplate": {}})["TaskTemplate"]["ContainerSpec"] = {}
     # Docker's command asks for defaults.
-    ours = service_object(cluster.tables, cluster.service(), has_defaults=True)
+    ours = service_object(cluster.tables, cluster.service(), insert_defaults=True)
     assert lacking(theirs, plain(ours)) == []
 
 
@@ -104,7 +104,7 @@ def test_files(cluster: SmallCluster) -> None:
         theirs = recorded(f"{name}-inspect")
         theirs["Spec"]["Labels"] = {}
         for found in cluster.tables.all(row):
-            shown = objects.kinds(lambda: FACTS)[row].object_of(cluster.tables, found)
+            shown = objects.converters(lambda: FACTS)[row].to_object(cluster.tables, found)
             assert lacking(theirs, shown) == []
 
 

@@ -49,7 +49,7 @@ def test_a_cluster_without_containers_runs_processes() -> None:
         cluster = SmallCluster()
         for node in tuple(cluster.tables.all(Node)):
             cluster.change(node, description=replace(node.description, engines=(engine,)))
-        task = requests.new_spec(cluster.tables, wanted).task
+        task = requests.spec_for_new_service(cluster.tables, wanted).task
         assert (task.engine, task.run.stop_signal) == (engine, signal)
         # The `docker` command adds these.
         is_bare = task.run.container == ContainerSpec()
@@ -60,10 +60,10 @@ def test_containers_don_t_become_processes_while_the_engine_is_away() -> None:
     cluster = SmallCluster()
     notes = (("docker", "cannot start containers on this node: it is being restarted"),)
     for node in tuple(cluster.tables.all(Node)):
-        away = replace(node.description, engines=("process",), notes=notes)
+        away = replace(node.description, engines=("process",), attributes=notes)
         cluster.change(node, description=away)
     wanted = service_from_docker({"Name": "x"})
-    assert requests.new_spec(cluster.tables, wanted) == wanted
+    assert requests.spec_for_new_service(cluster.tables, wanted) == wanted
 
 
 def test_network() -> None:
@@ -145,10 +145,10 @@ def test_own_form_of_a_service() -> None:
     service = cluster.service("shop_web")
     label = pairs({"com.docker.stack.namespace": "shop"})
     posted = replace(service.spec, labels=label)
-    assert requests.own_spec(cluster.tables, posted, service) == service.spec
+    assert requests.normalize_spec(cluster.tables, posted, service) == service.spec
     # A new service may be called anything.
-    assert requests.own_spec(cluster.tables, posted).labels == label
-    assert requests.own_spec(cluster.tables, spec()) == spec()
+    assert requests.normalize_spec(cluster.tables, posted).labels == label
+    assert requests.normalize_spec(cluster.tables, spec()) == spec()
 
 
 def node_change(name: str, **body: Any) -> NodeChange:
@@ -206,7 +206,7 @@ def test_cluster() -> None:
 
 def test_program() -> None:
     body = {"Cmd": ["ls", "-l"], "Tty": True, "Env": ["A=1=2", "B"], "ConsoleSize": [40, 100]}
-    assert requests.program_spec(body) == ExecSpec(
+    assert requests.exec_spec(body) == ExecSpec(
         argv=("ls", "-l"),
         is_tty=True,
         env=(("A", "1=2"), ("B", "")),
@@ -228,4 +228,4 @@ def test_program() -> None:
 )
 def test_refused_programs(changes: dict[str, Any]) -> None:
     with pytest.raises(Rejected):
-        requests.program_spec({"Cmd": ["ls"], **changes})
+        requests.exec_spec({"Cmd": ["ls"], **changes})

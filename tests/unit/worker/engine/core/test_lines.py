@@ -8,9 +8,9 @@ from hypothesis import strategies as st
 from skep.worker.engine.core.lines import (
     PIECE_BYTES,
     Line,
-    Splitter,
-    read_position,
-    write_position,
+    LineSplitter,
+    format_position,
+    parse_position,
 )
 
 
@@ -19,12 +19,12 @@ from skep.worker.engine.core.lines import (
 )
 def test_lines_do_not_depend_on_how_bytes_arrive(parts: list[bytes], at: int) -> None:
     data = b"".join(parts)
-    splitter = Splitter(at)
+    splitter = LineSplitter(at)
     lines: list[Line] = []
     for part in parts:
-        lines += splitter.take(splitter.at, part)
-    lines += splitter.rest()
-    assert lines == Splitter(at).take(at, data) + (
+        lines += splitter.feed(splitter.offset, part)
+    lines += splitter.flush()
+    assert lines == LineSplitter(at).feed(at, data) + (
         [Line(at + len(data), data.rpartition(b"\n")[2])]
         if not data.endswith(b"\n") and data
         else []
@@ -35,21 +35,21 @@ def test_lines_do_not_depend_on_how_bytes_arrive(parts: list[bytes], at: int) ->
 
 def test_only_lines_over_limit_are_split_into_chunks() -> None:
     fits = b"x" * PIECE_BYTES + b"\n"
-    assert [len(line.text) for line in Splitter(0).take(0, fits)] == [PIECE_BYTES]
-    splitter = Splitter(0)
+    assert [len(line.text) for line in LineSplitter(0).feed(0, fits)] == [PIECE_BYTES]
+    splitter = LineSplitter(0)
     long = b"x" * (2 * PIECE_BYTES + 10)
-    assert [line.end for line in splitter.take(0, long)] == [PIECE_BYTES, 2 * PIECE_BYTES]
-    assert splitter.take(len(long), b"y\n") == [Line(len(long) + 2, b"x" * 10 + b"y")]
+    assert [line.end for line in splitter.feed(0, long)] == [PIECE_BYTES, 2 * PIECE_BYTES]
+    assert splitter.feed(len(long), b"y\n") == [Line(len(long) + 2, b"x" * 10 + b"y")]
 
 
 def test_an_incomplete_line_ends_where_bytes_are_lost() -> None:
-    splitter = Splitter(0)
-    assert splitter.take(0, b"abc") == []
-    assert splitter.take(10, b"de\nf") == [Line(3, b"abc"), Line(13, b"de")]
-    assert splitter.rest() == [Line(14, b"f")]
+    splitter = LineSplitter(0)
+    assert splitter.feed(0, b"abc") == []
+    assert splitter.feed(10, b"de\nf") == [Line(3, b"abc"), Line(13, b"de")]
+    assert splitter.flush() == [Line(14, b"f")]
 
 
 def test_position_round_trip() -> None:
-    assert read_position(write_position((0, 17))) == (0, 17)
+    assert parse_position(format_position((0, 17))) == (0, 17)
     for text in ("", "1", ".", "1.", "-1.2", "1.2.3", "a.b", "9" * 30 + "." + "9" * 30):
-        assert read_position(text) is None
+        assert parse_position(text) is None

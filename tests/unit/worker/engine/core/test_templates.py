@@ -8,10 +8,10 @@ from skep.domain.options.templates import TemplateValues, check_templates, expan
 from skep.domain.rows.objects import Task
 from skep.domain.spec.service import HealthCheck, RunSpec, ServiceSpec, TaskSpec
 from skep.errors import Rejected
-from skep.worker.engine.core.facts import values_of
+from skep.worker.engine.core.facts import build_template_values
 from skep.worker.engine.protocol import NodeFacts
 
-VALUES = values_of(
+VALUES = build_template_values(
     Assignment(
         task=Task(
             id=TaskId("t1"),

@@ -30,7 +30,7 @@ def test_only_the_network_namespace_and_dockers_hook_are_changed() -> None:
             "namespaces": [{"type": "mount"}, {"type": "network"}, {"type": "pid"}],
         },
     }
-    create.put_into(config, "/run/skep/n1/netns/t1")
+    create.patch_config(config, "/run/skep/n1/netns/t1")
     assert config == {
         "process": {"args": ["sh"]},
         "hooks": {"prestart": [GPU], "poststop": []},
@@ -69,7 +69,7 @@ def test_cgroup_path_follows_link_from_agent(
 
 def test_a_bundle_without_hooks_gets_none() -> None:
     config: dict[str, Any] = {}
-    create.put_into(config, "/n")
+    create.patch_config(config, "/n")
     assert config == {"linux": {"namespaces": [{"type": "network", "path": "/n"}]}}
 
 
@@ -91,18 +91,18 @@ def test_container_without_network_namespace_is_rejected(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(create, "LINKS", str(tmp_path))
-    with pytest.raises(create.Refused, match="no network namespace found for container abc"):
-        create.namespace_of("abc")
+    with pytest.raises(create.CreateError, match="no network namespace found for container abc"):
+        create.read_namespace("abc")
     (tmp_path / "abc").symlink_to(tmp_path / "gone")
-    with pytest.raises(create.Refused, match="cannot open the network namespace"):
-        create.namespace_of("abc")
+    with pytest.raises(create.CreateError, match="cannot open the network namespace"):
+        create.read_namespace("abc")
     # After a reboot, the namespace's mount point is a regular file.
     (tmp_path / "gone").touch()
-    with pytest.raises(create.Refused, match="is not a network namespace"):
-        create.namespace_of("abc")
+    with pytest.raises(create.CreateError, match="is not a network namespace"):
+        create.read_namespace("abc")
     (tmp_path / "abc").unlink()
     (tmp_path / "abc").symlink_to("/proc/self/ns/net")
-    assert create.namespace_of("abc") == "/proc/self/ns/net"
+    assert create.read_namespace("abc") == "/proc/self/ns/net"
 
 
 def test_other_daemon_settings_are_preserved() -> None:

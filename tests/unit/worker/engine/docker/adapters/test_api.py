@@ -18,8 +18,8 @@ from aiohttp import web
 from skep.errors import Retryable
 from skep.runtime.disk import RealDisk
 from skep.worker.engine.docker.adapters import api as api_module
-from skep.worker.engine.docker.adapters.api import Api
-from skep.worker.engine.docker.adapters.cleanup import RECORD_FILE, Cleaner, OwnLabel
+from skep.worker.engine.docker.adapters.api import DockerApi
+from skep.worker.engine.docker.adapters.cleanup import RECORD_FILE, Cleaner, ContainerOwnership
 from skep.worker.engine.docker.adapters.prepare import check_start
 from skep.worker.engine.docker.core.cleanup import CleanupPolicy, ImageRecord, PulledImage
 from skep.worker.engine.docker.core.errors import ApiError
@@ -31,7 +31,7 @@ Handler = Callable[[web.BaseRequest], Coroutine[Any, Any, web.StreamResponse]]
 
 
 def with_engine(
-    folder: Path, handler: Handler, body: Callable[[str], Coroutine[Any, Any, None]]
+    directory: Path, handler: Handler, body: Callable[[str], Coroutine[Any, Any, None]]
 ) -> None:
     """Run `body` with the URL of a fake engine that sends all requests but /version to
     `handler`.
@@ -46,9 +46,9 @@ def with_engine(
         runner = web.ServerRunner(web.Server(handle), shutdown_timeout=0.1)
         await runner.setup()
         try:
-            await web.UnixSite(runner, str(folder / "engine")).start()
+            await web.UnixSite(runner, str(directory / "engine")).start()
             async with asyncio.timeout(DEADLINE_S):
-                await body(f"unix://{folder / 'engine'}")
+                await body(f"unix://{directory / 'engine'}")
         finally:
             await runner.cleanup()
 
@@ -63,7 +63,7 @@ def test_event_stream_times_out_if_engine_does_not_respond(
         raise AssertionError
 
     async def body(url: str) -> None:
-        api = Api(new_env(), url)
+        api = DockerApi(new_env(), url)
         try:
             with pytest.raises(Retryable, match="cannot connect"):
                 async with api.events(type=["container"]):
@@ -71,7 +71,7 @@ def test_event_stream_times_out_if_engine_does_not_respond(
         finally:
             await api.close()
 
-    monkeypatch.setattr(api_module, "LOOK_DEADLINE_S", 0.0)
+    monkeypatch.setattr(api_module, "READ_DEADLINE_S", 0.0)
     with_engine(tmp_path, hang, body)
 
 
@@ -82,7 +82,7 @@ def test_event_consumer_errors_are_not_treated_as_engine_errors(tmp_path: Path) 
         return response
 
     async def body(url: str) -> None:
-        api = Api(new_env(), url)
+        api = DockerApi(new_env(), url)
         try:
             with pytest.raises(OSError, match="a full disk"):
                 async with api.events(type=["container"]):
@@ -107,9 +107,9 @@ def test_image_removal_has_no_timeout(tmp_path: Path, monkeypatch: pytest.Monkey
         record = ImageRecord(images=(PulledImage(id="sha256:1", names=("web:1",), used_ns=0),))
         await disk.replace(RECORD_FILE, msgspec.json.encode(record))
         env = dataclasses.replace(new_env(), disk=disk)
-        api = Api(env, url)
+        api = DockerApi(env, url)
         try:
-            owner = OwnLabel("node", "n1", lambda: None)
+            owner = ContainerOwnership("node", "n1", lambda: None)
             cleaner = Cleaner(api, env, owner, CleanupPolicy())
             cleaner.offers = mock.Mock(expendable=mock.AsyncMock(return_value={"sha256:1"}))
             await cleaner.clean()
@@ -117,7 +117,7 @@ def test_image_removal_has_no_timeout(tmp_path: Path, monkeypatch: pytest.Monkey
             await api.close()
             disk.close()
 
-    monkeypatch.setattr(api_module, "WORK_DEADLINE_S", 0.0)
+    monkeypatch.setattr(api_module, "WRITE_DEADLINE_S", 0.0)
     with_engine(tmp_path, handle, body)
     assert removed == ["/v1.41/images/web:1"]
 
@@ -137,7 +137,7 @@ def test_executable_is_found_when_engine_reports_link_target(tmp_path: Path) -> 
         return web.Response(headers={"X-Docker-Container-Path-Stat": encoded})
 
     async def body(url: str) -> None:
-        api = Api(new_env(), url)
+        api = DockerApi(new_env(), url)
         try:
             await check_start(api, "web")
         finally:
@@ -155,7 +155,7 @@ def test_a_path_with_an_invalid_name_is_never_sent(tmp_path: Path) -> None:
         return web.json_response({})
 
     async def body(url: str) -> None:
-        api = Api(new_env(), url)
+        api = DockerApi(new_env(), url)
         names = ("", ".", "..", "a/../b", "/a", "a?b=1", "a#b", "a%2Fb", "a b", "a\n")
         segments: list[str | ImageReference] = [*names, *map(ImageReference, names), "a/b"]
         try:

@@ -17,8 +17,8 @@ from skep.domain.base import SECOND_NS
 from skep.domain.spec.container import PullPolicy
 from skep.runtime.disk import RealDisk
 from skep.runtime.env import LoopClock, WallNs
-from skep.worker.engine.docker.adapters.api import Api
-from skep.worker.engine.docker.adapters.cleanup import RECORD_FILE, Cleaner, OwnLabel
+from skep.worker.engine.docker.adapters.api import DockerApi
+from skep.worker.engine.docker.adapters.cleanup import RECORD_FILE, Cleaner, ContainerOwnership
 from skep.worker.engine.docker.adapters.images import Images
 from skep.worker.engine.docker.core.cleanup import CleanupPolicy
 from skep.worker.engine.docker.core.records import TASK_LABEL
@@ -45,14 +45,14 @@ class ShiftedClock(LoopClock):
 
 
 @dataclass
-class Bench:
+class Harness:
     engine: Dockerd
     registry: Registry
     images: Images
     cleaner: Cleaner
     clock: ShiftedClock
     tasks: set[str]
-    known: list[set[str] | None]
+    known_tasks: list[set[str] | None]
     needed: set[str]
     preparing_since: list[float]
 
@@ -63,7 +63,7 @@ class Bench:
         listed = self.engine.get("/images/json")
         return {podman.short(tag) for image in listed for tag in image["RepoTags"] or ()}
 
-    def container(self, image: str, *command: str, **labels: str) -> str:
+    def create_container(self, image: str, *command: str, **labels: str) -> str:
         body = {
             "Image": image,
             "Cmd": list(command),
@@ -79,11 +79,13 @@ class Bench:
 
 
 @contextlib.asynccontextmanager
-async def bench(engine: Dockerd, folder: Path, policy: CleanupPolicy) -> AsyncIterator[Bench]:
-    disk = RealDisk(folder)
+async def open_harness(
+    engine: Dockerd, directory: Path, policy: CleanupPolicy
+) -> AsyncIterator[Harness]:
+    disk = RealDisk(directory)
     clock = ShiftedClock()
     env = dataclasses.replace(new_env(), disk=disk, clock=clock)
-    api = Api(env, engine.url)
+    api = DockerApi(env, engine.url)
     tasks: set[str] = set()
     known_tasks: list[set[str] | None] = [tasks]
     needed: set[str] = set()
@@ -92,13 +94,13 @@ async def bench(engine: Dockerd, folder: Path, policy: CleanupPolicy) -> AsyncIt
     async def expendable(images: Mapping[str, Collection[str]], **_: bool) -> set[str]:
         return {key for key, references in images.items() if needed.isdisjoint(references)}
 
-    owner = OwnLabel(NODE_LABEL, "n1", lambda: known_tasks[0], lambda: preparing)
+    owner = ContainerOwnership(NODE_LABEL, "n1", lambda: known_tasks[0], lambda: preparing)
     cleaner = Cleaner(api, env, owner, policy)
     cleaner.offers = mock.Mock(expendable=expendable)
     try:
         async with asyncio.timeout(DEADLINE_S), serving(Registry()) as registry:
             images = Images(api, env, cleaner)
-            yield Bench(
+            yield Harness(
                 engine, registry, images, cleaner, clock, tasks, known_tasks, needed, preparing
             )
     finally:
@@ -107,21 +109,21 @@ async def bench(engine: Dockerd, folder: Path, policy: CleanupPolicy) -> AsyncIt
         disk.close()
 
 
-def on_bench(
+def run_with_harness(
     engine: Dockerd,
-    folder: Path,
-    body: Callable[[Bench], Coroutine[Any, Any, None]],
+    directory: Path,
+    body: Callable[[Harness], Coroutine[Any, Any, None]],
     policy: CleanupPolicy | None = None,
 ) -> None:
     async def run() -> None:
-        async with bench(engine, folder, policy or CleanupPolicy()) as harness:
+        async with open_harness(engine, directory, policy or CleanupPolicy()) as harness:
             await body(harness)
 
     asyncio.run(run())
 
 
 @pytest.fixture(autouse=True)
-def nothing_left(engine: Dockerd) -> Iterator[None]:
+def clean_up_engine(engine: Dockerd) -> Iterator[None]:
     yield
     engine.clear()
     for image in engine.get("/images/json"):
@@ -130,7 +132,7 @@ def nothing_left(engine: Dockerd) -> Iterator[None]:
 
 
 def test_only_unused_images_pulled_by_skep_are_removed(engine: Dockerd, tmp_path: Path) -> None:
-    async def body(harness: Bench) -> None:
+    async def body(harness: Harness) -> None:
         used, unused, manual = (make_image({"v": bytes([n])}) for n in range(3))
         # This image is pulled manually before Skep needs it.
         reference = harness.registry.put("theirs", "1", manual)
@@ -142,7 +144,7 @@ def test_only_unused_images_pulled_by_skep_are_removed(engine: Dockerd, tmp_path
         name = await harness.pull("kept", used)
         await harness.pull("gone", unused)
         await harness.images.ensure(BUSYBOX, "", MISSING, None)
-        container = harness.container(name, "true")
+        container = harness.create_container(name, "true")
 
         harness.clock.shift_s = DAY_S - 60
         await harness.cleaner.clean()
@@ -161,11 +163,11 @@ def test_only_unused_images_pulled_by_skep_are_removed(engine: Dockerd, tmp_path
         assert manual.id in harness.ids()
         assert BUSYBOX in harness.tags()
 
-    on_bench(engine, tmp_path, body)
+    run_with_harness(engine, tmp_path, body)
 
 
 def test_an_image_pulled_by_its_digest_is_removed_as_well(engine: Dockerd, tmp_path: Path) -> None:
-    async def body(harness: Bench) -> None:
+    async def body(harness: Harness) -> None:
         old, new = make_image({"v": b"1"}), make_image({"v": b"2"})
         name = harness.registry.put("web", "1", old)
         await harness.images.ensure(name, old.digest, MISSING, None)
@@ -178,11 +180,11 @@ def test_an_image_pulled_by_its_digest_is_removed_as_well(engine: Dockerd, tmp_p
         await harness.cleaner.clean()
         assert not {old.id, new.id} & harness.ids()
 
-    on_bench(engine, tmp_path, body)
+    run_with_harness(engine, tmp_path, body)
 
 
 def test_an_image_with_another_name_keeps_that_name(engine: Dockerd, tmp_path: Path) -> None:
-    async def body(harness: Bench) -> None:
+    async def body(harness: Harness) -> None:
         image = make_image({"v": b"1"})
         name = await harness.pull("web", image)
         harness.engine.call("POST", f"/images/{name}/tag?repo=mine&tag=1")
@@ -192,45 +194,45 @@ def test_an_image_with_another_name_keeps_that_name(engine: Dockerd, tmp_path: P
         assert "mine:1" in harness.tags()
         assert name not in harness.tags()
 
-    on_bench(engine, tmp_path, body)
+    run_with_harness(engine, tmp_path, body)
 
 
 def test_pulled_images_are_remembered_across_restarts(engine: Dockerd, tmp_path: Path) -> None:
     image = make_image({"v": b"1"})
 
-    async def pull(harness: Bench) -> None:
+    async def pull(harness: Harness) -> None:
         await harness.pull("web", image)
 
-    async def clean(harness: Bench) -> None:
+    async def clean(harness: Harness) -> None:
         assert image.id in harness.ids()
         harness.clock.shift_s = DAY_S + 60
         await harness.cleaner.clean()
         assert image.id not in harness.ids()
 
-    on_bench(engine, tmp_path, pull)
-    on_bench(engine, tmp_path, clean)
+    run_with_harness(engine, tmp_path, pull)
+    run_with_harness(engine, tmp_path, clean)
 
 
 def test_without_a_record_no_image_is_removed(engine: Dockerd, tmp_path: Path) -> None:
     image = make_image({"v": b"1"})
 
-    async def pull(harness: Bench) -> None:
+    async def pull(harness: Harness) -> None:
         await harness.pull("web", image)
 
-    async def clean(harness: Bench) -> None:
+    async def clean(harness: Harness) -> None:
         harness.clock.shift_s = 99 * DAY_S
         await harness.cleaner.clean()
         assert image.id in harness.ids()
 
-    on_bench(engine, tmp_path, pull)
+    run_with_harness(engine, tmp_path, pull)
     (tmp_path / RECORD_FILE).write_bytes(b"torn")
-    on_bench(engine, tmp_path, clean)
+    run_with_harness(engine, tmp_path, clean)
 
 
 def test_under_pressure_images_are_removed_oldest_first_unless_they_are_needed(
     engine: Dockerd, tmp_path: Path
 ) -> None:
-    async def body(harness: Bench) -> None:
+    async def body(harness: Harness) -> None:
         images = [make_image({"v": bytes([n])}) for n in range(4)]
         for number, image in enumerate(images[:3]):
             await harness.pull(f"web{number}", image)
@@ -249,13 +251,13 @@ def test_under_pressure_images_are_removed_oldest_first_unless_they_are_needed(
         await harness.cleaner.clean()
         assert [image.id in harness.ids() for image in images] == [True, False, False, False]
 
-    on_bench(engine, tmp_path, body)
+    run_with_harness(engine, tmp_path, body)
 
 
 def test_image_claimed_by_task_during_cleanup_is_not_removed(
     engine: Dockerd, tmp_path: Path
 ) -> None:
-    async def body(harness: Bench) -> None:
+    async def body(harness: Harness) -> None:
         image = make_image({"v": b"1"})
         name = await harness.pull("web", image)
         harness.clock.shift_s = DAY_S + 60
@@ -267,16 +269,18 @@ def test_image_claimed_by_task_during_cleanup_is_not_removed(
             assert image.id in harness.ids()
             harness.clock.shift_s += DAY_S + 60
 
-    on_bench(engine, tmp_path, body)
+    run_with_harness(engine, tmp_path, body)
 
 
 def test_containers_of_unknown_tasks_are_removed(
     engine: Dockerd, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def body(harness: Bench) -> None:
+    async def body(harness: Harness) -> None:
         harness.tasks.add("t2")
         containers = {
-            name: harness.container(BUSYBOX, "sleep", "60", **{NODE_LABEL: node, TASK_LABEL: task})
+            name: harness.create_container(
+                BUSYBOX, "sleep", "60", **{NODE_LABEL: node, TASK_LABEL: task}
+            )
             for name, node, task in (
                 ("gone", "n1", "t1"),
                 ("known", "n1", "t2"),
@@ -289,12 +293,12 @@ def test_containers_of_unknown_tasks_are_removed(
         assert len(harness.engine.containers()) == 4
         harness.clock.shift_s = 3600.0
         # Simulate the state before the engine has listed its tasks.
-        harness.known[0] = None
+        harness.known_tasks[0] = None
         await harness.cleaner.clean()
         assert len(harness.engine.containers()) == 4
-        harness.known[0] = harness.tasks
+        harness.known_tasks[0] = harness.tasks
         await harness.cleaner.clean()
         remaining = {container["Id"] for container in harness.engine.containers()}
         assert remaining == {containers["known"], containers["other"], containers["running"]}
 
-    on_bench(engine, tmp_path, body)
+    run_with_harness(engine, tmp_path, body)

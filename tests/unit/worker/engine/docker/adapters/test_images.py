@@ -16,14 +16,14 @@ import pytest
 
 from skep.domain.base import SECOND_NS
 from skep.domain.messages.images import PulledSources
-from skep.domain.messages.session import RegistryLogin
+from skep.domain.messages.session import RegistryCredentials
 from skep.domain.spec.container import PullPolicy
 from skep.domain.spec.service import HealthCheck
 from skep.errors import Rejected, Retryable
 from skep.worker.engine.docker.adapters import images as images_module
-from skep.worker.engine.docker.adapters.api import Api
+from skep.worker.engine.docker.adapters.api import DockerApi
 from skep.worker.engine.docker.adapters.images import Images
-from skep.worker.engine.docker.core.image import ImageFacts
+from skep.worker.engine.docker.core.image import ImageInfo
 from skep.worker.engine.protocol import Offer
 from skep.worker.images.adapters import transfers
 from skep.worker.images.adapters.node import ImageSettings, NodeImages
@@ -42,9 +42,9 @@ Body = Callable[[Images, Registry], Coroutine[Any, Any, None]]
 
 
 @contextlib.asynccontextmanager
-async def images_of(engine: Dockerd) -> AsyncIterator[Images]:
+async def open_images(engine: Dockerd) -> AsyncIterator[Images]:
     env = new_env()
-    api = Api(env, engine.url)
+    api = DockerApi(env, engine.url)
     images = Images(api, env)
     try:
         yield images
@@ -55,14 +55,14 @@ async def images_of(engine: Dockerd) -> AsyncIterator[Images]:
 
 def with_registry(engine: Dockerd, registry: Registry, body: Body) -> None:
     async def run() -> None:
-        async with asyncio.timeout(DEADLINE_S), serving(registry), images_of(engine) as images:
+        async with asyncio.timeout(DEADLINE_S), serving(registry), open_images(engine) as images:
             await body(images, registry)
 
     asyncio.run(run())
 
 
 @pytest.fixture(autouse=True)
-def no_images_left(engine: Dockerd) -> Iterator[None]:
+def clean_up_images(engine: Dockerd) -> Iterator[None]:
     """Remove pulled images, because registry ports, and therefore image names, are reused."""
     yield
     for image in engine.get("/images/json"):
@@ -71,11 +71,11 @@ def no_images_left(engine: Dockerd) -> Iterator[None]:
             engine.call("DELETE", f"/images/{image['Id']}?force=1")
 
 
-def login(registry: Registry, password: str = LOGIN[1]) -> RegistryLogin:
-    return RegistryLogin(server=registry.server, username=LOGIN[0], password=password)
+def login(registry: Registry, password: str = LOGIN[1]) -> RegistryCredentials:
+    return RegistryCredentials(server=registry.server, username=LOGIN[0], password=password)
 
 
-def big(size: int) -> dict[str, bytes]:
+def large_file(size: int) -> dict[str, bytes]:
     """Return image contents with one incompressible file."""
     return {"big": os.urandom(size)}
 
@@ -101,7 +101,7 @@ def test_a_missing_image_is_pulled_and_described(engine: Dockerd) -> None:
     async def body(images: Images, registry: Registry) -> None:
         name = registry.put("team/web", "1", image)
         facts = await images.ensure(name, "", MISSING, None)
-        assert facts == ImageFacts(
+        assert facts == ImageInfo(
             id=image.id,
             reference=name,
             digest=image.digest,
@@ -303,9 +303,9 @@ def test_image_for_other_architecture_is_rejected(engine: Dockerd) -> None:
 
 def test_engine_crash_and_outage_during_pull_are_temporary_errors() -> None:
     async def body(images: Images, registry: Registry) -> None:
-        name = registry.put("web", "1", make_image(big(4_000_000)))
+        name = registry.put("web", "1", make_image(large_file(4_000_000)))
         pull = asyncio.create_task(images.ensure(name, "", MISSING, None))
-        await eventually(lambda: registry.sending > 0)
+        await eventually(lambda: registry.record_message > 0)
         daemon.kill(signal.SIGKILL)
         with pytest.raises(Retryable, match="the Docker engine"):
             await pull
@@ -342,9 +342,9 @@ def test_tasks_that_wait_for_one_image_share_one_pull(engine: Dockerd) -> None:
 
 def test_shared_pull_continues_when_one_waiter_is_canceled(engine: Dockerd) -> None:
     async def body(images: Images, registry: Registry) -> None:
-        name = registry.put("web", "1", make_image(big(2_000_000)))
+        name = registry.put("web", "1", make_image(large_file(2_000_000)))
         first = asyncio.create_task(images.ensure(name, "", MISSING, None))
-        await eventually(lambda: registry.sending > 0)
+        await eventually(lambda: registry.record_message > 0)
         second = asyncio.create_task(images.ensure(name, "", MISSING, None))
         await asyncio.sleep(0)
         first.cancel()
@@ -356,12 +356,12 @@ def test_shared_pull_continues_when_one_waiter_is_canceled(engine: Dockerd) -> N
 
 def test_pull_is_canceled_with_its_last_waiter(engine: Dockerd) -> None:
     async def body(images: Images, registry: Registry) -> None:
-        name = registry.put("web", "1", make_image(big(20_000_000)))
+        name = registry.put("web", "1", make_image(large_file(20_000_000)))
         pull = asyncio.create_task(images.ensure(name, "", MISSING, None))
-        await eventually(lambda: registry.sending > 0)
+        await eventually(lambda: registry.record_message > 0)
         pull.cancel()
         # The engine closes its connection to the registry, which stops the download.
-        await eventually(lambda: registry.sending == 0)
+        await eventually(lambda: registry.record_message == 0)
         with pytest.raises(ApiError, match="404"):
             engine.get(f"/images/{name}/json")
         registry.bytes_per_s = None
@@ -376,7 +376,7 @@ def test_the_progress_of_a_pull_is_reported(
     monkeypatch.setattr(images_module, "REPORT_PERIOD_S", 0.1)
 
     async def body(images: Images, registry: Registry) -> None:
-        image = make_image(big(8_000_000))
+        image = make_image(large_file(8_000_000))
         size = sum(len(blob) for digest, blob in image.blobs.items() if digest != image.id)
         name = registry.put("web", "1", image)
         first: list[str] = []
@@ -463,17 +463,17 @@ def test_resolve_times_out_on_unresponsive_registry(
 def test_external_registry_cannot_expose_image_of_another_stack(
     engine: Dockerd, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(transfers, "ATTEMPTS", 1)
+    monkeypatch.setattr(transfers, "MAX_ATTEMPTS", 1)
 
     async def body(images: Images, registry: Registry) -> None:
         managers = mock.AsyncMock()
         managers.call.return_value = PulledSources(are_others=True)
-        settings = ImageSettings(folder=str(tmp_path), host="", port=0, engine=engine.url)
+        settings = ImageSettings(directory=str(tmp_path), host="", port=0, engine=engine.url)
         agent = NodeImages(new_env(), settings, managers, mock.AsyncMock())
-        agent.pulled.info, images.offers = images.info, agent
+        agent.pull_cache.info, images.offers = images.info, agent
         agent.store.prepare()
         push(agent.store, "bank", CANARY)
-        monkeypatch.setattr(agent, "share", agent.pulled.offer)
+        monkeypatch.setattr(agent, "share", agent.pull_cache.offer)
         try:
             with pytest.raises((Rejected, Retryable)):
                 await images.ensure(registry.put("web", "1", FORGED), FORGED.digest, MISSING, None)

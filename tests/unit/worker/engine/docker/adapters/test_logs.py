@@ -16,7 +16,7 @@ import pytest
 from skep.domain.messages.logs import LogLine, LogStream
 from skep.errors import Rejected
 from skep.worker.engine.core.lines import PIECE_BYTES
-from skep.worker.engine.docker.adapters.api import Api
+from skep.worker.engine.docker.adapters.api import DockerApi
 from skep.worker.engine.docker.adapters.logs import ContainerLog, open_log
 from skep.worker.engine.protocol import LogQuery
 from tests.support import podman
@@ -25,17 +25,17 @@ from tests.unit.worker.engine.process.adapters.workbench import eventually, new_
 
 DEADLINE_S = 60.0
 ALL = LogQuery()
-FOLLOW = LogQuery(is_follow=True)
+FOLLOW = LogQuery(follow=True)
 ONE_TO_TEN = [str(number) for number in range(1, 11)]
 
 
 @dataclass
-class Bench:
+class Harness:
     """An engine and the containers that one test created."""
 
     engine: Dockerd
-    api: Api
-    made: list[str] = field(default_factory=list)
+    api: DockerApi
+    containers: list[str] = field(default_factory=list)
 
     def create(
         self, *command: str, driver: str = "json-file", options: object = None, tty: bool = False
@@ -51,16 +51,16 @@ class Bench:
             },
         }
         container = str(self.engine.call("POST", "/containers/create", body)["Id"])
-        self.made.append(container)
+        self.containers.append(container)
         return container
 
-    def run(self, *command: str, **more: Any) -> str:
-        container = self.create(*command, **more)
+    def run(self, *command: str, **kwargs: Any) -> str:
+        container = self.create(*command, **kwargs)
         self.engine.call("POST", f"/containers/{container}/start")
         return container
 
-    def finished(self, *command: str, **more: Any) -> str:
-        container = self.run(*command, **more)
+    def run_to_completion(self, *command: str, **kwargs: Any) -> str:
+        container = self.run(*command, **kwargs)
         self.engine.call("POST", f"/containers/{container}/wait")
         return container
 
@@ -69,12 +69,12 @@ class Bench:
 
     async def lines(self, container: str, query: LogQuery) -> list[str]:
         log = await self.log(container, query)
-        texts = [line.text.decode() for line in await rest_of(log)]
+        texts = [line.text.decode() for line in await read_to_end(log)]
         log.close()
         return texts
 
 
-async def rest_of(log: ContainerLog) -> list[LogLine]:
+async def read_to_end(log: ContainerLog) -> list[LogLine]:
     """Return all remaining lines."""
     lines: list[LogLine] = []
     while True:
@@ -99,20 +99,20 @@ async def next_lines(log: ContainerLog, count: int) -> list[str]:
 
 
 @contextlib.asynccontextmanager
-async def bench(engine: Dockerd) -> AsyncIterator[Bench]:
-    harness = Bench(engine, Api(new_env(), engine.url))
+async def open_harness(engine: Dockerd) -> AsyncIterator[Harness]:
+    harness = Harness(engine, DockerApi(new_env(), engine.url))
     try:
         async with asyncio.timeout(DEADLINE_S):
             yield harness
     finally:
         await harness.api.close()
-        for container in harness.made:
+        for container in harness.containers:
             engine.call("DELETE", f"/containers/{container}?force=1&v=1")
 
 
-def on_bench(engine: Dockerd, body: Callable[[Bench], Coroutine[Any, Any, None]]) -> None:
+def run_with_harness(engine: Dockerd, body: Callable[[Harness], Coroutine[Any, Any, None]]) -> None:
     async def run() -> None:
-        async with bench(engine) as harness:
+        async with open_harness(engine) as harness:
             await body(harness)
 
     asyncio.run(run())
@@ -124,13 +124,13 @@ DRIVERS = ["json-file"] if podman.IS_WANTED else ["json-file", "local"]
 
 @pytest.mark.parametrize("driver", DRIVERS)
 def test_lines_have_streams_and_timestamps(engine: Dockerd, driver: str) -> None:
-    async def body(harness: Bench) -> None:
+    async def body(harness: Harness) -> None:
         before = time.time_ns()
         script = "echo one; sleep 0.1; echo two >&2; sleep 0.1; printf three"
-        container = harness.finished("sh", "-c", script, driver=driver)
+        container = harness.run_to_completion("sh", "-c", script, driver=driver)
         for query in (ALL, FOLLOW):
             log = await harness.log(container, query)
-            lines = await rest_of(log)
+            lines = await read_to_end(log)
             assert [(line.stream, line.text) for line in lines] == [
                 (LogStream.STDOUT, b"one"),
                 (LogStream.STDERR, b"two"),
@@ -141,20 +141,20 @@ def test_lines_have_streams_and_timestamps(engine: Dockerd, driver: str) -> None
             assert (await log.read()).is_end
             log.close()
 
-    on_bench(engine, body)
+    run_with_harness(engine, body)
 
 
 @pytest.mark.parametrize("driver", DRIVERS)
 def test_tail_and_since(engine: Dockerd, driver: str) -> None:
-    async def body(harness: Bench) -> None:
+    async def body(harness: Harness) -> None:
         script = "for n in $(seq 5); do echo $n; done; sleep 0.2; seq 6 10"
-        container = harness.finished("sh", "-c", script, driver=driver)
+        container = harness.run_to_completion("sh", "-c", script, driver=driver)
         assert await harness.lines(container, ALL) == ONE_TO_TEN
         assert await harness.lines(container, LogQuery(tail=3)) == ["8", "9", "10"]
         assert await harness.lines(container, LogQuery(tail=0)) == []
         assert await harness.lines(container, LogQuery(tail=99)) == ONE_TO_TEN
         log = await harness.log(container, ALL)
-        sixth_ns = (await rest_of(log))[5].time_ns
+        sixth_ns = (await read_to_end(log))[5].time_ns
         since = sixth_ns - 100_000_000
         assert await harness.lines(container, LogQuery(since_ns=since)) == [
             "6",
@@ -166,12 +166,12 @@ def test_tail_and_since(engine: Dockerd, driver: str) -> None:
         assert await harness.lines(container, LogQuery(since_ns=since, tail=2)) == ["9", "10"]
         assert await harness.lines(container, LogQuery(since_ns=since, tail=7)) == ONE_TO_TEN[5:]
 
-    on_bench(engine, body)
+    run_with_harness(engine, body)
 
 
 @pytest.mark.parametrize("driver", DRIVERS)
 def test_follow_returns_new_lines_until_container_exits(engine: Dockerd, driver: str) -> None:
-    async def body(harness: Bench) -> None:
+    async def body(harness: Harness) -> None:
         script = "echo first; while read line; do echo got $line; done"
         container = harness.run("sh", "-c", script, driver=driver)
         log = await harness.log(container, FOLLOW)
@@ -185,27 +185,27 @@ def test_follow_returns_new_lines_until_container_exits(engine: Dockerd, driver:
         with contextlib.suppress(asyncio.CancelledError):
             await waiting
         harness.engine.call("POST", f"/containers/{container}/kill?signal=KILL")
-        assert await rest_of(log) == []
+        assert await read_to_end(log) == []
         log.close()
 
-    on_bench(engine, body)
+    run_with_harness(engine, body)
 
 
 def test_follow_returns_each_line_once_under_heavy_output(engine: Dockerd) -> None:
-    async def body(harness: Bench) -> None:
+    async def body(harness: Harness) -> None:
         script = "seq 1 20000; seq 20001 40000 >&2; sleep 0.2; seq 40001 60000"
         container = harness.run("sh", "-c", script)
         log = await harness.log(container, FOLLOW)
-        numbers = [int(line.text) for line in await rest_of(log)]
+        numbers = [int(line.text) for line in await read_to_end(log)]
         assert sorted(numbers) == list(range(1, 60001))
         log.close()
 
-    on_bench(engine, body)
+    run_with_harness(engine, body)
 
 
 def test_a_reader_resumes_at_a_position(engine: Dockerd) -> None:
-    async def body(harness: Bench) -> None:
-        container = harness.finished("sh", "-c", "seq 1 700; seq 701 1000 >&2; echo end")
+    async def body(harness: Harness) -> None:
+        container = harness.run_to_completion("sh", "-c", "seq 1 700; seq 701 1000 >&2; echo end")
         all_lines = await harness.lines(container, ALL)
         lines: list[str] = []
         position = ""
@@ -222,40 +222,40 @@ def test_a_reader_resumes_at_a_position(engine: Dockerd) -> None:
         resumed = LogQuery(position=position, tail=5, since_ns=0)
         assert await harness.lines(container, resumed) == []
 
-    on_bench(engine, body)
+    run_with_harness(engine, body)
 
 
-@pytest.mark.parametrize("query", [FOLLOW, LogQuery(tail=2, is_follow=True)])
+@pytest.mark.parametrize("query", [FOLLOW, LogQuery(tail=2, follow=True)])
 def test_position_is_available_before_first_read(engine: Dockerd, query: LogQuery) -> None:
-    async def body(harness: Bench) -> None:
-        container = harness.finished("seq", "10")
+    async def body(harness: Harness) -> None:
+        container = harness.run_to_completion("seq", "10")
         log = await harness.log(container, query)
         position = log.position
         log.close()
         expected = ONE_TO_TEN[-2:] if query.tail else ONE_TO_TEN
         assert await harness.lines(container, LogQuery(position=position)) == expected
 
-    on_bench(engine, body)
+    run_with_harness(engine, body)
 
 
 def test_follow_with_tail_continues_with_new_lines(engine: Dockerd) -> None:
-    async def body(harness: Bench) -> None:
+    async def body(harness: Harness) -> None:
         container = harness.run(
             "sh", "-c", "seq 10; while test ! -e /go; do sleep 0.1; done; echo x"
         )
         await eventually(lambda: "10" in harness.engine.get(tail_of(container)))
-        log = await harness.log(container, LogQuery(tail=2, is_follow=True))
+        log = await harness.log(container, LogQuery(tail=2, follow=True))
         assert await next_lines(log, 2) == ["9", "10"]
         pid = harness.engine.inspect(container)["State"]["Pid"]
         Path(f"/proc/{pid}/root/go").touch()
-        assert [line.text for line in await rest_of(log)] == [b"x"]
+        assert [line.text for line in await read_to_end(log)] == [b"x"]
         log.close()
 
-    on_bench(engine, body)
+    run_with_harness(engine, body)
 
 
 def test_a_reader_of_an_empty_log_gets_its_first_lines(engine: Dockerd) -> None:
-    async def body(harness: Bench) -> None:
+    async def body(harness: Harness) -> None:
         container = harness.create("sh", "-c", "echo hello")
         log = await harness.log(container, FOLLOW)
         position = log.position
@@ -265,7 +265,7 @@ def test_a_reader_of_an_empty_log_gets_its_first_lines(engine: Dockerd) -> None:
         log.close()
         assert await harness.lines(container, LogQuery(position=position)) == ["hello"]
 
-    on_bench(engine, body)
+    run_with_harness(engine, body)
 
 
 @pytest.mark.parametrize("driver", DRIVERS)
@@ -274,30 +274,30 @@ def test_a_reader_of_an_empty_log_gets_its_first_lines(engine: Dockerd) -> None:
 def test_long_lines_are_split_into_chunks(engine: Dockerd, driver: str, *, tty: bool) -> None:
     size = 2 * PIECE_BYTES + 1000
 
-    async def body(harness: Bench) -> None:
+    async def body(harness: Harness) -> None:
         script = f"echo a; head -c {size} /dev/zero | tr '\\0' x; echo; echo b"
-        container = harness.finished("sh", "-c", script, driver=driver, tty=tty)
+        container = harness.run_to_completion("sh", "-c", script, driver=driver, tty=tty)
         lines = await harness.lines(container, ALL)
         assert lines[0] == "a"
         assert lines[-1] == "b"
         assert "".join(lines[1:-1]) == "x" * size
         assert max(map(len, lines)) <= PIECE_BYTES
 
-    on_bench(engine, body)
+    run_with_harness(engine, body)
 
 
 def test_tty_output_is_stdout_without_carriage_returns(engine: Dockerd) -> None:
-    async def body(harness: Bench) -> None:
-        container = harness.finished("sh", "-c", "echo one; echo two >&2; echo", tty=True)
+    async def body(harness: Harness) -> None:
+        container = harness.run_to_completion("sh", "-c", "echo one; echo two >&2; echo", tty=True)
         log = await harness.log(container, ALL)
-        lines = [(line.stream, line.text) for line in await rest_of(log)]
+        lines = [(line.stream, line.text) for line in await read_to_end(log)]
         assert lines == [(LogStream.STDOUT, text) for text in (b"one", b"two", b"")]
 
-    on_bench(engine, body)
+    run_with_harness(engine, body)
 
 
 def test_rotated_logs_are_read_from_oldest_retained_line(engine: Dockerd) -> None:
-    async def body(harness: Bench) -> None:
+    async def body(harness: Harness) -> None:
         options = {"max-size": "20k", "max-file": "2"}
         container = harness.run("sh", "-c", "seq 1 5000; read x", options=options)
         log = await harness.log(container, FOLLOW)
@@ -311,7 +311,7 @@ def test_rotated_logs_are_read_from_oldest_retained_line(engine: Dockerd) -> Non
         old = LogQuery(position=f"{int(position.split('.')[0]) - 10**10}.1")
         assert await harness.lines(container, old) == lines
 
-    on_bench(engine, body)
+    run_with_harness(engine, body)
 
 
 def tail_of(container: str) -> str:
@@ -319,31 +319,31 @@ def tail_of(container: str) -> str:
 
 
 def test_driver_without_local_logs_is_rejected(engine: Dockerd) -> None:
-    async def body(harness: Bench) -> None:
-        container = harness.finished("echo", "hello", driver="none")
+    async def body(harness: Harness) -> None:
+        container = harness.run_to_completion("echo", "hello", driver="none")
         with pytest.raises(Rejected, match="log driver 'none' does not store logs on the node"):
             await harness.log(container, ALL)
 
-    on_bench(engine, body)
+    run_with_harness(engine, body)
 
 
 def test_log_of_removed_container_ends_and_cannot_be_reopened(engine: Dockerd) -> None:
-    async def body(harness: Bench) -> None:
-        container = harness.finished("echo", "hello")
+    async def body(harness: Harness) -> None:
+        container = harness.run_to_completion("echo", "hello")
         log = await harness.log(container, FOLLOW)
-        engine.call("DELETE", f"/containers/{harness.made.pop()}")
+        engine.call("DELETE", f"/containers/{harness.containers.pop()}")
         with pytest.raises(Rejected, match="the container no longer exists"):
             await harness.log(container, ALL)
-        assert [line.text for line in await rest_of(log)] in ([b"hello"], [])
+        assert [line.text for line in await read_to_end(log)] in ([b"hello"], [])
         log.close()
 
-    on_bench(engine, body)
+    run_with_harness(engine, body)
 
 
 def test_follow_survives_engine_crash() -> None:
     daemon = Dockerd()
 
-    async def body(harness: Bench) -> None:
+    async def body(harness: Harness) -> None:
         script = "n=0; while true; do n=$((n+1)); echo $n; sleep 0.02; done"
         container = harness.run("sh", "-c", script)
         log = await harness.log(container, FOLLOW)
@@ -358,6 +358,6 @@ def test_follow_survives_engine_crash() -> None:
     try:
         daemon.start()
         daemon.make_image(BUSYBOX, busybox_files(), 'CMD ["sh"]', "ENV PATH=/bin")
-        on_bench(daemon, body)
+        run_with_harness(daemon, body)
     finally:
         daemon.remove()

@@ -12,7 +12,7 @@ from skep.runtime.env import Env, LoopClock
 from skep.worker.engine.docker.adapters import probe
 
 
-class StartingLate:
+class SlowExecApi:
     """A fake engine API that reports an exec process as running only on the third poll."""
 
     def __init__(self, pid: int) -> None:
@@ -26,7 +26,7 @@ class StartingLate:
         return self.states.pop(0)
 
 
-class Clocked:
+class ClockOnlyEnv:
     clock = LoopClock()
 
     def now(self) -> float:
@@ -34,11 +34,11 @@ class Clocked:
 
 
 def test_a_process_that_starts_after_the_timeout_is_killed(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(probe, "is_in", lambda container_id, pid: container_id == "c1")
+    monkeypatch.setattr(probe, "is_in_container", lambda container_id, pid: container_id == "c1")
     with subprocess.Popen(("sleep", "600")) as process:
         try:
-            api: Any = StartingLate(process.pid)
-            asyncio.run(probe.kill(api, cast("Env", Clocked()), "e1", "c1"))
+            api: Any = SlowExecApi(process.pid)
+            asyncio.run(probe.kill(api, cast("Env", ClockOnlyEnv()), "e1", "c1"))
             assert process.wait(60.0) == -9
         finally:
             process.kill()

@@ -25,7 +25,7 @@ SCRIPT = (
 
 
 @pytest.fixture(autouse=True)
-def no_containers_left(engine: Dockerd) -> Iterator[None]:
+def clean_up_containers(engine: Dockerd) -> Iterator[None]:
     yield
     engine.clear()
 

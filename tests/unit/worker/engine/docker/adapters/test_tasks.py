@@ -9,10 +9,10 @@ from typing import Any
 import pytest
 
 from skep.domain.base import TaskId
-from skep.worker.engine.adapters.work import Work
+from skep.worker.engine.adapters.work import BackgroundWork
 from skep.worker.engine.dependencies import Dependencies
-from skep.worker.engine.docker.adapters.files import Files, Places
-from skep.worker.engine.docker.adapters.tasks import KnownTask, Setting, Tasks
+from skep.worker.engine.docker.adapters.files import ContainerFiles, ContainerPaths
+from skep.worker.engine.docker.adapters.tasks import DockerEngineConfig, TaskTracker, TrackedTask
 from skep.worker.engine.docker.core.create import Owner
 from skep.worker.engine.docker.core.records import (
     NODE_LABEL,
@@ -33,7 +33,7 @@ class LateEngine:
 
     def __init__(self, late: str) -> None:
         self._late = late
-        self.tasks: Tasks | None = None
+        self.tasks: TaskTracker | None = None
 
     async def inspect(self, container: str) -> dict[str, Any]:
         asyncio.get_running_loop().call_later(0.02, self._report)
@@ -48,7 +48,7 @@ class NoNetwork:
     async def detach(self, task_id: TaskId) -> None: ...
 
 
-class Restarted:
+class SignalRecordingApi:
     """A fake engine API that reports a fixed container status and records signals."""
 
     def __init__(self, status: str) -> None:
@@ -62,16 +62,16 @@ class Restarted:
         self.signals.append(signal)
 
 
-def tasks_of(api: Any, root: Path) -> tuple[Tasks, Work]:
+def make_tasks(api: Any, root: Path) -> tuple[TaskTracker, BackgroundWork]:
     """Return a task table that uses the given API, and its background work queue."""
     env, network = new_env(), NoNetwork()
-    places = Places(root, "n1", root / "run", root / "links")
-    setting = Setting(Owner("n1", "cluster"), places, network, Dependencies())  # type: ignore[arg-type]
-    work = Work(env, "test", 1)
-    return Tasks(env, api, Files(places), work, setting), work
+    places = ContainerPaths(root, "n1", root / "run", root / "links")
+    setting = DockerEngineConfig(Owner("n1", "cluster"), places, network, Dependencies())  # type: ignore[arg-type]
+    work = BackgroundWork(env, "test", 1)
+    return TaskTracker(env, api, ContainerFiles(places), work, setting), work
 
 
-def started(exit_: Exit | None = None) -> KnownTask:
+def started_task(exit_: Exit | None = None) -> TrackedTask:
     """Return a task that has started, and has exited if `exit_` is given."""
     record = ContainerRecord(
         format=RECORD_FORMAT,
@@ -79,20 +79,20 @@ def started(exit_: Exit | None = None) -> KnownTask:
         name="web",
         container_id=CONTAINER,
         memory_bytes=64,
-        started=Started(pid=1, started_ns=1),
+        started=Started(pid=1, started_at_ns=1),
         exit=exit_,
     )
-    return KnownTask(record)
+    return TrackedTask(record)
 
 
 @pytest.mark.parametrize(
     ("event", "prefix"), [("oom", ""), ("top", "killed by signal 9 (SIGKILL), possibly ")]
 )
 def test_oom_event_after_exit_confirms_oom_kill(event: str, prefix: str, tmp_path: Path) -> None:
-    async def end() -> KnownTask:
+    async def end() -> TrackedTask:
         api = LateEngine(event)
-        tasks, work = tasks_of(api, tmp_path)
-        api.tasks, task = tasks, started()
+        tasks, work = make_tasks(api, tmp_path)
+        api.tasks, task = tasks, started_task()
         tasks.add(task)
         tasks.on_event({"Action": "die", "Actor": {"ID": CONTAINER}})
         await asyncio.wait_for(task.ended.wait(), DEADLINE_S)
@@ -111,9 +111,9 @@ def test_start_event_after_exit_kills_only_running_container(
     """Podman may emit a task's start event after its exit event."""
 
     async def report() -> list[str]:
-        api = Restarted(status)
-        tasks, work = tasks_of(api, tmp_path)
-        tasks.add(started(Exit(exit_code=0, ended_ns=2)))
+        api = SignalRecordingApi(status)
+        tasks, work = make_tasks(api, tmp_path)
+        tasks.add(started_task(Exit(exit_code=0, finished_at_ns=2)))
         tasks.on_event({"Action": "start", "Actor": {"ID": CONTAINER}})
         await work.close(DEADLINE_S)
         return api.signals
@@ -122,7 +122,7 @@ def test_start_event_after_exit_kills_only_running_container(
     assert len(caplog.records) == len(signals)
 
 
-class Found:
+class RunningContainerApi:
     """A fake engine API with one running container that has an unreadable record."""
 
     async def inspect(self, container: str) -> dict[str, Any]:
@@ -134,8 +134,8 @@ class Found:
 def test_container_found_after_tasks_were_reported_is_marked_late(
     tmp_path: Path, *, is_reported: bool
 ) -> None:
-    async def adopt() -> Tasks:
-        tasks, work = tasks_of(Found(), tmp_path)
+    async def adopt() -> TaskTracker:
+        tasks, work = make_tasks(RunningContainerApi(), tmp_path)
         tasks.is_reported = is_reported
         labels = {TASK_LABEL: "t1", RECORD_LABEL: "damaged"}
         await tasks.on_listing([{"Id": CONTAINER, "State": "running", "Labels": labels}])

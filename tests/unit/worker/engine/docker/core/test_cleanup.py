@@ -16,12 +16,12 @@ from skep.worker.engine.docker.core.cleanup import (
     Plan,
     PulledImage,
     Removal,
-    orphans,
+    find_orphans,
     plan,
     read_record,
     with_pulled,
     with_used,
-    without,
+    without_images,
 )
 
 HOUR_NS = 3600 * SECOND_NS
@@ -46,13 +46,13 @@ def container(image: str, state: str = "running") -> LocalContainer:
 def decide(
     *images: PulledImage,
     policy: CleanupPolicy = DAY,
-    there: tuple[LocalImage, ...] | None = None,
+    local_images: tuple[LocalImage, ...] | None = None,
     containers: tuple[LocalContainer, ...] = (),
 ) -> Plan:
     record = ImageRecord(images=images)
-    if there is None:
-        there = tuple(local(image.id) for image in images)
-    return plan(record, policy, NOW_NS, there, containers)
+    if local_images is None:
+        local_images = tuple(local(image.id) for image in images)
+    return plan(record, policy, NOW_NS, local_images, containers)
 
 
 def names(removals: tuple[Removal, ...]) -> list[str]:
@@ -66,7 +66,7 @@ def test_expired_images_are_removed_oldest_first() -> None:
     plan_ = decide(
         pulled("young", unused_h=23.9), pulled("old", unused_h=24), pulled("older", unused_h=99)
     )
-    assert [(removal.names, removal.why) for removal in plan_.removals] == [
+    assert [(removal.names, removal.reason) for removal in plan_.removals] == [
         (("older:1",), "unused for 99 h"),
         (("old:1",), "unused for 24 h"),
     ]
@@ -78,7 +78,7 @@ def test_least_recently_used_images_are_removed_under_disk_pressure() -> None:
     plan_ = decide(*images)
     assert plan_.removals == ()
     assert names(plan_.spare) == ["i3", "i2", "i1"]
-    assert plan_.spare[0].why == "unused for 3 h, under disk pressure"
+    assert plan_.spare[0].reason == "unused for 3 h, under disk pressure"
 
 
 def test_references_are_the_digests_and_full_tags_of_an_image() -> None:
@@ -86,7 +86,7 @@ def test_references_are_the_digests_and_full_tags_of_an_image() -> None:
     local_image = local(
         "a", "web:1", f"web:{other_digest.replace(':', '-')}", digests=(f"web@{DIGEST}",)
     )
-    (removal,) = decide(pulled("a", "web:1", "web:moved"), there=(local_image,)).spare
+    (removal,) = decide(pulled("a", "web:1", "web:moved"), local_images=(local_image,)).spare
     assert {"docker.io/library/web:1", DIGEST, other_digest} <= set(removal.references)
     assert "docker.io/library/web:moved" not in removal.references
 
@@ -99,12 +99,14 @@ def test_image_of_any_container_is_retained_and_marked_used(state: str) -> None:
 
 def test_images_not_pulled_by_skep_are_retained() -> None:
     local_images = (local("mine"), local("theirs"))
-    plan_ = decide(pulled("mine", unused_h=99), there=local_images)
+    plan_ = decide(pulled("mine", unused_h=99), local_images=local_images)
     assert names(plan_.removals) == ["mine"]
 
 
 def test_externally_removed_images_are_forgotten() -> None:
-    assert decide(pulled("a"), pulled("b"), there=(local("b"),)).record.images == (pulled("b"),)
+    assert decide(pulled("a"), pulled("b"), local_images=(local("b"),)).record.images == (
+        pulled("b"),
+    )
 
 
 def test_only_names_pulled_by_skep_are_removed() -> None:
@@ -116,19 +118,19 @@ def test_only_names_pulled_by_skep_are_removed() -> None:
         "web:stable",
         digests=(f"web@{DIGEST}", f"mine@{DIGEST}", "<none>@<none>"),
     )
-    plan_ = decide(image, there=(local_image,))
+    plan_ = decide(image, local_images=(local_image,))
     assert plan_.removals[0].names == ("web:1", f"web@{DIGEST}")
 
 
 def test_an_image_without_a_name_is_removed_by_its_id() -> None:
     # The image has lost its tag to a newer image.
     local_image = LocalImage(id="a", repo_tags=["<none>:<none>"], repo_digests=None)
-    plan_ = decide(pulled("a", "web:1", unused_h=99), there=(local_image,))
+    plan_ = decide(pulled("a", "web:1", unused_h=99), local_images=(local_image,))
     assert plan_.removals[0].names == ()
 
 
 def test_image_with_only_foreign_names_is_retained() -> None:
-    plan_ = decide(pulled("a", "web:1", unused_h=99), there=(local("a", "mine:1"),))
+    plan_ = decide(pulled("a", "web:1", unused_h=99), local_images=(local("a", "mine:1"),))
     assert (plan_.removals, plan_.spare) == ((), ())
 
 
@@ -169,7 +171,7 @@ def test_record_tracks_uses_and_removals() -> None:
     record = ImageRecord(images=(pulled("a", unused_h=5), pulled("b", unused_h=5)))
     used = with_used(record, {"a", "x"}, NOW_NS)
     assert used.images == (pulled("a"), pulled("b", unused_h=5))
-    assert without(used, {"b", "x"}).images == (pulled("a"),)
+    assert without_images(used, {"b", "x"}).images == (pulled("a"),)
 
 
 # ---------------------------------------------------------------------------------- containers
@@ -177,20 +179,22 @@ def test_record_tracks_uses_and_removals() -> None:
 OLD = NOW_NS // SECOND_NS - int(ORPHAN_AGE_S) - 1
 
 
-def made(id_: str, state: str = "exited", created: int = OLD, **labels: str) -> LocalContainer:
+def labeled_container(
+    id_: str, state: str = "exited", created: int = OLD, **labels: str
+) -> LocalContainer:
     return LocalContainer(id=id_, state=state, created=created, labels=labels)
 
 
 def test_stopped_containers_without_task_are_removed() -> None:
     containers = [
-        made("gone", node="n1", task="t1"),
-        made("unborn", "created", node="n1", task="t1"),
-        made("known", node="n1", task="t2"),
-        made("running", "running", node="n1", task="t1"),
-        made("other-node", node="n2", task="t1"),
-        made("somebodys", task="t1"),
-        made("no-task", node="n1"),
-        made("young", created=OLD + 2, node="n1", task="t1"),
+        labeled_container("gone", node="n1", task="t1"),
+        labeled_container("unborn", "created", node="n1", task="t1"),
+        labeled_container("known", node="n1", task="t2"),
+        labeled_container("running", "running", node="n1", task="t1"),
+        labeled_container("other-node", node="n2", task="t1"),
+        labeled_container("somebodys", task="t1"),
+        labeled_container("no-task", node="n1"),
+        labeled_container("young", created=OLD + 2, node="n1", task="t1"),
         LocalContainer(id="bare", state="exited", created=OLD),
     ]
-    assert orphans(containers, ("node", "n1"), {"t2"}, "task", NOW_NS) == ["gone", "unborn"]
+    assert find_orphans(containers, ("node", "n1"), {"t2"}, "task", NOW_NS) == ["gone", "unborn"]

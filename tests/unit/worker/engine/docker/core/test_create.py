@@ -21,19 +21,19 @@ from skep.domain.spec.service import (
 )
 from skep.domain.spec.storage import FileReference, Mount, MountKind
 from skep.errors import Rejected
-from skep.worker.engine.docker.core.capabilities import traits_of
+from skep.worker.engine.docker.core.capabilities import detect_capabilities
 from skep.worker.engine.docker.core.create import (
-    Creation,
+    ContainerInputs,
     Owner,
+    build_record,
     create_body,
-    record_of,
 )
-from skep.worker.engine.docker.core.image import ImageFacts
-from skep.worker.engine.docker.core.mounts import FileMount, owner_of
+from skep.worker.engine.docker.core.image import ImageInfo
+from skep.worker.engine.docker.core.mounts import FileMount, parse_owner
 from skep.worker.engine.docker.core.records import decode_record
-from skep.worker.engine.docker.core.unsupported import refuse_unsupported
+from skep.worker.engine.docker.core.unsupported import reject_unsupported
 
-IMAGE = ImageFacts(id="sha256:1", reference="nginx:1", command=("nginx",))
+IMAGE = ImageInfo(id="sha256:1", reference="nginx:1", command=("nginx",))
 NOT_JOINED = AttachResponse()
 JOINED = AttachResponse(namespace="/run/skep/n1/netns/t1", address="0.0.0.0")
 TASK = Task(
@@ -47,16 +47,16 @@ TASK = Task(
 NAME = f"web.3.{TASK.id}"
 
 
-def creation(run: RunSpec, joined: AttachResponse = NOT_JOINED, **task: Any) -> Creation:
+def creation(run: RunSpec, joined: AttachResponse = NOT_JOINED, **task: Any) -> ContainerInputs:
     run = replace(run, image="nginx:1")
     spec = ServiceSpec(name="web", task=TaskSpec(run=run, engine="docker", **task))
     assignment = Assignment(task=TASK, spec=spec, stack="shop")
-    return Creation(assignment, run, IMAGE, joined, Owner("n1", "c1"))
+    return ContainerInputs(assignment, run, IMAGE, joined, Owner("n1", "c1"))
 
 
-def body_of(of: Creation) -> dict[str, Any]:
+def body_of(request: ContainerInputs) -> dict[str, Any]:
     """Return the request body without the record label."""
-    body = create_body(of, record_of(of))
+    body = create_body(request, build_record(request))
     del body["Labels"]["io.skep.record"]
     return body
 
@@ -292,13 +292,13 @@ def test_all_container_settings_of_a_service() -> None:
 def test_settings_that_older_engine_would_ignore_are_rejected() -> None:
     mount = Mount(kind=MountKind.VOLUME, source="v", target="/v", subpath="s")
     run = RunSpec(mounts=(mount,))
-    old = traits_of({"ApiVersion": "1.41"}).unsupported
-    refuse_unsupported(run, traits_of({"ApiVersion": "1.45"}).unsupported)
-    refuse_unsupported(RunSpec(), old)
+    old = detect_capabilities({"ApiVersion": "1.41"}).unsupported
+    reject_unsupported(run, detect_capabilities({"ApiVersion": "1.45"}).unsupported)
+    reject_unsupported(RunSpec(), old)
     with pytest.raises(
         Rejected, match=r"`subpath` requires Docker API version 1\.45, .* version 1\.41"
     ):
-        refuse_unsupported(run, old)
+        reject_unsupported(run, old)
 
 
 def test_mounts() -> None:
@@ -331,8 +331,8 @@ def test_mounts() -> None:
     request = creation(RunSpec(mounts=mounts))
     file = FileMount(source="/run/f", target="/run/secrets/f")
     host = body_of(
-        Creation(
-            request.assignment, request.run, request.image, request.joined, request.owner, (file,)
+        ContainerInputs(
+            request.assignment, request.run, request.image, request.attached, request.owner, (file,)
         )
     )["HostConfig"]
     assert host["Binds"] == ["/c:/d:ro,shared"]
@@ -361,7 +361,7 @@ def test_mounts() -> None:
 def test_record_is_stored_in_label() -> None:
     health = HealthCheck(test=("CMD", "true"))
     request = creation(RunSpec(health=health), JOINED, limits=Resources(memory_bytes=5))
-    record = record_of(request)
+    record = build_record(request)
     assert (record.name, record.health, record.memory_bytes, record.namespace) == (
         NAME,
         health,
@@ -383,15 +383,15 @@ def test_record_is_stored_in_label() -> None:
 )
 def test_stop_signal_defaults_to_image_stop_signal(spec: str, image: str, expected: str) -> None:
     request = creation(RunSpec(stop_signal=spec))
-    request = Creation(
+    request = ContainerInputs(
         request.assignment,
         request.run,
         replace(IMAGE, stop_signal=image),
-        request.joined,
+        request.attached,
         request.owner,
     )
-    assert record_of(request).stop_signal == expected
-    assert record_of(request).image_stop_signal == (image or "SIGTERM")
+    assert build_record(request).stop_signal == expected
+    assert build_record(request).image_stop_signal == (image or "SIGTERM")
 
 
 def test_invalid_containers_are_rejected() -> None:
@@ -399,14 +399,14 @@ def test_invalid_containers_are_rejected() -> None:
     with pytest.raises(Rejected, match="runtime 'runsc' cannot be used on Skep networks"):
         body_of(request)
     request = creation(RunSpec())
-    empty = Creation(
-        request.assignment, request.run, replace(IMAGE, command=()), request.joined, request.owner
+    empty = ContainerInputs(
+        request.assignment, request.run, replace(IMAGE, command=()), request.attached, request.owner
     )
     with pytest.raises(Rejected, match="nginx:1 has no default command"):
         body_of(empty)
 
 
 def test_file_owner_must_be_numeric() -> None:
-    assert owner_of(FileReference(name="n", uid="5", gid="6")) == (5, 6)
+    assert parse_owner(FileReference(name="n", uid="5", gid="6")) == (5, 6)
     with pytest.raises(Rejected, match="n: invalid UID or GID 'www': must be a number"):
-        owner_of(FileReference(name="n", uid="www"))
+        parse_owner(FileReference(name="n", uid="www"))

@@ -11,10 +11,10 @@ from skep.worker.engine.docker.core.hooklines import BoundedOutput, decode_lines
 @pytest.mark.parametrize("chunk", [b"y\n" * 16_000, b"y" * 32_000], ids=["lines", "no newline"])
 def test_long_output_keeps_head_and_tail(chunk: bytes) -> None:
     output = BoundedOutput()
-    texts = output.take(b"first\n")
+    texts = output.feed(b"first\n")
     for _ in range(100):
-        texts += output.take(chunk)
-    texts += output.take(b"\nlast") + output.finish()
+        texts += output.feed(chunk)
+    texts += output.feed(b"\nlast") + output.finish()
     assert (texts[0], texts[-1], texts.count(hooklines.OMISSION)) == (b"first", b"last", 1)
     assert sum(len(text) + 1 for text in texts) < 2 * hooklines.HEAD_BYTES
 

@@ -8,13 +8,13 @@ from skep.domain.base import replace
 from skep.domain.spec.hooks import Hook
 from skep.domain.spec.service import RunSpec
 from skep.domain.spec.storage import Mount, MountKind
-from skep.worker.engine.docker.core.create import record_of
+from skep.worker.engine.docker.core.create import build_record
 from skep.worker.engine.docker.core.hooks import step_body
-from skep.worker.engine.docker.core.image import ImageFacts
-from skep.worker.engine.docker.core.records import is_helper, record_of_listed, step_name
+from skep.worker.engine.docker.core.image import ImageInfo
+from skep.worker.engine.docker.core.records import is_helper, record_from_listing, step_name
 from tests.unit.worker.engine.docker.core.test_create import IMAGE, NAME, creation
 
-TOOLS = ImageFacts(id="sha256:2", reference="tools:1", command=("sh",))
+TOOLS = ImageInfo(id="sha256:2", reference="tools:1", command=("sh",))
 RUN = RunSpec(
     command=("server",),
     args=("--all",),
@@ -28,9 +28,9 @@ RUN = RunSpec(
 )
 
 
-def body_of(step: Hook, image: ImageFacts = IMAGE) -> dict[str, Any]:
+def body_of(step: Hook, image: ImageInfo = IMAGE) -> dict[str, Any]:
     request = creation(RUN)
-    record = replace(record_of(request), container_id="c1")
+    record = replace(build_record(request), container_id="c1")
     return step_body(request, step, image, record, step_name(NAME, 0))
 
 
@@ -58,5 +58,5 @@ def test_hook_container_is_not_a_task() -> None:
     labels = {"com.docker.swarm.task.id": "t1"}
     listed = {"Id": "c2", "Names": [f"/{step_name(NAME, 0)}"], "Labels": labels}
     assert is_helper(listed)
-    assert record_of_listed(listed) is None
+    assert record_from_listing(listed) is None
     assert not is_helper({**listed, "Names": [f"/{NAME}"]})

@@ -11,18 +11,18 @@ import pytest
 from skep.domain.base import SECOND_NS
 from skep.domain.spec.imagename import parse_image
 from skep.domain.spec.service import HealthCheck
-from skep.worker.engine.docker.core.image import ImageFacts, facts_of, runs_on
+from skep.worker.engine.docker.core.image import ImageInfo, can_run_on, parse_image_info
 
 WEB = parse_image("web:1")
 ONE, TWO = f"sha256:{'1' * 64}", f"sha256:{'2' * 64}"
 
 
-def read(wanted: str = "web:1", **inspected: Any) -> ImageFacts:
-    return facts_of(json.dumps({"Id": ONE, **inspected}).encode(), parse_image(wanted))
+def read(reference: str = "web:1", **inspected: Any) -> ImageInfo:
+    return parse_image_info(json.dumps({"Id": ONE, **inspected}).encode(), parse_image(reference))
 
 
 def test_image_with_minimal_metadata() -> None:
-    bare = ImageFacts(id=ONE, reference="web:1")
+    bare = ImageInfo(id=ONE, reference="web:1")
     assert read() == bare
     assert read(Config=None, RepoDigests=None, RepoTags=["web:1"]) == bare
     empty = {"Cmd": None, "Entrypoint": None, "ExposedPorts": None, "Labels": None, "Env": None}
@@ -31,13 +31,13 @@ def test_image_with_minimal_metadata() -> None:
 
 def test_response_without_image_id_is_a_decode_error() -> None:
     with pytest.raises(msgspec.DecodeError):
-        facts_of(b'{"message": "no"}', WEB)
+        parse_image_info(b'{"message": "no"}', WEB)
 
 
 def test_podman_top_level_health_check_is_parsed() -> None:
     check = {"Test": ["CMD", "true"], "Retries": 9}
     response = {"Id": "12ab", "Config": {"Cmd": ["web"]}, "Healthcheck": check}
-    facts = facts_of(json.dumps(response).encode(), WEB)
+    facts = parse_image_info(json.dumps(response).encode(), WEB)
     assert (facts.id, facts.health) == ("sha256:12ab", HealthCheck(test=("CMD", "true"), retries=9))
 
 
@@ -105,4 +105,4 @@ def test_image_health_check_is_parsed(healthcheck: object, health: HealthCheck |
 def test_architecture_compatibility(
     image: str, node: str, handlers: tuple[str, ...], *, runs: bool
 ) -> None:
-    assert runs_on(image, node, handlers) is runs
+    assert can_run_on(image, node, handlers) is runs

@@ -6,7 +6,7 @@ import pytest
 
 from skep.domain.spec.storage import Mount, MountKind
 from skep.errors import Rejected
-from skep.worker.engine.docker.core.mounts import mounts_of
+from skep.worker.engine.docker.core.mounts import build_mount_config
 
 
 def test_tmpfs_with_and_without_options() -> None:
@@ -19,7 +19,7 @@ def test_tmpfs_with_and_without_options() -> None:
         is_read_only=True,
         driver_options=(("exec", ""), ("uid", "5")),
     )
-    assert mounts_of((plain, special), ()) == {
+    assert build_mount_config((plain, special), ()) == {
         "Binds": [],
         "Mounts": [
             {"Type": "tmpfs", "Target": "/a", "TmpfsOptions": {"SizeBytes": 5, "Mode": 0o1777}}
@@ -34,12 +34,12 @@ def test_volume_source_cannot_be_a_host_path(source: str, is_no_copy: bool) -> N
     """On Podman, a nocopy volume uses the older bind syntax, where a path is a host directory."""
     mount = Mount(kind=MountKind.VOLUME, source=source, target="/x", is_no_copy=is_no_copy)
     with pytest.raises(Rejected, match="invalid volume name"):
-        mounts_of((mount,), ())
+        build_mount_config((mount,), ())
 
 
 def test_image_mount() -> None:
     mount = Mount(kind=MountKind.IMAGE, source="tools:1", target="/x", image_subpath="bin")
-    assert mounts_of((mount,), ())["Mounts"] == [
+    assert build_mount_config((mount,), ())["Mounts"] == [
         {
             "Type": "image",
             "Source": "tools:1",

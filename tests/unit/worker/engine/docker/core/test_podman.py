@@ -11,12 +11,16 @@ from skep.domain.spec.container import ContainerSpec, DeviceRequest
 from skep.domain.spec.service import RunSpec
 from skep.domain.spec.storage import Mount, MountKind
 from skep.errors import Rejected, Retryable
-from skep.worker.engine.docker.core.capabilities import traits_of
-from skep.worker.engine.docker.core.description import notes_of, why_unfit
-from skep.worker.engine.docker.core.errors import ApiError, holder_of_name, refusal
-from skep.worker.engine.docker.core.podman import translated, volumes_of
+from skep.worker.engine.docker.core.capabilities import detect_capabilities
+from skep.worker.engine.docker.core.description import build_attributes, find_unsupported_reason
+from skep.worker.engine.docker.core.errors import (
+    ApiError,
+    find_conflicting_container,
+    translate_error,
+)
+from skep.worker.engine.docker.core.podman import translate_body, volumes_to_create
 from skep.worker.engine.docker.core.records import RECORD_FORMAT, ContainerRecord
-from skep.worker.engine.docker.core.unsupported import refuse_unsupported
+from skep.worker.engine.docker.core.unsupported import reject_unsupported
 
 VERSION = {
     "Components": [{"Name": "Podman Engine", "Version": "5.8.6"}, {"Name": "Conmon"}],
@@ -34,11 +38,11 @@ RECORD = ContainerRecord(
 )
 
 
-def host(**settings: Any) -> dict[str, Any]:
+def translate_host_config(**settings: Any) -> dict[str, Any]:
     """Return the HostConfig with these settings, translated for Podman."""
     body = {"Image": "web:1", "HostConfig": {"Binds": [], "Mounts": [], **settings}}
     before = repr(body)
-    result = translated(body, RECORD)
+    result = translate_body(body, RECORD)
     assert repr(body) == before
     assert result["Image"] == "web:1"
     host_config: dict[str, Any] = result["HostConfig"]
@@ -46,31 +50,31 @@ def host(**settings: Any) -> dict[str, Any]:
 
 
 def test_engine_is_identified_by_version_response() -> None:
-    podman, docker = traits_of(VERSION), traits_of(DOCKER)
-    assert (podman.architecture, podman.built_under) == ("amd64", "localhost")
-    assert not podman.asks_registries
-    assert docker.asks_registries
+    podman, docker = detect_capabilities(VERSION), detect_capabilities(DOCKER)
+    assert (podman.architecture, podman.local_build_registry) == ("amd64", "localhost")
+    assert not podman.can_resolve_digests
+    assert docker.can_resolve_digests
     body: dict[str, Any] = {"HostConfig": {"Runtime": "skep"}}
-    assert docker.translated(body, RECORD) == body
-    assert docker.volumes_of(body) == []
-    assert traits_of({}).translated(body, RECORD) == body
+    assert docker.translate_body(body, RECORD) == body
+    assert docker.volumes_to_create(body) == []
+    assert detect_capabilities({}).translate_body(body, RECORD) == body
 
 
 def test_container_joins_network_namespace_without_custom_runtime() -> None:
-    assert host(Runtime="skep", NetworkMode="none", PidsLimit=7) == {
+    assert translate_host_config(Runtime="skep", NetworkMode="none", PidsLimit=7) == {
         "Binds": [],
         "Mounts": [],
         "NetworkMode": "ns:/run/skep/n1/netns/t1",
         "CgroupParent": "/skep/n1/containers",
         "PidsLimit": 7,
     }
-    assert host(NetworkMode="host")["NetworkMode"] == "host"
+    assert translate_host_config(NetworkMode="host")["NetworkMode"] == "host"
 
 
 def test_unlimited_pids_and_swap_are_translated() -> None:
-    assert host()["PidsLimit"] == 0
-    assert host(MemorySwap=-1)["MemorySwap"] > 1 << 50
-    assert host(MemorySwap=5)["MemorySwap"] == 5
+    assert translate_host_config()["PidsLimit"] == 0
+    assert translate_host_config(MemorySwap=-1)["MemorySwap"] > 1 << 50
+    assert translate_host_config(MemorySwap=5)["MemorySwap"] == 5
 
 
 def test_tmpfs_is_world_writable_by_default() -> None:
@@ -79,7 +83,9 @@ def test_tmpfs_is_world_writable_by_default() -> None:
         {"Type": "tmpfs", "Target": "/b", "TmpfsOptions": {"Mode": 0o700}},
         {"Type": "tmpfs", "Target": "/c"},
     ]
-    options = [mount.get("TmpfsOptions") for mount in host(Mounts=mounts)["Mounts"]]
+    options = [
+        mount.get("TmpfsOptions") for mount in translate_host_config(Mounts=mounts)["Mounts"]
+    ]
     assert options == [{"SizeBytes": 5, "Mode": 0o1777}, {"Mode": 0o700}, None]
 
 
@@ -99,11 +105,11 @@ def test_volumes_are_created_with_their_options() -> None:
             "VolumeOptions": {"NoCopy": True, "Labels": {"a": "b"}},
         },
     ]
-    assert volumes_of({"HostConfig": {"Mounts": mounts}}) == [
+    assert volumes_to_create({"HostConfig": {"Mounts": mounts}}) == [
         {"Name": "far", "Labels": {"a": "b"}, "Driver": "local", "DriverOpts": nfs},
         {"Name": "both", "Labels": {"a": "b"}},
     ]
-    host_config = host(Mounts=mounts, Binds=["/x:/x:rw"])
+    host_config = translate_host_config(Mounts=mounts, Binds=["/x:/x:rw"])
     assert host_config["Binds"] == ["/x:/x:rw", "empty:/d:nocopy", "both:/e:ro,nocopy"]
     assert host_config["Mounts"] == mounts[:3]
 
@@ -128,18 +134,18 @@ SUBPATH = Mount(kind=MountKind.VOLUME, target="/v", source="v", subpath="s")
     ],
 )
 def test_settings_that_podman_would_ignore_are_rejected(run: RunSpec, expected: str) -> None:
-    refuse_unsupported(run, traits_of(DOCKER).unsupported)
+    reject_unsupported(run, detect_capabilities(DOCKER).unsupported)
     with pytest.raises(
         Rejected, match=f"^this node uses Podman, which does not support {expected}"
     ):
-        refuse_unsupported(run, traits_of(VERSION).unsupported)
+        reject_unsupported(run, detect_capabilities(VERSION).unsupported)
 
 
 def test_settings_that_podman_supports_are_accepted() -> None:
     container = ContainerSpec(security_opt=("seccomp=unconfined",), annotations=(("a", "b"),))
-    refuse_unsupported(RunSpec(container=container), traits_of(VERSION).unsupported)
-    refuse_unsupported(
-        RunSpec(mounts=(SUBPATH,)), traits_of({**VERSION, "Version": "6.0.1"}).unsupported
+    reject_unsupported(RunSpec(container=container), detect_capabilities(VERSION).unsupported)
+    reject_unsupported(
+        RunSpec(mounts=(SUBPATH,)), detect_capabilities({**VERSION, "Version": "6.0.1"}).unsupported
     )
 
 
@@ -187,7 +193,7 @@ RUNC = "runc: runc create failed: unable to start container process: error durin
     ],
 )
 def test_podman_errors_are_translated(message: str, expected: str) -> None:
-    error = refusal(ApiError(500, message), "failed to create container")
+    error = translate_error(ApiError(500, message), "failed to create container")
     assert (type(error), str(error)) == (Rejected, expected)
 
 
@@ -196,13 +202,13 @@ def test_name_conflict_is_recognized_by_message() -> None:
         'the container name "web.1.t1" is already in use by 0ade2398d85d. You have to remove that'
     )
     error = ApiError(500, f"container create: creating container storage: {conflict}")
-    assert holder_of_name(error) == "0ade2398d85d"
+    assert find_conflicting_container(error) == "0ade2398d85d"
     docker = (
         'Conflict. The container name "/web.1.t1" is already in use by container "0ade2398d85d"'
     )
-    assert holder_of_name(ApiError(409, docker)) == "0ade2398d85d"
-    assert holder_of_name(ApiError(500, "listen tcp :80: bind: address in use")) is None
-    locked = refusal(ApiError(500, "database is locked"), "failed to create container")
+    assert find_conflicting_container(ApiError(409, docker)) == "0ade2398d85d"
+    assert find_conflicting_container(ApiError(500, "listen tcp :80: bind: address in use")) is None
+    locked = translate_error(ApiError(500, "database is locked"), "failed to create container")
     assert type(locked) is Retryable
 
 
@@ -216,7 +222,7 @@ def test_podman_node_attributes() -> None:
         "Name": "w1",
         "DockerRootDir": "/var/lib/containers/storage",
     }
-    assert notes_of(info, VERSION) == (
+    assert build_attributes(info, VERSION) == (
         ("docker", "Podman 5.8.6, API 1.44"),
         ("docker.cgroup", "v2, cgroupfs"),
         ("docker.id", "w1:/var/lib/containers/storage"),
@@ -224,8 +230,8 @@ def test_podman_node_attributes() -> None:
         ("docker.runtime", "runc: Podman does not need Skep's runtime"),
         ("docker.storage", "overlay"),
     )
-    assert why_unfit(info) == ""
-    assert "use rootful Podman" in why_unfit({**info, "Rootless": True})
+    assert find_unsupported_reason(info) == ""
+    assert "use rootful Podman" in find_unsupported_reason({**info, "Rootless": True})
 
 
 @pytest.mark.parametrize(
@@ -240,4 +246,4 @@ def test_podman_node_attributes() -> None:
 )
 def test_paths_with_separators_are_rejected(settings: dict[str, Any]) -> None:
     with pytest.raises(Rejected, match="cannot mount"):
-        host(**settings)
+        translate_host_config(**settings)

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import pytest
 
-from skep.worker.engine.docker.core.processes import USUAL, why_refused
+from skep.worker.engine.docker.core.processes import DEFAULT_PS_ARGS, validate_ps_args
 
 
 @pytest.mark.parametrize(
     "options",
     [
-        USUAL,
+        DEFAULT_PS_ARGS,
         "aux",
         "auxww",
         "-efL",
@@ -21,7 +21,7 @@ from skep.worker.engine.docker.core.processes import USUAL, why_refused
     ],
 )
 def test_options_with_leading_pid_column_are_allowed(options: str) -> None:
-    assert why_refused(options) == ""
+    assert validate_ps_args(options) == ""
 
 
 @pytest.mark.parametrize(
@@ -40,4 +40,4 @@ def test_options_with_leading_pid_column_are_allowed(options: str) -> None:
     ],
 )
 def test_options_that_could_leak_processes_or_secrets_are_rejected(options: str) -> None:
-    assert "ps_args" in why_refused(options)
+    assert "ps_args" in validate_ps_args(options)

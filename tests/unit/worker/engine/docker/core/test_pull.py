@@ -6,21 +6,21 @@ import json
 
 import pytest
 
-from skep.domain.messages.session import RegistryLogin
+from skep.domain.messages.session import RegistryCredentials
 from skep.domain.spec.container import PullPolicy
 from skep.domain.spec.imagename import parse_image
 from skep.errors import Rejected, Retryable
 from skep.worker.engine.docker.core.pull import (
-    WHY_LIMIT,
-    Choice,
-    Progress,
-    choose,
-    failure,
+    REASON_LIMIT,
+    PullDecision,
+    PullProgress,
+    decide_pull,
     read_line,
+    translate_pull_error,
 )
 
-USE, PULL, REFUSE = Choice.USE, Choice.PULL, Choice.REFUSE
-LOGIN = RegistryLogin(server="r.example.com", username="keeper", password="honey")
+USE, PULL, REFUSE = PullDecision.USE, PullDecision.PULL, PullDecision.REFUSE
+LOGIN = RegistryCredentials(server="r.example.com", username="keeper", password="honey")
 
 
 @pytest.mark.parametrize(
@@ -32,12 +32,12 @@ LOGIN = RegistryLogin(server="r.example.com", username="keeper", password="honey
     ],
 )
 def test_pull_policy_decision(
-    policy: PullPolicy, present: Choice, present_pinned: Choice, missing: Choice
+    policy: PullPolicy, present: PullDecision, present_pinned: PullDecision, missing: PullDecision
 ) -> None:
-    assert choose(policy, is_here=True, is_pinned=False) is present
-    assert choose(policy, is_here=True, is_pinned=True) is present_pinned
+    assert decide_pull(policy, is_present=True, is_pinned=False) is present
+    assert decide_pull(policy, is_present=True, is_pinned=True) is present_pinned
     for is_pinned in (True, False):
-        assert choose(policy, is_here=False, is_pinned=is_pinned) is missing
+        assert decide_pull(policy, is_present=False, is_pinned=is_pinned) is missing
 
 
 def line(status: str, layer: str = "", current: int = 0, total: int = 0) -> bytes:
@@ -45,18 +45,18 @@ def line(status: str, layer: str = "", current: int = 0, total: int = 0) -> byte
     return json.dumps({"status": status, "id": layer, "progressDetail": detail}).encode()
 
 
-def words_after(*lines: bytes) -> list[str]:
-    progress = Progress("web:1")
+def progress_messages(*lines: bytes) -> list[str]:
+    progress = PullProgress("web:1")
     messages = [progress.text]
     for raw_line in lines:
-        progress.take(read_line(raw_line))
+        progress.update(read_line(raw_line))
         if progress.text != messages[-1]:
             messages.append(progress.text)
     return messages
 
 
 def test_pull_progress_messages() -> None:
-    assert words_after(
+    assert progress_messages(
         line("Pulling from web", "1"),
         line("Already exists", "a"),
         line("Pulling fs layer", "b"),
@@ -87,7 +87,7 @@ def test_pull_progress_messages() -> None:
 
 
 def test_a_small_layer_may_arrive_before_its_size_is_known() -> None:
-    assert words_after(
+    assert progress_messages(
         line("Pulling fs layer", "a"),
         line("Download complete", "a"),
     ) == ["pulling web:1", "pulling web:1: unpacking"]
@@ -129,7 +129,7 @@ GET = 'Get "https://r.example.com/v2/": '
     ],
 )
 def test_pull_errors_are_classified(message: str, kind: type[Exception], part: str) -> None:
-    error = failure(message, parse_image("r.example.com/web:1"), None)
+    error = translate_pull_error(message, parse_image("r.example.com/web:1"), None)
     assert isinstance(error, kind)
     assert part in str(error)
 
@@ -147,20 +147,20 @@ DENIALS = (
 @pytest.mark.parametrize("message", DENIALS)
 def test_access_denied_error_names_registry_and_remedy(message: str) -> None:
     image = parse_image("r.example.com/web:1")
-    anonymous = failure(message, image, None)
+    anonymous = translate_pull_error(message, image, None)
     assert isinstance(anonymous, Retryable)
     assert str(anonymous) == (
         'image "r.example.com/web:1": image requires authentication: skep registry login '
         "r.example.com"
     )
-    rejected = failure(message, image, LOGIN)
+    rejected = translate_pull_error(message, image, LOGIN)
     assert isinstance(rejected, Rejected)
     assert "registry r.example.com rejected the credentials of 'keeper'" in str(rejected)
     assert "honey" not in str(rejected)
 
 
 def test_docker_hub_error_covers_missing_and_private_images() -> None:
-    error = failure(DENIALS[2], parse_image("nosuchimage"), None)
+    error = translate_pull_error(DENIALS[2], parse_image("nosuchimage"), None)
     assert str(error) == (
         'image "nosuchimage:latest": image does not exist or requires authentication: skep '
         "registry login docker.io"
@@ -169,9 +169,11 @@ def test_docker_hub_error_covers_missing_and_private_images() -> None:
 
 def test_image_name_does_not_affect_error_classification() -> None:
     message = 'Get "https://r.example.com/v2/x509/unauthorized/manifests/denied:": EOF'
-    error = failure(message, parse_image("r.example.com/x509/unauthorized:denied"), None)
+    error = translate_pull_error(
+        message, parse_image("r.example.com/x509/unauthorized:denied"), None
+    )
     assert "cannot reach registry" in str(error)
 
 
 def test_long_engine_messages_are_truncated() -> None:
-    assert len(str(failure("x" * 5000, parse_image("web"), None))) < WHY_LIMIT + 50
+    assert len(str(translate_pull_error("x" * 5000, parse_image("web"), None))) < REASON_LIMIT + 50

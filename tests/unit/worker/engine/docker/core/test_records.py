@@ -9,7 +9,7 @@ from skep.worker.engine.docker.core.records import (
     TASK_LABEL,
     ContainerRecord,
     encode_record,
-    record_of_listed,
+    record_from_listing,
 )
 
 RECORD = ContainerRecord(format=RECORD_FORMAT, task_id=TaskId("t1"), name="web.1.t1", pids=7)
@@ -20,14 +20,14 @@ def listed(**labels: str) -> dict[str, object]:
 
 
 def test_unreadable_record_is_rebuilt_from_other_labels() -> None:
-    intact = record_of_listed(listed(**{RECORD_LABEL: encode_record(RECORD)}))
+    intact = record_from_listing(listed(**{RECORD_LABEL: encode_record(RECORD)}))
     assert intact is not None
     assert (intact.task_id, intact.container_id, intact.pids) == ("t1", "c1", 7)
     for text in ("", "{", encode_record(RECORD).replace('"format":1', '"format":99')):
-        rebuilt = record_of_listed(listed(**{RECORD_LABEL: text, TASK_LABEL: "t1"}))
+        rebuilt = record_from_listing(listed(**{RECORD_LABEL: text, TASK_LABEL: "t1"}))
         assert rebuilt is not None
         assert (rebuilt.task_id, rebuilt.name, rebuilt.container_id) == ("t1", "web.1.t1", "c1")
 
 
 def test_container_without_labels_has_no_record() -> None:
-    assert record_of_listed({"Id": "c1", "Labels": None}) is None
+    assert record_from_listing({"Id": "c1", "Labels": None}) is None

@@ -7,18 +7,18 @@ from typing import Any
 import pytest
 
 from skep.domain.base import SECOND_NS, Pairs, TaskId, pairs, replace
-from skep.domain.rows.nodes import BOOT_NOTE, ENGINE_NOTE, Node, have_one_engine
+from skep.domain.rows.nodes import BOOT_ATTRIBUTE, ENGINE_ATTRIBUTE, Node, share_engine
 from skep.domain.spec.service import HealthCheck
 from skep.errors import Rejected, Retryable
-from skep.worker.engine.docker.core.description import away, notes_of
-from skep.worker.engine.docker.core.errors import ApiError, refusal
-from skep.worker.engine.docker.core.image import merged_health
+from skep.worker.engine.docker.core.description import build_attributes, unavailable_attributes
+from skep.worker.engine.docker.core.errors import ApiError, translate_error
+from skep.worker.engine.docker.core.image import merge_health_checks
 from skep.worker.engine.docker.core.records import ContainerRecord
 from skep.worker.engine.docker.core.state import (
-    by_others,
-    exit_of,
-    started_of,
-    taken_away,
+    describe_external_signal,
+    parse_exit,
+    parse_started,
+    removed_exit,
 )
 from skep.worker.engine.protocol import Exit, Started
 from tests.unit.manager.build import node
@@ -51,23 +51,25 @@ NOW = 99
 )
 def test_exit_reasons(state: dict[str, Any], cause: str, reason: str) -> None:
     code = state["ExitCode"]
-    assert exit_of(state, RECORD, NOW, cause) == Exit(exit_code=code, ended_ns=NOW, reason=reason)
+    assert parse_exit(state, RECORD, NOW, cause) == Exit(
+        exit_code=code, finished_at_ns=NOW, reason=reason
+    )
     with_time = {**state, "FinishedAt": "1970-01-01T00:00:01Z"}
-    assert exit_of(with_time, RECORD, NOW, cause).ended_ns == SECOND_NS
+    assert parse_exit(with_time, RECORD, NOW, cause).finished_at_ns == SECOND_NS
 
 
 def test_started_state_is_parsed() -> None:
     health = HealthCheck(test=("CMD", "true"))
     state = {"StartedAt": "1970-01-01T00:00:01Z", "Pid": 7}
-    assert started_of(state, health) == Started(pid=7, started_ns=SECOND_NS, health=health)
-    assert started_of({"StartedAt": NEVER, "Pid": 0}, None) is None
+    assert parse_started(state, health) == Started(pid=7, started_at_ns=SECOND_NS, health=health)
+    assert parse_started({"StartedAt": NEVER, "Pid": 0}, None) is None
 
 
 def test_externally_caused_exits() -> None:
-    assert taken_away(NOW).exit_code == 137
-    assert by_others("15").startswith("the Docker engine sent SIGTERM")
-    assert by_others("TERM").startswith("the Docker engine sent TERM")
-    assert by_others("").startswith("the Docker engine sent a signal")
+    assert removed_exit(NOW).exit_code == 137
+    assert describe_external_signal("15").startswith("the Docker engine sent SIGTERM")
+    assert describe_external_signal("TERM").startswith("the Docker engine sent TERM")
+    assert describe_external_signal("").startswith("the Docker engine sent a signal")
 
 
 CREATE = "failed to create shim task: OCI runtime create failed: runc create failed: "
@@ -174,7 +176,7 @@ INIT = "error during container init: "
     ],
 )
 def test_errors(status: int, message: str, expected: str, kind: type[Exception]) -> None:
-    error = refusal(ApiError(status, message), "doing")
+    error = translate_error(ApiError(status, message), "doing")
     assert type(error) is kind
     assert str(error).startswith(expected)
 
@@ -192,7 +194,9 @@ def test_errors(status: int, message: str, expected: str, kind: type[Exception])
     ],
 )
 def test_an_unknown_error_is_shown_without_its_prefixes(before: str) -> None:
-    error = refusal(ApiError(500, f"{before}sethostname: invalid argument: unknown"), "starting it")
+    error = translate_error(
+        ApiError(500, f"{before}sethostname: invalid argument: unknown"), "starting it"
+    )
     assert (type(error), str(error)) == (Rejected, "starting it: sethostname: invalid argument")
 
 
@@ -248,7 +252,7 @@ NO_INIT = (
     ],
 )
 def test_known_errors_have_specific_messages(message: str, expected: str) -> None:
-    error = refusal(ApiError(500, message), "starting it")
+    error = translate_error(ApiError(500, message), "starting it")
     assert (type(error), str(error)) == (Rejected, expected)
 
 
@@ -260,27 +264,27 @@ def test_known_errors_have_specific_messages(message: str, expected: str) -> Non
     ],
 )
 def test_leftover_from_earlier_start_is_a_temporary_error(message: str) -> None:
-    assert isinstance(refusal(ApiError(500, message), "starting it"), Retryable)
+    assert isinstance(translate_error(ApiError(500, message), "starting it"), Retryable)
 
 
-OWN = HealthCheck(test=("CMD", "own"), interval_ns=7)
-IMAGES = HealthCheck(test=("CMD", "image"), interval_ns=5, retries=9)
+SPEC_CHECK = HealthCheck(test=("CMD", "own"), interval_ns=7)
+IMAGE_CHECK = HealthCheck(test=("CMD", "image"), interval_ns=5, retries=9)
 
 
 @pytest.mark.parametrize(
     ("spec", "image", "expected"),
     [
         (None, None, None),
-        (None, IMAGES, IMAGES),
-        (OWN, IMAGES, OWN),
-        (OWN, None, OWN),
-        (HealthCheck(test=("NONE",)), IMAGES, None),
+        (None, IMAGE_CHECK, IMAGE_CHECK),
+        (SPEC_CHECK, IMAGE_CHECK, SPEC_CHECK),
+        (SPEC_CHECK, None, SPEC_CHECK),
+        (HealthCheck(test=("NONE",)), IMAGE_CHECK, None),
         (None, HealthCheck(test=("NONE",)), None),
         (HealthCheck(), None, None),
-        (HealthCheck(), IMAGES, IMAGES),
+        (HealthCheck(), IMAGE_CHECK, IMAGE_CHECK),
         (
             HealthCheck(interval_ns=1, start_period_ns=2),
-            IMAGES,
+            IMAGE_CHECK,
             HealthCheck(test=("CMD", "image"), interval_ns=1, start_period_ns=2, retries=9),
         ),
     ],
@@ -288,21 +292,21 @@ IMAGES = HealthCheck(test=("CMD", "image"), interval_ns=5, retries=9)
 def test_health(
     spec: HealthCheck | None, image: HealthCheck | None, expected: HealthCheck | None
 ) -> None:
-    assert merged_health(spec, image) == expected
+    assert merge_health_checks(spec, image) == expected
 
 
 def test_engines_with_the_same_id_are_told_apart_by_their_data_roots() -> None:
     def node_with(notes: Pairs) -> Node:
-        description = replace(node().description, notes=pairs((*notes, (BOOT_NOTE, "b"))))
+        description = replace(node().description, attributes=pairs((*notes, (BOOT_ATTRIBUTE, "b"))))
         return node(description=description)
 
     first, second = (
-        node_with(notes_of({"ID": "AB:CD", "Name": "w1", "DockerRootDir": root}, {}))
+        node_with(build_attributes({"ID": "AB:CD", "Name": "w1", "DockerRootDir": root}, {}))
         for root in ("/var/lib/docker", "/srv/docker")
     )
-    assert not have_one_engine(first, second)
+    assert not share_engine(first, second)
     # A 0.2.0 agent reports only the ID, and must not delete a removed volume a second time.
-    assert have_one_engine(first, node_with(((ENGINE_NOTE, "AB:CD"),)))
+    assert share_engine(first, node_with(((ENGINE_ATTRIBUTE, "AB:CD"),)))
 
 
 def test_node_attributes() -> None:
@@ -317,7 +321,7 @@ def test_node_attributes() -> None:
         "LiveRestoreEnabled": False,
     }
     version = {"Version": "20.10.24", "ApiVersion": "1.41"}
-    assert notes_of(info, version) == (
+    assert build_attributes(info, version) == (
         ("docker", "20.10.24, API 1.41"),
         ("docker.cgroup", "v2, systemd"),
         ("docker.data", "w1:/var/lib/docker"),
@@ -332,7 +336,7 @@ def test_node_attributes() -> None:
     labels = ["disk=ssd", "com.example.rack", "a=b=c"]
     runtimes = {"skep": {"path": "/p"}}
     configured = {**info, "Runtimes": runtimes, "LiveRestoreEnabled": True, "Labels": labels}
-    attributes = dict(notes_of(configured, version))
+    attributes = dict(build_attributes(configured, version))
     assert attributes["docker.runtime"] == "skep: /p"
     assert (
         attributes["docker.restart"]
@@ -347,7 +351,7 @@ def test_node_attributes() -> None:
         "engine.labels.disk": "ssd",
     }
     # An unavailable engine keeps its labels, so that its containers are not evicted.
-    assert dict(away("it hangs", pairs(attributes))) == {
+    assert dict(unavailable_attributes("it hangs", pairs(attributes))) == {
         **engine_labels,
         "docker": "cannot start containers on this node: it hangs",
     }

@@ -7,12 +7,12 @@ import pytest
 from skep.domain.messages.execution import TaskUsage
 from skep.worker.engine.docker.core.stats import (
     V2_FILES,
-    Mounts,
-    files_of,
-    kills_file,
-    kills_in,
+    CgroupMounts,
+    find_oom_kill_file,
+    find_usage_files,
+    parse_oom_kills,
+    parse_usage,
     read_mounts,
-    usage_of,
 )
 
 ID = "0123456789abcdef" * 4
@@ -25,7 +25,7 @@ MOUNTINFO = """\
 37 31 0:34 / /sys/fs/cgroup/systemd rw,relatime - cgroup cgroup rw,name=systemd
 38 31 0:35 / /sys/fs/cgroup/unified rw,relatime shared:9 - cgroup2 cgroup2 rw
 """
-V1 = Mounts(
+V1 = CgroupMounts(
     {
         "rw": ("/", "/sys/fs/cgroup/cpu,cpuacct"),
         "cpu": ("/", "/sys/fs/cgroup/cpu,cpuacct"),
@@ -35,7 +35,7 @@ V1 = Mounts(
     },
     ("/", "/sys/fs/cgroup/unified"),
 )
-V2 = Mounts({}, ("/", "/sys/fs/cgroup"))
+V2 = CgroupMounts({}, ("/", "/sys/fs/cgroup"))
 
 
 def test_cgroup_mounts_are_parsed() -> None:
@@ -43,23 +43,29 @@ def test_cgroup_mounts_are_parsed() -> None:
     overmount = "99 31 0:32 /inner /sys/fs/cgroup/memory rw - cgroup cgroup rw,memory\n"
     elsewhere = "98 31 0:32 / /mnt/memory rw - cgroup cgroup rw,memory\n"
     mounts = read_mounts(MOUNTINFO + overmount + elsewhere)
-    assert mounts.one["memory"] == ("/inner", "/sys/fs/cgroup/memory")
-    assert read_mounts("") == Mounts({}, None)
-    assert read_mounts("what - ever\n\n - \n") == Mounts({}, None)
+    assert mounts.v1["memory"] == ("/inner", "/sys/fs/cgroup/memory")
+    assert read_mounts("") == CgroupMounts({}, None)
+    assert read_mounts("what - ever\n\n - \n") == CgroupMounts({}, None)
 
 
 def test_oom_kill_counter_is_located_and_parsed() -> None:
     cgroup_v1 = f"4:memory:/outer/docker/{ID}\n0::/docker/{ID}\n"
     assert (
-        kills_file(cgroup_v1, V1, "t1") == f"/sys/fs/cgroup/memory/docker/{ID}/memory.oom_control"
+        find_oom_kill_file(cgroup_v1, V1, "t1")
+        == f"/sys/fs/cgroup/memory/docker/{ID}/memory.oom_control"
     )
     scope = f"0::/machine.slice/libpod-{ID}.scope/container\n"
-    assert kills_file(scope, V2, "t1").endswith(f"libpod-{ID}.scope/container/memory.events")
-    assert kills_file("0::/skep/w1/t1\n", V2, "t1") == "/sys/fs/cgroup/skep/w1/t1/memory.events"
+    assert find_oom_kill_file(scope, V2, "t1").endswith(
+        f"libpod-{ID}.scope/container/memory.events"
+    )
+    assert (
+        find_oom_kill_file("0::/skep/w1/t1\n", V2, "t1")
+        == "/sys/fs/cgroup/skep/w1/t1/memory.events"
+    )
     # This cgroup also counts processes that do not belong to the task.
-    assert kills_file("0::/system.slice/skep-agent.service\n", V2, "t1") == ""
-    assert kills_in("oom_kill_disable 0\nunder_oom 0\noom_kill 3\n") == 3
-    assert kills_in("low 0\nhigh 0\nmax 9\noom 2\noom_kill 1\noom_group_kill 0\n") == 1
+    assert find_oom_kill_file("0::/system.slice/skep-agent.service\n", V2, "t1") == ""
+    assert parse_oom_kills("oom_kill_disable 0\nunder_oom 0\noom_kill 3\n") == 3
+    assert parse_oom_kills("low 0\nhigh 0\nmax 9\noom 2\noom_kill 1\noom_group_kill 0\n") == 1
 
 
 def test_cgroup_v1_files() -> None:
@@ -69,7 +75,7 @@ def test_cgroup_v1_files() -> None:
         f"2:cpu,cpuacct:/docker/{ID}\n"
         "0::/\n"
     )
-    assert files_of(cgroup, V1) == {
+    assert find_usage_files(cgroup, V1) == {
         "cpuacct.usage": f"/sys/fs/cgroup/cpu,cpuacct/docker/{ID}/cpuacct.usage",
         "cpu.stat": f"/sys/fs/cgroup/cpu,cpuacct/docker/{ID}/cpu.stat",
         "memory.usage_in_bytes": f"/sys/fs/cgroup/memory/docker/{ID}/memory.usage_in_bytes",
@@ -94,15 +100,17 @@ def test_cgroup_v1_files() -> None:
     ],
 )
 def test_cgroup_v2_files(path: str, directory: str) -> None:
-    assert files_of(f"0::{path}\n", V2) == {name: f"{directory}/{name}" for _, name in V2_FILES}
+    assert find_usage_files(f"0::{path}\n", V2) == {
+        name: f"{directory}/{name}" for _, name in V2_FILES
+    }
 
 
 @pytest.mark.parametrize(
     "cgroup", ["", "0::/\n", "0::/user.slice/session-1.scope\n", f"0::/x{ID}y\n", "nonsense"]
 )
 def test_process_outside_containers_has_no_cgroup_files(cgroup: str) -> None:
-    assert files_of(cgroup, V2) == {}
-    assert files_of(cgroup, V1) == {}
+    assert find_usage_files(cgroup, V2) == {}
+    assert find_usage_files(cgroup, V1) == {}
 
 
 DEVICES = """\
@@ -125,7 +133,7 @@ def test_cgroup_v1_usage() -> None:
             "8:0 Read 100\n8:0 Write 20\n8:16 Read 1\n8:16 Write 2\n8:0 Total 120\nTotal 123\n"
         ),
     }
-    assert usage_of(texts, MACHINE_BYTES, DEVICES) == TaskUsage(
+    assert parse_usage(texts, MACHINE_BYTES, DEVICES) == TaskUsage(
         cpu_ns=1234567890,
         memory_bytes=5_000_000,
         working_set_bytes=4_000_000,
@@ -147,7 +155,7 @@ def test_cgroup_v2_usage() -> None:
         "pids.current": "3\n",
         "io.stat": "8:0 rbytes=100 wbytes=20 rios=1 wios=1\n8:16 rbytes=1 wbytes=2\n",
     }
-    assert usage_of(texts, MACHINE_BYTES, None) == TaskUsage(
+    assert parse_usage(texts, MACHINE_BYTES, None) == TaskUsage(
         cpu_ns=1_500_000,
         memory_bytes=5_000_000,
         working_set_bytes=4_000_000,
@@ -159,9 +167,9 @@ def test_cgroup_v2_usage() -> None:
 
 
 def test_memory_limit_defaults_to_machine_memory_and_missing_files_are_none() -> None:
-    assert usage_of({}, MACHINE_BYTES, None) == TaskUsage()
+    assert parse_usage({}, MACHINE_BYTES, None) == TaskUsage()
     texts = {"memory.current": "7\n", "memory.max": "max\n", "cpu.stat": "?", "io.stat": "8:0 x"}
-    assert usage_of(texts, MACHINE_BYTES, "") == TaskUsage(
+    assert parse_usage(texts, MACHINE_BYTES, "") == TaskUsage(
         memory_bytes=7,
         working_set_bytes=7,
         memory_limit_bytes=MACHINE_BYTES,

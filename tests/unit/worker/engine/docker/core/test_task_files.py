@@ -7,7 +7,7 @@ import pytest
 from skep.domain.options.templates import TemplateValues
 from skep.domain.spec.storage import FileReference
 from skep.errors import Rejected
-from skep.worker.engine.docker.core.mounts import TaskFile, expanded
+from skep.worker.engine.docker.core.mounts import TaskFile, expand_templates
 
 VALUES = TemplateValues(task_slot="3")
 
@@ -32,26 +32,26 @@ def config(text: str) -> TaskFile:
 
 def test_a_template_is_expanded_for_its_task() -> None:
     text = 'slot {{.Task.Slot}} of {{env "NAME"}}{{env "NONE"}}: {{config "plain"}}'
-    files = expanded([PLAIN, WORD, config(text)], VALUES, (("NAME", "web"),))
+    files = expand_templates([PLAIN, WORD, config(text)], VALUES, (("NAME", "web"),))
     assert files[:2] == [PLAIN, WORD]
     assert files[2].data == b"slot 3 of web: {{.Task.Slot}} \xff"
     assert not files[2].is_secret
 
 
 def test_a_config_with_a_secret_in_it_is_kept_off_the_disk() -> None:
-    (rendered,) = expanded([config('{{secret "word"}}'), WORD], VALUES, ())[:1]
+    (rendered,) = expand_templates([config('{{secret "word"}}'), WORD], VALUES, ())[:1]
     assert (rendered.data, rendered.is_secret) == (b"hunter2", True)
 
 
 @pytest.mark.parametrize("text", ['{{secret "plain"}}', '{{config "word"}}', '{{config "none"}}'])
 def test_reference_to_missing_file_is_rejected(text: str) -> None:
     with pytest.raises(Rejected, match="site: the service has no"):
-        expanded([PLAIN, WORD, config(text)], VALUES, ())
+        expand_templates([PLAIN, WORD, config(text)], VALUES, ())
 
 
 @pytest.mark.parametrize("template", ['{{env "BIG"}}', '{{if env "BIG"}}{{end}}'])
 def test_all_files_of_a_task_share_one_budget(template: str) -> None:
     file, env = config(template * 50), (("BIG", "a" * 100_000),)
-    expanded([file], VALUES, env)
+    expand_templates([file], VALUES, env)
     with pytest.raises(Rejected, match="expand to more than"):
-        expanded([file, file], VALUES, env)
+        expand_templates([file, file], VALUES, env)

@@ -12,7 +12,12 @@ from skep.worker.adapters.memory import KillCounter
 from skep.worker.engine.process.adapters import cgroup
 from skep.worker.engine.process.adapters.cgroup import Cgroups, detect
 from skep.worker.engine.protocol import ExistingState
-from tests.unit.worker.engine.process.adapters.workbench import GROUP, Bench, eventually, on_bench
+from tests.unit.worker.engine.process.adapters.workbench import (
+    GROUP,
+    Harness,
+    eventually,
+    run_with_harness,
+)
 
 T1 = TaskId("t1")
 ALL = Resources(memory_bytes=64 << 20, cpu_nano=500_000_000, pids=20)
@@ -20,7 +25,7 @@ needs_cgroups = pytest.mark.skipif(detect("test") is None, reason="cgroups are n
 HOG = "/usr/bin/python3 -c 'a = bytearray(200 << 20); print(len(a), flush=True)'"
 
 
-def tree(tmp_path: Path, *lines: str) -> Path:
+def write_mountinfo(tmp_path: Path, *lines: str) -> Path:
     mountinfo = tmp_path / "mountinfo"
     mountinfo.write_text("".join(f"1 2 0:3 / {line}\n" for line in lines))
     return mountinfo
@@ -31,7 +36,7 @@ def test_cgroup_v1_is_used_in_hybrid_hierarchy(tmp_path: Path) -> None:
         (tmp_path / name).mkdir()
     groups = detect(
         "n1",
-        tree(
+        write_mountinfo(
             tmp_path,
             f"{tmp_path}/memory rw - cgroup cgroup rw,memory",
             f"{tmp_path}/cpu,cpuacct rw - cgroup cgroup rw,cpu,cpuacct",
@@ -46,28 +51,28 @@ def test_cgroup_v1_is_used_in_hybrid_hierarchy(tmp_path: Path) -> None:
     )
 
 
-def make_version_two(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> tuple[Path, Path]:
+def make_cgroup_v2_tree(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> tuple[Path, Path]:
     """Create regular files that mimic a cgroup v2 tree, and return its root and mountinfo."""
     top = tmp_path / "cgroup"
     files = ("cgroup.procs", "cgroup.subtree_control", "memory.max", "memory.swap.max", "cpu.max")
 
-    def fill(folder: Path) -> None:
+    def fill(directory: Path) -> None:
         for file in (*files, "pids.max", "cgroup.kill"):
-            (folder / file).touch()
+            (directory / file).touch()
 
-    def make(folder: Path) -> None:
-        for part in (folder.parent.parent, folder.parent, folder):
+    def make(directory: Path) -> None:
+        for part in (directory.parent.parent, directory.parent, directory):
             part.mkdir(exist_ok=True)
             fill(part)
 
     top.mkdir()
     fill(top)
-    monkeypatch.setattr(cgroup, "_make_folder", make)
-    return top, tree(tmp_path, f"{top} rw - cgroup2 cgroup2 rw")
+    monkeypatch.setattr(cgroup, "_make_directory", make)
+    return top, write_mountinfo(tmp_path, f"{top} rw - cgroup2 cgroup2 rw")
 
 
 def test_cgroup_v2_limits_oom_and_kill(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    top, mountinfo = make_version_two(tmp_path, monkeypatch)
+    top, mountinfo = make_cgroup_v2_tree(tmp_path, monkeypatch)
     groups = detect("n1", mountinfo)
     assert groups is not None
     assert groups.note == f"cgroup v2: {top}/skep/n1"
@@ -90,16 +95,16 @@ def test_cgroup_v2_limits_oom_and_kill(tmp_path: Path, monkeypatch: pytest.Monke
 def test_cgroup_v2_is_not_used_without_permission(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    top, mountinfo = make_version_two(tmp_path, monkeypatch)
+    top, mountinfo = make_cgroup_v2_tree(tmp_path, monkeypatch)
     (top / "cgroup.subtree_control").unlink()
     assert detect("n1", mountinfo) is None
-    assert detect("n1", tree(tmp_path, "/ rw - ext4 /dev/vda rw")) is None
+    assert detect("n1", write_mountinfo(tmp_path, "/ rw - ext4 /dev/vda rw")) is None
 
 
 @pytest.mark.process
 @needs_cgroups
 def test_task_over_memory_limit_is_oom_killed(tmp_path: Path) -> None:
-    async def body(harness: Bench) -> None:
+    async def body(harness: Harness) -> None:
         assert dict(harness.engine.notes)["process.limits"].startswith("cgroup v")
         await harness.run("t1", "sh", "-c", f"exec {HOG}", limits=ALL)
         exit_ = await harness.engine.wait(T1)
@@ -110,13 +115,13 @@ def test_task_over_memory_limit_is_oom_killed(tmp_path: Path) -> None:
         [existing] = await harness.engine.existing()
         assert (existing.state, existing.exit) == (ExistingState.ENDED, exit_)
 
-    on_bench(tmp_path, body)
+    run_with_harness(tmp_path, body)
 
 
 @pytest.mark.process
 @needs_cgroups
 def test_oom_kill_in_running_task_is_counted(tmp_path: Path) -> None:
-    async def body(harness: Bench) -> None:
+    async def body(harness: Harness) -> None:
         await harness.run("t1", "sh", "-c", f"{HOG}; echo went on; exec sleep 1000", limits=ALL)
         await harness.run("t2", "sleep", "1000", limits=ALL)
         await harness.run("t3", "sleep", "1000")
@@ -124,13 +129,13 @@ def test_oom_kill_in_running_task_is_counted(tmp_path: Path) -> None:
         pids = {TaskId(task_id): harness.main(task_id).pid for task_id in ("t1", "t2", "t3")}
         assert KillCounter().count(pids) == {T1: 1}
 
-    on_bench(tmp_path, body)
+    run_with_harness(tmp_path, body)
 
 
 @pytest.mark.process
 @needs_cgroups
 def test_limits_hold_for_escaped_processes(tmp_path: Path) -> None:
-    async def body(harness: Bench) -> None:
+    async def body(harness: Harness) -> None:
         # The daemon starts a new session, so only the cgroup can find it.
         line = "setsid setsid sleep 1000 & echo up; wait; sleep 1000"
         marked = (("BENCH", str(tmp_path)),)
@@ -150,20 +155,20 @@ def test_limits_hold_for_escaped_processes(tmp_path: Path) -> None:
         await harness.engine.remove(T1)
         assert not any(path.exists() or path.parent.exists() for path in paths)
 
-    on_bench(tmp_path, body)
+    run_with_harness(tmp_path, body)
 
 
 @pytest.mark.process
 @needs_cgroups
 def test_cgroups_left_by_crash_are_removed(tmp_path: Path) -> None:
-    async def body(harness: Bench) -> None:
+    async def body(harness: Harness) -> None:
         groups = detect(GROUP)
         assert groups is not None
         groups.create(TaskId("gone"), ALL)
         await harness.engine.existing()
         assert not any(Path(path).exists() for path in groups.paths(TaskId("gone")))
 
-    on_bench(tmp_path, body)
+    run_with_harness(tmp_path, body)
 
 
 @pytest.mark.process
@@ -173,10 +178,10 @@ def test_memory_is_limited_without_cgroups(tmp_path: Path, monkeypatch: pytest.M
 
     monkeypatch.setattr(cgroup, "detect", detect_nothing)
 
-    async def body(harness: Bench) -> None:
+    async def body(harness: Harness) -> None:
         assert "cpu and pids are not enforced" in dict(harness.engine.notes)["process.limits"]
         await harness.run("t1", "sh", "-c", f"exec {HOG}", limits=ALL)
         assert (await harness.engine.wait(T1)).exit_code == 1
         assert "MemoryError" in harness.output("t1", "stderr")
 
-    on_bench(tmp_path, body)
+    run_with_harness(tmp_path, body)

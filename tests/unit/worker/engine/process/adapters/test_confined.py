@@ -20,7 +20,12 @@ from skep.worker.engine.protocol import HookRun
 from skep.worker.storage.adapters.storage import Storage
 from skep.worker.storage.core.driver import DriverPlaces
 from tests.unit.worker.engine.process.adapters.test_volumes import with_volume
-from tests.unit.worker.engine.process.adapters.workbench import NODE, Bench, assignment, on_bench
+from tests.unit.worker.engine.process.adapters.workbench import (
+    NODE,
+    Harness,
+    assignment,
+    run_with_harness,
+)
 
 pytestmark = [
     pytest.mark.process,
@@ -66,7 +71,7 @@ def confined(task: Assignment) -> Assignment:
 def test_deployer_processes_cannot_use_unix_sockets_on_node_with_containers(
     tmp_path: Path, is_confined: bool, has_containers: bool, sockets: str
 ) -> None:
-    async def body(harness: Bench) -> None:
+    async def body(harness: Harness) -> None:
         short_lived = replace(assignment("t2", *PROBE), is_confined=is_confined)
         running = replace(assignment(TASK, "sleep", "1000"), is_confined=is_confined)
         for task in (short_lived, running):
@@ -88,7 +93,9 @@ def test_deployer_processes_cannot_use_unix_sockets_on_node_with_containers(
             await harness.engine.run_hook(TASK, hook)
         await harness.engine.check_confined_program(TaskId("container"))
 
-    on_bench(tmp_path / "tasks", body, TaskDefaults("nobody", has_containers=has_containers))
+    run_with_harness(
+        tmp_path / "tasks", body, TaskDefaults("nobody", has_containers=has_containers)
+    )
 
 
 def test_deployer_volume_target_must_be_root_only_and_under_data_directory(
@@ -97,7 +104,7 @@ def test_deployer_volume_target_must_be_root_only_and_under_data_directory(
     (srv / "sticky/roots").mkdir(parents=True)
     (srv / "sticky").chmod(0o1777)
 
-    async def body(harness: Bench) -> None:
+    async def body(harness: Harness) -> None:
         task = assignment(TASK, "true")
         for target, reason in (
             (Path("/var/cache"), "outside /srv, /mnt and /data"),
@@ -115,7 +122,7 @@ def test_deployer_volume_target_must_be_root_only_and_under_data_directory(
         assert (await harness.engine.wait(TASK)).exit_code == 0
 
     storage = Storage(DriverPlaces(str(tmp_path)))
-    on_bench(tmp_path / "tasks", body, TaskDefaults("nobody", storage, has_containers=True))
+    run_with_harness(tmp_path / "tasks", body, TaskDefaults("nobody", storage, has_containers=True))
 
 
 def test_deployer_volume_target_must_not_be_on_network_file_system(tmp_path: Path) -> None:
@@ -130,7 +137,7 @@ def test_deployer_volume_target_must_not_be_on_network_file_system(tmp_path: Pat
 def test_a_replaced_mount_point_is_not_used(
     tmp_path: Path, world_writable_dir: Path, srv: Path, replacement: str
 ) -> None:
-    async def body(harness: Bench) -> None:
+    async def body(harness: Harness) -> None:
         target, check = world_writable_dir / "target", HealthCheck(test=("CMD", "true"))
         task = with_volume(assignment(TASK, "sleep", "1000"), target, driver="local")
         await harness.engine.prepare(task, NODE)
@@ -147,4 +154,6 @@ def test_a_replaced_mount_point_is_not_used(
             os.chown(target, 65534, 65534)
         assert "was removed or replaced" in str(await harness.engine.probe(TASK, check))
 
-    on_bench(tmp_path / "tasks", body, TaskDefaults("nobody", Storage(DriverPlaces(str(tmp_path)))))
+    run_with_harness(
+        tmp_path / "tasks", body, TaskDefaults("nobody", Storage(DriverPlaces(str(tmp_path))))
+    )

@@ -24,19 +24,19 @@ from tests.unit.worker.engine.process.adapters.workbench import (
     DEADLINE_S,
     GROUP,
     NODE,
-    Bench,
+    Harness,
     assignment,
-    bench,
     eventually,
     new_env,
-    on_bench,
+    open_harness,
+    run_with_harness,
 )
 
 pytestmark = pytest.mark.process
 
 T1 = TaskId("t1")
 # Ignores SIGTERM and starts two children that also ignore it, one in a separate process group.
-STUBBORN = """\
+IGNORES_SIGTERM = """\
 trap '' TERM
 sleep 1000 &
 /usr/bin/python3 -I -S -c 'import os,time; os.setpgid(0,0); print("up", flush=True); time.sleep(1e3)' &
@@ -56,17 +56,17 @@ wait
     ],
 )
 def test_exit_codes(tmp_path: Path, line: str, code: int, reason: str) -> None:
-    async def body(harness: Bench) -> None:
+    async def body(harness: Harness) -> None:
         await harness.run("t1", "sh", "-c", line)
         exit_ = await harness.engine.wait(T1)
         assert (exit_.exit_code, exit_.reason) == (code, reason)
         assert exit_ == await harness.engine.wait(T1)
 
-    on_bench(tmp_path, body)
+    run_with_harness(tmp_path, body)
 
 
 def test_environment_output_and_templates(tmp_path: Path) -> None:
-    async def body(harness: Bench) -> None:
+    async def body(harness: Harness) -> None:
         unusual_env = (
             ("PWD", "/there"),
             ("_skep_code", "9"),
@@ -91,11 +91,11 @@ def test_environment_output_and_templates(tmp_path: Path) -> None:
         assert harness.output("t2") == f"{tmp_path}\n"
         assert harness.output("t2", "stderr") == "no\n"
 
-    on_bench(tmp_path, body)
+    run_with_harness(tmp_path, body)
 
 
 def test_task_is_stopped_with_its_stop_signal(tmp_path: Path) -> None:
-    async def body(harness: Bench) -> None:
+    async def body(harness: Harness) -> None:
         for name in ("SIGTERM", "SIGINT", "SIGQUIT", "SIGUSR1"):
             task_id = TaskId(name)
             line = f"trap 'exit 7' {name[3:]}; echo up; while :; do sleep 0.01; done"
@@ -104,13 +104,13 @@ def test_task_is_stopped_with_its_stop_signal(tmp_path: Path) -> None:
             await harness.engine.stop(task_id)
             assert (await harness.engine.wait(task_id)).exit_code == 7
 
-    on_bench(tmp_path, body)
+    run_with_harness(tmp_path, body)
 
 
 def test_all_processes_are_killed_after_grace_period(tmp_path: Path) -> None:
-    async def body(harness: Bench) -> None:
+    async def body(harness: Harness) -> None:
         marked = (("BENCH", str(tmp_path)),)
-        await harness.run("t1", "sh", "-c", STUBBORN, grace_s=0.2, env=marked)
+        await harness.run("t1", "sh", "-c", IGNORES_SIGTERM, grace_s=0.2, env=marked)
         await eventually(lambda: "up" in harness.output("t1"))
         await eventually(lambda: len(harness.alive()) == 4)
         # Both calls share one stop and return when it completes.
@@ -118,18 +118,18 @@ def test_all_processes_are_killed_after_grace_period(tmp_path: Path) -> None:
         assert harness.alive() == []
         assert (await harness.engine.wait(T1)).exit_code == 137
 
-    on_bench(tmp_path, body)
+    run_with_harness(tmp_path, body)
 
 
 def test_stop_uses_policy_passed_by_caller(tmp_path: Path) -> None:
-    async def body(harness: Bench) -> None:
+    async def body(harness: Harness) -> None:
         line = "trap 'sleep 0.3; exit 7' INT; echo up; while :; do sleep 0.01; done"
         await harness.run("t1", "sh", "-c", line, grace_s=0.01)
         await eventually(lambda: "up" in harness.output("t1"))
         await harness.engine.stop(T1, StopPolicy(signal="SIGINT", grace_ns=60 * SECOND_NS))
         assert (await harness.engine.wait(T1)).exit_code == 7
 
-    on_bench(tmp_path, body)
+    run_with_harness(tmp_path, body)
 
 
 @pytest.mark.parametrize(
@@ -142,7 +142,7 @@ def test_stop_uses_policy_passed_by_caller(tmp_path: Path) -> None:
 def test_stop_in_progress_uses_latest_policy(
     tmp_path: Path, policy: StopPolicy, exit_code: int
 ) -> None:
-    async def body(harness: Bench) -> None:
+    async def body(harness: Harness) -> None:
         line = "trap 'echo no' TERM; trap 'exit 7' INT; echo up; while :; do sleep 0.01; done"
         await harness.run("t1", "sh", "-c", line, grace_s=60.0)
         await eventually(lambda: "up" in harness.output("t1"))
@@ -152,25 +152,25 @@ def test_stop_in_progress_uses_latest_policy(
         await first
         assert (await harness.engine.wait(T1)).exit_code == exit_code
 
-    on_bench(tmp_path, body)
+    run_with_harness(tmp_path, body)
 
 
 def test_processes_that_a_command_leaves_behind_are_killed(tmp_path: Path) -> None:
-    async def body(harness: Bench) -> None:
+    async def body(harness: Harness) -> None:
         marked = (("BENCH", str(tmp_path)),)
-        line = STUBBORN.replace(
+        line = IGNORES_SIGTERM.replace(
             "wait\nwait\n", "while ! [ -s /proc/self/fd/1 ]; do :; done\nexit 5"
         )
         await harness.run("t1", "sh", "-c", line, env=marked)
         assert (await harness.engine.wait(T1)).exit_code == 5
         assert harness.alive() == []
 
-    on_bench(tmp_path, body)
+    run_with_harness(tmp_path, body)
 
 
 def test_a_running_task_is_adopted(tmp_path: Path) -> None:
-    async def body(harness: Bench) -> None:
-        started = await _running(harness)
+    async def body(harness: Harness) -> None:
+        started = await _start_sleep_task(harness)
         await harness.restart()
         [existing] = await harness.engine.existing()
         assert (existing.state, existing.started, existing.exit) == (
@@ -183,11 +183,11 @@ def test_a_running_task_is_adopted(tmp_path: Path) -> None:
         await harness.engine.stop(T1)
         assert (await waiting).exit_code == 143
 
-    on_bench(tmp_path, body)
+    run_with_harness(tmp_path, body)
 
 
 def test_task_that_exited_while_engine_was_down_is_adopted(tmp_path: Path) -> None:
-    async def body(harness: Bench) -> None:
+    async def body(harness: Harness) -> None:
         gate = tmp_path / "gate"
         line = f"sleep 1000 & while ! [ -e {gate} ]; do sleep 0.01; done; exit 7"
         await harness.run("t1", "sh", "-c", line, env=(("BENCH", str(tmp_path)),))
@@ -203,13 +203,13 @@ def test_task_that_exited_while_engine_was_down_is_adopted(tmp_path: Path) -> No
         assert existing.exit is not None
         assert (existing.exit.exit_code, existing.exit.reason) == (7, "exit code 7")
 
-    on_bench(tmp_path, body)
+    run_with_harness(tmp_path, body)
 
 
 @pytest.mark.parametrize("is_watched", [True, False])
 def test_killing_shim_kills_task(tmp_path: Path, *, is_watched: bool) -> None:
-    async def body(harness: Bench) -> None:
-        await _running(harness, env=(("BENCH", str(tmp_path)),))
+    async def body(harness: Harness) -> None:
+        await _start_sleep_task(harness, env=(("BENCH", str(tmp_path)),))
         shim_pid = harness.main("t1").shim_pid
         if not is_watched:
             await harness.engine.close()
@@ -226,7 +226,7 @@ def test_killing_shim_kills_task(tmp_path: Path, *, is_watched: bool) -> None:
         await harness.restart()
         assert await harness.engine.wait(T1) == exit_
 
-    on_bench(tmp_path, body)
+    run_with_harness(tmp_path, body)
 
 
 def test_a_suspended_shim_does_not_block_a_stop(
@@ -234,29 +234,29 @@ def test_a_suspended_shim_does_not_block_a_stop(
 ) -> None:
     monkeypatch.setattr("skep.worker.engine.adapters.stopping.KILL_DEADLINE_S", 0.2)
 
-    async def body(harness: Bench) -> None:
-        await _running(harness, grace_s=0.1)
+    async def body(harness: Harness) -> None:
+        await _start_sleep_task(harness, grace_s=0.1)
         suspend(harness.main("t1").shim_pid)
         await harness.engine.stop(T1)
         assert (await harness.engine.wait(T1)).exit_code == 137
 
-    on_bench(tmp_path, body)
+    run_with_harness(tmp_path, body)
 
 
 def test_shim_survives_terminal_signals(tmp_path: Path) -> None:
-    async def body(harness: Bench) -> None:
-        await _running(harness)
+    async def body(harness: Harness) -> None:
+        await _start_sleep_task(harness)
         for number in (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM):
             os.kill(harness.main("t1").shim_pid, number)
         await harness.engine.stop(T1)
         assert (await harness.engine.wait(T1)).reason == "killed by signal 15 (SIGTERM)"
 
-    on_bench(tmp_path, body)
+    run_with_harness(tmp_path, body)
 
 
 def test_exit_reason_reports_node_restart(tmp_path: Path) -> None:
-    async def body(harness: Bench) -> None:
-        await _running(harness)
+    async def body(harness: Harness) -> None:
+        await _start_sleep_task(harness)
         main = harness.main("t1")
         await harness.engine.close()
         path = tmp_path / "t1" / "main"
@@ -270,16 +270,16 @@ def test_exit_reason_reports_node_restart(tmp_path: Path) -> None:
         # After a reboot the PID belongs to another process, which must not have been signaled.
         assert proc.signal_main(main, signal.SIGKILL)
 
-    on_bench(tmp_path, body)
+    run_with_harness(tmp_path, body)
 
 
 def test_task_is_started_at_most_once(tmp_path: Path) -> None:
-    async def body(harness: Bench) -> None:
+    async def body(harness: Harness) -> None:
         line = "echo up; while ! [ -e gate ]; do sleep 0.01; done"
         await harness.engine.prepare(
             assignment("t1", "sh", "-c", line, working_dir=str(tmp_path)), NODE
         )
-        other = Bench(tmp_path, harness.engine)
+        other = Harness(tmp_path, harness.engine)
         harness.engine, first = _second_engine(harness), harness.engine
         starts = [engine.start(T1) for engine in (first, harness.engine) for _ in range(5)]
         assert len(set(await asyncio.gather(*starts))) == 1
@@ -293,11 +293,11 @@ def test_task_is_started_at_most_once(tmp_path: Path) -> None:
         assert other.output("t1") == "up\n"
         await first.close()
 
-    on_bench(tmp_path, body)
+    run_with_harness(tmp_path, body)
 
 
 def test_an_agent_may_die_while_a_shim_starts(tmp_path: Path) -> None:
-    async def body(harness: Bench) -> None:
+    async def body(harness: Harness) -> None:
         # Use a slow shell, so that the takeover happens before the script runs.
         slow = tmp_path / "slow-sh"
         slow.write_text(
@@ -323,7 +323,7 @@ def test_an_agent_may_die_while_a_shim_starts(tmp_path: Path) -> None:
         for name in ("gate", "slow-sh"):
             (tmp_path / name).unlink()
 
-    on_bench(tmp_path, body)
+    run_with_harness(tmp_path, body)
 
 
 def test_agent_killed_during_start_runs_task_exactly_once(tmp_path: Path) -> None:
@@ -345,7 +345,7 @@ def test_agent_killed_during_start_runs_task_exactly_once(tmp_path: Path) -> Non
         "asyncio.run(main())\n"
     )
 
-    async def body(harness: Bench) -> None:
+    async def body(harness: Harness) -> None:
         for delay_ms in (0, 1, 2, 3, 4, 6, 8, 12):
             await harness.engine.prepare(
                 assignment("t1", "sh", "-c", "echo up; exec sleep 1000"), NODE
@@ -369,7 +369,7 @@ def test_agent_killed_during_start_runs_task_exactly_once(tmp_path: Path) -> Non
             await harness.engine.stop(T1)
             await harness.engine.remove(T1)
 
-    on_bench(tmp_path, body)
+    run_with_harness(tmp_path, body)
 
 
 @pytest.mark.parametrize(
@@ -387,7 +387,7 @@ def test_agent_killed_during_start_runs_task_exactly_once(tmp_path: Path) -> Non
 def test_invalid_tasks_are_rejected_by_prepare(
     tmp_path: Path, changes: dict[str, object], message: str
 ) -> None:
-    async def body(harness: Bench) -> None:
+    async def body(harness: Harness) -> None:
         plan = assignment("t1", "true")
         spec = replace(
             plan.spec, task=replace(plan.spec.task, run=replace(plan.spec.task.run, **changes))
@@ -397,11 +397,11 @@ def test_invalid_tasks_are_rejected_by_prepare(
         assert caught.value.field.startswith("spec.task.run.")
         assert list(tmp_path.iterdir()) == []
 
-    on_bench(tmp_path, body)
+    run_with_harness(tmp_path, body)
 
 
 def test_missing_interpreter_exits_with_127(tmp_path: Path) -> None:
-    async def body(harness: Bench) -> None:
+    async def body(harness: Harness) -> None:
         program = tmp_path / "broken"
         program.write_text("#!/no/such/interpreter\n")
         program.chmod(0o700)
@@ -411,12 +411,12 @@ def test_missing_interpreter_exits_with_127(tmp_path: Path) -> None:
         assert exit_.exit_code == 127
         assert f"exec: {program}: not found" in exit_.reason
 
-    on_bench(tmp_path, body)
+    run_with_harness(tmp_path, body)
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can run tasks as other users")
 def test_a_task_runs_as_its_user(tmp_path: Path) -> None:
-    async def body(harness: Bench) -> None:
+    async def body(harness: Harness) -> None:
         for user, expected in [
             ("nobody", "65534 65534 65534 /nonexistent"),
             ("nobody:daemon", "65534 1 1 /nonexistent"),
@@ -432,11 +432,11 @@ def test_a_task_runs_as_its_user(tmp_path: Path) -> None:
             # The task cannot kill its shim, which runs as root.
             assert "shim" not in exit_.reason
 
-    on_bench(tmp_path, body)
+    run_with_harness(tmp_path, body)
 
 
 def test_signals_that_the_agent_ignores_are_not_ignored_by_its_tasks(tmp_path: Path) -> None:
-    async def body(harness: Bench) -> None:
+    async def body(harness: Harness) -> None:
         engine = ProcessEngine(harness.root, new_env(), GROUP)
         await engine.prepare(assignment("t1", "grep", "SigIgn", "/proc/self/status"), NODE)
         await engine.start(T1)
@@ -448,23 +448,23 @@ def test_signals_that_the_agent_ignores_are_not_ignored_by_its_tasks(tmp_path: P
 
     before = signal.signal(signal.SIGHUP, signal.SIG_IGN)
     try:
-        on_bench(tmp_path, body)
+        run_with_harness(tmp_path, body)
     finally:
         signal.signal(signal.SIGHUP, before)
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can run tasks as other users")
 def test_a_task_of_another_user_can_reopen_its_output(tmp_path: Path) -> None:
-    async def body(harness: Bench) -> None:
+    async def body(harness: Harness) -> None:
         await harness.run("t1", "sh", "-c", "echo one >>/dev/stdout", user="nobody")
         assert (await harness.engine.wait(T1)).exit_code == 0
         assert harness.output("t1") == "one\n"
 
-    on_bench(tmp_path, body)
+    run_with_harness(tmp_path, body)
 
 
 def test_task_starts_after_shim_failed_on_full_disk(tmp_path: Path) -> None:
-    async def body(harness: Bench) -> None:
+    async def body(harness: Harness) -> None:
         await harness.engine.prepare(assignment("t1", "sh", "-c", "exit 6"), NODE)
         # An incomplete main file means that the command never ran.
         (tmp_path / "t1" / "main").write_text("1 77")
@@ -475,13 +475,13 @@ def test_task_starts_after_shim_failed_on_full_disk(tmp_path: Path) -> None:
         await harness.engine.start(T1)
         assert (await harness.engine.wait(T1)).exit_code == 6
 
-    on_bench(tmp_path, body)
+    run_with_harness(tmp_path, body)
 
 
 def test_engine_works_on_uvloop(tmp_path: Path) -> None:
     async def run() -> None:
-        async with bench(tmp_path) as harness:
-            started = await _running(harness)
+        async with open_harness(tmp_path) as harness:
+            started = await _start_sleep_task(harness)
             assert await harness.engine.probe(T1, HealthCheck(test=("CMD", "true"))) is None
             await harness.restart()
             assert await harness.engine.start(T1) == started
@@ -493,7 +493,7 @@ def test_engine_works_on_uvloop(tmp_path: Path) -> None:
 
 
 def test_tasks_that_were_never_started(tmp_path: Path) -> None:
-    async def body(harness: Bench) -> None:
+    async def body(harness: Harness) -> None:
         await harness.engine.prepare(assignment("t1", "true"), NODE)
         waiting = asyncio.ensure_future(harness.engine.wait(T1))
         await asyncio.sleep(0)
@@ -511,12 +511,12 @@ def test_tasks_that_were_never_started(tmp_path: Path) -> None:
         with contextlib.suppress(asyncio.CancelledError):
             await waiting
 
-    on_bench(tmp_path, body)
+    run_with_harness(tmp_path, body)
 
 
 def test_remove_requires_stopped_task_and_cleans_up_leftovers(tmp_path: Path) -> None:
-    async def body(harness: Bench) -> None:
-        await _running(harness)
+    async def body(harness: Harness) -> None:
+        await _start_sleep_task(harness)
         with pytest.raises(Rejected, match="stop it first"):
             await harness.engine.remove(T1)
         await harness.engine.stop(T1)
@@ -527,11 +527,11 @@ def test_remove_requires_stopped_task_and_cleans_up_leftovers(tmp_path: Path) ->
         assert await harness.engine.existing() == []
         assert list(tmp_path.iterdir()) == []
 
-    on_bench(tmp_path, body)
+    run_with_harness(tmp_path, body)
 
 
 def test_wait_and_start_can_be_canceled(tmp_path: Path) -> None:
-    async def body(harness: Bench) -> None:
+    async def body(harness: Harness) -> None:
         await harness.engine.prepare(assignment("t1", "sleep", "1000"), NODE)
         starting = asyncio.ensure_future(harness.engine.start(T1))
         await asyncio.sleep(0)
@@ -548,11 +548,11 @@ def test_wait_and_start_can_be_canceled(tmp_path: Path) -> None:
         async with asyncio.timeout(DEADLINE_S):
             assert (await harness.engine.wait(T1)).exit_code == 137
 
-    on_bench(tmp_path, body)
+    run_with_harness(tmp_path, body)
 
 
 def test_fifty_concurrent_tasks(tmp_path: Path) -> None:
-    async def body(harness: Bench) -> None:
+    async def body(harness: Harness) -> None:
         names = [f"t{number}" for number in range(50)]
         await asyncio.gather(*(harness.run(n, "sh", "-c", "exit $SKEP_TASK_SLOT") for n in names))
         exits = await asyncio.gather(*(harness.engine.wait(TaskId(n)) for n in names))
@@ -560,13 +560,13 @@ def test_fifty_concurrent_tasks(tmp_path: Path) -> None:
         await asyncio.gather(*(harness.engine.remove(TaskId(n)) for n in names))
         assert list(tmp_path.iterdir()) == []
 
-    on_bench(tmp_path, body)
+    run_with_harness(tmp_path, body)
 
 
-async def _running(harness: Bench, **more: object) -> object:
-    await harness.run("t1", "sleep", "1000", **more)
+async def _start_sleep_task(harness: Harness, **kwargs: object) -> object:
+    await harness.run("t1", "sleep", "1000", **kwargs)
     return await harness.engine.start(T1)
 
 
-def _second_engine(harness: Bench) -> ProcessEngine:
+def _second_engine(harness: Harness) -> ProcessEngine:
     return ProcessEngine(harness.root, new_env(), GROUP)

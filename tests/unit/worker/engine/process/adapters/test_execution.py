@@ -10,20 +10,24 @@ import pytest
 from skep.domain.base import TaskId
 from skep.domain.messages.execution import ExecSpec
 from skep.worker.engine.process.adapters import execution
-from tests.unit.worker.engine.process.adapters.workbench import Bench, eventually, on_bench
+from tests.unit.worker.engine.process.adapters.workbench import (
+    Harness,
+    eventually,
+    run_with_harness,
+)
 
 pytestmark = pytest.mark.process
 
 T1 = TaskId("t1")
 SLEEP = ("sleep", "1000")
 # Keeps running when its terminal is closed.
-STUBBORN = ("nohup", *SLEEP)
+IGNORES_SIGHUP = ("nohup", *SLEEP)
 
 
 def test_a_slow_receiver_gets_all_output(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(execution, "PAUSE_S", 0.01)
 
-    async def body(harness: Bench) -> None:
+    async def body(harness: Harness) -> None:
         await harness.run("t1", *SLEEP)
         spec = ExecSpec(argv=("head", "-c", "200000", "/dev/zero"))
         running = await harness.engine.exec(T1, spec)
@@ -35,19 +39,19 @@ def test_a_slow_receiver_gets_all_output(tmp_path: Path, monkeypatch: pytest.Mon
         await running.close()
         assert received == 200000
 
-    on_bench(tmp_path, body)
+    run_with_harness(tmp_path, body)
 
 
 @pytest.mark.parametrize("is_tty", [False, True])
 def test_exec_closed_before_it_starts_is_killed(tmp_path: Path, *, is_tty: bool) -> None:
-    async def body(harness: Bench) -> None:
+    async def body(harness: Harness) -> None:
         await harness.run("t1", *SLEEP)
         before = len(harness.alive())
         env = (("BENCH", str(tmp_path)),)
         for _ in range(5):
-            spec = ExecSpec(argv=STUBBORN, is_tty=is_tty, has_input=True, env=env)
+            spec = ExecSpec(argv=IGNORES_SIGHUP, is_tty=is_tty, has_input=True, env=env)
             execution = await harness.engine.exec(T1, spec)
             await execution.close()
         await eventually(lambda: len(harness.alive()) == before)
 
-    on_bench(tmp_path, body)
+    run_with_harness(tmp_path, body)

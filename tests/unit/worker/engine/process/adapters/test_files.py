@@ -49,6 +49,6 @@ def test_concurrent_first_reads_of_records_do_not_crash(tmp_path: Path) -> None:
 
 def test_a_task_has_the_search_domains_of_its_node(tmp_path: Path) -> None:
     (tmp_path / "resolv.conf").write_text("search corp.example\nnameserver 10.0.0.1\n")
-    files.write_names(tmp_path / "t1", "nameserver 127.0.0.11\n", "", etc=tmp_path)
+    files.write_dns_files(tmp_path / "t1", "nameserver 127.0.0.11\n", "", etc=tmp_path)
     written = (tmp_path / "t1/resolv.conf").read_text()
     assert written == "nameserver 127.0.0.11\nsearch corp.example\n"

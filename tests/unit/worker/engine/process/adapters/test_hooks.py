@@ -20,10 +20,10 @@ from skep.worker.engine.process.core.launch import hook_command
 from skep.worker.engine.protocol import HookRun
 from tests.unit.worker.engine.process.adapters.workbench import (
     NODE,
-    Bench,
+    Harness,
     assignment,
     eventually,
-    on_bench,
+    run_with_harness,
 )
 
 pytestmark = pytest.mark.process
@@ -40,7 +40,7 @@ def hook(
 ) -> HookRun:
     env = (("BENCH", harness), ("B", "2"))
     spec = Hook(command=("sh", "-c", line), env=env, working_dir=working_dir)
-    return HookRun(name=name, hook=spec, is_before=is_before)
+    return HookRun(name=name, hook=spec, is_pre_start=is_before)
 
 
 @pytest.mark.parametrize(
@@ -55,26 +55,26 @@ def hook(
     ],
 )
 def test_hook_failure_messages(tmp_path: Path, line: str, expected: str) -> None:
-    async def body(harness: Bench) -> None:
+    async def body(harness: Harness) -> None:
         await harness.run("t1", "sleep", "1000", env=(("A", "1"), ("B", "1")))
         assert await harness.engine.run_hook(T1, hook(line, working_dir="/tmp")) == expected
 
-    on_bench(tmp_path, body)
+    run_with_harness(tmp_path, body)
 
 
 def test_hook_runs_once_and_writes_to_task_output(tmp_path: Path) -> None:
-    async def body(harness: Bench) -> None:
+    async def body(harness: Harness) -> None:
         await harness.run("t1", "sh", "-c", "echo begin; sleep 1000")
         await eventually(lambda: harness.output("t1") == "begin\n")
         for name in ("post_start.0", "post_start.0", "post_start.1"):
             assert await harness.engine.run_hook(T1, hook(f"echo {name}", name=name)) == ""
         await eventually(lambda: harness.output("t1") == "begin\npost_start.0\npost_start.1\n")
 
-    on_bench(tmp_path, body)
+    run_with_harness(tmp_path, body)
 
 
 def test_a_hook_outlives_its_engine_and_runs_once(tmp_path: Path) -> None:
-    async def body(harness: Bench) -> None:
+    async def body(harness: Harness) -> None:
         await harness.run("t1", "sleep", "1000")
         gate = harness.root / "gate"
         os.mkfifo(gate)
@@ -93,12 +93,12 @@ def test_a_hook_outlives_its_engine_and_runs_once(tmp_path: Path) -> None:
         assert await harness.engine.run_hook(T1, run) == "exit code 4: again"
         assert harness.output("t1") == "begin\nagain\n"
 
-    on_bench(tmp_path, body)
+    run_with_harness(tmp_path, body)
 
 
 @pytest.mark.parametrize("trigger", ["stop", "next", "end"])
 def test_hook_is_killed_by_stop_task_exit_or_next_hook(tmp_path: Path, trigger: str) -> None:
-    async def body(harness: Bench) -> None:
+    async def body(harness: Harness) -> None:
         # The task outlives its hook, which a stop kills first.
         await harness.run("t1", "sh", "-c", "trap '' TERM; sleep 1000")
         run = hook("sleep 1000 & sleep 1000", harness=str(harness.root))
@@ -121,18 +121,18 @@ def test_hook_is_killed_by_stop_task_exit_or_next_hook(tmp_path: Path, trigger: 
                     await ended
         await eventually(lambda: not harness.alive())
 
-    on_bench(tmp_path, body)
+    run_with_harness(tmp_path, body)
 
 
 def test_hook_children_are_killed_when_hook_exits(tmp_path: Path) -> None:
-    async def body(harness: Bench) -> None:
+    async def body(harness: Harness) -> None:
         await harness.run("t1", "sleep", "1000")
         assert (
             await harness.engine.run_hook(T1, hook("sleep 1000 &", harness=str(harness.root))) == ""
         )
         await eventually(lambda: not harness.alive())
 
-    on_bench(tmp_path, body)
+    run_with_harness(tmp_path, body)
 
 
 @pytest.mark.parametrize(
@@ -141,7 +141,7 @@ def test_hook_children_are_killed_when_hook_exits(tmp_path: Path) -> None:
 def test_pre_start_hooks_run_before_task_starts(tmp_path: Path, uid: int) -> None:
     """Hooks also run as a stack's dedicated user, in a separate PID namespace."""
 
-    async def body(harness: Bench) -> None:
+    async def body(harness: Harness) -> None:
         user = "nobody" if uid else ""
         await harness.engine.prepare(assignment("t1", "sleep", "1000", user=user, uid=uid), NODE)
         first = hook("id -u; exit 0", name="pre_start.0", is_before=True)
@@ -157,7 +157,7 @@ def test_pre_start_hooks_run_before_task_starts(tmp_path: Path, uid: int) -> Non
         await harness.engine.stop(T1)
         assert await running == "killed by signal 9 (SIGKILL)"
 
-    on_bench(tmp_path, body)
+    run_with_harness(tmp_path, body)
 
 
 def test_stop_kills_hook_that_is_slow_to_start(
@@ -168,7 +168,7 @@ def test_stop_kills_hook_that_is_slow_to_start(
 
     monkeypatch.setattr(hooks, "hook_command", slow_hook_command)
 
-    async def body(harness: Bench) -> None:
+    async def body(harness: Harness) -> None:
         await harness.engine.prepare(assignment("t1", "sleep", "1000"), NODE)
         waiting = hook("sleep 1000", name="pre_start.0", is_before=True)
         running = asyncio.ensure_future(harness.engine.run_hook(T1, waiting))
@@ -176,4 +176,4 @@ def test_stop_kills_hook_that_is_slow_to_start(
         await harness.engine.stop(T1)
         assert await running == "killed by signal 9 (SIGKILL)"
 
-    on_bench(tmp_path, body)
+    run_with_harness(tmp_path, body)

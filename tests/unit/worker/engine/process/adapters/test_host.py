@@ -13,12 +13,12 @@ def test_missing_hosts_and_resolv_conf_are_created_empty(tmp_path: Path) -> None
     etc.mkdir()
     stub = tmp_path / "run/resolve/stub.conf"
     (etc / "resolv.conf").symlink_to("../run/resolve/stub.conf")
-    host.make_name_files(etc)
+    host.ensure_dns_files(etc)
     assert stub.read_text() == (etc / "hosts").read_text() == ""
 
 
 def test_existing_hosts_and_resolv_conf_are_preserved(tmp_path: Path) -> None:
     for name in ("hosts", "resolv.conf"):
         (tmp_path / name).write_text(name)
-    host.make_name_files(tmp_path)
+    host.ensure_dns_files(tmp_path)
     assert (tmp_path / "hosts").read_text() == "hosts"

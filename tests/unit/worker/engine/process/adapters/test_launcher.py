@@ -22,21 +22,21 @@ from skep.domain.messages.execution import ExecOutput, ExecSpec, VolumeAction
 from skep.domain.rows.objects import TASK_UIDS
 from skep.domain.spec.service import HealthCheck, Resources
 from skep.runtime.rejections import LINES_LIMIT
-from skep.worker.adapters.volumes import VolumeWork
+from skep.worker.adapters.volumes import VolumeOperations
 from skep.worker.engine.process.adapters.prepare import TaskDefaults
 from skep.worker.engine.process.adapters.programs import Program, start
 from skep.worker.engine.protocol import Execution
 from skep.worker.storage.adapters.storage import Storage
 from skep.worker.storage.core.driver import DriverPlaces
 from tests.unit.deploy.test_units import read
-from tests.unit.worker.adapters.test_volumes import finished, job
+from tests.unit.worker.adapters.test_volumes import job, read_until_exit
 from tests.unit.worker.engine.process.adapters.test_volumes import with_volume
 from tests.unit.worker.engine.process.adapters.workbench import (
     NODE,
-    Bench,
+    Harness,
     assignment,
     new_env,
-    on_bench,
+    run_with_harness,
 )
 
 pytestmark = pytest.mark.process
@@ -48,23 +48,23 @@ SLEEP = ("sleep", "1000")
 class Launcher:
     """A launcher process and its socket, which outlives it as with systemd socket activation."""
 
-    def __init__(self, folder: Path) -> None:
-        self.path = str(folder / "launcher.sock")
+    def __init__(self, directory: Path) -> None:
+        self.path = str(directory / "launcher.sock")
         self._listening = socket.socket(socket.AF_UNIX)
         self._listening.bind(self.path)
         self._listening.listen()
-        self.begin()
+        self.start()
 
-    def begin(self) -> None:
+    def start(self) -> None:
         command = (sys.executable, "-P", "-m", "skep.worker.launcher")
         self._running = subprocess.Popen(command, stdin=self._listening.fileno())
 
-    def end(self) -> None:
+    def stop(self) -> None:
         self._running.terminate()
         self._running.wait()
 
     def close(self) -> None:
-        self.end()
+        self.stop()
         self._listening.close()
 
 
@@ -86,20 +86,20 @@ async def ended(execution: Execution) -> tuple[bytes, int | None]:
 def test_task_does_not_inherit_agent_restrictions(tmp_path: Path, launcher: Launcher) -> None:
     limits = resource.getrlimit(resource.RLIMIT_NOFILE)
 
-    async def body(harness: Bench) -> None:
+    async def body(harness: Harness) -> None:
         resource.setrlimit(resource.RLIMIT_NOFILE, (limits[0] - 1, limits[1]))
         await harness.run("t1", "sh", "-c", "ulimit -n; umask; exit 7")
         assert (await harness.engine.wait(T1)).exit_code == 7
         assert harness.output("t1") == f"{limits[0]}\n0022\n"
 
     try:
-        on_bench(tmp_path / "tasks", body, TaskDefaults(launcher=launcher.path))
+        run_with_harness(tmp_path / "tasks", body, TaskDefaults(launcher=launcher.path))
     finally:
         resource.setrlimit(resource.RLIMIT_NOFILE, limits)
 
 
 def test_probe_and_exec_exit_codes(tmp_path: Path, launcher: Launcher) -> None:
-    async def body(harness: Bench) -> None:
+    async def body(harness: Harness) -> None:
         await harness.run("t1", *SLEEP)
         for line, problem in (("exit 0", None), ("exit 3", "exit code 3")):
             test = HealthCheck(test=("CMD-SHELL", line))
@@ -111,31 +111,31 @@ def test_probe_and_exec_exit_codes(tmp_path: Path, launcher: Launcher) -> None:
                 spec = ExecSpec(argv=("sh", "-c", f"printf x; {line}"), is_tty=is_tty)
                 assert await ended(await harness.engine.exec(T1, spec)) == (b"x", code)
 
-    on_bench(tmp_path / "tasks", body, TaskDefaults(launcher=launcher.path))
+    run_with_harness(tmp_path / "tasks", body, TaskDefaults(launcher=launcher.path))
 
 
 def test_task_survives_launcher_and_agent_restarts(tmp_path: Path, launcher: Launcher) -> None:
-    async def body(harness: Bench) -> None:
+    async def body(harness: Harness) -> None:
         await harness.run("t1", *SLEEP)
         started = await harness.engine.start(T1)
         spec = ExecSpec(argv=("sh", "-c", "read -r line; exit 5"), has_input=True)
         execution = await harness.engine.exec(T1, spec)
-        launcher.end()
+        launcher.stop()
         await execution.send(b"go\n")
         assert await ended(execution) == (b"", 5)
-        launcher.begin()
+        launcher.start()
         await harness.restart()
         assert await harness.engine.start(T1) == started
         await harness.engine.stop(T1)
         assert (await harness.engine.wait(T1)).exit_code == 143
 
-    on_bench(tmp_path / "tasks", body, TaskDefaults(launcher=launcher.path))
+    run_with_harness(tmp_path / "tasks", body, TaskDefaults(launcher=launcher.path))
 
 
-def life_of_a_task(folder: Path, volume: Path, launcher: str) -> None:
+def life_of_a_task(directory: Path, volume: Path, launcher: str) -> None:
     """Run a stack's task through every operation that an agent performs."""
 
-    async def body(harness: Bench) -> None:
+    async def body(harness: Harness) -> None:
         limits = Resources(memory_bytes=1 << 26)
         task = assignment("t1", *SLEEP, uid=TASK_UIDS[5], working_dir=str(volume), limits=limits)
         await harness.engine.prepare(with_volume(task, volume), NODE)
@@ -150,9 +150,9 @@ def life_of_a_task(folder: Path, volume: Path, launcher: str) -> None:
         assert (await harness.engine.wait(T1)).exit_code == 143
         await harness.engine.remove(T1)
 
-    (folder / "volumes").mkdir()
-    storage = Storage(DriverPlaces(str(folder), str(folder)))
-    on_bench(folder / "tasks", body, TaskDefaults("nobody", storage, launcher))
+    (directory / "volumes").mkdir()
+    storage = Storage(DriverPlaces(str(directory), str(directory)))
+    run_with_harness(directory / "tasks", body, TaskDefaults("nobody", storage, launcher))
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root has capabilities")
@@ -179,15 +179,15 @@ def test_restore_preserves_setuid_bit(tmp_path: Path, launcher: Launcher) -> Non
 
     async def body() -> None:
         storage = Storage(DriverPlaces(str(tmp_path), str(tmp_path)))
-        volumes = VolumeWork(new_env(), storage, None, launcher.path)
+        volumes = VolumeOperations(new_env(), storage, None, launcher.path)
         program.touch()
         program.chmod(0o4755)
-        archive, _ = await finished(await volumes.begin(job(VolumeAction.BACKUP)))
+        archive, _ = await read_until_exit(await volumes.start(job(VolumeAction.BACKUP)))
         program.unlink()
-        restoring = await volumes.begin(job(VolumeAction.RESTORE))
+        restoring = await volumes.start(job(VolumeAction.RESTORE))
         await restoring.send(archive)
         await restoring.end_input()
-        assert (await finished(restoring))[1] == ExecOutput(exit_code=0)
+        assert (await read_until_exit(restoring))[1] == ExecOutput(exit_code=0)
         assert program.stat().st_mode & 0o7777 == 0o4755
 
     asyncio.run(body())
@@ -239,7 +239,7 @@ def test_missing_executable_raises_file_not_found(launcher: Launcher) -> None:
 def test_exit_code_is_reported_on_full_disk(tmp_path: Path, launcher: Launcher) -> None:
     """The shim cannot write the exit file."""
 
-    async def body(harness: Bench) -> None:
+    async def body(harness: Harness) -> None:
         full = tmp_path / "full"
         await harness.run("t1", "sh", "-c", f"until test -e {full}; do sleep 0.01; done; exit 6")
         (harness.root / "t1/exit").symlink_to("/dev/full")
@@ -247,4 +247,4 @@ def test_exit_code_is_reported_on_full_disk(tmp_path: Path, launcher: Launcher) 
         exit_ = await harness.engine.wait(T1)
         assert (exit_.exit_code, exit_.reason) == (6, "exit code 6")
 
-    on_bench(tmp_path / "tasks", body, TaskDefaults(launcher=launcher.path))
+    run_with_harness(tmp_path / "tasks", body, TaskDefaults(launcher=launcher.path))

@@ -12,7 +12,11 @@ from skep.errors import Retryable
 from skep.worker.engine.adapters.sizes import directory_bytes
 from skep.worker.engine.process.adapters import logs
 from skep.worker.engine.protocol import LogQuery, LogsReclaimed
-from tests.unit.worker.engine.process.adapters.workbench import Bench, eventually, on_bench
+from tests.unit.worker.engine.process.adapters.workbench import (
+    Harness,
+    eventually,
+    run_with_harness,
+)
 
 pytestmark = pytest.mark.process
 
@@ -21,7 +25,7 @@ POLICY = LogPolicy(max_bytes=64 * 1024, max_files=20)
 
 
 def test_a_reclaimed_task_loses_its_logs_but_keeps_its_exit(tmp_path: Path) -> None:
-    async def body(harness: Bench) -> None:
+    async def body(harness: Harness) -> None:
         task_id = await harness.run("t1", "sh", "-c", f"seq {LINES}; exit 3")
         await harness.engine.wait(task_id)
         assert not await harness.engine.leftovers.reclaim(task_id, min_bytes=1 << 20)
@@ -35,7 +39,7 @@ def test_a_reclaimed_task_loses_its_logs_but_keeps_its_exit(tmp_path: Path) -> N
         with pytest.raises(LogsReclaimed):
             await harness.engine.logs(task_id, LogQuery())
 
-    on_bench(tmp_path, body)
+    run_with_harness(tmp_path, body)
 
 
 @pytest.mark.parametrize("can_rotate", [True, False])
@@ -53,7 +57,7 @@ def test_a_running_task_keeps_only_its_latest_logs(
 
     monkeypatch.setattr(logs, "_copy", copy_unless_full)
 
-    async def body(harness: Bench) -> None:
+    async def body(harness: Harness) -> None:
         script = f"seq {LINES}; touch {tmp_path}/done; until [ -e {tmp_path}/go ]; do sleep 0.01; "
         task_id = await harness.run("t1", "sh", "-c", f"{script}done; echo last", log=POLICY)
         await eventually(lambda: bool(copies) and (tmp_path / "done").exists())
@@ -67,4 +71,4 @@ def test_a_running_task_keeps_only_its_latest_logs(
         assert [line.text for line in (await reader.read()).lines] == [b"last"]
         reader.close()
 
-    on_bench(tmp_path, body)
+    run_with_harness(tmp_path, body)

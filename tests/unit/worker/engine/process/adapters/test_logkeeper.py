@@ -13,9 +13,9 @@ from skep.domain.spec.service import LogPolicy
 from skep.runtime.env import LoopClock, Monotonic
 from skep.worker.engine.process.adapters.logkeeper import (
     ACTIVE_S,
-    LOOK_PERIOD_S,
-    LogKeeper,
-    Place,
+    POLL_INTERVAL_S,
+    LogDirectory,
+    LogRotator,
 )
 from tests.unit.worker.engine.process.adapters.workbench import new_env
 
@@ -34,12 +34,12 @@ class Clock(LoopClock):
         return Monotonic(self.time_s)
 
     async def sleep(self, delay_s: float) -> None:
-        assert delay_s == LOOK_PERIOD_S
+        assert delay_s == POLL_INTERVAL_S
         self.time_s += delay_s
         await asyncio.sleep(0)
 
     async def within(self, deadline_s: float, awaitable: Awaitable[T]) -> T:
-        assert deadline_s > LOOK_PERIOD_S
+        assert deadline_s > POLL_INTERVAL_S
         self.is_idle.set()
         result = await awaitable
         self.is_idle.clear()
@@ -49,13 +49,13 @@ class Clock(LoopClock):
 def test_polling_slows_down_only_after_idle_period(tmp_path: Path) -> None:
     async def body() -> None:
         clock = Clock()
-        keeper = LogKeeper(dataclasses.replace(new_env(), clock=clock))
-        places = {TaskId(name): Place(tmp_path / name, LogPolicy()) for name in ("a", "b")}
+        keeper = LogRotator(dataclasses.replace(new_env(), clock=clock))
+        places = {TaskId(name): LogDirectory(tmp_path / name, LogPolicy()) for name in ("a", "b")}
         try:
             async with asyncio.timeout(DEADLINE_S):
                 # Starting a task or a reader switches to fast polling, for accurate timestamps.
                 for task_id, place in places.items():
-                    place.folder.mkdir()
+                    place.path.mkdir()
                     started_at = clock.now()
                     keeper.watch(task_id, place)
                     await asyncio.sleep(0)
@@ -63,10 +63,10 @@ def test_polling_slows_down_only_after_idle_period(tmp_path: Path) -> None:
                     assert clock.now() >= started_at + ACTIVE_S
                 started_at = clock.now()
                 (tmp_path / "a/stdout").write_bytes(b"a line\n")
-                await keeper.task(TaskId("b"), places[TaskId("b")])
+                await keeper.get_files(TaskId("b"), places[TaskId("b")])
                 await asyncio.sleep(0)
                 await clock.is_idle.wait()
-                assert clock.now() > started_at + ACTIVE_S + LOOK_PERIOD_S / 2
+                assert clock.now() > started_at + ACTIVE_S + POLL_INTERVAL_S / 2
         finally:
             keeper.close()
 

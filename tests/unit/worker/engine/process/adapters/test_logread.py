@@ -24,10 +24,10 @@ from skep.worker.engine.process.core.records import MainProcess
 from skep.worker.engine.protocol import LogChunk, LogQuery, LogReader
 from tests.unit.worker.engine.process.adapters.workbench import (
     NODE,
-    Bench,
+    Harness,
     assignment,
     eventually,
-    on_bench,
+    run_with_harness,
 )
 
 pytestmark = pytest.mark.process
@@ -36,7 +36,7 @@ T1 = TaskId("t1")
 NUMBERS = "i=0; while [ $i -lt 30 ]; do echo $i; i=$((i+1)); done"
 
 
-async def read_all(harness: Bench, **query: object) -> list[LogLine]:
+async def read_all(harness: Harness, **query: object) -> list[LogLine]:
     reader = await harness.engine.logs(T1, LogQuery(**query))  # type: ignore[arg-type]
     lines: list[LogLine] = []
     while not (chunk := await reader.read()).is_end:
@@ -60,16 +60,16 @@ async def follow(reader: LogReader, into: list[LogLine], until: Callable[[], boo
             await reader.more()
 
 
-async def ended(harness: Bench, *command: str, **more: object) -> None:
-    await harness.run("t1", *command, **more)
+async def run_to_completion(harness: Harness, *command: str, **kwargs: object) -> None:
+    await harness.run("t1", *command, **kwargs)
     await harness.engine.wait(T1)
 
 
 def test_lines_of_both_streams_in_order_with_their_times(tmp_path: Path) -> None:
-    async def body(harness: Bench) -> None:
+    async def body(harness: Harness) -> None:
         before = time.time_ns()
         script = "echo a; sleep 0.25; echo b >>/dev/stderr; sleep 0.25; echo c; printf d"
-        await ended(harness, "sh", "-c", script)
+        await run_to_completion(harness, "sh", "-c", script)
         lines = await read_all(harness)
         assert texts(lines) == ["a", "b", "c", "d"]
         out, err = LogStream.STDOUT, LogStream.STDERR
@@ -88,13 +88,13 @@ def test_lines_of_both_streams_in_order_with_their_times(tmp_path: Path) -> None
                 == ["a", "b", "c", "d"][4 - min(tail, 4) :]
             )
 
-    on_bench(tmp_path, body)
+    run_with_harness(tmp_path, body)
 
 
 def test_follow_from_before_start_until_exit(tmp_path: Path) -> None:
-    async def body(harness: Bench) -> None:
+    async def body(harness: Harness) -> None:
         await harness.engine.prepare(assignment("t1", "sh", "-c", NUMBERS), NODE)
-        reader = await harness.engine.logs(T1, LogQuery(is_follow=True))
+        reader = await harness.engine.logs(T1, LogQuery(follow=True))
         assert await reader.read() == LogChunk(position=reader.position)
         await harness.engine.start(T1)
         lines: list[LogLine] = []
@@ -102,7 +102,7 @@ def test_follow_from_before_start_until_exit(tmp_path: Path) -> None:
         assert texts(lines) == [str(number) for number in range(30)]
         reader.close()
 
-    on_bench(tmp_path, body)
+    run_with_harness(tmp_path, body)
 
 
 def test_follow_returns_all_output_of_short_task(
@@ -119,9 +119,9 @@ def test_follow_returns_all_output_of_short_task(
     open_shim = proc.open_shim
     monkeypatch.setattr(proc, "open_shim", open_late)
 
-    async def body(harness: Bench) -> None:
+    async def body(harness: Harness) -> None:
         await harness.engine.prepare(assignment("t1", "sh", "-c", NUMBERS), NODE)
-        reader = await harness.engine.logs(T1, LogQuery(is_follow=True))
+        reader = await harness.engine.logs(T1, LogQuery(follow=True))
         lines: list[LogLine] = []
         following = asyncio.ensure_future(follow(reader, lines, lambda: False))
         await harness.engine.start(T1)
@@ -130,13 +130,13 @@ def test_follow_returns_all_output_of_short_task(
         assert texts(lines) == [str(number) for number in range(30)]
         reader.close()
 
-    on_bench(tmp_path, body)
+    run_with_harness(tmp_path, body)
 
 
 def test_follow_ends_when_unstarted_task_is_removed(tmp_path: Path) -> None:
-    async def body(harness: Bench) -> None:
+    async def body(harness: Harness) -> None:
         await harness.engine.prepare(assignment("t1", "true"), NODE)
-        reader = await harness.engine.logs(T1, LogQuery(is_follow=True))
+        reader = await harness.engine.logs(T1, LogQuery(follow=True))
         following = asyncio.ensure_future(follow(reader, [], lambda: False))
         await asyncio.sleep(0)
         await harness.engine.remove(T1)
@@ -144,13 +144,13 @@ def test_follow_ends_when_unstarted_task_is_removed(tmp_path: Path) -> None:
         with pytest.raises(Rejected):
             await harness.engine.logs(T1, LogQuery())
 
-    on_bench(tmp_path, body)
+    run_with_harness(tmp_path, body)
 
 
 def test_reader_resumes_at_position_of_previous_reader(tmp_path: Path) -> None:
-    async def body(harness: Bench) -> None:
+    async def body(harness: Harness) -> None:
         await harness.run("t1", "sh", "-c", f"{NUMBERS}; printf half; read x </dev/zero")
-        first = await harness.engine.logs(T1, LogQuery(is_follow=True, tail=2))
+        first = await harness.engine.logs(T1, LogQuery(follow=True, tail=2))
         lines: list[LogLine] = []
         await follow(first, lines, lambda: texts(lines)[-1:] == ["29"])
         first.close()
@@ -160,16 +160,16 @@ def test_reader_resumes_at_position_of_previous_reader(tmp_path: Path) -> None:
         # An invalid position is ignored: reading lines twice is better than losing them.
         assert len(await read_all(harness, position="99999.0")) == 31
 
-    on_bench(tmp_path, body)
+    run_with_harness(tmp_path, body)
 
 
 def test_output_written_while_engine_is_down_uses_file_mtime(tmp_path: Path) -> None:
-    async def body(harness: Bench) -> None:
+    async def body(harness: Harness) -> None:
         script = (
             "echo a; while [ ! -e go ]; do sleep 0.01; done; echo b; echo c; echo d >>/dev/stderr"
         )
         await harness.run("t1", "sh", "-c", script, working_dir=str(tmp_path))
-        stamps = texts_when(await one_line(harness))
+        stamps = times_by_text(await read_first_lines(harness))
         await harness.engine.close()
         (tmp_path / "go").touch()
         stdout = tmp_path / "t1" / "stdout"
@@ -183,25 +183,25 @@ def test_output_written_while_engine_is_down_uses_file_mtime(tmp_path: Path) -> 
         changed = stdout.stat().st_mtime_ns
         assert lines[1].time_ns == lines[2].time_ns == changed > stamps["a"]
 
-    on_bench(tmp_path, body)
+    run_with_harness(tmp_path, body)
 
 
-async def one_line(harness: Bench) -> list[LogLine]:
-    reader = await harness.engine.logs(T1, LogQuery(is_follow=True))
+async def read_first_lines(harness: Harness) -> list[LogLine]:
+    reader = await harness.engine.logs(T1, LogQuery(follow=True))
     lines: list[LogLine] = []
     await follow(reader, lines, lambda: bool(lines))
     reader.close()
     return lines
 
 
-def texts_when(lines: list[LogLine]) -> dict[str, int]:
+def times_by_text(lines: list[LogLine]) -> dict[str, int]:
     return {line.text.decode(): line.time_ns for line in lines}
 
 
 @pytest.mark.parametrize("corruption", ["missing", "torn", "foreign", "folder"])
 def test_corrupt_timeline_falls_back_to_file_mtime(tmp_path: Path, corruption: str) -> None:
-    async def body(harness: Bench) -> None:
-        await ended(harness, "sh", "-c", "echo a; sleep 0.2; echo b")
+    async def body(harness: Harness) -> None:
+        await run_to_completion(harness, "sh", "-c", "echo a; sleep 0.2; echo b")
         await harness.restart()
         times = tmp_path / "t1" / "stdout.times"
         content = times.read_bytes()
@@ -219,14 +219,14 @@ def test_corrupt_timeline_falls_back_to_file_mtime(tmp_path: Path, corruption: s
         if corruption == "folder":
             times.rmdir()
 
-    on_bench(tmp_path, body)
+    run_with_harness(tmp_path, body)
 
 
 def test_no_lines_are_lost_when_task_truncates_its_output(tmp_path: Path) -> None:
-    async def body(harness: Bench) -> None:
+    async def body(harness: Harness) -> None:
         script = "for i in 8 9 10 11; do echo e$i >/dev/stderr; echo o$i; sleep 0.4; done"
         await harness.run("t1", "bash", "-c", script)
-        reader = await harness.engine.logs(T1, LogQuery(is_follow=True))
+        reader = await harness.engine.logs(T1, LogQuery(follow=True))
         lines: list[LogLine] = []
         chunk = await follow(reader, lines, lambda: False)
         assert chunk.lost_bytes == 0
@@ -234,33 +234,33 @@ def test_no_lines_are_lost_when_task_truncates_its_output(tmp_path: Path) -> Non
         assert [text for text in texts(lines) if text[0] == "e"] == ["e8", "e9", "e10", "e11"]
         assert texts(await read_all(harness))[-2:] in (["e11", "o11"], ["o11", "e11"])
 
-    on_bench(tmp_path, body)
+    run_with_harness(tmp_path, body)
 
 
 def test_long_line_is_split_into_chunks(tmp_path: Path) -> None:
-    async def body(harness: Bench) -> None:
+    async def body(harness: Harness) -> None:
         length = 3 * PIECE_BYTES + 100
-        await ended(harness, "python3", "-c", f"print('x' * {length}); print('end')")
+        await run_to_completion(harness, "python3", "-c", f"print('x' * {length}); print('end')")
         lines = await read_all(harness)
         assert [len(line.text) for line in lines] == [PIECE_BYTES] * 3 + [100, 3]
         assert texts(await read_all(harness, tail=1)) == ["end"]
 
-    on_bench(tmp_path, body)
+    run_with_harness(tmp_path, body)
 
 
 def test_slow_reader_is_told_how_many_bytes_rotation_dropped(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(logkeeper, "LOOK_PERIOD_S", 0.001)
+    monkeypatch.setattr(logkeeper, "POLL_INTERVAL_S", 0.001)
     policy = LogPolicy(max_bytes=64 * 1024, max_files=2)
 
-    async def body(harness: Bench) -> None:
+    async def body(harness: Harness) -> None:
         script = (
             "import time,sys\nfor i in range(100000):\n print('%06d' % i)\n"
             " if i % 1000 == 0: sys.stdout.flush(); time.sleep(0.003)"
         )
         await harness.run("t1", "python3", "-c", script, log=policy)
-        reader = await harness.engine.logs(T1, LogQuery(is_follow=True))
+        reader = await harness.engine.logs(T1, LogQuery(follow=True))
         lines: list[LogLine] = []
         await follow(reader, lines, lambda: bool(lines))
         await harness.engine.wait(T1)
@@ -276,13 +276,13 @@ def test_slow_reader_is_told_how_many_bytes_rotation_dropped(
         assert texts(lines)[-1] == "099999"
         assert len(lines) + gap in (100_000, 100_001)
 
-    on_bench(tmp_path, body)
+    run_with_harness(tmp_path, body)
 
 
 def test_no_file_outside_task_directory_is_read_or_written(tmp_path: Path) -> None:
     secret = tmp_path / "secret"
 
-    async def body(harness: Bench) -> None:
+    async def body(harness: Harness) -> None:
         await harness.run("t1", "sh", "-c", "echo up; exec sleep 1000")
         # Once it has written output, the task has opened its files.
         await eventually(lambda: harness.output("t1") == "up\n")
@@ -304,7 +304,7 @@ def test_no_file_outside_task_directory_is_read_or_written(tmp_path: Path) -> No
     root.mkdir()
     with contextlib.ExitStack() as stack:
         stack.callback(shutil.rmtree, root, ignore_errors=True)
-        on_bench(root, body)
+        run_with_harness(root, body)
 
 
 def test_marks_are_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -316,7 +316,7 @@ def test_marks_are_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> N
         with live.open("ab") as file:
             file.write(b"x\n")
         os.utime(live, ns=(number + 1, number + 1))
-        files.look()
+        files.poll()
         size = (tmp_path / "stdout.times").stat().st_size
         assert size <= 41 * timeline.RECORD_BYTES
     line = files.load()
@@ -330,7 +330,7 @@ def test_slow_rotation_does_not_block_other_tasks(
     """A task may retain gigabytes of logs, which take a long time to copy."""
     started, resume, rotate = threading.Event(), threading.Event(), logs.rotate
 
-    def slow_rotate(live: Path, policy: LogPolicy) -> logs.Rotated | None:
+    def slow_rotate(live: Path, policy: LogPolicy) -> logs.RotationResult | None:
         if live.parent.name == "t1":
             started.set()
             resume.wait()
@@ -338,7 +338,7 @@ def test_slow_rotation_does_not_block_other_tasks(
 
     monkeypatch.setattr(logs, "rotate", slow_rotate)
 
-    async def body(harness: Bench) -> None:
+    async def body(harness: Harness) -> None:
         policy = LogPolicy(max_bytes=64 * 1024)
         await harness.run("t1", "sh", "-c", "yes | head -c 200000; sleep 1000", log=policy)
         try:
@@ -353,13 +353,13 @@ def test_slow_rotation_does_not_block_other_tasks(
             resume.set()
         await eventually((harness.root / "t1/stdout.1").exists)
 
-    on_bench(tmp_path, body)
+    run_with_harness(tmp_path, body)
 
 
 def test_huge_log_file_does_not_block_other_readers(tmp_path: Path) -> None:
     """A single thread reads the files of all tasks."""
 
-    async def body(harness: Bench) -> None:
+    async def body(harness: Harness) -> None:
         await harness.run("t1", "sh", "-c", "echo a; truncate -s 1T /dev/stdout; sleep 1000")
         live = harness.root / "t1/stdout"
         await eventually(lambda: live.stat().st_size == 1 << 40)
@@ -368,4 +368,4 @@ def test_huge_log_file_does_not_block_other_readers(tmp_path: Path) -> None:
         assert (await reader.read()).lines
         reader.close()
 
-    on_bench(tmp_path, body)
+    run_with_harness(tmp_path, body)

@@ -13,7 +13,11 @@ from skep.domain.base import TaskId
 from skep.domain.spec.service import LogPolicy
 from skep.worker.engine.process.adapters import logs
 from skep.worker.engine.protocol import LogQuery
-from tests.unit.worker.engine.process.adapters.workbench import Bench, eventually, on_bench
+from tests.unit.worker.engine.process.adapters.workbench import (
+    Harness,
+    eventually,
+    run_with_harness,
+)
 
 COUNT = 200_000
 # Numbered lines, written as fast as possible, show any missing or duplicate byte.
@@ -25,17 +29,17 @@ for start in range(0, {COUNT}, 100):
 POLICY = LogPolicy(max_bytes=64 * 1024, max_files=1000)
 
 
-def everything(folder: Path, policy: LogPolicy) -> bytes:
+def read_stdout_files(directory: Path, policy: LogPolicy) -> bytes:
     """Return the contents of all stdout files, oldest first."""
-    live = folder / "stdout"
-    older = [logs.older(live, n) for n in range(policy.max_files - 1, 0, -1)]
+    live = directory / "stdout"
+    older = [logs.rotated_path(live, n) for n in range(policy.max_files - 1, 0, -1)]
     rotated = b"".join(path.read_bytes() for path in older if path.exists())
-    with logs.opened(live) as fd:
+    with logs.open_regular_file(live) as fd:
         head = logs.first_byte(fd)
     return rotated + live.read_bytes()[head:]
 
 
-async def read(harness: Bench, task_id: TaskId, tail: int | None = None) -> bytes:
+async def read(harness: Harness, task_id: TaskId, tail: int | None = None) -> bytes:
     reader = await harness.engine.logs(task_id, LogQuery(tail=tail))
     output = bytearray()
     while not (chunk := await reader.read()).is_end:
@@ -44,17 +48,17 @@ async def read(harness: Bench, task_id: TaskId, tail: int | None = None) -> byte
     return bytes(output)
 
 
-def is_over(live: Path, policy: LogPolicy) -> bool:
-    status = logs.look(live)
+def exceeds_limit(live: Path, policy: LogPolicy) -> bool:
+    status = logs.stat_regular_file(live)
     return status is not None and logs.is_over_limit(status, policy)
 
 
 @functools.cache
-def whole() -> bytes:
+def expected_output() -> bytes:
     return b"".join(b"%09d\n" % n for n in range(COUNT))
 
 
-def refuse(monkeypatch: pytest.MonkeyPatch, *modes: int) -> None:
+def disable_fallocate(monkeypatch: pytest.MonkeyPatch, *modes: int) -> None:
     """Disable the given fallocate modes, which some file systems do not support."""
     real = logs._fallocate
     monkeypatch.setattr(
@@ -69,17 +73,17 @@ def refuse(monkeypatch: pytest.MonkeyPatch, *modes: int) -> None:
 def test_rotation_loses_no_byte_of_a_fast_writer(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, refused: tuple[int, ...]
 ) -> None:
-    monkeypatch.setattr("skep.worker.engine.process.adapters.logkeeper.LOOK_PERIOD_S", 0.001)
-    refuse(monkeypatch, *refused)
+    monkeypatch.setattr("skep.worker.engine.process.adapters.logkeeper.POLL_INTERVAL_S", 0.001)
+    disable_fallocate(monkeypatch, *refused)
 
-    async def body(harness: Bench) -> None:
+    async def body(harness: Harness) -> None:
         task_id = await harness.run("t1", sys.executable, "-c", WRITER, log=POLICY)
         assert (await harness.engine.wait(task_id)).exit_code == 0
         assert len(list((tmp_path / "t1").glob("stdout.*"))) >= 3
-        assert await read(harness, task_id) == whole()
-        assert await read(harness, task_id, tail=10_000) == whole()[-100_000:]
+        assert await read(harness, task_id) == expected_output()
+        assert await read(harness, task_id, tail=10_000) == expected_output()[-100_000:]
 
-    on_bench(tmp_path, body)
+    run_with_harness(tmp_path, body)
 
 
 @pytest.mark.process
@@ -87,36 +91,36 @@ def test_rotation_loses_no_byte_of_a_fast_writer(
 def test_the_total_size_is_limited(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, max_files: int
 ) -> None:
-    monkeypatch.setattr("skep.worker.engine.process.adapters.logkeeper.LOOK_PERIOD_S", 0.001)
+    monkeypatch.setattr("skep.worker.engine.process.adapters.logkeeper.POLL_INTERVAL_S", 0.001)
     policy = LogPolicy(max_bytes=128 * 1024, max_files=max_files)
 
-    async def body(harness: Bench) -> None:
+    async def body(harness: Harness) -> None:
         line = WRITER + "import time\nprint('last', flush=True)\ntime.sleep(1000)\n"
         task_id = await harness.run("t1", sys.executable, "-c", line, log=policy)
         live = tmp_path / "t1" / "stdout"
 
         def is_written() -> bool:
             try:
-                return everything(tmp_path / "t1", policy).endswith(b"last\n")
+                return read_stdout_files(tmp_path / "t1", policy).endswith(b"last\n")
             except FileNotFoundError:  # rotated while it was read
                 return False
 
         await eventually(is_written)
-        await eventually(lambda: not is_over(live, policy))
-        files = [live, *(logs.older(live, n) for n in range(1, max_files))]
+        await eventually(lambda: not exceeds_limit(live, policy))
+        files = [live, *(logs.rotated_path(live, n) for n in range(1, max_files))]
         assert [path.exists() for path in files] == [True] * max_files
         assert len(list((tmp_path / "t1").glob("stdout*"))) == max_files + 1
         # On a busy machine, each file may exceed its limit a little.
         assert sum(path.stat().st_size for path in files) <= 1.5 * 128 * 1024 * max_files
         tail = await read(harness, task_id)
-        assert (whole() + b"last\n").endswith(tail)
+        assert (expected_output() + b"last\n").endswith(tail)
         assert len(tail) >= 60 * 1024
 
-    on_bench(tmp_path, body)
+    run_with_harness(tmp_path, body)
 
 
 def test_rotation_works_without_fallocate(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    refuse(monkeypatch, logs.FALLOC_FL_COLLAPSE_RANGE, logs.FALLOC_FL_PUNCH_HOLE)
+    disable_fallocate(monkeypatch, logs.FALLOC_FL_COLLAPSE_RANGE, logs.FALLOC_FL_PUNCH_HOLE)
     policy = LogPolicy(max_bytes=64 * 1024, max_files=100)
     live = tmp_path / "stdout"
     written = b""
@@ -125,10 +129,10 @@ def test_rotation_works_without_fallocate(tmp_path: Path, monkeypatch: pytest.Mo
         part = b"%07d\n" % number * 1000
         os.write(fd, part)
         written += part
-        if is_over(live, policy):
+        if exceeds_limit(live, policy):
             logs.rotate(live, policy)
     os.close(fd)
-    assert everything(tmp_path, policy) == written
+    assert read_stdout_files(tmp_path, policy) == written
     assert len(list(tmp_path.iterdir())) > 3
 
 
@@ -139,24 +143,24 @@ def test_oversized_file_is_split_across_rotated_files(tmp_path: Path) -> None:
     logs.rotate(tmp_path / "stdout", policy)
     sizes = {path.name: path.stat().st_size for path in tmp_path.iterdir()}
     assert sizes == {"stdout": 4096, "stdout.1": 64 * 1024, "stdout.2": 64 * 1024}
-    assert written.endswith(everything(tmp_path, policy))
+    assert written.endswith(read_stdout_files(tmp_path, policy))
 
 
 @pytest.mark.process
 def test_the_last_lines_are_complete_while_more_are_written(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("skep.worker.engine.process.adapters.logkeeper.LOOK_PERIOD_S", 0.0)
+    monkeypatch.setattr("skep.worker.engine.process.adapters.logkeeper.POLL_INTERVAL_S", 0.0)
     script = "import itertools\nfor n in itertools.count():\n print(n, flush=True)"
 
-    async def body(harness: Bench) -> None:
+    async def body(harness: Harness) -> None:
         task_id = await harness.run("t1", sys.executable, "-c", script)
         await eventually(lambda: (tmp_path / "t1" / "stdout").stat().st_size > 100)
         for _ in range(50):
             numbers = [int(line) for line in (await read(harness, task_id, tail=10)).split()]
             assert numbers == list(range(numbers[0], numbers[0] + 10))
 
-    on_bench(tmp_path, body)
+    run_with_harness(tmp_path, body)
 
 
 @pytest.mark.process
@@ -165,7 +169,7 @@ def test_unterminated_line_is_returned_after_task_exits(tmp_path: Path, line: by
     prefix = f"{line[:1]!r} * {len(line) - 1} + b'\\n'" if line[1:2] == b"x" else repr(line)
     script = f"import os, signal; os.write(1, {prefix} + b'two'); signal.pause()"
 
-    async def body(harness: Bench) -> None:
+    async def body(harness: Harness) -> None:
         task_id = await harness.run("t1", sys.executable, "-c", script)
         live = tmp_path / "t1" / "stdout"
         await eventually(lambda: live.stat().st_size == len(line) + 3)
@@ -176,21 +180,21 @@ def test_unterminated_line_is_returned_after_task_exits(tmp_path: Path, line: by
         assert (await read(harness, task_id)).endswith(b"two\n")
         assert await read(harness, task_id, tail=1) == b"two\n"
 
-    on_bench(tmp_path, body)
+    run_with_harness(tmp_path, body)
 
 
 def test_rotation_only_visits_existing_files(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """One thread rotates the files of all tasks, and a service may allow billions of files."""
-    real, visited = logs.older, list[int]()
+    real, visited = logs.rotated_path, list[int]()
 
     def older(live: Path, number: int) -> Path:
         visited.append(number)
         assert len(visited) < 100
         return real(live, number)
 
-    monkeypatch.setattr(logs, "older", older)
+    monkeypatch.setattr(logs, "rotated_path", older)
     live = tmp_path / "stdout"
     for content in (b"a", b"b"):
         live.write_bytes(content * 100_000)

@@ -9,7 +9,7 @@ import pytest
 from skep.domain.base import SECOND_NS, TaskId
 from skep.domain.spec.service import HealthCheck
 from skep.worker.engine.protocol import Healthy
-from tests.unit.worker.engine.process.adapters.workbench import Bench, on_bench
+from tests.unit.worker.engine.process.adapters.workbench import Harness, run_with_harness
 
 pytestmark = pytest.mark.process
 TASK = "task4711"
@@ -38,11 +38,11 @@ def test_first_healthy_probe_reports_written_file(
     waiting = "until test -e ready; do sleep 0.01; done"
     test = HealthCheck(test=("CMD-SHELL", waiting), timeout_ns=20 * SECOND_NS)
 
-    async def body(harness: Bench) -> None:
+    async def body(harness: Harness) -> None:
         await harness.run(TASK, "sh", "-c", line, working_dir=str(data))
         expected = Healthy(written_file=str(data / "db")) if is_found else None
         assert await harness.engine.probe(TaskId(TASK), test) == expected
         # Open files are scanned only once.
         assert await harness.engine.probe(TaskId(TASK), test) is None
 
-    on_bench(tmp_path / "engine", body)
+    run_with_harness(tmp_path / "engine", body)

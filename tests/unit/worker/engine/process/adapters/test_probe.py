@@ -12,7 +12,11 @@ import pytest
 from skep.domain.base import SECOND_NS, TaskId
 from skep.domain.spec.service import HealthCheck, Resources
 from tests.support.effort import measured
-from tests.unit.worker.engine.process.adapters.workbench import Bench, eventually, on_bench
+from tests.unit.worker.engine.process.adapters.workbench import (
+    Harness,
+    eventually,
+    run_with_harness,
+)
 
 pytestmark = pytest.mark.process
 T1 = TaskId("t1")
@@ -22,8 +26,8 @@ def check(*test: str, timeout_s: float = 10.0) -> HealthCheck:
     return HealthCheck(test=test, timeout_ns=int(timeout_s * SECOND_NS))
 
 
-async def running(harness: Bench, **more: object) -> None:
-    await harness.run("t1", "sleep", "1000", env=(("BENCH", str(harness.root)),), **more)
+async def start_sleep_task(harness: Harness, **kwargs: object) -> None:
+    await harness.run("t1", "sleep", "1000", env=(("BENCH", str(harness.root)),), **kwargs)
     # Wait for both the shim and the task. A process's environment is unreadable during exec.
     await eventually(lambda: len(harness.alive()) == 2)
 
@@ -42,28 +46,28 @@ async def running(harness: Bench, **more: object) -> None:
     ],
 )
 def test_probe_output(tmp_path: Path, test: tuple[str, ...], expected: str | None) -> None:
-    async def body(harness: Bench) -> None:
-        await running(harness, working_dir="/usr")
+    async def body(harness: Harness) -> None:
+        await start_sleep_task(harness, working_dir="/usr")
         assert await harness.engine.probe(T1, check(*test)) == expected
 
-    on_bench(tmp_path, body)
+    run_with_harness(tmp_path, body)
 
 
 def test_probe_is_killed_with_its_children_on_timeout(tmp_path: Path) -> None:
-    async def body(harness: Bench) -> None:
-        await running(harness)
+    async def body(harness: Harness) -> None:
+        await start_sleep_task(harness)
         before = len(harness.alive())
         line = "echo wait; trap '' TERM; sleep 1000 & sleep 1000"
         output = await harness.engine.probe(T1, check("CMD-SHELL", line, timeout_s=0.3))
         assert output == "timed out after 0.3 s: wait"
         await eventually(lambda: len(harness.alive()) == before)
 
-    on_bench(tmp_path, body)
+    run_with_harness(tmp_path, body)
 
 
 def test_canceled_probe_is_killed(tmp_path: Path) -> None:
-    async def body(harness: Bench) -> None:
-        await running(harness)
+    async def body(harness: Harness) -> None:
+        await start_sleep_task(harness)
         before = len(harness.alive())
         for turns in (0, 1, 5, 10_000):
             probing = asyncio.ensure_future(harness.engine.probe(T1, check("CMD", "sleep", "1000")))
@@ -76,12 +80,12 @@ def test_canceled_probe_is_killed(tmp_path: Path) -> None:
         await harness.engine.stop(T1)
         assert await harness.engine.probe(T1, check("CMD", "true")) == "the task is not running"
 
-    on_bench(tmp_path, body)
+    run_with_harness(tmp_path, body)
 
 
 def test_probe_output_is_bounded_and_does_not_block(tmp_path: Path) -> None:
-    async def body(harness: Bench) -> None:
-        await running(harness)
+    async def body(harness: Harness) -> None:
+        await start_sleep_task(harness)
         output = await harness.engine.probe(T1, check("CMD", "yes", timeout_s=0.2))
         assert isinstance(output, str)
         assert output.startswith("timed out after 0.2 s: y\ny\n")
@@ -94,14 +98,14 @@ def test_probe_output_is_bounded_and_does_not_block(tmp_path: Path) -> None:
         # A child that keeps the output open does not delay the result.
         assert await harness.engine.probe(T1, check("CMD-SHELL", "sleep 1000 & exit 0")) is None
 
-    on_bench(tmp_path, body)
+    run_with_harness(tmp_path, body)
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can run tasks as other users")
 def test_probe_runs_with_user_and_cgroup_of_task(tmp_path: Path) -> None:
-    async def body(harness: Bench) -> None:
+    async def body(harness: Harness) -> None:
         limits = Resources(pids=20)
-        await running(harness, user="nobody", limits=limits)
+        await start_sleep_task(harness, user="nobody", limits=limits)
         line = "id -un; cat /proc/self/cgroup; exit 1"
         output = await harness.engine.probe(T1, check("CMD-SHELL", line))
         assert isinstance(output, str)
@@ -110,4 +114,4 @@ def test_probe_runs_with_user_and_cgroup_of_task(tmp_path: Path) -> None:
         line = "test $(id -un) = nobody"
         assert await harness.engine.probe(T1, check("CMD-SHELL", line)) is None
 
-    on_bench(tmp_path, body)
+    run_with_harness(tmp_path, body)

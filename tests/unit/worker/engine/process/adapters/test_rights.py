@@ -18,10 +18,10 @@ from skep.worker.engine.process.adapters import users
 from skep.worker.engine.protocol import Execution
 from tests.unit.worker.engine.process.adapters.workbench import (
     NODE,
-    Bench,
+    Harness,
     assignment,
     eventually,
-    on_bench,
+    run_with_harness,
 )
 
 pytestmark = [
@@ -34,26 +34,28 @@ NOBODY = 65534
 SHOP, BANK = TASK_UIDS[0], TASK_UIDS[1]
 
 
-async def run_it(harness: Bench, env: Pairs) -> None:
+async def run_task(harness: Harness, env: Pairs) -> None:
     await harness.run("t1", "sleep", "0", env=env, user="nobody")
     await harness.engine.wait(T1)
 
 
-async def probe_it(harness: Bench, env: Pairs) -> None:
+async def probe_task(harness: Harness, env: Pairs) -> None:
     await harness.run("t1", "sleep", "1000", env=env, user="nobody")
     await harness.engine.probe(T1, HealthCheck(test=("CMD", "true")))
 
 
-async def exec_in_it(harness: Bench, env: Pairs, *, is_tty: bool = False) -> None:
+async def exec_in_task(harness: Harness, env: Pairs, *, is_tty: bool = False) -> None:
     await harness.run("t1", "sleep", "1000", user="nobody")
-    await ended(await harness.engine.exec(T1, ExecSpec(argv=("true",), env=env, is_tty=is_tty)))
+    await read_output(
+        await harness.engine.exec(T1, ExecSpec(argv=("true",), env=env, is_tty=is_tty))
+    )
 
 
-async def exec_on_a_terminal(harness: Bench, env: Pairs) -> None:
-    await exec_in_it(harness, env, is_tty=True)
+async def exec_with_tty(harness: Harness, env: Pairs) -> None:
+    await exec_in_task(harness, env, is_tty=True)
 
 
-async def ended(execution: Execution) -> bytes:
+async def read_output(execution: Execution) -> bytes:
     output = b""
     while (part := await execution.receive()).exit_code is None:
         output += part.data
@@ -61,9 +63,9 @@ async def ended(execution: Execution) -> bytes:
     return output
 
 
-@pytest.mark.parametrize("use", [run_it, probe_it, exec_in_it, exec_on_a_terminal])
+@pytest.mark.parametrize("use", [run_task, probe_task, exec_in_task, exec_with_tty])
 def test_task_environment_does_not_affect_root_processes(
-    tmp_path: Path, world_writable_dir: Path, use: Callable[[Bench, Pairs], Awaitable[None]]
+    tmp_path: Path, world_writable_dir: Path, use: Callable[[Harness, Pairs], Awaitable[None]]
 ) -> None:
     """Both the dynamic loader and the scripts in PATH write files that reveal their user."""
     programs = world_writable_dir / "bin"
@@ -77,13 +79,15 @@ def test_task_environment_does_not_affect_root_processes(
         ("LD_DEBUG_OUTPUT", f"{world_writable_dir}/loader"),
         ("PATH", f"{programs}:/usr/bin:/bin"),
     )
-    on_bench(tmp_path, lambda harness: _run(use, harness, env))
+    run_with_harness(tmp_path, lambda harness: _run(use, harness, env))
     written = [path for path in world_writable_dir.iterdir() if path != programs]
     assert written
     assert {path.stat().st_uid for path in written} == {NOBODY}
 
 
-async def _run(use: Callable[[Bench, Pairs], Awaitable[None]], harness: Bench, env: Pairs) -> None:
+async def _run(
+    use: Callable[[Harness, Pairs], Awaitable[None]], harness: Harness, env: Pairs
+) -> None:
     await use(harness, env)
 
 
@@ -96,7 +100,7 @@ def test_task_cannot_start_in_inaccessible_directory(
     inner.parent.chmod(0o700)
     (inner / "file").write_text("secret")
 
-    async def body(harness: Bench) -> None:
+    async def body(harness: Harness) -> None:
         with pytest.raises(Rejected, match="not accessible to uid"):
             await harness.run("t1", "cat", "file", user="nobody", working_dir=str(inner))
         # The directory becomes inaccessible only after the task is prepared.
@@ -108,14 +112,14 @@ def test_task_cannot_start_in_inaccessible_directory(
         assert (await harness.engine.wait(T1)).exit_code == 125
         await harness.run("t2", "sleep", "1000", user="nobody")
         spec = ExecSpec(argv=("cat", "file"), working_dir=str(inner))
-        assert b"can't cd" in await ended(await harness.engine.exec(TaskId("t2"), spec))
+        assert b"can't cd" in await read_output(await harness.engine.exec(TaskId("t2"), spec))
         assert harness.output("t1") == ""
 
-    on_bench(tmp_path / "tasks", body)
+    run_with_harness(tmp_path / "tasks", body)
 
 
 def test_tasks_of_different_stacks_run_as_different_users(tmp_path: Path) -> None:
-    async def body(harness: Bench) -> None:
+    async def body(harness: Harness) -> None:
         await harness.run(
             "bank", "sleep", "1000", env=(("KEY", "s3cret"),), user="nobody", uid=BANK
         )
@@ -131,24 +135,24 @@ def test_tasks_of_different_stacks_run_as_different_users(tmp_path: Path) -> Non
         line = "id -u; for each in /proc/[0-9]*; do read name <$each/comm; echo $name; done"
         spec = ExecSpec(argv=("sh", "-c", line))
         uid, *names = (
-            (await ended(await harness.engine.exec(TaskId("bank"), spec))).decode().split()
+            (await read_output(await harness.engine.exec(TaskId("bank"), spec))).decode().split()
         )
         assert uid == str(BANK)
         assert set(names) == {"sh", "sleep"}
         test = HealthCheck(test=("CMD-SHELL", "kill -0 $(pidof sleep) && test $(id -u) -gt 65534"))
         assert await harness.engine.probe(TaskId("bank"), test) is None
 
-    on_bench(tmp_path, body)
+    run_with_harness(tmp_path, body)
 
 
 def test_admins_may_name_any_user(tmp_path: Path) -> None:
-    async def body(harness: Bench) -> None:
+    async def body(harness: Harness) -> None:
         for user, uid in (("daemon", 1), ("0", 0), ("nobody:daemon", NOBODY)):
             task_id = await harness.run(user.replace(":", ""), "id", "-u", user=user, uid=SHOP)
             await harness.engine.wait(task_id)
             assert harness.output(task_id) == f"{uid}\n"
 
-    on_bench(tmp_path, body)
+    run_with_harness(tmp_path, body)
 
 
 def test_uid_outside_user_namespace_map_is_detected(tmp_path: Path) -> None:
@@ -159,7 +163,7 @@ def test_uid_outside_user_namespace_map_is_detected(tmp_path: Path) -> None:
 
 
 def test_all_processes_of_stack_task_exit_with_main_process(tmp_path: Path) -> None:
-    async def body(harness: Bench) -> None:
+    async def body(harness: Harness) -> None:
         # An orphan in a new session could not be found otherwise.
         line = "setsid sleep 1000 & sleep 0.1; echo $!"
         env = (("BENCH", str(tmp_path)),)
@@ -167,13 +171,13 @@ def test_all_processes_of_stack_task_exit_with_main_process(tmp_path: Path) -> N
         assert (await harness.engine.wait(T1)).exit_code == 0
         assert harness.alive() == []
 
-    on_bench(tmp_path, body)
+    run_with_harness(tmp_path, body)
 
 
 def test_stack_task_is_stopped_by_its_stop_signal(tmp_path: Path) -> None:
     """The signal would be ignored if the task were PID 1 in its namespace."""
 
-    async def body(harness: Bench) -> None:
+    async def body(harness: Harness) -> None:
         await harness.run("t1", "sleep", "1000", user="nobody", uid=SHOP)
         await harness.engine.stop(T1)
         assert (await harness.engine.wait(T1)).exit_code == 143
@@ -181,7 +185,7 @@ def test_stack_task_is_stopped_by_its_stop_signal(tmp_path: Path) -> None:
         await harness.restart()
         assert (await harness.engine.wait(TaskId("t2"))).exit_code == 7
 
-    on_bench(tmp_path, body)
+    run_with_harness(tmp_path, body)
 
 
 KEYS = """
@@ -201,7 +205,7 @@ else:
 def test_tasks_do_not_share_session_keyring(tmp_path: Path) -> None:
     """As a systemd service, the agent has a session keyring that its children would inherit."""
 
-    async def body(harness: Bench) -> None:
+    async def body(harness: Harness) -> None:
         if ctypes.CDLL(None).syscall(250, 1, None) < 0:
             pytest.skip("this kernel does not support keyrings")
         for task_id, uid, action in (("bank", BANK, "add"), ("shop", SHOP, "find")):
@@ -210,4 +214,4 @@ def test_tasks_do_not_share_session_keyring(tmp_path: Path) -> None:
             await harness.engine.wait(TaskId(task_id))
         assert (harness.output("bank"), harness.output("shop")) == ("True\n", "False\n")
 
-    on_bench(tmp_path, body)
+    run_with_harness(tmp_path, body)

@@ -20,18 +20,18 @@ from skep.errors import Rejected
 from skep.worker.engine.process.adapters import host, impersonate, users
 from skep.worker.engine.process.adapters.engine import THREADS, ProcessEngine
 from skep.worker.engine.process.adapters.prepare import TaskDefaults
-from skep.worker.engine.process.core.launch import Tools, _mounting
+from skep.worker.engine.process.core.launch import Tools, _mount_commands
 from skep.worker.engine.process.core.records import TaskMount, UserIds
 from skep.worker.storage.adapters.storage import Storage
 from skep.worker.storage.core.driver import DriverPlaces
 from tests.unit.worker.engine.process.adapters.workbench import (
     GROUP,
     NODE,
-    Bench,
+    Harness,
     assignment,
     eventually,
     new_env,
-    on_bench,
+    run_with_harness,
 )
 
 pytestmark = [
@@ -40,14 +40,14 @@ pytestmark = [
 ]
 
 
-def with_volume(of: Assignment, target: Path, **changes: object) -> Assignment:
+def with_volume(task: Assignment, target: Path, **changes: object) -> Assignment:
     mount = Mount(kind=MountKind.VOLUME, source="data", target=str(target), driver="shared")
-    run = replace(of.spec.task.run, mounts=(replace(mount, **changes),))
-    return replace(of, spec=replace(of.spec, task=replace(of.spec.task, run=run)))
+    run = replace(task.spec.task.run, mounts=(replace(mount, **changes),))
+    return replace(task, spec=replace(task.spec, task=replace(task.spec.task, run=run)))
 
 
 def test_volume_is_visible_only_to_its_task(tmp_path: Path, world_writable_dir: Path) -> None:
-    async def body(harness: Bench) -> None:
+    async def body(harness: Harness) -> None:
         (tmp_path / "volumes").mkdir()
         storage = Storage(DriverPlaces(str(tmp_path), str(tmp_path)))
         await harness.engine.close()
@@ -92,14 +92,14 @@ def test_volume_is_visible_only_to_its_task(tmp_path: Path, world_writable_dir: 
         assert (await harness.engine.wait(TaskId("t5"))).exit_code == 125
         assert "is reached through a symbolic link" in harness.output("t5", "stderr")
 
-    on_bench(tmp_path / "tasks", body)
+    run_with_harness(tmp_path / "tasks", body)
 
 
 @pytest.mark.parametrize("access", ["rw", "ro"])
 def test_flags_are_set_even_if_the_first_mount_lacks_them(tmp_path: Path, access: str) -> None:
     options = f"size=1m,noexec,{access}"
     mount = TaskMount(target=str(tmp_path), device="tmpfs", type="tmpfs", options=options)
-    first, *others = _mounting(mount, Tools(setsid="", setpriv="", env="", sync=""))
+    first, *others = _mount_commands(mount, Tools(setsid="", setpriv="", env="", sync=""))
     steps = (first.replace(",nosuid,nodev", ""), *others, f"findmnt -no VFS-OPTIONS {tmp_path}")
     command = ("unshare", "--mount", "sh", "-ec", "; ".join(steps))
     flags = subprocess.check_output(command, text=True).strip().split(",")
@@ -169,14 +169,14 @@ def test_errors_do_not_reveal_contents_of_inaccessible_directories(
     user = UserIds(uid=TASK_UIDS[3], gid=TASK_UIDS[3], name="nobody")
     for directory in (closed, closed / "new"):
         with pytest.raises(Rejected, match="not found on this node, or not accessible to uid"):
-            host.check_folder(str(directory), user)
+            host.check_working_dir(str(directory), user)
     for name in ("program", "new"):
         for path in (f"{closed}/{name}", name):
             with pytest.raises(Rejected, match=r"not found on this node.*, or not accessible to"):
-                host.check_program(path, str(closed), "/", user)
-    host.check_folder(str(closed), None)
-    host.check_program("program", str(closed), "/", None)
-    host.check_program("sh", "/bin", str(world_writable_dir), user)
+                host.check_executable(path, str(closed), "/", user)
+    host.check_working_dir(str(closed), None)
+    host.check_executable("program", str(closed), "/", None)
+    host.check_executable("sh", "/bin", str(world_writable_dir), user)
 
 
 def test_impersonation_is_temporary(world_writable_dir: Path) -> None:
@@ -218,7 +218,7 @@ def test_existing_volume_is_chowned_to_stack_user(tmp_path: Path, world_writable
     (volume / "folder/file").chmod(0o600)
     os.chown(volume / "theirs", 4711, 4711)
 
-    async def body(harness: Bench) -> None:
+    async def body(harness: Harness) -> None:
         storage = Storage(DriverPlaces(str(tmp_path), str(tmp_path)))
         await harness.engine.close()
         harness.engine = ProcessEngine(
@@ -236,13 +236,13 @@ def test_existing_volume_is_chowned_to_stack_user(tmp_path: Path, world_writable
         assert chowned == {"data", "folder", "file", "link"}
         assert outside.stat().st_uid == 65534
 
-    on_bench(tmp_path / "tasks", body)
+    run_with_harness(tmp_path / "tasks", body)
 
 
 def test_volume_of_another_stack_is_not_chowned(tmp_path: Path) -> None:
     os.chown(tmp_path, TASK_UIDS[1], TASK_UIDS[1])
     user = UserIds(uid=TASK_UIDS[2], gid=TASK_UIDS[2], name="nobody")
-    users.hand_over(str(tmp_path), user, {65534}.__contains__)
+    users.chown_volume(str(tmp_path), user, {65534}.__contains__)
     assert tmp_path.stat().st_uid == TASK_UIDS[1]
 
 
@@ -259,7 +259,7 @@ def test_slow_file_server_does_not_block_running_tasks(
 
     monkeypatch.setattr(Storage, "source", source)
 
-    async def body(harness: Bench) -> None:
+    async def body(harness: Harness) -> None:
         await harness.engine.close()
         defaults = TaskDefaults("nobody", Storage(DriverPlaces(str(tmp_path))))
         harness.engine = ProcessEngine(harness.root, new_env(), GROUP, None, defaults)
@@ -281,4 +281,4 @@ def test_slow_file_server_does_not_block_running_tasks(
             release.set()
             await asyncio.gather(*waiting, return_exceptions=True)
 
-    on_bench(tmp_path / "tasks", body)
+    run_with_harness(tmp_path / "tasks", body)

@@ -79,17 +79,17 @@ def assignment(
 
 
 @dataclass
-class Bench:
+class Harness:
     root: Path
     engine: ProcessEngine
     defaults: TaskDefaults = NO_DEFAULTS
 
-    async def run(self, task_id: str, *command: str, **more: Any) -> TaskId:
+    async def run(self, task_id: str, *command: str, **kwargs: Any) -> TaskId:
         """Prepare and start a task, and wait until its shell has executed the command."""
-        await self.engine.prepare(assignment(task_id, *command, **more), NODE)
+        await self.engine.prepare(assignment(task_id, *command, **kwargs), NODE)
         await self.engine.start(TaskId(task_id))
         if (main := files.read_main(self.root / task_id)) is not None:
-            await eventually(lambda: _is_past_set_up(main[0]))
+            await eventually(lambda: _has_finished_setup(main[0]))
         return TaskId(task_id)
 
     async def restart(self) -> None:
@@ -123,19 +123,19 @@ class Bench:
         return command_lines
 
 
-def _is_past_set_up(main: MainProcess) -> bool:
+def _has_finished_setup(main: MainProcess) -> bool:
     """Return whether the task's process has executed its command or exited.
 
     The start is reported earlier, while the setup script still needs the task's files.
     """
     arguments = proc.arguments(main.pid)
     is_shell = any(argument.endswith((SCRIPT_FILE, SOURCE)) for argument in arguments)
-    return proc.has_ended(main) or (bool(arguments) and not is_shell)
+    return proc.has_exited(main) or (bool(arguments) and not is_shell)
 
 
 @contextlib.asynccontextmanager
-async def bench(root: Path, defaults: TaskDefaults = NO_DEFAULTS) -> AsyncIterator[Bench]:
-    harness = Bench(root, ProcessEngine(root, new_env(), GROUP, None, defaults), defaults)
+async def open_harness(root: Path, defaults: TaskDefaults = NO_DEFAULTS) -> AsyncIterator[Harness]:
+    harness = Harness(root, ProcessEngine(root, new_env(), GROUP, None, defaults), defaults)
     try:
         yield harness
     finally:
@@ -150,24 +150,24 @@ async def bench(root: Path, defaults: TaskDefaults = NO_DEFAULTS) -> AsyncIterat
         await harness.engine.close()
 
 
-def on_bench(
+def run_with_harness(
     root: Path,
-    body: Callable[[Bench], Coroutine[Any, Any, None]],
+    body: Callable[[Harness], Coroutine[Any, Any, None]],
     defaults: TaskDefaults = NO_DEFAULTS,
 ) -> None:
     """Run `body` with an engine on a new event loop, then kill the tasks that it started."""
 
     async def run() -> None:
         async with asyncio.timeout(DEADLINE_S * 3):
-            async with bench(root, defaults) as harness:
+            async with open_harness(root, defaults) as harness:
                 await body(harness)
 
     asyncio.run(run())
 
 
-async def eventually(holds: Callable[[], bool], within_s: float = DEADLINE_S) -> None:
+async def eventually(condition: Callable[[], bool], within_s: float = DEADLINE_S) -> None:
     """Wait until a condition holds."""
     deadline = time.monotonic() + within_s
-    while not holds():
+    while not condition():
         assert time.monotonic() < deadline, "timed out waiting for the condition"
         await asyncio.sleep(0.005)

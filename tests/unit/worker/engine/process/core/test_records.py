@@ -12,9 +12,9 @@ from skep.worker.engine.process.core.environment import ENTER
 from skep.worker.engine.process.core.launch import (
     Tools,
     command_line,
+    exec_command,
     fstab,
     health_command,
-    joining,
     script,
 )
 from skep.worker.engine.process.core.records import (
@@ -75,7 +75,7 @@ def test_incomplete_main_file_is_none() -> None:
     ("record", "text"),
     [
         (ExitRecord(exit_code=0), "1 0 -\n"),
-        (ExitRecord(exit_code=137, ended_ns=12, reason="its\nshim "), "1 137 12 its shim\n"),
+        (ExitRecord(exit_code=137, finished_at_ns=12, reason="its\nshim "), "1 137 12 its shim\n"),
     ],
 )
 def test_exit_record_round_trip(record: ExitRecord, text: str) -> None:
@@ -166,7 +166,7 @@ def test_exec_commands_join_task_cgroups() -> None:
     assert health_command(("CMD-SHELL", "a | b")) == ("/bin/sh", "-c", "a | b")
     grouped = replace(RECORD, cgroups=("/c",))
     join = 'echo 0 >/c/cgroup.procs || exit 125\nexec "$@" 3</e'
-    assert joining(grouped, "/x", TOOLS, "/e", ("curl",)) == (
+    assert exec_command(grouped, "/x", TOOLS, "/e", ("curl",)) == (
         *("/bin/sh", "-c", join, "/bin/sh", *ENTER, "curl"),
     )
 
@@ -186,7 +186,7 @@ def test_task_enters_namespaces_before_dropping_privileges() -> None:
     ]
     assert line.index("--reuid=1") > line.index(mounts)
     assert line[-len(RECORD.argv) :] == RECORD.argv
-    exec_line = joining(record, "/x", TOOLS, "/e", ("look",))
+    exec_line = exec_command(record, "/x", TOOLS, "/e", ("look",))
     assert exec_line[4] == "/usr/bin/nsenter"
     assert exec_line[-1] == "look"
 
@@ -194,4 +194,4 @@ def test_task_enters_namespaces_before_dropping_privileges() -> None:
 def test_task_and_exec_commands_join_network_cgroup() -> None:
     record = replace(RECORD, env=(), network_cgroup="/g")
     assert "echo 0 >/g/cgroup.procs || exit 125" in script(record, "/x", TOOLS)
-    assert "echo 0 >/g/cgroup.procs" in joining(record, "/x", TOOLS, "/e", ("look",))[2]
+    assert "echo 0 >/g/cgroup.procs" in exec_command(record, "/x", TOOLS, "/e", ("look",))[2]
