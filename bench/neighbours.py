@@ -43,7 +43,7 @@ from skep.identity import certificates
 from tests.support.local_cluster import LocalCluster, eventually, local_cluster
 
 ExecSpec = first_of("skep.domain.messages.execution:ExecSpec", "skep.domain.execution:ExecSpec")
-UserRole = first_of("skep.domain.rows.people:UserRole", "skep.domain.people:UserRole")
+UserRole = first_of("skep.domain.rows.users:UserRole", "skep.domain.people:UserRole")
 ConfigSpec = first_of("skep.domain.spec.storage:ConfigSpec", "skep.domain.storage:ConfigSpec")
 Placement, RunSpec, ServiceSpec, StackSpec, TaskSpec = (
     first_of(f"skep.domain.spec.service:{name}", f"skep.domain.spec:{name}")

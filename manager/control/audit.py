@@ -13,7 +13,7 @@ import logging
 from skep.api import codec
 from skep.domain.base import replace
 from skep.domain.identity import Caller, current_caller
-from skep.domain.rows.people import AuditEntry, AuditReport, AuditReportResponse
+from skep.domain.rows.users import AuditEntry, AuditReport, AuditReportResponse
 from skep.errors import CallError, Retryable
 from skep.manager.authorization.core import audit
 from skep.manager.leader.client import LeaderClient, no_leader_error

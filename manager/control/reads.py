@@ -13,7 +13,7 @@ from skep.domain.messages import control
 from skep.domain.messages import files as filecalls
 from skep.domain.messages.autolock import GetUnlockKeyRequest, UnlockKeyView
 from skep.domain.messages.images import ListImagesRequest, ListImagesResponse
-from skep.domain.rows import people
+from skep.domain.rows import users as people
 from skep.domain.rows.images import Image
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Cluster, Config, Network, Secret, Service, Task, Volume
@@ -23,7 +23,7 @@ from skep.errors import CallError, Code
 from skep.manager.authorization.core import audit, permissions
 from skep.manager.authorization.core.redaction import Redactor
 from skep.manager.control.core import autolock
-from skep.manager.control.core.tasklists import list_tasks
+from skep.manager.control.core.task_lists import list_tasks
 from skep.manager.control.pauses import with_pauses
 from skep.manager.images.core import registry
 from skep.manager.leader.client import LeaderClient

@@ -20,13 +20,13 @@ from skep.domain.messages.control import DeployStackResponse
 from skep.domain.messages.files import ConfigView, RegistryView, SecretView
 from skep.domain.messages.planning import PlanStackRequest
 from skep.domain.rows.objects import Config, Object, Registry, Secret, Service
-from skep.domain.rows.people import User
 from skep.domain.rows.stacks import Stack
+from skep.domain.rows.users import User
 from skep.errors import CallError, Code, Retryable
 from skep.manager.authorization.core import audit, permissions, writes
 from skep.manager.authorization.core.targets import check_targets
 from skep.manager.control.core import autolock, cluster, duplicates, nodes, services, stacks, users
-from skep.manager.control.core.diskalerts import with_disk_alerts
+from skep.manager.control.core.disk_alerts import with_disk_alerts
 from skep.manager.control.core.idempotency import is_own_retry, run_once
 from skep.manager.control.core.planning import plan_stack
 from skep.manager.control.core.stored import adds_no_spec

@@ -26,8 +26,8 @@ from skep.manager.dockerapi.core import requests
 from skep.manager.dockerapi.core.cluster import cluster_index
 from skep.manager.dockerapi.core.errors import OUT_OF_SEQUENCE
 from skep.manager.dockerapi.core.filters import resolve
-from skep.manager.dockerapi.core.nodenetworks import is_predefined
 from skep.manager.dockerapi.core.nodes import node_index
+from skep.manager.dockerapi.core.predefined_networks import is_predefined
 from skep.manager.dockerapi.core.services import spec_index
 from skep.manager.dockerapi.messages import Request, Response, json_response
 from skep.manager.services.revisions import stack_name

@@ -18,9 +18,9 @@ from skep.manager.dockerapi.context import CONTROL, Context
 from skep.manager.dockerapi.core.errors import error_status
 from skep.manager.dockerapi.core.facts import OLDEST_API
 from skep.manager.dockerapi.core.registries import LoginAttempt
+from skep.manager.dockerapi.exec import ExecHandlers
 from skep.manager.dockerapi.logins import LoginHandlers
 from skep.manager.dockerapi.messages import VERSION, Request, Response, Upgrade, error_response
-from skep.manager.dockerapi.programs import ExecHandlers
 from skep.manager.dockerapi.reads import ReadHandlers
 from skep.manager.dockerapi.streams import StreamHandlers
 from skep.manager.dockerapi.task_ops import TaskOperations

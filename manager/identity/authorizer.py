@@ -17,7 +17,7 @@ from skep.domain.messages.joining import REMOVED
 from skep.domain.rows.authority import Authority, Certificate, Revocation, identity_id
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Cluster
-from skep.domain.rows.people import Quota, User
+from skep.domain.rows.users import Quota, User
 from skep.errors import CallError, Code
 from skep.manager.identity import permissions
 from skep.manager.identity.core.authentication import authentication_error

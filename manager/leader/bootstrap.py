@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from skep.domain.base import ClusterId, NodeId
 from skep.domain.rows.authority import Authority
 from skep.domain.rows.objects import DEFAULT_SUBNET_PREFIX, Cluster, ProcessUse
-from skep.domain.rows.people import FIRST_ADMIN, User, UserRole
+from skep.domain.rows.users import FIRST_ADMIN, User, UserRole
 from skep.domain.spec.service import DOCKER, PROCESS
 from skep.manager.raft.core.members import Members
 from skep.manager.store.core.transaction import Transaction

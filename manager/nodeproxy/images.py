@@ -30,7 +30,7 @@ from skep.domain.messages.images import (
 )
 from skep.domain.rows.images import Image
 from skep.domain.rows.nodes import Node
-from skep.domain.rows.people import User
+from skep.domain.rows.users import User
 from skep.errors import CallError, Code, Rejected, Retryable
 from skep.identity.certificates import read_caller
 from skep.manager.authorization.core.audit import RecordCall
@@ -40,7 +40,7 @@ from skep.manager.images.core import peers, registry
 from skep.manager.images.core.needs import image_needs
 from skep.manager.images.core.pushed_blobs import PushedManifests, check_output
 from skep.manager.leader.client import LeaderClient, catch_up
-from skep.manager.nodeproxy.programs import ExecProxy
+from skep.manager.nodeproxy.exec import ExecProxy
 from skep.manager.store.core.transaction import Transaction
 from skep.manager.store.store import Store
 from skep.runtime.env import CallHandler, Env, Stream, StreamHandler

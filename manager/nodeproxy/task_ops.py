@@ -19,12 +19,12 @@ from skep.domain.messages.execution import (
     TaskJob,
 )
 from skep.domain.rows.objects import Task
-from skep.domain.rows.people import User
+from skep.domain.rows.users import User
 from skep.errors import CallError, Code
 from skep.manager.authorization.core.permissions import check_exec, check_rows
 from skep.manager.dispatcher.actor import Dispatcher
 from skep.manager.leader.client import LeaderClient
-from skep.manager.nodeproxy.programs import READ_ONLY_ACTIONS, ExecProxy
+from skep.manager.nodeproxy.exec import READ_ONLY_ACTIONS, ExecProxy
 from skep.manager.store.core.tables import View
 from skep.runtime.env import Stream, StreamHandler
 

@@ -17,7 +17,7 @@ from skep.errors import CallError, Code
 from skep.manager.authorization.core.audit import RecordCall
 from skep.manager.dispatcher.actor import Dispatcher
 from skep.manager.leader.client import LeaderClient, catch_up
-from skep.manager.nodeproxy.programs import ExecProxy
+from skep.manager.nodeproxy.exec import ExecProxy
 from skep.manager.resources.core.find import find
 from skep.manager.store.store import Store
 from skep.runtime.env import Env, Stream, StreamHandler

@@ -35,7 +35,7 @@ from skep.manager.authorization.core.audit import RecordCall, record_denials
 from skep.manager.authorization.core.permissions import check_volume, limited_user
 from skep.manager.dispatcher.actor import Dispatcher
 from skep.manager.leader.client import LeaderClient, catch_up
-from skep.manager.nodeproxy.programs import ExecProxy
+from skep.manager.nodeproxy.exec import ExecProxy
 from skep.manager.resources.core.checks import find_removal_blocker
 from skep.manager.resources.core.find import find
 from skep.manager.resources.core.losses import is_lost_entirely, resolve_loss

@@ -19,8 +19,8 @@ from skep.manager.control import watch
 from skep.manager.control.audit import AuditLog
 from skep.manager.control.backups import Backups
 from skep.manager.control.identity import IdentityService
+from skep.manager.control.login_links import LoginLinks
 from skep.manager.control.managers import Managers, Sizes
-from skep.manager.control.pagelinks import LoginLinks
 from skep.manager.control.service import Control
 from skep.manager.control.watch import Watches
 from skep.manager.diagnose.service import DiagnoseHandler
@@ -34,8 +34,8 @@ from skep.manager.leader.bootstrap import ManagerConfig
 from skep.manager.leader.components import LeaderComponents
 from skep.manager.leader.status import StatusReporter
 from skep.manager.logs.service import LogBroker
+from skep.manager.nodeproxy.exec import ExecProxy
 from skep.manager.nodeproxy.images import ImageHandlers, PushProxy
-from skep.manager.nodeproxy.programs import ExecProxy
 from skep.manager.nodeproxy.task_ops import TaskOperations
 from skep.manager.nodeproxy.upgrades import UpgradeProxy
 from skep.manager.nodeproxy.volumes import VolumeOperations

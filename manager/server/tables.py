@@ -10,7 +10,7 @@ import msgspec
 
 from skep.api import codec
 from skep.domain.identity import current_caller
-from skep.domain.messages.showing import ShowRequest, ShowResponse
+from skep.domain.messages.tables import ShowRequest, ShowResponse
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Config, Network, Object, Secret, Service, Task
 from skep.errors import CallError, Code

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from skep.domain.base import ClusterId
 from skep.domain.identity import Caller, Identity, Role
-from skep.domain.rows.people import AuditEntry
+from skep.domain.rows.users import AuditEntry
 from skep.manager.store.core.transaction import Transaction
 
 LOCAL = "manager local"

@@ -38,8 +38,8 @@ from skep.manager.leader.client import LeaderClient
 from skep.manager.services.revisions import stack_name
 from skep.manager.store.core.command import Change
 from skep.manager.store.store import Store
+from skep.manager.timeseries.core.annotations import CRASH, annotation_for
 from skep.manager.timeseries.core.backlog import Backlog
-from skep.manager.timeseries.core.marks import CRASH, annotation_for
 from skep.manager.timeseries.core.minutes import MINUTE_S, MinuteBuffer
 from skep.manager.timeseries.core.quantiles import quantile
 from skep.manager.timeseries.core.retention import (

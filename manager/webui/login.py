@@ -15,9 +15,9 @@ from skep.client.errors import from_call
 from skep.domain.base import SECOND_NS, Struct, decoder, encode
 from skep.domain.identity import Caller, parse_uri
 from skep.domain.rows.authority import Authority
-from skep.domain.rows.people import FIRST_ADMIN, UseLoginLinkRequest, UserRole, WebLogin
+from skep.domain.rows.users import FIRST_ADMIN, UseLoginLinkRequest, UserRole, WebLogin
 from skep.errors import CallError, Code
-from skep.manager.control.pagelinks import USE
+from skep.manager.control.login_links import USE
 from skep.manager.dockerapi.channel import LocalChannel
 from skep.manager.webui.accounts import ManagerAccount
 from skep.manager.webui.client import calling_as, connect

@@ -30,7 +30,7 @@ from skep.domain.rows.nodes import (
     SUBNETS_ATTRIBUTE,
     SUBNETS_LIMIT,
 )
-from skep.netproxy.linux.portholders import port_holders
+from skep.netproxy.linux.port_holders import port_holders
 from skep.netproxy.network.calls import SERVICE
 from skep.netproxy.relay.adapters.listeners import OWNER_UID
 from skep.netproxy.relay.adapters.reserved_ports import PortReserver

@@ -38,9 +38,9 @@ from skep.domain.messages import (
     managers,
     planning,
     session,
-    showing,
+    tables,
 )
-from skep.domain.rows import nodes, objects, people, pool, stacks
+from skep.domain.rows import nodes, objects, pool, stacks, users
 
 
 class Streamed(enum.Flag):
@@ -63,7 +63,7 @@ class Method(NamedTuple):
 SERVICES: Mapping[str, Mapping[str, Method]] = {
     "Control": {
         "GetCluster": Method(control.GetClusterRequest, control.GetClusterResponse),
-        "Show": Method(showing.ShowRequest, showing.ShowResponse),
+        "Show": Method(tables.ShowRequest, tables.ShowResponse),
         "ListNodes": Method(control.ListNodesRequest, control.ListNodesResponse),
         "GetNode": Method(control.GetRequest, nodes.Node),
         "UpdateNode": Method(control.UpdateNodeRequest, nodes.Node),
@@ -137,17 +137,17 @@ SERVICES: Mapping[str, Mapping[str, Method]] = {
         "Figures": Method(managers.ManagerMetricsRequest, managers.ManagerMetrics),
     },
     "People": {
-        "CreateUser": Method(people.CreateUserRequest, people.UserCertificate),
-        "ListUsers": Method(people.ListUsersRequest, people.ListUsersResponse),
-        "GetRights": Method(people.GetPermissionsRequest, people.Permissions),
-        "SetQuota": Method(people.SetQuotaRequest, people.User),
-        "RotateUser": Method(people.RotateUserRequest, people.UserCertificate),
-        "RenewUser": Method(people.RenewUserRequest, people.UserCertificate),
+        "CreateUser": Method(users.CreateUserRequest, users.UserCertificate),
+        "ListUsers": Method(users.ListUsersRequest, users.ListUsersResponse),
+        "GetRights": Method(users.GetPermissionsRequest, users.Permissions),
+        "SetQuota": Method(users.SetQuotaRequest, users.User),
+        "RotateUser": Method(users.RotateUserRequest, users.UserCertificate),
+        "RenewUser": Method(users.RenewUserRequest, users.UserCertificate),
         "RemoveUser": Method(control.RemoveRequest, control.RemoveResponse),
-        "ListAudit": Method(people.ListAuditRequest, people.ListAuditResponse),
-        "CreatePageLink": Method(people.CreateLoginLinkRequest, people.LoginLink),
-        "ReportAudit": Method(people.AuditReport, people.AuditReportResponse),
-        "UsePageLink": Method(people.UseLoginLinkRequest, people.WebLogin),
+        "ListAudit": Method(users.ListAuditRequest, users.ListAuditResponse),
+        "CreatePageLink": Method(users.CreateLoginLinkRequest, users.LoginLink),
+        "ReportAudit": Method(users.AuditReport, users.AuditReportResponse),
+        "UsePageLink": Method(users.UseLoginLinkRequest, users.WebLogin),
     },
     "Identity": {
         "Join": Method(joining.JoinRequest, joining.JoinResponse),

@@ -47,7 +47,7 @@ FILES = {
             "skep.domain.messages.logs",
             "skep.domain.messages.managers",
             "skep.domain.messages.planning",
-            "skep.domain.messages.showing",
+            "skep.domain.messages.tables",
         ),
     ),
     "execution": (
@@ -62,7 +62,7 @@ FILES = {
         "The cluster's built-in image registry.",
         ("skep.domain.messages.images", "skep.domain.rows.images"),
     ),
-    "people": ("Cluster users and the audit log.", ("skep.domain.rows.people",)),
+    "people": ("Cluster users and the audit log.", ("skep.domain.rows.users",)),
     "identity": (
         "Joining a cluster and renewing certificates. Certificates and keys are PEM-encoded.",
         ("skep.domain.identity", "skep.domain.messages.joining"),

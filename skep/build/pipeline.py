@@ -10,7 +10,7 @@ from typing import Any, NamedTuple, TypeVar
 
 from skep import client
 from skep.build import engine as engines
-from skep.build.building import build_all, local_name, validate_contexts
+from skep.build.builder import build_all, local_name, validate_contexts
 from skep.build.engine import CommandError, Engine, LocalImage
 from skep.build.push import PushResult, push_image
 from skep.build.reporting import Reporter

@@ -19,9 +19,9 @@ from skep.client.jobs import Jobs
 from skep.client.managers import Managers
 from skep.client.membership import Membership
 from skep.client.objects import Networks, Nodes, Services, Tasks
-from skep.client.people import Users
 from skep.client.stacks import Stacks
 from skep.client.storage import Configs, Registries, Secrets, Volumes
+from skep.client.users import Users
 from skep.domain.base import TaskId
 from skep.domain.messages.control import (
     GetClusterRequest,
@@ -86,7 +86,7 @@ def connect(
             print(await cluster.nodes.list())
     """
     if addresses is None:
-        from skep.client.adapters.here import discover_cluster
+        from skep.client.adapters.local import discover_cluster
 
         addresses, discovered_identity = discover_cluster()
         identity = identity or discovered_identity

@@ -34,8 +34,8 @@ from skep.client import (
     managers,
     membership,
     objects,
-    people,
     stacks,
+    users,
 )
 from skep.client import storage as files
 from skep.client.adapters.thread import LoopThread
@@ -265,18 +265,18 @@ class Images(Blocking[images.Images]):
     remove = blocking(images.Images.remove)
 
 
-class Users(Blocking[people.Users]):
+class Users(Blocking[users.Users]):
     """Operations on users. Managers receive only public keys (PEM, P-256), never private keys."""
 
-    list = blocking(people.Users.list)
-    create = blocking(people.Users.create)
-    set_quota = blocking(people.Users.set_quota)
-    rotate = blocking(people.Users.rotate)
-    renew = blocking(people.Users.renew)
-    permissions = blocking(people.Users.permissions)
-    remove = blocking(people.Users.remove)
-    audit = blocking(people.Users.audit)
-    create_login_link = blocking(people.Users.create_login_link)
+    list = blocking(users.Users.list)
+    create = blocking(users.Users.create)
+    set_quota = blocking(users.Users.set_quota)
+    rotate = blocking(users.Users.rotate)
+    renew = blocking(users.Users.renew)
+    permissions = blocking(users.Users.permissions)
+    remove = blocking(users.Users.remove)
+    audit = blocking(users.Users.audit)
+    create_login_link = blocking(users.Users.create_login_link)
 
 
 class Autolock(Blocking[autolock.Autolock]):

@@ -13,7 +13,7 @@ from skep.domain import wire_text
 from skep.domain.messages.history import Annotation, GetHistoryResponse, Series
 from skep.domain.rows.nodes import Node
 from skep.explain.advice import command, restart_command, rollback_command
-from skep.explain.curves import current_value, format_value, group_by_name
+from skep.explain.series import current_value, format_value, group_by_name
 from skep.explain.services import Observation
 from skep.explain.text import join_names
 

@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from typing import Any
 
 from skep.client import Cluster, NotFound, PermissionDenied
-from skep.domain.messages.showing import ShowRequest
+from skep.domain.messages.tables import ShowRequest
 from skep.domain.rows.objects import Task
 from skep.listing import files, filters, networks, nodes, services, stacks, tasks
 from skep.listing.docker import inspect_config, inspect_network, inspect_secret, inspect_service

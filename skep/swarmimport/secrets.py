@@ -9,8 +9,8 @@ from typing import NamedTuple
 from skep.swarmimport import render
 from skep.swarmimport.convert import Conversion
 from skep.swarmimport.engine import Engine, EngineError
-from skep.swarmimport.folder import OutputDirectory
 from skep.swarmimport.inventory import Swarm
+from skep.swarmimport.output import OutputDirectory
 
 _SECRETS_DIR = "/run/secrets/"
 

@@ -12,8 +12,8 @@ from skep.domain.base import SECOND_NS, Struct
 from skep.domain.messages.history import HistoryOf
 from skep.domain.rows.images import image_users
 from skep.domain.rows.objects import Revision, Task
-from skep.domain.rows.people import Permissions
 from skep.domain.rows.stacks import StackRevision
+from skep.domain.rows.users import Permissions
 from skep.explain import diagnosis
 from skep.explain import diff as differ
 from skep.explain.jobs import diagnose

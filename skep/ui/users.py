@@ -9,7 +9,7 @@ from skep.client import Cluster
 from skep.domain.base import Struct
 from skep.domain.identity import Caller
 from skep.domain.rows.objects import Service
-from skep.domain.rows.people import Permissions, UserRole
+from skep.domain.rows.users import Permissions, UserRole
 from skep.ui.accounts import Account
 
 

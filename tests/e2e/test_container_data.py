@@ -15,7 +15,7 @@ import pytest
 from skep.cli.context import userfile
 from skep.client import sync
 from skep.domain.base import SECOND_NS, replace
-from skep.domain.rows.people import UserRole
+from skep.domain.rows.users import UserRole
 from skep.domain.spec.hooks import Hook
 from skep.domain.spec.service import ServiceSpec
 from skep.identity import certificates

@@ -20,7 +20,7 @@ from skep.worker.storage.core.driver import MountSource
 from tests.e2e.dockerbench import NODE, Bench, assignment, on_bench
 from tests.support import podman
 from tests.support.dockerd import BUSYBOX, Dockerd, busybox_files, dockerd, why_not
-from tests.unit.worker.engine.process.adapters.workbench import new_env
+from tests.unit.worker.engine.process.adapters.harness import new_env
 
 pytestmark = pytest.mark.process
 

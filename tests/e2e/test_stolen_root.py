@@ -17,7 +17,7 @@ from skep.domain.identity import Identity, Role
 from skep.domain.messages.control import GetClusterRequest, WatchRequest
 from skep.domain.messages.joining import GetOwnNodeRequest, JoinRequest
 from skep.domain.rows.authority import Authority
-from skep.domain.rows.people import RenewUserRequest
+from skep.domain.rows.users import RenewUserRequest
 from skep.errors import CallError
 from skep.identity import certificates
 from skep.identity.adapters.credentials import Credentials, FixedCredentials, TlsMaterial

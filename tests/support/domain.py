@@ -32,15 +32,15 @@ from skep.domain.messages import (
     managers,
     planning,
     session,
-    showing,
+    tables,
 )
 from skep.domain.rows import images as imagerows
-from skep.domain.rows import nodes, objects, people, pool, problems, stacks, updates
+from skep.domain.rows import nodes, objects, pool, problems, stacks, updates, users
 from skep.domain.spec import container, hooks, jobs, order, preview, rules, service, storage
 
 MODULES = (
     planning,
-    showing,
+    tables,
     hooks,
     order,
     updates,
@@ -68,7 +68,7 @@ MODULES = (
     history,
     attach,
     managers,
-    people,
+    users,
     rules,
     preview,
     autolock,

@@ -10,9 +10,9 @@ import pytest
 from skep.domain.base import replace
 from skep.domain.messages.control import DeployStackRequest
 from skep.domain.rows.objects import Service
-from skep.domain.rows.people import AuditEntry, Quota, User, UserRole
 from skep.domain.rows.stacks import Stack, StackRevision, stack_revision_id
 from skep.domain.rows.updates import UpdateState
+from skep.domain.rows.users import AuditEntry, Quota, User, UserRole
 from skep.domain.spec.order import Condition
 from skep.domain.spec.service import DOCKER, Port, ServiceMode, ServiceSpec, StackSpec
 from skep.domain.spec.storage import Mount, MountKind

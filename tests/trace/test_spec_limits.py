@@ -10,7 +10,7 @@ import pytest
 
 from skep.domain.base import Struct, replace
 from skep.domain.messages.control import RollbackServiceRequest
-from skep.domain.rows.people import Quota
+from skep.domain.rows.users import Quota
 from skep.domain.spec.order import Dependency
 from skep.domain.spec.preview import PreviewSpec
 from skep.domain.spec.service import (

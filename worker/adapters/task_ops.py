@@ -14,7 +14,7 @@ from skep.domain.messages.execution import ExecOutput, TaskAction, TaskJob, Task
 from skep.errors import Rejected
 from skep.runtime.env import Env
 from skep.worker.core.task import TaskMachine
-from skep.worker.engine.adapters.generated import GeneratorExecution, Outputs
+from skep.worker.engine.adapters.generator_execution import GeneratorExecution, Outputs
 from skep.worker.engine.adapters.work import BackgroundWork
 from skep.worker.engine.protocol import Execution
 

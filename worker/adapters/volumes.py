@@ -27,7 +27,7 @@ from skep.domain.volumes import volume_name_problem
 from skep.errors import Rejected, Retryable
 from skep.runtime.env import Env
 from skep.worker.core.archives import BACKUP_COMMENT, ArchiveChecker
-from skep.worker.engine.adapters.generated import GeneratorExecution, Outputs
+from skep.worker.engine.adapters.generator_execution import GeneratorExecution, Outputs
 from skep.worker.engine.adapters.work import BackgroundWork
 from skep.worker.engine.process.adapters.host import can_mount
 from skep.worker.engine.process.adapters.programs import Program, RunningProcess, start

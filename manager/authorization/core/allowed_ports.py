@@ -12,8 +12,8 @@ from skep.domain.base import replace
 from skep.domain.options.values import BadValue
 from skep.domain.ports import find_reservation, format_ranges, parse_numbers, parse_ranges
 from skep.domain.rows.objects import Object, Service
-from skep.domain.rows.people import User, UserRole
 from skep.domain.rows.stacks import Stack
+from skep.domain.rows.users import User, UserRole
 from skep.domain.spec.service import Port, Protocol
 from skep.errors import CallError, Code, Rejected
 from skep.manager.resources.core.stack_revisions import revisions_of

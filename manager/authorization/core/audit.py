@@ -13,7 +13,7 @@ from skep.api.methods import METHODS
 from skep.domain.address import peer_host
 from skep.domain.base import replace
 from skep.domain.identity import FORWARDED, Caller
-from skep.domain.rows.people import AuditEntry, ListAuditRequest, ListAuditResponse
+from skep.domain.rows.users import AuditEntry, ListAuditRequest, ListAuditResponse
 from skep.errors import CallError, Code, Rejected
 from skep.manager.store.core.tables import View
 from skep.manager.store.core.transaction import Transaction

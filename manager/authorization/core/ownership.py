@@ -19,8 +19,8 @@ from skep.domain.rows.objects import (
     Task,
     Volume,
 )
-from skep.domain.rows.people import User
 from skep.domain.rows.stacks import Stack
+from skep.domain.rows.users import User
 from skep.domain.spec.service import PROCESS
 from skep.domain.spec.stacklabel import labeled_stack
 from skep.domain.spec.storage import SHARED, Mount, MountKind

@@ -27,8 +27,8 @@ from skep.domain.rows.objects import (
     Task,
     Volume,
 )
-from skep.domain.rows.people import AuditEntry, Permissions, User, UserRole
 from skep.domain.rows.stacks import Stack, StackRevision
+from skep.domain.rows.users import AuditEntry, Permissions, User, UserRole
 from skep.domain.spec.service import PROCESS, ServiceSpec
 from skep.domain.spec.storage import Mount, MountKind
 from skep.errors import CallError

@@ -24,11 +24,11 @@ from skep.domain.messages.files import SecretView
 from skep.domain.messages.history import Annotation
 from skep.domain.rows.images import Image
 from skep.domain.rows.objects import Object, Revision, Service, Task
-from skep.domain.rows.people import User
 from skep.domain.rows.problems import Problem
 from skep.domain.rows.stacks import Stack, StackRevision
 from skep.domain.rows.states import TaskState
 from skep.domain.rows.updates import PartialRollback
+from skep.domain.rows.users import User
 from skep.domain.spec.service import NAMESPACE
 from skep.domain.wire_text import FIXED_TASK_MESSAGES
 from skep.manager.authorization.core.ownership import Owners

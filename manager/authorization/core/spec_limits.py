@@ -17,8 +17,8 @@ from skep.domain.claims import count_routes
 from skep.domain.options.option import value_at
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Object, Service
-from skep.domain.rows.people import User
 from skep.domain.rows.stacks import Stack
+from skep.domain.rows.users import User
 from skep.domain.spec.routing import LABEL_PREFIX, routing_of
 from skep.domain.spec.service import ServiceSpec, StackSpec
 from skep.errors import CallError

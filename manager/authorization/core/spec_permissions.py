@@ -23,7 +23,7 @@ from skep.domain.rows.objects import (
     Service,
     Volume,
 )
-from skep.domain.rows.people import User
+from skep.domain.rows.users import User
 from skep.domain.spec.preview import READ_ONLY
 from skep.domain.spec.service import PROCESS, ServiceSpec
 from skep.manager.authorization.core.ownership import (

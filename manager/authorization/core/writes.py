@@ -9,8 +9,8 @@ from __future__ import annotations
 
 from skep.domain.identity import Caller
 from skep.domain.rows.objects import Service
-from skep.domain.rows.people import User
 from skep.domain.rows.stacks import Stack
+from skep.domain.rows.users import User
 from skep.errors import CallError, Code
 from skep.manager.authorization.core import permissions, spec_limits
 from skep.manager.authorization.core.previews import admission

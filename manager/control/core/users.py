@@ -8,7 +8,7 @@ from skep.domain.base import ClusterId, get_wire_fields, replace
 from skep.domain.identity import Identity, IssuedIdentity
 from skep.domain.messages.control import RemoveRequest, RemoveResponse
 from skep.domain.rows.authority import Authority, Certificate, identity_id
-from skep.domain.rows.people import (
+from skep.domain.rows.users import (
     IMAGES_PATTERN,
     STACKS_PATTERN,
     CreateUserRequest,

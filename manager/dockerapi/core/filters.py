@@ -18,12 +18,12 @@ from skep.domain.rows.states import DesiredState, TaskState
 from skep.errors import CallError, Code, Rejected
 from skep.manager.dockerapi.core.facts import Facts
 from skep.manager.dockerapi.core.networks import scope_of, stack_of
-from skep.manager.dockerapi.core.nodenetworks import (
+from skep.manager.dockerapi.core.nodes import engine_labels, node_role
+from skep.manager.dockerapi.core.predefined_networks import (
     NODE_NETWORKS,
     find_predefined_network,
     is_predefined,
 )
-from skep.manager.dockerapi.core.nodes import engine_labels, node_role
 from skep.manager.dockerapi.core.specs import with_stack_label
 from skep.manager.dockerapi.core.tasks import desired_state
 from skep.manager.dockerapi.core.volumes import driver_of, is_unused, volume_labels

@@ -14,7 +14,7 @@ from skep.domain.rows.objects import Network, Service, Task
 from skep.domain.rows.stacks import Stack
 from skep.listing.docker import ENCRYPTED_OPTION, metadata, network_summary
 from skep.manager.allocator.core.index import holds_addresses
-from skep.manager.dockerapi.core.nodenetworks import is_predefined
+from skep.manager.dockerapi.core.predefined_networks import is_predefined
 from skep.manager.dockerapi.core.specs import as_json, cache_by_row, with_stack_label
 from skep.manager.store.core.tables import View
 

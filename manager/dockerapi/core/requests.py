@@ -32,8 +32,8 @@ from skep.manager.dockerapi.core.bodies import (
 )
 from skep.manager.dockerapi.core.cluster import cluster_spec, is_locked
 from skep.manager.dockerapi.core.networks import VNI_OPTION
-from skep.manager.dockerapi.core.nodenetworks import find_predefined_network
 from skep.manager.dockerapi.core.nodes import node_availability, node_role
+from skep.manager.dockerapi.core.predefined_networks import find_predefined_network
 from skep.manager.services.revisions import stack_name
 from skep.manager.store.core.tables import View
 

@@ -17,7 +17,7 @@ from skep.domain.options.docker import service_to_swarm_view
 from skep.domain.rows.objects import Network, Revision, Service, Task, revision_id
 from skep.domain.spec.service import ServiceSpec
 from skep.domain.spec.stacklabel import STACK_LABEL
-from skep.manager.dockerapi.core.nodenetworks import NODE_NETWORKS
+from skep.manager.dockerapi.core.predefined_networks import NODE_NETWORKS
 from skep.manager.services.revisions import latest_revision
 from skep.manager.store.core.tables import View
 

@@ -11,7 +11,7 @@ from __future__ import annotations
 from skep.domain.identity import Caller, Role
 from skep.domain.rows.authority import Authority, Certificate, JoinKey, identity_id
 from skep.domain.rows.nodes import Node
-from skep.domain.rows.people import User
+from skep.domain.rows.users import User
 from skep.identity.certificates import read_caller
 from skep.manager.identity.core import rotation
 from skep.manager.identity.core.joining import raft_id_of

@@ -22,9 +22,9 @@ from skep.domain.rows.images import (
 )
 from skep.domain.rows.nodes import Node, NodeState
 from skep.domain.rows.objects import Revision, Service
-from skep.domain.rows.people import User
 from skep.domain.rows.problems import Problem
 from skep.domain.rows.stacks import Stack, StackRevision
+from skep.domain.rows.users import User
 from skep.domain.spec.imagename import BUILTIN_REGISTRY, ImageName, parse_builtin_image
 from skep.domain.spec.service import ServiceSpec
 from skep.errors import CallError, Code, invalid_field

@@ -27,8 +27,8 @@ from skep.domain.rows.objects import (
     Volume,
     revision_id,
 )
-from skep.domain.rows.people import Usage, User
 from skep.domain.rows.stacks import Stack, StackRevision
+from skep.domain.rows.users import Usage, User
 from skep.domain.spec.jobs import Overlap
 from skep.domain.spec.service import FailureAction
 from skep.domain.spec.storage import Mount

@@ -16,7 +16,7 @@ from msgspec.structs import force_setattr
 from skep.domain.base import SECOND_NS, Struct
 from skep.domain.messages.control import WatchAction
 from skep.domain.rows.objects import IdempotencyRecord, Object, Task
-from skep.domain.rows.people import AuditEntry
+from skep.domain.rows.users import AuditEntry
 from skep.errors import Fatal
 from skep.manager.store.core.tables import KINDS, TABLES, Tables
 

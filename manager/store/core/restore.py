@@ -16,8 +16,8 @@ from skep.domain.rows.objects import (
     TaskUser,
     Volume,
 )
-from skep.domain.rows.people import FIRST_ADMIN, User, UserRole
 from skep.domain.rows.pool import StoragePool
+from skep.domain.rows.users import FIRST_ADMIN, User, UserRole
 from skep.manager.raft.core.model import RECOVERY_BUMP
 from skep.manager.store.core.command import Database
 from skep.manager.store.core.tables import KINDS, View

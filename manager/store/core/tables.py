@@ -29,9 +29,9 @@ from skep.domain.rows.objects import (
     UnlockKey,
     Volume,
 )
-from skep.domain.rows.people import AuditEntry, User
 from skep.domain.rows.pool import StoragePool
 from skep.domain.rows.stacks import Stack, StackRevision
+from skep.domain.rows.users import AuditEntry, User
 from skep.domain.spec.service import NAMESPACE
 
 R = TypeVar("R", bound=Object)

@@ -8,7 +8,7 @@ from skep.domain.base import encode, replace
 from skep.domain.rows.authority import Authority, JoinKey
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Config, IdempotencyRecord, Object, Registry, Secret, Task
-from skep.domain.rows.people import AuditEntry
+from skep.domain.rows.users import AuditEntry
 from skep.manager.store.core.command import Change
 
 # Several minutes of a busy cluster. A watcher that is further behind must list everything again.

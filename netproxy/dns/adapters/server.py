@@ -14,7 +14,7 @@ from skep.domain.address import Address, format_address
 from skep.netproxy.dns.adapters.sockets import Sockets, namespace_at, open_all
 from skep.netproxy.dns.adapters.upstream import Upstream
 from skep.netproxy.dns.core import wire
-from skep.netproxy.dns.core.answer import LocalResolver
+from skep.netproxy.dns.core.local_resolver import LocalResolver
 from skep.netproxy.dns.core.protocol import (
     Applied,
     Listen,

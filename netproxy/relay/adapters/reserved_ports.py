@@ -12,7 +12,7 @@ from collections.abc import Iterable
 from skep.domain.base import NodeId, Struct, decoder, encode
 from skep.domain.wire_text import PORT_IN_USE, PORT_KEPT
 from skep.netproxy.core.snapshot import ClusterSnapshot
-from skep.netproxy.linux.portholders import port_holders
+from skep.netproxy.linux.port_holders import port_holders
 from skep.netproxy.relay.core.protocol import Key
 from skep.netproxy.relay.core.reserved_ports import ANY_HOST, ANY_HOST_6, HeldPort, ReservedPorts
 from skep.runtime import quarantine

@@ -15,7 +15,7 @@ from skep.cli.terminal import output
 from skep.cli.views.table import show
 from skep.client import Cluster
 from skep.domain.messages.history import GetHistoryResponse, HistoryOf
-from skep.explain import curves
+from skep.explain import series as curves
 from skep.explain.text import printable
 from skep.listing.fields import Field, Fields
 

@@ -13,8 +13,8 @@ from skep.domain.spec.imagename import DOCKER_HUB, registry_of
 from skep.swarmimport import render
 from skep.swarmimport.convert import Conversion, convert
 from skep.swarmimport.engine import Engine
-from skep.swarmimport.folder import OutputDirectory
 from skep.swarmimport.inventory import read_swarm
+from skep.swarmimport.output import OutputDirectory
 from skep.swarmimport.secrets import copy_secrets
 
 

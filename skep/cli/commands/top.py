@@ -25,7 +25,7 @@ from skep.domain.messages.history import STEP_S, HistoryOf
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Task
 from skep.explain.changes import Change, ClusterSnapshot
-from skep.explain.curves import RECENT_POINTS, current_value, group_by_name
+from skep.explain.series import RECENT_POINTS, current_value, group_by_name
 
 # Fast enough to look live, and cheap for the managers.
 DRAW_PERIOD_S = 0.25

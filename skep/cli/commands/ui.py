@@ -28,7 +28,7 @@ from skep.cli.terminal.output import note
 from skep.client import Cluster
 from skep.domain.address import WEB_UI_PORT, is_loopback, parse_address, web_ui_url
 from skep.domain.messages.managers import ManagerRole
-from skep.domain.rows.people import FIRST_ADMIN, UserRole
+from skep.domain.rows.users import FIRST_ADMIN, UserRole
 from skep.explain.text import pluralize
 from skep.identity.adapters.credentials import read_identity_metadata
 from skep.ui.accounts import Account

@@ -32,7 +32,7 @@ from skep.domain.base import SECOND_NS, get_wire_fields, replace
 from skep.domain.identity import IssuedIdentity
 from skep.domain.options.values import size_text
 from skep.domain.ports import parse_numbers
-from skep.domain.rows.people import AuditEntry, ListUsersResponse, Quota, Usage, User, UserRole
+from skep.domain.rows.users import AuditEntry, ListUsersResponse, Quota, Usage, User, UserRole
 from skep.explain.text import age, ago, format_time, printable, to_seconds
 from skep.identity import certificates
 from skep.identity.adapters.credentials import write_identity

@@ -16,7 +16,7 @@ from skep.domain.messages.control import ServiceView
 from skep.domain.rows.nodes import Availability, Node, NodeRole, NodeState
 from skep.domain.rows.objects import Task
 from skep.domain.rows.states import TaskState
-from skep.explain import curves, drains
+from skep.explain import drains, series
 from skep.explain import state as state_words
 from skep.explain.changes import Change
 from skep.explain.text import fit, pad, pluralize, printable, width
@@ -223,7 +223,7 @@ def _used(usages: Mapping[str, Usage], name: str) -> tuple[str, ...]:
     if not usages:
         return ()
     usage = usages.get(name, Usage())
-    return curves.format_value("cpu", usage.cpu), curves.format_value("memory", usage.memory)
+    return series.format_value("cpu", usage.cpu), series.format_value("memory", usage.memory)
 
 
 def _by_state(tasks: Sequence[Task]) -> str:

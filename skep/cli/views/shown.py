@@ -48,7 +48,7 @@ def _shows_certificates(options: Options) -> bool:
 
 async def show(cluster: Cluster, command: str, options: Options) -> None:
     """Fetch and print a command's results. Raises ClientError or Failure."""
-    from skep.domain.messages.showing import ShowRequest
+    from skep.domain.messages.tables import ShowRequest
     from skep.listing.reads import READS
 
     write(await READS[command](cluster, ShowRequest(**request(command, options))), options)

@@ -9,7 +9,7 @@ from skep.domain.messages.files import SetRegistryRequest
 from skep.domain.options.templates import check_file
 from skep.domain.options.values import FILE_NAME as NAME
 from skep.domain.options.values import name_problem
-from skep.domain.rows.people import STACKS_PATTERN
+from skep.domain.rows.users import STACKS_PATTERN
 from skep.domain.spec.imagename import DOCKER_HUB
 from skep.domain.spec.storage import CONFIG_LIMIT_BYTES, SECRET_LIMIT_BYTES, ConfigSpec, SecretSpec
 from skep.errors import Rejected, invalid_field

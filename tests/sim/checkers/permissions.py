@@ -29,8 +29,8 @@ from skep.domain.rows.objects import (
     Task,
     Volume,
 )
-from skep.domain.rows.people import AuditEntry, User, UserRole
 from skep.domain.rows.stacks import Stack, StackRevision
+from skep.domain.rows.users import AuditEntry, User, UserRole
 from skep.domain.spec.service import PROCESS, ServiceSpec
 from skep.domain.spec.storage import MountKind
 from skep.manager.store.core.command import Change

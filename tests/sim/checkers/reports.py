@@ -10,8 +10,8 @@ from skep.domain.base import NodeId, SessionId
 from skep.domain.identity import Caller, Role
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Config, Registry, Secret, Service, Task
-from skep.domain.rows.people import User
 from skep.domain.rows.stacks import Stack
+from skep.domain.rows.users import User
 from skep.manager.store.core.command import Change
 from skep.manager.store.core.transaction import Transaction
 

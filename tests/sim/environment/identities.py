@@ -16,7 +16,7 @@ from skep.domain.identity import (
     current_caller,
 )
 from skep.domain.rows.authority import Authority, JoinKey
-from skep.domain.rows.people import FIRST_ADMIN
+from skep.domain.rows.users import FIRST_ADMIN
 from skep.identity.adapters.credentials import IdentityMetadata
 from skep.identity.certificates import BACKDATING_S
 from skep.runtime.env import Ids

@@ -15,8 +15,8 @@ from skep.domain.messages.control import (
     UpdateServiceRequest,
 )
 from skep.domain.rows.objects import Secret, Service
-from skep.domain.rows.people import FIRST_ADMIN, User, UserRole
 from skep.domain.rows.stacks import Stack, StackRevision
+from skep.domain.rows.users import FIRST_ADMIN, User, UserRole
 from skep.domain.spec.preview import PreviewSpec
 from skep.domain.spec.service import NetworkSpec, ServiceSpec
 from skep.domain.spec.stacklabel import STACK_LABEL

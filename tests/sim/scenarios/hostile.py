@@ -17,8 +17,8 @@ from skep.client import Cluster
 from skep.client.errors import ClientError
 from skep.domain.base import replace
 from skep.domain.rows.objects import Config, Network, Secret, Service, Task, Volume
-from skep.domain.rows.people import AuditEntry, Quota, User
 from skep.domain.rows.stacks import Stack
+from skep.domain.rows.users import AuditEntry, Quota, User
 from skep.domain.spec.service import NetworkSpec, NetworkUse, Port, StackSpec
 from skep.domain.spec.stacklabel import STACK_LABEL
 from skep.domain.spec.storage import ConfigSpec, FileReference, Mount, MountKind, SecretSpec

@@ -16,9 +16,9 @@ from skep.domain.identity import Caller, Identity
 from skep.domain.rows.authority import Authority
 from skep.domain.rows.nodes import Node, NodeState
 from skep.domain.rows.objects import Network, Object, Service, Task
-from skep.domain.rows.people import User
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.states import TaskState
+from skep.domain.rows.users import User
 from skep.identity import authority
 from skep.manager.leader.bootstrap import ManagerConfig
 from skep.manager.raft.core.members import Member, sorted_members

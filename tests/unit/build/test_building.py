@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from skep.build.building import build_all, local_name, validate_contexts
+from skep.build.builder import build_all, local_name, validate_contexts
 from skep.build.engine import Engine
 from skep.build.reporting import Reporter
 from skep.errors import OperationError

@@ -10,7 +10,7 @@ import pytest
 from skep.discovery import context_store, contexts
 from skep.domain.base import replace
 from skep.domain.identity import Role
-from skep.domain.rows.people import AuditEntry
+from skep.domain.rows.users import AuditEntry
 from skep.identity.adapters.credentials import Credentials, read_identity_metadata
 from skep.identity.certificates import DAY_S
 from skep.manager.authorization.core import audit

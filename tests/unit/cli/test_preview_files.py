@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from skep.build.building import hide_git
+from skep.build.builder import hide_git
 from skep.cli.commands.stack import stack_sources
 from skep.cli.errors import Failure
 from skep.cli.files.stacks import read_stack

@@ -10,7 +10,7 @@ from typing import Any, cast
 import pytest
 
 from skep.cli.commands.ui import HOST, _Links, _LocalAuthenticator
-from skep.domain.rows.people import UserRole
+from skep.domain.rows.users import UserRole
 from skep.ui.users import User
 
 LINKS = _Links("printed", "browser")

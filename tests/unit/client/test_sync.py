@@ -27,10 +27,10 @@ from skep.client import (
     managers,
     membership,
     objects,
-    people,
     stacks,
     storage,
     sync,
+    users,
 )
 from skep.client import cluster as async_client
 from skep.client.adapters import thread
@@ -62,7 +62,7 @@ PAIRS = [
     (membership.Membership, sync.Membership),
     (images.Images, sync.Images),
     (history.History, sync.History),
-    (people.Users, sync.Users),
+    (users.Users, sync.Users),
     (execution.Execution, sync.Execution),
 ]
 

@@ -12,7 +12,7 @@ from skep import client
 from skep.client import Cluster
 from skep.domain.base import SECOND_NS, pairs, replace
 from skep.domain.rows.nodes import Availability
-from skep.domain.rows.people import Permissions, UserRole
+from skep.domain.rows.users import Permissions, UserRole
 from skep.domain.spec.service import RunSpec, ServiceMode, ServiceSpec, TaskSpec
 from skep.manager.identity.permissions import PERMISSIONS
 from skep.ui import reads

@@ -13,7 +13,7 @@ import pytest
 
 from skep import client
 from skep.client import Cluster
-from skep.domain.rows.people import UserRole
+from skep.domain.rows.users import UserRole
 from skep.domain.spec.service import RunSpec, ServiceSpec, TaskSpec
 from skep.ui.accounts import Account
 from skep.ui.adapters import terminals

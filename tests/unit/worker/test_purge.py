@@ -13,7 +13,7 @@ from skep.domain.base import ClusterId, NodeId
 from skep.runtime.disk import RealDisk
 from skep.worker.agent.state_store import StateStore
 from skep.worker.core.state import Change
-from tests.unit.worker.engine.process.adapters.workbench import (
+from tests.unit.worker.engine.process.adapters.harness import (
     DEADLINE_S,
     Harness,
     assignment,

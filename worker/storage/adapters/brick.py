@@ -12,7 +12,7 @@ from uuid import UUID
 
 from skep.domain.rows.pool import COPIES
 from skep.runtime.beneath import open_beneath, walk_beneath
-from skep.worker.storage.adapters.folders import VOLUMES
+from skep.worker.storage.adapters.directories import VOLUMES
 from skep.worker.storage.core import gluster
 
 # GlusterFS heals only the files listed in this index.

@@ -36,7 +36,7 @@ from skep.domain.address import GLUSTER_BRICK_PORTS
 from skep.domain.rows.objects import TASK_UIDS
 from skep.errors import Retryable
 from skep.runtime.beneath import walk_beneath
-from skep.worker.storage.adapters.folders import delete
+from skep.worker.storage.adapters.directories import delete
 from skep.worker.storage.adapters.sandbox import Sandbox
 from skep.worker.storage.adapters.syscalls import FUSE_DEV_IOC_CLONE
 from skep.worker.storage.core import gluster

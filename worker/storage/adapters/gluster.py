@@ -40,7 +40,7 @@ from skep.worker.storage.adapters.confined import (
     ConfinedGluster,
     move_state,
 )
-from skep.worker.storage.adapters.folders import VOLUMES, delete
+from skep.worker.storage.adapters.directories import VOLUMES, delete
 from skep.worker.storage.adapters.keys import GlusterKeys, remove_keys, write_keys
 from skep.worker.storage.core import gluster
 

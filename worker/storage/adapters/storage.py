@@ -13,7 +13,7 @@ from skep.domain.spec.storage import LOCAL, SHARED, Mount, MountKind
 from skep.domain.volumes import volume_name_problem
 from skep.errors import Rejected, Retryable
 from skep.runtime.beneath import open_beneath
-from skep.worker.storage.adapters.folders import local, shared
+from skep.worker.storage.adapters.directories import local, shared
 from skep.worker.storage.adapters.pins import Pins
 from skep.worker.storage.core.driver import (
     ENTRY_POINTS,

@@ -15,8 +15,8 @@ from skep.domain.options.confinement import find_unsafe_mount, find_unsafe_proce
 from skep.domain.options.previews import find_restricted_options
 from skep.domain.rows.images import builtin_images
 from skep.domain.rows.objects import Config, Network, Object, Secret, Service
-from skep.domain.rows.people import User
 from skep.domain.rows.stacks import Stack
+from skep.domain.rows.users import User
 from skep.domain.spec.service import PROCESS, Resources, ServiceSpec
 from skep.domain.spec.storage import Mount, MountKind
 from skep.errors import CallError, Code

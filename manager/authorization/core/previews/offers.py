@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from skep.domain.options.templates import may_expand_to
 from skep.domain.rows.objects import Config, Network, Object, Secret, Volume
-from skep.domain.rows.people import User
 from skep.domain.rows.stacks import Stack
+from skep.domain.rows.users import User
 from skep.domain.spec.preview import READ_ONLY, SCHEDULES, is_allowed
 from skep.errors import CallError, Code
 from skep.manager.authorization.core.previews.boundary import (

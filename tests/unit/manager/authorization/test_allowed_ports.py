@@ -14,8 +14,8 @@ from skep.domain.ingress import PING_PORT
 from skep.domain.messages.control import DeployStackRequest, RollbackServiceRequest
 from skep.domain.ports import find_reservation
 from skep.domain.rows.objects import Service
-from skep.domain.rows.people import UserRole
 from skep.domain.rows.stacks import StackRevision
+from skep.domain.rows.users import UserRole
 from skep.domain.spec.service import Port, PortMode, Protocol, ServiceMode, ServiceSpec
 from skep.errors import Rejected
 from skep.manager.allocator.core.numbers import DYNAMIC_PORT_FIRST, DYNAMIC_PORT_LAST

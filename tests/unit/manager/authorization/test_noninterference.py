@@ -43,11 +43,11 @@ from skep.domain.messages.control import (
 from skep.domain.messages.files import CreateSecretRequest, SetRegistryRequest
 from skep.domain.messages.history import Annotation, GetHistoryRequest, HistoryOf
 from skep.domain.messages.planning import PlanStackRequest
-from skep.domain.messages.showing import ShowRequest
+from skep.domain.messages.tables import ShowRequest
 from skep.domain.rows.images import Image
 from skep.domain.rows.objects import Cluster, Object, Registry, Service, Volume, VolumeLocation
-from skep.domain.rows.people import GetPermissionsRequest, RenewUserRequest, User, UserRole
 from skep.domain.rows.states import TaskState
+from skep.domain.rows.users import GetPermissionsRequest, RenewUserRequest, User, UserRole
 from skep.domain.spec.service import DOCKER, NetworkSpec, StackSpec
 from skep.domain.spec.stacklabel import STACK_LABEL
 from skep.domain.spec.storage import FileReference, SecretSpec
@@ -62,7 +62,7 @@ from skep.manager.identity.permissions import PERMISSIONS
 from skep.manager.leader.client import LeaderClient
 from skep.manager.store.core.transaction import Transaction
 from skep.manager.store.store import Store
-from skep.manager.timeseries.core.marks import CRASH
+from skep.manager.timeseries.core.annotations import CRASH
 from skep.runtime.env import Env
 from tests.support.simulated import in_simulation
 from tests.unit.manager.build import node, task

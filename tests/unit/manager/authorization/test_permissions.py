@@ -15,8 +15,8 @@ from skep.domain.messages.control import (
 )
 from skep.domain.messages.files import CreateConfigRequest, CreateSecretRequest, SetRegistryRequest
 from skep.domain.rows.objects import Task, Volume, VolumeLocation
-from skep.domain.rows.people import Permissions, UserRole
 from skep.domain.rows.stacks import Stack
+from skep.domain.rows.users import Permissions, UserRole
 from skep.domain.spec.container import ContainerSpec
 from skep.domain.spec.service import NetworkSpec, NetworkUse, StackSpec
 from skep.domain.spec.stacklabel import STACK_LABEL

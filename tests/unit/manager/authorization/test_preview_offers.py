@@ -10,7 +10,7 @@ from skep.domain.base import ClusterId, VolumeId
 from skep.domain.messages.control import DeployStackRequest
 from skep.domain.messages.files import CreateSecretRequest
 from skep.domain.rows.objects import Cluster, Service, Volume
-from skep.domain.rows.people import User, UserRole
+from skep.domain.rows.users import User, UserRole
 from skep.domain.spec.service import PROCESS
 from skep.domain.spec.storage import SecretSpec
 from skep.errors import CallError

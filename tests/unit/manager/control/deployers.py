@@ -9,7 +9,7 @@ import pytest
 
 from skep.domain.base import replace
 from skep.domain.messages.control import DeployStackRequest, RemoveRequest, UpdateServiceRequest
-from skep.domain.rows.people import User, UserRole
+from skep.domain.rows.users import User, UserRole
 from skep.domain.spec.service import DOCKER, RunSpec, ServiceSpec, StackSpec, TaskSpec
 from skep.errors import CallError, Code
 from skep.manager.authorization.core import permissions

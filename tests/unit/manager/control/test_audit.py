@@ -8,7 +8,7 @@ from skep.api import codec
 from skep.domain.base import ClusterId
 from skep.domain.identity import FORWARDED, Caller, Identity, Role
 from skep.domain.messages.control import RemoveRequest
-from skep.domain.rows.people import AuditEntry
+from skep.domain.rows.users import AuditEntry
 from skep.manager.control import audit
 from skep.manager.control.audit import AuditLog
 from skep.manager.leader.client import LeaderClient

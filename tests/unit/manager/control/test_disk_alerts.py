@@ -7,7 +7,7 @@ from skep.domain.messages.control import DeployStackResponse
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.stacks import Stack
 from skep.domain.spec.service import RunSpec, ServiceSpec, StackSpec, TaskSpec
-from skep.manager.control.core.diskalerts import with_disk_alerts
+from skep.manager.control.core.disk_alerts import with_disk_alerts
 from tests.unit.manager.build import node, task
 from tests.unit.manager.control.memorystore import MemoryStore
 

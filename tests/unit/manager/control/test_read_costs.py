@@ -14,7 +14,7 @@ from skep.domain.base import NetworkId, StackId, VolumeId, replace
 from skep.domain.identity import Role
 from skep.domain.messages.control import ListServicesRequest, WatchRequest
 from skep.domain.messages.files import ListVolumesRequest
-from skep.domain.messages.showing import ShowRequest
+from skep.domain.messages.tables import ShowRequest
 from skep.domain.rows.objects import Attachment, Config, Network, Object, Service, Volume
 from skep.domain.rows.stacks import Stack, StackRevision, stack_revision_id
 from skep.domain.rows.states import TaskState

@@ -15,7 +15,7 @@ from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.spec.service import Placement, Port, RunSpec, StackSpec, TaskSpec
 from skep.errors import CallError, Code, Rejected
 from skep.explain.state import problems
-from skep.manager.control.core.tasklists import list_tasks
+from skep.manager.control.core.task_lists import list_tasks
 from skep.manager.resources.core.find import find
 from skep.manager.resources.core.status import service_view
 from skep.manager.store.core.tables import Tables

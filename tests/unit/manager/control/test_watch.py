@@ -9,7 +9,7 @@ from skep.domain.base import ClusterId
 from skep.domain.identity import Caller, Identity, Role, current_caller
 from skep.domain.messages.control import WatchEvent, WatchRequest
 from skep.domain.rows.objects import Service
-from skep.domain.rows.people import User, UserRole
+from skep.domain.rows.users import User, UserRole
 from skep.manager.control.watch import (
     HEARTBEAT_INTERVAL_S,
     MAX_EVENTS_PER_FRAME,

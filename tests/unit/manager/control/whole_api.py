@@ -33,16 +33,16 @@ from skep.domain.spec.service import UpdatePolicy
 from skep.errors import CallError, Code
 from skep.manager.authorization.core.audit import RecordCall
 from skep.manager.control import watch
+from skep.manager.control.login_links import LoginLinks
 from skep.manager.control.managers import Managers
-from skep.manager.control.pagelinks import LoginLinks
 from skep.manager.control.service import Control
 from skep.manager.diagnose.service import DiagnoseHandler
 from skep.manager.endpoints.service import EndpointServer
 from skep.manager.identity import permissions
 from skep.manager.leader.client import LeaderClient
 from skep.manager.logs.service import LogBroker
+from skep.manager.nodeproxy.exec import ExecProxy
 from skep.manager.nodeproxy.images import PushProxy
-from skep.manager.nodeproxy.programs import ExecProxy
 from skep.manager.nodeproxy.task_ops import TaskOperations
 from skep.manager.nodeproxy.volumes import VolumeOperations
 from skep.manager.raft.core.members import Members

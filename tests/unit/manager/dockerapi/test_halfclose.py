@@ -15,7 +15,7 @@ from skep.identity.adapters.credentials import Credentials
 from skep.identity.adapters.tls import server_context
 from skep.manager.dockerapi.adapters.halfclose import HalfClosingTls
 from tests.support.identities import Identities
-from tests.unit.worker.engine.process.adapters.workbench import DEADLINE_S
+from tests.unit.worker.engine.process.adapters.harness import DEADLINE_S
 
 
 class Shouting(asyncio.Protocol):

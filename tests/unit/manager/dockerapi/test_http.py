@@ -18,7 +18,7 @@ from skep.manager.dockerapi.adapters.http import BODY_LIMIT_BYTES, HttpServer
 from skep.manager.dockerapi.messages import Request, Response, Upgrade, json_response
 from skep.runtime.env import Stream
 from tests.support.identities import Identities
-from tests.unit.worker.engine.process.adapters.workbench import DEADLINE_S, new_env
+from tests.unit.worker.engine.process.adapters.harness import DEADLINE_S, new_env
 
 MANAGER = Identity(cluster_id=ClusterId("c1"), role=Role.MANAGER, name="n1")
 

@@ -11,7 +11,7 @@ from aiohttp import web
 
 from skep.domain.base import ClusterId
 from skep.domain.identity import Caller, Identity, Role, current_caller
-from skep.domain.rows.people import User, UserRole
+from skep.domain.rows.users import User, UserRole
 from skep.errors import Rejected
 from skep.manager.dockerapi.adapters import registry as adapter
 from skep.manager.dockerapi.adapters.registry import attempt_login

@@ -14,13 +14,13 @@ from skep.domain.rows.objects import Cluster
 from skep.domain.rows.states import TaskState
 from skep.errors import StreamBroken
 from skep.manager.dockerapi.context import create_context
-from skep.manager.dockerapi.messages import Request, Response, Upgrade
-from skep.manager.dockerapi.programs import (
+from skep.manager.dockerapi.exec import (
     KILLED_EXIT_CODE,
     MAX_EXECS_PER_USER,
     METHOD,
     ExecHandlers,
 )
+from skep.manager.dockerapi.messages import Request, Response, Upgrade
 from skep.manager.leader.bootstrap import ManagerConfig
 from skep.manager.leader.client import LeaderClient
 from skep.manager.raft.core.members import Members

@@ -23,8 +23,8 @@ from skep.domain.rows.objects import (
     Volume,
     VolumeLocation,
 )
-from skep.domain.rows.people import User, UserRole
 from skep.domain.rows.stacks import Stack
+from skep.domain.rows.users import User, UserRole
 from skep.domain.spec.service import ExposedPort, HealthCheck
 from skep.domain.spec.stacklabel import STACK_LABEL
 from skep.errors import CallError, Code

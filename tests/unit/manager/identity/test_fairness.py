@@ -10,7 +10,7 @@ import pytest
 
 from skep.domain.base import replace
 from skep.domain.identity import Role, current_caller
-from skep.domain.rows.people import Quota
+from skep.domain.rows.users import Quota
 from skep.errors import CallError
 from skep.manager.identity import authorizer
 from skep.manager.identity.fairness import ConcurrencyLimiter, RateLimiter

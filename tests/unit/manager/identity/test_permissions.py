@@ -16,7 +16,7 @@ from skep.domain.identity import FORWARDED, Caller, Identity, Role, current_call
 from skep.domain.rows.authority import Certificate, Revocation, identity_id
 from skep.domain.rows.nodes import Duplicate, Machine, Node, NodeDescription, NodeRole
 from skep.domain.rows.objects import Cluster, Object
-from skep.domain.rows.people import FIRST_ADMIN, User, UserRole
+from skep.domain.rows.users import FIRST_ADMIN, User, UserRole
 from skep.errors import CallError, Code
 from skep.identity import authority
 from skep.identity.certificates import read_caller

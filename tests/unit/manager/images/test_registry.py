@@ -11,7 +11,7 @@ from skep.domain.messages.control import CreateServiceRequest, RemoveRequest
 from skep.domain.messages.images import ImageReport, PushRequest
 from skep.domain.rows.images import Blob, Image
 from skep.domain.rows.nodes import Availability
-from skep.domain.rows.people import Quota, User, UserRole
+from skep.domain.rows.users import Quota, User, UserRole
 from skep.domain.spec.hooks import Hook
 from skep.domain.spec.service import RunSpec, ServiceSpec, TaskSpec
 from skep.domain.spec.storage import Mount, MountKind

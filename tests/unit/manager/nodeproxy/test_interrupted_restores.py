@@ -20,7 +20,7 @@ from skep.manager.services import restores
 from skep.manager.store.core.tables import Tables
 from skep.manager.store.core.transaction import Transaction
 from tests.unit.manager.build import node
-from tests.unit.manager.nodeproxy.test_programs import M1, Echo, Stage, on_stage
+from tests.unit.manager.nodeproxy.test_exec import M1, Echo, Stage, on_stage
 
 
 def why_unusable(stage: Stage, name: str) -> str:

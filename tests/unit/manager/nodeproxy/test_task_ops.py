@@ -13,8 +13,8 @@ from skep.domain.messages.execution import (
     TaskJob,
 )
 from skep.errors import CallError
-from skep.manager.nodeproxy import programs, task_ops
-from tests.unit.manager.nodeproxy.test_programs import M1, M2, Stage, on_stage
+from skep.manager.nodeproxy import exec, task_ops
+from tests.unit.manager.nodeproxy.test_exec import M1, M2, Stage, on_stage
 
 
 async def work(stage: Stage, address: str, method: str, job: TaskJob | None) -> list[ExecOutput]:
@@ -72,7 +72,7 @@ def test_a_job_that_can_t_be_done_is_refused(
 
 def test_observers_take_no_places_of_programs(monkeypatch: pytest.MonkeyPatch) -> None:
     """`docker stats` observes all tasks at once."""
-    monkeypatch.setattr(programs, "OBSERVERS_LIMIT", 0)
+    monkeypatch.setattr(exec, "OBSERVERS_LIMIT", 0)
 
     async def body(stage: Stage) -> None:
         job = TaskJob(task="t1", action=TaskAction.USAGE)

@@ -21,7 +21,7 @@ from skep.domain.messages.control import (
 )
 from skep.domain.messages.files import CreateConfigRequest, CreateVolumeRequest
 from skep.domain.rows.objects import Cluster, Service
-from skep.domain.rows.people import (
+from skep.domain.rows.users import (
     ListUsersRequest,
     ListUsersResponse,
     Quota,

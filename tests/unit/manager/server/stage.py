@@ -14,7 +14,7 @@ from skep.domain.base import NodeId, Struct
 from skep.domain.identity import Role
 from skep.domain.rows.authority import Certificate, identity_id
 from skep.domain.rows.objects import Cluster
-from skep.domain.rows.people import CreateUserRequest, UserCertificate, UserRole
+from skep.domain.rows.users import CreateUserRequest, UserCertificate, UserRole
 from skep.errors import CallError
 from skep.identity import certificates
 from skep.identity.adapters.credentials import Credentials, write_identity

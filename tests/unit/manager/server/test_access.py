@@ -24,7 +24,7 @@ from skep.domain.messages.control import (
 )
 from skep.domain.messages.managers import BackupPart, BackupRequest
 from skep.domain.rows.authority import Revocation, identity_id
-from skep.domain.rows.people import (
+from skep.domain.rows.users import (
     ListAuditRequest,
     ListAuditResponse,
     RenewUserRequest,

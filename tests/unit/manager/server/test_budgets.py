@@ -31,8 +31,8 @@ from skep.domain.messages.control import (
 from skep.domain.messages.files import CreateConfigRequest
 from skep.domain.messages.planning import PlanStackRequest
 from skep.domain.rows.objects import Service
-from skep.domain.rows.people import UserRole
 from skep.domain.rows.stacks import Stack
+from skep.domain.rows.users import UserRole
 from skep.domain.spec.service import StackSpec
 from skep.domain.spec.storage import ConfigSpec
 from skep.errors import BudgetExceeded, CallError, Code

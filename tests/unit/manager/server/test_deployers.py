@@ -47,10 +47,10 @@ from skep.domain.messages.history import GetHistoryRequest, HistoryOf
 from skep.domain.messages.images import PushRequest
 from skep.domain.messages.logs import LogsRequest
 from skep.domain.messages.planning import PlanStackRequest
-from skep.domain.messages.showing import ShowRequest
+from skep.domain.messages.tables import ShowRequest
 from skep.domain.rows.images import Image
 from skep.domain.rows.objects import LostVolume, Service, Volume
-from skep.domain.rows.people import UserRole
+from skep.domain.rows.users import UserRole
 from skep.domain.spec.jobs import Schedule
 from skep.domain.spec.service import (
     NetworkSpec,

@@ -24,7 +24,7 @@ from skep.domain.messages.control import (
     WatchRequest,
 )
 from skep.domain.rows.objects import Service
-from skep.domain.rows.people import ListAuditRequest, UserRole
+from skep.domain.rows.users import ListAuditRequest, UserRole
 from skep.identity.adapters.credentials import Credentials
 from skep.rpc.errors import grpc
 from tests.unit.manager.build import service_spec

@@ -18,7 +18,7 @@ from skep.domain.base import NodeId, replace
 from skep.domain.messages.control import CreateServiceRequest
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Service
-from skep.domain.rows.people import UserRole
+from skep.domain.rows.users import UserRole
 from skep.identity.adapters.credentials import Credentials
 from skep.listing.reads import READS
 from skep.manager.server import tables

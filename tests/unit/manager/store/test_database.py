@@ -13,8 +13,8 @@ from skep.domain.base import NodeId, ServiceId, replace
 from skep.domain.messages.control import WatchAction
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import IdempotencyRecord, Object, Revision, Service, Task
-from skep.domain.rows.people import AuditEntry
 from skep.domain.rows.stacks import Stack
+from skep.domain.rows.users import AuditEntry
 from skep.manager.store.core import command as module
 from skep.manager.store.core.command import (
     CHANGE_FRAME_BYTES,

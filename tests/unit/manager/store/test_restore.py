@@ -21,7 +21,7 @@ from skep.domain.rows.objects import (
     Volume,
     VolumeLocation,
 )
-from skep.domain.rows.people import User
+from skep.domain.rows.users import User
 from skep.domain.spec.service import RunSpec, ServiceSpec, TaskSpec
 from skep.errors import Rejected
 from skep.manager.raft.core.model import RECOVERY_BUMP

@@ -34,7 +34,7 @@ from skep.errors import CallError, Code, Rejected
 from skep.manager.leader.client import LeaderClient
 from skep.manager.store.store import Store
 from skep.manager.timeseries.adapters.database import ThreadedDatabase
-from skep.manager.timeseries.core.marks import annotation_for
+from skep.manager.timeseries.core.annotations import annotation_for
 from skep.manager.timeseries.core.quantiles import quantile
 from skep.manager.timeseries.service import (
     GET,

@@ -10,8 +10,8 @@ import aiohttp
 from skep.domain.base import replace
 from skep.domain.messages.control import DeployStackRequest, RemoveRequest, ResolveImage
 from skep.domain.rows.objects import Service
-from skep.domain.rows.people import UserRole
 from skep.domain.rows.states import TaskState
+from skep.domain.rows.users import UserRole
 from skep.domain.spec.service import StackSpec
 from skep.identity.adapters.credentials import Credentials
 from skep.manager.store.core.transaction import Transaction

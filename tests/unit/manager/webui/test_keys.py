@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from skep.domain.rows.people import WebLogin
+from skep.domain.rows.users import WebLogin
 from skep.manager.webui.login import SESSION_LIFETIME_NS, derive_secret, new_key, read_key
 
 LOGIN = WebLogin(uri="spiffe://c1/viewer/vera", serial="a1", key="b2", expires_at_ns=5)

@@ -7,9 +7,9 @@ import pytest
 from skep.api import codec
 from skep.domain.base import ClusterId, replace
 from skep.domain.identity import Caller, Identity, Role, current_caller
-from skep.domain.rows.people import CreateLoginLinkRequest, LoginLink, UseLoginLinkRequest, WebLogin
+from skep.domain.rows.users import CreateLoginLinkRequest, LoginLink, UseLoginLinkRequest, WebLogin
 from skep.errors import CallError, Code
-from skep.manager.control.pagelinks import CREATE, LINKS_LIMIT, TTL_S, USE, LoginLinks
+from skep.manager.control.login_links import CREATE, LINKS_LIMIT, TTL_S, USE, LoginLinks
 from skep.manager.leader.client import LeaderClient
 from skep.runtime.env import Env
 from tests.support.simulated import in_simulation

@@ -21,7 +21,7 @@ from skep.domain.identity import Role
 from skep.domain.messages.control import CreateServiceRequest, RemoveRequest
 from skep.domain.messages.files import CreateSecretRequest
 from skep.domain.messages.joining import RotateRootRequest
-from skep.domain.rows.people import (
+from skep.domain.rows.users import (
     CreateLoginLinkRequest,
     ListAuditRequest,
     ListAuditResponse,
@@ -41,7 +41,7 @@ from tests.support.identities import Identities
 from tests.support.local_cluster import ROOT
 from tests.unit.manager.build import service_spec
 from tests.unit.manager.server.stage import PEOPLE, Stage, staged
-from tests.unit.worker.engine.process.adapters.workbench import new_env
+from tests.unit.worker.engine.process.adapters.harness import new_env
 
 HOST = "127.0.0.1"
 

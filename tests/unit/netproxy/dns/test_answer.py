@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from skep.netproxy.dns.core.answer import REFUSED, LocalResolver, parse_reverse_name
+from skep.netproxy.dns.core.local_resolver import REFUSED, LocalResolver, parse_reverse_name
 from skep.netproxy.dns.core.protocol import full_change
 from skep.netproxy.dns.core.wire import Query, Rcode
 from skep.netproxy.dns.core.zones import ZoneStore

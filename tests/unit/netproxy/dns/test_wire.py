@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from skep.netproxy.dns.core import wire
-from skep.netproxy.dns.core.answer import LocalResolver
+from skep.netproxy.dns.core.local_resolver import LocalResolver
 from skep.netproxy.dns.core.protocol import full_change
 from skep.netproxy.dns.core.wire import BadQuery, Query, Rcode
 from skep.netproxy.dns.core.zones import ZoneStore

@@ -19,7 +19,7 @@ from skep.worker.core.diskspace import DiskUsage, finished_tasks
 from skep.worker.core.state import AgentState
 from skep.worker.core.task import TaskMachine
 from skep.worker.engine.protocol import ExistingState
-from tests.unit.worker.engine.process.adapters.workbench import new_env
+from tests.unit.worker.engine.process.adapters.harness import new_env
 from tests.unit.worker.fakes import assignment
 from tests.unit.worker.play import at, existing
 

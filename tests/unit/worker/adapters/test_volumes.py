@@ -26,7 +26,7 @@ from skep.worker.adapters.volumes import _SCRIPTS, VolumeOperations, VolumeProce
 from skep.worker.engine.protocol import Execution
 from skep.worker.storage.adapters.storage import Storage
 from skep.worker.storage.core.driver import DriverPlaces
-from tests.unit.worker.engine.process.adapters.workbench import eventually, new_env
+from tests.unit.worker.engine.process.adapters.harness import eventually, new_env
 
 pytestmark = pytest.mark.process
 # Larger than any pipe or stream buffer.

@@ -21,10 +21,10 @@ from skep.domain.spec.service import DOCKER, HealthCheck
 from skep.domain.spec.stopping import StopPolicy
 from skep.errors import Fatal, Rejected, Retryable
 from skep.runtime.env import Env
-from skep.worker.engine.adapters.generated import GeneratorExecution
+from skep.worker.engine.adapters.generator_execution import GeneratorExecution
 from skep.worker.engine.adapters.stopping import StopActions, TaskStop
 from skep.worker.engine.adapters.work import BackgroundWork
-from skep.worker.engine.docker.adapters import cgroups, execution, jobs, probe, volumes
+from skep.worker.engine.docker.adapters import cgroups, execution, probe, task_ops, volumes
 from skep.worker.engine.docker.adapters.api import DockerApi
 from skep.worker.engine.docker.adapters.cleanup import Cleaner, ContainerOwnership
 from skep.worker.engine.docker.adapters.files import ContainerFiles, unmount_tmpfs
@@ -332,7 +332,7 @@ class DockerEngine:
         task = self._get(TaskId(job.task))
         if not task.is_running:
             raise Rejected(f"task {job.task} is not running")
-        return jobs.start(self._api, task.record.container_id, job)
+        return task_ops.start(self._api, task.record.container_id, job)
 
     def unmount_secrets(self) -> None:
         """Unmount the secrets tmpfs. Call this only when no tasks are left."""

@@ -26,7 +26,7 @@ from skep.domain.spec.storage import Mount, MountKind
 from skep.errors import Rejected, Retryable
 from skep.worker.engine.adapters.work import BackgroundWork
 from skep.worker.engine.core import causes
-from skep.worker.engine.core.facts import build_template_values
+from skep.worker.engine.core.template_values import build_template_values
 from skep.worker.engine.docker.adapters.api import DockerApi
 from skep.worker.engine.docker.adapters.files import ContainerFiles
 from skep.worker.engine.docker.adapters.images import Images

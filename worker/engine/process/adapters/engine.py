@@ -40,7 +40,7 @@ from skep.worker.engine.process.adapters import (
     shim,
 )
 from skep.worker.engine.process.adapters.leftovers import ProcessLeftovers, has_logs
-from skep.worker.engine.process.adapters.logkeeper import LogRotator
+from skep.worker.engine.process.adapters.log_rotator import LogRotator
 from skep.worker.engine.process.adapters.logread import TaskReader
 from skep.worker.engine.process.adapters.prepare import Preparer, TaskDefaults
 from skep.worker.engine.process.adapters.proc import Sweeper

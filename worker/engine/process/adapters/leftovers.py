@@ -14,7 +14,7 @@ from skep.domain.base import TaskId
 from skep.errors import Retryable
 from skep.worker.engine.adapters.sizes import directory_bytes
 from skep.worker.engine.adapters.work import BackgroundWork
-from skep.worker.engine.process.adapters.logkeeper import LogRotator
+from skep.worker.engine.process.adapters.log_rotator import LogRotator
 from skep.worker.engine.process.adapters.logs import STREAMS
 from skep.worker.engine.process.adapters.task import TrackedTask
 

@@ -23,7 +23,7 @@ from skep.worker.engine.core.lines import (
     parse_position,
 )
 from skep.worker.engine.process.adapters import logs
-from skep.worker.engine.process.adapters.logkeeper import (
+from skep.worker.engine.process.adapters.log_rotator import (
     LogDirectory,
     LogRotator,
     StreamFiles,

@@ -16,7 +16,7 @@ from skep.domain.rows.objects import TASK_UIDS
 from skep.domain.signals import parse_signal
 from skep.domain.spec.storage import Mount
 from skep.errors import Rejected, Retryable
-from skep.worker.engine.core.facts import build_template_values
+from skep.worker.engine.core.template_values import build_template_values
 from skep.worker.engine.process.adapters import files, host, users
 from skep.worker.engine.process.adapters.cgroup import Cgroups
 from skep.worker.engine.process.core.checks import check_spec

@@ -10,7 +10,7 @@ from select import PIPE_BUF
 
 from skep.domain.spec.service import PROCESS
 from skep.worker.engine.adapters.stopping import TaskStop
-from skep.worker.engine.process.adapters.logkeeper import LogDirectory
+from skep.worker.engine.process.adapters.log_rotator import LogDirectory
 from skep.worker.engine.process.core.records import MainProcess, TaskRecord
 from skep.worker.engine.protocol import ExistingTask, Exit, Started
 

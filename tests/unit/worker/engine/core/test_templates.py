@@ -8,7 +8,7 @@ from skep.domain.options.templates import TemplateValues, check_templates, expan
 from skep.domain.rows.objects import Task
 from skep.domain.spec.service import HealthCheck, RunSpec, ServiceSpec, TaskSpec
 from skep.errors import Rejected
-from skep.worker.engine.core.facts import build_template_values
+from skep.worker.engine.core.template_values import build_template_values
 from skep.worker.engine.protocol import NodeFacts
 
 VALUES = build_template_values(

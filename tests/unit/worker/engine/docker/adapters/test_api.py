@@ -24,7 +24,7 @@ from skep.worker.engine.docker.adapters.prepare import check_start
 from skep.worker.engine.docker.core.cleanup import CleanupPolicy, ImageRecord, PulledImage
 from skep.worker.engine.docker.core.errors import ApiError
 from skep.worker.engine.docker.core.paths import ApiPath, ImageReference
-from tests.unit.worker.engine.process.adapters.workbench import new_env
+from tests.unit.worker.engine.process.adapters.harness import new_env
 
 DEADLINE_S = 20.0
 Handler = Callable[[web.BaseRequest], Coroutine[Any, Any, web.StreamResponse]]

@@ -26,7 +26,7 @@ from tests.support import podman
 from tests.support.dockerd import BUSYBOX, Dockerd
 from tests.support.images import Image, make_image
 from tests.support.registry import Registry, serving
-from tests.unit.worker.engine.process.adapters.workbench import new_env
+from tests.unit.worker.engine.process.adapters.harness import new_env
 
 DEADLINE_S = 60.0
 DAY_S = 24 * 3600.0

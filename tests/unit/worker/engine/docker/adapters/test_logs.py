@@ -21,7 +21,7 @@ from skep.worker.engine.docker.adapters.logs import ContainerLog, open_log
 from skep.worker.engine.protocol import LogQuery
 from tests.support import podman
 from tests.support.dockerd import BUSYBOX, Dockerd, busybox_files
-from tests.unit.worker.engine.process.adapters.workbench import eventually, new_env
+from tests.unit.worker.engine.process.adapters.harness import eventually, new_env
 
 DEADLINE_S = 60.0
 ALL = LogQuery()

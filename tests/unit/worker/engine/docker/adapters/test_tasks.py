@@ -22,7 +22,7 @@ from skep.worker.engine.docker.core.records import (
     ContainerRecord,
 )
 from skep.worker.engine.protocol import Exit, Started
-from tests.unit.worker.engine.process.adapters.workbench import DEADLINE_S, new_env
+from tests.unit.worker.engine.process.adapters.harness import DEADLINE_S, new_env
 
 CONTAINER = "c1"
 KILLED = {"Status": "exited", "ExitCode": 137, "OOMKilled": False}

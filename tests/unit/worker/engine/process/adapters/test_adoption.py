@@ -16,7 +16,7 @@ from skep.runtime import quarantine
 from skep.worker.engine.process.adapters import proc
 from skep.worker.engine.process.core.records import MainProcess, TaskRecord
 from skep.worker.engine.protocol import ExistingState, ExistingTask
-from tests.unit.worker.engine.process.adapters.workbench import (
+from tests.unit.worker.engine.process.adapters.harness import (
     NODE,
     Harness,
     assignment,

@@ -12,7 +12,7 @@ from skep.worker.adapters.memory import KillCounter
 from skep.worker.engine.process.adapters import cgroup
 from skep.worker.engine.process.adapters.cgroup import Cgroups, detect
 from skep.worker.engine.protocol import ExistingState
-from tests.unit.worker.engine.process.adapters.workbench import (
+from tests.unit.worker.engine.process.adapters.harness import (
     GROUP,
     Harness,
     eventually,

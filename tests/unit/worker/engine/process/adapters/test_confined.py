@@ -19,13 +19,13 @@ from skep.worker.engine.process.adapters.prepare import TaskDefaults
 from skep.worker.engine.protocol import HookRun
 from skep.worker.storage.adapters.storage import Storage
 from skep.worker.storage.core.driver import DriverPlaces
-from tests.unit.worker.engine.process.adapters.test_volumes import with_volume
-from tests.unit.worker.engine.process.adapters.workbench import (
+from tests.unit.worker.engine.process.adapters.harness import (
     NODE,
     Harness,
     assignment,
     run_with_harness,
 )
+from tests.unit.worker.engine.process.adapters.test_volumes import with_volume
 
 pytestmark = [
     pytest.mark.process,

@@ -20,7 +20,7 @@ from skep.worker.engine.process.adapters import proc, shim
 from skep.worker.engine.process.adapters.engine import ProcessEngine
 from skep.worker.engine.protocol import ExistingState
 from tests.support.suspended import suspend
-from tests.unit.worker.engine.process.adapters.workbench import (
+from tests.unit.worker.engine.process.adapters.harness import (
     DEADLINE_S,
     GROUP,
     NODE,
@@ -335,7 +335,7 @@ def test_agent_killed_during_start_runs_task_exactly_once(tmp_path: Path) -> Non
         "import asyncio, sys\n"
         "from pathlib import Path\n"
         "from skep.worker.engine.process.adapters.engine import ProcessEngine\n"
-        "from tests.unit.worker.engine.process.adapters.workbench import GROUP, new_env\n"
+        "from tests.unit.worker.engine.process.adapters.harness import GROUP, new_env\n"
         "async def main():\n"
         "    engine = ProcessEngine(Path(sys.argv[1]), new_env(), GROUP)\n"
         "    await engine.existing()\n"

@@ -10,7 +10,7 @@ import pytest
 from skep.domain.base import TaskId
 from skep.domain.messages.execution import ExecSpec
 from skep.worker.engine.process.adapters import execution
-from tests.unit.worker.engine.process.adapters.workbench import (
+from tests.unit.worker.engine.process.adapters.harness import (
     Harness,
     eventually,
     run_with_harness,

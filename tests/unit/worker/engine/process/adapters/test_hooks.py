@@ -18,7 +18,7 @@ from skep.errors import Retryable
 from skep.worker.engine.process.adapters import hooks
 from skep.worker.engine.process.core.launch import hook_command
 from skep.worker.engine.protocol import HookRun
-from tests.unit.worker.engine.process.adapters.workbench import (
+from tests.unit.worker.engine.process.adapters.harness import (
     NODE,
     Harness,
     assignment,

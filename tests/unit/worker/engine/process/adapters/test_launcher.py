@@ -30,14 +30,14 @@ from skep.worker.storage.adapters.storage import Storage
 from skep.worker.storage.core.driver import DriverPlaces
 from tests.unit.deploy.test_units import read
 from tests.unit.worker.adapters.test_volumes import job, read_until_exit
-from tests.unit.worker.engine.process.adapters.test_volumes import with_volume
-from tests.unit.worker.engine.process.adapters.workbench import (
+from tests.unit.worker.engine.process.adapters.harness import (
     NODE,
     Harness,
     assignment,
     new_env,
     run_with_harness,
 )
+from tests.unit.worker.engine.process.adapters.test_volumes import with_volume
 
 pytestmark = pytest.mark.process
 

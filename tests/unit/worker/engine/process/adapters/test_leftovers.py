@@ -12,7 +12,7 @@ from skep.errors import Retryable
 from skep.worker.engine.adapters.sizes import directory_bytes
 from skep.worker.engine.process.adapters import logs
 from skep.worker.engine.protocol import LogQuery, LogsReclaimed
-from tests.unit.worker.engine.process.adapters.workbench import (
+from tests.unit.worker.engine.process.adapters.harness import (
     Harness,
     eventually,
     run_with_harness,

@@ -11,13 +11,13 @@ from typing import TypeVar
 from skep.domain.base import TaskId
 from skep.domain.spec.service import LogPolicy
 from skep.runtime.env import LoopClock, Monotonic
-from skep.worker.engine.process.adapters.logkeeper import (
+from skep.worker.engine.process.adapters.log_rotator import (
     ACTIVE_S,
     POLL_INTERVAL_S,
     LogDirectory,
     LogRotator,
 )
-from tests.unit.worker.engine.process.adapters.workbench import new_env
+from tests.unit.worker.engine.process.adapters.harness import new_env
 
 DEADLINE_S = 20.0
 T = TypeVar("T")

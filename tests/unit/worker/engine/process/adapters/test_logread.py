@@ -18,11 +18,11 @@ from skep.domain.messages.logs import LogLine, LogStream
 from skep.domain.spec.service import LogPolicy
 from skep.errors import Rejected
 from skep.worker.engine.core.lines import PIECE_BYTES
-from skep.worker.engine.process.adapters import logkeeper, logs, proc
+from skep.worker.engine.process.adapters import log_rotator, logs, proc
 from skep.worker.engine.process.core import timeline
 from skep.worker.engine.process.core.records import MainProcess
 from skep.worker.engine.protocol import LogChunk, LogQuery, LogReader
-from tests.unit.worker.engine.process.adapters.workbench import (
+from tests.unit.worker.engine.process.adapters.harness import (
     NODE,
     Harness,
     assignment,
@@ -251,7 +251,7 @@ def test_long_line_is_split_into_chunks(tmp_path: Path) -> None:
 def test_slow_reader_is_told_how_many_bytes_rotation_dropped(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(logkeeper, "POLL_INTERVAL_S", 0.001)
+    monkeypatch.setattr(log_rotator, "POLL_INTERVAL_S", 0.001)
     policy = LogPolicy(max_bytes=64 * 1024, max_files=2)
 
     async def body(harness: Harness) -> None:
@@ -311,7 +311,7 @@ def test_marks_are_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> N
     monkeypatch.setattr(timeline, "TIMELINE_LIMIT_BYTES", 40 * timeline.RECORD_BYTES)
     live = tmp_path / "stdout"
     live.touch()
-    files = logkeeper.StreamFiles(live, LogPolicy())
+    files = log_rotator.StreamFiles(live, LogPolicy())
     for number in range(300):
         with live.open("ab") as file:
             file.write(b"x\n")

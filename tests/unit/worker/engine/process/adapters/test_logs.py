@@ -13,7 +13,7 @@ from skep.domain.base import TaskId
 from skep.domain.spec.service import LogPolicy
 from skep.worker.engine.process.adapters import logs
 from skep.worker.engine.protocol import LogQuery
-from tests.unit.worker.engine.process.adapters.workbench import (
+from tests.unit.worker.engine.process.adapters.harness import (
     Harness,
     eventually,
     run_with_harness,
@@ -73,7 +73,7 @@ def disable_fallocate(monkeypatch: pytest.MonkeyPatch, *modes: int) -> None:
 def test_rotation_loses_no_byte_of_a_fast_writer(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, refused: tuple[int, ...]
 ) -> None:
-    monkeypatch.setattr("skep.worker.engine.process.adapters.logkeeper.POLL_INTERVAL_S", 0.001)
+    monkeypatch.setattr("skep.worker.engine.process.adapters.log_rotator.POLL_INTERVAL_S", 0.001)
     disable_fallocate(monkeypatch, *refused)
 
     async def body(harness: Harness) -> None:
@@ -91,7 +91,7 @@ def test_rotation_loses_no_byte_of_a_fast_writer(
 def test_the_total_size_is_limited(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, max_files: int
 ) -> None:
-    monkeypatch.setattr("skep.worker.engine.process.adapters.logkeeper.POLL_INTERVAL_S", 0.001)
+    monkeypatch.setattr("skep.worker.engine.process.adapters.log_rotator.POLL_INTERVAL_S", 0.001)
     policy = LogPolicy(max_bytes=128 * 1024, max_files=max_files)
 
     async def body(harness: Harness) -> None:
@@ -150,7 +150,7 @@ def test_oversized_file_is_split_across_rotated_files(tmp_path: Path) -> None:
 def test_the_last_lines_are_complete_while_more_are_written(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("skep.worker.engine.process.adapters.logkeeper.POLL_INTERVAL_S", 0.0)
+    monkeypatch.setattr("skep.worker.engine.process.adapters.log_rotator.POLL_INTERVAL_S", 0.0)
     script = "import itertools\nfor n in itertools.count():\n print(n, flush=True)"
 
     async def body(harness: Harness) -> None:

@@ -34,7 +34,7 @@ from skep.runtime.env import Service, real_env
 from skep.worker.engine.network import TaskNetwork
 from skep.worker.engine.process.adapters.engine import ProcessEngine
 from skep.worker.engine.process.adapters.files import search_line
-from tests.unit.worker.engine.process.adapters.workbench import GROUP, NODE, assignment
+from tests.unit.worker.engine.process.adapters.harness import GROUP, NODE, assignment
 
 needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="namespaces and mounts require root")
 

@@ -9,7 +9,7 @@ import pytest
 from skep.domain.base import SECOND_NS, TaskId
 from skep.domain.spec.service import HealthCheck
 from skep.worker.engine.protocol import Healthy
-from tests.unit.worker.engine.process.adapters.workbench import Harness, run_with_harness
+from tests.unit.worker.engine.process.adapters.harness import Harness, run_with_harness
 
 pytestmark = pytest.mark.process
 TASK = "task4711"

@@ -12,7 +12,7 @@ import pytest
 from skep.domain.base import SECOND_NS, TaskId
 from skep.domain.spec.service import HealthCheck, Resources
 from tests.support.effort import measured
-from tests.unit.worker.engine.process.adapters.workbench import (
+from tests.unit.worker.engine.process.adapters.harness import (
     Harness,
     eventually,
     run_with_harness,

@@ -24,7 +24,7 @@ from skep.worker.engine.process.core.launch import Tools, _mount_commands
 from skep.worker.engine.process.core.records import TaskMount, UserIds
 from skep.worker.storage.adapters.storage import Storage
 from skep.worker.storage.core.driver import DriverPlaces
-from tests.unit.worker.engine.process.adapters.workbench import (
+from tests.unit.worker.engine.process.adapters.harness import (
     GROUP,
     NODE,
     Harness,

@@ -16,7 +16,7 @@ from skep.domain.spec.service import HealthCheck
 from skep.errors import Rejected
 from skep.worker.engine.process.adapters import users
 from skep.worker.engine.protocol import Execution
-from tests.unit.worker.engine.process.adapters.workbench import (
+from tests.unit.worker.engine.process.adapters.harness import (
     NODE,
     Harness,
     assignment,

@@ -35,8 +35,8 @@ from skep.domain.rows.states import TaskState
 from skep.errors import CallError, Code, Rejected
 from skep.manager.authorization.core.audit import discard
 from skep.manager.leader.client import LeaderClient
-from skep.manager.nodeproxy import programs
-from skep.manager.nodeproxy.programs import ExecProxy
+from skep.manager.nodeproxy import exec as programs
+from skep.manager.nodeproxy.exec import ExecProxy
 from skep.manager.nodeproxy.task_ops import TaskOperations
 from skep.manager.nodeproxy.upgrades import UpgradeProxy
 from skep.manager.nodeproxy.volumes import VolumeOperations

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from skep.client.calls import ResourceClient
 from skep.domain.messages.control import RemoveResponse
-from skep.domain.rows.people import (
+from skep.domain.rows.users import (
     CreateLoginLinkRequest,
     CreateUserRequest,
     GetPermissionsRequest,

@@ -15,7 +15,7 @@ from skep.domain.messages.execution import ExecOutput, TaskAction, TaskJob
 from skep.domain.messages.logs import LogStream
 from skep.errors import Retryable
 from skep.runtime.chunks import coalesce_chunks
-from skep.worker.engine.adapters.generated import GeneratorExecution, Outputs
+from skep.worker.engine.adapters.generator_execution import GeneratorExecution, Outputs
 from skep.worker.engine.docker.adapters.api import DockerApi
 from skep.worker.engine.docker.core.errors import ApiError
 from skep.worker.engine.docker.core.paths import ApiPath

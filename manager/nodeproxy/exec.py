@@ -26,8 +26,8 @@ from skep.domain.messages.execution import (
 )
 from skep.domain.messages.session import LeaderMessage
 from skep.domain.rows.objects import Task
-from skep.domain.rows.people import User
 from skep.domain.rows.states import TaskState
+from skep.domain.rows.users import User
 from skep.errors import CallError, Code, StreamBroken
 from skep.manager.authorization.core.audit import RecordCall, discard
 from skep.manager.authorization.core.permissions import check_exec, limited_user

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from skep.api import codec
 from skep.domain.identity import Caller, current_caller
-from skep.domain.rows.people import CreateLoginLinkRequest, LoginLink, UseLoginLinkRequest, WebLogin
+from skep.domain.rows.users import CreateLoginLinkRequest, LoginLink, UseLoginLinkRequest, WebLogin
 from skep.errors import CallError, Code
 from skep.manager.authorization.core.audit import RecordCall, discard
 from skep.manager.leader.client import LeaderClient
