@@ -1,14 +1,14 @@
 #!/usr/bin/env bash
-# Docker Compose refuses its own output, if a service can do without one that no active profile includes.
+# Docker Compose rejects its own output if a service has an optional dependency that is not in an active profile.
 #
-# Version: 5.5.1 (conda-forge's docker-compose), with no engine.
+# Version: 5.5.1 (docker-compose from conda-forge), without an engine.
 #
-# `depends_on` with `required: false` may name a service of a profile that isn't active: Compose takes such a
-# file, and starts the other service alone. `docker compose config` prints the project without that service,
-# but with the dependency on it. What it prints is often kept, or read by other tools, such as `docker stack
-# deploy`; Compose itself then calls it invalid.
+# `depends_on` with `required: false` can reference a service in an inactive profile. Compose accepts the file, and
+# starts only the dependent service. `docker compose config` omits the inactive service, but keeps the dependency on it.
+# This output is often saved, or passed to tools such as `docker stack deploy`, but Compose itself reports it as
+# invalid.
 #
-# This script takes Compose into a temporary folder by micromamba, and fails when the output isn't:
+# This script uses micromamba to install Compose in a temporary directory. It fails unless the output is:
 #
 #   the file: taken
 #   its own output: service "web" depends on undefined service "db": invalid compose project

@@ -1,16 +1,15 @@
 #!/usr/bin/env bash
-# cronsim, asked for the next run within the second pass of a repeated hour, names a time that is over.
+# cronsim returns a time in the past when queried during the second occurrence of a repeated hour.
 #
 # Version: cronsim 2.9 from PyPI, with tzdata 2025.2.
 #
-# In Berlin, 02:00 to 03:00 comes twice on 2026-10-25: first in summer time (+02:00), then in winter time
-# (+01:00). Asked at 02:15 of the second pass for the next run of `30 2 * * *`, CronSim answers 02:30 of
-# the first one, 45 minutes ago. A scheduler that starts then and runs what is due would run a daily job
-# again and again until the hour is over. Comparing the answer with the time that was asked for doesn't
-# show it: Python compares two times of one zone by what the clock shows, so that the answer is "later".
-# Only as UTC it is seen to be earlier.
+# In Berlin, the hour from 02:00 to 03:00 occurs twice on 2026-10-25: first in daylight saving time (+02:00), then in
+# standard time (+01:00). At the second 02:15, CronSim reports that the next run of `30 2 * * *` is the first 02:30,
+# which was 45 minutes earlier. A scheduler that starts at that time would run a daily job repeatedly until the hour
+# ends. Comparing the result with the start time does not reveal the problem, because Python compares times in the same
+# zone by their wall clock values. The result is earlier only when compared in UTC.
 #
-# This script installs both packages into a temporary folder. It fails when the output isn't:
+# This script installs both packages in a temporary directory. It fails unless the output is:
 #
 #   asked at  2026-10-25 02:15+01:00 = 01:15 UTC
 #   next run  2026-10-25 02:30+02:00 = 00:30 UTC
@@ -37,4 +36,4 @@ print(f"later?    in their zone {found > asked}, in UTC {found.astimezone(UTC) >
 PYTHON
 )
 echo "$seen"
-[[ $seen == "$expected" ]] || { echo "this has changed; expected was:" "$expected" >&2; exit 1; }
+[[ $seen == "$expected" ]] || { echo "The behavior has changed. Expected:" "$expected" >&2; exit 1; }

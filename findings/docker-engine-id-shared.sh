@@ -1,13 +1,14 @@
 #!/usr/bin/env bash
-# Two Docker engines on one host report the same engine ID, although they share no container, image or volume.
+# Two Docker engines on one host report the same engine ID, although they share no containers, images or volumes.
 #
-# Versions: Docker 20.10.24 (Debian 12), which this script runs.
+# Version: Docker 20.10.24 (Debian 12).
 #
-# The ID in `GET /info` is derived from /etc/docker/key.json, which neither --data-root nor --config-file moves. A program
-# that uses the ID to decide whether two sockets lead to the same volumes has to compare the data root as well.
+# The ID in `GET /info` is derived from /etc/docker/key.json, and neither --data-root nor --config-file changes that
+# path. A client that uses the ID to determine whether two sockets share the same volumes must also compare the data
+# root.
 #
-# This script needs root and Debian 12's package docker.io. It starts two engines in a temporary directory, with a private
-# /etc/docker. It fails when the output isn't:
+# This script requires root and Debian 12's docker.io package. It starts two engines in a temporary directory, with a
+# private /etc/docker. It fails unless the output is:
 #
 #   volumes of a: data
 #   volumes of b: none
@@ -50,6 +51,6 @@ volumes of b: ${volumes_b:-none}
 engine IDs:   $([[ -n $id_a && $id_a == "$id_b" ]] && echo equal || echo different)"
 echo "$seen"
 if [[ $seen != "$expected" ]]; then
-    echo "this has changed; expected:"$'\n'"$expected" >&2
+    echo "The behavior has changed. Expected:"$'\n'"$expected" >&2
     exit 1
 fi

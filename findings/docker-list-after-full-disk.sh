@@ -1,14 +1,14 @@
 #!/usr/bin/env bash
 # `docker ps` keeps listing a container as running if it exited while Docker's disk was full, even after space is freed.
 #
-# Versions: Docker 20.10.24 (Debian 12), which this script runs.
+# Version: Docker 20.10.24 (Debian 12).
 #
-# Docker saves a container's new state to its directory first, and updates the table behind `GET /containers/json` only if
-# that write succeeds. `GET /containers/{id}/json` reads the container itself, and is correct. A program that missed the
-# `die` event therefore can't rely on the list, and has to inspect the containers that it believes to be running.
+# Docker first saves a container's new state to its directory, and updates the table behind `GET /containers/json` only
+# if that write succeeds. `GET /containers/{id}/json` reads the container directly, and is correct. A client that missed
+# the `die` event therefore cannot rely on the list, and must inspect the containers that it believes are running.
 #
-# This script needs root and Debian 12's packages docker.io and busybox-static. It starts an engine with a 64 MiB tmpfs in a
-# temporary directory, and pulls no image. It fails when the output isn't:
+# This script requires root and Debian 12's docker.io and busybox-static packages. It starts an engine with a 64 MiB
+# tmpfs in a temporary directory, and pulls no images. It fails unless the output is:
 #
 #   docker inspect: exited
 #   docker ps:      running
@@ -61,13 +61,13 @@ docker run --detach --name sleeper --network none sleep /sleep 1000 >/dev/null
 dd if=/dev/zero of="$directory/data/fill" bs=1M 2>/dev/null || true
 docker kill sleeper >/dev/null
 docker wait sleeper >/dev/null
-docker inspect sleeper >/dev/null # This waits until Docker has handled the exit.
+docker inspect sleeper >/dev/null # Blocks until Docker has handled the exit.
 rm "$directory/data/fill"
 
 seen="docker inspect: $(docker inspect --format '{{.State.Status}}' sleeper)
 docker ps:      $(docker ps --all --format '{{.State}}')"
 echo "$seen"
 if [[ $seen != "$expected" ]]; then
-    echo "this has changed; expected:"$'\n'"$expected" >&2
+    echo "The behavior has changed. Expected:"$'\n'"$expected" >&2
     exit 1
 fi

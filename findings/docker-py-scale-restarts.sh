@@ -1,30 +1,31 @@
 #!/usr/bin/env bash
-# docker-py's `service.scale()` replaces the running tasks of a Swarm's service, where `docker service scale` keeps them.
+# docker-py's `service.scale()` replaces the running tasks of a Swarm service, whereas `docker service scale` keeps
+# them.
 #
-# Versions: docker-py 7.2.0 with Docker 28.5.2 (Debian sid), which this script runs, and Docker 20.10.24.
+# Versions: docker-py 7.2.0 with Docker 28.5.2 (Debian sid), which this script runs, and with Docker 20.10.24.
 #
-# To change the number of replicas, docker-py reads the service's spec with `insertDefaults=true`, and posts it back.
-# Values that were absent are now there (`StopGracePeriod`, for example), so Docker takes it for a new release, and
-# replaces each task by one that is configured just like it. So do `service.update()` and whatever else is built on
-# docker-py. It happens once for each service: from then on, its spec has these values, until `docker service update`
-# or `docker stack deploy` writes it without them. To scale alone, post the spec of `GET /services/{id}` as it is.
+# To change the replica count, docker-py reads the service spec with `insertDefaults=true`, and posts it back. The spec
+# now contains values that were unset, such as `StopGracePeriod`, so Docker treats it as an update, and replaces each
+# task with an identically configured one. `service.update()` and tools built on docker-py behave the same way. This
+# happens once per service, because the spec then contains the values until `docker service update` or `docker stack
+# deploy` removes them. To scale without an update, post the spec from `GET /services/{id}` with no defaults inserted.
 #
-# This script takes Docker from Debian sid and docker-py from PyPI into a temporary folder. It installs nothing, needs
-# root, and starts an engine of its own in a network namespace, which pulls no image and runs no container: the
-# service's tasks wait for a node with a label that none has. It fails when the output isn't:
+# This script requires root. It downloads Docker from Debian sid and docker-py from PyPI to a temporary directory, and
+# installs nothing on the host. It starts a separate engine in a network namespace. The engine pulls no images and runs
+# no containers, because the service has a constraint that no node satisfies. It fails unless the output is:
 #
 #   docker service scale web=3   kept 2 of 2 tasks
 #   service.scale(4)             kept 0 of 3 tasks
 #   service.scale(5)             kept 4 of 4 tasks
 
-# `program` prints several words: a program, and the loader for its libraries.
+# `program` prints several words: the dynamic loader, its options, and an executable.
 # shellcheck disable=SC2046
 set -euo pipefail
 
 expected=$(sed -n 's/^#   //p' "$0")
 folder=$(mktemp -d)
 stop() {
-    # The daemon first: it still needs containerd.
+    # Stop dockerd first, because it needs containerd to shut down.
     for name in dockerd containerd; do
         if [[ -s $folder/$name.pid ]]; then
             kill "$(<"$folder/$name.pid")" 2>/dev/null || true
@@ -39,13 +40,13 @@ trap stop EXIT
 python3 -m pip install --quiet --disable-pip-version-check --root-user-action ignore \
     --target "$folder/packages" docker==7.2.0
 
-# The suite's packages, with their own libc; apt checks their signatures.
+# Unpack the Debian release's packages, including its libc. APT verifies their signatures.
 mkdir -p "$folder"/{lists,archives}/partial "$folder/root/usr"
 touch "$folder/status"
 mirror=$(apt-get indextargets --format '$(ORIGIN) $(COMPONENT) $(REPO_URI)' 'Created-By: Packages' |
     awk '$1 == "Debian" && $2 == "main" { print $3; exit }')
 keys=/usr/share/keyrings/debian-archive-keyring.gpg
-echo "deb [signed-by=$keys] ${mirror:?apt has no source of Debian} sid main" >"$folder/sources.list"
+echo "deb [signed-by=$keys] ${mirror:?no Debian APT source is configured} sid main" >"$folder/sources.list"
 apt=(apt-get -qq -o Dir::Etc::SourceList="$folder/sources.list" -o Dir::Etc::SourceParts=/dev/null
     -o Dir::State="$folder" -o Dir::State::status="$folder/status" -o Dir::Cache="$folder"
     -o APT::Sandbox::User=root)
@@ -64,7 +65,7 @@ program() {
 }
 $(program docker) --version
 
-# An engine with its own files and its own network.
+# Start an engine with a separate data directory and network namespace.
 cat >"$folder/containerd.toml" <<TOML
 version = 2
 root = "$folder/containerd"
@@ -104,7 +105,7 @@ service = docker.from_env().services.get("web")
 
 
 def tasks(count):
-    """The wanted tasks, once there are that many and no others come."""
+    """Wait until `count` tasks are desired and the set is stable, and return their IDs."""
     seen = None
     while True:
         found = {task["ID"] for task in service.tasks() if task["DesiredState"] == "running"}
@@ -130,6 +131,6 @@ PYTHON
 seen=$(PYTHONPATH=$folder/packages python3 "$folder/scale.py" $(program docker))
 echo "$seen"
 if [[ $seen != "$expected" ]]; then
-    echo "this has changed; expected:"$'\n'"$expected" >&2
+    echo "The behavior has changed. Expected:"$'\n'"$expected" >&2
     exit 1
 fi

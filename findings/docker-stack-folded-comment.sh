@@ -1,16 +1,16 @@
 #!/usr/bin/env bash
-# `docker stack config`, and so `docker stack deploy`, drop the rest of a folded command after a comment.
+# `docker stack config` and `docker stack deploy` drop everything after a comment in a folded command.
 #
-# Versions: Docker 28.5.2 (Debian sid), whose command this script runs. `docker compose config` 2.40.3 takes
-# the line as words instead.
+# Versions: the Docker 28.5.2 CLI (Debian sid), which this script runs. `docker compose config` 2.40.3 treats the
+# comment as arguments instead.
 #
-# In YAML's `command: >`, lines are joined to one, and a line that begins with # is text like any other.
-# Docker splits that one line as a shell would, where # begins a comment that goes on to the end: all that
-# was written on the lines after it is gone. There is no warning, and the service starts with fewer
-# arguments. With `command: |` the lines stay apart, and only the comment's own is left out.
+# In YAML, `command: >` joins lines into one, and a line that starts with # is ordinary text. Docker splits the joined
+# line as a shell would, so # starts a comment that also covers all subsequent lines. There is no warning, and the
+# service starts with missing arguments. With `command: |`, the lines stay separate, and only the comment line is
+# dropped.
 #
-# This script takes Docker's command from Debian sid into a temporary folder, by the machine's own mirror.
-# It installs nothing, and needs no daemon. It fails when the output isn't:
+# This script downloads the Docker CLI from Debian sid to a temporary directory, using the host's APT mirror. It
+# installs nothing on the host, and does not require a daemon. It fails unless the output is:
 #
 #   command: >   serve --port 80
 #   command: |   serve --port 80 --host web
@@ -20,13 +20,13 @@ expected=$(sed -n 's/^#   //p' "$0")
 folder=$(mktemp -d)
 trap 'rm -rf "$folder"' EXIT
 
-# The suite's packages, with their own libc; apt checks their signatures.
+# Unpack the Debian release's packages, including its libc. APT verifies their signatures.
 mkdir -p "$folder"/{lists,archives}/partial "$folder/root/usr"
 touch "$folder/status"
 mirror=$(apt-get indextargets --format '$(ORIGIN) $(COMPONENT) $(REPO_URI)' 'Created-By: Packages' |
     awk '$1 == "Debian" && $2 == "main" { print $3; exit }')
 keys=/usr/share/keyrings/debian-archive-keyring.gpg
-echo "deb [signed-by=$keys] ${mirror:?apt has no source of Debian} sid main" >"$folder/sources.list"
+echo "deb [signed-by=$keys] ${mirror:?no Debian APT source is configured} sid main" >"$folder/sources.list"
 apt=(apt-get -qq -o Dir::Etc::SourceList="$folder/sources.list" -o Dir::Etc::SourceParts=/dev/null
     -o Dir::State="$folder" -o Dir::State::status="$folder/status" -o Dir::Cache="$folder"
     -o APT::Sandbox::User=root)
@@ -43,7 +43,7 @@ libraries=$(dirname "$(find "$folder/root/usr/lib" -name 'libc.so.6')")
 docker=("$(find "$libraries/" -name 'ld-linux*')" --library-path "$libraries" "$folder/root/usr/bin/docker")
 "${docker[@]}" --version
 
-# The arguments that Docker reads of three lines, of which the second is a comment.
+# Print the arguments that Docker parses from three lines, the second of which is a comment.
 try() {
     cat >"$folder/stack.yml" <<STACK
 services:
@@ -60,6 +60,6 @@ STACK
 seen=$(try '>' && try '|')
 echo "$seen"
 if [[ $seen != "$expected" ]]; then
-    echo "this has changed; expected:"$'\n'"$expected" >&2
+    echo "The behavior has changed. Expected:"$'\n'"$expected" >&2
     exit 1
 fi

@@ -1,15 +1,14 @@
 #!/usr/bin/env bash
-# A gRPC client that should connect again soon after a failure can no longer reach servers far away.
+# A gRPC client that is configured to reconnect quickly cannot reach high-latency servers.
 #
 # Version: grpcio 1.86.1 from PyPI.
 #
-# The option grpc.min_reconnect_backoff_ms is described as the least time between two attempts to connect. It
-# is also the time that each attempt may take: with 500, a server whose first answer needs longer, for TCP,
-# TLS and HTTP/2 one after the other, is never reached, however often the client tries. The default of 20 s
-# hides that.
+# The option grpc.min_reconnect_backoff_ms is documented as the minimum time between connection attempts, but it is also
+# the timeout of each attempt. With a value of 500, the client never connects to a server that needs longer for the TCP,
+# TLS and HTTP/2 handshakes, regardless of how often it retries. The default of 20 s hides the problem.
 #
-# This script installs grpcio into a temporary folder, calls a server whose answers come 0.7 s late, and fails
-# when the output isn't:
+# This script installs grpcio in a temporary directory, and calls a server with a response delay of 0.7 s. It fails
+# unless the output is:
 #
 #   min_reconnect_backoff_ms=500   UNAVAILABLE
 #   min_reconnect_backoff_ms=5000  answered
@@ -65,7 +64,7 @@ async def main():
 try:
     asyncio.run(asyncio.wait_for(main(), 60))
 finally:
-    # Connections of the relay may still be open.
+    # The relay might still have open connections.
     os._exit(0)
 PYTHON
 python3 -m pip install --quiet --disable-pip-version-check --target "$folder/packages" grpcio==1.86.1

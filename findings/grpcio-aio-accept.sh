@@ -1,15 +1,15 @@
 #!/usr/bin/env bash
-# A busy asyncio server of gRPC accepts a third as many calls since grpcio 1.84.
+# Starting with grpcio 1.84, a busy asyncio gRPC server accepts a third as many calls.
 #
 # Versions: grpcio 1.83.2 and 1.86.1 from PyPI.
 #
-# grpc.aio accepts one call after the other, and each needs some turns of the event loop. Since 1.84 it
-# needs several more. An idle server hides that. If the program does other work, so that a turn takes
-# 10 ms, it accepted 65 calls per second before, and 18 now. Clients whose calls expire meanwhile call
-# again, and the queue may never end, while calls on open streams are answered as before.
+# grpc.aio accepts calls serially, and each call takes several event loop iterations. Version 1.84 added several more,
+# which is not noticeable on an idle server. If other work makes each iteration take 10 ms, the accept rate drops from
+# 65 to 18 calls per second. Clients retry the calls that time out, so the queue might never drain. Calls on open
+# streams are not affected.
 #
-# This script installs both versions into temporary folders. It sends 50 calls at once, and fails when
-# the output isn't:
+# This script installs both versions in temporary directories, and sends 50 concurrent calls. It fails unless the output
+# is:
 #
 #   grpcio 1.83.2  at most 3 turns of the event loop for each call: True
 #   grpcio 1.86.1  at most 3 turns of the event loop for each call: False
@@ -33,7 +33,7 @@ async def answer(request, context):
 
 
 def work(loop):
-    """Other work of the server's program, in each turn."""
+    """Simulate other server work in each event loop iteration."""
     global turns
     turns += 1
     until = time.perf_counter() + TURN_S
@@ -68,4 +68,4 @@ seen=$(
     done
 )
 echo "$seen"
-[[ $seen == "$expected" ]] || { echo "this has changed; expected was:" "$expected" >&2; exit 1; }
+[[ $seen == "$expected" ]] || { echo "The behavior has changed. Expected:" "$expected" >&2; exit 1; }

@@ -1,15 +1,15 @@
 #!/usr/bin/env bash
-# In grpc.aio, a client's write that meets the end of a stream destroys the server's answer and status.
+# In grpc.aio, a client that writes to a finished stream loses the server's response and status.
 #
 # Versions: grpcio 1.83.2 and 1.86.1 from PyPI, on Linux.
 #
-# A server may end a stream before its client has sent everything, with a result or with a refusal. The
-# client can't know, and writes on. That write fails, and grpc.aio then sets the call's status to INTERNAL.
-# Messages that have arrived can't be read any more, and the server's own status is gone: a success looks
-# like a fault. The blocking client of the same package gets both. Reported as grpc/grpc#36066.
+# A server can finish a stream, with a result or an error, before the client has sent everything. The client cannot know
+# this, and keeps writing. The write fails, and grpc.aio sets the call's status to INTERNAL. Messages that were already
+# received become unreadable, and the server's status is lost, so a success looks like a failure. The blocking client in
+# the same package receives both. Reported as grpc/grpc#36066.
 #
-# This script installs both versions into temporary folders. A server answers once and ends with OK, while
-# its clients keep sending. It fails when the output isn't:
+# This script installs both versions in temporary directories. The server responds once and finishes with OK while its
+# clients keep sending. It fails unless the output is:
 #
 #   grpcio 1.83.2  blocking: [b'done'] OK  aio: [] INTERNAL, Internal error from Core
 #   grpcio 1.86.1  blocking: [b'done'] OK  aio: [] INTERNAL, Internal error from Core
@@ -72,4 +72,4 @@ seen=$(
     done
 )
 echo "$seen"
-[[ $seen == "$expected" ]] || { echo "this has changed; expected was:" "$expected" >&2; exit 1; }
+[[ $seen == "$expected" ]] || { echo "The behavior has changed. Expected:" "$expected" >&2; exit 1; }

@@ -1,17 +1,16 @@
 #!/usr/bin/env bash
-# grpc.aio gives a busy event loop one event per turn, once some hundred events came faster than turns.
+# grpc.aio delivers only one event per iteration to a busy event loop after a backlog of a few hundred events builds up.
 #
 # Versions: grpcio 1.83.2 and 1.86.1 from PyPI, on Linux.
 #
-# An event is a message that was received, or one that was sent. gRPC's own thread queues it and writes a
-# byte into a socket that wakes the loop. In each turn the loop handles all queued events, but reads one
-# byte. The others stay. When the socket's buffer is full, which takes 278 of them, the thread waits
-# in write() until the loop has read a byte: from then on, each turn has one event. In a program whose
-# turns take 10 ms because it does other work, messages of 100 clients were answered after two seconds,
-# at a load that the processor hardly noticed. An idle loop catches up, which hides it.
+# An event is a received or sent message. gRPC's thread queues the event, and wakes the loop by writing a byte to a
+# socket. In each iteration, the loop handles all queued events but reads only one byte. After 278 unread bytes, the
+# socket buffer is full, and the thread blocks in write() until the loop reads a byte. From then on, each iteration
+# handles one event. In a process with 10 ms iterations, 100 clients waited two seconds for responses, although they
+# added almost no CPU load. An idle loop catches up, which hides the problem.
 #
-# This script installs both versions into temporary folders. It exchanges messages on 50 open streams,
-# while other work takes 2 ms of each turn, and fails when the output isn't:
+# This script installs both versions in temporary directories. It exchanges messages on 50 open streams while other work
+# takes 2 ms per iteration. It fails unless the output is:
 #
 #   grpcio 1.83.2  more than 50 turns for 50 messages: False, for the next 50: True, if all bytes are read: False
 #   grpcio 1.86.1  more than 50 turns for 50 messages: False, for the next 50: True, if all bytes are read: False
@@ -40,7 +39,7 @@ async def echo(requests, context):
 
 
 def work(loop):
-    """Other work of the program, in each turn."""
+    """Simulate other work in each event loop iteration."""
     global turns
     turns += 1
     until = time.perf_counter() + TURN_S
@@ -50,8 +49,8 @@ def work(loop):
 
 
 def read_all_bytes(loop):
-    """Have gRPC's reader find one byte, whatever has piled up. Events are queued before their bytes are
-    written, so that none is missed."""
+    """Drain all but one byte before gRPC's reader runs. Events are queued before their bytes are
+    written, so no event is missed."""
     add_reader = loop.add_reader
 
     def add(socket, handle):
@@ -111,4 +110,4 @@ seen=$(
     done
 )
 echo "$seen"
-[[ $seen == "$expected" ]] || { echo "this has changed; expected was:" "$expected" >&2; exit 1; }
+[[ $seen == "$expected" ]] || { echo "The behavior has changed. Expected:" "$expected" >&2; exit 1; }

@@ -1,15 +1,14 @@
 #!/usr/bin/env bash
-# nftables stores the keys of a map that is declared by `typeof numgen` in the wrong byte order.
+# nftables stores the keys of a map declared with `typeof numgen` in the wrong byte order.
 #
-# Versions: 1.1.7 (Debian sid, 1.1.7-3) does; 1.0.6 and 1.1.3 (Debian 12 and 13) don't.
+# Versions: 1.1.7 (Debian sid, 1.1.7-3) is affected. 1.0.6 and 1.1.3 (Debian 12 and 13) are not.
 #
-# `numgen` draws numbers in the byte order of the machine. On x86-64 and arm64, 1.1.7 writes the keys of
-# such a map in network order: the element 1 becomes 16777216, `nft list` shows it as that, and a packet
-# for which 1 is drawn finds nothing. nft reports no error. A map with keys of `type mark` works, with
-# the same rule; 1.0.6 refuses that rule.
+# `numgen` generates numbers in host byte order. On x86-64 and arm64, version 1.1.7 writes the map's keys in network
+# byte order. The element 1 becomes 16777216, which is what `nft list` shows, and a lookup of 1 finds nothing. nft
+# reports no error. A map with `type mark` keys works with the same rule, but 1.0.6 rejects that rule.
 #
-# This script takes nftables from Debian sid into a temporary folder, by the machine's own mirror, and
-# runs it in a network namespace of its own. It installs nothing. It fails when the output isn't:
+# This script downloads nftables from Debian sid to a temporary directory, using the host's APT mirror, and runs it in a
+# separate network namespace. It installs nothing on the host. It fails unless the output is:
 #
 #   typeof numgen inc mod 2 : verdict    written 1, listed 16777216, packets found 0 of 1
 #   type mark : verdict                  written 1, listed 0x00000001, packets found 1 of 1
@@ -19,13 +18,13 @@ expected=$(sed -n 's/^#   //p' "$0")
 folder=$(mktemp -d)
 trap 'rm -rf "$folder"' EXIT
 
-# The suite's packages, with their own libc; apt checks their signatures.
+# Unpack the Debian release's packages, including its libc. APT verifies their signatures.
 mkdir -p "$folder"/{lists,archives}/partial "$folder/root/usr"
 touch "$folder/status"
 mirror=$(apt-get indextargets --format '$(ORIGIN) $(COMPONENT) $(REPO_URI)' 'Created-By: Packages' |
     awk '$1 == "Debian" && $2 == "main" { print $3; exit }')
 keys=/usr/share/keyrings/debian-archive-keyring.gpg
-echo "deb [signed-by=$keys] ${mirror:?apt has no source of Debian} sid main" >"$folder/sources.list"
+echo "deb [signed-by=$keys] ${mirror:?no Debian APT source is configured} sid main" >"$folder/sources.list"
 apt=(apt-get -qq -o Dir::Etc::SourceList="$folder/sources.list" -o Dir::Etc::SourceParts=/dev/null
     -o Dir::State="$folder" -o Dir::State::status="$folder/status" -o Dir::Cache="$folder"
     -o APT::Sandbox::User=root)
@@ -42,7 +41,7 @@ libraries=$(dirname "$(find "$folder/root/usr/lib" -name 'libnftables.so.1')")
 nft=("$(find "$libraries/" -name 'ld-linux*')" --library-path "$libraries" "$folder/root/usr/sbin/nft")
 "${nft[@]}" --version
 
-# One datagram on loopback, for which the number 1 is drawn.
+# Send one datagram on loopback, for which numgen generates 1.
 try() {
     "${nft[@]}" -f - <<RULES
 table ip t {
@@ -74,6 +73,6 @@ seen=$(unshare --map-root-user --net bash -euc "
     try 'type mark : verdict'")
 echo "$seen"
 if [[ $seen != "$expected" ]]; then
-    echo "this has changed; expected:"$'\n'"$expected" >&2
+    echo "The behavior has changed. Expected:"$'\n'"$expected" >&2
     exit 1
 fi

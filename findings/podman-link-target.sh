@@ -1,16 +1,14 @@
 #!/usr/bin/env bash
-# Podman's Docker-compatible API names a link's target also for files that are no links.
+# Podman's Docker-compatible API reports a link target for files that are not links.
 #
 # Versions: 5.4.2 (Debian 13, 5.4.2+ds1-2+b2), which this script runs, and 5.8.6 (Debian sid).
 #
-# HEAD /containers/{id}/archive describes a file of a container in X-Docker-Container-Path-Stat. With
-# Docker, `linkTarget` is empty unless the file is a symbolic link. With Podman, it is the file's own path
-# then, so a client that follows it until there is none asks for the same file for ever. The type in `mode`
-# is right with both.
+# HEAD /containers/{id}/archive describes a file in the X-Docker-Container-Path-Stat header. Docker leaves `linkTarget`
+# empty unless the file is a symbolic link. Podman sets it to the file's own path, so a client that follows targets
+# until it finds an empty one loops forever. Both engines report the correct file type in `mode`.
 #
-# This script takes Podman into a temporary folder, by the machine's own mirror, and asks its API about the
-# files of a container, which it doesn't start. It installs nothing, and needs root. It fails when the output
-# isn't:
+# This script requires root. It downloads Podman to a temporary directory, using the host's APT mirror, and installs
+# nothing on the host. It queries the files of a container without starting it. It fails unless the output is:
 #
 #   /file: is a link: no, linkTarget: "/file"
 #   /link: is a link: yes, linkTarget: "/file"
@@ -20,13 +18,13 @@ expected=$(sed -n 's/^#   //p' "$0")
 folder=$(mktemp -d)
 trap 'rm -rf "$folder"' EXIT
 
-# The suite's packages, with their own libc; apt checks their signatures.
+# Unpack the Debian release's packages, including its libc. APT verifies their signatures.
 mkdir -p "$folder"/{lists,archives}/partial "$folder/root/usr"
 touch "$folder/status"
 mirror=$(apt-get indextargets --format '$(ORIGIN) $(COMPONENT) $(REPO_URI)' 'Created-By: Packages' |
     awk '$1 == "Debian" && $2 == "main" { print $3; exit }')
 keys=/usr/share/keyrings/debian-archive-keyring.gpg
-echo "deb [signed-by=$keys] ${mirror:?apt has no source of Debian} trixie main" >"$folder/sources.list"
+echo "deb [signed-by=$keys] ${mirror:?no Debian APT source is configured} trixie main" >"$folder/sources.list"
 apt=(apt-get -qq -o Dir::Etc::SourceList="$folder/sources.list" -o Dir::Etc::SourceParts=/dev/null
     -o Dir::State="$folder" -o Dir::State::status="$folder/status" -o Dir::Cache="$folder"
     -o APT::Sandbox::User=root)
@@ -41,7 +39,7 @@ for package in "$folder"/archives/*.deb; do
     dpkg-deb --fsys-tarfile "$package" | tar -x --keep-directory-symlink -C "$folder/root"
 done
 
-# All that Podman would otherwise read from /etc/containers, or write to /var and /run.
+# Keep Podman from reading /etc/containers and from writing to /var and /run.
 mkdir -p "$folder/.config/containers" "$folder/image"
 echo '{"default": [{"type": "insecureAcceptAnything"}]}' >"$folder/.config/containers/policy.json"
 printf '[engine]\nruntime = "runc"\ntmp_dir = "%s/tmp"\n[network]\nnetwork_config_dir = "%s/networks"\n' \
@@ -86,6 +84,6 @@ export CONTAINERS_CONF="$folder/containers.conf" CONTAINERS_STORAGE_CONF="$folde
 seen=$(unshare --mount bash -euc try)
 echo "$seen"
 if [[ $(tail -n +2 <<<"$seen") != "$expected" ]]; then
-    echo "this has changed; expected:"$'\n'"$expected" >&2
+    echo "The behavior has changed. Expected:"$'\n'"$expected" >&2
     exit 1
 fi

@@ -1,18 +1,17 @@
 #!/usr/bin/env bash
-# Podman's Docker-compatible API drops the options of a mount, and reports success.
+# Podman's Docker-compatible API silently ignores mount options.
 #
 # Versions: 5.4.2 (Debian 13, 5.4.2+ds1-2+b2), which this script runs, and 5.8.6 (Debian sid).
 #
-# POST /containers/create takes volumes under HostConfig.Mounts, as Docker's clients send them. For a
-# volume that doesn't exist yet, Docker applies VolumeOptions: driver, driver options and labels. Podman
-# creates a plain local volume instead, so that a service that asks for an NFS share writes to the
-# machine's disk. The same options do work in POST /volumes/create, if that comes first.
+# Docker clients specify volumes in HostConfig.Mounts of POST /containers/create. If a volume does not exist, Docker
+# creates it with the driver, driver options and labels in VolumeOptions. Podman creates a plain local volume instead,
+# so a service that requests an NFS share writes to the local disk. The same options work if the volume is first created
+# with POST /volumes/create.
 #
-# A tmpfs with a SizeBytes and no Mode gets the mode 000, where Docker's is 1777: only root can use it.
+# A tmpfs mount that has SizeBytes but no Mode gets mode 000, so only root can use it. Docker uses 1777.
 #
-# This script takes Podman into a temporary folder, by the machine's own mirror, and asks its API to
-# create a container, which it doesn't start. It installs nothing, and needs root. It fails when the
-# output isn't:
+# This script requires root. It downloads Podman to a temporary directory, using the host's APT mirror, and installs
+# nothing on the host. It creates a container without starting it. It fails unless the output is:
 #
 #   volume, by /containers/create   labels {}, options {}
 #   volume, by /volumes/create      labels {"team":"web"}, options {"device":":/data","o":"addr=192.0.2.1","type":"nfs"}
@@ -23,13 +22,13 @@ expected=$(sed -n 's/^#   //p' "$0")
 folder=$(mktemp -d)
 trap 'rm -rf "$folder"' EXIT
 
-# The suite's packages, with their own libc; apt checks their signatures.
+# Unpack the Debian release's packages, including its libc. APT verifies their signatures.
 mkdir -p "$folder"/{lists,archives}/partial "$folder/root/usr"
 touch "$folder/status"
 mirror=$(apt-get indextargets --format '$(ORIGIN) $(COMPONENT) $(REPO_URI)' 'Created-By: Packages' |
     awk '$1 == "Debian" && $2 == "main" { print $3; exit }')
 keys=/usr/share/keyrings/debian-archive-keyring.gpg
-echo "deb [signed-by=$keys] ${mirror:?apt has no source of Debian} trixie main" >"$folder/sources.list"
+echo "deb [signed-by=$keys] ${mirror:?no Debian APT source is configured} trixie main" >"$folder/sources.list"
 apt=(apt-get -qq -o Dir::Etc::SourceList="$folder/sources.list" -o Dir::Etc::SourceParts=/dev/null
     -o Dir::State="$folder" -o Dir::State::status="$folder/status" -o Dir::Cache="$folder"
     -o APT::Sandbox::User=root)
@@ -44,7 +43,7 @@ for package in "$folder"/archives/*.deb; do
     dpkg-deb --fsys-tarfile "$package" | tar -x --keep-directory-symlink -C "$folder/root"
 done
 
-# All that Podman would otherwise read from /etc/containers, or write to /var and /run.
+# Keep Podman from reading /etc/containers and from writing to /var and /run.
 mkdir -p "$folder/.config/containers"
 echo '{"default": [{"type": "insecureAcceptAnything"}]}' >"$folder/.config/containers/policy.json"
 printf '[engine]\nruntime = "runc"\ntmp_dir = "%s/tmp"\n' "$folder" >"$folder/containers.conf"
@@ -95,6 +94,6 @@ export CONTAINERS_CONF="$folder/containers.conf" CONTAINERS_STORAGE_CONF="$folde
 seen=$(unshare --mount bash -euc try)
 echo "$seen"
 if [[ $(tail -n +2 <<<"$seen") != "$expected" ]]; then
-    echo "this has changed; expected:"$'\n'"$expected" >&2
+    echo "The behavior has changed. Expected:"$'\n'"$expected" >&2
     exit 1
 fi

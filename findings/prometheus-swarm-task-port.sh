@@ -1,16 +1,16 @@
 #!/usr/bin/env bash
-# Prometheus looks for the tasks of a Swarm at their published port, also where only their own one is open.
+# Prometheus scrapes Swarm tasks on the published port, even on networks where only the target port is open.
 #
-# Versions: Prometheus 3.5.3 (Debian sid), which this script runs. 2.42 (Debian 12) does the same.
+# Versions: Prometheus 3.5.3 (Debian sid), which this script runs, and 2.42 (Debian 12).
 #
-# With `dockerswarm_sd_configs` and `role: tasks`, there is a target for each address of a task. Its port is the
-# one that the service publishes on the nodes, not the one that the program listens on. A task that listens on
-# 8080 and is published as 8082 becomes `10.0.1.5:8082`. Docker forwards that port only on the task's address in
-# the network `ingress`; on all other networks, which are those that Prometheus can share with the task, the
-# connection is refused. Rewrite the port by `relabel_configs`, as this script does in its second job.
+# With `dockerswarm_sd_configs` and `role: tasks`, Prometheus creates a target for each task address. The target uses
+# the service's published port instead of the port that the application listens on. For example, a task that listens on
+# 8080 and is published on 8082 becomes `10.0.1.5:8082`. Docker forwards that port only on the task's address in the
+# `ingress` network. On every network that Prometheus can share with the task, the connection is refused. As a
+# workaround, rewrite the port with `relabel_configs`, as the second job in this script does.
 #
-# This script takes Prometheus from Debian sid into a temporary folder, by the machine's own mirror, and answers
-# its requests as Docker does for one task. It installs nothing. It fails when the targets aren't:
+# This script downloads Prometheus from Debian sid to a temporary directory, using the host's APT mirror, and emulates
+# the Docker API for one task. It installs nothing on the host. It fails unless the output is:
 #
 #   as they are  10.0.1.5:8082
 #   rewritten    10.0.1.5:8080
@@ -20,13 +20,13 @@ expected=$(sed -n 's/^#   //p' "$0")
 folder=$(mktemp -d)
 trap 'kill $(jobs -p) 2>/dev/null || true; wait; rm -rf "$folder"' EXIT
 
-# The suite's packages, with their own libc; apt checks their signatures.
+# Unpack the Debian release's packages, including its libc. APT verifies their signatures.
 mkdir -p "$folder"/{lists,archives}/partial "$folder/root/usr"
 touch "$folder/status"
 mirror=$(apt-get indextargets --format '$(ORIGIN) $(COMPONENT) $(REPO_URI)' 'Created-By: Packages' |
     awk '$1 == "Debian" && $2 == "main" { print $3; exit }')
 keys=/usr/share/keyrings/debian-archive-keyring.gpg
-echo "deb [signed-by=$keys] ${mirror:?apt has no source of Debian} sid main" >"$folder/sources.list"
+echo "deb [signed-by=$keys] ${mirror:?no Debian APT source is configured} sid main" >"$folder/sources.list"
 apt=(apt-get -qq -o Dir::Etc::SourceList="$folder/sources.list" -o Dir::Etc::SourceParts=/dev/null
     -o Dir::State="$folder" -o Dir::State::status="$folder/status" -o Dir::Cache="$folder"
     -o APT::Sandbox::User=root)
@@ -43,7 +43,7 @@ libraries=$(dirname "$(find "$folder/root/usr/lib" -name 'libc.so.6')")
 prometheus=("$(find "$libraries/" -name 'ld-linux*')" --library-path "$libraries" "$folder/root/usr/bin/prometheus")
 "${prometheus[@]}" --version 2>&1 | head -1
 
-# A node with one task, which is on the network `back`, as Docker describes them.
+# Emulate the Docker API for a node with one task on the `back` network.
 cat >"$folder/swarm.py" <<'SWARM'
 import http.server, json, sys
 
@@ -113,6 +113,6 @@ print(u.urlopen(f"http://{sys.argv[1]}/api/v1/targets").read().decode())' 2>/dev
 done
 echo "$seen"
 if [[ $seen != "$expected" ]]; then
-    echo "this has changed; expected:"$'\n'"$expected" >&2
+    echo "The behavior has changed. Expected:"$'\n'"$expected" >&2
     exit 1
 fi

@@ -1,14 +1,14 @@
 #!/usr/bin/env bash
-# Importing PySyncObj takes socket.inet_ntop away from the whole process, on every system but Windows.
+# Importing PySyncObj breaks socket.inet_ntop for the whole process, on every platform except Windows.
 #
 # Version: pysyncobj 0.3.17 from PyPI.
 #
-# The package brings an inet_ntop of its own for Windows, and puts it into the socket module wherever it
-# is imported; its inet_pton, beside it, only there. So whatever else runs in the process can't write an
-# IP address any more: pyroute2, for one, then logs an error for each address of an interface, and lists
-# the interface without it. `_socket.inet_ntop` is still the real one, and can be put back.
+# The package includes an inet_ntop implementation for Windows, but patches it into the socket module on every platform.
+# It patches inet_pton only on Windows. As a result, other code in the process can no longer format IP addresses. For
+# example, pyroute2 logs an error for each interface address, and lists the interface without it. `_socket.inet_ntop` is
+# unaffected, and can be used to restore the function.
 #
-# This script installs the package into a temporary folder. It fails when the output isn't:
+# This script installs the package in a temporary directory. It fails unless the output is:
 #
 #   before  inet_ntop 192.0.2.1, inet_pton c0000201
 #   after   inet_ntop TypeError, inet_pton c0000201
@@ -39,4 +39,4 @@ print("after  ", told())
 PYTHON
 )
 echo "$seen"
-[[ $seen == "$expected" ]] || { echo "this has changed; expected was:" "$expected" >&2; exit 1; }
+[[ $seen == "$expected" ]] || { echo "The behavior has changed. Expected:" "$expected" >&2; exit 1; }

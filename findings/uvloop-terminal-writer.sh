@@ -1,15 +1,15 @@
 #!/usr/bin/env bash
-# uvloop, asked only to write to a terminal, takes away what the program in it says.
+# uvloop discards a terminal's output when it is asked only to write to the terminal.
 #
 # Version: uvloop 0.24.0 from PyPI.
 #
-# A process that runs another one in a pseudo-terminal reads and writes one file: the terminal's other
-# end. asyncio's connect_write_pipe only writes there. That of uvloop, a drop-in replacement, also reads,
-# to notice the end of a pipe. So the program's output is gone before anybody else reads it, and with a
-# protocol that expects none, as writers have, the transport ends with "'NoneType' object is not
-# callable". Of a shell in a browser, nothing would be seen, and it would take no input.
+# A process that runs a command in a pseudo-terminal reads and writes a single file, the terminal's master side.
+# asyncio's connect_write_pipe only writes to that file. uvloop, although it is a drop-in replacement, also reads from
+# it to detect a closed pipe, and so consumes the command's output. If the protocol expects no input, as is usual for
+# writers, the transport closes with "'NoneType' object is not callable". A shell in a browser would show no output and
+# accept no input.
 #
-# This script installs the package into a temporary folder. It fails when the output isn't:
+# This script installs the package in a temporary directory. It fails unless the output is:
 #
 #   asyncio  left to read: b'$ '  closed: False
 #   uvloop   left to read: b''    closed: True
@@ -53,4 +53,4 @@ for name, loop in ("asyncio", asyncio.new_event_loop), ("uvloop", uvloop.new_eve
 PYTHON
 )
 echo "$seen"
-[[ $seen == "$expected" ]] || { echo "this has changed; expected was:" "$expected" >&2; exit 1; }
+[[ $seen == "$expected" ]] || { echo "The behavior has changed. Expected:" "$expected" >&2; exit 1; }
